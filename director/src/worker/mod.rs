@@ -9,6 +9,7 @@ mod beat;
 mod counters;
 mod forwarder;
 pub(crate) mod lane;
+mod moderation;
 mod pool;
 mod run;
 mod watch;

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 
 use super::counters::IoSnapshot;
 use super::lane::Lane;
+use super::moderation::Moderation;
 use super::run::{Control, Port, Worker};
 use super::watch::Watch;
 use super::{Beat, PacketCore};
@@ -179,6 +180,7 @@ impl Pool {
                 fast_lane: steering.fast_lane().clone(),
                 control,
                 nice: config.nice,
+                moderation: Moderation::new(chunks / 2),
             })
         };
         for queue in 0..workers {

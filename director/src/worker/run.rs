@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::counters::{IoCounters, add};
 use super::lane::Lane;
+use super::moderation::Moderation;
 use super::{Beat, PacketCore};
 use crate::fast_lane::FastLane;
 use crate::xdp::Socket;
@@ -84,6 +85,7 @@ pub(crate) struct Worker<C> {
     pub(crate) fast_lane: Arc<FastLane>,
     /// Nice value of the thread, if it is to be changed.
     pub(crate) nice: Option<i32>,
+    pub(crate) moderation: Moderation,
 }
 
 impl Port {
@@ -160,6 +162,10 @@ impl<C: PacketCore> Worker<C> {
                     self.fast_lane.done(socket.number(), ticket);
                 }
             }
+        }
+        if let Some(gathers) = self.moderation.round(now_ns, received) {
+            // Where that is forbidden, the worker is only slower.
+            let _ = sys::set_thread_preempts(!gathers);
         }
         if received > 0 {
             return Ok(()); // There may be more; an empty round is cheaper than a system call.

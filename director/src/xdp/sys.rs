@@ -268,6 +268,26 @@ pub(crate) fn set_thread_nice(nice: i32) -> io::Result<()> {
     check(unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, nice) }).map(drop)
 }
 
+/// Whether the calling thread preempts others when it wakes. It keeps its nice value, and a real-time policy that an
+/// operator has given it.
+pub(crate) fn set_thread_preempts(preempts: bool) -> io::Result<()> {
+    if !matches!(thread_policy()?, libc::SCHED_OTHER | libc::SCHED_BATCH) {
+        return Ok(());
+    }
+    set_thread_policy(if preempts { libc::SCHED_OTHER } else { libc::SCHED_BATCH })
+}
+
+fn thread_policy() -> io::Result<i32> {
+    // SAFETY: takes an integer only; thread 0 is the calling one.
+    check(unsafe { libc::sched_getscheduler(0) })
+}
+
+fn set_thread_policy(policy: i32) -> io::Result<()> {
+    let parameters = libc::sched_param { sched_priority: 0 };
+    // SAFETY: `parameters` is valid for the length of the call.
+    check(unsafe { libc::sched_setscheduler(0, policy, &raw const parameters) }).map(drop)
+}
+
 /// Lifts the limit of locked memory of this process.
 pub(crate) fn lift_memlock_limit() -> io::Result<()> {
     let all = libc::rlimit { rlim_cur: libc::RLIM_INFINITY, rlim_max: libc::RLIM_INFINITY };
@@ -311,6 +331,19 @@ pub(crate) fn own_addresses() -> io::Result<Vec<Addr>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_thread_stops_preempting_unless_it_was_given_another_policy() {
+        let after =
+            |preempts| set_thread_preempts(preempts).and_then(|()| thread_policy()).unwrap();
+        let thread = std::thread::spawn(move || {
+            set_thread_policy(libc::SCHED_OTHER).unwrap();
+            assert_eq!([after(false), after(true)], [libc::SCHED_BATCH, libc::SCHED_OTHER]);
+            set_thread_policy(libc::SCHED_IDLE).unwrap();
+            assert_eq!([after(false), after(true)], [libc::SCHED_IDLE; 2]);
+        });
+        thread.join().unwrap();
+    }
 
     #[test]
     fn the_clock_goes_forward() {
