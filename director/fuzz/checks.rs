@@ -15,7 +15,7 @@ use super::support::{
     BACKEND_PORT, BACKENDS, FOREIGN_LIP, Lab, MAC_ME, MAC_ROUTER, ME, OTHER, cluster, tables_of,
 };
 
-/// Every parser over the same bytes.
+/// The parsers for IPv4 over the same bytes. (`tests/packet_core/hostile.rs` has IPv6 and the other modes.)
 pub fn wire(data: &[u8]) {
     if let Ok(ethernet) = Ethernet::parse(data) {
         let _ = ethernet.ether_type();

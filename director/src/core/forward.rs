@@ -364,6 +364,8 @@ impl Core {
                 self.note_young(slot);
                 if undecided {
                     self.table.twin_won(slot);
+                } else if tcp && side == Side::Client {
+                    self.enter_after_handshake(at, slot);
                 }
             }
         }

@@ -17,14 +17,28 @@ impl Core {
         if self.table.lane().is_none() {
             return;
         }
-        let ways = at.tables.ways();
         if inside {
-            if self.table.note_in_lane(slot, side, ways.generation()) {
+            if self.table.note_in_lane(slot, side, at.tables.ways().generation()) {
                 return;
             }
             self.table.pause_lane(slot);
         }
+        self.enter_lane(at, slot, None);
+    }
+
+    /// Enters a connection with the client's segment that completes its handshake. The backend sends nothing before it
+    /// has that segment, so its very first answer can take the lane and overtakes nothing.
+    #[cold]
+    pub(super) fn enter_after_handshake(&self, at: &Moment<'_>, slot: Slot) {
         let session = self.table.session(slot);
+        let first = session.incarnation().isn.wrapping_add(1);
+        // A backend that has accepted data with the SYN (TCP Fast Open) does not wait.
+        let waits = session.numbers(Side::Backend).is_some_and(|(_, ack)| ack == first);
+        self.enter_lane(at, slot, waits.then_some(Side::Backend));
+    }
+
+    fn enter_lane(&self, at: &Moment<'_>, slot: Slot, silent: Option<Side>) {
+        let (session, ways) = (self.table.session(slot), at.tables.ways());
         let (key, reply) = (session.key(), session.reply());
         let allows = |l: &ListenerEntry| {
             let tells = l.options.client_address == ClientAddress::Toa;
@@ -54,6 +68,6 @@ impl Core {
         let (Some(to_backend), Some(to_client)) = (number(&backend), number(&client)) else {
             return;
         };
-        self.table.enter_lane(slot, [to_backend, to_client]);
+        self.table.enter_lane(slot, [to_backend, to_client], silent);
     }
 }

@@ -94,18 +94,15 @@ pub(super) mod state {
 
 /// What [`word::ORDER`] says, above the ticket, when that packet is the last one that went up. Above it stands how many
 /// went up in a row.
-#[cfg(any(test, feature = "simulation"))]
 pub(super) const TICKETED: u64 = 1 << 32;
 
 /// What [`word::ORDER`] says when nothing of a direction is on its way through the worker.
-#[cfg(any(test, feature = "simulation"))]
 pub(super) const CLEAR: u64 = 2 << 32;
 
 /// What the program is told when it is loaded: `struct setup`.
 pub(crate) type Setup = [u32; 8];
 
 /// So many packets of a direction in a row go up before one of them is overtaken.
-#[cfg(any(test, feature = "simulation"))]
 pub(super) const PATIENCE: u64 = 1_024;
 
 #[cfg(test)]

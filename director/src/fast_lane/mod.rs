@@ -16,7 +16,6 @@
 
 pub(crate) mod layout;
 mod memory;
-#[cfg(any(test, feature = "simulation"))]
 mod model;
 mod quick;
 #[cfg(test)]
@@ -32,11 +31,9 @@ use crate::accounts::{ACCOUNTS, Account};
 use crate::tables::{ForwardingTables, NextHop};
 use crate::wire::checksum::fold;
 pub(crate) use layout::PREFACE;
-#[cfg(any(test, feature = "simulation"))]
 use layout::TICKETED;
 use layout::{CONTROL, DONE, GROUP, HOP, HOPS, LINE, QUEUE, TALLY, control, state, way, word};
 pub(crate) use memory::Words;
-#[cfg(any(test, feature = "simulation"))]
 pub use model::Passage;
 pub(crate) use quick::Glance;
 
@@ -105,6 +102,8 @@ pub(crate) struct Way {
     pub(crate) account: Account,
     /// What was last seen of it.
     pub(crate) news: News,
+    /// Whether none of its packets can be on its way to a worker. Otherwise the next one goes up, too, with a ticket.
+    pub(crate) clear: bool,
 }
 
 /// The lane.
@@ -242,18 +241,11 @@ impl FastLane {
         let transport = delta(&[moved[0], moved[1], (old_ports, new_ports)]);
         put(word::NEW_PORTS, both(quad(new_ports), u64::from(ip) | u64::from(transport) << 16));
         self.note(index, &way.news);
-        // Packets may be on their way to a worker.
-        put(word::ORDER, 0);
+        put(word::ORDER, if way.clear { layout::CLEAR } else { 0 });
         let uses = taken & !(state::USE - 1);
         let live = uses | u64::from(generation) << state::GENERATION_SHIFT | state::LIVE;
         line[word::STATE].store(live, Ordering::Release);
         Some(index)
-    }
-
-    /// Nothing of a direction is on its way to a worker.
-    #[cfg(test)]
-    fn set_clear(&self, index: u32) {
-        self.line(index).unwrap()[word::ORDER].store(layout::CLEAR, Ordering::Relaxed);
     }
 
     /// Takes a direction out; its owner does, once. Returns what was last seen of it.

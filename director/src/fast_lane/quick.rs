@@ -90,7 +90,6 @@ impl Glance {
 
 impl Glance {
     /// Bytes of the packet with its Ethernet header.
-    #[cfg(any(test, feature = "simulation"))]
     pub(super) fn bytes(&self) -> u64 {
         u64::from(self.length) + 14
     }

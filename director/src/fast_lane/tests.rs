@@ -129,6 +129,7 @@ fn lines_that_were_left_are_as_new() {
                     hop: (0, 1),
                     account: Account::OTHERS,
                     news: News::default(),
+                    clear: false,
                 })
                 .unwrap()
             })
@@ -188,7 +189,7 @@ fn the_program_does_what_its_model_does() {
                     let clear = rng.random();
                     let old = rng.random_ratio(1, 8);
                     let enter = |lane: &FastLane, side: usize| {
-                        let place = lane.enter(&Way {
+                        lane.enter(&Way {
                             key: keys[side],
                             other: keys[1 - side],
                             from_backend: side == 1,
@@ -196,9 +197,8 @@ fn the_program_does_what_its_model_does() {
                             hop: (n as u16 % 4, if old { 6 } else { 7 }),
                             account: account_of(n),
                             news: News { seen_ms: seen_by_worker(n), numbers: (n << 20, 5) },
-                        });
-                        place.filter(|_| clear).iter().for_each(|place| lane.set_clear(*place));
-                        place
+                            clear,
+                        })
                     };
                     let places = [0, 1].map(|side| {
                         let place = enter(&real, side);

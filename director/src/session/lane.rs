@@ -49,17 +49,17 @@ impl SessionTable {
         (lane == state::QUIET, lane & state::IN_LANE != 0)
     }
 
-    /// Whether a session that could be in the lane is worth entering, now that a worker has carried a packet of it: who has
-    /// only opened a connection may have had enough.
+    /// Whether a session that could be in the lane is worth entering, now that a worker has carried a packet of it: many
+    /// UDP flows end with their first answer.
     #[inline]
     pub(crate) fn is_worth_a_lane(&self, slot: Slot) -> bool {
         self.record(slot).carried()
     }
 
     /// Enters a session, whose next hops are these by side. For workers only: they keep the slot from being used again
-    /// meanwhile.
+    /// meanwhile. `silent` is a side that cannot have sent anything yet.
     #[cold]
-    pub(crate) fn enter_lane(&self, slot: Slot, hops: [(u16, u32); 2]) {
+    pub(crate) fn enter_lane(&self, slot: Slot, hops: [(u16, u32); 2], silent: Option<Side>) {
         let (record, Some(lane)) = (self.record(slot), self.lane()) else { return };
         if !record.enter_lane() {
             return;
@@ -82,6 +82,7 @@ impl SessionTable {
                 hop: hops[at],
                 account: record.account(),
                 news,
+                clear: silent == Some(SIDES[at]),
             };
             lane.enter(&way).map_or(0, |line| line + 1)
         };

@@ -14,6 +14,7 @@ mod fragments;
 mod full_nat;
 mod hostile;
 mod icmp;
+mod lane;
 mod misses;
 mod modes;
 mod properties;

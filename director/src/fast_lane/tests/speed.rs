@@ -68,10 +68,9 @@ fn ns_a_packet() {
                     hop: (0, 1),
                     account: Account(1 + (n % 1_000) as u16),
                     news: News { seen_ms: 0, numbers: (7, 9) },
+                    clear: true,
                 };
-                let place = lane.enter(&way);
-                place.iter().for_each(|place| lane.set_clear(*place));
-                entered += u32::from(place.is_some());
+                entered += u32::from(lane.enter(&way).is_some());
             }
         }
         assert!(entered > sessions / 100 * 199, "{entered} directions of {sessions} sessions");
