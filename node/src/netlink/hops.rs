@@ -120,7 +120,7 @@ pub fn compute(
         dst_mac: mac,
         mtu: mtu.unwrap_or(link.mtu).min(link.mtu).min(u32::from(u16::MAX)) as u16,
     };
-    let mut hops = Hops::default();
+    let (mut hops, mut on_link) = (Hops::default(), Vec::new());
     for (prefix, route) in best {
         let of = |via: &Via| links.iter().find(|link| link.index == via.ifindex);
         let ours = || route.via.iter().filter_map(|via| Some((of(via)?, via.gateway)));
@@ -153,12 +153,15 @@ pub fn compute(
                 neighbours.range((link.index, FIRST)..).take_while(|(on, _)| on.0 == link.index);
             for ((_, ip), neighbour) in there.filter(|((_, ip), _)| prefix.contains(*ip)) {
                 if let Some(mac) = neighbour.mac {
-                    hops.table.push((Prefix::host(*ip), Some(hop(link, mac, route.mtu))));
+                    on_link.push((prefix.length(), *ip, hop(link, mac, route.mtu)));
                 }
             }
         }
         hops.table.push((prefix, found.or(silent)));
     }
+    // A neighbour has interface and MTU of the longest route that puts it on a link.
+    on_link.sort_by_key(|(length, ..)| std::cmp::Reverse(*length));
+    hops.table.splice(..0, on_link.into_iter().map(|(_, ip, hop)| (Prefix::host(ip), Some(hop))));
     // Longest first; for the same prefix (an on-link neighbour with a host route) the first stays.
     hops.table.sort_by_key(|(prefix, _)| (std::cmp::Reverse(prefix.length()), *prefix));
     hops.table.dedup_by_key(|(prefix, _)| *prefix);
@@ -244,6 +247,16 @@ mod tests {
         let routes = [route("0.0.0.0/0", 100, via(3, Some("10.8.0.1"))), low];
         let hops = compute(&[LINK], &routes, &neighbours(Some(ROUTER)), &mut BTreeMap::new());
         assert_eq!(lookup(&hops, "192.0.2.1").unwrap().mtu, 1400);
+    }
+
+    #[test]
+    fn a_neighbour_has_the_mtu_of_its_longest_route() {
+        for longer in ["10.0.0.0/28", "10.0.0.1/32"] {
+            let narrow = RouteEntry { mtu: Some(1400), ..route(longer, 0, via(7, None)) };
+            let routes = [route("10.0.0.0/24", 0, via(7, None)), narrow];
+            let hops = compute(&[LINK], &routes, &neighbours(Some(ROUTER)), &mut BTreeMap::new());
+            assert_eq!(lookup(&hops, "10.0.0.1").unwrap().mtu, 1400, "{longer}");
+        }
     }
 
     #[test]

@@ -1,0 +1,128 @@
+//! Every mode with jumbo frames, on ways that become narrower in the middle of a transfer.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use holdfast_tests::agent::Agent;
+use holdfast_tests::answers::by_the_directors;
+use holdfast_tests::exchange::{Echo, Exchange};
+use holdfast_tests::service::listen_with;
+use holdfast_tests::takeover::Takeover;
+use holdfast_tests::{Lab, eventually, run};
+use serde_json::{Value, json};
+
+const SOON: Duration = Duration::from_secs(40);
+
+/// The modes, each with a port of its own.
+const MODES: [(&str, u16); 4] =
+    [("full-nat", 9000), ("dnat", DNAT), ("dsr-l2", 9002), ("dsr-tunnel", 9003)];
+const DNAT: u16 = 9001;
+
+struct Service {
+    name: String,
+    mode: &'static str,
+    vip: SocketAddr,
+    backend: SocketAddr,
+}
+
+/// One for each mode and family.
+fn services(lab: &Lab) -> Result<Vec<Service>> {
+    let mut all = Vec::new();
+    for (lan, six) in ["", "6"].into_iter().enumerate() {
+        for (n, (mode, port)) in MODES.into_iter().enumerate() {
+            let at = |place: String| anyhow::Ok(SocketAddr::new(lab.text(&place)?.parse()?, port));
+            let backend = match mode {
+                "dsr-l2" => at(format!("/backends/0/lan/{lan}"))?,
+                _ => at(format!("/backends/0/addr{six}"))?,
+            };
+            let vip = at(format!("/spare_vips{six}/{n}"))?;
+            all.push(Service { name: format!("{mode}{six}"), mode, vip, backend });
+        }
+    }
+    Ok(all)
+}
+
+/// A machine's route to an address, with what it has learnt of the way.
+fn route(lab: &Lab, netns: &str, to: IpAddr) -> Result<Value> {
+    let mut ip = lab.command_in(netns, "ip");
+    let text = run(ip.args(["-j", "route", "get", &to.to_string()]), SOON)?.ok()?;
+    Ok(serde_json::from_str::<Value>(&text)?[0].take())
+}
+
+/// From now on a machine sends no larger packets to an address.
+fn narrow(lab: &Lab, netns: &str, to: IpAddr, mtu: u64) -> Result<()> {
+    let route = route(lab, netns, to)?;
+    let mut ip = lab.command_in(netns, "ip");
+    ip.args(["route", "replace", &to.to_string(), "mtu", "lock", &mtu.to_string()]);
+    ip.args(["dev", route["dev"].as_str().context("a route has an interface")?]);
+    ip.args(route["gateway"].as_str().iter().flat_map(|gateway| ["via", gateway]));
+    run(&mut ip, SOON)?.ok().map(|_| ())
+}
+
+fn goes_on(service: &Service, exchange: &Exchange) -> Result<()> {
+    let before = exchange.rounds();
+    eventually(&format!("{} goes on", service.name), SOON, || {
+        ensure!(exchange.rounds() > before + 3, "it stands still");
+        Ok(())
+    })
+}
+
+#[test]
+fn every_mode_outlives_a_way_that_narrows_and_its_director() -> Result<()> {
+    let lab = Lab::up_with(3, 1, 1, &["--families", "both", "--mtu", "9000"])?;
+    let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
+    let (router, services) = (lab.text("/routers/0/netns")?, services(&lab)?);
+    let (four, six) = (lab.text("/backends/0/addr")?, lab.text("/backends/0/addr6")?);
+    by_the_directors(&lab, &[&four, &six], DNAT)?;
+    let direct = || services.iter().filter(|service| service.mode.starts_with("dsr"));
+    let facts = direct().map(|Service { vip, mode, .. }| {
+        json!({ "address": vip.ip(), "protocol": "tcp", "port": vip.port(), "mode": mode })
+    });
+    let agent = Agent::start(&lab, &backend, &facts.collect::<Vec<_>>())?;
+    for address in services.iter().map(|s| s.backend).chain(direct().map(|s| s.vip)) {
+        Echo::start(&backend, address)?;
+    }
+    for Service { name, mode, vip, backend } in &services {
+        let (ip, port) = (vip.ip().to_string(), vip.port().to_string());
+        let options = ["--mode", mode, "--replicate-after", "0"];
+        listen_with(&lab, name, &ip, &port, &backend.to_string(), &options)?;
+    }
+    let mut takeover = Takeover::new(&lab);
+    let mut transfers = Vec::new();
+    for service in &services {
+        let exchange = takeover.exchange(&service.name, || Exchange::tcp(&client, service.vip))?;
+        goes_on(service, &exchange)?;
+        transfers.push((service, exchange));
+    }
+    // It would learn nothing if its packets had not been larger.
+    let client_learns = |service: &Service, exchange, mtu| {
+        eventually(&format!("the client of {} learns of {mtu}", service.name), SOON, || {
+            let route = route(&lab, &client, service.vip.ip())?;
+            ensure!(route["metrics"][0]["mtu"].as_u64().is_some_and(|is| is <= mtu), "{route}");
+            Ok(())
+        })?;
+        goes_on(service, exchange)
+    };
+
+    // Directors pass on what a router says. There is none on the way to a neighbour.
+    for (service, exchange) in transfers.iter().filter(|(service, _)| service.mode != "dsr-l2") {
+        narrow(&lab, &router, service.backend.ip(), 6_000)?;
+        client_learns(service, exchange, 6_000)?;
+    }
+    // They say so themselves.
+    for (service, exchange) in &transfers {
+        for director in lab.directors()? {
+            narrow(&lab, &director.netns, service.backend.ip(), 4_000)?;
+        }
+        client_learns(service, exchange, 4_000)?;
+    }
+    // Who has taken over tells the backend of the way back.
+    let killed = takeover.kill()?;
+    for (service, exchange) in transfers {
+        narrow(&lab, &router, exchange.client.ip(), 1_400)?;
+        killed.finish(&service.name, exchange)?;
+    }
+    drop(agent);
+    lab.down()
+}
