@@ -83,7 +83,7 @@ tests:
         exp_samples:
           - { labels: '{alertname="HoldfastListenerDown", severity="critical", cluster_id="a"}', value: 1 }
 
-  # b1 has lost the way back, b2 answers most, and b3 is known to be dead.
+  # b1 has lost the way back, b2 answers most, b3 is known to be dead, and b4 has had no client since it recovered.
   - name: HoldfastBackendUnheard
     interval: 15s
     input_series:
@@ -99,6 +99,8 @@ tests:
       - { series: 'holdfast_backend_failed_connections_total{job="holdfast", instance="d1", group="web", backend="b2", reason="unanswered"}', values: '0+5x50' }
       - { series: 'holdfast_backend_failed_connections_total{job="holdfast", instance="d1", group="old", backend="b3", reason="unanswered"}', values: '0+5x50' }
       - { series: 'holdfast_backend_healthy{job="holdfast", instance="d1", group="old", backend="b3"}', values: '0x50' }
+      - { series: 'holdfast_backend_failed_connections_total{job="holdfast", instance="d1", group="old", backend="b4", reason="unanswered"}', values: '0x10 50x39' }
+      - { series: 'holdfast_backend_healthy{job="holdfast", instance="d1", group="old", backend="b4"}', values: '1x8 0x4 1x36' }
     promql_expr_test:
       - { expr: 'ALERTS{alertname="HoldfastBackendUnheard", alertstate="firing"}', eval_time: 6m }
       - expr: ALERTS{alertname="HoldfastBackendUnheard", alertstate="firing"}

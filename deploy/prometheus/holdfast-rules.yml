@@ -52,7 +52,8 @@ groups:
               * on (job, instance) group_left (cluster_id) holdfast_cluster_info
           ) > 0
           unless max by (cluster_id, group, backend) (
-            holdfast_backend_healthy * on (job, instance) group_left (cluster_id) holdfast_cluster_info
+            min_over_time(holdfast_backend_healthy[6m])
+              * on (job, instance) group_left (cluster_id) holdfast_cluster_info
           ) == 0
         for: 1m
         labels:
