@@ -298,7 +298,7 @@ async fn start_forwarder(
         // The cluster may know of an earlier start only.
         first.ports().set_incarnation(incarnation);
         sessions.configure(first.configured());
-        node.kept.pass_on(&sessions);
+        node.kept.pass_on(&sessions, incarnation > 1);
         let beats = match &node.guard {
             Some(guard) => (1..=usize::from(spec.workers)).map(|n| guard.page().beat(n)).collect(),
             None => Vec::new(),

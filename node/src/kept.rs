@@ -92,12 +92,19 @@ impl Kept {
         let _ = sd_notify::notify(&[FdStoreRemove, FdName(item.name())]);
     }
 
-    /// Takes over what the former process knew, and has the table's own memory kept from now on.
-    pub fn pass_on(&self, table: &SessionTable) {
+    /// Takes over what the former process knew, and has the table's own memory kept from now on. `restarted`: this
+    /// director has run before.
+    pub fn pass_on(&self, table: &SessionTable, restarted: bool) {
         let former = self.take(Item::Sessions).map(Former::open);
         let taken = former.map(|former| table.take_over(&former?, mono_ms()));
         match taken {
-            None => tracing::debug!("no memory of a former process"),
+            None if restarted => tracing::info!(
+                "a plain restart: the former daemon handed nothing over, so only replicated \
+                 sessions go on. That is so after a stop or a reboot, without systemd, and in an \
+                 upgrade from a release without a fast lane: drain such directors before you \
+                 restart them"
+            ),
+            None => {}
             Some(Ok(0)) => tracing::info!("the former process knew no session that others do not"),
             Some(Ok(sessions)) => {
                 tracing::info!(sessions, "took over what only the former process knew");

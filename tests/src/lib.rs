@@ -22,4 +22,4 @@ pub mod web;
 
 pub use lab::{Director, Lab, folder};
 pub use netns::within;
-pub use run::{Background, Finished, binary, eventually, run, script};
+pub use run::{Background, Finished, binary, eventually, older_release, run, script};

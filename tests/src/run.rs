@@ -26,6 +26,12 @@ pub fn binary(name: &str) -> PathBuf {
     path
 }
 
+/// The folder with the programs of the release that upgrades are tested with.
+pub fn older_release() -> Result<String> {
+    std::env::var("HOLDFAST_OLD_BIN")
+        .context("HOLDFAST_OLD_BIN names no folder; `tests/older-release.sh target` makes one")
+}
+
 /// How long it may take to write a program.
 const WRITING: Duration = Duration::from_secs(30);
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::exchange::{Echo, Exchange};
 use holdfast_tests::manager::Manager;
-use holdfast_tests::service::listen;
-use holdfast_tests::{Background, Director, Lab, binary, eventually, run, web};
+use holdfast_tests::service::{carrier, listen};
+use holdfast_tests::{Background, Director, Lab, binary, eventually, older_release, run, web};
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -104,6 +104,34 @@ fn an_exchange_goes_on_without_a_daemon() -> Result<()> {
     exchange.finish()?;
     drop(daemon);
     drop(manager);
+    lab.down()
+}
+
+/// The first release hands nothing over, so what goes on comes from the store.
+#[test]
+fn an_upgrade_from_a_release_without_a_lane_is_a_plain_restart_and_says_so() -> Result<()> {
+    let older = older_release()?;
+    let guard = Path::new(&older).join("holdfast-guard");
+    let lab = Lab::up_guarded(1, 1, 1, &["--older-bin-dir", &older], &guard)?;
+    let director = lab.directors()?.remove(0);
+    let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
+    let (vip, addr) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
+    let _echo = Echo::start(&backend, format!("{addr}:7007").parse()?)?;
+    listen(&lab, "kept", &vip, "7", &format!("{addr}:7007"))?;
+    ensure!(lab.ask(&director, &["status"])?["fast_lane"].is_null(), "that release has a lane");
+    let to = format!("{vip}:7").parse()?;
+    let exchange = eventually("it connects", SOON, || Exchange::tcp(&client, to))?;
+    eventually("it is replicated", SOON, || carrier(&lab, &exchange.client.to_string()))?;
+
+    let mut daemon = replace(&lab, &director, None)?;
+    daemon.line(SOON, |line| line.contains("a plain restart").then_some(()))?;
+    eventually("it goes on, in the lane", SOON, || {
+        let lane = &lab.ask(&director, &["status"])?["fast_lane"];
+        ensure!(lane["packets"].as_u64() > Some(50), "{lane}");
+        Ok(())
+    })?;
+    exchange.finish()?;
+    drop(daemon);
     lab.down()
 }
 

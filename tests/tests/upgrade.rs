@@ -4,15 +4,14 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use holdfast_tests::{binary, run};
+use holdfast_tests::{binary, older_release, run};
 use serde_json::Value;
 
 const DEADLINE: Duration = Duration::from_secs(400);
 
 #[test]
 fn an_upgrade_and_the_way_back_cost_no_connection() -> Result<()> {
-    let older = std::env::var("HOLDFAST_OLD_BIN")
-        .context("HOLDFAST_OLD_BIN names no folder; `tests/older-release.sh target` makes one")?;
+    let older = older_release()?;
     let chaos = binary("holdfast-chaos");
     let dir = tempfile::tempdir()?;
     let path = dir.path().join("report.json");
