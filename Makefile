@@ -79,6 +79,10 @@ build: cargo ## Build all binaries
 	@$(SUDO) deploy/packages.sh build
 	@$(BUILD)
 
+.PHONY: dist
+dist: build ## Pack the programs, without debug information, and deploy/ into an archive named after the commit
+	@deploy/dist.sh $(BIN) $(TARGET_DIR)/holdfast-$(COMMIT).tar.gz
+
 .PHONY: demo
 demo: lab-packages build ## Raise the lab, run the cluster through its faults on real traffic, print what survived
 	$(if $(watched),@$(SUDO) deploy/packages.sh watch)

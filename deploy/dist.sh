@@ -1,0 +1,18 @@
+#!/usr/bin/env bash
+# Packs what directors and backends need, laid out as in a checkout.
+#
+# Usage: deploy/dist.sh BINARIES ARCHIVE.tar.gz
+set -euo pipefail
+archive=$(realpath "${2:?usage: deploy/dist.sh BINARIES ARCHIVE.tar.gz}")
+name=$(basename "$archive" .tar.gz)
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+mkdir -p "$work/$name/target/release"
+for program in holdfast holdfastd holdfast-guard holdfast-backend; do
+    # Symbols stay, for backtraces and profiles.
+    strip --strip-debug -o "$work/$name/target/release/$program" "$1/$program"
+done
+cp -r "$(dirname "$0")"/../{deploy,docs,README.md,LICENSE,LICENSES} "$work/$name"
+tar czf "$work/archive" -C "$work" --owner=0 --group=0 "$name"
+mv "$work/archive" "$archive"
+echo "$archive"

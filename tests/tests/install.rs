@@ -1,0 +1,32 @@
+//! The archive of `make dist`, installed as the manual says.
+
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use holdfast_tests::{binary, run};
+
+#[test]
+fn the_archive_installs_the_programs_that_its_units_start() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let call = |command: &mut Command| {
+        let command = command.current_dir(dir.path()).env_remove("CARGO_TARGET_DIR");
+        run(command, Duration::from_secs(120))?.ok()
+    };
+    let built = binary("holdfastd");
+    let mut dist = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/dist.sh"));
+    call(dist.arg(built.parent().context("it is in a folder")?).arg("holdfast-1.tar.gz"))?;
+    call(Command::new("tar").args(["xf", "holdfast-1.tar.gz"]))?;
+    let root = dir.path().join("a root");
+    call(Command::new(dir.path().join("holdfast-1/deploy/install.sh")).env("DESTDIR", &root))?;
+
+    for unit in ["holdfastd", "holdfast-rules"] {
+        let text =
+            std::fs::read_to_string(root.join(format!("etc/systemd/system/{unit}.service")))?;
+        let start = text.split_whitespace().find_map(|word| word.strip_prefix("ExecStart=/"));
+        let program = root.join(start.context("a unit starts something")?);
+        call(Command::new(&program).arg("--version"))?;
+        ensure!(program.with_file_name("holdfast-guard").exists(), "the guard is missing");
+    }
+    call(Command::new(root.join("usr/local/bin/holdfast")).arg("--version")).map(|_| ())
+}
