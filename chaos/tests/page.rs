@@ -394,6 +394,6 @@ fn what_is_no_report_is_refused() {
     let refused = Command::new(CHAOS).arg("html").arg(&file).output().unwrap();
     assert!(!refused.status.success());
     let said = String::from_utf8_lossy(&refused.stderr);
-    assert!(said.contains("report.json is no report of a run"), "{said}");
+    assert!(said.contains("report.json is not a report of a run"), "{said}");
     assert!(!dir.path().join("report.html").exists());
 }

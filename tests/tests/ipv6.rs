@@ -28,6 +28,7 @@ fn both_families_reach_both_and_outlive_their_director() -> Result<()> {
         ("six-six", address("/spare_vips6/0")?, six),
         ("six-four", address("/spare_vips6/1")?, four),
         ("four-six", address("/spare_vips/0")?, six),
+        ("four-four", address("/spare_vips/1")?, four),
     ];
     let mut takeover = Takeover::new(&lab);
     let mut exchanges = Vec::new();

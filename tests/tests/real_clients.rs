@@ -119,7 +119,8 @@ fn ssh_curl_and_iperf3_outlive_their_director() -> Result<()> {
         "-t",
         "14",
         "-b",
-        "40M",
+        "20M",
+        "--bidir",
         "--forceflush",
     ]))?;
 

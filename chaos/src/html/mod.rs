@@ -28,7 +28,7 @@ use crate::scenario::table::word;
 pub fn of_file(report: &Path, to: Option<&Path>) -> Result<PathBuf> {
     let name = report.display();
     let json = std::fs::read_to_string(report).with_context(|| format!("reading {name}"))?;
-    let no_report = || format!("{name} is no report of a run");
+    let no_report = || format!("{name} is not a report of a run");
     let read: serde_json::Value = serde_json::from_str(&json).with_context(no_report)?;
     let html = if read.get("runs").is_some() {
         let mut matrix = serde_json::from_value(read).with_context(no_report)?;

@@ -15,7 +15,7 @@ pub fn of_files(files: &[PathBuf]) -> Result<String> {
     let read = |file: &PathBuf| -> Result<Report> {
         let name = file.display();
         let text = std::fs::read_to_string(file).with_context(|| format!("reading {name}"))?;
-        serde_json::from_str(&text).with_context(|| format!("{name} is no report of a run"))
+        serde_json::from_str(&text).with_context(|| format!("{name} is not a report of a run"))
     };
     Ok(render(&files.iter().map(read).collect::<Result<Vec<Report>>>()?))
 }

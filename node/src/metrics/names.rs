@@ -81,8 +81,9 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         Counter,
         &["reason"],
         "Times the guard let go of the routes, by reason: `command` (an orderly stop), and those that \
-         deserve a look: `stalled` (the daemon found that it had not run), `daemon-died`, \
-         `control-silent`, `worker-silent`, `guard-failed`.",
+         deserve a look: `stalled` (the daemon found that it had not run), \
+         `control-silent`, `worker-silent`, `guard-failed`. `daemon-died` stays 0, because the count \
+         dies with the daemon: the alert `HoldfastRestarted` reports crashes.",
     ),
     (
         "holdfast_stalls_total",

@@ -4,6 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use etherparse::IpNumber;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 
 use crate::support::client::{Answer, Connection, Port};
 use crate::support::server::{DUAL_PORT, IPV4_PORT};
@@ -245,4 +247,68 @@ fn congestion_outside_is_told_inside() {
             (world.counter("tunnel_refused.malformed") == n as u64 + 1).then_some(())
         });
     }
+}
+
+/// The verifier keeps the programs within a packet; this shows that they believe the right bytes of it.
+#[test]
+fn random_options_name_a_client_only_by_a_whole_toa() {
+    let mut world = World::new();
+    world.start();
+    world.serve();
+    let (mut port, mut random) = (world.port(), StdRng::seed_from_u64(1));
+    for number in 6000..6300 {
+        // Options of a kind that the kernel passes over. What looks like a TOA within them is none.
+        let mut options = Vec::new();
+        for _ in 0..random.random_range(0..4) {
+            let length = random.random_range(2..=10);
+            options.extend([99, length]);
+            options.extend((2..length).map(|_| [254, 8, 1, 0, 20][random.random_range(0..5)]));
+        }
+        let kept = if random.random() { TOA4.len() } else { random.random_range(0..TOA4.len()) };
+        options.extend(&TOA4[..kept]);
+        options.splice(..0, vec![1; options.len().next_multiple_of(4) - options.len()]);
+
+        let lip = at("10.50.0.1", number);
+        let text = seen(&mut port, lip, at(BACKEND4, IPV4_PORT), &options);
+        let client = if kept == TOA4.len() { at(CLIENT4, 12346) } else { lip };
+        assert!(text.starts_with(&format!("accept={client};")), "{options:?}: {text}");
+    }
+}
+
+#[test]
+fn damaged_tunnel_packets_of_strangers_stay_packed_and_those_of_directors_do_no_harm() {
+    let mut world = World::new();
+    world.start();
+    world.serve();
+    let mut random = StdRng::seed_from_u64(2);
+    let mut send_damaged = |strangers: bool| {
+        let mut port = world.port();
+        for _ in 0..10_000 {
+            let (director, to, client, vip) = families()[random.random_range(0..4)];
+            let (stranger, outer) = if to.is_ipv4() { ("10.2.0.9", 20) } else { ("fd51::1", 40) };
+            let from = if strangers { ip(stranger) } else { director };
+            let inner = datagram((ip(client), 7000), (ip(vip), DUAL_PORT), b"?");
+            let kind = KINDS[random.random_range(0..KINDS.len())];
+            let mut packet = wrap(kind, from, to, random.random(), &inner);
+            for _ in 0..random.random_range(1..4) {
+                let at = random.random_range(outer..packet.len());
+                packet[at] = random.random();
+            }
+            packet.truncate(random.random_range(outer..4 * packet.len()));
+            port.send(&packet);
+        }
+    };
+    let unpacked =
+        || ["ipip", "gre", "gue"].map(|kind| world.counter(&format!("tunnel_packets.{kind}")));
+    send_damaged(true);
+    assert_eq!(unpacked(), [0; 3]);
+    send_damaged(false);
+    for reason in ["not_director", "not_vip", "malformed"] {
+        assert!(world.counter(&format!("tunnel_refused.{reason}")) > 0, "{reason}");
+    }
+    let mut port = world.port();
+    let tunnel = |packet: Vec<u8>| wrap(Kind::Gre, ip(DIRECTOR4), ip(BACKEND4), 0, &packet);
+    let (client, server) = (at(CLIENT4, 7001), at(VIP4, IPV4_PORT));
+    let text = Connection::open(&mut port, &tunnel, client, server, &[]).ask(&mut port, &tunnel);
+    assert!(text.starts_with(&format!("accept={client};")), "{text}");
 }
