@@ -54,3 +54,10 @@ pub fn client_of(lab: &Lab, netns: &str, vip: &str, port: u16) -> Result<String>
     let line = text.lines().next().with_context(|| format!("no connection to {vip}:{port}"))?;
     Ok(line.split_whitespace().nth(2).with_context(|| format!("ss says {line}"))?.to_owned())
 }
+
+/// What a director has counted so far.
+pub fn counted(lab: &Lab, router: &str, metrics: &str, of: &str) -> Result<u64> {
+    let text = run(lab.command_in(router, "curl").args(["-sS", "--fail", metrics]), SOON)?.ok()?;
+    let value = text.lines().find_map(|line| line.strip_prefix(of));
+    Ok(value.with_context(|| format!("no {of}"))?.trim().parse()?)
+}

@@ -7,11 +7,13 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use etherparse::PacketBuilder;
 use holdfast_tests::exchange::{Echo, Exchange};
-use holdfast_tests::service::listen;
+use holdfast_tests::service::{carrier, counted, listen};
 use holdfast_tests::{Lab, eventually, run, within};
 use rustix::net::{AddressFamily, SendFlags, SocketType, ipproto, sendto, socket};
 
 const SOON: Duration = Duration::from_secs(90);
+
+const GAVE_WAY: &str = r#"holdfast_session_events_total{event="gave_way"}"#;
 
 /// Where the flood seems to come from.
 const MADE_UP: Ipv4Addr = Ipv4Addr::new(100, 64, 0, 0);
@@ -41,26 +43,33 @@ fn clients_are_served_and_a_director_is_drained_during_a_flood() -> Result<()> {
     let server = SocketAddr::new(lab.text("/backends/0/addr")?.parse()?, 7007);
     let _echo = Echo::start(&backend, server)?;
     listen(&lab, "flooded", &vip.ip().to_string(), "7", &server.to_string())?;
-    let mut ip = lab.command_in(&lab.text("/routers/0/netns")?, "ip");
+    let router = lab.text("/routers/0/netns")?;
+    let mut ip = lab.command_in(&router, "ip");
     run(ip.args(["route", "add", "blackhole", &format!("{MADE_UP}/10")]), SOON)?.ok()?;
     let connect = || Exchange::tcp(&client, vip.into());
-    let held = (0..4).map(|_| eventually("it connects", SOON, connect));
-    let held = held.collect::<Result<Vec<_>>>()?;
+    let held = eventually("it connects", SOON, connect)?;
+    let its_director = || carrier(&lab, &held.client.to_string());
+    let director = eventually("it is replicated", SOON, its_director)?;
 
     let (flooding, until) = channel();
     let netns = client.clone();
     let flooder = std::thread::spawn(move || flood(&netns, vip, &until));
-    let directors = lab.directors()?;
-    eventually("the status names the flood", SOON, || {
-        let status = lab.ask(&directors[0], &["status"])?;
+    eventually("there is no more room for half-open sessions", SOON, || {
+        ensure!(!flooder.is_finished(), "the flood could not be sent");
+        ensure!(counted(&lab, &router, &director.metrics, GAVE_WAY)? > 0, "none gave way");
+        let status = lab.ask(&director, &["status"])?;
         ensure!(status.to_string().contains("a flood of SYNs"), "{}", status["warnings"]);
         Ok(())
     })?;
     let newcomers = || (0..50).try_for_each(|_| connect()?.finish());
     newcomers()?;
-    lab.holdfast(&directors[0], &["node", "drain", &directors[1].id])?.ok()?;
+    lab.holdfast(&director, &["node", "drain", &director.id])?.ok()?;
     newcomers()?;
-    held.into_iter().try_for_each(Exchange::finish)?;
+    eventually("the connection goes on at the other director", SOON, || {
+        ensure!(its_director()?.id != director.id, "it has not moved");
+        Ok(())
+    })?;
+    held.finish()?;
     drop(flooding);
     flooder.join().expect("no panic")?;
     lab.down()

@@ -7,19 +7,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::exchange::{Echo, Exchange};
-use holdfast_tests::service::listen_with;
+use holdfast_tests::service::{counted, listen_with};
 use holdfast_tests::{Lab, eventually, run};
 
 const SOON: Duration = Duration::from_secs(20);
 const PORT: u16 = 9000;
 const DATAGRAM: usize = 4_000;
-
-/// What a director has counted so far.
-fn counted(lab: &Lab, router: &str, metrics: &str, of: &str) -> Result<u64> {
-    let text = run(lab.command_in(router, "curl").args(["-sS", "--fail", metrics]), SOON)?.ok()?;
-    let value = text.lines().find_map(|line| line.strip_prefix(of));
-    Ok(value.with_context(|| format!("no {of}"))?.trim().parse()?)
-}
 
 /// Has the router send first fragments for a VIP to one of its directors, and the others to the other one.
 fn divide(lab: &Lab, router: &str, vip: IpAddr) -> Result<()> {

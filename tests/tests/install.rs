@@ -10,8 +10,7 @@ use holdfast_tests::{binary, run};
 fn the_archive_installs_the_programs_that_its_units_start() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let call = |command: &mut Command| {
-        let command = command.current_dir(dir.path()).env_remove("CARGO_TARGET_DIR");
-        run(command, Duration::from_secs(120))?.ok()
+        run(command.current_dir(dir.path()), Duration::from_secs(120))?.ok()
     };
     let built = binary("holdfastd");
     let mut dist = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/dist.sh"));

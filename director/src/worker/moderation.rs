@@ -4,6 +4,8 @@
 //! right for a single packet. Under load it keeps batches small and switches many, so the worker waits for its turn
 //! instead. On an idle processor it runs at once either way.
 
+use crate::core::BATCH;
+
 /// For so long the load is watched before each decision.
 const WINDOW_NS: u64 = 100_000_000;
 
@@ -16,10 +18,17 @@ const LEAST_BATCH: u64 = 3;
 /// The receive ring has to hold what comes in a hundredth of a second, which is some turns of a scheduler.
 const MOST_RINGS_A_SECOND: u64 = 100;
 
+/// For so long nothing gathers after the ring was half full: the rate of what was received does not show bursts, nor
+/// what was dropped.
+const WARY_NS: u64 = 10_000_000_000;
+
 /// Watches a worker's load.
-#[derive(Debug)]
+#[derive(Default, Debug)]
 pub(crate) struct Moderation {
-    most_rate: u64,
+    ring: u64,
+    /// Packets of the full batches that came in a row.
+    backlog: u64,
+    wary_until_ns: u64,
     since_ns: u64,
     packets: u64,
     waits: u64,
@@ -29,8 +38,7 @@ pub(crate) struct Moderation {
 impl Moderation {
     /// For a worker whose receive ring has so many entries.
     pub(crate) fn new(ring: u32) -> Moderation {
-        let most_rate = u64::from(ring) * MOST_RINGS_A_SECOND;
-        Moderation { most_rate, since_ns: 0, packets: 0, waits: 0, gathers: false }
+        Moderation { ring: ring.into(), ..Moderation::default() }
     }
 
     /// Notes a round; after one without packets the worker waits. Returns whether packets are to gather, if that changes.
@@ -38,14 +46,24 @@ impl Moderation {
     pub(crate) fn round(&mut self, now_ns: u64, received: usize) -> Option<bool> {
         self.packets += received as u64;
         self.waits += u64::from(received == 0);
+        self.backlog = if received < BATCH { 0 } else { self.backlog + received as u64 };
+        if self.backlog >= self.ring / 2 {
+            self.wary_until_ns = now_ns + WARY_NS;
+            return self.decide(false);
+        }
         let watched_ns = now_ns.saturating_sub(self.since_ns);
         if watched_ns < WINDOW_NS {
             return None;
         }
         let rate = self.packets.saturating_mul(1_000_000_000) / watched_ns;
-        let gathers = (LEAST_RATE..=self.most_rate).contains(&rate)
+        let gathers = (LEAST_RATE..=self.ring * MOST_RINGS_A_SECOND).contains(&rate)
+            && now_ns >= self.wary_until_ns
             && self.packets >= LEAST_BATCH * self.waits;
         (self.since_ns, self.packets, self.waits) = (now_ns, 0, 0);
+        self.decide(gathers)
+    }
+
+    fn decide(&mut self, gathers: bool) -> Option<bool> {
         (std::mem::replace(&mut self.gathers, gathers) != gathers).then_some(gathers)
     }
 }
@@ -75,6 +93,14 @@ mod tests {
     #[test]
     fn few_packets_and_dialogues_never_wait() {
         assert!(decisions(&[(500, 10), (40_000, 1)]).is_empty());
+    }
+
+    #[test]
+    fn a_worker_that_finds_its_ring_full_preempts_again_for_a_while() {
+        let mut loads = vec![(5_000, 10), (80, 2048), (5_000, 10)];
+        assert_eq!(decisions(&loads), [true, false]);
+        loads.extend([(5_000, 10); 10]);
+        assert_eq!(decisions(&loads), [true, false, true]);
     }
 
     #[test]
