@@ -164,7 +164,8 @@ mod tests {
         let (record, file) = sealed();
         assert_eq!(open(&file, SECRET).unwrap(), record);
         let shows = |text: &[u8]| file.windows(text.len()).any(|w| w == text);
-        assert!(!shows(b"certificate") && !shows(b"d1"));
+        // Long texts only: random bytes have any short one now and then.
+        assert!(!shows(b"certificate") && !shows(record.cluster.cluster_id.as_bytes()));
         assert_ne!(file, seal_with(&record, SECRET, 10).unwrap(), "salt and nonce are new");
         assert_eq!(seal(&record, "short").unwrap_err(), BackupError::Short);
         assert_eq!(open(&seal(&record, SECRET).unwrap(), SECRET).unwrap(), record);
