@@ -314,6 +314,8 @@ impl Core {
                 session.note_foreign_syn(at.now_ms);
                 if flags.has(SessionFlags::PREFACED) {
                     self.openings.note(key, segment.seq);
+                }
+                if wishes {
                     self.table.pause_lane(slot);
                 }
             }

@@ -42,7 +42,8 @@ impl Core {
         let (key, reply) = (session.key(), session.reply());
         let allows = |l: &ListenerEntry| {
             let tells = l.options.client_address == ClientAddress::Toa;
-            l.options.fast_lane && !(tells && may_need_address(&session))
+            l.options.fast_lane
+                && !(tells && (may_need_address(&session) || session.had_foreign_syn()))
         };
         // The data of another connection need a header of their own.
         let may_begin_anew =

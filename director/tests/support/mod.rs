@@ -249,6 +249,10 @@ impl Lab {
     /// Packets in, in one batch. Each lies in a chunk with room around it.
     pub fn batch(&mut self, packets: &[Vec<u8>]) -> Vec<(Verdict, Vec<u8>)> {
         const HEADROOM: usize = 100;
+        // A test may have replaced the tables.
+        if let Some(lane) = self.table.lane() {
+            lane.prepare(&self.tables);
+        }
         let mut chunks: Vec<Vec<u8>> = packets
             .iter()
             .map(|packet| {
