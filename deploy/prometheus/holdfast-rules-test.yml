@@ -270,6 +270,19 @@ tests:
         exp_samples:
           - { labels: '{alertname="HoldfastHalfOpenSessions", severity="warning", instance="d1"}', value: 1 }
 
+  - name: half-open sessions give way for want of ports
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_half_open_sessions{job="holdfast", instance="d1"}', values: '300x30' }
+      - { series: 'holdfast_half_open_capacity{job="holdfast", instance="d1"}', values: '1000x30' }
+      - { series: 'holdfast_session_events_total{job="holdfast", instance="d1", event="gave_way"}', values: '7x8 9+9x20' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: *firing
+        eval_time: 4m
+        exp_samples:
+          - { labels: '{alertname="HoldfastHalfOpenSessions", severity="warning", instance="d1"}', value: 1 }
+
   - name: HoldfastNoLocalPorts
     interval: 15s
     input_series:

@@ -156,11 +156,14 @@ groups:
           summary: "{{ $labels.instance }} holds nine tenths of the sessions it can (`max-sessions`)."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastsessionsnearlimit
       - alert: HoldfastHalfOpenSessions
-        expr: holdfast_half_open_sessions > 0.5 * holdfast_half_open_capacity
+        expr: |
+          holdfast_half_open_sessions > 0.5 * holdfast_half_open_capacity
+          or holdfast_half_open_sessions
+            and ignoring (event) increase(holdfast_session_events_total{event="gave_way"}[1m]) > 0
         labels:
           severity: warning
         annotations:
-          summary: "Half of the room for half-open sessions of {{ $labels.instance }} is taken, probably by a flood of SYNs; when it is full, clients that answer slowly may be kept out."
+          summary: "Room or ports for half-open sessions run short at {{ $labels.instance }}, probably in a flood of SYNs; clients that answer slowly may be kept out."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfasthalfopensessions
       - alert: HoldfastNoLocalPorts
         expr: rate(holdfast_dropped_packets_total{reason="no_free_port"}[1m]) > 0

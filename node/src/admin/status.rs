@@ -48,7 +48,7 @@ fn of(node: &Node) -> Status {
     }
     warnings.extend(besides(&announced));
     let table = node.forwarder.get().map(|forwarder| forwarder.sessions().stats());
-    warnings.extend(table.and_then(|table| pressure(table.half_open, table.max_half_open)));
+    warnings.extend(table.and_then(|t| pressure(t.half_open, t.max_half_open, t.gave_way)));
     warnings.extend(node.unanswered.lock().iter().cloned());
     warnings.extend(node.cluster().iter().flat_map(|c| config::too_narrow(node, &c.spec)));
     let disowned = node.store.disowned();
@@ -84,11 +84,13 @@ fn of(node: &Node) -> Status {
 }
 
 /// Says so when many sessions wait for their client: a flood of SYNs, or backends that do not answer.
-fn pressure(half_open: u32, most: u32) -> Option<String> {
-    (half_open >= most.div_ceil(2)).then(|| {
+fn pressure(half_open: u32, most: u32, gave_way: u64) -> Option<String> {
+    // With few backends their ports run short long before a large table does.
+    let crowded = gave_way > 0 && half_open >= 10_000;
+    (crowded || half_open >= most.div_ceil(2)).then(|| {
         format!(
             "{half_open} of at most {most} half-open sessions: a flood of SYNs, or backends that do not answer; \
-             beyond that, new sessions replace the oldest that no client has confirmed"
+             when room or ports run short, new sessions replace the oldest that no client has confirmed"
         )
     })
 }
@@ -272,7 +274,9 @@ mod tests {
 
     #[test]
     fn many_half_open_sessions_are_a_warning() {
-        assert_eq!(pressure(49, 100), None);
-        assert!(pressure(50, 100).unwrap().starts_with("50 of at most 100 half-open sessions"));
+        assert_eq!(pressure(49, 100, 7), None);
+        assert_eq!(pressure(90_000, 250_000, 0), None);
+        assert!(pressure(90_000, 250_000, 7).is_some());
+        assert!(pressure(50, 100, 0).unwrap().starts_with("50 of at most 100 half-open sessions"));
     }
 }

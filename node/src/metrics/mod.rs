@@ -6,6 +6,7 @@
 
 mod accounts;
 pub mod collect;
+mod connections;
 pub mod names;
 pub mod reference;
 pub mod scrape;

@@ -35,9 +35,7 @@ pub async fn run(listener: TcpListener, node: Arc<Node>) {
     let process = ProcessCollector::new(std::process::id() as i32, "holdfast");
     let exporter = Arc::new(Exporter { node, process, permits: Semaphore::new(CONCURRENT) });
     let router = Router::new().route("/metrics", get(metrics)).with_state(exporter);
-    if let Err(error) = axum::serve(listener, router).await {
-        tracing::error!(%error, "the metrics server has ended");
-    }
+    super::connections::serve(listener, router, std::time::Duration::from_secs(60)).await;
 }
 
 async fn metrics(State(exporter): State<Arc<Exporter>>) -> Response {
