@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use holdfast_schema::bucket::ShardSet;
 use holdfast_schema::config::NodeSpec;
 use holdfast_state_store::{Phase, Store, StoreConfig};
 use parking_lot::Mutex;
@@ -342,12 +343,12 @@ async fn start_forwarder(
     Ok(())
 }
 
-/// Gives the others what only this director knows. A quorum that is missing may come: when directors are
-/// restarted one after the other, shards elect leaders.
+/// Gives the store what only this director knows: for the others, or for the next daemon of one that is alone. A quorum
+/// that is missing may come while others live: when directors are restarted one after the other, shards elect leaders.
 async fn replicate_all(node: &Node) {
     node.leaving.store(true, Ordering::Release);
     let Some(forwarder) = node.forwarder.get() else { return };
-    if node.live_others().is_empty() {
+    if node.live_others().is_empty() && node.store.shards_with_quorum() == ShardSet::NONE {
         return;
     }
     let since_ms = mono_ms();

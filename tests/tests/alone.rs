@@ -1,6 +1,8 @@
 //! A director that is alone: nobody can take over from it, so its connections wait while its daemon is replaced.
 
 use std::fs;
+use std::io::{Read, Write};
+use std::net::{TcpStream, UdpSocket};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -8,7 +10,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::exchange::{Echo, Exchange};
 use holdfast_tests::manager::Manager;
-use holdfast_tests::service::{carrier, listen};
+use holdfast_tests::netns::within;
+use holdfast_tests::service::{carrier, listen, listen_with};
 use holdfast_tests::{Background, Director, Lab, binary, eventually, older_release, run, web};
 
 const SOON: Duration = Duration::from_secs(60);
@@ -135,8 +138,61 @@ fn an_upgrade_from_a_release_without_a_lane_is_a_plain_restart_and_says_so() -> 
     lab.down()
 }
 
+/// A stop leaves the next daemon nothing but the store, so the daemon writes its young sessions there first.
+#[test]
+fn young_sessions_outlive_a_stop_and_a_start() -> Result<()> {
+    /// More than reach the store in passing, while a daemon stops.
+    const FLOWS: u16 = 20_000;
+
+    let lab = Lab::up(1, 1, 1)?;
+    let director = lab.directors()?.remove(0);
+    let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
+    let (vip, addr) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
+    let _echo = Echo::start(&backend, format!("{addr}:7007").parse()?)?;
+    for protocol in ["tcp", "udp"] {
+        let options = ["--protocol", protocol, "--replicate-after", "1h", "--idle-timeout", "2h"];
+        let name = format!("young-{protocol}");
+        listen_with(&lab, &name, &vip, "7", &format!("{addr}:7007"), &options)?;
+    }
+    // During a planned change every session is replicated at once.
+    lab.settled(&director, SOON)?;
+    let to = format!("{vip}:7").parse()?;
+    within(&client, || {
+        (1024..1024 + FLOWS).try_for_each(|port| {
+            let socket = UdpSocket::bind(("0.0.0.0", port))?;
+            socket.set_read_timeout(Some(Duration::from_secs(1)))?;
+            eventually("a datagram is answered", SOON, || {
+                socket.send_to(b"?", to)?;
+                Ok(socket.recv(&mut [0]).map(drop)?)
+            })
+        })
+    })?;
+    let exchange = eventually("it connects", SOON, || Exchange::tcp(&client, to))?;
+    let stored = || -> Result<u64> {
+        let status = lab.ask(&director, &["status"])?;
+        let groups = status["cluster"]["groups"].as_array().context("status names groups")?;
+        Ok(groups.iter().filter_map(|group| group["sessions"].as_u64()).sum())
+    };
+    assert_eq!(stored()?, 0, "all are young");
+
+    let daemon = replace(&lab, &director, None)?;
+    let found = stored()?;
+    ensure!(found > u64::from(FLOWS), "only {found} sessions are in the store");
+    let before = exchange.rounds();
+    eventually("it goes on", SOON, || {
+        ensure!(exchange.rounds() > before + 1, "not yet");
+        Ok(())
+    })?;
+    exchange.finish()?;
+    drop(daemon);
+    lab.down()
+}
+
 #[test]
 fn a_download_outlives_ten_daemons() -> Result<()> {
+    /// What the client reads at a time: more than its socket holds.
+    const PART: usize = 256 << 10;
+
     let lab = Lab::up(1, 1, 1)?;
     let director = lab.directors()?.remove(0);
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
@@ -144,36 +200,47 @@ fn a_download_outlives_ten_daemons() -> Result<()> {
     let www = lab.dir().join("www");
     fs::create_dir(&www)?;
     let file: Vec<u8> =
-        (0..6 << 20).map(|n: u32| (n.wrapping_mul(0x9e37_79b9) >> 24) as u8).collect();
+        (0..(2 * TIMES * PART) as u32).map(|n| (n.wrapping_mul(0x9e37_79b9) >> 24) as u8).collect();
     fs::write(www.join("large"), &file)?;
-    let _nginx = web::nginx(&lab, &backend, &www, &format!("{addr}:8081"), "limit_rate 256k;")?;
-    lab.holdfast(&director, &["group", "add", "files"])?.ok()?;
-    lab.holdfast(&director, &["backend", "add", "files", "b1", &format!("{addr}:8081")])?.ok()?;
-    let listener = ["listener", "add", "files", "--vip", &vip, "--port", "80"];
-    let rest = ["--protocol", "tcp", "--group", "files"];
-    lab.holdfast(&director, &[&listener[..], &rest].concat())?.ok()?;
+    let _nginx = web::nginx(&lab, &backend, &www, &format!("{addr}:8081"), "")?;
+    listen(&lab, "files", &vip, "80", &format!("{addr}:8081"))?;
 
-    let got = lab.dir().join("got");
-    let fetch = |file: &str| {
-        let mut curl = lab.command_in(&client, "curl");
-        curl.args(["-sS", "--fail", "--max-time", "180", "-o"]).arg(&got);
-        curl.arg(format!("http://{vip}/{file}"));
-        curl
-    };
-    fs::write(www.join("small"), "here")?;
-    eventually("files are served", SOON, || run(&mut fetch("small"), SOON)?.ok())?;
-    let mut curl = Background::start(&mut fetch("large"))?;
-    eventually("the download has begun", SOON, || {
-        ensure!(fs::metadata(&got)?.len() > 100_000, "not yet");
-        Ok(())
+    let to = format!("{vip}:80").parse()?;
+    let mut stream = eventually("it connects", SOON, || {
+        within(&client, || {
+            fs::write("/proc/sys/net/ipv4/tcp_rmem", "4096 65536 65536")?;
+            Ok(TcpStream::connect_timeout(&to, SOON)?)
+        })
     })?;
-    let mut daemon = None;
-    for _ in 0..TIMES {
-        daemon = Some(replace(&lab, &director, daemon)?);
+    stream.set_read_timeout(Some(SOON))?;
+    stream.write_all(b"GET /large HTTP/1.0\r\n\r\n")?;
+
+    // The client sets the pace, so every daemon carries some of the file, however slow the machine is.
+    let (mut got, mut daemon) = (Vec::new(), None);
+    for nth in 1..=TIMES {
+        let (next, meanwhile) = std::thread::scope(|scope| {
+            let reader = scope.spawn(|| read_slowly(&stream, PART));
+            (replace(&lab, &director, daemon.take()), reader.join().expect("no panic"))
+        });
+        daemon = Some(next?);
+        got.extend(meanwhile.with_context(|| format!("during replacement {nth}"))?);
+        let mut part = vec![0; PART];
+        stream.read_exact(&mut part).with_context(|| format!("after replacement {nth}"))?;
+        got.extend(part);
     }
-    ensure!(fs::metadata(&got)?.len() < file.len() as u64, "it was over before the last daemon");
-    assert_eq!(curl.wait(Duration::from_secs(120))?, 0, "curl failed");
-    assert!(fs::read(&got)? == file, "the download is damaged");
+    stream.read_to_end(&mut got).context("at the end")?;
+    let head = got.strip_suffix(&file[..]).context("the download is damaged")?;
+    ensure!(head.starts_with(b"HTTP/1.1 200") && head.ends_with(b"\r\n\r\n"), "a wrong header");
     drop(daemon);
     lab.down()
+}
+
+/// Reads 200 KiB a second, so that data are on their way when a daemon ends.
+fn read_slowly(mut stream: &TcpStream, len: usize) -> Result<Vec<u8>> {
+    let mut bytes = vec![0; len];
+    for piece in bytes.chunks_mut(2 << 10) {
+        stream.read_exact(piece)?;
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    Ok(bytes)
 }
