@@ -80,6 +80,8 @@ impl Core {
         meta: &Meta,
         (slot, side): (Slot, Side),
     ) -> Verdict {
+        // The packet that establishes a session needs thought, like the one that closes it.
+        let was_quiet = self.table.lane_standing(slot) != (false, false);
         let outcome = match &meta.content {
             Content::Transport(segment) => {
                 self.forward(at, frame, key, meta, segment, (slot, side))
@@ -94,8 +96,9 @@ impl Core {
                     self.table.accounts().reset(account, by);
                 }
                 let (may_enter, inside) = self.table.lane_standing(slot);
-                self.counters.add(Count::EstablishedByWorker, u64::from(may_enter || inside));
-                if inside || may_enter && self.table.is_worth_a_lane(slot) {
+                let plain = was_quiet && (may_enter || inside);
+                self.counters.add(Count::EstablishedByWorker, u64::from(plain));
+                if inside || may_enter && self.table.is_worth_a_lane(slot, key.protocol) {
                     self.keep_lane(at, (slot, side), inside);
                 }
                 Verdict::Transmit

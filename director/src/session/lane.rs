@@ -52,8 +52,8 @@ impl SessionTable {
     /// Whether a session that could be in the lane is worth entering, now that a worker has carried a packet of it: many
     /// UDP flows end with their first answer.
     #[inline]
-    pub(crate) fn is_worth_a_lane(&self, slot: Slot) -> bool {
-        self.record(slot).carried()
+    pub(crate) fn is_worth_a_lane(&self, slot: Slot, protocol: Protocol) -> bool {
+        protocol == Protocol::Tcp || self.record(slot).carried()
     }
 
     /// Enters a session, whose next hops are these by side. For workers only: they keep the slot from being used again

@@ -1,7 +1,10 @@
 //! When the XDP program begins to forward a session, as its model shows it.
 
+use holdfast_director::core::Count;
 use holdfast_director::fast_lane::Passage;
+use holdfast_schema::session::{SessionFlags, SessionSink};
 
+use super::misses::foreign;
 use super::support::packet::*;
 use super::support::*;
 
@@ -15,6 +18,7 @@ fn after_handshake(early: &[u8]) -> [Passage; 2] {
     lab.sent(&Packet::tcp(backend, local, SYN | ACK, 500, next).bytes());
     lab.sent(&Packet::tcp(client, vip, ACK, next, 501).bytes());
     lab.poll();
+    assert_eq!(lab.counters().count(Count::EstablishedByWorker), 0, "a handshake needs thought");
 
     let lane = lab.table.lane().unwrap();
     lane.follow(&lab.tables);
@@ -31,4 +35,23 @@ fn the_first_answer_of_a_backend_takes_the_lane() {
 #[test]
 fn an_answer_to_data_in_the_syn_is_not_overtaken() {
     assert_eq!(after_handshake(b"fast open"), [Passage::Up(Some(1)), Passage::Up(Some(2))]);
+}
+
+#[test]
+fn after_a_takeover_tcp_enters_with_its_first_packet_and_udp_with_its_second() {
+    for udp in [false, true] {
+        let (f, mut lab) = (foreign(44_000, udp), Lab::new());
+        let mut record = f.record.clone();
+        record.flags = record.flags.with(SessionFlags::ESTABLISHED);
+        lab.table.created(&record);
+        let packet = match udp {
+            true => Packet::udp(f.client, f.vip),
+            false => Packet::tcp(f.client, f.vip, ACK, 101, 501),
+        };
+        for expected in [!udp, true] {
+            lab.sent(&packet.bytes());
+            assert_eq!(lab.table.is_in_lane(&record.key), expected, "udp: {udp}");
+        }
+        assert_eq!(lab.counters().count(Count::EstablishedByWorker), 2);
+    }
 }
