@@ -11,6 +11,7 @@ use holdfast_state_store::{Phase, Store, StoreConfig};
 use parking_lot::Mutex;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use crate::announce::shell::Announcer;
 use crate::bird::BirdWatch;
@@ -35,8 +36,11 @@ use crate::{
 /// How long packets on the way are still forwarded after the withdrawal.
 const LINGER: Duration = Duration::from_millis(300);
 
-/// How long replicating the rest may take.
+/// How long replicating the rest may go on without progress.
 const REPLICATION: Duration = Duration::from_secs(1);
+
+/// How long it may take in all. Twice that must leave time for the rest of the unit's `TimeoutStopSec`.
+const LONGEST_REPLICATION: Duration = Duration::from_secs(5);
 
 /// How long the withdrawal may take to reach BIRD.
 const WITHDRAWAL: Duration = Duration::from_secs(2);
@@ -345,21 +349,26 @@ async fn start_forwarder(
 
 /// Gives the store what only this director knows: for the others, or for the next daemon of one that is alone. A quorum
 /// that is missing may come while others live: when directors are restarted one after the other, shards elect leaders.
-async fn replicate_all(node: &Node) {
+async fn replicate_all(node: &Node, longest: Duration) {
     node.leaving.store(true, Ordering::Release);
     let Some(forwarder) = node.forwarder.get() else { return };
     if node.live_others().is_empty() && node.store.shards_with_quorum() == ShardSet::NONE {
         return;
     }
     let since_ms = mono_ms();
-    let deadline = tokio::time::Instant::now() + REPLICATION;
+    let latest = Instant::now() + longest;
+    let (mut deadline, mut fewest) = (Instant::now() + REPLICATION, u64::MAX);
     loop {
         // Each look is a walk over the whole table.
         let table = forwarder.sessions().clone();
         let look = tokio::task::spawn_blocking(move || table.unreplicated_before(since_ms));
         match look.await {
             Ok(0) => break,
-            Ok(left) if tokio::time::Instant::now() >= deadline => {
+            Ok(left) if left < fewest && Instant::now() < latest => {
+                fewest = left;
+                deadline = latest.min(Instant::now() + REPLICATION);
+            }
+            Ok(left) if Instant::now() >= deadline => {
                 tracing::warn!(
                     left,
                     "sessions that only this director knew could not be replicated"
@@ -376,8 +385,7 @@ async fn replicate_all(node: &Node) {
     }
     // Of two directors one votes alone: what it has committed is nowhere else until the other one
     // has applied it.
-    let left = deadline.saturating_duration_since(tokio::time::Instant::now());
-    if let Err(error) = node.store.applied_everywhere(left).await {
+    if let Err(error) = node.store.applied_everywhere(REPLICATION).await {
         tracing::warn!(%error, "the others may not have all that this director knew");
     }
 }
@@ -389,7 +397,9 @@ async fn replicate_all(node: &Node) {
 async fn stop(node: &Arc<Node>, running: Running, well: bool) {
     tracing::info!("stopping");
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
-    replicate_all(node).await;
+    // One that has failed may be dropping the traffic that it still attracts.
+    let longest = if well { LONGEST_REPLICATION } else { REPLICATION };
+    replicate_all(node, longest).await;
     node.withdrawing.store(true, Ordering::Release);
     // The announcer's last act is the withdrawal. It must not hold up the end for ever.
     if let Some(announcer) = running.announcer {
@@ -403,7 +413,7 @@ async fn stop(node: &Arc<Node>, running: Running, well: bool) {
         if !node.guard.as_ref().is_some_and(|guard| guard.is_alone()) {
             tokio::time::sleep(LINGER).await;
         }
-        replicate_all(node).await;
+        replicate_all(node, longest).await;
         // What made it fail may be in the memory that the next process gets.
         if well {
             forwarder.sessions().end_in_order();
