@@ -22,7 +22,7 @@ const CONCURRENT: usize = 4;
 struct Exporter {
     node: Arc<Node>,
     process: ProcessCollector,
-    permits: Semaphore,
+    permits: Arc<Semaphore>,
 }
 
 /// Binds the address.
@@ -33,18 +33,21 @@ pub async fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
 /// Serves for ever.
 pub async fn run(listener: TcpListener, node: Arc<Node>) {
     let process = ProcessCollector::new(std::process::id() as i32, "holdfast");
-    let exporter = Arc::new(Exporter { node, process, permits: Semaphore::new(CONCURRENT) });
+    let exporter =
+        Arc::new(Exporter { node, process, permits: Arc::new(Semaphore::new(CONCURRENT)) });
     let router = Router::new().route("/metrics", get(metrics)).with_state(exporter);
     super::connections::serve(listener, router, std::time::Duration::from_secs(60)).await;
 }
 
 async fn metrics(State(exporter): State<Arc<Exporter>>) -> Response {
-    let Ok(_permit) = exporter.permits.try_acquire() else {
+    let Ok(permit) = exporter.permits.clone().try_acquire_owned() else {
         return (StatusCode::SERVICE_UNAVAILABLE, "too many scrapes\n").into_response();
     };
     let work = exporter.clone();
     // Counting ports walks over tables: not on an async task.
     let text = tokio::task::spawn_blocking(move || {
+        // The walk goes on when its client has hung up.
+        let _permit = permit;
         collect::scrape(&work.node).text(work.process.collect())
     });
     match text.await {
