@@ -27,6 +27,7 @@ test|bind9-dnsutils|dig|asks a name server behind the load balancer in the tests
 test|dnsmasq-base|dnsmasq|is that name server
 test|haproxy|haproxy|is a server that sees its clients in the tests, and is compared with in the benchmarks
 test|curl|curl|fetches through the load balancer in the tests
+test|git|git|checks out the first release for the upgrade tests
 test|iperf3|iperf3|streams through the load balancer in the tests
 test|openssh-client|ssh|holds a session through a crash in the tests
 test|openssh-server|/usr/sbin/sshd|is the other end of that session

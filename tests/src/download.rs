@@ -1,22 +1,26 @@
-//! Downloads with curl that take a while.
+//! Downloads that last until the test wants their end.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 
 use crate::lab::Lab;
-use crate::run::{Background, eventually, run};
-use crate::service::client_of;
+use crate::netns::within;
+use crate::run::run;
 
 const SOON: Duration = Duration::from_secs(20);
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// For nginx: what makes a download of [`random_file`] last for eight seconds.
-pub const PACE: &str = "limit_rate 4m;";
+/// A client reads so much after each pause. At that pace a [`random_file`] takes 80 s.
+const PIECE: u64 = 8 << 10;
+const PAUSE: Duration = Duration::from_millis(20);
 
 /// A folder with a file that no two tests share.
 pub fn random_file(lab: &Lab) -> Result<PathBuf> {
@@ -37,34 +41,45 @@ pub fn random_file(lab: &Lab) -> Result<PathBuf> {
 pub struct Download {
     /// The client's end.
     pub client: SocketAddr,
-    curl: Background,
-    got: PathBuf,
+    hurry: Sender<()>,
+    reader: JoinHandle<std::io::Result<Vec<u8>>>,
 }
 
 impl Download {
-    /// Begins one. There is no other from this namespace and this address.
-    pub fn start(lab: &Lab, netns: &str, from: SocketAddr) -> Result<Download> {
-        let got = lab.dir().join(format!("got-{}-{}", from.ip(), from.port()));
-        let mut command = lab.command_in(netns, "curl");
-        command.args(["-sS", "--fail", "-o"]).arg(&got).arg(format!("http://{from}/large"));
-        let curl = Background::start(&mut command)?;
-        let vip = match from {
-            SocketAddr::V4(v4) => v4.ip().to_string(),
-            SocketAddr::V6(v6) => format!("[{}]", v6.ip()),
-        };
-        let client = eventually("curl is connected", SOON, || {
-            let found = client_of(lab, netns, &vip, from.port())?;
-            // Something has come: it is more than a SYN that somebody took.
-            ensure!(fs::metadata(&got)?.len() > 0, "nothing has come yet");
-            Ok(found.parse()?)
-        })?;
-        Ok(Download { client, curl, got })
+    /// Asks a web server for the [`random_file`], and waits for the first bytes.
+    pub fn start(netns: &str, from: SocketAddr) -> Result<Download> {
+        let mut stream = within(netns, || Ok(TcpStream::connect_timeout(&from, SOON)?))?;
+        // A buffer that grew could take the whole file.
+        rustix::net::sockopt::set_socket_recv_buffer_size(&stream, 128 << 10)?;
+        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.write_all(b"GET /large HTTP/1.0\r\n\r\n")?;
+        let mut status = [0; 12];
+        stream.read_exact(&mut status)?;
+        ensure!(&status == b"HTTP/1.1 200", "{from} says {}", status.escape_ascii());
+        let client = stream.local_addr()?;
+        let (hurry, told) = channel();
+        let reader = std::thread::spawn(move || {
+            let mut got = Vec::new();
+            loop {
+                match told.recv_timeout(PAUSE) {
+                    Err(RecvTimeoutError::Timeout) => {
+                        (&stream).take(PIECE).read_to_end(&mut got)?
+                    }
+                    Err(RecvTimeoutError::Disconnected) => return Ok(got),
+                    Ok(()) => return stream.read_to_end(&mut got).map(|_| got),
+                };
+            }
+        });
+        Ok(Download { client, hurry, reader })
     }
 
-    /// Waits for its end, and compares what has come.
-    pub fn finish(mut self, with: &Path) -> Result<()> {
-        ensure!(self.curl.wait(PATIENCE)? == 0, "curl failed");
-        ensure!(fs::read(&self.got)? == fs::read(with)?, "the download is damaged");
+    /// Reads the rest at full speed, and compares what has come.
+    pub fn finish(self, with: &Path) -> Result<()> {
+        // A reader that has ended says why.
+        self.hurry.send(()).ok();
+        let got = self.reader.join().expect("no panic").context("the download was broken")?;
+        let head = got.strip_suffix(&fs::read(with)?[..]);
+        ensure!(head.is_some_and(|head| head.ends_with(b"\r\n\r\n")), "the download is damaged");
         Ok(())
     }
 }

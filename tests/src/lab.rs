@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -35,6 +35,21 @@ pub struct Director {
     pub metrics: String,
     /// Process id of its daemon.
     pub daemon: u32,
+}
+
+impl Director {
+    /// Tells the daemon that the lab has started to end, and waits until its ports and files are free.
+    pub fn end_daemon(&self, deadline: Duration) -> Result<()> {
+        let pid = self.daemon;
+        run(Command::new("kill").arg(pid.to_string()), deadline)?.ok()?;
+        eventually("the daemon has ended", deadline, || {
+            // The first thread is a zombie before the last one has closed the files.
+            let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
+            let over = |text: String| text.contains("State:\tZ") && text.contains("Threads:\t1\n");
+            ensure!(status.map_or(true, over), "it runs");
+            Ok(())
+        })
+    }
 }
 
 impl Lab {

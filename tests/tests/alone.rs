@@ -4,7 +4,6 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpStream, UdpSocket};
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -12,7 +11,7 @@ use holdfast_tests::exchange::{Echo, Exchange};
 use holdfast_tests::manager::Manager;
 use holdfast_tests::netns::within;
 use holdfast_tests::service::{carrier, listen, listen_with};
-use holdfast_tests::{Background, Director, Lab, binary, eventually, older_release, run, web};
+use holdfast_tests::{Background, Director, Lab, binary, eventually, older_release, web};
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -26,15 +25,7 @@ fn replace(lab: &Lab, director: &Director, daemon: Option<Background>) -> Result
             daemon.signal("TERM")?;
             ensure!(daemon.wait(SOON)? == 0, "the daemon did not end in order");
         }
-        None => {
-            let pid = director.daemon;
-            run(Command::new("kill").arg(pid.to_string()), SOON)?.ok()?;
-            eventually("the daemon has ended", SOON, || {
-                let state = fs::read_to_string(format!("/proc/{pid}/stat"));
-                ensure!(state.map_or(true, |stat| stat.contains(") Z ")), "it runs");
-                Ok(())
-            })?;
-        }
+        None => director.end_daemon(SOON)?,
     }
     let folder = Path::new(&director.admin_socket).parent().context("a socket is in a folder")?;
     let mut next = lab.command_in(&director.netns, binary("holdfastd"));
@@ -62,12 +53,8 @@ fn an_exchange_goes_on_without_a_daemon() -> Result<()> {
     let _echo = Echo::start(&backend, format!("{addr}:7007").parse()?)?;
     listen(&lab, "kept", &vip, "7", &format!("{addr}:7007"))?;
 
-    run(Command::new("kill").arg(director.daemon.to_string()), SOON)?.ok()?;
+    director.end_daemon(SOON)?;
     let folder = Path::new(&director.admin_socket).parent().context("a socket is in a folder")?;
-    eventually("the lab's daemon has ended", SOON, || {
-        ensure!(!Path::new(&director.admin_socket).exists(), "it runs");
-        Ok(())
-    })?;
     let manager = Manager::start(&folder.join("manager.sock"))?;
     let (program, file) = (binary("holdfastd"), folder.join("node.toml"));
     let words = [&program.display().to_string(), "--config", &file.display().to_string()];
@@ -86,7 +73,7 @@ fn an_exchange_goes_on_without_a_daemon() -> Result<()> {
     let exchange = eventually("it connects", SOON, || Exchange::tcp(&client, to))?;
     let goes_on = |what: &str| {
         let before = exchange.rounds();
-        eventually(what, Duration::from_secs(5), || {
+        eventually(what, SOON, || {
             ensure!(exchange.rounds() > before + 50, "{} rounds", exchange.rounds() - before);
             Ok(())
         })

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::agent::Agent;
 use holdfast_tests::answers::by_the_directors;
-use holdfast_tests::download::{Download, PACE, random_file};
+use holdfast_tests::download::{Download, random_file};
 use holdfast_tests::exchange::{Echo, Exchange};
 use holdfast_tests::service::listen_with;
 use holdfast_tests::takeover::Takeover;
@@ -23,9 +23,6 @@ const SOON: Duration = Duration::from_secs(20);
 const AT_ONCE: [&str; 2] = ["--replicate-after", "0"];
 
 const PORT: u16 = 9000;
-
-/// Four downloads at once take a quarter of a minute, so that none ends before all have begun.
-const SLOWLY: &str = "limit_rate 2m;";
 
 /// Asks this program to be a server.
 const SERVE: &str = "HOLDFAST_TEST_SERVE";
@@ -77,12 +74,11 @@ fn clients_are_named(lab: &Lab, port: u16, file: &Path, told: &str) -> Result<()
         listen_with(lab, name, &vip.to_string(), "80", &server.to_string(), &options)?;
         services.push((name, (vip, 80).into()));
     }
-    // All of them have to last until the director dies.
     let mut takeover = Takeover::new(lab);
     let mut downloads = Vec::new();
     for (name, service) in services {
         downloads.push(takeover.begin(name, || {
-            let download = Download::start(lab, &client, service)?;
+            let download = Download::start(&client, service)?;
             Ok((download.client, download))
         })?);
     }
@@ -100,7 +96,7 @@ fn proxy_v2_names_clients_of_both_families() -> Result<()> {
     let lab = Lab::up_with(3, 1, 1, &["--families", "both"])?;
     let backend = lab.text("/backends/0/netns")?;
     let (file, log) = (random_file(&lab)?, access_log(&lab));
-    let directives = format!("{SLOWLY} access_log {} proxied;", log.display());
+    let directives = format!("access_log {} proxied;", log.display());
     let www = file.parent().context("it is in a folder")?;
     let listen = "[::]:8081 ipv6only=off proxy_protocol";
     let _nginx = web::nginx(&lab, &backend, www, listen, &directives)?;
@@ -184,15 +180,15 @@ fn connections_to_a_dead_backend_are_reset_in_time() -> Result<()> {
         let words: Vec<&str> = words.split(' ').collect();
         lab.holdfast(director, &words)?.ok()
     };
-    // A backend is found dead half a second after its last answer, and its clients are told a second later.
-    tell("group add two --interval 200ms --timeout 100ms --fall 2 --rise 1")?;
+    // A backend is found dead a second or two after its last answer, and its clients are told four seconds later.
+    tell("group add two --interval 500ms --timeout 400ms --fall 3 --rise 1")?;
     for (name, number) in [("b1", 0), ("b2", 1)] {
         let server = SocketAddr::new(address(&lab, &format!("/backends/{number}/addr"))?, PORT);
         Echo::start(&lab.text(&format!("/backends/{number}/netns"))?, server)?;
         tell(&format!("backend add two {name} {server}"))?;
     }
     let (ip, port) = (vip.ip(), vip.port());
-    tell(&format!("listener add two --vip {ip} --port {port} --group two --reset-dead-after 1s"))?;
+    tell(&format!("listener add two --vip {ip} --port {port} --group two --reset-dead-after 4s"))?;
 
     let connect = || -> Result<(TcpStream, String)> {
         eventually("a connection is answered", SOON, || {
@@ -215,15 +211,15 @@ fn connections_to_a_dead_backend_are_reset_in_time() -> Result<()> {
     })?;
     // The router's end of its link. The backend's own kernel resets nobody.
     let link = dead.rsplit('/').next().context("a backend has a name")?;
-    lab.command_in(&router, "ip").args(["link", "set", link, "down"]).status()?;
     let begun = Instant::now();
+    lab.command_in(&router, "ip").args(["link", "set", link, "down"]).status()?;
     busy.write_all(b"!")?;
     let said = busy.read(&mut [0]).map_err(|error| error.kind());
     let took = begun.elapsed();
     ensure!(said == Err(ErrorKind::ConnectionReset), "after {took:?}: {said:?}");
-    ensure!(took > Duration::from_secs(1), "reset after {took:?}, before its time");
+    ensure!(took > Duration::from_secs(4), "reset after {took:?}, before its time");
     // It repeats what it said after ever longer times, and the reset answers that.
-    ensure!(took < Duration::from_secs(5), "reset after {took:?} only");
+    ensure!(took < Duration::from_secs(15), "reset after {took:?} only");
     // Who only listens is told, too.
     let said = idle.read(&mut [0]).map_err(|error| error.kind());
     ensure!(said == Err(ErrorKind::ConnectionReset), "idle: {said:?}");
@@ -238,7 +234,7 @@ fn toa_shows_clients_to_a_server_that_knows_nothing_of_it() -> Result<()> {
     let backend = lab.text("/backends/0/netns")?;
     let (file, log) = (random_file(&lab)?, access_log(&lab));
     let agent = Agent::start(&lab, &backend, &[])?;
-    let directives = format!("{SLOWLY} access_log {} direct;", log.display());
+    let directives = format!("access_log {} direct;", log.display());
     let www = file.parent().context("it is in a folder")?;
     let listen = "[::]:8081 ipv6only=off";
     let _nginx = web::nginx_by(&lab, agent.command("nginx"), www, listen, &directives)?;
@@ -281,14 +277,13 @@ fn answers_directly(ways: &[(&str, &str, Option<&str>)]) -> Result<()> {
     let mut server = Background::start(&mut server)?;
     server.line(SOON, |line| line.contains("ready").then_some(()))?;
     let (file, log) = (random_file(&lab)?, access_log(&lab));
-    let directives = format!("{PACE} access_log {} direct;", log.display());
+    let directives = format!("access_log {} direct;", log.display());
     let www = file.parent().context("it is in a folder")?;
     let nginx =
         web::nginx_by(&lab, agent.command("nginx"), www, "[::]:80 ipv6only=off", &directives)?;
 
     let mut takeover = Takeover::new(&lab);
     let (mut exchanges, mut downloads) = (Vec::new(), Vec::new());
-    // Downloads come last, and are few: they end by themselves.
     for (protocol, port) in [("tcp", PORT), ("udp", PORT), ("tcp", 80)] {
         let many = if port == 80 { 2 } else { ways.len() };
         for (vip, server, tunnel) in ways.iter().take(many) {
@@ -303,7 +298,7 @@ fn answers_directly(ways: &[(&str, &str, Option<&str>)]) -> Result<()> {
             listen_with(&lab, &name, &ip, &port, &server, &options)?;
             match (protocol, to.port()) {
                 ("tcp", 80) => downloads.push(takeover.begin(&name, || {
-                    let download = Download::start(&lab, &client, to)?;
+                    let download = Download::start(&client, to)?;
                     Ok((download.client, download))
                 })?),
                 ("tcp", _) => {

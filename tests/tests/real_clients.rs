@@ -153,7 +153,7 @@ fn ssh_curl_and_iperf3_outlive_their_director() -> Result<()> {
     })?;
 
     assert_eq!(curl.wait(Duration::from_secs(60))?, 0, "curl failed");
-    assert_eq!(fs::read(&got)?, fs::read(&file)?, "the download is damaged");
+    assert!(fs::read(&got)? == fs::read(&file)?, "the download is damaged");
     assert_eq!(iperf.wait(Duration::from_secs(60))?, 0, "iperf3 failed");
     drop(shell);
     lab.down()

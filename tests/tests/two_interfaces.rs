@@ -35,11 +35,7 @@ fn clients_and_backends_are_behind_different_interfaces() -> Result<()> {
     }
     ip(&format!("-n {backend} route add 198.51.100.0/26 via 10.80.0.1"))?;
 
-    run(Command::new("kill").arg(director.daemon.to_string()), SOON)?.ok()?;
-    eventually("the lab's daemon has ended", SOON, || {
-        ensure!(!Path::new(&director.admin_socket).exists(), "it runs");
-        Ok(())
-    })?;
+    director.end_daemon(SOON)?;
     let folder = Path::new(&director.admin_socket).parent().context("a socket is in a folder")?;
     let file = folder.join("node.toml");
     let text = fs::read_to_string(&file)?;
