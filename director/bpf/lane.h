@@ -8,7 +8,8 @@
  * is in use by its owner or by nobody, and says so in its first word, which is read before and after the others.
  *
  * Order: what the worker has of a direction must leave before what comes later. So a packet that goes up carries a
- * number, the worker says up to which number it is done, and until then those behind it go up as well.
+ * number, the worker says up to which number it is done, and until then those behind it go up as well. A new
+ * line does not know the number of its last packet, so it waits for all of its queue.
  */
 #ifndef HOLDFAST_LANE_H
 #define HOLDFAST_LANE_H
@@ -50,7 +51,7 @@ struct line {
 #define PATIENCE 1024 /* so many packets of a direction in a row go up before one of them is overtaken */
 
 enum order {
-	UNKNOWN,  /* packets may be on their way that carry no ticket */
+	UNKNOWN,  /* any packet of its queue that is on its way may be its own */
 	TICKETED, /* the last one that went up has this ticket */
 	CLEAR,    /* nothing is on its way */
 };
@@ -78,7 +79,7 @@ struct control {
 struct queue {
 	__u64 sent; /* the last ticket */
 	__u64 unused[7];
-	__u64 done; /* written by the worker: this ticket's packet has left, or will not */
+	__u64 done; /* written by the worker: this ticket's packet has left, or will not; high half: packets are parked */
 	__u64 unused_too[7];
 };
 
@@ -245,7 +246,8 @@ static __always_inline __u64 station_of(struct xdp_md *ctx, struct control *told
 static __always_inline int has_room(struct xdp_md *ctx)
 {
 #ifdef IN_PIECES
-	return 1;
+	/* One of two interfaces may take no pieces: a ticket must not split a frame that fills its chunk. */
+	return !setup.second || bpf_xdp_get_buff_len(ctx) - setup.room - 1 >= 8;
 #else
 	return (void *)(long)ctx->data + (setup.room & 0xffff) >= (void *)(long)ctx->data_end;
 #endif
@@ -261,25 +263,40 @@ static __always_inline int holds(struct xdp_md *ctx, __u32 length)
 #endif
 }
 
-/* Gives a ticket to a packet that goes up although its direction is in the lane: those that come soon follow it. */
+/* What the lane says of a packet that it leaves to the worker. */
+struct left {
+	struct line *line; /* of its direction, if that has one */
+	int ordered;       /* its direction has a line or may get one, so it needs a ticket */
+};
+
+/* Gives a ticket to a packet that goes up: those of its direction that come soon follow it. */
 static __always_inline void give_ticket(struct xdp_md *ctx, struct line *line, __u32 rx)
 {
 	struct queue *queue = bpf_map_lookup_elem(&queues, &rx);
-	__u64 before = ONCE(line->order), in_a_row = 0;
-	__u32 *ticket;
+	__u64 in_a_row = 0;
+	__u32 *ticket, number;
 
-	if ((__u8)(before >> 32) == TICKETED)
-		in_a_row = (before >> 40) + 1;
-	ONCE(line->order) = (__u64)UNKNOWN << 32;
+	if (line) {
+		__u64 before = ONCE(line->order);
+
+		if ((__u8)(before >> 32) == TICKETED)
+			in_a_row = (before >> 40) + 1;
+		ONCE(line->order) = (__u64)UNKNOWN << 32;
+	}
+	if (!queue)
+		return;
+	/* A packet without room for its ticket counts as on its way until a later one has left. */
+	number = ++queue->sent;
 	/* (Pointers are compared and never subtracted: that would need a capability more.) */
-	if (!queue || !has_room(ctx) || bpf_xdp_adjust_head(ctx, -8))
+	if (!has_room(ctx) || bpf_xdp_adjust_head(ctx, -8))
 		return;
 	ticket = (void *)(long)ctx->data;
 	if ((void *)(ticket + 2) > (void *)(long)ctx->data_end)
 		return;
 	ticket[0] = TICKET;
-	ticket[1] = ++queue->sent;
-	ONCE(line->order) = in_a_row << 40 | (__u64)TICKETED << 32 | ticket[1];
+	ticket[1] = number;
+	if (line)
+		ONCE(line->order) = in_a_row << 40 | (__u64)TICKETED << 32 | number;
 }
 
 /* Whether a segment has no options but perhaps timestamps, so no numbers in them. */
@@ -308,8 +325,15 @@ static __always_inline __u32 sixteen_bits(__u32 number)
 	return number;
 }
 
-/* Forwards a packet, or returns -1; then `up` is its line, if it has one. */
-static __always_inline int fast_lane(struct xdp_md *ctx, struct line **up)
+/* Whether a packet is a segment. Its header's length was checked before, but Linux 5.10 has to see that again. */
+static __always_inline int is_segment(__u8 protocol, struct lane_tcp *tcp, void *end)
+{
+	asm volatile("" : "+r"(end));
+	return protocol == 6 && (void *)(tcp + 1) <= end;
+}
+
+/* Forwards a packet, or returns -1 and fills in `up`. */
+static __always_inline int fast_lane(struct xdp_md *ctx, struct left *up)
 {
 	struct lane_frame *f = (void *)(long)ctx->data;
 	void *end = (void *)(long)ctx->data_end;
@@ -317,7 +341,7 @@ static __always_inline int fast_lane(struct xdp_md *ctx, struct line **up)
 	struct lane_udp *udp = (void *)(f + 1);
 	__u32 cpu = bpf_get_smp_processor_id(), rx = queue_of(ctx), zero = 0;
 	__u32 source, destination, ports, length, number, counted, seq = 0, ack = 0, new_source, new_destination, new_ports;
-	__u64 numbers = 0, word, order, now, head, station = 0, own;
+	__u64 numbers = 0, word, order, done, now, head, station = 0, own;
 	__u16 ip_delta, l4_delta, way;
 	struct account *account;
 	struct control *told;
@@ -358,6 +382,7 @@ static __always_inline int fast_lane(struct xdp_md *ctx, struct line **up)
 	source = WORD32(f->source);
 	destination = WORD32(f->destination);
 	ports = WORD32(f->ports);
+	up->ordered = 1;
 	line = lane_find(source, destination, ports, protocol);
 	if (!line)
 		return -1;
@@ -380,7 +405,7 @@ static __always_inline int fast_lane(struct xdp_md *ctx, struct line **up)
 	order = ONCE(line->order);
 	plain &= line->source == source && line->destination == destination && line->ports == ports &&
 		 (way & IS_UDP) == (protocol == 17 ? IS_UDP : 0);
-	if (protocol == 6) {
+	if (is_segment(protocol, tcp, end)) {
 		__u64 last = ONCE(line->numbers);
 
 		if (way & PREFACED && side) {
@@ -410,11 +435,18 @@ static __always_inline int fast_lane(struct xdp_md *ctx, struct line **up)
 	plain &= folded((__u64)*(__u32 *)&f->version_ihl + WORD32(&f->id) + WORD32(&f->ttl) + source + destination) ==
 		 0xffff;
 	if ((__u8)(order >> 32) != CLEAR || !plain) {
-		*up = line;
+		up->line = line;
 		queue = bpf_map_lookup_elem(&queues, &rx);
-		if (!queue || !plain || (__u8)(order >> 32) != TICKETED)
+		if (!queue || !plain)
 			return -1;
-		if ((__s32)((__u32)ONCE(queue->done) - (__u32)order) < 0 && order >> 40 < PATIENCE)
+		done = ONCE(queue->done);
+		if ((__u8)(order >> 32) == UNKNOWN) {
+			/* Another worker may have entered the session for which this one has parked a packet. */
+			if (done >> 32)
+				return -1;
+			order = (__u32)queue->sent;
+		}
+		if ((__s32)((__u32)done - (__u32)order) < 0 && order >> 40 < PATIENCE)
 			return -1;
 		ONCE(line->order) = (__u64)CLEAR << 32;
 	}
@@ -428,7 +460,7 @@ static __always_inline int fast_lane(struct xdp_md *ctx, struct line **up)
 	WORD32(f->ports) = new_ports;
 	f->ttl--;
 	f->checksum = adjusted(f->checksum, ip_delta);
-	if (protocol == 6) {
+	if (is_segment(protocol, tcp, end)) {
 		__u64 sum = (__u64)(__u16)~tcp->checksum + l4_delta;
 
 		if (way & PREFACED)

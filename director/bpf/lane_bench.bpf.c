@@ -45,7 +45,7 @@ int made(struct xdp_md *ctx)
 SEC("xdp")
 int forwarded(struct xdp_md *ctx)
 {
-	struct line *up = 0;
+	struct left up = {};
 
 	return make(ctx) ? fast_lane(ctx, &up) : XDP_ABORTED;
 }

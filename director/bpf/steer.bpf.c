@@ -206,8 +206,8 @@ static __always_inline int of_quoted(struct source *source, void *message, void 
 SEC(XDP)
 int steer(struct xdp_md *ctx)
 {
-	struct line *line = 0;
-	int action = fast_lane(ctx, &line);
+	struct left up = {};
+	int action = fast_lane(ctx, &up);
 	struct ethernet *ethernet = (void *)(long)ctx->data;
 	void *end = (void *)(long)ctx->data_end;
 	struct address address = {};
@@ -300,8 +300,8 @@ int steer(struct xdp_md *ctx)
 
 	queue = queue_of(ctx);
 	/* Without its worker nobody would ever say that it has left. */
-	if (line && bpf_map_lookup_elem(&sockets, &queue))
-		give_ticket(ctx, line, queue);
+	if (up.ordered && bpf_map_lookup_elem(&sockets, &queue))
+		give_ticket(ctx, up.line, queue);
 	/* The low bits of the flags are what it returns when the queue has no socket. */
 	action = bpf_redirect_map(&sockets, queue, XDP_DROP);
 	return count(action == XDP_REDIRECT ? REDIRECTED : DROPPED_NO_SOCKET, action);

@@ -9,7 +9,12 @@ const S: u64 = 1_000_000;
 
 /// What broke which rule, of these runs.
 fn broken(outcomes: impl Iterator<Item = Outcome>) -> Vec<(u64, Rule)> {
-    let rule = |outcome: Outcome| Some((outcome.seed, outcome.violation?.rule));
+    let rule = |outcome: Outcome| {
+        if outcome.violation.is_some() {
+            println!("{}", outcome.report());
+        }
+        Some((outcome.seed, outcome.violation?.rule))
+    };
     outcomes.filter_map(rule).collect()
 }
 
@@ -58,7 +63,8 @@ fn without_twins_a_repeated_syn_ends_its_connection() {
     };
     // What a second backend gets is of another connection; or its reset is noticed first.
     let rules = [Rule::OneBackend, Rule::NoReset];
-    control(Without::Twins, &[1, 2, 3, 5, 6, 7], repeated, &rules);
+    // One seed in fifty loses a connection in this weather with twins, too (docs/ARCHITECTURE.md), such as 6.
+    control(Without::Twins, &[1, 2, 3, 4, 5, 7], repeated, &rules);
 }
 
 /// Identity is the key alone: what is said of a client's next connection from the same port is taken for

@@ -102,7 +102,8 @@ pub(crate) struct Way {
     pub(crate) account: Account,
     /// What was last seen of it.
     pub(crate) news: News,
-    /// Whether none of its packets can be on its way to a worker. Otherwise the next one goes up, too, with a ticket.
+    /// Whether none of its packets can be on its way to a worker. Otherwise the next one goes up, too, unless its
+    /// queue is empty.
     pub(crate) clear: bool,
 }
 
@@ -387,10 +388,10 @@ impl FastLane {
         self.closed.get().copied()
     }
 
-    /// The packets of a queue have left, up to the one with this ticket.
-    pub fn done(&self, queue: u32, ticket: u32) {
+    /// The packets of a queue have left, up to the one with this ticket. `parked`: but for some in the waiting room.
+    pub fn done(&self, queue: u32, ticket: u32, parked: bool) {
         if let Some(cell) = self.memory.queues.get().get(queue as usize * QUEUE + DONE) {
-            cell.store(ticket.into(), Ordering::Release);
+            cell.store(u64::from(parked) << 32 | u64::from(ticket), Ordering::Release);
         }
     }
 

@@ -12,12 +12,12 @@ use super::{FastLane, TICKETED};
 pub enum Passage {
     /// It was rewritten, and is sent.
     Forwarded,
-    /// It is the worker's, with this ticket if its direction is in the lane.
+    /// It is the worker's, with this ticket if its direction is in the lane or may enter it.
     Up(Option<u32>),
 }
 
 impl FastLane {
-    /// What the program would do with a frame that came in on a queue, and does.
+    /// What the program would do with a frame for a director that came in on a queue, and does.
     pub fn pass(&self, queue: u32, frame: &mut [u8], now_ms: u64) -> Passage {
         self.try_pass(queue, frame, now_ms).unwrap_or(Passage::Up(None))
     }
@@ -25,24 +25,27 @@ impl FastLane {
     fn try_pass(&self, queue: u32, frame: &mut [u8], now_ms: u64) -> Option<Passage> {
         let mut glance = Glance::at(frame)?;
         self.prefetch(&mut glance);
-        let line = self.find(&glance)?;
         let told = |what: usize| self.memory.control.get()[what].load(Ordering::Acquire);
         let station = told(control::STATION).to_ne_bytes();
         if station != [0; 8] && frame.first_chunk::<6>()? != station.first_chunk::<6>()? {
             return None;
         }
+        let queue = self.memory.queues.get().get(queue as usize * QUEUE..)?.get(..QUEUE)?;
+        let next_ticket = || (queue[0].fetch_add(1, Ordering::Relaxed) + 1) as u32;
+        let Some(line) = self.find(&glance) else { return Some(Passage::Up(Some(next_ticket()))) };
         let open = u64::from(line.generation()) == told(control::GENERATION)
             && told(control::LEASE) > now_ms;
         let hop = self.fits(&glance, &line, frame).filter(|_| open);
         let order = &line.words[word::ORDER];
-        let (before, queue) = (order.load(Ordering::Acquire), queue as usize * QUEUE);
-        let queue = self.memory.queues.get().get(queue..queue + QUEUE)?;
-        let done = queue[DONE].load(Ordering::Acquire) as u32;
+        let before = order.load(Ordering::Acquire);
+        let done = queue[DONE].load(Ordering::Acquire);
         let kind = before & 0xff << 32;
-        let follows = kind == TICKETED
-            && (done.wrapping_sub(before as u32).cast_signed() >= 0 || before >> 40 >= PATIENCE);
+        let last = if kind == TICKETED { before } else { queue[0].load(Ordering::Relaxed) };
+        let has_left = (done as u32).wrapping_sub(last as u32).cast_signed() >= 0;
+        let may_be_parked = kind != TICKETED && done >> 32 != 0;
+        let follows = has_left && !may_be_parked || before >> 40 >= PATIENCE;
         let Some(hop) = hop.filter(|_| kind == CLEAR || follows) else {
-            let ticket = (queue[0].fetch_add(1, Ordering::Relaxed) + 1) as u32;
+            let ticket = next_ticket();
             let in_a_row = if kind == TICKETED { (before >> 40) + 1 } else { 0 };
             order.store(in_a_row << 40 | TICKETED | u64::from(ticket), Ordering::Relaxed);
             return Some(Passage::Up(Some(ticket)));

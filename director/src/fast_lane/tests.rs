@@ -218,7 +218,11 @@ fn the_program_does_what_its_model_does() {
         }
         let Ran { verdict, frame: came, .. } = run(program.as_fd(), &sent, 1);
         let mut expected = sent.clone();
-        let passage = model.pass(0, &mut expected, now_ms);
+        let ours = |key: &FlowKey| sent.get(30..34) == Some(&key.dst.v4_octets().unwrap());
+        let passage = match keys.iter().any(ours) {
+            true => model.pass(0, &mut expected, now_ms),
+            false => Passage::Up(None),
+        };
         match passage {
             Passage::Forwarded => {
                 assert_eq!((verdict, &came), (XDP_TX, &expected), "{sent:02x?}");
@@ -231,7 +235,8 @@ fn the_program_does_what_its_model_does() {
                 assert_eq!(super::ticket(before).map(|(ticket, _)| ticket), ticket, "{sent:02x?}");
                 up += u32::from(ticket.is_some());
                 if let Some(ticket) = ticket.filter(|_| rng.random()) {
-                    [&*real, &model].iter().for_each(|lane| lane.done(0, ticket));
+                    let parked = rng.random();
+                    [&*real, &model].iter().for_each(|lane| lane.done(0, ticket, parked));
                 }
             }
         }

@@ -183,9 +183,8 @@ impl Lane {
             };
             let mut length = descriptor.length as usize;
             let goes_on = self.pieces.has_begun();
-            let frame = self.umem.bytes(&mut chunk).get(start..start + length);
-            if let Some((ticket, bytes)) = frame.filter(|_| !goes_on).and_then(fast_lane::ticket) {
-                self.ticket = Some(ticket);
+            if !goes_on {
+                let bytes = self.note_ticket(&mut chunk, start, length);
                 (start, length) = (start + bytes, length - bytes);
             }
             let held = match goes_on || descriptor.options & GOES_ON != 0 {
@@ -200,6 +199,15 @@ impl Lane {
         self.rx.release();
         add(&self.counters.received, count as u64);
         count
+    }
+
+    /// Notes the ticket that a frame begins with, if any. Returns its length.
+    #[inline]
+    fn note_ticket(&mut self, chunk: &mut Chunk, start: usize, length: usize) -> usize {
+        let frame = self.umem.bytes(chunk).get(start..start + length);
+        let Some((ticket, bytes)) = frame.and_then(fast_lane::ticket) else { return 0 };
+        self.ticket = Some(ticket);
+        bytes
     }
 
     /// Adds a piece to a packet that is longer than a chunk: the packet, if that was its last one.
@@ -224,14 +232,22 @@ impl Lane {
     /// Throws away what waits in the receive ring now: how many frames, how many bytes.
     pub(crate) fn discard(&mut self) -> (u64, u64) {
         let (mut waiting, mut bytes) = (0, 0);
+        let mut goes_on = self.pieces.has_begun();
         for _ in 0..self.rx.waiting() {
             let Some(descriptor) = self.rx.pop() else { break };
-            waiting += u64::from(descriptor.options & GOES_ON == 0);
-            bytes += u64::from(descriptor.length);
+            let mut length = descriptor.length as usize;
             match self.umem.reclaim(descriptor.address) {
-                Some((chunk, _)) => self.free.push(chunk),
+                Some((mut chunk, start)) => {
+                    if !goes_on {
+                        length -= self.note_ticket(&mut chunk, start, length);
+                    }
+                    self.free.push(chunk);
+                }
                 None => add(&self.counters.bad_descriptor, 1),
             }
+            goes_on = descriptor.options & GOES_ON != 0;
+            waiting += u64::from(!goes_on);
+            bytes += length as u64;
         }
         self.rx.release();
         self.free.extend(self.pieces.forget());

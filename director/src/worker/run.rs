@@ -159,7 +159,7 @@ impl<C: PacketCore> Worker<C> {
         if self.ports.iter_mut().all(|port| port.lane.is_empty()) {
             for Port { lane, socket } in &mut self.ports {
                 if let Some(ticket) = lane.take_ticket() {
-                    self.fast_lane.done(socket.number(), ticket);
+                    self.fast_lane.done(socket.number(), ticket, self.core.waiting());
                 }
             }
         }

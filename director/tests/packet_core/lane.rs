@@ -8,20 +8,33 @@ use super::misses::foreign;
 use super::support::packet::*;
 use super::support::*;
 
+/// How far the worker is with the last segment of a handshake.
+#[derive(PartialEq)]
+enum Worker {
+    Sending,
+    DoneWithParked,
+    Done,
+}
+
 /// What the program does with the client's and the backend's first segment after a handshake whose SYN had these data.
-fn after_handshake(early: &[u8]) -> [Passage; 2] {
+fn after_handshake(early: &[u8], worker: Worker) -> [Passage; 2] {
     let mut lab = Lab::new();
     let (client, vip) = (at(CLIENT, 20_000), at(VIP, WEB));
     let next = 101 + early.len() as u32;
     let syn = Packet::tcp(client, vip, SYN, 100, 0).payload(early);
     let (local, backend) = verified_endpoints(&lab.sent(&syn.bytes()));
     lab.sent(&Packet::tcp(backend, local, SYN | ACK, 500, next).bytes());
-    lab.sent(&Packet::tcp(client, vip, ACK, next, 501).bytes());
+    let mut last = Packet::tcp(client, vip, ACK, next, 501).bytes();
+    assert_eq!(lab.table.lane().unwrap().pass(0, &mut last, lab.now_ns / MS), Passage::Up(Some(1)));
+    lab.sent(&last);
     lab.poll();
     assert_eq!(lab.counters().count(Count::EstablishedByWorker), 0, "a handshake needs thought");
 
     let lane = lab.table.lane().unwrap();
     lane.follow(&lab.tables);
+    if worker != Worker::Sending {
+        lane.done(0, 1, worker == Worker::DoneWithParked);
+    }
     [Packet::tcp(client, vip, ACK, next, 501), Packet::tcp(backend, local, ACK, 501, next)]
         .map(|packet| lane.pass(0, &mut packet.payload(b"first").bytes(), lab.now_ns / MS))
 }
@@ -29,12 +42,21 @@ fn after_handshake(early: &[u8]) -> [Passage; 2] {
 #[test]
 fn the_first_answer_of_a_backend_takes_the_lane() {
     // The client may have sent more behind its handshake, which must not be overtaken.
-    assert_eq!(after_handshake(b""), [Passage::Up(Some(1)), Passage::Forwarded]);
+    assert_eq!(after_handshake(b"", Worker::Sending), [Passage::Up(Some(2)), Passage::Forwarded]);
 }
 
 #[test]
 fn an_answer_to_data_in_the_syn_is_not_overtaken() {
-    assert_eq!(after_handshake(b"fast open"), [Passage::Up(Some(1)), Passage::Up(Some(2))]);
+    assert_eq!(
+        after_handshake(b"fast open", Worker::Sending),
+        [Passage::Up(Some(2)), Passage::Up(Some(3))]
+    );
+}
+
+#[test]
+fn a_new_line_forwards_at_once_when_the_worker_holds_nothing() {
+    assert_eq!(after_handshake(b"fast open", Worker::Done), [Passage::Forwarded; 2]);
+    assert_eq!(after_handshake(b"", Worker::DoneWithParked)[0], Passage::Up(Some(2)));
 }
 
 #[test]

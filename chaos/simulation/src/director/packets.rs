@@ -183,7 +183,7 @@ impl Packets {
                 sent(outcome(table, Some(before), frame, verdict));
             }
             if let Some(ticket) = worker.ticket.take() {
-                self.lane.done(number, ticket);
+                self.lane.done(number, ticket, worker.core.parked() > 0);
             }
         }
     }
