@@ -77,7 +77,7 @@ pub async fn start(plan: &Plan, site: Site, token: Option<&str>) -> Result<u32> 
     if let Some(token) = token {
         env.push((TOKEN_VARIABLE, token));
     }
-    let notify = plan.file(&name, "notify.sock");
+    let notify = plan.notify_socket(site);
     keeper::listen(&notify)?;
     let (words, given) = keeper::hand_back(&notify);
     env.extend(given.iter().map(|(name, value)| (name.as_str(), value.as_str())));

@@ -62,6 +62,11 @@ pub fn listen(socket: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Drops what was kept, as a machine does that loses its power.
+pub fn forget(socket: &Path) {
+    stored(socket, BTreeMap::clear);
+}
+
 /// One message, with a descriptor if it has one.
 fn receive(from: &UnixDatagram) -> Option<(String, Option<Stored>)> {
     let mut text = [0; LONGEST];
@@ -171,5 +176,9 @@ mod tests {
         assert_eq!(String::from_utf8(next.unwrap().stdout).unwrap(), "sessions\nremembered");
         send(&socket, "FDSTOREREMOVE=1\nFDNAME=sessions\n", &[]);
         assert!(handed_back(&socket, 0).0.is_empty());
+        send(&socket, "FDSTORE=1\nFDNAME=sessions\n", &[file.as_raw_fd()]);
+        handed_back(&socket, 1);
+        forget(&socket);
+        assert!(hand_back(&socket).0.is_empty());
     }
 }

@@ -225,6 +225,11 @@ impl Plan {
         self.file(&site.name(), "admin.sock")
     }
 
+    /// Where a director's daemon hands over what is to outlive it.
+    pub fn notify_socket(&self, site: Site) -> PathBuf {
+        self.file(&site.name(), "notify.sock")
+    }
+
     /// The VIPs of the lab's own listeners.
     pub fn vips(&self) -> Vec<IpAddr> {
         let others = WAYS.iter().filter(|_| self.modes).map(|way| way.vip.into());

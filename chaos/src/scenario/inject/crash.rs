@@ -10,7 +10,7 @@ use super::{EFFECT, Effect, End, Lasting, ask};
 use crate::admin;
 use crate::clock::{monotonic_of, now_ms, unix_ms};
 use crate::lab::plan::Site;
-use crate::lab::{bird, cluster, disks, links, spawn};
+use crate::lab::{bird, cluster, disks, keeper, links, spawn};
 use crate::router::bfd;
 use crate::scenario::run::Run;
 use crate::scenario::steps::StepName;
@@ -130,10 +130,11 @@ pub async fn lose_machine(run: &mut Run, target: Site) -> Result<Effect> {
     Ok(effect)
 }
 
-/// The machine is there again, with the same disk.
+/// The machine is there again, with the same disk and nothing in its memory.
 pub async fn replace_machine(run: &mut Run, target: Site) -> Result<()> {
     run.progress.say(&format!("{} is started anew on the same disk", target.name()));
     spawn::kill_all(&run.plan.netns(target)).await?;
+    keeper::forget(&run.plan.notify_socket(target));
     links::mend(&run.plan, target).await?;
     bird::start_director(&run.plan, target).await?;
     cluster::start(&run.plan, target, None).await?;
