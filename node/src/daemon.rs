@@ -146,6 +146,7 @@ async fn prepare(spec: NodeSpec, kept: Kept) -> anyhow::Result<Arc<Node>> {
     let mut config =
         StoreConfig::new(spec.data_dir.clone(), spec.id.clone(), spec.peer_address, inbox.clone());
     config.connected = connected;
+    config.on_peer_thread = forward::keep_up_with_workers;
     config.limits.young_sessions = spec.max_young_sessions as usize;
     let store = Store::open(config)
         .await
@@ -342,6 +343,7 @@ async fn start_forwarder(
     let misses = Misses::new(node.clone());
     std::thread::Builder::new().name("hf-young".to_owned()).spawn(move || {
         let _essential = telling;
+        forward::keep_up_with_workers();
         young::run(&told, &misses);
     })?;
     Ok(())

@@ -22,6 +22,13 @@ use crate::announce::view::Passed;
 /// Workers run before ordinary processes.
 const WORKER_NICE: i32 = -10;
 
+/// Gives the calling thread the workers' priority. On a busy machine they would otherwise open sessions long before the
+/// homes are told of them, and a director that dies then takes those along.
+pub fn keep_up_with_workers() {
+    // Without the capability the workers have no priority either.
+    let _ = crate::os::nice_thread(WORKER_NICE);
+}
+
 /// A running packet forwarder.
 pub struct Forwarder {
     director: Director,

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use etherparse::PacketBuilder;
 use holdfast_tests::exchange::{Echo, Exchange};
 use holdfast_tests::service::{carrier, counted, listen};
@@ -35,6 +35,19 @@ fn flood(netns: &str, to: SocketAddrV4, until: &Receiver<()>) -> Result<()> {
     Ok(())
 }
 
+/// The nice value of a daemon's thread.
+fn nice(daemon: u32, thread: &str) -> Result<i32> {
+    let tasks = std::fs::read_dir(format!("/proc/{daemon}/task"))?;
+    let of = |stat: String| {
+        let (_, fields) = stat.split_once(&format!("({thread}) "))?;
+        fields.split(' ').nth(16)?.parse().ok()
+    };
+    let found = tasks
+        .flatten()
+        .find_map(|task| of(std::fs::read_to_string(task.path().join("stat")).ok()?));
+    found.with_context(|| format!("no thread {thread}"))
+}
+
 #[test]
 fn clients_are_served_and_a_director_is_drained_during_a_flood() -> Result<()> {
     let lab = Lab::up(2, 1, 1)?;
@@ -61,6 +74,11 @@ fn clients_are_served_and_a_director_is_drained_during_a_flood() -> Result<()> {
         ensure!(status.to_string().contains("a flood of SYNs"), "{}", status["warnings"]);
         Ok(())
     })?;
+    for thread in ["hf-young", "hf-peers"] {
+        let (own, workers) =
+            (nice(director.daemon, thread)?, nice(director.daemon, "hf-worker-0")?);
+        ensure!(own == workers, "busy workers ({workers}) hold up {thread} ({own})");
+    }
     let newcomers = || (0..50).try_for_each(|_| connect()?.finish());
     newcomers()?;
     lab.holdfast(&director, &["node", "drain", &director.id])?.ok()?;

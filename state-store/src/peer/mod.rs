@@ -132,13 +132,15 @@ pub struct NetworkConfig {
     pub limits: Limits,
     /// The times that liveness is judged by.
     pub timing: Timing,
+    /// Runs first on the thread `hf-peers`.
+    pub on_thread: fn(),
 }
 
 impl NetworkConfig {
     /// With default limits and times.
     pub fn new(listen: SocketAddr, identity: Identity) -> NetworkConfig {
         let (limits, timing) = (Limits::default(), Timing::default());
-        NetworkConfig { listen, identity, incarnation: 0, limits, timing }
+        NetworkConfig { listen, identity, incarnation: 0, limits, timing, on_thread: || {} }
     }
 }
 

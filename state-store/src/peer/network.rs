@@ -263,6 +263,7 @@ impl Network {
         std::thread::Builder::new()
             .name("hf-peers".to_owned())
             .spawn(move || {
+                (config.on_thread)();
                 runtime.block_on(async {
                     let _ = stop.wait_for(|stop| *stop).await;
                     // Lets the farewell of each connection leave.

@@ -34,7 +34,8 @@ impl Store {
     /// When other members answer within two seconds and refuse this director (its disk is a copy,
     /// or it was removed), that is the error. Without them it goes on with what is on the disk.
     pub async fn open(config: StoreConfig) -> Result<Store, StoreError> {
-        Store::open_with(config, Arc::new(Quic)).await
+        let quic = Quic { on_thread: config.on_peer_thread };
+        Store::open_with(config, Arc::new(quic)).await
     }
 
     /// Like [`Store::open`], over another network.

@@ -24,7 +24,10 @@ use crate::transport::{Connector, Receiver, Transport};
 const CHUNK: usize = 256 << 10;
 
 /// Makes QUIC endpoints.
-pub struct Quic;
+pub struct Quic {
+    /// See [`NetworkConfig::on_thread`].
+    pub on_thread: fn(),
+}
 
 impl Connector for Quic {
     fn bind(
@@ -35,9 +38,10 @@ impl Connector for Quic {
     ) -> Result<Arc<dyn Transport>, StoreError> {
         let failed = |cause: String| StoreError::Network { listen, cause };
         let identity = certified(identity).map_err(|e| failed(e.to_string()))?;
-        let network =
-            Network::bind(NetworkConfig::new(listen, identity), Arc::new(Adapter(receiver)))
-                .map_err(|e| failed(e.to_string()))?;
+        let config =
+            NetworkConfig { on_thread: self.on_thread, ..NetworkConfig::new(listen, identity) };
+        let network = Network::bind(config, Arc::new(Adapter(receiver)))
+            .map_err(|e| failed(e.to_string()))?;
         Ok(Arc::new(network))
     }
 

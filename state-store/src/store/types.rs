@@ -26,6 +26,8 @@ pub struct StoreConfig {
     pub fsync: Fsync,
     /// Limits of memory and queues.
     pub limits: Limits,
+    /// Runs first on the thread that sends heartbeats, questions and young sessions: to give it a priority.
+    pub on_peer_thread: fn(),
 }
 
 impl StoreConfig {
@@ -44,6 +46,7 @@ impl StoreConfig {
             on_call,
             fsync: Fsync::Never,
             limits: Limits::default(),
+            on_peer_thread: || {},
         }
     }
 }
