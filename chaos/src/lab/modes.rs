@@ -4,9 +4,9 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use anyhow::{Context, Result, ensure};
-use holdfast_schema::facts::{BackendFacts, VipFacts};
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::ForwardingMode;
+use serde_json::{Value, json};
 
 use super::backends::{ECHO_PORT, PROXIED_PORT, UDP_PORT};
 use super::lan;
@@ -121,7 +121,7 @@ pub async fn prepare(plan: &Plan, site: Site) -> Result<()> {
     run(&["mount", "-t", "bpf", PROGRAM, &pins.display().to_string()])
         .await
         .context("mounting a BPF file system")?;
-    std::fs::write(&facts, serde_json::to_string_pretty(&cluster(plan)?)?)?;
+    std::fs::write(&facts, serde_json::to_string_pretty(&cluster(plan))?)?;
     std::fs::write(&config, agent_file(&facts.display(), &pins.display()))?;
     let (program, config) =
         (plan.binary(PROGRAM).display().to_string(), config.display().to_string());
@@ -145,19 +145,13 @@ pub async fn prepare(plan: &Plan, site: Site) -> Result<()> {
 }
 
 /// What backends have to know of the cluster. All of it is known before there is one.
-fn cluster(plan: &Plan) -> Result<BackendFacts> {
-    let pool = LIP_POOL.parse().context("the pool of LIPs")?;
-    let vips = services().map(|service| VipFacts {
-        address: service.way.vip.into(),
-        protocol: service.protocol,
-        port: service.port,
-        mode: service.way.mode,
-    });
-    Ok(BackendFacts {
-        revision: 1,
-        lips: vec![pool],
-        directors: plan.directors().map(|d| d.addr().into()).collect(),
-        vips: vips.collect(),
+fn cluster(plan: &Plan) -> Value {
+    let vip = |Service { way, protocol, port, .. }| json!({ "address": way.vip, "protocol": protocol, "port": port, "mode": way.mode });
+    json!({
+        "revision": 1,
+        "lips": [LIP_POOL],
+        "directors": plan.directors().map(|d| d.addr()).collect::<Vec<_>>(),
+        "vips": services().map(vip).collect::<Vec<_>>(),
     })
 }
 
