@@ -27,6 +27,7 @@ mod config;
 pub mod counters;
 mod dead;
 mod deliver;
+pub mod delivery;
 mod divide;
 mod doubt;
 mod errors;
@@ -242,6 +243,9 @@ impl Core {
                     batch.keys.push(key);
                     batch.metas.push((index, meta));
                     continue;
+                }
+                Ok(Class::Echo(src, dst)) if delivery::is_probe(frame.packet()) => {
+                    self.answer_delivery_probe(at, frame, &src, &dst)
                 }
                 Ok(Class::Echo(src, dst)) => self.echo(at, frame, &src, &dst),
                 Ok(Class::InTunnel) => self.tell_of_tunnel(at, frame),

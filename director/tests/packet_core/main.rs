@@ -3,6 +3,7 @@
 mod accounts;
 mod client_address;
 mod dead;
+mod delivery;
 mod direct;
 mod doubts;
 mod drops;
