@@ -109,14 +109,14 @@ pub fn time(text: &str) -> Result<u32, String> {
     }
 }
 
-/// How long a token lives: whole seconds, up to 30 days.
+/// How long a token lives: whole seconds, up to 31 days, as in the admin API.
 pub fn expiry(text: &str) -> Result<u64, String> {
     match parse_millis(text) {
-        Ok(millis) if millis > 0 && millis % 1_000 == 0 && millis <= 30 * 86_400_000 => {
+        Ok(millis) if millis > 0 && millis % 1_000 == 0 && millis <= 31 * 86_400_000 => {
             Ok(u64::from(millis / 1_000))
         }
         Ok(_) | Err(DurationError::TooLong) => {
-            Err("it must be whole seconds, from 1s to 30d".to_owned())
+            Err("it must be whole seconds, from 1s to 31d".to_owned())
         }
         Err(e) => Err(e.to_string()),
     }

@@ -179,7 +179,8 @@ fn wrong_usage_exits_with_2() {
         (&["backend", "add", "g", "b", "2001:db8::5:80"], "or \"[2001:db8::5]:80\""),
         (&["backend", "add", "g", "b", "web1:80"], "names are not resolved"),
         (&[&add[..], &["1.2.3.4/32"]].concat(), "without a prefix length: \"1.2.3.4\""),
-        (&["node", "add", "d4", "--expires", "400d"], "from 1s to 30d"),
+        (&["node", "add", "d4", "--expires", "400d"], "from 1s to 31d"),
+        (&["node", "add", "d4", "--expires", "32d"], "from 1s to 31d"),
         (&["listener", "set", "x", "--idle-timeout", "400d"], "from 100ms to 7d"),
     ] {
         let err = run(nowhere, args).failed(2);

@@ -85,7 +85,7 @@ fn check_file(text: &str, name: &str) -> Result<Checked, ConfigErrors> {
             let summary = format!("the node file of director {}, no errors", node.id);
             Ok(Checked { kind: "node", summary, warnings: Vec::new() })
         }
-        // What says no kind is read as a cluster file; the missing `kind` is among its errors.
+        // A file of no recognisable kind is read as a cluster file; the missing `kind` is among its errors.
         Some(FileKind::Cluster) | None => {
             let checked = check_cluster(text, name)?;
             let spec = checked.spec;

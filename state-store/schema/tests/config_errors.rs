@@ -437,3 +437,58 @@ fn a_large_file_is_read_in_a_moment() {
     assert_eq!(spec.groups[0].backends.len(), limits::BACKENDS);
     assert_eq!(parse_cluster(&spec.to_toml(), "again").unwrap(), spec);
 }
+
+#[test]
+fn mistyped_kind_causes_no_other_errors() {
+    for line in
+        ["kind = \"NODE\"", "kind\u{a0}= \"node\"", "kind =\u{a0}\"node\"", "kind = node", ""]
+    {
+        let text = reference::EXAMPLE_NODE.replacen("kind = \"node\"", line, 1);
+        assert_eq!(kind_of(&text), Some(FileKind::Node), "{line}");
+        let errors = parse_node(&text, "n.toml").unwrap_err();
+        assert_eq!(errors.0.len(), 1, "{line}: {errors}");
+        let text = reference::EXAMPLE_CLUSTER.replacen("kind = \"cluster\"", line, 1);
+        assert_eq!(kind_of(&text), Some(FileKind::Cluster), "{line}");
+        let errors = node_errors(&text);
+        assert!(!errors.contains("unknown key"), "{line}: {errors}");
+    }
+}
+
+/// Processor time of this thread in clock ticks. Unlike elapsed time, it does not depend on the machine's load.
+fn thread_ticks() -> u64 {
+    let stat = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
+    let (_, fields) = stat.rsplit_once(") ").unwrap();
+    fields.split(' ').skip(11).take(2).map(|ticks| ticks.parse::<u64>().unwrap()).sum()
+}
+
+#[test]
+fn files_full_of_errors_are_checked_about_as_fast_as_others() {
+    const COUNT: usize = 30_000;
+    let many = |each: &dyn Fn(usize) -> String| (0..COUNT).map(each).collect::<String>();
+    let check = |body: String| {
+        let text = format!("kind = \"cluster\"\nlip-pool = [\"198.51.100.0/28\"]\n{body}");
+        let before = thread_ticks();
+        let errors = parse_cluster(&text, "c.toml").unwrap_err().0.len();
+        (errors, thread_ticks() - before)
+    };
+    let pair = |i: usize, group: &str, weight: &str| {
+        format!(
+            "[[listener]]\nname = \"l{i}\"\nvip = \"203.0.113.10\"\nport = {}\ngroup = \"{group}\"\n\
+             [[group]]\nname = \"g{i}\"\n[[group.backend]]\nname = \"b\"\naddress = \"10.0.0.1:80\"\n{weight}\n",
+            i + 1
+        )
+    };
+    // The reference: a tenth of the entries, wrong only in their number.
+    let tenth = (0..COUNT / 10).map(|i| pair(i, &format!("g{i}"), "")).collect();
+    let allowed = 40 * (check(tenth).1 + 2);
+    for (what, body) in [
+        ("unknown groups", many(&|i| pair(i, &format!("h{i}"), ""))),
+        ("no-break spaces", many(&|i| pair(i, "g0", "weight\u{a0}= 1\ndrain =\u{a0}true"))),
+        ("syntax and values", many(&|i| pair(i, "g0", "weight = x\ndrain = 7"))),
+        ("one long line", format!("group = [{}]", many(&|_| "{ name = 7, colour = 1 }, ".into()))),
+    ] {
+        let (errors, ticks) = check(body);
+        assert!(errors >= COUNT, "{what}: {errors} errors");
+        assert!(ticks <= allowed, "{what}: {ticks} ticks, {allowed} are allowed");
+    }
+}

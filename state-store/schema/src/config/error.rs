@@ -63,17 +63,45 @@ impl fmt::Display for ConfigErrors {
     }
 }
 
+/// Longer lines are not quoted.
+const MOST_LINE_BYTES: usize = 160;
+
+/// Characters are counted in advance for blocks of this many bytes, so that a column in a long line is cheap to find.
+const BLOCK: usize = 256;
+
+/// Counts the characters that start in these bytes of UTF-8.
+fn characters(bytes: &[u8]) -> usize {
+    bytes.iter().filter(|byte| **byte & 0xc0 != 0x80).count()
+}
+
 /// Turns byte offsets of a text into lines and columns.
 pub(super) struct Source<'t> {
     file: &'t str,
     text: &'t str,
     line_starts: Vec<usize>,
+    /// The number of characters before each block, and in the whole text.
+    before_block: Vec<usize>,
 }
 
 impl<'t> Source<'t> {
     pub(super) fn new(file: &'t str, text: &'t str) -> Source<'t> {
         let newlines = text.bytes().enumerate().filter(|(_, b)| *b == b'\n').map(|(at, _)| at + 1);
-        Source { file, text, line_starts: std::iter::once(0).chain(newlines).collect() }
+        let totals = text.as_bytes().chunks(BLOCK).scan(0, |total, block| {
+            *total += characters(block);
+            Some(*total)
+        });
+        Source {
+            file,
+            text,
+            line_starts: std::iter::once(0).chain(newlines).collect(),
+            before_block: std::iter::once(0).chain(totals).collect(),
+        }
+    }
+
+    /// The number of characters before a byte offset within the text.
+    fn characters_before(&self, offset: usize) -> usize {
+        let block = offset / BLOCK;
+        self.before_block[block] + characters(&self.text.as_bytes()[block * BLOCK..offset])
     }
 
     /// The line (from 0) that a byte offset lies on.
@@ -83,8 +111,13 @@ impl<'t> Source<'t> {
 
     /// The line that a byte offset lies on, and where it begins.
     pub(super) fn line_at(&self, offset: usize) -> (usize, &'t str) {
-        let start = self.line_starts[self.line_of(offset)];
-        (start, self.text[start..].lines().next().unwrap_or(""))
+        let line = self.line_of(offset);
+        let start = self.line_starts[line];
+        let Some(next) = self.line_starts.get(line + 1) else {
+            return (start, &self.text[start..]);
+        };
+        let text = &self.text[start..next - 1];
+        (start, text.strip_suffix('\r').unwrap_or(text))
     }
 
     /// An error that concerns these bytes of the text.
@@ -93,15 +126,14 @@ impl<'t> Source<'t> {
         let (start, line_text) = self.line_at(span.start);
         let end = start + line_text.len();
         let chars = |from: usize, to: usize| {
-            self.text.get(from..to.max(from)).map_or(0, |part| part.chars().count())
+            self.characters_before(to).saturating_sub(self.characters_before(from))
         };
         let column = 1 + chars(start, span.start.min(end));
         let width = chars(span.start.min(end), span.end.min(end)).max(1);
         // Control characters would move the marks (tabs) or the terminal (escapes).
-        let shown: String =
-            line_text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
-        let source =
-            if shown.trim().is_empty() || shown.len() > 160 { String::new() } else { shown };
+        let quoted = if line_text.len() > MOST_LINE_BYTES { "" } else { line_text };
+        let shown: String = quoted.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
+        let source = if shown.trim().is_empty() { String::new() } else { shown };
         ConfigError {
             file: self.file.to_owned(),
             line: line + 1,
@@ -133,5 +165,13 @@ mod tests {
         assert_eq!((end.line, end.column, end.width), (3, 5, 1));
         let none = Source::new("f", "").error(&(0..0), "empty".into(), String::new());
         assert_eq!(none.to_string(), "f:1:1: empty");
+    }
+
+    #[test]
+    fn columns_count_characters_across_blocks() {
+        let text = format!("a = 1\r\n{}x\r\n", "\u{20ac}".repeat(BLOCK));
+        let at = text.find('x').unwrap();
+        let error = Source::new("f", &text).error(&(at..text.len()), "bad".into(), String::new());
+        assert_eq!((error.line, error.column, error.width), (2, BLOCK + 1, 1));
     }
 }

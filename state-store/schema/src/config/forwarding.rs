@@ -1,5 +1,6 @@
 //! Rules between a listener's mode, its options and its backends.
 
+use std::fmt;
 use std::net::IpAddr;
 
 use super::ClientAddress;
@@ -23,13 +24,19 @@ pub(super) fn unicast(address: IpAddr) -> bool {
     }
 }
 
+/// `group/backend`, formatted only when an error needs it.
+struct FullName<'s>(&'s GroupSpec, &'s BackendSpec);
+
+impl fmt::Display for FullName<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.0.name, self.1.name)
+    }
+}
+
 impl Rules<'_> {
-    /// What a listener's mode asks of its backends.
+    /// Checks a listener's options against its mode.
     pub(super) fn forwarding(&mut self, at: usize, listener: &ListenerSpec) {
-        let spec = self.spec;
-        let name = &listener.name;
-        let mode = listener.mode;
-        let translates = matches!(mode, ForwardingMode::FullNat | ForwardingMode::Dnat);
+        let (name, mode) = (&listener.name, listener.mode);
         if listener.options.client_address != ClientAddress::None && mode != ForwardingMode::FullNat
         {
             let message =
@@ -37,11 +44,17 @@ impl Rules<'_> {
             let hint = "in the other modes backends see the client's address anyway: omit the key";
             self.add(Place::Listener(at, "client-address"), message, hint);
         }
+    }
+
+    /// Checks the backends of a listener against its mode.
+    pub(super) fn backends_fit(&mut self, listener: &ListenerSpec) {
+        let (spec, name) = (self.spec, &listener.name);
+        let translates = matches!(listener.mode, ForwardingMode::FullNat | ForwardingMode::Dnat);
         let groups = spec.groups.iter().enumerate().filter(|(_, g)| g.name == listener.group);
         for (group_at, group) in groups {
             for (nth, backend) in group.backends.iter().enumerate() {
                 let place = Place::Backend(group_at, nth, "address");
-                let full = format!("{}/{}", group.name, backend.name);
+                let full = FullName(group, backend);
                 if !translates && backend.address.port() != listener.port {
                     let message = format!(
                         "backend \"{full}\" is {}, but listener \"{name}\" does not change the port {}",
@@ -59,7 +72,7 @@ impl Rules<'_> {
     fn families(
         &mut self,
         place: Place,
-        full: &str,
+        full: &FullName<'_>,
         backend: &BackendSpec,
         listener: &ListenerSpec,
     ) {

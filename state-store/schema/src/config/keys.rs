@@ -171,7 +171,7 @@ pub static NODE: Section = Section {
             name: "max-sessions",
             kind: Kind::Integer(limits::MAX_SESSIONS),
             presence: Presence::Default("1000000"),
-            meaning: "Most sessions this director can hold, its own and replicated ones. The memory is taken at start: about 300 bytes each, and as much again, 256 MiB at the most, for the fast lane.",
+            meaning: "Most sessions this director can hold, its own and replicated ones. The session table and the fast lane are allocated for this number at start, and memory grows further with every replicated session: see [memory](performance.md#memory).",
         },
         Key {
             name: "max-young-sessions",

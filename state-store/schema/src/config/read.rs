@@ -1,6 +1,8 @@
 //! Reads one TOML table after another by the key table, collecting every error.
 
 use std::cell::{Cell, RefCell};
+use std::cmp::Ordering;
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::path::PathBuf;
@@ -35,6 +37,13 @@ impl FileKind {
         }
     }
 
+    fn section(self) -> &'static keys::Section {
+        match self {
+            FileKind::Node => &keys::NODE,
+            FileKind::Cluster => &keys::CLUSTER,
+        }
+    }
+
     fn reader(self) -> &'static str {
         match self {
             FileKind::Node => "`holdfastd --config FILE`",
@@ -43,17 +52,26 @@ impl FileKind {
     }
 }
 
-/// Which kind of file this says it is (`kind = "node"` or `"cluster"`), errors elsewhere ignored.
+/// The kind of a file, ignoring its errors. If `kind` is missing or mistyped, the other top-level keys decide, so
+/// that they are not all reported as unknown.
 pub fn kind_of(text: &str) -> Option<FileKind> {
     let (document, _) = DeTable::parse_recoverable(text);
     kind_in(document.get_ref())
 }
 
 fn kind_in(document: &DeTable<'_>) -> Option<FileKind> {
-    match document.get("kind")?.get_ref().as_str()? {
-        "node" => Some(FileKind::Node),
-        "cluster" => Some(FileKind::Cluster),
-        _ => None,
+    let declared = document.get("kind").and_then(|kind| kind.get_ref().as_str());
+    let known_keys = |kind: FileKind| {
+        document.keys().filter(|key| kind.section().key(key.get_ref().as_ref()).is_some()).count()
+    };
+    match declared {
+        Some("node") => Some(FileKind::Node),
+        Some("cluster") => Some(FileKind::Cluster),
+        _ => match known_keys(FileKind::Node).cmp(&known_keys(FileKind::Cluster)) {
+            Ordering::Greater => Some(FileKind::Node),
+            Ordering::Less => Some(FileKind::Cluster),
+            Ordering::Equal => None,
+        },
     }
 }
 
@@ -75,13 +93,10 @@ pub(super) fn read_file<T>(
         return Err(report.finish());
     }
     let (document, syntax) = DeTable::parse_recoverable(text);
+    let mut lookalikes = HashMap::new();
     for error in &syntax {
-        report.syntax(&error.span().unwrap_or(0..0), error.message());
+        report.syntax(&error.span().unwrap_or(0..0), error.message(), &mut lookalikes);
     }
-    let section = match kind {
-        FileKind::Node => &keys::NODE,
-        FileKind::Cluster => &keys::CLUSTER,
-    };
     let wrong_kind = kind_in(document.get_ref()).filter(|found| *found != kind);
     if let Some(found) = wrong_kind {
         // One sentence instead of an "unknown key" for every line.
@@ -91,7 +106,7 @@ pub(super) fn read_file<T>(
         report.add(&span, Class::Value, message, format!("{} reads it", found.reader()));
         return Err(report.finish());
     }
-    let top = Table::new(&report, document.get_ref(), 0..0, section, String::new());
+    let top = Table::new(&report, document.get_ref(), 0..0, kind.section(), String::new());
     let read = body(&top);
     top.finish();
     match read {
@@ -118,15 +133,20 @@ pub(super) struct Report<'t> {
 
 impl Report<'_> {
     /// The text is no TOML. A character that only looks right is named instead of what the parser made of it.
-    fn syntax(&self, span: &Range<usize>, message: &str) {
+    /// `lookalikes` records, by the offset of each line searched so far, whether the line has such a character.
+    fn syntax(&self, span: &Range<usize>, message: &str, lookalikes: &mut HashMap<usize, bool>) {
         let (start, line) = self.source.line_at(span.start);
-        let Some(Lookalike { at, found, name, instead }) = lookalike(line) else {
-            return self.add(span, Class::Syntax, format!("TOML: {}", message.trim()), "");
-        };
-        let span = start + at..start + at + found.len_utf8();
-        if self.found.borrow().iter().all(|(known, _, _)| *known != span.start) {
+        let explained = lookalikes.entry(start).or_insert_with(|| {
+            let Some(Lookalike { at, found, name, instead }) = lookalike(line) else {
+                return false;
+            };
+            let span = start + at..start + at + found.len_utf8();
             let message = format!("TOML: there is {name} (U+{:04X}) here", u32::from(found));
             self.add(&span, Class::Syntax, message, instead);
+            true
+        });
+        if !*explained {
+            self.add(span, Class::Syntax, format!("TOML: {}", message.trim()), "");
         }
     }
 
@@ -157,7 +177,7 @@ impl Report<'_> {
 
     fn finish(self) -> ConfigErrors {
         let mut found = self.found.into_inner();
-        let broken: Vec<usize> =
+        let broken: HashSet<usize> =
             found.iter().filter(|(_, c, _)| *c == Class::Syntax).map(|(_, _, e)| e.line).collect();
         if !broken.is_empty() {
             // What a broken line should have said is not missing, and is not wrong twice.

@@ -16,6 +16,13 @@ use crate::flow::Protocol;
 use crate::format::Format;
 use crate::session::ForwardingMode;
 
+/// Searches whose cost is the product of two list lengths stop once this many errors are known. The configuration
+/// is refused either way.
+const ENOUGH_ERRORS: usize = 1_000;
+
+/// Only this many unknown group names get a suggestion: each is compared with every group.
+const MOST_SUGGESTIONS: usize = 100;
+
 /// A rule that the configuration breaks.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SpecError {
@@ -68,8 +75,9 @@ pub fn validate(spec: &ClusterSpec) -> Vec<SpecError> {
 pub fn validate_for(spec: &ClusterSpec, format: Format) -> Vec<SpecError> {
     let mut rules = Rules { spec, format, errors: Vec::new() };
     rules.sizes();
+    let within_limits = rules.errors.is_empty();
     rules.pool();
-    rules.listeners();
+    rules.listeners(within_limits);
     rules.groups();
     rules.errors
 }
@@ -77,6 +85,7 @@ pub fn validate_for(spec: &ClusterSpec, format: Format) -> Vec<SpecError> {
 /// What is allowed but probably not meant.
 pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
     let mut rules = Rules { spec, format: Format::NEWEST, errors: Vec::new() };
+    let only_udp = only_udp(spec);
     for (at, group) in spec.groups.iter().enumerate() {
         let name = &group.name;
         let takes = |b: &super::BackendSpec| b.weight > 0 && !b.draining;
@@ -93,11 +102,11 @@ pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
                 "new sessions of its listeners are dropped",
             );
         }
-        if !spec.listeners.iter().any(|l| l.group == *name) {
+        if !only_udp.contains_key(name.as_str()) {
             let message = format!("no listener uses group \"{name}\"");
             rules.add(Place::Group(at, "name"), message, "name it in a listener, or remove it");
         } else if matches!(group.health.check, HealthCheck::Tcp { port: None })
-            && rules.serves_only_udp(group)
+            && only_udp.get(name.as_str()) == Some(&true)
         {
             let message = format!(
                 "group \"{name}\" serves UDP only, but is checked by TCP connections to the same port"
@@ -107,6 +116,16 @@ pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
         }
     }
     rules.errors
+}
+
+/// For each group name that a listener uses, whether all its listeners are UDP.
+fn only_udp(spec: &ClusterSpec) -> HashMap<&str, bool> {
+    let mut groups = HashMap::new();
+    for listener in &spec.listeners {
+        *groups.entry(listener.group.as_str()).or_insert(true) &=
+            listener.protocol == Protocol::Udp;
+    }
+    groups
 }
 
 pub(super) struct Rules<'s> {
@@ -220,10 +239,11 @@ impl Rules<'_> {
         pool.copied().find(|prefix| prefix.contains(address))
     }
 
-    fn listeners(&mut self) {
+    fn listeners(&mut self, within_limits: bool) {
         let spec = self.spec;
         let groups: HashSet<&str> = spec.groups.iter().map(|g| g.name.as_str()).collect();
         let mut names = HashSet::new();
+        let mut suggestions = 0..MOST_SUGGESTIONS;
         let mut fronts: HashMap<(IpAddr, u16, Protocol), &str> = HashMap::new();
         for (at, listener) in spec.listeners.iter().enumerate() {
             let ListenerSpec { name, vip, port, protocol, group, .. } = listener;
@@ -245,7 +265,8 @@ impl Rules<'_> {
             if !groups.contains(group.as_str()) {
                 let message =
                     format!("listener \"{name}\" sends to group \"{group}\", which does not exist");
-                let hint = match closest(group, groups.iter().copied()) {
+                let candidates = spec.groups.iter().take(limits::GROUPS).map(|g| g.name.as_str());
+                let hint = match suggestions.next().and_then(|_| closest(group, candidates)) {
                     Some(meant) => format!("did you mean \"{meant}\"?"),
                     None => "add a [[group]] of this name".to_owned(),
                 };
@@ -253,6 +274,9 @@ impl Rules<'_> {
             }
             if !self.is_before_third() {
                 self.forwarding(at, listener);
+                if within_limits && self.errors.len() < ENOUGH_ERRORS {
+                    self.backends_fit(listener);
+                }
             }
             if self.is_before_third() && listener.mode != ForwardingMode::FullNat {
                 let mode = match listener.mode {
@@ -292,6 +316,7 @@ impl Rules<'_> {
 
     fn groups(&mut self) {
         let spec = self.spec;
+        let only_udp = only_udp(spec);
         let vips: HashSet<IpAddr> = spec.listeners.iter().map(|l| l.vip).collect();
         let mut names = HashSet::new();
         for (at, group) in spec.groups.iter().enumerate() {
@@ -301,7 +326,7 @@ impl Rules<'_> {
                 let message = format!("two groups are called \"{name}\"");
                 self.add(Place::Group(at, "name"), message, "names of groups are unique");
             }
-            self.health(at, group);
+            self.health(at, group, only_udp.get(name.as_str()) == Some(&true));
             let mut backends = HashSet::new();
             let mut addresses: HashMap<SocketAddr, &str> = HashMap::new();
             for (nth, backend) in group.backends.iter().enumerate() {
@@ -353,7 +378,7 @@ impl Rules<'_> {
         }
     }
 
-    fn health(&mut self, at: usize, group: &GroupSpec) {
+    fn health(&mut self, at: usize, group: &GroupSpec, only_udp: bool) {
         let place = |key| Place::Group(at, key);
         let (health, name) = (&group.health, &group.name);
         let what = |key: &str| format!("health `{key}` of group \"{name}\"");
@@ -400,16 +425,11 @@ impl Rules<'_> {
         if let Some(status) = status {
             self.number(place("status"), what("status"), u32::from(*status), &limits::HTTP_STATUS);
         }
-        if port.is_none() && self.serves_only_udp(group) {
+        if port.is_none() && only_udp {
             let message = format!(
                 "group \"{name}\" serves UDP only, but is checked by HTTP on the same port"
             );
             self.add(place("health"), message, "name the port that answers HTTP with `port`");
         }
-    }
-
-    fn serves_only_udp(&self, group: &GroupSpec) -> bool {
-        let mut users = self.spec.listeners.iter().filter(|l| l.group == group.name).peekable();
-        users.peek().is_some() && users.all(|l| l.protocol == Protocol::Udp)
     }
 }
