@@ -1,5 +1,7 @@
 //! holdfastd as a process: a cluster of one in a network namespace, driven through its admin
-//! socket. Needs root; says so and passes without.
+//! socket. Needs root.
+
+mod privileges;
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -10,15 +12,8 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use privileges::root;
 use serde_json::{Value, json};
-
-fn root() -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        eprintln!("skipped: needs root");
-    }
-    root
-}
 
 fn ip(args: &str) {
     let out = Command::new("ip").args(args.split_whitespace()).output().expect("ip exists");

@@ -1,5 +1,6 @@
-//! The guard as a process, in a network namespace of its own. Needs root; says so and passes
-//! without.
+//! The guard as a process, in a network namespace of its own. Needs root and `/dev/net/tun`.
+
+mod privileges;
 
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::path::Path;
@@ -16,10 +17,8 @@ const TIMEOUT_MS: u64 = 60;
 const SOON: Duration = Duration::from_millis(600);
 
 fn root() -> bool {
-    let root = nix::unistd::geteuid().is_root() && Path::new("/dev/net/tun").exists();
-    if !root {
-        eprintln!("skipped: needs root and /dev/net/tun");
-    }
+    let root = privileges::root();
+    assert!(!root || Path::new("/dev/net/tun").exists(), "this test needs /dev/net/tun");
     root
 }
 
