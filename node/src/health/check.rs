@@ -9,6 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::answer::{self, Status};
+use super::proxy::{LOCAL_HEADER, ProxyHeader};
 
 /// The most bytes read while waiting for the final status.
 const MOST_HEAD_BYTES: usize = 16 * 1024;
@@ -35,34 +36,76 @@ pub struct Checked {
     pub connection: Option<TcpStream>,
 }
 
-/// Checks a backend.
-pub async fn check(how: &HealthCheck, backend: SocketAddr, timeout: Duration) -> Checked {
-    let attempt = async {
+/// The outcome of one connection to a backend.
+struct Attempt {
+    checked: Checked,
+    connected: bool,
+    timed_out: bool,
+}
+
+/// Checks a backend, and records in `header` which form of the check it accepted.
+pub async fn check(
+    how: &HealthCheck,
+    backend: SocketAddr,
+    header: &mut ProxyHeader,
+    timeout: Duration,
+) -> Checked {
+    let send = header.send();
+    let first = attempt(how, backend, send, timeout).await;
+    if first.checked.result.is_ok() {
+        header.confirm(send);
+        return first.checked;
+    }
+    // Without a connection, the header cannot have been the cause.
+    if !first.connected || !header.retries(first.timed_out) {
+        return first.checked;
+    }
+    // A check may hold one descriptor at a time.
+    let Checked { result, connection } = first.checked;
+    drop(connection);
+    let second = attempt(how, backend, !send, timeout).await.checked;
+    match second.result {
+        Ok(()) => header.confirm(!send),
+        Err(Failure::Backend(_)) => return Checked { result, ..second },
+        Err(Failure::Here(_) | Failure::Unseen) => {}
+    }
+    second
+}
+
+async fn attempt(
+    how: &HealthCheck,
+    backend: SocketAddr,
+    header: bool,
+    timeout: Duration,
+) -> Attempt {
+    let header: &[u8] = if header { LOCAL_HEADER } else { &[] };
+    let mut connection = None;
+    let exchange = async {
         match how {
-            HealthCheck::None => Ok((Ok(()), None)),
+            HealthCheck::None => Ok(()),
             HealthCheck::Tcp { port } => {
-                let mut stream = connect(backend, *port).await?;
-                // It will not be asked anything. One that has ended the connection already is healthy, too.
+                let stream = connection.insert(connect(backend, *port).await?);
+                // The backend is healthy even if it has already closed the connection.
+                let _ = stream.write_all(header).await;
                 let _ = stream.shutdown().await;
-                Ok((Ok(()), Some(stream)))
+                Ok(())
             }
             HealthCheck::Http { port, path, host, status } => {
-                let mut stream = connect(backend, *port).await?;
+                let stream = connection.insert(connect(backend, *port).await?);
                 let fallback = backend.to_string();
                 let host = host.as_deref().unwrap_or(&fallback);
-                let result = http(&mut stream, path, host, *status).await;
-                Ok((result, Some(stream)))
+                http(stream, header, path, host, *status).await
             }
         }
     };
-    match tokio::time::timeout(timeout, attempt).await {
-        Ok(Ok((result, connection))) => Checked { result, connection },
-        Ok(Err(failure)) => Checked { result: Err(failure), connection: None },
-        Err(_) => {
-            let reason = format!("no answer within {} ms", timeout.as_millis());
-            Checked { result: Err(Failure::Backend(reason)), connection: None }
-        }
-    }
+    let outcome = tokio::time::timeout(timeout, exchange).await;
+    let (connected, timed_out) = (connection.is_some(), outcome.is_err());
+    let result = outcome.unwrap_or_else(|_| {
+        Err(Failure::Backend(format!("no answer within {} ms", timeout.as_millis())))
+    });
+    // After a timeout there is nothing to wait for.
+    let connection = connection.filter(|_| !timed_out);
+    Attempt { checked: Checked { result, connection }, connected, timed_out }
 }
 
 /// Reads what the backend still has to say, so that it sees an end and not a reset: closing a
@@ -103,6 +146,7 @@ async fn connect(mut backend: SocketAddr, port: Option<u16>) -> Result<TcpStream
 
 async fn http(
     stream: &mut TcpStream,
+    header: &[u8],
     path: &str,
     host: &str,
     expected: Option<u16>,
@@ -110,7 +154,10 @@ async fn http(
     let request = format!(
         "GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: holdfast-health\r\nAccept: */*\r\nConnection: close\r\n\r\n"
     );
-    stream.write_all(request.as_bytes()).await.map_err(|e| failed("send", &e))?;
+    stream
+        .write_all(&[header, request.as_bytes()].concat())
+        .await
+        .map_err(|e| failed("send", &e))?;
     let not_http =
         || Failure::Backend("the answer does not begin with an HTTP status line".to_owned());
     let mut head = Vec::with_capacity(1024);
@@ -164,7 +211,7 @@ mod tests {
     }
 
     async fn result(how: &HealthCheck, address: SocketAddr) -> Result<(), String> {
-        let checked = check(how, address, SOON).await;
+        let checked = check(how, address, &mut ProxyHeader::new(false), SOON).await;
         if let Some(connection) = checked.connection {
             close(connection, SOON).await;
         }
@@ -232,7 +279,8 @@ mod tests {
     async fn silence_is_a_failure() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let checked = check(&http(None), address, Duration::from_millis(50)).await;
+        let mut header = ProxyHeader::new(false);
+        let checked = check(&http(None), address, &mut header, Duration::from_millis(50)).await;
         assert_eq!(checked.result, Err(Failure::Backend("no answer within 50 ms".to_owned())));
     }
 
@@ -242,5 +290,78 @@ mod tests {
         assert!(matches!(failed("connect", &full), Failure::Here(_)));
         let refused = io::Error::from_raw_os_error(libc::ECONNREFUSED);
         assert!(matches!(failed("connect", &refused), Failure::Backend(_)));
+    }
+
+    const OK: Option<&str> = Some("HTTP/1.1 200 OK\r\n\r\n");
+    const BAD_REQUEST: Option<&str> = Some("HTTP/1.1 400 Bad Request\r\n\r\n");
+
+    /// A server with one response for requests with the header and one for those without; `None` is silence. It
+    /// reports for each connection whether it had the header.
+    async fn selective_server(
+        with: Option<&'static str>,
+        without: Option<&'static str>,
+    ) -> (SocketAddr, mpsc::UnboundedReceiver<bool>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let (report, reports) = mpsc::unbounded_channel();
+        tokio::spawn(async move {
+            let mut open = Vec::new();
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let mut request = Vec::with_capacity(512);
+                stream.read_buf(&mut request).await.unwrap();
+                let had_header = request.starts_with(b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0");
+                report.send(had_header).unwrap();
+                if let Some(response) = if had_header { with } else { without } {
+                    let _ = stream.write_all(response.as_bytes()).await;
+                }
+                open.push(stream);
+            }
+        });
+        (address, reports)
+    }
+
+    fn drain(reports: &mut mpsc::UnboundedReceiver<bool>) -> Vec<bool> {
+        std::iter::from_fn(|| reports.try_recv().ok()).collect()
+    }
+
+    #[tokio::test]
+    async fn checks_behind_proxy_v2_send_local_header() {
+        let (address, mut reports) = selective_server(OK, BAD_REQUEST).await;
+        for how in [HealthCheck::Tcp { port: None }, http(None)] {
+            let checked = check(&how, address, &mut ProxyHeader::new(true), SOON).await;
+            assert_eq!((checked.result, reports.recv().await), (Ok(()), Some(true)));
+        }
+        assert_eq!(result(&http(None), address).await.unwrap_err(), "HTTP status 400");
+        assert_eq!(drain(&mut reports), [false], "other checks never send it");
+    }
+
+    #[tokio::test]
+    async fn server_that_rejects_header_stays_healthy() {
+        for (rejection, timeout) in [(BAD_REQUEST, SOON), (None, Duration::from_secs(1))] {
+            let (address, mut reports) = selective_server(rejection, OK).await;
+            let mut header = ProxyHeader::new(true);
+            for _ in 0..2 {
+                assert_eq!(check(&http(None), address, &mut header, timeout).await.result, Ok(()));
+            }
+            assert_eq!(drain(&mut reports), [true, false, false], "the header is tried once");
+        }
+    }
+
+    #[tokio::test]
+    async fn failure_of_both_forms_reports_the_preferred_one() {
+        let busy = Some("HTTP/1.1 503 Busy\r\n\r\n");
+        let (address, _reports) = selective_server(busy, BAD_REQUEST).await;
+        let checked = check(&http(None), address, &mut ProxyHeader::new(true), SOON).await;
+        assert_eq!(checked.result, Err(Failure::Backend("HTTP status 503".to_owned())));
+    }
+
+    #[tokio::test]
+    async fn timeout_of_confirmed_form_is_not_retried() {
+        let (address, _reports) = selective_server(None, OK).await;
+        let (mut header, timeout) = (ProxyHeader::new(true), Duration::from_secs(1));
+        header.confirm(true);
+        assert!(check(&http(None), address, &mut header, timeout).await.result.is_err());
+        header.unconfirm();
+        assert_eq!(check(&http(None), address, &mut header, timeout).await.result, Ok(()));
     }
 }

@@ -18,6 +18,7 @@ use super::aggregate::HealthReport;
 use super::check::{Failure, check, close};
 use super::judge::Judge;
 use super::pace;
+use super::proxy::{self, ProxyHeader};
 use super::reach::{self, Judgement, Service};
 use crate::clock::mono_ms;
 use crate::node::Node;
@@ -42,6 +43,8 @@ struct Target {
     health: HealthSpec,
     /// What clients reach it as without a way back over the directors.
     services: Vec<Service>,
+    /// Whether the checked port expects a PROXY header.
+    proxied: bool,
 }
 
 struct Checked {
@@ -115,9 +118,12 @@ impl Runner {
             let shortest_ms = pace::shortest_interval_ms(group.backends.len(), most);
             pace.shortest_interval_ms.store(shortest_ms, Ordering::Relaxed);
             let services = reach::services(cluster, name);
+            let fronted = proxy::fronts_group(cluster, name);
             for backend in group.backends.values() {
                 let (health, services) = (group.spec.health.clone(), services.clone());
-                let target = Target { address: backend.spec.address, health, services };
+                let address = backend.spec.address;
+                let proxied = fronted && proxy::checks_service_port(&health.check, address.port());
+                let target = Target { address, health, services, proxied };
                 wanted.insert(backend.id, (target, pace.clone()));
             }
         }
@@ -160,6 +166,7 @@ impl Runner {
         let timeout = Duration::from_millis(u64::from(health.timeout_ms.max(1)));
         let mut next = Instant::now() + first;
         let mut failed = true;
+        let mut header = ProxyHeader::new(target.proxied);
         loop {
             tokio::time::sleep_until(next).await;
             let Some(healthy) = self.judgement(id) else { return };
@@ -172,7 +179,10 @@ impl Runner {
                 _ => None,
             };
             let Ok(_place) = self.places.acquire().await else { return };
-            let mut checked = check(&health.check, target.address, timeout).await;
+            if healthy == Some(false) {
+                header.unconfirm();
+            }
+            let mut checked = check(&health.check, target.address, &mut header, timeout).await;
             if checked.result.is_ok() && health.check != HealthCheck::None {
                 checked.result = self.reach(id, &target, timeout).await;
             }
@@ -304,7 +314,7 @@ mod tests {
     use std::sync::atomic::AtomicBool;
 
     use holdfast_schema::cluster::{Backend, Group, GroupId};
-    use holdfast_schema::config::{BackendSpec, GroupSpec, limits};
+    use holdfast_schema::config::{BackendSpec, ClientAddress, GroupSpec, limits};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
@@ -332,6 +342,32 @@ mod tests {
             assert!(Instant::now() < end, "not within 30 s: {what}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+    }
+
+    #[tokio::test]
+    async fn checks_send_header_once_listener_has_proxy_v2() {
+        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = server.local_addr().unwrap();
+        tokio::spawn(async move {
+            while let Ok((mut stream, _)) = server.accept().await {
+                let mut request = [0u8; 512];
+                let _ = stream.read(&mut request).await;
+                if request.starts_with(proxy::LOCAL_HEADER) {
+                    let _ = stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await;
+                }
+            }
+        });
+        let mut cluster = cluster();
+        cluster.groups = [("web".to_owned(), group(WEB, 1, address, 500))].into();
+        cluster.listeners.values_mut().for_each(|l| l.spec.group = "web".to_owned());
+        let runner = Runner::new(8);
+        runner.configure(&cluster);
+        eventually("a plain check fails", || runner.local()[&WEB].healthy == Some(false)).await;
+        for listener in cluster.listeners.values_mut() {
+            listener.spec.options.client_address = ClientAddress::ProxyV2;
+        }
+        runner.configure(&cluster);
+        eventually("the check passes", || runner.local()[&WEB].healthy == Some(true)).await;
     }
 
     #[tokio::test]

@@ -1,0 +1,100 @@
+//! Decides whether a health check starts with a PROXY protocol header. Pure.
+
+use holdfast_schema::cluster::ClusterState;
+use holdfast_schema::config::{ClientAddress, HealthCheck};
+use holdfast_schema::flow::Protocol;
+
+/// A version 2 header with the command LOCAL and no addresses: the connection is the director's own.
+pub const LOCAL_HEADER: &[u8; 16] = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
+
+/// Whether every TCP connection to the backends of a group starts with a PROXY header. If a listener without
+/// `proxy-v2` shares the group, its servers accept connections without the header, so checks need none.
+pub fn fronts_group(cluster: &ClusterState, group: &str) -> bool {
+    let specs = cluster.listeners.values().map(|listener| &listener.spec);
+    let mut tcp = specs.filter(|s| s.group == group && s.protocol == Protocol::Tcp).peekable();
+    tcp.peek().is_some() && tcp.all(|s| s.options.client_address == ClientAddress::ProxyV2)
+}
+
+/// Whether a check connects to the port that receives clients' connections.
+pub fn checks_service_port(check: &HealthCheck, service_port: u16) -> bool {
+    match check {
+        HealthCheck::None => false,
+        HealthCheck::Tcp { port } | HealthCheck::Http { port, .. } => {
+            port.is_none_or(|port| port == service_port)
+        }
+    }
+}
+
+/// Whether the checks of one backend send the header.
+///
+/// A server may expect the header from the LIPs only, and reject it from a director's own address. So a failed HTTP
+/// check is repeated in the other form, and the form that succeeded is used first from then on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ProxyHeader {
+    expected: bool,
+    send: bool,
+    confirmed: bool,
+}
+
+impl ProxyHeader {
+    /// The state before the first check. If the header is not `expected` at the checked port, it is never sent.
+    pub fn new(expected: bool) -> ProxyHeader {
+        ProxyHeader { expected, send: expected, confirmed: false }
+    }
+
+    /// Whether the first attempt of the next check sends the header.
+    pub fn send(self) -> bool {
+        self.send
+    }
+
+    /// Whether a failed attempt is repeated in the other form. A timeout of a form that has worked is not, because
+    /// that would delay the detection of a hung server.
+    pub fn retries(self, timed_out: bool) -> bool {
+        self.expected && !(timed_out && self.confirmed)
+    }
+
+    /// Records the form of an attempt that succeeded.
+    pub fn confirm(&mut self, sent: bool) {
+        (self.send, self.confirmed) = (sent, true);
+    }
+
+    /// Forgets the confirmation: an unhealthy backend may return with another configuration.
+    pub fn unconfirm(&mut self) {
+        self.confirmed = false;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::announce::wish::tests::cluster;
+
+    #[test]
+    fn header_is_expected_only_if_all_tcp_listeners_send_it() {
+        use ClientAddress::{None, ProxyV2, Toa};
+        use Protocol::{Tcp, Udp};
+        let fronted = |listeners: &[(&str, Protocol, ClientAddress)]| {
+            let mut cluster = cluster();
+            let template = cluster.listeners.values().next().unwrap().clone();
+            cluster.listeners.clear();
+            for (number, (group, protocol, client_address)) in listeners.iter().enumerate() {
+                let mut listener = template.clone();
+                listener.spec.group = (*group).to_owned();
+                listener.spec.protocol = *protocol;
+                listener.spec.options.client_address = *client_address;
+                cluster.listeners.insert(number.to_string(), listener);
+            }
+            fronts_group(&cluster, "web")
+        };
+        assert!(fronted(&[("web", Tcp, ProxyV2), ("web", Udp, None), ("other", Tcp, None)]));
+        assert!(!fronted(&[("web", Tcp, ProxyV2), ("web", Tcp, None)]));
+        assert!(!fronted(&[("web", Tcp, Toa)]));
+        assert!(!fronted(&[("web", Udp, None), ("other", Tcp, ProxyV2)]));
+    }
+
+    #[test]
+    fn separate_check_port_gets_no_header() {
+        let on = |port| checks_service_port(&HealthCheck::Tcp { port }, 443);
+        assert_eq!([on(None), on(Some(443)), on(Some(8080))], [true, true, false]);
+    }
+}
