@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use super::run::AGES;
 use super::text::{date, escape, number, span};
-use super::{Head, run, section, tables, word};
+use super::{Head, queries, run, section, tables, word};
 use crate::scenario::report::{MatrixReport, Report, Verdict};
 use crate::scenario::toll::Toll;
 
@@ -43,6 +43,7 @@ pub fn body(report: &MatrixReport) -> String {
         let note = "Those that the fault had no right to lose. Taken over: another director had to carry them on.";
         html += &section("By forwarding mode", note, &modes);
     }
+    html += &queries::of_steps(report.runs.iter().flat_map(|run| &run.steps));
     let beneath = match report.runs.iter().any(|run| repeats(run).is_some()) {
         true => " The command beneath repeats that lab only.",
         false => "",

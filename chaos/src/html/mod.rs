@@ -7,6 +7,7 @@ mod lost;
 mod matrix;
 mod older;
 mod quantiles;
+mod queries;
 mod run;
 mod scale;
 mod svg;

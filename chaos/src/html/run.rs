@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::text::{date, escape, number, span};
-use super::{Head, lost, quantiles, section, tables, timeline};
+use super::{Head, lost, quantiles, queries, section, tables, timeline};
 use crate::scenario::again::checkout;
 use crate::scenario::report::{Report, Verdict};
 use crate::scenario::toll::Toll;
@@ -96,6 +96,7 @@ pub fn body(report: &Report) -> String {
     if !report.steps.is_empty() {
         html += &section("What became of the connections", AGES, &tables::survivors(report));
     }
+    html += &queries::of_steps(&report.steps);
     html += &section(
         "Lost connections",
         "What became of each, grouped by fate: what its client saw, and whether the fault may cost it that. \

@@ -18,6 +18,7 @@ use crate::lab::{Families, Plan};
 use crate::router::paths::{self, Paths};
 use crate::router::trace::Incoming;
 use crate::workload::messages::{Answer, Command, Flow, Look, Order, Said};
+use crate::workload::queries::QueryLog;
 use crate::workload::record::{Cohort, Record, Transport};
 
 /// The numbers of each client's records begin at a multiple of this.
@@ -173,6 +174,30 @@ impl Clients {
             client.ask(Command::Young { per_second: each, targets }).await?;
         }
         Ok(())
+    }
+
+    /// From now on sends this many DNS-like queries a second, all clients together.
+    pub async fn queries(&mut self, per_second: u32, targets: &[SocketAddr]) -> Result<()> {
+        let per_second = per_second.div_ceil(self.all.len() as u32);
+        for client in &mut self.all {
+            client.ask(Command::Queries { per_second, targets: targets.to_vec() }).await?;
+        }
+        Ok(())
+    }
+
+    /// The DNS-like queries of all clients.
+    pub async fn query_log(&mut self) -> Result<QueryLog> {
+        let mut all = QueryLog::default();
+        for client in &mut self.all {
+            match client.ask(Command::QueryLog).await? {
+                Said::QueryLog(log) => {
+                    all.answered_ms.extend(log.answered_ms);
+                    all.unanswered_ms.extend(log.unanswered_ms);
+                }
+                other => bail!("an unexpected answer: {other:?}"),
+            }
+        }
+        Ok(all)
     }
 
     /// Binds sockets for a burst, and asks the router where their connections would go.

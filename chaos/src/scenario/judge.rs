@@ -248,6 +248,7 @@ pub fn judge_step(
             })
             .collect(),
         modes: modes.told(),
+        queries: None,
         stall_ms: Stalls::of(all),
         slowest_opening_ms,
         losses,

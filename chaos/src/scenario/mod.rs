@@ -13,6 +13,7 @@ pub mod inject;
 pub mod judge;
 pub mod matrix;
 pub mod progress;
+pub mod queries;
 pub mod releases;
 pub mod report;
 pub mod run;
@@ -165,6 +166,10 @@ async fn whole_run(
         progress.say(&format!("the consoles are at {consoles}"));
     }
     let mut run = Run::begin(plan, settings, progress, began_ms).await?;
+    // The labs of the matrix carry every kind of traffic. Older releases drop new UDP flows in planned changes.
+    if run.plan.modes && run.plan.older_bin_dir.is_none() {
+        run.begin_queries().await?;
+    }
     let mut broken = run.calm().await.err();
     for step in steps {
         if broken.is_none()
@@ -189,11 +194,15 @@ async fn whole_run(
 }
 
 fn judged(ended: Ended) -> Report {
-    let Ended { records, facts, terms, calm, lanes, busy } = ended;
+    let Ended { records, queries, facts, terms, calm, lanes, busy } = ended;
     let series = series::timeline(&records, &facts, &terms, &calm);
     let timeline = Timeline { directors: lanes, busy, ..series };
     let stalls = series::stalls(&records, &facts, &terms, &calm);
-    Report { timeline, stalls, ..judge::judge(&records, &facts, &terms) }
+    let mut report = Report { timeline, stalls, ..judge::judge(&records, &facts, &terms) };
+    if let Some(log) = queries {
+        queries::judge(&mut report, &log, &facts);
+    }
+    report
 }
 
 /// The scenario's traffic against a standing lab, without faults.

@@ -3,12 +3,14 @@
 mod environment;
 mod lost;
 mod modes;
+mod queries;
 mod stalls;
 mod timeline;
 
 pub use environment::Environment;
 pub use lost::{How, LostConnection};
 pub use modes::{ModeReport, Modes};
+pub use queries::QueryReport;
 use serde::{Deserialize, Serialize};
 pub use stalls::{Distribution, Phase, StallPhases, StepStalls};
 pub use timeline::{Alive, Busy, Change, Fault, Lane, Said, StallSeries, Timeline};
@@ -165,6 +167,9 @@ pub struct StepReport {
     /// Eligible connections by forwarding mode; empty: all had full NAT.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub modes: Vec<ModeReport>,
+    /// DNS-like queries; `None` if the run sent none, as in the demo and in earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queries: Option<QueryReport>,
     /// The stalls of all eligible connections together.
     pub stall_ms: Stalls,
     /// How long the slowest connection took to be opened of those that were, while it went on (ms).
@@ -200,6 +205,7 @@ impl StepReport {
             young: Young::default(),
             cohorts: Vec::new(),
             modes: Vec::new(),
+            queries: None,
             stall_ms: Stalls::default(),
             slowest_opening_ms: None,
             losses: Vec::new(),

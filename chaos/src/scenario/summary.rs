@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 
 use super::report::{Report, StepReport, Verdict};
 use super::steps::StepName;
-use super::table::{aligned, word};
+use super::table::{aligned, queries, word};
 
 /// The summary of reports in files.
 pub fn of_files(files: &[PathBuf]) -> Result<String> {
@@ -35,6 +35,7 @@ pub fn render(reports: &[Report]) -> String {
          single stalls,\nso no percentile over all runs can be told; it is at most the one shown.\n\n",
     );
     text += &aligned(&rows);
+    text += &queries(reports.iter().flat_map(|r| &r.steps));
     text += "\n";
     for report in reports {
         let word = word(report.verdict);

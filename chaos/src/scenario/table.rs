@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use super::again::checkout;
+use super::queries::by_fault;
 use super::report::{AgeReport, Environment, ModeReport, Report, StepReport, Verdict};
 
 /// The whole report as text.
@@ -50,6 +51,7 @@ pub fn render(report: &Report) -> String {
     text += AGE_INTRO;
     text += &aligned(&rows);
     text += &by_mode(report.steps.iter().map(|s| (s.name.name(), s.modes.as_slice())));
+    text += &queries(&report.steps);
     for step in &report.steps {
         if let Some(line) = unconnected(&step.ages) {
             writeln!(text, "{}: {line}", step.name.name()).ok();
@@ -177,6 +179,27 @@ pub fn by_mode<'a>(steps: impl Iterator<Item = (&'a str, &'a [ModeReport])>) -> 
     }
     let intro = "\nLost by forwarding mode, of those that had to survive; in parentheses, how many of them were \
                  taken over.\n\n";
+    format!("{intro}{}", aligned(&rows))
+}
+
+/// The DNS-like queries of these steps, summed by fault; empty if none were sent.
+pub fn queries<'a>(steps: impl IntoIterator<Item = &'a StepReport>) -> String {
+    let faults = by_fault(steps);
+    if faults.is_empty() {
+        return String::new();
+    }
+    let head = ["step", "queries", "unanswered", "in outage", "other", "limit"];
+    let mut rows = vec![head.map(str::to_owned).to_vec()];
+    for fault in faults {
+        let (total, mark) = (fault.total, if fault.exceeded { " !" } else { "" });
+        let counts = [total.sent, total.unanswered, total.in_outage, total.unexplained()];
+        let mut row = vec![fault.name.name().to_owned()];
+        row.extend(counts.map(|count| count.to_string()));
+        row.push(total.limit.map_or("-".into(), |limit| format!("{limit}{mark}")));
+        rows.push(row);
+    }
+    let intro = "\nDNS-like queries: each is a new UDP flow, sent once. In outage: sent before the router had left a failed\n\
+                 director. The limit applies to the other unanswered queries of each run.\n\n";
     format!("{intro}{}", aligned(&rows))
 }
 

@@ -14,6 +14,7 @@ use tokio::task::{JoinHandle, spawn_local};
 use super::book::Book;
 use super::burst::Reserved;
 use super::messages::{Answer, Command, Order, Said};
+use super::queries::{self, QueryLog};
 use super::record::Cohort;
 use super::{bulk, drip, echo, udp};
 use crate::clock::now_ms;
@@ -22,6 +23,8 @@ use crate::clock::now_ms;
 pub struct Client {
     book: Book,
     young: Option<JoinHandle<()>>,
+    queries: Option<JoinHandle<()>>,
+    query_log: Rc<RefCell<QueryLog>>,
     reserved: Reserved,
     /// The file of downloads, read once.
     file: RefCell<Option<Rc<Vec<u8>>>>,
@@ -33,6 +36,8 @@ impl Client {
         Client {
             book: Book::new(base),
             young: None,
+            queries: None,
+            query_log: Rc::default(),
             reserved: Reserved::default(),
             file: RefCell::new(None),
         }
@@ -45,6 +50,8 @@ impl Client {
                 self.open(cohort, count, &targets, over_ms, file)?;
             }
             Command::Young { per_second, targets } => self.young(per_second, targets),
+            Command::Queries { per_second, targets } => self.queries(per_second, targets),
+            Command::QueryLog => return Ok(Said::QueryLog(self.query_log.borrow().clone())),
             Command::Speak { since_ms, over_ms } => {
                 for speak in self.book.silent_since(since_ms) {
                     spawn_local(async move {
@@ -127,6 +134,14 @@ impl Client {
                 spawn_local(echo::run(book.clone(), Cohort::Young, target));
             }
         }));
+    }
+
+    fn queries(&mut self, per_second: u32, targets: Vec<SocketAddr>) {
+        if let Some(before) = self.queries.take() {
+            before.abort();
+        }
+        let Some(interval) = Duration::from_secs(1).checked_div(per_second) else { return };
+        self.queries = Some(spawn_local(queries::run(self.query_log.clone(), interval, targets)));
     }
 
     fn file(&self, path: &str) -> Result<Rc<Vec<u8>>> {

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
+use super::queries::QueryLog;
 use super::record::{Cohort, Record, Transport};
 
 /// A command to a client, with a number that its answer repeats.
@@ -40,6 +41,15 @@ pub enum Command {
         /// Where to: they take turns.
         targets: Vec<SocketAddr>,
     },
+    /// From now on send this many DNS-like queries a second; 0 stops.
+    Queries {
+        /// How many a second.
+        per_second: u32,
+        /// The addresses that they go to in turn.
+        targets: Vec<SocketAddr>,
+    },
+    /// Return the log of those queries.
+    QueryLog,
     /// Bind sockets for a burst, and tell their addresses; those of an earlier one are given up.
     Reserve {
         /// How many.
@@ -98,6 +108,8 @@ pub enum Said {
     Done,
     /// How things are.
     Look(Look),
+    /// The log of DNS-like queries.
+    QueryLog(QueryLog),
     /// The sockets that were bound.
     Reserved {
         /// Their addresses, and where each will go.

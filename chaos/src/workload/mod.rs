@@ -8,6 +8,7 @@ pub mod client;
 pub mod drip;
 pub mod echo;
 pub mod messages;
+pub mod queries;
 pub mod record;
 pub mod server;
 pub mod udp;

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::{LocalSet, spawn_local};
 
 use super::client::Client;
@@ -309,6 +309,32 @@ async fn a_proxied_connection_begins_with_its_header() {
             let mut stream = TcpStream::connect(ports.proxied).await.unwrap();
             stream.write_all(&ask).await.unwrap();
             assert_eq!(stream.read(&mut [0; 9]).await.unwrap_or(0), 0, "nobody answers");
+        })
+        .await;
+}
+
+#[tokio::test]
+async fn each_query_is_a_new_flow_and_is_sent_once() {
+    LocalSet::new()
+        .run_until(async {
+            let silent = UdpSocket::bind((LOCAL, 0)).await.unwrap();
+            let targets = vec![serve("b1").await.udp, silent.local_addr().unwrap()];
+            let mut client = Client::new(0);
+            client.obey(Command::Queries { per_second: 100, targets }).unwrap();
+            let (mut sources, mut bytes) = (std::collections::BTreeSet::new(), [0; 512]);
+            for _ in 0..10 {
+                let (_, source) = silent.recv_from(&mut bytes).await.unwrap();
+                assert!(sources.insert(source), "{source} sent twice");
+            }
+            client.obey(Command::Queries { per_second: 0, targets: Vec::new() }).unwrap();
+            until("both outcomes are logged", Duration::from_secs(20), async || {
+                let Said::QueryLog(log) = client.obey(Command::QueryLog)? else { panic!() };
+                let (answered, unanswered) = (log.answered_ms.len(), log.unanswered_ms.len());
+                anyhow::ensure!(unanswered >= 10 && answered.abs_diff(unanswered) <= 1, "{log:?}");
+                Ok(())
+            })
+            .await
+            .unwrap();
         })
         .await;
 }

@@ -2,6 +2,7 @@
 
 mod before;
 mod guards;
+mod queries;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,6 +31,7 @@ use crate::router::monitor::Monitor;
 use crate::router::paths;
 use crate::router::trace::{Moves, Trace};
 use crate::workload::messages::Look;
+use crate::workload::queries::QueryLog;
 use crate::workload::record::{Cohort, LOST_AFTER_MS, Record};
 
 /// How many connections of each kind there are. Downloads are opened anew for each step.
@@ -94,12 +96,15 @@ pub struct Run {
     patience_ms: u64,
     sampler: Sampler,
     calm: Calm,
+    sends_queries: bool,
 }
 
 /// What is left of a run.
 pub struct Ended {
     /// Everything that is remembered of the connections.
     pub records: Vec<Record>,
+    /// The DNS-like queries, if the run sent any.
+    pub queries: Option<QueryLog>,
     /// What was measured of the steps.
     pub facts: Vec<Facts>,
     /// How it was made.
@@ -143,6 +148,7 @@ impl Run {
             patience_ms: LOST_AFTER_MS,
             sampler,
             calm: Calm::default(),
+            sends_queries: false,
         };
         // What guards did while the lab was raised is no part of the run.
         let reading = run.read_releases("begin").await;
@@ -416,10 +422,11 @@ impl Run {
     /// Ends the run.
     pub async fn end(mut self) -> Result<Ended> {
         let (taken_ms, records) = self.clients.records().await?;
+        let queries = if self.sends_queries { Some(self.clients.query_log().await?) } else { None };
         self.progress.end();
         let (terms, calm) = (self.terms(taken_ms), self.calm);
         let (lanes, busy) = self.sampler.seen();
-        Ok(Ended { records, facts: self.facts, terms, calm, lanes, busy })
+        Ok(Ended { records, queries, facts: self.facts, terms, calm, lanes, busy })
     }
 
     fn terms(&self, taken_ms: u64) -> Terms {

@@ -1,0 +1,196 @@
+//! Counts unanswered DNS-like queries by step, and decides whether a step lost too many. Pure.
+
+use std::ops::Range;
+
+use super::facts::Facts;
+use super::report::{QueryReport, Report, StepReport, Verdict};
+use super::steps::StepName;
+use crate::workload::queries::QueryLog;
+
+/// Queries a second, all clients together.
+pub const PER_SECOND: u32 = 500;
+/// Unanswered queries that a step may cost outside an outage: 50 ms of traffic.
+pub const LIMIT: u64 = PER_SECOND as u64 / 20;
+/// A query sent this long before a fault may still be in flight when it strikes, and the router's report of a route
+/// change may be this early (ms).
+pub const MARGIN_MS: u64 = 100;
+
+/// The send times (ms) of the queries that a step's outage explains: the router still sent them to a failed director.
+fn outage(facts: &Facts) -> Range<u64> {
+    let crashed =
+        facts.name.is_crash() || (facts.name == StepName::DiskFull && !facts.failed.is_empty());
+    if !crashed {
+        return 0..0;
+    }
+    let end = if facts.alone { facts.repaired_ms } else { facts.done_ms };
+    facts.begin_ms.saturating_sub(MARGIN_MS)..end + MARGIN_MS
+}
+
+/// In a partition, an answer that the router delivers to another director is lost for as long as that director cannot
+/// look the session up. Those steps have no limit.
+fn limit(step: StepName) -> Option<u64> {
+    (!matches!(step, StepName::CutOff | StepName::BlockedLinks)).then_some(LIMIT)
+}
+
+fn count(times: &[u64], within: &Range<u64>) -> u64 {
+    times.iter().filter(|at| within.contains(at)).count() as u64
+}
+
+/// Adds the queries to each step of a report, and to its verdict. A step's queries are those sent until the next
+/// step begins.
+pub fn judge(report: &mut Report, log: &QueryLog, facts: &[Facts]) {
+    let start = |index: usize| {
+        facts.get(index).map_or(u64::MAX, |step| step.begin_ms.saturating_sub(MARGIN_MS))
+    };
+    let (mut failures, mut gaps) = (Vec::new(), Vec::new());
+    let early = count(&log.unanswered_ms, &(0..start(0)));
+    if early > LIMIT {
+        failures.push(format!(
+            "before the first step {early} DNS-like queries were unanswered (at most {LIMIT} may be)"
+        ));
+    }
+    for (index, (step, facts)) in report.steps.iter_mut().zip(facts).enumerate() {
+        let (name, period) = (step.name.name(), start(index)..start(index + 1));
+        let unanswered = count(&log.unanswered_ms, &period);
+        let sent = unanswered + count(&log.answered_ms, &period);
+        let outage = outage(facts);
+        let in_outage = count(&log.unanswered_ms, &(outage.start..outage.end.min(period.end)));
+        let queries = QueryReport { sent, unanswered, in_outage, limit: limit(step.name) };
+        if queries.exceeds_limit() {
+            let beyond = if outage.is_empty() { "" } else { " outside its outage" };
+            failures.push(format!(
+                "{name} left {} of {sent} DNS-like queries unanswered{beyond} (at most {LIMIT} may be)",
+                queries.unexplained()
+            ));
+        }
+        if sent == 0 {
+            gaps.push(format!("in {name} no DNS-like query was sent"));
+        }
+        step.queries = Some(queries);
+    }
+    worsen(report, Verdict::Unknown, &gaps);
+    worsen(report, Verdict::Fail, &failures);
+}
+
+/// The reason of a report lists the causes of its verdict only.
+fn worsen(report: &mut Report, verdict: Verdict, reasons: &[String]) {
+    if reasons.is_empty() || report.verdict.worse(verdict) != verdict {
+        return;
+    }
+    let reasons = reasons.join("; ");
+    report.reason = match report.verdict == verdict {
+        true => format!("{}; {reasons}", report.reason),
+        false => reasons,
+    };
+    report.verdict = verdict;
+}
+
+/// The queries of one fault over all its runs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct FaultQueries {
+    /// The fault.
+    pub name: StepName,
+    /// The sums; the limit applies to each run.
+    pub total: QueryReport,
+    /// Whether any run exceeded the limit.
+    pub exceeded: bool,
+}
+
+/// Sums the queries of these steps by fault. Reports without queries yield nothing.
+pub fn by_fault<'a>(steps: impl IntoIterator<Item = &'a StepReport>) -> Vec<FaultQueries> {
+    let mut faults: Vec<FaultQueries> = Vec::new();
+    for step in steps {
+        let Some(queries) = step.queries else { continue };
+        let exceeded = queries.exceeds_limit();
+        match faults.iter_mut().find(|fault| fault.name == step.name) {
+            None => faults.push(FaultQueries { name: step.name, total: queries, exceeded }),
+            Some(fault) => {
+                fault.total.sent += queries.sent;
+                fault.total.unanswered += queries.unanswered;
+                fault.total.in_outage += queries.in_outage;
+                fault.exceeded |= exceeded;
+            }
+        }
+    }
+    faults
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scenario::table;
+
+    const BEGIN: u64 = 10_000;
+
+    /// Judges one step that is otherwise a pass. `lost` lists a send time and a number of unanswered queries.
+    fn judged(facts: Facts, lost: &[(u64, u64)]) -> Report {
+        let step = StepReport { name: facts.name, ..StepReport::of_a_crash() };
+        let mut report = Report { verdict: Verdict::Pass, steps: vec![step], ..Report::default() };
+        let unanswered_ms = lost.iter().flat_map(|(at, n)| (0..*n).map(|_| *at)).collect();
+        let log = QueryLog { answered_ms: vec![BEGIN + 1; 1_000], unanswered_ms };
+        judge(&mut report, &log, &[facts]);
+        report
+    }
+
+    fn verdict(name: StepName, lost: &[(u64, u64)]) -> Verdict {
+        judged(Facts::of_a_test(name, BEGIN), lost).verdict
+    }
+
+    #[test]
+    fn planned_change_fails_above_the_limit() {
+        for name in [StepName::AddNode, StepName::DrainNode, StepName::UndrainNode] {
+            assert_eq!(verdict(name, &[(BEGIN, LIMIT)]), Verdict::Pass);
+            assert_eq!(verdict(name, &[(BEGIN, LIMIT), (BEGIN + 20_000, 1)]), Verdict::Fail);
+        }
+        let report = judged(Facts::of_a_test(StepName::DrainNode, BEGIN), &[(BEGIN, 26)]);
+        let reason = "drain-node left 26 of 1026 DNS-like queries unanswered (at most 25 may be)";
+        assert_eq!(report.reason, reason);
+    }
+
+    #[test]
+    fn crash_may_lose_only_the_queries_of_its_outage() {
+        // The router leaves the director 100 ms after the fault.
+        let (first, last) = (BEGIN - MARGIN_MS, BEGIN + 99 + MARGIN_MS);
+        let crash = |at| verdict(StepName::KillDaemon, &[(at, LIMIT + 1)]);
+        assert_eq!([first, last].map(crash), [Verdict::Pass; 2]);
+        assert_eq!([first - 1, last + 1].map(crash), [Verdict::Fail; 2]);
+    }
+
+    #[test]
+    fn outage_without_survivors_lasts_until_repair() {
+        let facts = Facts { alone: true, ..Facts::of_a_test(StepName::KillAll, BEGIN) };
+        let at = |ms| judged(facts.clone(), &[(ms, 500)]).verdict;
+        assert_eq!(at(facts.repaired_ms), Verdict::Pass);
+        assert_eq!(at(facts.repaired_ms + MARGIN_MS), Verdict::Fail);
+    }
+
+    #[test]
+    fn partition_is_reported_without_a_limit() {
+        let report = judged(Facts::of_a_test(StepName::CutOff, BEGIN), &[(BEGIN, 500)]);
+        let queries = QueryReport { sent: 1_500, unanswered: 500, in_outage: 0, limit: None };
+        assert_eq!((report.verdict, report.steps[0].queries), (Verdict::Pass, Some(queries)));
+    }
+
+    #[test]
+    fn step_without_queries_proves_nothing() {
+        let facts = [BEGIN, 2 * BEGIN].map(|at| Facts::of_a_test(StepName::KillDaemon, at));
+        let log = QueryLog { answered_ms: vec![BEGIN], unanswered_ms: Vec::new() };
+        for (before, after) in [(Verdict::Pass, Verdict::Unknown), (Verdict::Fail, Verdict::Fail)] {
+            let steps = vec![StepReport::of_a_crash(); 2];
+            let mut report = Report { verdict: before, steps, ..Report::default() };
+            judge(&mut report, &log, &facts);
+            assert_eq!(report.verdict, after);
+        }
+    }
+
+    #[test]
+    fn table_sums_runs_and_marks_an_exceeded_limit() {
+        let facts = Facts::of_a_test(StepName::KillDaemon, BEGIN);
+        let runs = [(BEGIN, 40), (BEGIN + 5_000, 30)].map(|lost| judged(facts.clone(), &[lost]));
+        let text = table::queries(runs.iter().flat_map(|run| &run.steps));
+        let row: Vec<&str> = text.lines().last().unwrap().split_whitespace().collect();
+        assert_eq!(row, ["kill-daemon", "2070", "70", "40", "30", "25", "!"]);
+        assert!(table::render(&runs[0]).contains("DNS-like queries"));
+        assert_eq!(table::queries(&[StepReport::of_a_crash()]), "");
+    }
+}

@@ -1,0 +1,28 @@
+//! The DNS-like queries of a step.
+
+use serde::{Deserialize, Serialize};
+
+/// The queries sent from the start of a step until the start of the next.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct QueryReport {
+    /// All of them.
+    pub sent: u64,
+    /// Those without an answer.
+    pub unanswered: u64,
+    /// The unanswered queries that were sent before the router had left a failed director.
+    pub in_outage: u64,
+    /// How many other queries may be unanswered; `None` if the step has no limit.
+    pub limit: Option<u64>,
+}
+
+impl QueryReport {
+    /// The unanswered queries that no outage explains.
+    pub fn unexplained(self) -> u64 {
+        self.unanswered.saturating_sub(self.in_outage)
+    }
+
+    /// Whether they fail the run.
+    pub fn exceeds_limit(self) -> bool {
+        self.limit.is_some_and(|limit| self.unexplained() > limit)
+    }
+}

@@ -1,0 +1,51 @@
+//! Starts the DNS-like traffic of a run.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use anyhow::{Context, Result, ensure};
+
+use super::Run;
+use crate::admin;
+use crate::lab::backends::GROUPS;
+use crate::lab::cluster::{self, SETTLED};
+use crate::scenario::queries::PER_SECOND;
+use crate::scenario::wait::until;
+
+const PORT: u16 = 53;
+/// The lab's UDP service is on the second VIP of each family.
+const VIP_PLACE: usize = 1;
+
+impl Run {
+    /// Adds listeners configured as for DNS in front of the lab's UDP service, and starts to send queries.
+    pub async fn begin_queries(&mut self) -> Result<()> {
+        self.progress.say(&format!("sending {PER_SECOND} DNS-like queries a second"));
+        let [.., group] = GROUPS;
+        let director = self.serving().next().context("no director serves")?;
+        let vips = self.plan.families.turns(VIP_PLACE);
+        for vip in vips.iter().collect::<BTreeSet<_>>() {
+            let name = if vip.is_ipv4() { "dns" } else { "dns6" };
+            let command = format!(
+                "listener add {name} --vip {vip} --port {PORT} --protocol udp --group {group} \
+                 --idle-timeout 1s --replicate-after never"
+            );
+            let words: Vec<&str> = command.split(' ').collect();
+            cluster::holdfast(&self.plan, director, &words).await?;
+        }
+        let status = admin::status(&self.plan.admin_socket(director)).await?;
+        let revision = status.cluster.context("it belongs to no cluster")?.revision;
+        until("every director has the DNS listeners", SETTLED, async || {
+            for site in self.plan.directors() {
+                let tables = admin::status(&self.plan.admin_socket(site)).await?.tables;
+                let current = tables.is_some_and(|tables| tables.revision >= revision);
+                ensure!(current, "{} has older tables", site.name());
+            }
+            Ok(())
+        })
+        .await?;
+        let targets: Vec<SocketAddr> = vips.iter().map(|vip| SocketAddr::new(*vip, PORT)).collect();
+        self.clients.queries(PER_SECOND, &targets).await?;
+        self.sends_queries = true;
+        Ok(())
+    }
+}
