@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use zerocopy::FromZeros;
 
 use crate::tables::Configured;
-use sums::{EVENTS, OPENED, SESSIONS};
+use sums::{EVENTS, OPENED, REPLICATED, SESSIONS, UNREPLICATED};
 pub use sums::{Failure, Sender, Sums};
 use traffic::Traffic;
 
@@ -140,7 +140,21 @@ impl Accounts {
 
     /// There is one session more that this director owns, or one less.
     pub(crate) fn sessions(&self, account: Account, more: bool) {
-        if let Some(cell) = self.event(account, SESSIONS) {
+        self.step_gauge(account, SESSIONS, more);
+    }
+
+    /// Counts one open session more or less that the store has.
+    pub(crate) fn replicated(&self, account: Account, more: bool) {
+        self.step_gauge(account, REPLICATED, more);
+    }
+
+    /// Counts one open session more or less that this director owns and the store does not have.
+    pub(crate) fn unreplicated(&self, account: Account, more: bool) {
+        self.step_gauge(account, UNREPLICATED, more);
+    }
+
+    fn step_gauge(&self, account: Account, gauge: usize, more: bool) {
+        if let Some(cell) = self.event(account, gauge) {
             let change = if more { 1 } else { u64::MAX };
             cell.fetch_add(change, Ordering::Relaxed);
         }
@@ -217,7 +231,9 @@ impl Accounts {
         let Some(cell) = self.owners.get(usize::from(account.0)) else { return };
         let mut sums = self.sums(books, account);
         // Sessions come and go by themselves; all others are sums.
-        sums.events[SESSIONS] = 0;
+        for gauge in [SESSIONS, REPLICATED, UNREPLICATED] {
+            sums.events[gauge] = 0;
+        }
         let (listener, backend) = pair(cell.load(Ordering::Relaxed));
         for stays in [(listener, NONE), (NONE, backend)] {
             if stays != (NONE, NONE) && !removed(configured, stays) {

@@ -10,11 +10,14 @@ use crate::core::DropReason;
 pub(super) const SESSIONS: usize = 0;
 /// Where those that began here do.
 pub(super) const OPENED: usize = 1;
-const RESETS: usize = 2;
+/// Open sessions that the store has, whichever director owns them.
+pub(super) const REPLICATED: usize = 2;
+/// Open sessions that this director owns and the store does not have.
+pub(super) const UNREPLICATED: usize = 3;
+const RESETS: usize = 4;
 const FAILURES: usize = RESETS + Sender::ALL.len();
 /// Events of an account.
-pub(super) const EVENTS: usize = 16;
-const _: () = assert!(FAILURES + Failure::ALL.len() <= EVENTS);
+pub(super) const EVENTS: usize = (FAILURES + Failure::ALL.len()).next_multiple_of(8);
 
 /// Who sent a packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -134,8 +137,22 @@ pub struct Sums {
 impl Sums {
     /// Open sessions that this director owns now.
     pub fn sessions(&self) -> u64 {
+        self.gauge(SESSIONS)
+    }
+
+    /// Open sessions that the store has, whichever director owns them. All directors count the same sessions.
+    pub fn replicated(&self) -> u64 {
+        self.gauge(REPLICATED)
+    }
+
+    /// Open sessions that this director owns and the store does not have.
+    pub fn unreplicated(&self) -> u64 {
+        self.gauge(UNREPLICATED)
+    }
+
+    fn gauge(&self, event: usize) -> u64 {
         // One that ends between two looks may be missing twice for a moment.
-        u64::try_from(self.events[SESSIONS].cast_signed()).unwrap_or(0)
+        u64::try_from(self.events[event].cast_signed()).unwrap_or(0)
     }
 
     /// Sessions that began here.

@@ -11,11 +11,22 @@ use super::{Side, Slot};
 use crate::accounts::{Account, Accounts, Counted, Failure, Sums};
 use crate::tables::Configured;
 
-/// Whether a session is one that this director owns, and open.
-fn is_owned_and_open(bits: u64) -> bool {
-    let over = state::DETACHED | state::DEAD | state::EXPIRING;
-    bits & (state::OWNED | over) == state::OWNED
-        && !SessionFlags((bits & state::FLAGS) as u16).closing()
+/// The gauges that count a session.
+#[derive(Clone, Copy)]
+struct Gauges {
+    owned: bool,
+    replicated: bool,
+    unreplicated: bool,
+}
+
+impl Gauges {
+    fn of(bits: u64) -> Gauges {
+        let open = bits & (state::DETACHED | state::DEAD | state::EXPIRING) == 0
+            && !SessionFlags((bits & state::FLAGS) as u16).closing();
+        let owned = open && bits & state::OWNED != 0;
+        let replicated = open && bits & state::ACKED != 0;
+        Gauges { owned, replicated, unreplicated: owned && !replicated }
+    }
 }
 
 impl SessionTable {
@@ -43,9 +54,15 @@ impl SessionTable {
     /// Counts a session whose state has changed.
     #[inline]
     pub(super) fn count_session(&self, record: Record<'_>, old: u64, new: u64) {
-        let is = is_owned_and_open(new);
-        if is != is_owned_and_open(old) {
-            self.accounts.sessions(record.account(), is);
+        let (old, new) = (Gauges::of(old), Gauges::of(new));
+        if new.owned != old.owned {
+            self.accounts.sessions(record.account(), new.owned);
+        }
+        if new.replicated != old.replicated {
+            self.accounts.replicated(record.account(), new.replicated);
+        }
+        if new.unreplicated != old.unreplicated {
+            self.accounts.unreplicated(record.account(), new.unreplicated);
         }
     }
 

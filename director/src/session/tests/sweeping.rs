@@ -262,10 +262,16 @@ fn a_serving_owner_keeps_its_session_until_it_was_silent() {
     session.touch(Side::Client, 226_100, 1, 1);
     assert_eq!(bench.pass(300_000, CALM), []);
     assert_eq!(session.owner(), OTHER, "the adoption rides on a refresh");
+    let gauges = || {
+        let sums = table.counted().0[0].sums;
+        (sums.sessions(), sums.replicated(), sums.unreplicated())
+    };
+    assert_eq!(gauges(), (0, 1, 0), "a replica is counted without being owned");
     let told = bench.updates(451_000, CALM);
     assert_eq!(told[0].owner, ME);
     assert_eq!(session.owner(), ME);
     assert_eq!(table.stats().adopted, 1);
+    assert_eq!(gauges(), (1, 1, 0));
     assert_eq!(table.stats().pass.owned, 0, "counted from the next pass on");
     bench.pass(451_001, CALM);
     assert_eq!(table.stats().pass.owned, 1);
