@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use holdfast_director::tables::{ForwardingTables, NextHop, NextHops};
+use holdfast_director::tables::{ForwardingTables, NeighbourRequests, NextHops};
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 
 use crate::clock::mono_ms;
@@ -27,7 +27,7 @@ struct Inputs {
     health: (u64, std::collections::BTreeMap<holdfast_schema::cluster::BackendId, bool>),
 }
 
-/// Builds tables. Takes milliseconds with many listeners: not for an async task.
+/// Builds the tables that the forwarder starts with. They request no neighbours; [`run`] replaces them at once.
 pub fn build(
     cluster: &ClusterState,
     me: DirectorId,
@@ -35,14 +35,19 @@ pub fn build(
     hops: &Hops,
     previous: Option<&ForwardingTables>,
 ) -> ForwardingTables {
-    let hop = |h: crate::netlink::hops::Hop| NextHop {
-        src_mac: h.src_mac,
-        dst_mac: h.dst_mac,
-        mtu: h.mtu,
-    };
-    let routes = hops.table.iter().map(|(prefix, h)| (*prefix, h.map(hop))).collect();
+    build_with(cluster, me, health, NextHops::from_routes(hops.table.clone(), None), previous)
+}
+
+/// Builds tables. Takes milliseconds with many listeners: not for an async task.
+fn build_with(
+    cluster: &ClusterState,
+    me: DirectorId,
+    health: &(u64, std::collections::BTreeMap<holdfast_schema::cluster::BackendId, bool>),
+    hops: NextHops,
+    previous: Option<&ForwardingTables>,
+) -> ForwardingTables {
     let healthy = |id| health.1.get(&id).copied().unwrap_or(false);
-    ForwardingTables::build(cluster, me, &healthy, Arc::new(NextHops::new(routes)), previous)
+    ForwardingTables::build(cluster, me, &healthy, Arc::new(hops), previous)
         .with_health_version(health.0)
         .dated(mono_ms(), |id| health.1.contains_key(&id), previous)
 }
@@ -52,6 +57,7 @@ pub async fn run(node: Arc<Node>) {
     let mut cluster_changed = node.store.cluster();
     let mut health_changed = node.health.subscribe();
     let mut network = node.network.clone();
+    let demand = network.borrow().demand.clone();
     let mut built: Option<(Arc<ClusterState>, Inputs)> = None;
     let mut without_leader = 0u32;
     loop {
@@ -66,7 +72,11 @@ pub async fn run(node: Arc<Node>) {
                     && i.hops.table == inputs.hops.table
                     && i.health == inputs.health
             });
-            if !same && install(&node, &cluster, me, &inputs).await {
+            if !built.as_ref().is_some_and(|(c, _)| Arc::ptr_eq(c, &cluster)) {
+                let backends = cluster.groups.values().flat_map(|group| group.backends.values());
+                demand.set_backends(backends.map(|backend| backend.spec.address.ip()).collect());
+            }
+            if !same && install(&node, &cluster, me, &inputs, demand.requests.clone()).await {
                 built = Some((cluster, inputs));
             }
         }
@@ -85,12 +95,14 @@ async fn install(
     cluster: &Arc<ClusterState>,
     me: DirectorId,
     inputs: &Inputs,
+    requests: Arc<NeighbourRequests>,
 ) -> bool {
     let (node, cluster, inputs) = (node.clone(), cluster.clone(), inputs.clone());
     let work = tokio::task::spawn_blocking(move || {
         let Some(forwarder) = node.forwarder.get() else { return false };
         let previous = forwarder.tables();
-        let tables = build(&cluster, me, &inputs.health, &inputs.hops, Some(&previous));
+        let hops = NextHops::from_routes(inputs.hops.table.iter().copied(), Some(requests));
+        let tables = build_with(&cluster, me, &inputs.health, hops, Some(&previous));
         tracing::debug!(
             revision = tables.revision,
             health = tables.health_version,

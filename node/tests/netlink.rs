@@ -1,5 +1,5 @@
 //! Routes, rules and next hops against a real kernel, each test in a network namespace that lives
-//! as long as its thread. Needs root; says so and passes without.
+//! as long as its thread. Needs root.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -7,14 +7,29 @@ use std::net::IpAddr;
 use std::process::Command;
 use std::time::Duration;
 
+use holdfast_director::tables::Route;
 use holdfast_node::guard::tun::Tun;
+use holdfast_node::netlink::resolver::Limits;
 use holdfast_node::netlink::routes::{Announcements, Wanted};
 use holdfast_node::netlink::rules::{Rules, wanted};
 use holdfast_node::netlink::{Netlink, NetlinkError, watch};
 
+/// Whether tests that need root may run. Without root they fail, unless they are skipped explicitly.
+fn privileged() -> bool {
+    if nix::unistd::geteuid().is_root() {
+        return true;
+    }
+    assert!(
+        std::env::var_os("HOLDFAST_SKIP_PRIVILEGED").is_some(),
+        "this test needs root (network namespaces): run it as root or through sudo, \
+         or set HOLDFAST_SKIP_PRIVILEGED=1 to skip all such tests"
+    );
+    eprintln!("skipped: it needs root, and HOLDFAST_SKIP_PRIVILEGED is set");
+    false
+}
+
 fn in_namespace<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send + 'static) {
-    if !nix::unistd::geteuid().is_root() {
-        eprintln!("skipped: needs root");
+    if !privileged() {
         return;
     }
     let thread = std::thread::spawn(move || {
@@ -188,29 +203,89 @@ fn a_rule_behind_the_main_table_is_none() {
 
 #[test]
 fn the_gateway_is_resolved_and_changes_are_followed() {
-    in_namespace(|| async {
-        // A pair of interfaces, the router's end in a namespace of its own.
-        let name = format!("hf-node-nl-{}", std::process::id());
-        ip(&format!("netns add {name}"));
-        let outcome = std::panic::AssertUnwindSafe(follow_gateway(&name));
-        let result = futures_util::FutureExt::catch_unwind(outcome).await;
-        ip(&format!("netns del {name}"));
-        if let Err(panic) = result {
-            std::panic::resume_unwind(panic);
-        }
-    });
+    in_namespace(|| with_router("gateway", follow_gateway));
 }
 
-async fn follow_gateway(router: &str) {
-    ip(&format!("link add eth0 type veth peer name eth0 netns {router}"));
-    ip("addr add 10.7.0.2/24 dev eth0");
-    ip("link set eth0 up");
-    ip(&format!("-n {router} addr add 10.7.0.1/24 dev eth0"));
-    ip(&format!("-n {router} link set eth0 up"));
-    ip("route add default via 10.7.0.1");
-    ip("addr add fd00:7::2/64 dev eth0 nodad");
-    ip(&format!("-n {router} addr add fd00:7::1/64 dev eth0 nodad"));
-    ip("-6 route add default via fd00:7::1");
+#[test]
+fn forged_sources_leave_neighbours_and_kernel_table_intact() {
+    in_namespace(|| with_router("flood", flood));
+}
+
+/// Runs a test on a link to a router, which has a namespace of its own.
+async fn with_router(test: &str, work: impl AsyncFnOnce(&str)) {
+    let router = format!("hf-node-{test}-{}", std::process::id());
+    ip(&format!("netns add {router}"));
+    let outcome = std::panic::AssertUnwindSafe(async {
+        ip(&format!("link add eth0 type veth peer name eth0 netns {router}"));
+        ip("addr add 10.7.0.2/24 dev eth0");
+        ip("link set eth0 up");
+        ip(&format!("-n {router} addr add 10.7.0.1/24 dev eth0"));
+        ip(&format!("-n {router} link set eth0 up"));
+        ip("route add default via 10.7.0.1");
+        ip("addr add fd00:7::2/64 dev eth0 nodad");
+        ip(&format!("-n {router} addr add fd00:7::1/64 dev eth0 nodad"));
+        ip("-6 route add default via fd00:7::1");
+        work(&router).await;
+    });
+    let result = futures_util::FutureExt::catch_unwind(outcome).await;
+    ip(&format!("netns del {router}"));
+    if let Err(panic) = result {
+        std::panic::resume_unwind(panic);
+    }
+}
+
+async fn flood(router: &str) {
+    let [backend, client, late_backend] = ["fd00:7::b", "fd00:7::c", "fd00:7::d"].map(address);
+    for neighbour in [backend, client, late_backend] {
+        ip(&format!("-n {router} addr add {neighbour}/64 dev eth0 nodad"));
+    }
+    let network = watch::start(Netlink::open().unwrap(), vec!["eth0".to_owned()]).await.unwrap();
+    let demand = network.borrow().demand.clone();
+    let resolved = |to| matches!(network.borrow().hops.route(to), Route::Neighbour(_));
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
+    let tick = async || {
+        assert!(tokio::time::Instant::now() < deadline, "not in time: {}", ip("neigh show"));
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    };
+    demand.set_backends([backend].into());
+    while !(resolved(backend) && resolved(client)) {
+        demand.requests.add(&client.into());
+        tick().await;
+    }
+    // The limit for the default table size and all larger ones.
+    let pending = Limits::for_table_size(usize::MAX).pending;
+    let mut forged = (0..).map(|n: u128| IpAddr::V6((0xfd00_0007 << 96 | 1 << 32 | n).into()));
+    let forged_entries = || ip("neigh show nud all to fd00:7::1:0:0/96");
+    let mut seen = std::collections::BTreeSet::new();
+    // Until the first forged entries have timed out and others have replaced them.
+    while seen.len() <= pending || !resolved(late_backend) {
+        forged.by_ref().take(5_000).for_each(|source| demand.requests.add(&source.into()));
+        tick().await;
+        let entries = forged_entries();
+        assert!(entries.lines().count() <= 2 * pending, "{entries}");
+        assert!(resolved(backend) && resolved(client));
+        seen.extend(entries.lines().filter_map(|line| line.split(' ').next().map(str::to_owned)));
+        if !seen.is_empty() {
+            demand.set_backends([backend, late_backend].into());
+        }
+    }
+    while !forged_entries().is_empty() {
+        tick().await;
+    }
+    // The subnet's broadcast address resolves without an answer, but is no neighbour.
+    let broadcast = address("10.7.0.255");
+    while !ip("neigh show nud noarp").contains("10.7.0.255") {
+        demand.requests.add(&broadcast.into());
+        tick().await;
+    }
+    ip("link set eth0 mtu 1400");
+    while network.borrow().links[0].1.mtu != 1400 {
+        tick().await;
+    }
+    assert!(matches!(network.borrow().hops.route(broadcast), Route::OnLink(_)));
+}
+
+async fn follow_gateway(_router: &str) {
     let netlink = Netlink::open().unwrap();
     assert!(matches!(netlink.link("eth9").await, Err(NetlinkError::NoInterface(_))));
     let mut network = watch::start(netlink.clone(), vec!["eth0".to_owned()]).await.unwrap();
@@ -220,16 +295,14 @@ async fn follow_gateway(router: &str) {
     let resolved = network.wait_for(|n| n.problems(&vips).is_empty());
     let seen =
         tokio::time::timeout(limit, resolved).await.expect("the gateway in time").unwrap().clone();
-    let hop = |n: &watch::Network, ip: &str| {
-        let ip = address(ip);
-        n.hops.table.iter().find(|(p, _)| p.contains(ip)).and_then(|(_, h)| *h)
-    };
+    let hop = |n: &watch::Network, ip: &str| n.hops.route(address(ip)).hop();
     let to_world = hop(&seen, "192.0.2.1").expect("a next hop");
     assert_eq!((to_world.mtu, to_world.src_mac), (1500, seen.links[0].1.mac));
     assert_eq!(hop(&seen, "10.7.0.1").unwrap().dst_mac, to_world.dst_mac);
     let to_world_6 = hop(&seen, "2001:db8:9::1").expect("a next hop for IPv6");
     assert_eq!(to_world_6.dst_mac, to_world.dst_mac);
-    let connected = ["10.7.0.0/24", "fd00:7::/64"].map(|prefix| prefix.parse().unwrap());
+    let connected = ["10.7.0.0/24", "10.7.0.2/32", "fd00:7::/64", "fd00:7::2/128"]
+        .map(|prefix| prefix.parse().unwrap());
     assert_eq!(netlink.connected(&[]).await.unwrap(), connected);
     // A new MAC at the router, and a smaller MTU here, are followed.
     ip("link set eth0 mtu 1400");

@@ -326,6 +326,12 @@ impl ForwardingTables {
         self.next_hops.get(dst)
     }
 
+    /// The next hop towards an address, unless it is provisional. The fast lane uses no others, because it would
+    /// keep using them after the neighbour is resolved.
+    pub fn resolved_hop(&self, dst: &Addr) -> Option<NextHop> {
+        self.next_hops.resolved(dst)
+    }
+
     /// The next hop towards an address in the director's own subnet.
     pub fn neighbour(&self, dst: &Addr) -> Option<NextHop> {
         self.next_hops.neighbour(dst)

@@ -10,6 +10,7 @@ mod forwarding;
 mod maglev;
 mod next_hops;
 mod ports;
+mod requests;
 #[cfg(test)]
 mod tests;
 mod ways;
@@ -17,5 +18,6 @@ mod ways;
 pub use configured::Configured;
 pub use forwarding::{BackendEntry, ForwardingTables, ListenerEntry, PortsFree};
 pub use maglev::Maglev;
-pub use next_hops::{NextHop, NextHops};
+pub use next_hops::{NextHop, NextHops, Route};
 pub use ports::{Candidates, PORT_TRIES, PortCursors};
+pub use requests::NeighbourRequests;

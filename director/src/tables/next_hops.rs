@@ -1,10 +1,13 @@
 //! Next hops: which MAC address a packet for an address leaves to.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use ahash::RandomState;
 use holdfast_schema::flow::Addr;
 use holdfast_schema::prefix::Prefix;
+
+use super::requests::NeighbourRequests;
 
 /// How a frame leaves this director.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
@@ -17,10 +20,44 @@ pub struct NextHop {
     pub mtu: u16,
 }
 
+/// How packets reach the addresses of a prefix.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Route {
+    /// They do not: the route leaves by another interface, or its gateway or backend does not answer.
+    Unusable,
+    /// Through a gateway.
+    Gateway(NextHop),
+    /// Directly. The daemon keeps the neighbour's MAC address current.
+    Neighbour(NextHop),
+    /// Directly, by an entry in the kernel's cache that may be stale. Using it requests resolution.
+    Cached(NextHop),
+    /// The prefix is on the link. Using it requests resolution; until then packets take this gateway, if any.
+    OnLink(Option<NextHop>),
+}
+
+impl Route {
+    /// The next hop for a packet that is sent now.
+    pub fn hop(self) -> Option<NextHop> {
+        match self {
+            Route::Unusable => None,
+            Route::Gateway(hop) | Route::Neighbour(hop) | Route::Cached(hop) => Some(hop),
+            Route::OnLink(gateway) => gateway,
+        }
+    }
+
+    /// The next hop, unless it is provisional.
+    fn resolved(self) -> Option<NextHop> {
+        match self {
+            Route::Gateway(hop) | Route::Neighbour(hop) => Some(hop),
+            Route::Unusable | Route::Cached(_) | Route::OnLink(_) => None,
+        }
+    }
+}
+
 /// Routes of one prefix length, by masked address.
 struct Length {
     mask: u128,
-    routes: HashMap<u128, Option<NextHop>, RandomState>,
+    routes: HashMap<u128, Route, RandomState>,
 }
 
 /// Longest-prefix match over the routes of the data interface. One probe per prefix length in use.
@@ -28,6 +65,7 @@ struct Length {
 pub struct NextHops {
     /// Longest first. Lengths are those of mapped addresses: an IPv4 /24 is a /120 here.
     lengths: Vec<Length>,
+    requests: Option<Arc<NeighbourRequests>>,
 }
 
 fn number(addr: &Addr) -> u128 {
@@ -35,12 +73,27 @@ fn number(addr: &Addr) -> u128 {
 }
 
 impl NextHops {
-    /// Next hops from routes. `None` marks a route that cannot be used now (unresolved neighbour, or
-    /// another interface): its addresses have no next hop, whatever shorter routes say. Of two routes
-    /// with the same prefix the first counts.
+    /// Next hops that need no resolution: a host route leads to a neighbour, any other route to a gateway, and
+    /// `None` marks an unusable route.
     pub fn new(routes: Vec<(Prefix, Option<NextHop>)>) -> NextHops {
+        let route = |(prefix, hop): (Prefix, Option<NextHop>)| match hop {
+            None => (prefix, Route::Unusable),
+            Some(hop) if prefix == Prefix::host(prefix.address()) => {
+                (prefix, Route::Neighbour(hop))
+            }
+            Some(hop) => (prefix, Route::Gateway(hop)),
+        };
+        NextHops::from_routes(routes.into_iter().map(route), None)
+    }
+
+    /// Next hops from routes. An unusable route hides shorter ones. Of two routes with the same prefix the first
+    /// counts. Lookups add unresolved on-link addresses to `requests`.
+    pub fn from_routes(
+        routes: impl IntoIterator<Item = (Prefix, Route)>,
+        requests: Option<Arc<NeighbourRequests>>,
+    ) -> NextHops {
         let mut lengths: Vec<(u8, Length)> = Vec::new();
-        for (prefix, hop) in routes {
+        for (prefix, route) in routes {
             let address = Addr::from(prefix.address());
             let bits = prefix.length() + if address.is_v4() { 96 } else { 0 };
             let mask = u128::MAX.checked_shl(128 - u32::from(bits)).unwrap_or(0);
@@ -52,18 +105,18 @@ impl NextHops {
                     at
                 }
             };
-            lengths[at].1.routes.entry(number(&address) & mask).or_insert(hop);
+            lengths[at].1.routes.entry(number(&address) & mask).or_insert(route);
         }
-        NextHops { lengths: lengths.into_iter().map(|(_, length)| length).collect() }
+        NextHops { lengths: lengths.into_iter().map(|(_, length)| length).collect(), requests }
     }
 
-    /// The next hop towards an address by routes at most as long as `mask`.
+    /// The resolved next hop towards an address by routes at most as long as `mask`.
     fn within(&self, addr: u128, mask: u128) -> Option<NextHop> {
         let mut lengths = self.lengths.iter().filter(|length| length.mask & !mask == 0);
-        lengths.find_map(|l| l.routes.get(&(addr & l.mask)).copied()).flatten()
+        lengths.find_map(|l| l.routes.get(&(addr & l.mask)))?.resolved()
     }
 
-    /// Whether every IPv4 address that had a next hop before still has that one.
+    /// Whether every IPv4 address that had a resolved next hop before still has that one.
     pub(super) fn keeps(&self, before: &NextHops) -> bool {
         let all = self.lengths.iter().chain(&before.lengths);
         let routes = all.flat_map(|l| l.routes.keys().map(|addr| (*addr, l.mask)));
@@ -73,21 +126,99 @@ impl NextHops {
         })
     }
 
-    /// The next hop of each route that has one.
+    /// The resolved next hop of each route that has one.
     pub(super) fn all(&self) -> impl Iterator<Item = NextHop> {
-        self.lengths.iter().flat_map(|length| length.routes.values()).flatten().copied()
+        let routes = self.lengths.iter().flat_map(|length| length.routes.values());
+        routes.filter_map(|route| route.resolved())
+    }
+
+    /// The longest route that matches an address.
+    #[inline]
+    fn route(&self, addr: &Addr) -> Option<&Route> {
+        let addr = number(addr);
+        self.lengths.iter().find_map(|l| l.routes.get(&(addr & l.mask)))
     }
 
     /// The next hop towards an address in the director's own subnet.
     pub fn neighbour(&self, addr: &Addr) -> Option<NextHop> {
-        let hosts = self.lengths.first().filter(|length| length.mask == u128::MAX)?;
-        hosts.routes.get(&number(addr)).copied().flatten()
+        match self.route(addr)? {
+            Route::Neighbour(hop) | Route::Cached(hop) => Some(*hop),
+            Route::Unusable | Route::Gateway(_) | Route::OnLink(_) => None,
+        }
     }
 
-    /// The next hop towards an address, if there is a usable one.
+    /// The next hop towards an address, unless it is provisional.
+    pub fn resolved(&self, addr: &Addr) -> Option<NextHop> {
+        self.route(addr)?.resolved()
+    }
+
+    /// The next hop towards an address, if there is a usable one. Requests resolution of an on-link address.
     #[inline]
     pub fn get(&self, addr: &Addr) -> Option<NextHop> {
-        let addr = number(addr);
-        self.lengths.iter().find_map(|l| l.routes.get(&(addr & l.mask)).copied()).flatten()
+        let route = self.route(addr)?;
+        if let (Route::Cached(_) | Route::OnLink(_), Some(requests)) = (route, &self.requests) {
+            requests.add(addr);
+        }
+        route.hop()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use super::*;
+
+    fn hop(n: u8) -> NextHop {
+        NextHop { src_mac: [0; 6], dst_mac: [n; 6], mtu: 1500 }
+    }
+
+    fn addr(text: &str) -> Addr {
+        text.parse::<IpAddr>().unwrap().into()
+    }
+
+    fn hops(routes: &[(&str, Route)], requests: Option<Arc<NeighbourRequests>>) -> NextHops {
+        NextHops::from_routes(routes.iter().map(|(to, r)| (to.parse().unwrap(), *r)), requests)
+    }
+
+    #[test]
+    fn only_provisional_hops_request_resolution() {
+        let requests = Arc::new(NeighbourRequests::default());
+        let routes = [
+            ("0.0.0.0/0", Route::Gateway(hop(1))),
+            ("10.0.0.0/24", Route::OnLink(Some(hop(1)))),
+            ("10.0.0.2/32", Route::Neighbour(hop(2))),
+            ("10.0.0.3/32", Route::Cached(hop(3))),
+            ("10.0.0.4/32", Route::Unusable),
+            ("10.0.0.5/32", Route::Gateway(hop(1))),
+            ("fd00::/64", Route::OnLink(None)),
+        ];
+        let hops = hops(&routes, Some(requests.clone()));
+        for (to, now, direct, provisional) in [
+            ("192.0.2.1", Some(1), false, false),
+            ("10.0.0.2", Some(2), true, false),
+            ("10.0.0.3", Some(3), true, true),
+            ("10.0.0.4", None, false, false),
+            ("10.0.0.5", Some(1), false, false),
+            ("10.0.0.6", Some(1), false, true),
+            ("fd00::6", None, false, true),
+        ] {
+            let (to, now) = (addr(to), now.map(hop));
+            assert_eq!(hops.get(&to), now, "{to}");
+            assert_eq!(hops.neighbour(&to), now.filter(|_| direct), "{to}");
+            assert_eq!(hops.resolved(&to), now.filter(|_| !provisional), "{to}");
+            assert_eq!(requests.take().next(), provisional.then_some(to), "{to}");
+        }
+    }
+
+    #[test]
+    fn only_a_changed_neighbour_invalidates_the_fast_lane() {
+        let subnet = ("10.0.0.0/24", Route::OnLink(Some(hop(1))));
+        let with = |route| hops(&[subnet, ("10.0.0.2/32", route)], None);
+        let (unknown, cached) = (hops(&[subnet], None), with(Route::Cached(hop(9))));
+        let resolved = with(Route::Neighbour(hop(2)));
+        assert!(resolved.keeps(&unknown) && resolved.keeps(&cached) && unknown.keeps(&cached));
+        assert!(!with(Route::Neighbour(hop(3))).keeps(&resolved));
+        assert!(!unknown.keeps(&resolved));
     }
 }

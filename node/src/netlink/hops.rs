@@ -1,9 +1,10 @@
 //! Next hops out of routes, neighbours and the data interfaces: pure.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::net::{IpAddr, Ipv4Addr};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
+use holdfast_director::tables::Route;
 use holdfast_schema::prefix::Prefix;
 
 /// A data interface.
@@ -26,6 +27,8 @@ pub struct Neighbour {
     pub mac: Option<[u8; 6]>,
     /// Whether the kernel has confirmed it lately.
     pub confirmed: bool,
+    /// Whether the entry is static, so that the kernel does not resolve it.
+    pub fixed: bool,
 }
 
 /// One way a route may take.
@@ -55,24 +58,23 @@ pub struct RouteEntry {
 /// Somebody on an interface, by its index: link-local addresses may be the same on another one.
 pub type On = (u32, IpAddr);
 
-/// How to reach what lies behind a prefix.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Hop {
-    /// Source MAC.
-    pub src_mac: [u8; 6],
-    /// Destination MAC.
-    pub dst_mac: [u8; 6],
-    /// MTU in bytes.
-    pub mtu: u16,
-}
+pub use holdfast_director::tables::NextHop as Hop;
 
 /// What the director needs to know of the network around it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Hops {
-    /// Prefixes and how to reach them; none: known, but not resolved or not through a data interface.
-    pub table: Vec<(Prefix, Option<Hop>)>,
+    /// Prefixes and how to reach them, longest first.
+    pub table: Vec<(Prefix, Route)>,
     /// Gateways on the data interfaces, and whether they are resolved now.
     pub gateways: BTreeMap<On, Gateway>,
+}
+
+impl Hops {
+    /// The longest route that matches an address.
+    pub fn route(&self, to: IpAddr) -> Route {
+        let found = self.table.iter().find(|(prefix, _)| prefix.contains(to));
+        found.map_or(Route::Unusable, |(_, route)| *route)
+    }
 }
 
 /// What is known of a gateway.
@@ -86,87 +88,159 @@ pub struct Gateway {
     pub missed: bool,
 }
 
-/// No address comes before it.
-const FIRST: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+/// The best unicast route to each prefix, and this machine's own addresses.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Routes {
+    best: BTreeMap<Prefix, RouteEntry>,
+    /// The prefix lengths in use.
+    lengths: BTreeSet<u8>,
+    own: BTreeSet<IpAddr>,
+}
+
+impl Routes {
+    /// Selects the best of these routes.
+    pub fn new(routes: &[RouteEntry], own: BTreeSet<IpAddr>) -> Routes {
+        let mut best: BTreeMap<Prefix, RouteEntry> = BTreeMap::new();
+        for route in routes.iter().filter(|r| r.unicast) {
+            match best.entry(route.prefix) {
+                Entry::Occupied(mut slot) if route.metric < slot.get().metric => {
+                    slot.insert(route.clone());
+                }
+                // IPv6 has several routes of one metric: one for each interface, or for each router heard.
+                Entry::Occupied(mut slot) if route.metric == slot.get().metric => {
+                    slot.get_mut().via.extend(&route.via);
+                }
+                Entry::Occupied(_) => {}
+                Entry::Vacant(slot) => {
+                    slot.insert(route.clone());
+                }
+            }
+        }
+        Routes { lengths: best.keys().map(Prefix::length).collect(), best, own }
+    }
+
+    /// The routes that contain a prefix, longest first.
+    fn covering(&self, prefix: Prefix) -> impl Iterator<Item = &RouteEntry> {
+        let lengths = self.lengths.range(..=prefix.length()).rev();
+        lengths.filter_map(move |length| self.best.get(&Prefix::holding(prefix.address(), *length)))
+    }
+
+    /// The data interfaces on which the longest route puts another machine's address, with that route's MTU.
+    fn on_link<'a>(
+        &'a self,
+        links: &'a [Link],
+        ip: IpAddr,
+    ) -> impl Iterator<Item = (&'a Link, Option<u32>)> {
+        let route = self.covering(Prefix::host(ip)).next().filter(|_| !self.own.contains(&ip));
+        route.into_iter().flat_map(move |route| {
+            let direct = exits(links, route).filter(|(_, gateway)| gateway.is_none());
+            direct.map(move |(link, _)| (link, route.mtu))
+        })
+    }
+
+    /// Where to resolve an address; none if it is not a neighbour on a data interface.
+    pub fn locate(&self, links: &[Link], ip: IpAddr) -> Option<On> {
+        self.on_link(links, ip).next().map(|(link, _)| (link.index, ip))
+    }
+}
+
+/// The data interfaces that a route leaves by, each with its gateway.
+fn exits<'a>(
+    links: &'a [Link],
+    route: &'a RouteEntry,
+) -> impl Iterator<Item = (&'a Link, Option<IpAddr>)> {
+    let link = move |via: &Via| links.iter().find(|link| link.index == via.ifindex);
+    route.via.iter().filter_map(move |via| Some((link(via)?, via.gateway)))
+}
+
+fn hop(link: &Link, mac: [u8; 6], mtu: Option<u32>) -> Hop {
+    let mtu = mtu.unwrap_or(link.mtu).min(link.mtu).min(u32::from(u16::MAX)) as u16;
+    Hop { src_mac: link.mac, dst_mac: mac, mtu }
+}
 
 /// Computes the next hops.
+///
+/// `neighbours` is the kernel's cache. `tracked` holds the neighbours that the
+/// [`Resolver`](super::resolver::Resolver) keeps current; one without a MAC address is a backend that does not answer.
 ///
 /// `remembered` holds the last MAC of each gateway. A gateway that the kernel has given up keeps
 /// it: when the router is gone BGP is gone too, and when it comes back no packet has to wait.
 pub fn compute(
     links: &[Link],
-    routes: &[RouteEntry],
+    routes: &Routes,
     neighbours: &BTreeMap<On, Neighbour>,
+    tracked: &BTreeMap<On, Option<[u8; 6]>>,
     remembered: &mut BTreeMap<On, [u8; 6]>,
 ) -> Hops {
-    let mut best: BTreeMap<Prefix, RouteEntry> = BTreeMap::new();
-    for route in routes.iter().filter(|r| r.unicast) {
-        match best.entry(route.prefix) {
-            Entry::Occupied(mut slot) if route.metric < slot.get().metric => {
-                slot.insert(route.clone());
-            }
-            // IPv6 has several routes of one metric: one for each interface, or for each router heard.
-            Entry::Occupied(mut slot) if route.metric == slot.get().metric => {
-                slot.get_mut().via.extend(&route.via);
-            }
-            Entry::Occupied(_) => {}
-            Entry::Vacant(slot) => {
-                slot.insert(route.clone());
-            }
-        }
+    let (routed, gateways) = through_gateways(links, routes, neighbours, remembered);
+    let gateways_towards =
+        |prefix| routes.covering(prefix).filter_map(|route| routed.get(&route.prefix).copied());
+    let mut table = BTreeMap::new();
+    // XDP cannot pass a packet to its own kernel once a worker has it, so the router sends it back.
+    for own in routes.own.iter().copied().map(Prefix::host) {
+        table.insert(own, gateways_towards(own).next().map_or(Route::Unusable, Route::Gateway));
     }
-    let hop = |link: &Link, mac: [u8; 6], mtu: Option<u32>| Hop {
-        src_mac: link.mac,
-        dst_mac: mac,
-        mtu: mtu.unwrap_or(link.mtu).min(link.mtu).min(u32::from(u16::MAX)) as u16,
+    let mut add_neighbour = |(index, ip): On, mac: Option<[u8; 6]>, kind: fn(Hop) -> Route| {
+        if let Some((link, mtu)) = routes.on_link(links, ip).find(|(link, _)| link.index == index) {
+            let route = mac.map_or(Route::Unusable, |mac| kind(hop(link, mac, mtu)));
+            table.entry(Prefix::host(ip)).or_insert(route);
+        }
     };
-    let (mut hops, mut on_link) = (Hops::default(), Vec::new());
-    for (prefix, route) in best {
-        let of = |via: &Via| links.iter().find(|link| link.index == via.ifindex);
-        let ours = || route.via.iter().filter_map(|via| Some((of(via)?, via.gateway)));
+    for (on, mac) in tracked {
+        add_neighbour(*on, *mac, Route::Neighbour);
+    }
+    for (on, neighbour) in neighbours.iter().filter(|(_, neighbour)| neighbour.mac.is_some()) {
+        let current = neighbour.fixed || gateways.contains_key(on);
+        add_neighbour(*on, neighbour.mac, if current { Route::Neighbour } else { Route::Cached });
+    }
+    for (prefix, route) in &routes.best {
+        let direct = exits(links, route).find(|(_, gateway)| gateway.is_none());
+        table.entry(*prefix).or_insert(match (routed.get(prefix), direct) {
+            (Some(hop), _) => Route::Gateway(*hop),
+            (None, Some((link, _))) => {
+                Route::OnLink(gateways_towards(*prefix).find(|hop| hop.src_mac == link.mac))
+            }
+            (None, None) => Route::Unusable,
+        });
+    }
+    let mut table = Vec::from_iter(table);
+    table.sort_by_key(|(prefix, _)| (std::cmp::Reverse(prefix.length()), *prefix));
+    Hops { table, gateways }
+}
+
+/// The next hop of each route that has a usable gateway, and the state of all gateways.
+fn through_gateways(
+    links: &[Link],
+    routes: &Routes,
+    neighbours: &BTreeMap<On, Neighbour>,
+    remembered: &mut BTreeMap<On, [u8; 6]>,
+) -> (BTreeMap<Prefix, Hop>, BTreeMap<On, Gateway>) {
+    let (mut routed, mut gateways) = (BTreeMap::new(), BTreeMap::<On, Gateway>::new());
+    for (prefix, route) in &routes.best {
+        let ours = || exits(links, route).filter_map(|(link, ip)| Some((link, (link.index, ip?))));
         // A gateway that fell silent is better than none, but not than one that answers.
         let (mut found, mut silent) = (None, None);
-        let resolved = |(link, gateway): (&Link, Option<IpAddr>)| {
-            neighbours.get(&(link.index, gateway?)).and_then(|neighbour| neighbour.mac)
-        };
-        let missed = !ours().any(|way| resolved(way).is_some());
-        for (link, gateway) in ours().filter_map(|(link, gateway)| Some((link, gateway?))) {
-            let gateway = (link.index, gateway);
+        let missed = !ours().any(|(_, on)| neighbours.get(&on).is_some_and(|n| n.mac.is_some()));
+        for (link, gateway) in ours() {
             let neighbour = neighbours.get(&gateway);
             let mac = neighbour.and_then(|n| n.mac);
             if let Some(mac) = mac {
                 remembered.insert(gateway, mac);
             }
-            let known = hops.gateways.get(&gateway);
             let state = Gateway {
                 resolved: mac.is_some(),
                 confirmed: neighbour.is_some_and(|n| n.confirmed),
-                missed: missed || known.is_some_and(|known| known.missed),
+                missed: missed || gateways.get(&gateway).is_some_and(|known| known.missed),
             };
-            hops.gateways.insert(gateway, state);
+            gateways.insert(gateway, state);
             let by = |mac| hop(link, mac, route.mtu);
             found = found.or(mac.map(by));
             silent = silent.or(remembered.get(&gateway).copied().map(by));
         }
-        for (link, _) in ours().filter(|(_, gateway)| gateway.is_none()) {
-            let there =
-                neighbours.range((link.index, FIRST)..).take_while(|(on, _)| on.0 == link.index);
-            for ((_, ip), neighbour) in there.filter(|((_, ip), _)| prefix.contains(*ip)) {
-                if let Some(mac) = neighbour.mac {
-                    on_link.push((prefix.length(), *ip, hop(link, mac, route.mtu)));
-                }
-            }
-        }
-        hops.table.push((prefix, found.or(silent)));
+        routed.extend(found.or(silent).map(|hop| (*prefix, hop)));
     }
-    // A neighbour has interface and MTU of the longest route that puts it on a link.
-    on_link.sort_by_key(|(length, ..)| std::cmp::Reverse(*length));
-    hops.table.splice(..0, on_link.into_iter().map(|(_, ip, hop)| (Prefix::host(ip), Some(hop))));
-    // Longest first; for the same prefix (an on-link neighbour with a host route) the first stays.
-    hops.table.sort_by_key(|(prefix, _)| (std::cmp::Reverse(prefix.length()), *prefix));
-    hops.table.dedup_by_key(|(prefix, _)| *prefix);
-    remembered.retain(|on, _| hops.gateways.contains_key(on));
-    hops
+    remembered.retain(|on, _| gateways.contains_key(on));
+    (routed, gateways)
 }
 
 #[cfg(test)]
@@ -186,12 +260,62 @@ mod tests {
     }
 
     fn neighbours(mac: Option<[u8; 6]>) -> BTreeMap<On, Neighbour> {
-        [((7, "10.0.0.1".parse().unwrap()), Neighbour { mac, confirmed: mac.is_some() })].into()
+        [(
+            (7, "10.0.0.1".parse().unwrap()),
+            Neighbour { mac, confirmed: mac.is_some(), fixed: false },
+        )]
+        .into()
     }
 
     fn lookup(hops: &Hops, ip: &str) -> Option<Hop> {
-        let ip = ip.parse().unwrap();
-        hops.table.iter().find(|(p, _)| p.contains(ip)).and_then(|(_, hop)| *hop)
+        hops.route(ip.parse().unwrap()).hop()
+    }
+
+    /// Without own addresses and tracked neighbours.
+    fn compute(
+        links: &[Link],
+        routes: &[RouteEntry],
+        neighbours: &BTreeMap<On, Neighbour>,
+        remembered: &mut BTreeMap<On, [u8; 6]>,
+    ) -> Hops {
+        let routes = Routes::new(routes, BTreeSet::new());
+        super::compute(links, &routes, neighbours, &BTreeMap::new(), remembered)
+    }
+
+    #[test]
+    fn on_link_addresses_are_routed_by_their_state() {
+        let on = |host: u8| (7, IpAddr::from([10, 0, 0, host]));
+        let entries = [
+            route("0.0.0.0/0", 0, via(7, Some("10.0.0.1"))),
+            route("10.0.0.0/24", 0, via(7, None)),
+            route("10.0.0.8/32", 0, via(7, Some("10.0.0.1"))),
+            route("10.0.0.16/28", 0, via(7, Some("10.0.0.1"))),
+        ];
+        let routes = Routes::new(&entries, [on(2).1].into());
+        let mut kernel = neighbours(Some(ROUTER));
+        for host in [3, 5, 6, 8, 17] {
+            let entry = Neighbour { mac: Some([host; 6]), confirmed: false, fixed: host == 6 };
+            kernel.insert(on(host), entry);
+        }
+        let tracked = [(on(3), Some([3; 6])), (on(4), None), (on(9), Some([9; 6]))].into();
+        let hops = super::compute(&[LINK], &routes, &kernel, &tracked, &mut BTreeMap::new());
+        let to = |mac| hop(&LINK, mac, None);
+        for (host, expected, why) in [
+            (1, Route::Neighbour(to(ROUTER)), "the gateway"),
+            (2, Route::Gateway(to(ROUTER)), "this machine"),
+            (3, Route::Neighbour(to([3; 6])), "tracked"),
+            (4, Route::Unusable, "a backend that does not answer"),
+            (5, Route::Cached(to([5; 6])), "only in the kernel's cache"),
+            (6, Route::Neighbour(to([6; 6])), "static"),
+            (7, Route::OnLink(Some(to(ROUTER))), "unknown"),
+            (8, Route::Gateway(to(ROUTER)), "a host route beats a cached neighbour"),
+            (9, Route::Neighbour(to([9; 6])), "evicted from the kernel's cache"),
+            (17, Route::Gateway(to(ROUTER)), "a longer route beats a cached neighbour"),
+        ] {
+            assert_eq!(hops.route(on(host).1), expected, "{why}");
+        }
+        let located = [2, 7, 8].map(|host| routes.locate(&[LINK], on(host).1));
+        assert_eq!(located, [None, Some(on(7)), None]);
     }
 
     #[test]
@@ -205,7 +329,7 @@ mod tests {
         let expected = Hop { src_mac: LINK.mac, dst_mac: ROUTER, mtu: 1500 };
         assert_eq!(lookup(&hops, "192.0.2.1"), Some(expected));
         assert_eq!(lookup(&hops, "10.0.0.1"), Some(expected), "a neighbour on the link");
-        assert_eq!(lookup(&hops, "10.0.0.77"), None, "on the link, but nobody has seen it");
+        assert_eq!(lookup(&hops, "10.0.0.77"), Some(expected), "unresolved: through the router");
         assert_eq!(lookup(&hops, "10.9.0.5"), None, "out of another interface");
         assert_eq!(hops.gateways.len(), 1);
     }
@@ -230,7 +354,8 @@ mod tests {
         let other = [2, 0, 0, 0, 0, 8];
         let mut remembered = BTreeMap::new();
         let mut leads_to = |macs: [Option<[u8; 6]>; 2]| {
-            let state = |mac: Option<[u8; 6]>| Neighbour { mac, confirmed: mac.is_some() };
+            let state =
+                |mac: Option<[u8; 6]>| Neighbour { mac, confirmed: mac.is_some(), fixed: false };
             let now = [((7, first), state(macs[0])), ((7, second), state(macs[1]))].into();
             let hops = compute(&[LINK], &routes, &now, &mut remembered);
             lookup(&hops, "192.0.2.1").unwrap().dst_mac
@@ -267,7 +392,7 @@ mod tests {
             route("::/0", 1024, via(3, Some("fe80::3"))),
             route("::/0", 1024, via(7, Some("fe80::1"))),
         ];
-        let router = Neighbour { mac: Some(ROUTER), confirmed: true };
+        let router = Neighbour { mac: Some(ROUTER), confirmed: true, fixed: false };
         let neighbours = [((7, "fe80::1".parse().unwrap()), router)].into();
         let hops = compute(&[LINK], &routes, &neighbours, &mut BTreeMap::new());
         assert_eq!(lookup(&hops, "2001:db8::1").map(|hop| hop.dst_mac), Some(ROUTER));
@@ -288,7 +413,7 @@ mod tests {
         ];
         let at = |index, ip: &str, last| {
             let mac = Some([2, 0, 0, 0, 1, last]);
-            ((index, ip.parse().unwrap()), Neighbour { mac, confirmed: true })
+            ((index, ip.parse().unwrap()), Neighbour { mac, confirmed: true, fixed: false })
         };
         let neighbours =
             [at(7, "fe80::1", 1), at(9, "fe80::1", 2), at(9, "10.1.0.5", 3), at(7, "10.1.0.6", 4)];

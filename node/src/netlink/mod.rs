@@ -1,11 +1,13 @@
 //! The kernel's routes, rules, neighbours and links, through rtnetlink.
 //!
 //! [`hops`] (pure) turns what the kernel knows into next hops; [`watch`] keeps them fresh;
+//! [`resolver`] (pure) decides which neighbours to resolve, and when;
 //! [`routes`] puts VIPs and LIPs on the guard's device; [`rules`] checks and fills the blackholes,
 //! with [`cover`] (pure) to make them few.
 
 pub mod cover;
 pub mod hops;
+pub mod resolver;
 pub mod routes;
 pub mod rules;
 pub mod watch;
@@ -89,6 +91,13 @@ pub struct KernelRoute {
 }
 
 impl KernelRoute {
+    /// The address of this machine that it delivers to, if it is such a route.
+    fn own_address(&self) -> Option<IpAddr> {
+        let (prefix, local) = (self.entry.prefix, self.message.header.kind == RouteType::Local);
+        let address = prefix.address();
+        (local && prefix == Prefix::host(address) && !address.is_loopback()).then_some(address)
+    }
+
     /// Who wrote it.
     fn protocol(&self) -> RouteProtocol {
         self.message.header.protocol
@@ -185,7 +194,11 @@ impl Netlink {
                 S::Reachable | S::Stale | S::Delay | S::Probe | S::Permanent | S::Noarp
             );
             let confirmed = matches!(state, S::Reachable | S::Permanent | S::Noarp);
-            found.push((address, Neighbour { mac: mac.filter(|_| usable), confirmed }));
+            let fixed = matches!(state, S::Permanent | S::Noarp)
+                || message.header.flags.contains(NeighbourFlags::ExtLearned);
+            // A forged source may be the subnet's broadcast address, which resolves to a group address.
+            let mac = mac.filter(|mac| usable && (mac[0] & 1 == 0 || state == S::Permanent));
+            found.push((address, Neighbour { mac, confirmed, fixed }));
         }
         Ok(found)
     }
@@ -197,7 +210,21 @@ impl Netlink {
         ask.execute().await.map_err(request(format!("resolve {neighbour}")))
     }
 
-    /// Prefixes directly connected to this machine, loopback and link-local ones left out.
+    /// Makes the kernel verify a neighbour's MAC address by unicast now, however recently it was confirmed.
+    pub async fn probe(&self, ifindex: u32, neighbour: IpAddr) -> Result<(), NetlinkError> {
+        let probe = self.handle.neighbours().add(ifindex, neighbour).state(NeighbourState::Probe);
+        probe.replace().execute().await.map_err(request(format!("probe {neighbour}")))
+    }
+
+    /// Removes a neighbour from the kernel's cache.
+    pub async fn forget(&self, ifindex: u32, neighbour: IpAddr) -> Result<(), NetlinkError> {
+        let message = self.handle.neighbours().add(ifindex, neighbour).message_mut().clone();
+        let removal = self.handle.neighbours().del(message);
+        removal.execute().await.map_err(request(format!("remove neighbour {neighbour}")))
+    }
+
+    /// Prefixes directly connected to this machine, loopback and link-local ones left out. Each of its addresses
+    /// is listed as a host prefix too, by which the cluster recognizes a backend on a director.
     pub async fn connected(&self, except: &[u32]) -> Result<Vec<Prefix>, NetlinkError> {
         let _turn = self.dumping.lock().await;
         let mut found = Vec::new();
@@ -211,6 +238,7 @@ impl Netlink {
                 let link_local = matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
                 if !ip.is_loopback() && !link_local {
                     found.push(Prefix::holding(*ip, message.header.prefix_len));
+                    found.push(Prefix::host(*ip));
                 }
             }
         }

@@ -1,23 +1,37 @@
-//! Watches routes, neighbours and the data interfaces, and keeps the gateways resolved.
+//! Watches routes, neighbours and the data interfaces, and keeps gateways, backends and clients resolved.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
+use futures_util::{Stream, StreamExt};
+use holdfast_director::tables::NeighbourRequests;
 use rtnetlink::MulticastGroup;
+use rtnetlink::packet_core::NetlinkPayload;
+use rtnetlink::packet_route::RouteNetlinkMessage;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::hops::{self, Hops, Link, On, RouteEntry};
-use super::{Netlink, NetlinkError};
+use super::hops::{self, Hops, Link, On, RouteEntry, Routes};
+use super::resolver::{Action, Limits, Resolver};
+use super::{KernelRoute, Netlink, NetlinkError};
+use crate::clock::mono_ms;
+
+/// How often the workers' requests are taken. Workers make no system call to announce them.
+const POLL: Duration = Duration::from_millis(20);
+
+/// The kernel's default size of a neighbour table. Only the initial network namespace shows the actual size.
+const DEFAULT_TABLE_SIZE: usize = 1_024;
 
 /// Changes come in bursts: one dump for all that happen within this time.
 const SETTLE: Duration = Duration::from_millis(5);
 
 /// Everything is read again this often even if nothing was reported: notifications can be lost.
 const REFRESH: Duration = Duration::from_secs(2);
+
+/// The pause after the kernel's state could not be read.
+const RETRY: Duration = Duration::from_millis(200);
 
 /// The kernel's main routing table.
 const MAIN_TABLE: u32 = 254;
@@ -29,7 +43,36 @@ pub struct Network {
     pub links: Vec<(String, Link)>,
     /// The next hops.
     pub hops: Hops,
+    /// How to have neighbours resolved.
+    pub demand: Demand,
 }
+
+/// The addresses that the watcher resolves if they are on a link. Clones refer to the same watcher.
+#[derive(Clone, Debug, Default)]
+pub struct Demand {
+    /// Addresses that workers have sent packets to.
+    pub requests: Arc<NeighbourRequests>,
+    backends: watch::Sender<BTreeSet<IpAddr>>,
+}
+
+impl Demand {
+    /// Sets the backends, which are resolved whether or not they get packets.
+    pub fn set_backends(&self, backends: BTreeSet<IpAddr>) {
+        self.backends.send_if_modified(|now| {
+            let changed = *now != backends;
+            *now = backends;
+            changed
+        });
+    }
+}
+
+impl PartialEq for Demand {
+    fn eq(&self, other: &Demand) -> bool {
+        Arc::ptr_eq(&self.requests, &other.requests)
+    }
+}
+
+impl Eq for Demand {}
 
 impl Network {
     /// What keeps packets from leaving; empty: nothing does. The clients of these VIPs have to be reached,
@@ -81,8 +124,19 @@ pub async fn start(
     netlink: Netlink,
     interfaces: Vec<String>,
 ) -> Result<watch::Receiver<Arc<Network>>, NetlinkError> {
-    let mut remembered = BTreeMap::new();
-    let first = read(&netlink, &interfaces, false, &mut remembered).await?;
+    let demand = Demand::default();
+    let mut watcher = Watcher {
+        netlink,
+        interfaces,
+        links: Vec::new(),
+        routes: Routes::default(),
+        refresh: Instant::now(),
+        remembered: BTreeMap::new(),
+        resolver: Resolver::new(Limits::for_table_size(neighbour_table_size())),
+        backends: demand.backends.subscribe(),
+        demand,
+    };
+    let first = watcher.update(Change::Routes).await?;
     let (sender, receiver) = watch::channel(Arc::new(first));
     tokio::spawn(async move {
         loop {
@@ -94,11 +148,10 @@ pub async fn start(
                 MulticastGroup::Ipv6Route,
             ];
             match rtnetlink::new_multicast_connection(&groups) {
-                Ok((connection, _handle, mut events)) => {
+                Ok((connection, _handle, events)) => {
                     let pump = tokio::spawn(connection);
-                    while follow(&netlink, &interfaces, &mut remembered, &sender, &mut events).await
-                    {
-                    }
+                    let mut changes = events.map(|(message, _)| Change::of(&message.payload));
+                    while watcher.follow(&sender, &mut changes).await {}
                     pump.abort();
                 }
                 Err(error) => tracing::warn!(%error, "cannot subscribe to network changes"),
@@ -112,78 +165,153 @@ pub async fn start(
     Ok(receiver)
 }
 
-/// Waits for a change (or the time to refresh), reads, publishes. False: the subscription is broken.
-async fn follow<T>(
-    netlink: &Netlink,
-    interfaces: &[String],
-    remembered: &mut BTreeMap<On, [u8; 6]>,
-    sender: &watch::Sender<Arc<Network>>,
-    events: &mut (impl StreamExt<Item = T> + Unpin),
-) -> bool {
-    let refresh = Instant::now() + REFRESH;
-    let alive = tokio::select! {
-        event = events.next() => event.is_some(),
-        () = tokio::time::sleep_until(refresh) => true,
-        () = sender.closed() => return false,
+/// The size of the smaller of the kernel's two neighbour tables.
+fn neighbour_table_size() -> usize {
+    let size = |family: &str| {
+        let path = format!("/proc/sys/net/{family}/neigh/default/gc_thresh3");
+        std::fs::read_to_string(path).ok()?.trim().parse().ok()
     };
-    if !alive {
-        return false;
-    }
-    let settled = Instant::now() + SETTLE;
-    loop {
-        match tokio::time::timeout_at(settled, events.next()).await {
-            Ok(Some(_)) => {}
-            Ok(None) => return false,
-            Err(_) => break,
-        }
-    }
-    match read(netlink, interfaces, true, remembered).await {
-        Ok(network) => {
-            for ((interface, gateway), state) in &network.hops.gateways {
-                if !state.confirmed
-                    && let Err(error) = netlink.resolve(*interface, *gateway).await
-                {
-                    tracing::debug!(%gateway, %error, "cannot ask for the gateway's MAC");
-                }
-            }
-            sender.send_if_modified(|now| {
-                let changed = **now != network;
-                if changed {
-                    *now = Arc::new(network);
-                }
-                changed
-            });
-        }
-        Err(error) => tracing::warn!(%error, ?interfaces, "cannot read the network's state"),
-    }
-    true
+    ["ipv4", "ipv6"].into_iter().filter_map(size).min().unwrap_or(DEFAULT_TABLE_SIZE)
 }
 
-/// `known`: the interfaces were there before.
-async fn read(
-    netlink: &Netlink,
-    interfaces: &[String],
-    known: bool,
-    remembered: &mut BTreeMap<On, [u8; 6]>,
-) -> Result<Network, NetlinkError> {
-    let (mut links, mut neighbours) = (Vec::new(), BTreeMap::new());
-    for name in interfaces {
-        let link = match netlink.link(name).await {
-            // The others go on.
-            Err(NetlinkError::NoInterface(_)) if known => {
-                links.push((name.clone(), Link { index: 0, mac: [0; 6], mtu: 0, up: false }));
-                continue;
-            }
-            link => link?,
-        };
-        let there = netlink.neighbours(link.index).await?;
-        neighbours.extend(there.into_iter().map(|(ip, neighbour)| ((link.index, ip), neighbour)));
-        links.push((name.clone(), link));
+/// What has to be read again. Each variant includes the ones before it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Change {
+    Nothing,
+    Neighbours,
+    Routes,
+}
+
+impl Change {
+    fn of(event: &NetlinkPayload<RouteNetlinkMessage>) -> Change {
+        use RouteNetlinkMessage::{DelNeighbour, NewNeighbour};
+        match event {
+            NetlinkPayload::InnerMessage(NewNeighbour(_) | DelNeighbour(_)) => Change::Neighbours,
+            _ => Change::Routes,
+        }
     }
-    let routes = netlink.routes(Some(MAIN_TABLE)).await?;
-    let routes: Vec<RouteEntry> = routes.into_iter().map(|r| r.entry).collect();
-    let ours: Vec<Link> = links.iter().map(|(_, link)| *link).collect();
-    Ok(Network { links, hops: hops::compute(&ours, &routes, &neighbours, remembered) })
+}
+
+struct Watcher {
+    netlink: Netlink,
+    interfaces: Vec<String>,
+    /// One for each interface; empty until they have been read.
+    links: Vec<Link>,
+    routes: Routes,
+    /// When everything is read again.
+    refresh: Instant,
+    remembered: BTreeMap<On, [u8; 6]>,
+    resolver: Resolver,
+    backends: watch::Receiver<BTreeSet<IpAddr>>,
+    demand: Demand,
+}
+
+impl Watcher {
+    /// Waits briefly for a change, reads what is due, and publishes it. False: the subscription is broken.
+    async fn follow(
+        &mut self,
+        sender: &watch::Sender<Arc<Network>>,
+        changes: &mut (impl Stream<Item = Change> + Unpin),
+    ) -> bool {
+        let (mut change, mut until) = (Change::Nothing, Instant::now() + POLL);
+        while Instant::now() < until {
+            match tokio::time::timeout_at(until, changes.next()).await {
+                Ok(Some(reported)) => change = change.max(reported),
+                Ok(None) => return false,
+                Err(_) => break,
+            }
+            until = until.min(Instant::now() + SETTLE);
+        }
+        if sender.is_closed() {
+            return false;
+        }
+        let now_ms = mono_ms();
+        for address in self.demand.requests.take() {
+            if let Some(on) = self.routes.locate(&self.links, address.to_ip()) {
+                self.resolver.request(on, now_ms);
+            }
+        }
+        if Instant::now() >= self.refresh || self.backends.has_changed().unwrap_or(false) {
+            change = Change::Routes;
+        }
+        if change == Change::Nothing && !self.resolver.is_due(now_ms) {
+            return true;
+        }
+        match self.update(change).await {
+            Ok(network) => {
+                sender.send_if_modified(|now| {
+                    let changed = **now != network;
+                    if changed {
+                        *now = Arc::new(network);
+                    }
+                    changed
+                });
+            }
+            Err(error) => {
+                let interfaces = &self.interfaces;
+                tracing::warn!(%error, ?interfaces, "cannot read the network's state");
+                // What is due stays due, and must not flood the log.
+                tokio::time::sleep(RETRY).await;
+            }
+        }
+        true
+    }
+
+    /// Reads the kernel's state, computes the next hops, and sends the resolutions that are due.
+    async fn update(&mut self, change: Change) -> Result<Network, NetlinkError> {
+        if change == Change::Routes {
+            self.read_routes().await?;
+        }
+        let mut neighbours = BTreeMap::new();
+        for link in &self.links {
+            let there = self.netlink.neighbours(link.index).await?;
+            neighbours.extend(there.into_iter().map(|(ip, entry)| ((link.index, ip), entry)));
+        }
+        let actions = self.resolver.step(&neighbours, mono_ms());
+        let tracked = self.resolver.tracked();
+        let hops =
+            hops::compute(&self.links, &self.routes, &neighbours, &tracked, &mut self.remembered);
+        let unconfirmed = hops.gateways.iter().filter(|(_, gateway)| !gateway.confirmed);
+        let gateways: Vec<_> = unconfirmed.map(|(on, _)| (*on, Action::Resolve)).collect();
+        for ((interface, neighbour), action) in gateways.into_iter().chain(actions) {
+            let done = match action {
+                Action::Resolve => self.netlink.resolve(interface, neighbour).await,
+                Action::Probe => self.netlink.probe(interface, neighbour).await,
+                Action::Forget => self.netlink.forget(interface, neighbour).await,
+            };
+            if let Err(error) = done {
+                tracing::debug!(%error, "the kernel refused a neighbour request");
+            }
+        }
+        let links = self.interfaces.iter().cloned().zip(self.links.iter().copied()).collect();
+        Ok(Network { links, hops, demand: self.demand.clone() })
+    }
+
+    /// Reads interfaces and routes, and finds the backends that they put on a link.
+    async fn read_routes(&mut self) -> Result<(), NetlinkError> {
+        let mut links = Vec::new();
+        for name in &self.interfaces {
+            links.push(match self.netlink.link(name).await {
+                // It existed before. The other interface is still used.
+                Err(NetlinkError::NoInterface(_)) if !self.links.is_empty() => {
+                    Link { index: 0, mac: [0; 6], mtu: 0, up: false }
+                }
+                link => link?,
+            });
+        }
+        let all = self.netlink.routes(None).await?;
+        let own = all.iter().filter_map(KernelRoute::own_address).collect();
+        let main = all.into_iter().filter(|route| route.table == MAIN_TABLE);
+        let main: Vec<RouteEntry> = main.map(|route| route.entry).collect();
+        (self.links, self.routes) = (links, Routes::new(&main, own));
+        self.refresh = Instant::now() + REFRESH;
+        let locate = |ip| self.routes.locate(&self.links, ip);
+        let backends =
+            self.backends.borrow_and_update().iter().copied().filter_map(locate).collect();
+        self.resolver.retain(|on| locate(on.1) == Some(on));
+        self.resolver.set_backends(&backends, mono_ms());
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -213,12 +341,15 @@ mod tests {
                     .collect(),
             })
             .collect();
-        let there =
-            |on: &u32| ((*on, router(*on)), Neighbour { mac: Some([3; 6]), confirmed: true });
+        let there = |on: &u32| {
+            ((*on, router(*on)), Neighbour { mac: Some([3; 6]), confirmed: true, fixed: false })
+        };
         let neighbours = answering.iter().map(there).collect();
         let links = [link(1), link(2)];
-        let hops = hops::compute(&links, &entries, &neighbours, &mut BTreeMap::new());
-        Network { links: vec![("eth0".into(), links[0]), ("eth1".into(), links[1])], hops }
+        let (routes, tracked) = (Routes::new(&entries, BTreeSet::new()), BTreeMap::new());
+        let hops = hops::compute(&links, &routes, &neighbours, &tracked, &mut BTreeMap::new());
+        let links = vec![("eth0".into(), links[0]), ("eth1".into(), links[1])];
+        Network { links, hops, demand: Demand::default() }
     }
 
     #[test]

@@ -1,0 +1,382 @@
+//! Decides which on-link backends and clients the kernel resolves, and when: pure.
+//!
+//! XDP traffic bypasses the kernel, so the kernel neither resolves its destinations nor notices a stale MAC address.
+//! Backends are always tracked. Clients are tracked on request and within [`Limits`], because their addresses can be
+//! forged.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::hops::{Neighbour, On};
+
+/// How often each neighbour is probed. All are probed together, so that one dump reads all results.
+const PROBE_MS: u64 = 5_000;
+
+/// How long a neighbour has to answer. By default the kernel sends three requests, one second apart.
+const ANSWER_MS: u64 = 4_000;
+
+/// How often clients are removed at most. Each removal makes all sessions re-enter the fast lane.
+const CLEANUP_MS: u64 = 60_000;
+
+/// Resolutions and probes that may be started at once. One more is allowed each millisecond.
+const BURST: u64 = 256;
+
+/// How many clients are tracked in each address family.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Limits {
+    /// All clients, pending ones included.
+    pub clients: usize,
+    /// Clients that have not answered yet.
+    pub pending: usize,
+}
+
+impl Limits {
+    /// Limits that leave three quarters of a kernel neighbour table of this size to others.
+    pub fn for_table_size(entries: usize) -> Limits {
+        let clients = (entries / 4).clamp(4, 1_024);
+        Limits { clients, pending: (clients / 4).min(64) }
+    }
+}
+
+/// A request to the kernel.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Action {
+    /// Find the MAC address by broadcast or multicast.
+    Resolve,
+    /// Verify the known MAC address by unicast.
+    Probe,
+    /// Remove the entry of a client that never answered.
+    Forget,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    backend: bool,
+    /// The last known MAC address. It outlives the kernel's entry, which may be evicted at any time.
+    mac: Option<[u8; 6]>,
+    added_ms: u64,
+    /// Since when the kernel has had no MAC address.
+    missing_ms: Option<u64>,
+    /// When the next action is due.
+    due_ms: u64,
+}
+
+impl Entry {
+    fn new(backend: bool, now_ms: u64) -> Entry {
+        Entry { backend, mac: None, added_ms: now_ms, missing_ms: Some(now_ms), due_ms: now_ms }
+    }
+
+    fn is_pending(&self) -> bool {
+        !self.backend && self.mac.is_none()
+    }
+
+    fn is_unreachable(&self, now_ms: u64) -> bool {
+        self.missing_ms.is_some_and(|since| now_ms >= since + ANSWER_MS)
+    }
+}
+
+/// The clients of one address family.
+#[derive(Clone, Copy, Default, Debug)]
+struct Usage {
+    clients: usize,
+    pending: usize,
+    /// Whether a request found no room since the last cleanup.
+    overflowed: bool,
+}
+
+/// The tracked neighbours.
+#[derive(Debug)]
+pub struct Resolver {
+    limits: Limits,
+    entries: BTreeMap<On, Entry>,
+    /// IPv4, then IPv6.
+    usage: [Usage; 2],
+    allowance: u64,
+    stepped_ms: u64,
+    cleanup_ms: u64,
+    /// The earliest `due_ms` of all entries.
+    due_ms: u64,
+}
+
+fn family((_, ip): &On) -> usize {
+    usize::from(ip.is_ipv6())
+}
+
+impl Resolver {
+    /// Tracks nothing yet.
+    pub fn new(limits: Limits) -> Resolver {
+        Resolver {
+            limits,
+            entries: BTreeMap::new(),
+            usage: Default::default(),
+            allowance: BURST,
+            stepped_ms: 0,
+            cleanup_ms: 0,
+            due_ms: u64::MAX,
+        }
+    }
+
+    /// Sets the on-link backends. A former backend stays as a client if there is room, which spares the fast lane a
+    /// new generation of next hops.
+    pub fn set_backends(&mut self, backends: &BTreeSet<On>, now_ms: u64) {
+        self.entries.retain(|on, entry| {
+            if !entry.backend || backends.contains(on) {
+                return true;
+            }
+            let usage = &mut self.usage[family(on)];
+            let stays = entry.mac.is_some() && usage.clients < self.limits.clients;
+            usage.clients += usize::from(stays);
+            entry.backend = false;
+            stays
+        });
+        for on in backends {
+            self.entries.entry(*on).or_insert(Entry::new(true, now_ms)).backend = true;
+        }
+        self.recount();
+    }
+
+    /// Drops the neighbours that are no longer on their link.
+    pub fn retain(&mut self, on_link: impl Fn(On) -> bool) {
+        self.entries.retain(|on, _| on_link(*on));
+        self.recount();
+    }
+
+    /// Starts to track a client if there is room. Otherwise its next packet repeats the request.
+    pub fn request(&mut self, on: On, now_ms: u64) {
+        let usage = &mut self.usage[family(&on)];
+        if self.entries.contains_key(&on) || usage.pending >= self.limits.pending {
+            return;
+        }
+        if usage.clients >= self.limits.clients {
+            // Forged sources only ever hold pending entries, so they cannot cause an eviction by themselves.
+            usage.overflowed |= usage.pending == 0;
+            return;
+        }
+        usage.clients += 1;
+        usage.pending += 1;
+        self.entries.insert(on, Entry::new(false, now_ms));
+        self.due_ms = self.due_ms.min(now_ms);
+    }
+
+    /// Whether [`Resolver::step`] has work even if the kernel's cache is unchanged.
+    pub fn is_due(&self, now_ms: u64) -> bool {
+        now_ms >= self.due_ms
+    }
+
+    /// Takes MAC addresses from the kernel's cache, and returns the actions that are due.
+    pub fn step(&mut self, kernel: &BTreeMap<On, Neighbour>, now_ms: u64) -> Vec<(On, Action)> {
+        let mut actions = self.observe(kernel, now_ms);
+        if now_ms >= self.cleanup_ms {
+            self.cleanup_ms = now_ms + CLEANUP_MS;
+            self.clean_up(now_ms);
+        }
+        self.allowance = BURST.min(self.allowance + now_ms.saturating_sub(self.stepped_ms));
+        self.stepped_ms = now_ms;
+        let mut due: Vec<_> = self.entries.iter_mut().filter(|(_, e)| now_ms >= e.due_ms).collect();
+        due.sort_by_key(|(_, entry)| (entry.due_ms, !entry.backend));
+        for (on, entry) in due.into_iter().take(self.allowance as usize) {
+            let (action, due_ms) = match entry.missing_ms {
+                None => (Action::Probe, next_probe(now_ms)),
+                Some(_) => (Action::Resolve, now_ms + ANSWER_MS),
+            };
+            entry.due_ms = due_ms;
+            // Either action would turn a static entry into a dynamic one.
+            if !kernel.get(on).is_some_and(|neighbour| neighbour.fixed) {
+                self.allowance -= 1;
+                actions.push((*on, action));
+            }
+        }
+        self.recount();
+        actions
+    }
+
+    /// The MAC address of each backend and each resolved client.
+    pub fn tracked(&self) -> BTreeMap<On, Option<[u8; 6]>> {
+        let known = self.entries.iter().filter(|(_, entry)| !entry.is_pending());
+        known.map(|(on, entry)| (*on, entry.mac)).collect()
+    }
+
+    fn observe(&mut self, kernel: &BTreeMap<On, Neighbour>, now_ms: u64) -> Vec<(On, Action)> {
+        let mut actions = Vec::new();
+        self.entries.retain(|on, entry| {
+            let cached = kernel.get(on);
+            match (cached.and_then(|neighbour| neighbour.mac), entry.missing_ms) {
+                (Some(mac), _) => (entry.mac, entry.missing_ms) = (Some(mac), None),
+                // A probe failed, or the kernel evicted the entry.
+                (None, None) => (entry.missing_ms, entry.due_ms) = (Some(now_ms), now_ms),
+                (None, Some(_)) if !entry.is_unreachable(now_ms) => {}
+                // Without a next hop, new sessions go to another backend.
+                (None, Some(_)) if entry.backend => entry.mac = None,
+                (None, Some(_)) if entry.is_pending() => {
+                    let dynamic = cached.filter(|neighbour| !neighbour.fixed);
+                    actions.extend(dynamic.map(|_| (*on, Action::Forget)));
+                    return false;
+                }
+                (None, Some(_)) => {}
+            }
+            true
+        });
+        actions
+    }
+
+    /// Removes clients that stopped answering, and the oldest eighth of a family that ran out of room. A removed
+    /// client that is still in use is requested again by its next packet.
+    fn clean_up(&mut self, now_ms: u64) {
+        self.entries.retain(|_, entry| entry.backend || !entry.is_unreachable(now_ms));
+        for (index, usage) in self.usage.iter_mut().enumerate() {
+            if !std::mem::take(&mut usage.overflowed) {
+                continue;
+            }
+            let clients = self.entries.iter().filter(|(on, e)| family(on) == index && !e.backend);
+            let mut clients: Vec<(u64, On)> = clients.map(|(on, e)| (e.added_ms, *on)).collect();
+            clients.sort();
+            let kept = self.limits.clients - self.limits.clients.div_ceil(8);
+            for (_, on) in &clients[..clients.len().saturating_sub(kept)] {
+                self.entries.remove(on);
+            }
+        }
+    }
+
+    fn recount(&mut self) {
+        self.usage = self.usage.map(|usage| Usage { clients: 0, pending: 0, ..usage });
+        for (on, entry) in self.entries.iter().filter(|(_, entry)| !entry.backend) {
+            let usage = &mut self.usage[family(on)];
+            usage.clients += 1;
+            usage.pending += usize::from(entry.is_pending());
+        }
+        self.due_ms = self.entries.values().map(|entry| entry.due_ms).min().unwrap_or(u64::MAX);
+    }
+}
+
+fn next_probe(now_ms: u64) -> u64 {
+    (now_ms / PROBE_MS + 1) * PROBE_MS
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv6Addr;
+
+    use super::*;
+
+    const LIMITS: Limits = Limits { clients: 16, pending: 4 };
+    const TICK_MS: u64 = 20;
+
+    fn on(host: u64) -> On {
+        (7, Ipv6Addr::from(0xfd00 << 112 | u128::from(host)).into())
+    }
+
+    /// A resolver with a model of the kernel's cache and of the machines on the link.
+    struct Link {
+        resolver: Resolver,
+        kernel: BTreeMap<On, Neighbour>,
+        machines: BTreeMap<On, [u8; 6]>,
+        now_ms: u64,
+        sent: usize,
+    }
+
+    impl Link {
+        fn with(hosts: impl IntoIterator<Item = u64>) -> Link {
+            let machines = hosts.into_iter().map(|host| (on(host), [host as u8; 6])).collect();
+            let resolver = Resolver::new(LIMITS);
+            Link { resolver, kernel: BTreeMap::new(), machines, now_ms: 1, sent: 0 }
+        }
+
+        /// Lets time pass; `traffic` runs before each tick.
+        fn run(&mut self, ms: u64, mut traffic: impl FnMut(&mut Link)) {
+            for _ in 0..ms / TICK_MS {
+                self.now_ms += TICK_MS;
+                traffic(self);
+                for (on, action) in self.resolver.step(&self.kernel, self.now_ms) {
+                    let actual = self.machines.get(&on).copied();
+                    let mac = match action {
+                        Action::Resolve => actual,
+                        Action::Probe => actual.filter(|_| self.kernel[&on].mac == actual),
+                        Action::Forget => {
+                            self.kernel.remove(&on);
+                            continue;
+                        }
+                    };
+                    self.sent += 1;
+                    self.kernel.insert(on, Neighbour { mac, confirmed: true, fixed: false });
+                }
+            }
+        }
+
+        fn request(&mut self, host: u64) {
+            self.resolver.request(on(host), self.now_ms);
+        }
+
+        fn mac(&self, host: u64) -> Option<[u8; 6]> {
+            self.resolver.tracked().get(&on(host)).copied().flatten()
+        }
+    }
+
+    #[test]
+    fn changed_mac_is_followed_without_a_gap() {
+        let mut link = Link::with([1, 2]);
+        link.resolver.set_backends(&[on(1)].into(), 0);
+        link.run(100, |link| link.request(2));
+        assert_eq!([link.mac(1), link.mac(2)], [Some([1; 6]), Some([2; 6])]);
+        link.machines = [(on(1), [11; 6]), (on(2), [12; 6])].into();
+        link.run(PROBE_MS + 100, |link| assert!(link.mac(1).and(link.mac(2)).is_some()));
+        assert_eq!([link.mac(1), link.mac(2)], [Some([11; 6]), Some([12; 6])]);
+    }
+
+    #[test]
+    fn silent_backend_is_retried_and_silent_client_removed() {
+        let mut link = Link::with([1, 2]);
+        link.resolver.set_backends(&[on(1)].into(), 0);
+        link.run(100, |link| link.request(2));
+        let machines = std::mem::take(&mut link.machines);
+        link.run(CLEANUP_MS + PROBE_MS, |_| ());
+        assert_eq!(link.resolver.tracked(), [(on(1), None)].into());
+        link.machines = machines;
+        link.run(ANSWER_MS + 100, |_| ());
+        assert_eq!(link.resolver.tracked(), [(on(1), Some([1; 6]))].into());
+    }
+
+    #[test]
+    fn forged_sources_evict_nothing_and_stay_bounded() {
+        let mut link = Link::with(1..=15);
+        link.resolver.set_backends(&[on(1)].into(), 0);
+        link.run(500, |link| (2..=15).for_each(|host| link.request(host)));
+        let (before, mut forged) = (link.resolver.tracked(), 1_000..);
+        assert_eq!(before.len(), 15);
+        link.sent = 0;
+        link.run(3 * CLEANUP_MS, |link| {
+            forged.by_ref().take(20).for_each(|host| link.request(host));
+            assert!(link.kernel.len() <= 1 + LIMITS.clients, "{}", link.kernel.len());
+            assert_eq!(link.resolver.tracked(), before);
+        });
+        let most = (15 + LIMITS.pending) * (3 * CLEANUP_MS / ANSWER_MS) as usize;
+        assert!(link.sent <= most, "{} requests", link.sent);
+    }
+
+    #[test]
+    fn full_cache_makes_room_by_evicting_its_oldest_clients() {
+        let mut link = Link::with(1..=18);
+        link.resolver.set_backends(&[on(1)].into(), 0);
+        link.run(500, |link| (2..=18).for_each(|host| link.request(host)));
+        assert_eq!((link.resolver.tracked().len(), link.mac(18)), (1 + LIMITS.clients, None));
+        link.run(CLEANUP_MS, |link| link.request(18));
+        assert_eq!([1, 2, 17, 18].map(|host| link.mac(host).is_some()), [true, false, true, true]);
+    }
+
+    #[test]
+    fn many_backends_are_resolved_at_a_bounded_rate() {
+        let mut link = Link::with(0..2_000);
+        link.resolver.set_backends(&(0..2_000).map(on).collect(), 0);
+        link.run(1_000, |_| ());
+        assert!(link.sent <= 1_000 + BURST as usize, "{} requests", link.sent);
+        link.run(1_000, |_| ());
+        assert!(link.resolver.tracked().values().all(Option::is_some));
+    }
+
+    #[test]
+    fn static_entry_is_used_and_left_alone() {
+        let mut link = Link::with([]);
+        link.kernel.insert(on(1), Neighbour { mac: Some([9; 6]), confirmed: true, fixed: true });
+        link.resolver.set_backends(&[on(1)].into(), 0);
+        link.run(3 * PROBE_MS, |_| ());
+        assert_eq!((link.mac(1), link.sent), (Some([9; 6]), 0));
+    }
+}
