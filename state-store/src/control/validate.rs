@@ -55,11 +55,16 @@ pub fn objection(cluster: &ClusterState, command: &ControlCommand) -> Option<Ref
             })
         }
         ControlCommand::Configure { expected, spec, .. } if *expected >= cluster.revision => {
-            check(cluster, spec).err()
+            let mut local = Vec::new();
+            for member in cluster.members.values() {
+                check_local_backends(spec, &member.name, &member.connected, &mut local);
+            }
+            verdict(local, Vec::new()).and_then(|()| check(cluster, spec)).err()
         }
         ControlCommand::Join { name, connected, .. } if cluster.member_named(name).is_none() => {
             let mut foreign = Vec::new();
             check_neighbours(&cluster.spec, name, connected, &mut foreign);
+            check_local_backends(&cluster.spec, name, connected, &mut foreign);
             let serves = check_director(&cluster.spec, name, connected);
             serves.and_then(|()| verdict(foreign, Vec::new())).err()
         }
@@ -106,6 +111,31 @@ fn check_neighbours(
                      use dsr-tunnel",
                     listener.name, group.name, backend.name
                 ));
+            }
+        }
+    }
+}
+
+/// Direct server return needs the VIP on the backend's machine, and a director's machine must not have it.
+fn check_local_backends(
+    spec: &ClusterSpec,
+    director: &str,
+    connected: &[Prefix],
+    invalid: &mut Vec<String>,
+) {
+    for (mode, name) in
+        [(ForwardingMode::DsrL2, "dsr-l2"), (ForwardingMode::DsrTunnel, "dsr-tunnel")]
+    {
+        for (listener, group) in groups_of(&spec.listeners, &spec.groups, mode) {
+            for backend in &group.backends {
+                let ip = backend.address.ip();
+                if connected.contains(&Prefix::host(ip)) {
+                    invalid.push(format!(
+                        "listener {} has mode {name}, but backend {}/{} ({ip}) is on the machine of director \
+                         {director}, which cannot hold the VIP: use full-nat, or move the backend",
+                        listener.name, group.name, backend.name
+                    ));
+                }
             }
         }
     }

@@ -130,6 +130,32 @@ fn a_changed_mac_address_leads_to_the_directors_own_subnet_only() {
 }
 
 #[test]
+fn backend_on_a_director_is_refused_for_direct_return() {
+    let own: Vec<Prefix> = ["10.9.0.0/24", "10.9.0.2/32"].map(|p| p.parse().unwrap()).into();
+    let with_mode = |mode| {
+        let mut spec = spec();
+        spec.listeners[0].mode = mode;
+        spec
+    };
+    let expected = "/b2 (10.9.0.2) is on the machine of director d2";
+    let mut cluster = Cluster::of(1);
+    cluster.configure(with_mode(ForwardingMode::DsrTunnel)).unwrap();
+    cluster.issue(2);
+    let mut joining = join(2);
+    if let ControlCommand::Join { connected, .. } = &mut joining {
+        *connected = own;
+    }
+    let message = cluster.refused(RefusalCode::Invalid, joining.clone());
+    assert!(message.contains(expected), "{message}");
+    cluster.configure(with_mode(ForwardingMode::FullNat)).unwrap();
+    cluster.done(joining);
+    for mode in [ForwardingMode::DsrL2, ForwardingMode::DsrTunnel] {
+        let message = cluster.configure(with_mode(mode)).unwrap_err().message;
+        assert!(message.contains(expected), "{message}");
+    }
+}
+
+#[test]
 fn each_director_gets_lips_of_each_family_in_the_pool() {
     let mut cluster = Cluster::of(2);
     let mut spec = spec();
