@@ -152,6 +152,9 @@ pub struct Ground {
     /// Listeners of every way to forward, and traffic through them; needs holdfast-backend in the folder of programs
     #[arg(long)]
     pub modes: bool,
+    /// Put directors, clients and backends on one bridge and in one subnet, not each on its own link to the router
+    #[arg(long)]
+    pub bridge: bool,
     /// MTU of all links
     #[arg(long, default_value_t = 1500, value_parser = clap::value_parser!(u16).range(1500..=9216))]
     pub mtu: u16,
@@ -293,6 +296,7 @@ impl Chaos {
             no_fast_lane: self.no_fast_lane,
             families: self.families,
             modes: true,
+            bridge: false,
             mtu: 1500,
         }
     }

@@ -143,6 +143,7 @@ fn wish(ground: &Ground, cluster: bool) -> Result<Wish> {
         no_fast_lane: ground.no_fast_lane,
         families: ground.families,
         modes: ground.modes,
+        bridge: ground.bridge,
         mtu: ground.mtu,
         replicate_after: ground.replicate_after.clone(),
         bin_dir: ground.bin_dir.clone().map_or_else(beside, Ok)?,

@@ -7,12 +7,18 @@ use std::time::{Duration, Instant};
 
 const CHAOS: &str = env!("CARGO_BIN_EXE_holdfast-chaos");
 
-fn may_run() -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        eprintln!("skipped: needs root");
+/// Whether tests that need root may run. Without root they fail, unless they are skipped explicitly.
+fn privileged() -> bool {
+    if nix::unistd::geteuid().is_root() {
+        return true;
     }
-    root
+    assert!(
+        std::env::var_os("HOLDFAST_SKIP_PRIVILEGED").is_some(),
+        "this test needs root (network namespaces): run it as root or through sudo, \
+         or set HOLDFAST_SKIP_PRIVILEGED=1 to skip all such tests"
+    );
+    eprintln!("skipped: it needs root, and HOLDFAST_SKIP_PRIVILEGED is set");
+    false
 }
 
 fn output(program: &str, args: &[&str]) -> Output {
@@ -80,7 +86,7 @@ impl Drop for Down<'_> {
 
 #[test]
 fn the_ground_works_and_leaves_nothing_behind() {
-    if !may_run() {
+    if !privileged() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -125,6 +131,16 @@ fn the_ground_works_and_leaves_nothing_behind() {
     let got = text("ip", &["netns", "exec", &client, "curl", "-sSI", bytes]);
     assert!(got.contains("X-Backend: b1"), "{got}");
 
+    // Directors reach the backend's shared-subnet addresses by ARP and neighbour discovery alone.
+    let director = netns("d1");
+    assert_eq!(text("ip", &["-n", &director, "neigh", "show", "nud", "permanent"]), "");
+    for address in ["10.74.0.101", "fd00:4a::65"] {
+        until("the backend is resolved", || {
+            text("ip", &["-n", &director, "neigh", "replace", address, "dev", "data0", "use"]);
+            text("ip", &["-n", &director, "neigh", "show", address]).contains("lladdr")
+        });
+    }
+
     drop(down);
     until("everything is gone", || traces(&run).is_empty());
     let nothing = output(CHAOS, &["lab", "down", "--lab", &lab.display().to_string()]);
@@ -133,7 +149,7 @@ fn the_ground_works_and_leaves_nothing_behind() {
 
 #[test]
 fn an_interrupted_one_cleans_up_and_a_killed_one_is_found() {
-    if !may_run() {
+    if !privileged() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();

@@ -139,6 +139,7 @@ mod tests {
             no_fast_lane: false,
             families: Default::default(),
             modes: false,
+            bridge: false,
             mtu: 1500,
             replicate_after: "3s".into(),
             bin_dir: "/".into(),

@@ -1,7 +1,7 @@
 //! A subnet that the directors share with the backends, for listeners that change nothing but MAC addresses.
 //!
-//! Each machine has only its link to the router, so the router passes frames for a backend's MAC address on, as a
-//! switch would.
+//! Without a bridge each machine has only its link to the router. The router then passes frames between directors and
+//! backends on as a switch would, ARP and neighbour discovery included.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -20,14 +20,10 @@ pub fn addresses(site: Site) -> [IpAddr; 2] {
     ]
 }
 
-fn mac(backend: Site) -> String {
-    format!("02:00:0a:4a:00:{:02x}", backend.number)
-}
-
 /// Joins the directors and the backends that are there.
 pub async fn raise(plan: &Plan) -> Result<()> {
     for backend in plan.backends() {
-        let mut own = format!("link set {DATA_INTERFACE} address {}\n", mac(backend));
+        let mut own = String::new();
         for address in addresses(backend) {
             // Alone: what it says to directors goes by way of the router.
             let alone = if address.is_ipv4() { 32 } else { 128 };
@@ -43,28 +39,43 @@ pub async fn raise(plan: &Plan) -> Result<()> {
 
 /// Joins a director. Its daemon looks at its subnets when it starts, so that comes later.
 pub async fn join(plan: &Plan, director: Site) -> Result<()> {
-    let (mut neighbours, mut routes) = (String::new(), String::new());
-    let name = director.name();
-    let mut switch = format!(
-        "add table netdev lan\n\
-         add chain netdev lan {name} {{ type filter hook ingress device \"{name}\" priority 0; }}\n"
-    );
-    for backend in plan.backends() {
-        let (mac, to) = (mac(backend), backend.name());
-        for address in addresses(backend) {
-            writeln!(
-                neighbours,
-                "neigh add {address} lladdr {mac} dev {DATA_INTERFACE} nud permanent"
-            )?;
-        }
-        writeln!(switch, "add rule netdev lan {name} ether daddr {mac} fwd to \"{to}\"")?;
-    }
+    let mut routes = String::new();
     for address in addresses(director) {
-        writeln!(routes, "route add {address} dev {name}")?;
+        writeln!(routes, "route add {address} dev {}", director.name())?;
     }
-    ip_batch(Some(&plan.netns(director)), &neighbours).await?;
     ip_batch(Some(&plan.router()), &routes).await?;
-    run_in(&plan.router(), &["nft", &switch]).await.map(|_| ())
+    if !plan.bridge {
+        run_in(&plan.router(), &["nft", &switching(plan, director)]).await?;
+    }
+    Ok(())
+}
+
+/// The router's rules that pass frames between a director and the backends.
+fn switching(plan: &Plan, director: Site) -> String {
+    let chain = |site: Site| {
+        let name = site.name();
+        format!(
+            "add chain netdev lan {name} {{ type filter hook ingress device \"{name}\" priority 0; }}\n"
+        )
+    };
+    let rule = |from: Site, frames: String, to: Site| {
+        format!("add rule netdev lan {} {frames} fwd to \"{}\"\n", from.name(), to.name())
+    };
+    let mut rules = format!("add table netdev lan\n{}", chain(director));
+    for backend in plan.backends() {
+        rules += &chain(backend);
+        rules += &rule(backend, format!("ether daddr {}", director.mac()), director);
+        rules += &rule(director, format!("ether daddr {}", backend.mac()), backend);
+        for address in addresses(backend) {
+            let request = match address {
+                IpAddr::V4(ip) => format!("arp daddr ip {ip}"),
+                // Its solicited-node multicast address.
+                IpAddr::V6(ip) => format!("ip6 daddr ff02::1:ff00:{:x}", ip.segments()[7]),
+            };
+            rules += &rule(director, request, backend);
+        }
+    }
+    rules
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
 //! Namespaces and the links between them.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use super::families::{LIP_POOL6, VIP_PREFIX6};
-use super::lan;
 use super::plan::{DATA_INTERFACE, Kind, Plan, Site};
+use super::{bridge, lan};
 use crate::command::{ip_batch, run, run_in};
 use crate::router::probes;
 
@@ -53,7 +53,7 @@ pub async fn raise_router(plan: &Plan) -> Result<()> {
     Ok(())
 }
 
-/// Makes a machine's namespace and its link to the router.
+/// Makes a machine's namespace and its link to the router or the bridge.
 pub async fn attach(plan: &Plan, site: Site) -> Result<()> {
     let (router, netns, name) = (plan.router(), plan.netns(site), site.name());
     let (addr, gateway, data) = (site.addr(), site.gateway(), DATA_INTERFACE);
@@ -61,11 +61,20 @@ pub async fn attach(plan: &Plan, site: Site) -> Result<()> {
     run(&["ip", "netns", "add", &netns]).await?;
     let own: &[&str] = if site.kind == Kind::Client { &CLIENT } else { &[] };
     sysctl(&netns, EVERYWHERE.iter().chain(&["net.ipv4.ip_forward=0"]).chain(own)).await?;
+    let (mac, switch) = (site.mac(), plan.switch());
     ip_batch(
         None,
-        &format!("link add {data} netns {netns} type veth peer name {name} netns {router}\n"),
+        &format!(
+            "link add {data} netns {netns} address {mac} type veth peer name {name} netns {switch}\n"
+        ),
     )
     .await?;
+    let (mut lengths, mut routes) = ((24, 64), String::new());
+    if plan.bridge {
+        bridge::connect(plan, site).await?;
+        (lengths, routes) = (bridge::LENGTHS, bridge::routes(site));
+    }
+    let (length, length6) = lengths;
     offloads(plan, site).await.with_context(|| format!("offloads of the link to {name}"))?;
     ip_batch(
         Some(&router),
@@ -86,8 +95,8 @@ pub async fn attach(plan: &Plan, site: Site) -> Result<()> {
     ip_batch(
         Some(&netns),
         &format!(
-            "link set lo up\naddr add {addr}/24 dev {data}\n{lan}{lan6}addr add {addr6}/64 dev {data}\n\
-             link set {data} mtu {mtu} up\nroute add default via {gateway}\nroute add default via {gateway6}\n"
+            "link set lo up\naddr add {addr}/{length} dev {data}\n{lan}{lan6}addr add {addr6}/{length6} dev {data}\n\
+             link set {data} mtu {mtu} up\nroute add default via {gateway}\nroute add default via {gateway6}\n{routes}"
         ),
     )
     .await?;
@@ -98,10 +107,10 @@ pub async fn attach(plan: &Plan, site: Site) -> Result<()> {
 /// finish its checksums (`rx off` at the receiver would do nothing). Frames that a director sends
 /// by XDP_TX need NAPI at the router's end, which `gro on` switches on.
 async fn offloads(plan: &Plan, site: Site) -> Result<()> {
-    let (router, netns) = (plan.router(), plan.netns(site));
+    let (switch, netns) = (plan.switch(), plan.netns(site));
     run_in(&netns, &["ethtool", "-K", DATA_INTERFACE, "tx", "off"]).await?;
     if site.kind == Kind::Director {
-        run_in(&router, &["ethtool", "-K", &site.name(), "tx", "off", "gro", "on"]).await?;
+        run_in(&switch, &["ethtool", "-K", &site.name(), "tx", "off", "gro", "on"]).await?;
     }
     Ok(())
 }
@@ -112,7 +121,7 @@ async fn sysctl<'a>(netns: &str, settings: impl Iterator<Item = &'a &'a str>) ->
     run_in(netns, &argv).await.map(|_| ())
 }
 
-/// Drops every frame between the router and a director, both ways, while the links stay up.
+/// Drops every frame to and from a director, while the links stay up.
 pub async fn cut(plan: &Plan, site: Site) -> Result<()> {
     let name = site.name();
     let chain = |direction: &str, hook: &str| {
@@ -126,13 +135,19 @@ pub async fn cut(plan: &Plan, site: Site) -> Result<()> {
         chain("from-director", "ingress"),
         chain("to-director", "egress")
     );
-    run_in(&plan.router(), &["nft", &rules]).await.map(|_| ())
+    run_in(&plan.switch(), &["nft", &rules]).await.map(|_| ())
 }
 
 /// Takes [`cut`] back.
 pub async fn mend(plan: &Plan, site: Site) -> Result<()> {
     let table = format!("cut-{}", site.name());
-    run_in(&plan.router(), &["nft", "delete", "table", "netdev", &table]).await.map(|_| ())
+    run_in(&plan.switch(), &["nft", "delete", "table", "netdev", &table]).await.map(|_| ())
+}
+
+/// Fails if traffic between directors does not pass the router, where faults are injected into it.
+pub fn peers_are_routed(plan: &Plan) -> Result<()> {
+    ensure!(!plan.bridge, "this fault needs the router between the directors: leave out --bridge");
+    Ok(())
 }
 
 /// The table that [`block`] makes in the router.
@@ -141,6 +156,7 @@ const BLOCKED: &str = "blocked";
 /// Drops, on their way through the router, packets that match any of these rules (nft expressions);
 /// counts what it drops.
 pub async fn block(plan: &Plan, rules: &[String]) -> Result<()> {
+    peers_are_routed(plan)?;
     let rules: String = rules
         .iter()
         .map(|rule| format!("add rule inet {BLOCKED} forward {rule} counter drop\n"))

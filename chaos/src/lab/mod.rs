@@ -4,6 +4,7 @@
 pub mod answers;
 pub mod backends;
 pub mod bird;
+pub mod bridge;
 pub mod clocks;
 pub mod cluster;
 pub mod describe;
@@ -44,6 +45,8 @@ pub struct Wish {
     pub families: Families,
     /// Whether it has listeners of every forwarding mode.
     pub modes: bool,
+    /// Whether all machines share one bridge and subnet.
+    pub bridge: bool,
     /// MTU of all links.
     pub mtu: u16,
     /// `replicate-after` of the lab's listeners.
@@ -99,6 +102,7 @@ impl Wish {
             no_fast_lane: self.no_fast_lane,
             families: self.families,
             modes: self.modes,
+            bridge: self.bridge,
             mtu: self.mtu,
             replicate_after: self.replicate_after,
             bin_dir: self.bin_dir.canonicalize().context("the folder of the binaries")?,
@@ -121,6 +125,9 @@ pub async fn raise_ground(plan: &Plan, say: &dyn Fn(&str)) -> Result<()> {
     plan.save()?;
     say("namespaces and links");
     links::raise_router(plan).await?;
+    if plan.bridge {
+        bridge::raise(plan).await?;
+    }
     if plan.clocks {
         clocks::make(plan).await?;
         for site in plan.directors() {
@@ -169,6 +176,7 @@ mod tests {
             no_fast_lane: false,
             families: Families::Ipv4,
             modes: true,
+            bridge: false,
             mtu: 1500,
             replicate_after: "3s".into(),
             bin_dir: "/".into(),

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
+use holdfast_schema::prefix::Prefix;
 use serde::{Deserialize, Serialize};
 
 use super::families::Families;
@@ -49,6 +50,14 @@ pub enum Kind {
     Client,
     /// Answers them.
     Backend,
+}
+
+impl Kind {
+    /// The IPv4 and the IPv6 prefix of all machines of this kind.
+    pub fn prefixes(self) -> [Prefix; 2] {
+        let any = Site { kind: self, number: 0 };
+        [Prefix::holding(any.addr().into(), 16), Prefix::holding(any.addr6().into(), 32)]
+    }
 }
 
 /// A machine of the lab, numbered from 1 within its kind.
@@ -103,7 +112,12 @@ impl Site {
         Ipv6Addr::new(0xfd00, second, number, 0, 0, 0, 0, host)
     }
 
-    /// Its address (in a /24 of its own).
+    /// The MAC address of its data interface.
+    pub fn mac(self) -> String {
+        format!("02:00:0a:{:02x}:{:02x}:02", self.second(), self.number)
+    }
+
+    /// Its address (in a /24 of its own, unless the lab has a bridge).
     pub fn addr(self) -> Ipv4Addr {
         self.subnet(2)
     }
@@ -146,6 +160,9 @@ pub struct Plan {
     /// It has listeners of every forwarding mode.
     #[serde(default)]
     pub modes: bool,
+    /// All machines share one bridge and subnet.
+    #[serde(default)]
+    pub bridge: bool,
     /// MTU of all links.
     #[serde(default = "plain_mtu")]
     pub mtu: u16,
@@ -202,6 +219,11 @@ impl Plan {
     /// The router's namespace.
     pub fn router(&self) -> String {
         format!("hf-{}-r1", self.run)
+    }
+
+    /// The namespace with the other end of each machine's link: the bridge's, or else the router's.
+    pub fn switch(&self) -> String {
+        if self.bridge { format!("hf-{}-s1", self.run) } else { self.router() }
     }
 
     /// A machine's namespace.
@@ -282,7 +304,7 @@ pub fn new_run_id() -> String {
 /// The run id in the name of a namespace, if it is one of a lab.
 pub fn run_of_netns(name: &str) -> Option<&str> {
     let (run, machine) = name.strip_prefix("hf-")?.split_once('-')?;
-    let machine_ok = machine.starts_with(['r', 'd', 'c', 'b'])
+    let machine_ok = machine.starts_with(['r', 's', 'd', 'c', 'b'])
         && machine.len() > 1
         && machine[1..].bytes().all(|b| b.is_ascii_digit());
     let run_ok = run.len() == 5

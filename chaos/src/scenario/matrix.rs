@@ -33,6 +33,8 @@ struct Bed {
     directors: u8,
     /// Whether clocks can be set there, and which director has a disk of its own.
     machines: Option<u8>,
+    /// Whether all machines share one bridge. Faults between directors need the router between them.
+    bridge: bool,
     faults: &'static [StepName],
 }
 
@@ -42,6 +44,7 @@ const BEDS: [Bed; 4] = [
         name: "three",
         directors: 3,
         machines: None,
+        bridge: false,
         faults: &[
             StepName::KillDaemon,
             StepName::HangDaemon,
@@ -61,6 +64,7 @@ const BEDS: [Bed; 4] = [
         name: "growing",
         directors: 2,
         machines: None,
+        bridge: true,
         faults: &[
             StepName::AddNode,
             StepName::DrainNode,
@@ -75,9 +79,16 @@ const BEDS: [Bed; 4] = [
         name: "machines",
         directors: 3,
         machines: Some(2),
+        bridge: false,
         faults: &[StepName::ClockJump, StepName::DiskStall, StepName::DiskFull],
     },
-    Bed { name: "five", directors: 5, machines: None, faults: &[StepName::KillWithLeader] },
+    Bed {
+        name: "five",
+        directors: 5,
+        machines: None,
+        bridge: true,
+        faults: &[StepName::KillWithLeader],
+    },
 ];
 
 /// A lab that is to be raised, and what is to happen in it.
@@ -196,7 +207,7 @@ async fn one(
     standing: &RefCell<Option<String>>,
 ) -> Result<Report> {
     let began_ms = now_ms();
-    let ground = Ground { directors: job.directors, ..chaos.ground() };
+    let ground = Ground { directors: job.directors, bridge: job.bed.bridge, ..chaos.ground() };
     let (clocks, own_disk) = (job.bed.machines.is_some(), job.bed.machines);
     let plan: Plan = Wish { clocks, own_disk, ..crate::wish(&ground, true)? }.plan()?;
     let settings = Settings {

@@ -73,6 +73,7 @@ pub async fn blocked_links(run: &mut Run) -> Result<Effect> {
 /// What directors say to each other is late, out of order, and lost now and then; and since most connections
 /// change director meanwhile, they have a lot to say.
 pub async fn bad_links(run: &mut Run) -> Result<Effect> {
+    links::peers_are_routed(&run.plan)?;
     let directors: Vec<(String, Ipv4Addr, Ipv4Addr)> =
         run.plan.directors().map(|d| (d.name(), d.addr(), d.gateway())).collect();
     let pid = start_relay(run, &directors).await?;

@@ -1,0 +1,74 @@
+//! The topology of `--bridge`: directors, clients and backends share one bridge and one subnet.
+//!
+//! The bridge has a namespace of its own. The router keeps one interface for each machine, all of them on that
+//! bridge, so that the name of an interface still shows which director a route leads to.
+
+use anyhow::{Context, Result};
+
+use super::plan::{Kind, Plan, Site};
+use crate::command::{ip_batch, run, run_in};
+
+/// Prefix lengths (IPv4, IPv6) of the shared subnet, which contains the addresses of all machines.
+pub const LENGTHS: (u8, u8) = (12, 28);
+
+const BRIDGE: &str = "lan";
+
+/// Creates the bridge.
+pub async fn raise(plan: &Plan) -> Result<()> {
+    let switch = plan.switch();
+    run(&["ip", "netns", "add", &switch]).await?;
+    // The switch itself sends nothing.
+    run_in(&switch, &["sysctl", "-qw", "net.ipv6.conf.default.disable_ipv6=1"]).await?;
+    let create =
+        format!("link add name {BRIDGE} type bridge mcast_snooping 0\nlink set {BRIDGE} up\n");
+    ip_batch(Some(&switch), &create).await.context(
+        "creating a bridge: use a kernel with CONFIG_BRIDGE, or load the module `bridge`",
+    )?;
+    // Otherwise each of the router's interfaces would answer ARP for the addresses of all others.
+    let arp =
+        ["sysctl", "-qw", "net.ipv4.conf.all.arp_ignore=1", "net.ipv4.conf.all.arp_announce=2"];
+    run_in(&plan.router(), &arp).await.map(|_| ())
+}
+
+/// Connects a machine, whose port exists already, and the router's interface for that machine.
+pub async fn connect(plan: &Plan, site: Site) -> Result<()> {
+    let (name, router, mtu) = (site.name(), plan.router(), plan.mtu);
+    let commands = format!(
+        "link add name r-{name} type veth peer name {name} netns {router}\n\
+         link set r-{name} master {BRIDGE} mtu {mtu} up\nlink set {name} master {BRIDGE} mtu {mtu} up\n"
+    );
+    ip_batch(Some(&plan.switch()), &commands).await.map(|_| ())
+}
+
+/// Routes that keep traffic between clients and backends on the router, where `dnat` replies are diverted to the
+/// directors.
+pub fn routes(site: Site) -> String {
+    let [four, six] = match site.kind {
+        Kind::Director => return String::new(),
+        Kind::Client => Kind::Backend.prefixes(),
+        Kind::Backend => Kind::Client.prefixes(),
+    };
+    format!("route add {four} via {}\nroute add {six} via {}\n", site.gateway(), site.gateway6())
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_schema::prefix::Prefix;
+
+    use super::super::lan;
+    use super::super::plan::{backend, client, director};
+    use super::*;
+
+    #[test]
+    fn all_machines_are_in_one_subnet() {
+        let four = Prefix::holding(director(1).addr().into(), LENGTHS.0);
+        let six = Prefix::holding(director(1).addr6().into(), LENGTHS.1);
+        for site in [director(16), client(32), backend(32)] {
+            let [own_four, own_six] = site.kind.prefixes();
+            assert!(own_four.contains(site.addr().into()) && own_six.contains(site.addr6().into()));
+            assert!(four.contains(site.addr().into()) && six.contains(site.addr6().into()));
+        }
+        let [lan_four, lan_six] = lan::addresses(backend(1));
+        assert!(four.contains(lan_four) && six.contains(lan_six));
+    }
+}

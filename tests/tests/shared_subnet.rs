@@ -1,0 +1,155 @@
+//! Directors, a client and a backend in one subnet: neighbours are resolved on demand, and a backend may run on a
+//! director's machine.
+
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use holdfast_tests::exchange::{Echo, Exchange};
+use holdfast_tests::service::{carrier, counted};
+use holdfast_tests::takeover::Takeover;
+use holdfast_tests::{Lab, eventually, run};
+
+const SOON: Duration = Duration::from_secs(30);
+const PORT: u16 = 9000;
+
+fn address(lab: &Lab, pointer: &str) -> Result<IpAddr> {
+    Ok(lab.text(pointer)?.parse()?)
+}
+
+/// Runs a command in a namespace.
+fn inside(lab: &Lab, netns: &str, command: &str) -> Result<String> {
+    let (program, words) = command.split_once(' ').context("a command has arguments")?;
+    run(lab.command_in(netns, program).args(words.split(' ')), SOON)?.ok()
+}
+
+fn holdfast(lab: &Lab, command: &str) -> Result<String> {
+    lab.holdfast(&lab.directors()?[0], &command.split(' ').collect::<Vec<_>>())?.ok()
+}
+
+/// Adds a listener with one backend. It has no health check, which would make the kernel resolve the backend.
+fn serve(lab: &Lab, name: &str, vip: IpAddr, backend: IpAddr) -> Result<SocketAddr> {
+    holdfast(lab, &format!("group add {name} --health none"))?;
+    holdfast(lab, &format!("backend add {name} b1 {}", SocketAddr::new(backend, PORT)))?;
+    let options = format!("--vip {vip} --port {PORT} --group {name} --replicate-after 0");
+    holdfast(lab, &format!("listener add {name} {options}"))?;
+    let (router, directors) = (lab.text("/routers/0/netns")?, lab.directors()?);
+    let family = if vip.is_ipv6() { "-6" } else { "-4" };
+    eventually("all directors announce the VIP", SOON, || {
+        let route = inside(lab, &router, &format!("ip {family} route show {vip}"))?;
+        ensure!(route.matches(" dev d").count() == directors.len(), "{route}");
+        Ok(())
+    })?;
+    Ok(SocketAddr::new(vip, PORT))
+}
+
+/// Waits until each exchange has completed more rounds.
+fn progress(what: &str, exchanges: &[Exchange]) -> Result<()> {
+    let before: Vec<u64> = exchanges.iter().map(Exchange::rounds).collect();
+    eventually(what, SOON, || {
+        for (exchange, before) in exchanges.iter().zip(&before) {
+            ensure!(exchange.rounds() >= before + 10, "{} stalls", exchange.client);
+        }
+        Ok(())
+    })
+}
+
+/// Waits until the fast lane has forwarded more packets.
+fn fast_lane_forwards(lab: &Lab) -> Result<()> {
+    let packets = || -> Result<u64> {
+        let mut sum = 0;
+        for director in lab.directors()? {
+            let status = lab.ask(&director, &["status"])?;
+            sum += status["fast_lane"]["packets"].as_u64().context("no fast lane in the status")?;
+        }
+        Ok(sum)
+    };
+    let before = packets()?;
+    eventually("the fast lane forwards", SOON, || {
+        ensure!(packets()? > before + 1_000, "the workers forward everything");
+        Ok(())
+    })
+}
+
+#[test]
+fn neighbours_and_local_backends_survive_changes_and_takeover() -> Result<()> {
+    let lab = Lab::up_with(3, 1, 1, &["--bridge", "--families", "both"])?;
+    let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
+    let (router, directors) = (lab.text("/routers/0/netns")?, lab.directors()?);
+    let everywhere = SocketAddr::from((Ipv6Addr::UNSPECIFIED, PORT));
+
+    // The first connections of a client that no director knows lose no packet.
+    Echo::start(&backend, everywhere)?;
+    let mut services = Vec::new();
+    for (name, vip, server) in [
+        ("near4", "/spare_vips/0", "/backends/0/lan/0"),
+        ("near6", "/spare_vips6/0", "/backends/0/lan/1"),
+    ] {
+        services.push(serve(&lab, name, address(&lab, vip)?, address(&lab, server)?)?);
+    }
+    let known = inside(&lab, &directors[0].netns, "ip neigh show to 10.72.0.0/16")?;
+    ensure!(known.is_empty(), "the client is known already: {known}");
+    let mut takeover = Takeover::new(&lab);
+    let mut exchanges = Vec::new();
+    for service in &services {
+        exchanges.push(takeover.exchange("TCP", || Exchange::tcp(&client, *service))?);
+    }
+    for director in &directors {
+        let reason = "holdfast_dropped_packets_total{reason=\"no_route\"}";
+        let dropped = counted(&lab, &router, &director.metrics, reason)?;
+        ensure!(dropped == 0, "{} dropped {dropped} packets without a next hop", director.id);
+    }
+
+    // From here on only direct delivery reaches the client.
+    let chain = "chain forward { type filter hook forward priority 0; oifname c1 drop; }";
+    inside(&lab, &router, &format!("nft table inet direct {{ {chain}; }}"))?;
+    progress("the client is served directly", &exchanges)?;
+    fast_lane_forwards(&lab)?;
+
+    // Neither machine announces its new MAC address.
+    inside(&lab, &client, "ip link set data0 address 02:00:00:00:00:c1")?;
+    inside(&lab, &backend, "ip link set data0 address 02:00:00:00:00:b1")?;
+    progress("directors follow the new MAC addresses", &exchanges)?;
+    fast_lane_forwards(&lab)?;
+
+    // Each survivor has a backend, so whichever one takes a connection over may be its host.
+    let victim = eventually("the session is replicated", SOON, || {
+        carrier(&lab, &exchanges[0].client.to_string())
+    })?;
+    let survivors: Vec<usize> = (0..3).filter(|n| directors[*n].id != victim.id).collect();
+    for (place, number) in (1..).zip(&survivors) {
+        Echo::start(&directors[*number].netns, everywhere)?;
+        for (vips, key) in [("spare_vips", "addr"), ("spare_vips6", "addr6")] {
+            let own = address(&lab, &format!("/directors/{number}/{key}"))?;
+            let vip = address(&lab, &format!("/{vips}/{place}"))?;
+            let service = serve(&lab, &format!("local{place}-{key}"), vip, own)?;
+            exchanges.push(takeover.exchange("TCP", || Exchange::tcp(&client, service))?);
+        }
+    }
+    for mode in ["dsr-l2", "dsr-tunnel"] {
+        let vip = lab.text("/spare_vips/3")?;
+        let options = format!("--vip {vip} --port {PORT} --group local1-addr --mode {mode}");
+        let refusal = holdfast(&lab, &format!("listener add direct {options}")).err();
+        let refusal = format!("{:#}", refusal.with_context(|| format!("{mode} was accepted"))?);
+        let expected = format!("is on the machine of director {}", directors[survivors[0]].id);
+        ensure!(refusal.contains(&expected), "{refusal}");
+    }
+
+    let killed = takeover.kill()?;
+    for exchange in &exchanges {
+        killed.moved(exchange.client)?;
+    }
+    // Each survivor in turn carries all connections, those to its own backend included.
+    for number in &survivors {
+        for (key, vips) in [("addr", "spare_vips"), ("addr6", "spare_vips6")] {
+            let via = lab.text(&format!("/directors/{number}/{key}"))?;
+            for place in 0..3 {
+                let vip = lab.text(&format!("/{vips}/{place}"))?;
+                inside(&lab, &router, &format!("ip route replace {vip} via {via} metric 1"))?;
+            }
+        }
+        progress(&format!("{} carries all connections", directors[*number].id), &exchanges)?;
+    }
+    exchanges.into_iter().try_for_each(Exchange::finish)?;
+    lab.down()
+}
