@@ -334,6 +334,7 @@ fn render(report: &MatrixReport) -> String {
     let mut text = String::from(AGE_INTRO);
     text += &aligned(&rows);
     text += &by_mode(report.faults.iter().map(|f| (f.name.name(), f.modes.as_slice())));
+    text += &super::table::queries(report.runs.iter().flat_map(|run| &run.steps));
     let excused = report.faults.iter().flat_map(|fault| {
         let of = |a: &&AgeReport| matches!(rule(fault.name, a.age), Rule::Excused(_));
         let ages = fault.ages.iter().filter(|a| a.lost > 0).filter(of);

@@ -11,6 +11,8 @@ use super::scrape::Scrape;
 /// The metrics of one kind of owner.
 struct Names {
     sessions: &'static str,
+    replicated: &'static str,
+    unreplicated: &'static str,
     opened: &'static str,
     packets: &'static str,
     bytes: &'static str,
@@ -21,6 +23,8 @@ struct Names {
 
 const LISTENER: Names = Names {
     sessions: "holdfast_listener_sessions",
+    replicated: "holdfast_listener_sessions_replicated",
+    unreplicated: "holdfast_listener_sessions_unreplicated",
     opened: "holdfast_listener_sessions_opened_total",
     packets: "holdfast_listener_packets_total",
     bytes: "holdfast_listener_bytes_total",
@@ -31,6 +35,8 @@ const LISTENER: Names = Names {
 
 const BACKEND: Names = Names {
     sessions: "holdfast_backend_sessions",
+    replicated: "holdfast_backend_sessions_replicated",
+    unreplicated: "holdfast_backend_sessions_unreplicated",
     opened: "holdfast_backend_sessions_opened_total",
     packets: "holdfast_backend_packets_total",
     bytes: "holdfast_backend_bytes_total",
@@ -74,6 +80,8 @@ fn put_one(names: &Names, owner: &[&str], sums: Option<&Sums>, to: &mut Scrape) 
     let sums = sums.copied().unwrap_or_default();
     let with = |label: &'static str| [owner, &[label]].concat();
     to.count(names.sessions, owner, sums.sessions());
+    to.count(names.replicated, owner, sums.replicated());
+    to.count(names.unreplicated, owner, sums.unreplicated());
     to.count(names.opened, owner, sums.opened());
     for (from, from_backend) in [(Sender::Client, false), (Sender::Backend, true)] {
         let (packets, bytes) = sums.forwarded(from_backend);

@@ -292,6 +292,20 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         "Open sessions of this listener that this director owns, half-open ones included.",
     ),
     (
+        "holdfast_listener_sessions_replicated",
+        Gauge,
+        &["listener"],
+        "Open sessions of this listener that the store has, whichever director owns them. All directors count the \
+         same sessions: take the maximum.",
+    ),
+    (
+        "holdfast_listener_sessions_unreplicated",
+        Gauge,
+        &["listener"],
+        "Open sessions of this listener that this director owns and the store does not have. Their sum plus the \
+         replicated sessions is the cluster's count.",
+    ),
+    (
         "holdfast_listener_sessions_opened_total",
         Counter,
         &["listener"],
@@ -329,6 +343,20 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         Gauge,
         &["group", "backend"],
         "Open sessions of this backend that this director owns, half-open ones included.",
+    ),
+    (
+        "holdfast_backend_sessions_replicated",
+        Gauge,
+        &["group", "backend"],
+        "Open sessions of this backend that the store has, whichever director owns them. All directors count the \
+         same sessions: take the maximum.",
+    ),
+    (
+        "holdfast_backend_sessions_unreplicated",
+        Gauge,
+        &["group", "backend"],
+        "Open sessions of this backend that this director owns and the store does not have. Their sum plus the \
+         replicated sessions is the cluster's count.",
     ),
     (
         "holdfast_backend_sessions_opened_total",
