@@ -147,7 +147,7 @@ pub struct StatusArgs {
     /// Exit with 5 unless this director is ready and the cluster has settled
     #[arg(long)]
     pub check: bool,
-    /// Exit with 5 unless every listener has a healthy backend
+    /// Exit with 5 if a listener has no healthy backend, no director announces the VIPs, or there is an outage
     #[arg(long)]
     pub check_services: bool,
     /// Show every Raft group

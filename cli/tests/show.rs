@@ -3,7 +3,9 @@
 mod fake;
 
 use fake::{Fake, example, healthy, ok, session, status, with_config};
-use holdfast_schema::admin::{ListenerStatus, RaftGroupStatus, SessionCount, SessionList, Status};
+use holdfast_schema::admin::{
+    LeadingDrop, ListenerStatus, Outage, RaftGroupStatus, SessionCount, SessionList, Status,
+};
 use holdfast_schema::cluster::MemberState;
 use holdfast_schema::config::parse_cluster;
 use holdfast_schema::flow::Protocol;
@@ -119,6 +121,42 @@ fn a_listener_that_nobody_serves_is_a_problem_of_its_own() {
     let mut headless = serving(None);
     headless.cluster.as_mut().unwrap().leader = None;
     assert_eq!(with_status(headless).run(&["status", "--check-services"]).code, 5);
+}
+
+#[test]
+fn outage_is_shown_once_and_fails_the_service_check() {
+    let mut status = serving(None);
+    let outage = Outage {
+        kind: "bgp_down".into(),
+        directors: vec!["d2".into()],
+        message: "d2: BGP is down".into(),
+        remedy: "repair it".into(),
+    };
+    status.warnings = vec![outage.to_string()];
+    status.cluster.as_mut().unwrap().outages = Some(vec![outage]);
+    status.leading_drop =
+        Some(LeadingDrop { reason: "no_route".into(), packets: 3, of_packets: 9, seconds: 10 });
+    let fake = with_status(status);
+    let out = fake.run(&["status"]).ok();
+    assert!(out.contains("drops     mostly no_route: 3 of 9 packets in the last 10 s\n"), "{out}");
+    assert!(out.contains("state     OUTAGE\n"), "{out}");
+    assert!(out.ends_with("\n\nproblem: d2: BGP is down\n remedy: repair it\n"), "{out}");
+    let ran = fake.run(&["status", "--check-services"]);
+    assert_eq!(ran.code, 5);
+    assert!(ran.err.starts_with("error: d2: BGP is down; remedy: repair it\n"), "{}", ran.err);
+}
+
+#[test]
+fn service_check_needs_an_announcement_but_no_leader() {
+    let mut status = serving(None);
+    let cluster = status.cluster.as_mut().unwrap();
+    (cluster.leader, cluster.outages) = (None, Some(Vec::new()));
+    let out = with_status(status.clone()).run(&["status", "--check-services"]).ok();
+    assert!(out.contains("warning: backend health is not being updated"), "{out}");
+    status.cluster.as_mut().unwrap().nodes[0].announcement = Some("withdrawn".into());
+    let ran = with_status(status).run(&["status", "--check-services"]);
+    assert_eq!(ran.code, 5);
+    assert!(ran.err.contains("no reachable director announces the VIPs"), "{}", ran.err);
 }
 
 #[test]

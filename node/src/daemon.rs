@@ -29,8 +29,8 @@ use crate::peers::{Inbox, Summaries};
 use crate::sessions::misses::Misses;
 use crate::sessions::{sweep, young};
 use crate::{
-    admin, caution, control, facts, metrics, netlink, planned, quarantine, readiness, remembered,
-    summary, tables, unanswered,
+    admin, caution, control, facts, metrics, netlink, outages, planned, quarantine, readiness,
+    remembered, summary, tables,
 };
 
 /// How long packets on the way are still forwarded after the withdrawal.
@@ -179,7 +179,7 @@ async fn prepare(spec: NodeSpec, kept: Kept) -> anyhow::Result<Arc<Node>> {
         })),
         flushes: Mutex::default(),
         rule_problems: Mutex::new(vec!["the kernel's rules have not been read yet".to_owned()]),
-        unanswered: Mutex::default(),
+        outages: Default::default(),
         counters: NodeCounters::default(),
         changed_ms: AtomicU64::new(mono_ms()),
         stalled: false.into(),
@@ -232,7 +232,10 @@ async fn start_services(
     essential(node, "the watch over the format", fail).spawn(format::run(node.clone()));
     tokio::spawn(remembered::run(node.clone()));
     tokio::spawn(readiness::watch_rules(node.clone()));
-    tokio::spawn(unanswered::watch(node.clone()));
+    let watched = node.clone();
+    std::thread::Builder::new()
+        .name("hf-outages".to_owned())
+        .spawn(move || outages::watch::run(&watched))?;
     tokio::spawn(watch(node.clone(), fail.clone()));
     Ok(())
 }

@@ -20,6 +20,7 @@ use crate::health::service::Health;
 use crate::kept::Kept;
 use crate::netlink::Netlink;
 use crate::netlink::watch::Network;
+use crate::outages::watch::Reports;
 use crate::peers::{Request, Response, Summaries};
 use crate::sessions::flushes::Flushes;
 
@@ -100,8 +101,8 @@ pub struct Node {
     pub flushes: Mutex<Flushes>,
     /// What is missing among rules and blackholes.
     pub rule_problems: Mutex<Vec<String>>,
-    /// Healthy backends whose answers to clients do not arrive.
-    pub unanswered: Mutex<Vec<String>>,
+    /// The outage reports of all directors.
+    pub outages: Reports,
     /// Counters.
     pub counters: NodeCounters,
     /// When membership, planned changes or own announcements last changed (ms).

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::clock::mono_ms;
 use crate::health::aggregate::{HealthReport, HealthVersion};
 use crate::node::Node;
+use crate::outages::report::Report;
 use crate::recovery;
 
 /// A summary older than this no longer speaks for its director (ms).
@@ -33,6 +34,8 @@ pub enum Message {
     HealthVersion(HealthVersion),
     /// How the sender is.
     Summary(Box<Summary>),
+    /// The outages that the sender has found. Older releases ignore it.
+    Outages(Box<Report>),
 }
 
 /// How a director is, in its own words.
@@ -81,10 +84,22 @@ impl Summary {
         }
         match self.announcement.as_deref() {
             Some("announced") => None,
-            Some(other) => Some(format!("its announcement is {other}")),
-            None if self.announces => Some("what its BIRD announces is unknown".to_owned()),
+            Some(other) => Some(announcement_problem(Some(other)).to_owned()),
+            None if self.announces => Some(announcement_problem(None).to_owned()),
             None => Some("it announces nothing (no `[announce]` in its node file)".to_owned()),
         }
+    }
+}
+
+/// Explains an announcement other than `announced`.
+pub fn announcement_problem(announcement: Option<&str>) -> &'static str {
+    match announcement {
+        Some("withdrawn") => "BIRD announces none of its VIPs",
+        Some(_) => {
+            "BIRD does not announce all its VIPs at normal preference (a VIP was just added, or the director drains \
+             or has lost contact with the cluster)"
+        }
+        None => "what its BIRD announces is unknown",
     }
 }
 
@@ -245,6 +260,7 @@ impl PeerCalls for Inbox {
             Ok(Message::HealthReport(report)) => node.health.received(from, report),
             Ok(Message::HealthVersion(version)) => node.health.apply(version),
             Ok(Message::Summary(summary)) => node.summaries.put(from, *summary),
+            Ok(Message::Outages(report)) => node.outages.put(from, *report),
             // A newer version's message: not for us.
             Err(error) => tracing::debug!(%from, %error, "message not understood"),
         }

@@ -7,6 +7,10 @@ use holdfast_schema::cluster::MemberState;
 /// More warnings about backends than this are only counted.
 const MOST_BACKENDS: usize = 5;
 
+/// Without a leader, a backend that fails stays in the forwarding tables.
+pub const FROZEN_HEALTH: &str =
+    "backend health is not being updated: the control group has no leader";
+
 /// What is not as it should be with the directors.
 pub fn of_directors(status: &Status) -> Vec<String> {
     let unready = format!("{} is not ready", status.director);
@@ -37,7 +41,12 @@ pub fn of_services(cluster: &ClusterStatus) -> Option<Vec<String>> {
         let why = listener.problem.as_ref()?;
         Some(format!("listener {name} ({protocol} {front}) takes no new connections: {why}"))
     };
-    cluster.listeners.as_ref().map(|listeners| listeners.iter().filter_map(say).collect())
+    let listeners = cluster.listeners.as_ref()?;
+    let mut live = cluster.nodes.iter().filter(|node| node.up);
+    let withdrawn = live.all(|node| node.announcement.as_deref() == Some("withdrawn"));
+    let unannounced = (withdrawn && !listeners.is_empty())
+        .then(|| "no reachable director announces the VIPs".to_owned());
+    Some(unannounced.into_iter().chain(listeners.iter().filter_map(say)).collect())
 }
 
 /// Unhealthy backends whose listeners go on with others, and what healthy ones lack.
@@ -61,6 +70,9 @@ pub fn of_backends(cluster: &ClusterStatus) -> Vec<String> {
     let lacks =
         |b: &BackendStatus| Some(format!("backend {}/{}: {}", b.group, b.name, b.reason.as_ref()?));
     warnings.extend(lacking.filter_map(lacks).take(MOST_BACKENDS));
+    if cluster.leader.is_none() && !cluster.backends.is_empty() {
+        warnings.push(FROZEN_HEALTH.to_owned());
+    }
     warnings
 }
 

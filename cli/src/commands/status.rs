@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use holdfast_schema::admin::{
-    BackendStatus, CertificateStatus, ClusterStatus, FastLaneStatus, FormatStatus, RaftGroupStatus,
-    Status,
+    BackendStatus, CertificateStatus, ClusterStatus, FastLaneStatus, FormatStatus, LeadingDrop,
+    Outage, RaftGroupStatus, Status,
 };
 use holdfast_schema::cluster::MemberState;
 
@@ -37,10 +37,13 @@ fn services(status: &Status) -> Result<Vec<String>, Failure> {
     let Some(cluster) = &status.cluster else {
         return Err(node::no_cluster(&status.director));
     };
-    if cluster.leader.is_none() {
-        return Ok(vec!["nobody judges the backends: the control group has no leader".to_owned()]);
+    // Releases that report outages use their own health checks while there is no leader.
+    if cluster.leader.is_none() && cluster.outages.is_none() {
+        return Ok(vec![problems::FROZEN_HEALTH.to_owned()]);
     }
-    problems::of_services(cluster).ok_or_else(|| {
+    let outages = cluster.outages.iter().flatten().map(Outage::to_string);
+    let all = problems::of_services(cluster).map(|listeners| outages.chain(listeners).collect());
+    all.ok_or_else(|| {
         let Status { director, version, .. } = status;
         Failure::error(
             format!("{director} runs holdfastd {version}, which does not say whether listeners have healthy backends"),
@@ -58,8 +61,18 @@ fn text(status: &Status, all_groups: bool) -> String {
     if let Some(lane) = &status.fast_lane {
         let _ = writeln!(out, "fast lane {}", fast_lane_text(lane));
     }
-    let mut problems = problems::of_directors(status);
+    if let Some(LeadingDrop { reason, packets, of_packets, seconds }) = &status.leading_drop {
+        let _ = writeln!(
+            out,
+            "drops     mostly {reason}: {packets} of {of_packets} packets in the last {seconds} s"
+        );
+    }
+    let outages = status.cluster.as_ref().and_then(|c| c.outages.as_deref()).unwrap_or_default();
+    let with_remedy = |outage: &Outage| format!("{}\n remedy: {}", outage.message, outage.remedy);
+    let mut problems: Vec<String> = outages.iter().map(with_remedy).collect();
+    problems.extend(problems::of_directors(status));
     let mut warnings = status.warnings.clone();
+    warnings.retain(|warning| outages.iter().all(|outage| outage.to_string() != *warning));
     match &status.cluster {
         None => out += "cluster   none yet: `holdfast cluster init`, or join one with a token\n",
         Some(cluster) => {
@@ -103,8 +116,13 @@ fn cluster_text(out: &mut String, cluster: &ClusterStatus, director: &str, all_g
     if !cluster.certificates.is_empty() {
         let _ = writeln!(out, "certs     {}", certificates_text(&cluster.certificates));
     }
-    let settled = if cluster.settled { "settled" } else { "not settled" };
-    let _ = writeln!(out, "state     {settled}");
+    let state = match (cluster.outages.as_ref().map_or(0, Vec::len), cluster.settled) {
+        (0, true) => "settled",
+        (0, false) => "not settled",
+        (_, true) => "OUTAGE",
+        (_, false) => "OUTAGE, not settled",
+    };
+    let _ = writeln!(out, "state     {state}");
     for planned in &cluster.planned {
         let _ = writeln!(out, "planned   {} of {}", word(&planned.kind), planned.director);
     }

@@ -326,6 +326,7 @@ pub fn status() -> Status {
                 backend("web-3", None, None),
             ],
             listeners: None,
+            outages: None,
             settled: false,
             unsettled: vec!["d2 is draining".into(), "shard-1 has no leader".into()],
         }),
@@ -333,6 +334,7 @@ pub fn status() -> Status {
         tables: None,
         xdp_mode: "skb".into(),
         fast_lane: None,
+        leading_drop: None,
         warnings: vec!["huge pages are not available".into()],
     }
 }

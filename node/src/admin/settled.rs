@@ -7,7 +7,7 @@ use holdfast_schema::admin::{BackendStatus, NodeStatus, PlannedStatus, RaftGroup
 use holdfast_schema::cluster::{MemberState, PlannedKind};
 use holdfast_state_store::control::voters_wanted;
 
-use crate::peers::Summary;
+use crate::peers::{Summary, announcement_problem};
 
 /// What has not come to rest, causes before their consequences; empty: all has. `said` is what a director says
 /// of itself.
@@ -64,8 +64,8 @@ fn restless(node: &NodeStatus, said: Option<&Summary>) -> Option<String> {
             if said.is_none_or(|s| s.announces)
                 && node.announcement.as_deref() != Some("announced") =>
         {
-            let what = node.announcement.as_deref().unwrap_or("unknown");
-            return Some(format!("{name}: its announcement is {what}"));
+            let what = announcement_problem(node.announcement.as_deref());
+            return Some(format!("{name}: {what}"));
         }
         MemberState::Active | MemberState::Drained => {}
     }
@@ -192,7 +192,8 @@ mod tests {
         let mut nodes = [node("a"), node("b"), node("c")];
         let whole = [group(&["a", "b", "c"], &[])];
         nodes[1].announcement = Some("worse".to_owned());
-        assert_eq!(check(&nodes, &whole), ["b: its announcement is worse"]);
+        let [worse] = &check(&nodes, &whole)[..] else { panic!("not one problem") };
+        assert!(worse.starts_with("b: BIRD does not announce all its VIPs at normal"), "{worse}");
         nodes[1].announcement = Some("announced".to_owned());
         nodes[1].ready = None;
         assert_eq!(check(&nodes, &whole), ["b is not ready"]);

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use holdfast_schema::admin::{
-    BackendStatus, ClusterStatus, NodeStatus, PlannedStatus, RaftGroupStatus, Status, TablesStatus,
+    BackendStatus, ClusterStatus, NodeStatus, Outage, PlannedStatus, RaftGroupStatus, Status,
+    TablesStatus,
 };
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_state_store::Phase;
@@ -49,7 +50,6 @@ fn of(node: &Node) -> Status {
     warnings.extend(besides(&announced));
     let table = node.forwarder.get().map(|forwarder| forwarder.sessions().stats());
     warnings.extend(table.and_then(|t| pressure(t.half_open, t.max_half_open, t.gave_way)));
-    warnings.extend(node.unanswered.lock().iter().cloned());
     warnings.extend(node.cluster().iter().flat_map(|c| config::too_narrow(node, &c.spec)));
     let disowned = node.store.disowned();
     let not_ready = match node.store.phase() {
@@ -60,9 +60,14 @@ fn of(node: &Node) -> Status {
             disowned.clone().map_or_else(|| announced.not_ready.clone(), |why| vec![why])
         }
     };
-    let cluster = node.cluster().map(|cluster| match disowned {
-        None => cluster_status(node, &cluster),
-        Some(why) => last_known(cluster_status(node, &cluster), &cluster, why),
+    let cluster = node.cluster().map(|cluster| {
+        let found = node.outages.merged(&cluster);
+        warnings.extend(found.outages.iter().map(Outage::to_string).chain(found.warnings));
+        let status = cluster_status(node, &cluster, found.outages);
+        match disowned {
+            None => status,
+            Some(why) => last_known(status, &cluster, why),
+        }
     });
     warnings.extend(cluster.iter().flat_map(|c| certificates::warnings(&c.certificates)));
     Status {
@@ -79,6 +84,7 @@ fn of(node: &Node) -> Status {
         }),
         xdp_mode: mode.map_or_else(|| "none".to_owned(), |(mode, _)| mode.to_owned()),
         fast_lane: node.forwarder.get().map(|forwarder| forwarder.fast_lane()),
+        leading_drop: node.outages.leading_drop(),
         warnings,
     }
 }
@@ -111,7 +117,7 @@ fn last_known(status: ClusterStatus, cluster: &ClusterState, why: String) -> Clu
     ClusterStatus { nodes, settled: false, unsettled: vec![why], ..status }
 }
 
-fn cluster_status(node: &Node, cluster: &ClusterState) -> ClusterStatus {
+fn cluster_status(node: &Node, cluster: &ClusterState, outages: Vec<Outage>) -> ClusterStatus {
     let name = |id: &DirectorId| {
         cluster.members.get(id).map_or_else(|| format!("director {id}"), |m| m.name.clone())
     };
@@ -160,7 +166,7 @@ fn cluster_status(node: &Node, cluster: &ClusterState) -> ClusterStatus {
         .iter()
         .map(|p| PlannedStatus { id: p.id, kind: p.kind, director: name(&p.director) })
         .collect();
-    let backends = backends(node, cluster);
+    let backends = backends(node, cluster, leader.is_none());
     let listeners = services::listeners(cluster.listeners.values().map(|l| &l.spec), &backends);
     let of = |n: &NodeStatus| summaries.get(&DirectorId(n.id)).cloned();
     let mut why = unsettled(&nodes, of, &groups, &planned, &backends);
@@ -188,6 +194,7 @@ fn cluster_status(node: &Node, cluster: &ClusterState) -> ClusterStatus {
         planned,
         backends,
         listeners: Some(listeners),
+        outages: Some(outages),
         settled: why.is_empty(),
         unsettled: why,
     }
@@ -229,14 +236,17 @@ fn summaries(node: &Node, cluster: &ClusterState) -> BTreeMap<DirectorId, Arc<Su
     summaries
 }
 
-fn backends(node: &Node, cluster: &ClusterState) -> Vec<BackendStatus> {
-    let judged = node.health.current();
+/// Without a leader the cluster's health version is frozen. Then a backend takes connections only if the forwarding
+/// tables still use it and this director's own check passes.
+fn backends(node: &Node, cluster: &ClusterState, leaderless: bool) -> Vec<BackendStatus> {
+    let (_, judged) = node.health.view(leaderless);
     let local = node.health.runner.local();
     let mut rows = Vec::new();
     for (group, g) in &cluster.groups {
         for (name, backend) in &g.backends {
-            let healthy = judged.healthy.get(&backend.id).copied();
             let local = local.get(&backend.id);
+            let fails_here = leaderless && local.is_some_and(|l| l.healthy == Some(false));
+            let healthy = judged.get(&backend.id).map(|healthy| *healthy && !fails_here);
             let reason = match healthy {
                 Some(true) => local.and_then(|l| l.lacks.clone()),
                 _ => local.and_then(|l| l.reason.clone()),

@@ -128,11 +128,12 @@ mod tests {
             ),
             (
                 saying(|s| s.announcement = Some("withdrawn".to_owned())),
-                "d2: its announcement is withdrawn",
+                "d2: BIRD announces none of its VIPs",
             ),
             (
                 saying(|s| s.announcement = Some("worse".to_owned())),
-                "d2: its announcement is worse",
+                "d2: BIRD does not announce all its VIPs at normal preference (a VIP was just added, or the director \
+                 drains or has lost contact with the cluster)",
             ),
         ] {
             assert_eq!(serve(&[other]), Err(why.to_owned()));

@@ -312,8 +312,13 @@ impl Announcer {
     fn awaited(&self) -> Option<String> {
         let seen = self.node.bird.as_ref()?.latest();
         let (_, wanted) = self.applied.as_ref()?;
-        let lacking = seen.as_ref().as_ref().ok()?.lacks(wanted.keys())?;
-        Some(format!("BIRD does not announce {lacking}"))
+        let exported = seen.as_ref().as_ref().ok()?;
+        let lacking = exported.lacks(wanted.keys())?;
+        let cause = match exported.down.first().filter(|_| exported.established.is_empty()) {
+            Some(down) => format!(" (BGP session {}: {:?})", down.name, down.info),
+            None => String::new(),
+        };
+        Some(format!("BIRD does not announce {lacking}{cause}"))
     }
 
     fn publish(&self, inputs: &Inputs) {

@@ -10,7 +10,7 @@ use tokio::net::UnixStream;
 use tokio::sync::{Notify, watch};
 
 use super::reply::{MOST_BYTES, Malformed, Parser, Reply};
-use super::view::{Exported, bgp_sessions, hosts};
+use super::view::{DownSession, Exported, bfd_protocols, bfd_sessions, bgp_sessions, hosts};
 
 /// How long one question may take.
 const DEADLINE: Duration = Duration::from_secs(2);
@@ -82,6 +82,14 @@ impl Client {
         Ok(reply)
     }
 
+    /// Like [`Client::ask`], but a refusal gives an empty reply: the protocol may just have been removed.
+    async fn ask_optional(&mut self, request: &str) -> Result<Reply, BirdError> {
+        match self.ask(request).await {
+            Err(BirdError::Refused { .. }) => Ok(Reply::default()),
+            result => result,
+        }
+    }
+
     async fn reply(&mut self) -> Result<Reply, BirdError> {
         self.lines.set_limit(MOST_BYTES as u64);
         let mut line = Vec::new();
@@ -117,7 +125,8 @@ fn socket(path: &Path, cause: &dyn std::fmt::Display) -> BirdError {
 pub async fn exported(path: &Path) -> Result<Exported, BirdError> {
     let ask = async {
         let mut client = Client::connect(path).await?;
-        let sessions = bgp_sessions(&client.ask("show protocols").await?);
+        let protocols = client.ask("show protocols").await?;
+        let sessions = bgp_sessions(&protocols);
         let mut exported = Exported { sessions: sessions.len(), ..Exported::default() };
         for (name, established) in sessions {
             if established {
@@ -137,7 +146,14 @@ pub async fn exported(path: &Path) -> Result<Exported, BirdError> {
                 };
                 exported.add(&announced, &sent);
                 exported.established.push(name);
+            } else {
+                let details = client.ask_optional(&format!("show protocols all {name}")).await?;
+                exported.down.push(DownSession::of(name, &details));
             }
+        }
+        for name in bfd_protocols(&protocols) {
+            let sessions = client.ask_optional(&format!("show bfd sessions {name}")).await?;
+            exported.bfd.extend(bfd_sessions(&sessions));
         }
         Ok(exported)
     };

@@ -16,6 +16,79 @@ pub struct Exported {
     pub sessions: usize,
     /// Host routes exported over at least one established session, with the best metric (MED).
     pub routes: BTreeMap<IpAddr, u32>,
+    /// BGP sessions that are not established.
+    pub down: Vec<DownSession>,
+    /// All BFD sessions.
+    pub bfd: Vec<BfdSession>,
+}
+
+/// A BGP session that is not established.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DownSession {
+    /// The name of its protocol.
+    pub name: String,
+    /// The router's address.
+    pub neighbor: Option<IpAddr>,
+    /// Its BGP state and last error, as BIRD prints them.
+    pub info: String,
+}
+
+impl DownSession {
+    /// Reads a reply to `show protocols all NAME`.
+    pub fn of(name: String, reply: &Reply) -> DownSession {
+        let field = |label: &str| {
+            let mut lines = reply.lines.iter();
+            lines.find_map(|(_, text)| Some(text.trim().strip_prefix(label)?.trim()))
+        };
+        let state = field("BGP state:").unwrap_or("Down");
+        let info = field("Last error:").map_or_else(|| state.to_owned(), str::to_owned);
+        // A link-local address has its interface appended.
+        let neighbor = field("Neighbor address:").and_then(|a| a.split('%').next()?.parse().ok());
+        DownSession { name, neighbor, info: info.chars().take(MOST_INFO_CHARS).collect() }
+    }
+}
+
+/// The longest error text that is kept.
+const MOST_INFO_CHARS: usize = 200;
+
+/// A BFD session.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BfdSession {
+    /// The router's address.
+    pub neighbor: IpAddr,
+    /// `Up`, `Init`, `Down` or `AdminDown`.
+    pub state: String,
+}
+
+impl BfdSession {
+    /// Whether it is up.
+    pub fn is_up(&self) -> bool {
+        self.state == "Up"
+    }
+}
+
+/// The names of the BFD protocols in a reply to `show protocols`.
+pub fn bfd_protocols(reply: &Reply) -> Vec<String> {
+    let name = |text: &str| {
+        let mut words = text.split_whitespace();
+        let name = words.next()?;
+        (words.next()? == "BFD").then(|| name.to_owned())
+    };
+    reply
+        .lines
+        .iter()
+        .filter(|(code, _)| *code == 1002)
+        .filter_map(|(_, text)| name(text))
+        .collect()
+}
+
+/// The sessions in a reply to `show bfd sessions`.
+pub fn bfd_sessions(reply: &Reply) -> Vec<BfdSession> {
+    let session = |text: &str| {
+        let mut words = text.split_whitespace();
+        Some(BfdSession { neighbor: words.next()?.parse().ok()?, state: words.nth(1)?.to_owned() })
+    };
+    reply.lines.iter().filter_map(|(_, text)| session(text)).collect()
 }
 
 impl Exported {
@@ -112,6 +185,30 @@ mod tests {
              0000 \n",
         );
         assert_eq!(bgp_sessions(&reply), [("r1".to_owned(), true), ("r2".to_owned(), false)]);
+    }
+
+    #[test]
+    fn bgp_error_and_bfd_state_are_read() {
+        let details = reply(
+            "1002-r2 BGP --- start 2026-01-01 10:00:01 Idle Received: Bad peer AS\n\
+             1006-  BGP state:          Idle\n \
+             \tNeighbor address: fe80::1%eth0\n \
+             \tLast error:       Received: Bad peer AS\n\
+             0000 \n",
+        );
+        let down = DownSession::of("r2".to_owned(), &details);
+        assert_eq!(
+            (down.neighbor, &down.info[..]),
+            ("fe80::1".parse().ok(), "Received: Bad peer AS")
+        );
+        let bfd = bfd_sessions(&reply(
+            "1020-bfd1:\n \
+             IP address  Interface  State  Since         Interval  Timeout\n \
+             192.0.2.1   eth0       Up     10:00:00.000    0.100    0.300\n \
+             192.0.2.2   eth0       Down   10:00:00.000    1.000    0.000\n\
+             0000 \n",
+        ));
+        assert_eq!(bfd.iter().map(BfdSession::is_up).collect::<Vec<_>>(), [true, false]);
     }
 
     /// All of it has left.

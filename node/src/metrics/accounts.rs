@@ -107,8 +107,12 @@ mod tests {
         put_one(&LISTENER, &["web"], None, &mut to);
         put_one(&BACKEND, &["pages", "b1"], None, &mut to);
         let text = to.text(Vec::new()).unwrap();
-        let elsewhere =
-            ["holdfast_backend_healthy", "holdfast_listener_backends", "holdfast_listener_info"];
+        let elsewhere = [
+            "holdfast_backend_healthy",
+            "holdfast_listener_backends",
+            "holdfast_listener_info",
+            "holdfast_listener_unanswered",
+        ];
         for (of, labels) in
             [("holdfast_listener_", "listener=\"web\""), ("holdfast_backend_", "group=\"pages\"")]
         {

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use holdfast_director::core::{CoreConfig, Count, DropReason};
+use holdfast_director::director::CounterSnapshot;
 use holdfast_director::session::PROBES_PER_SECOND;
+use holdfast_schema::admin::{Outage, OutageKind};
 use holdfast_schema::cluster::{ClusterState, MemberState};
 use holdfast_state_store::metrics::LATENCY_BOUNDS_US;
 use holdfast_state_store::peer::{HandshakeFailure, NetMetrics};
@@ -24,6 +26,7 @@ pub fn scrape(node: &Node) -> Scrape {
     let mut to = Scrape::new(names::all());
     to.flag("holdfast_build_info", &[env!("CARGO_PKG_VERSION")], true);
     announcements(node, &mut to);
+    outages(node, &mut to);
     own_counters(node, &mut to);
     limits(node, &mut to);
     if let Some(forwarder) = node.forwarder.get() {
@@ -54,12 +57,31 @@ fn announcements(node: &Node, to: &mut Scrape) {
         let up = exported.established.len();
         to.count("holdfast_bgp_sessions", &["established"], up as u64);
         to.count("holdfast_bgp_sessions", &["down"], exported.sessions.saturating_sub(up) as u64);
+        let up = exported.bfd.iter().filter(|session| session.is_up()).count();
+        to.count("holdfast_bfd_sessions", &["up"], up as u64);
+        to.count("holdfast_bfd_sessions", &["down"], (exported.bfd.len() - up) as u64);
     }
     if let Some(guard) = &node.guard {
         to.flag("holdfast_guard_holding", &[], guard.holding());
         for (reason, n) in guard.releases() {
             to.count("holdfast_guard_releases_total", &[reason.label()], n);
         }
+    }
+}
+
+fn outages(node: &Node, to: &mut Scrape) {
+    for (name, link) in &node.network.borrow().links {
+        to.count("holdfast_interface_mtu_bytes", &[name], u64::from(link.mtu));
+    }
+    let Some(cluster) = node.cluster() else { return };
+    let found = node.outages.merged(&cluster);
+    for kind in OutageKind::ALL.map(OutageKind::label) {
+        let own =
+            |outage: &&Outage| outage.kind == kind && outage.directors.contains(&node.spec.id);
+        to.count("holdfast_outages", &[kind], found.outages.iter().filter(own).count() as u64);
+    }
+    for (name, listener) in &cluster.listeners {
+        to.flag("holdfast_listener_unanswered", &[name], found.unanswered.contains(&listener.id));
     }
 }
 
@@ -156,7 +178,6 @@ fn packets(forwarder: &Forwarder, to: &mut Scrape) {
     let lane = &counted.fast_lane;
     let forwarded = lane.to_backend_packets + lane.to_client_packets;
     to.count("holdfast_xdp_frames_total", &["forwarded"], forwarded);
-    let (mut ring_full, mut fill_empty, mut rx_dropped) = (0, 0, 0);
     for (queue, counters) in counted.queues.iter().enumerate() {
         let queue = queue.to_string();
         let (io, kernel) = (&counters.io, &counters.kernel);
@@ -187,21 +208,24 @@ fn packets(forwarder: &Forwarder, to: &mut Scrape) {
         ] {
             to.count("holdfast_socket_events_total", &[&queue, event], value);
         }
-        ring_full += kernel.rx_ring_full;
-        fill_empty += kernel.fill_ring_empty;
-        rx_dropped += kernel.rx_dropped;
     }
-    for (reason, value) in [
+    for (reason, value) in dropped_outside_the_core(&counted) {
+        to.count("holdfast_dropped_packets_total", &[reason], value);
+    }
+}
+
+/// Packets that the XDP program and the kernel have dropped, by reason.
+pub fn dropped_outside_the_core(counted: &CounterSnapshot) -> Vec<(&'static str, u64)> {
+    let (steer, kernel) = (&counted.steer, || counted.queues.iter().map(|queue| &queue.kernel));
+    vec![
         ("xdp_no_socket", steer.dropped_no_socket),
         ("xdp_malformed", steer.dropped_malformed),
         ("xdp_vlan", steer.dropped_vlan),
         ("xdp_unsent", steer.unsent),
-        ("xsk_rx_ring_full", ring_full),
-        ("xsk_fill_ring_empty", fill_empty),
-        ("xsk_rx_dropped", rx_dropped),
-    ] {
-        to.count("holdfast_dropped_packets_total", &[reason], value);
-    }
+        ("xsk_rx_ring_full", kernel().map(|kernel| kernel.rx_ring_full).sum()),
+        ("xsk_fill_ring_empty", kernel().map(|kernel| kernel.fill_ring_empty).sum()),
+        ("xsk_rx_dropped", kernel().map(|kernel| kernel.rx_dropped).sum()),
+    ]
 }
 
 fn sessions(forwarder: &Forwarder, to: &mut Scrape) {
@@ -305,7 +329,9 @@ fn store(node: &Node, to: &mut Scrape) {
         to.put("holdfast_certificate_expires_seconds", &[of], left_s as f64);
     }
     to.flag("holdfast_has_quorum", &[], node.store.has_quorum());
+    to.flag("holdfast_member_up", &[&node.spec.id], true);
     for peer in node.store.peers() {
+        to.flag("holdfast_member_up", &[&peer.name], peer.up);
         to.flag("holdfast_peer_up", &[&peer.name], peer.up);
         if let Some(rtt_us) = peer.rtt_us {
             to.put("holdfast_peer_rtt_seconds", &[&peer.name], rtt_us as f64 / 1e6);

@@ -65,6 +65,27 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
     ),
     ("holdfast_route_changes_total", Counter, &[], "Routes added or deleted."),
     ("holdfast_bgp_sessions", Gauge, &["state"], "BGP sessions that BIRD has: established, down."),
+    ("holdfast_bfd_sessions", Gauge, &["state"], "BFD sessions that BIRD has: up, down."),
+    (
+        "holdfast_outages",
+        Gauge,
+        &["kind"],
+        "Outages that concern this director now: bgp_down, vip_undelivered, lip_undelivered, mtu, drops, \
+         listener_unanswered, bfd_down, source_filter. `holdfast status` gives cause and remedy.",
+    ),
+    (
+        "holdfast_listener_unanswered",
+        Gauge,
+        &["listener"],
+        "1 if connections through the listener get no answer from a healthy backend, on any director.",
+    ),
+    ("holdfast_interface_mtu_bytes", Gauge, &["interface"], "MTU of a data interface."),
+    (
+        "holdfast_member_up",
+        Gauge,
+        &["director"],
+        "1 if a member is up as seen from this director, which lists itself too.",
+    ),
     (
         "holdfast_limit",
         Gauge,

@@ -26,11 +26,13 @@
 //!
 //! Every error is an [`ErrorBody`] with an HTTP status that tells its class.
 
+mod outage;
 mod query;
 mod recovery;
 
 use std::net::SocketAddr;
 
+pub use outage::{LeadingDrop, Outage, OutageKind};
 pub use query::{
     DEFAULT_SESSION_LIMIT, Endpoint, EndpointError, MAX_SESSION_LIMIT, SESSION_STATES, SessionQuery,
 };
@@ -226,7 +228,10 @@ pub struct Status {
     /// What the XDP program forwards by itself; the first releases do not say.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fast_lane: Option<FastLaneStatus>,
-    /// What deserves attention but keeps nobody from working.
+    /// Its leading drop reason, if it has recently dropped packets.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leading_drop: Option<LeadingDrop>,
+    /// What deserves attention. It repeats [`ClusterStatus::outages`] for clients that do not know that field.
     pub warnings: Vec<String>,
 }
 
@@ -283,6 +288,9 @@ pub struct ClusterStatus {
     /// Listeners and whether they take new connections; earlier releases do not say.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listeners: Option<Vec<ListenerStatus>>,
+    /// Outages found by any director, causes first. They do not affect `settled`. None: an earlier release answers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outages: Option<Vec<Outage>>,
     /// Everything up, caught up and announced; no planned change under way; all voters in place.
     pub settled: bool,
     /// Why not, if not.

@@ -1,0 +1,442 @@
+//! Decides which probes to send through the routers, and what their loss means. Pure.
+//!
+//! A lost probe alone proves nothing, because the network may filter ICMP. So every conclusion needs a *control*: a
+//! similar probe that was answered in the same round. Real traffic for an address also overrules its lost probes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use holdfast_schema::admin::OutageKind;
+
+use super::list;
+use super::packet::Echo;
+use super::report::Finding;
+
+/// Addresses that get their regular probe in one round: 1,000 VIPs take five rounds.
+const SWEEP: usize = 200;
+
+/// Addresses with a lost probe that are probed again in every round.
+const RETRIES: usize = 50;
+
+/// Consecutive losses that make an outage. A new route reaches the routers sooner.
+const LOSSES: u32 = 6;
+
+/// After this many losses, observed traffic is newer than the first loss.
+const LOSSES_BEFORE_TRAFFIC: u32 = 4;
+
+/// The MTU that clients and backends usually have.
+const ETHERNET_MTU: u16 = 1_500;
+
+/// A router on a data interface, for one address family.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Router {
+    /// The data interface.
+    pub interface: String,
+    /// The interface's MAC address.
+    pub own_mac: [u8; 6],
+    /// The router's MAC address.
+    pub mac: [u8; 6],
+    /// This director's address on the interface.
+    pub source: IpAddr,
+    /// A gateway's address on the interface.
+    pub gateway: IpAddr,
+    /// The interface's MTU.
+    pub mtu: u16,
+}
+
+/// What a probe tests.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Test {
+    /// The router delivers this VIP or LIP to a director.
+    Address(IpAddr),
+    /// Control: the router forwards an echo request to this address, which is a backend's or the director's own.
+    Control(IpAddr),
+    /// The router returns a packet that has this LIP as its source.
+    Source(IpAddr),
+    /// The gateway's reply of this length arrives. The request is sent in fragments.
+    Length(u16),
+}
+
+/// One probe of a round.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Probe {
+    /// What it tests.
+    pub test: Test,
+    /// The router that it is sent to.
+    pub router: Router,
+}
+
+impl Probe {
+    /// The message to send.
+    pub fn echo(&self) -> Echo {
+        let Router { source, gateway, .. } = self.router;
+        let echo = Echo { src: source, dst: source, is_reply: false, padded_to: None };
+        match self.test {
+            Test::Address(dst) | Test::Control(dst) => Echo { dst, ..echo },
+            Test::Source(src) => Echo { src, is_reply: true, ..echo },
+            Test::Length(length) => Echo { dst: gateway, padded_to: Some(length), ..echo },
+        }
+    }
+
+    /// Whether a received message with this probe's token answers it. A probe to the own address returns unchanged.
+    pub fn accepts(&self, is_reply: bool) -> bool {
+        is_reply || self.echo().dst == self.router.source
+    }
+}
+
+/// What there is to probe.
+#[derive(Clone, Debug, Default)]
+pub struct Targets {
+    /// The routers.
+    pub routers: Vec<Router>,
+    /// All VIPs.
+    pub vips: Vec<IpAddr>,
+    /// This director's LIPs.
+    pub lips: Vec<IpAddr>,
+    /// LIPs of other directors that are in service.
+    pub other_lips: Vec<IpAddr>,
+    /// Addresses of healthy backends.
+    pub backends: Vec<IpAddr>,
+}
+
+/// Real traffic that arrived in the last round.
+#[derive(Clone, Debug, Default)]
+pub struct Traffic {
+    /// VIPs for which any director forwarded a client's packet.
+    pub vips: BTreeSet<IpAddr>,
+    /// Whether this director forwarded a full-NAT reply from an IPv4 backend, and from an IPv6 backend.
+    pub replies: [bool; 2],
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Address {
+    losses: u32,
+    /// Selects the router for the next probe; it changes after a loss.
+    router: usize,
+    /// Traffic arrived while probes were lost.
+    filtered: bool,
+}
+
+/// The results of past rounds.
+#[derive(Debug, Default)]
+pub struct Delivery {
+    round: usize,
+    /// The sweep continues behind this address.
+    swept: Option<IpAddr>,
+    addresses: BTreeMap<IpAddr, Address>,
+    /// For each family, the consecutive rounds in which probes and their controls were lost.
+    blind: [u32; 2],
+    /// Consecutive rounds in which a router dropped another director's LIP as a source.
+    source_losses: BTreeMap<Router, u32>,
+    /// Consecutive rounds in which a router's full-sized reply was lost.
+    length_losses: BTreeMap<Router, u32>,
+}
+
+/// Index 0 is IPv4, index 1 is IPv6.
+pub fn family(address: IpAddr) -> usize {
+    usize::from(address.is_ipv6())
+}
+
+/// The `turn`th address of a family, cyclically.
+fn pick(addresses: &[IpAddr], of: usize, turn: usize) -> Option<IpAddr> {
+    let all = || addresses.iter().copied().filter(|address| family(*address) == of);
+    all().nth(turn.checked_rem(all().count())?)
+}
+
+impl Delivery {
+    /// The probes of the next round.
+    pub fn plan(&mut self, targets: &Targets) -> Vec<Probe> {
+        self.round += 1;
+        let routers = |of| targets.routers.iter().filter(move |r| family(r.gateway) == of);
+        // A director without a router for a family reports that as a local problem.
+        let all = targets.vips.iter().chain(&targets.lips);
+        let all = all.filter(|address| routers(family(**address)).next().is_some());
+        let state = |address| self.addresses.get(address).copied().unwrap_or_default();
+        self.addresses = all.map(|address| (*address, state(address))).collect();
+
+        let lost = || self.addresses.iter().filter(|(_, state)| state.losses > 0);
+        let mut retries: Vec<_> = lost().filter(|(_, state)| !state.filtered).collect();
+        retries.sort_by_key(|(_, state)| std::cmp::Reverse(state.losses.min(LOSSES)));
+        let (before, behind): (Vec<_>, Vec<_>) =
+            self.addresses.iter().partition(|(address, _)| Some(**address) <= self.swept);
+        let sweep: Vec<_> = behind.into_iter().chain(before).take(SWEEP).collect();
+        self.swept = sweep.last().map(|(address, _)| **address);
+        let due: BTreeMap<_, _> = retries.into_iter().take(RETRIES).chain(sweep).collect();
+
+        let mut probes = Vec::new();
+        for (address, state) in due {
+            let routers = || routers(family(*address));
+            let router = routers().nth(state.router % routers().count()).cloned();
+            probes.extend(router.map(|router| Probe { test: Test::Address(*address), router }));
+        }
+        for router in &targets.routers {
+            let (of, mut tests) = (family(router.gateway), Vec::new());
+            if lost().any(|(address, _)| family(*address) == of) {
+                tests.push(Test::Control(router.source));
+                tests.extend(pick(&targets.backends, of, self.round).map(Test::Control));
+            }
+            let lips = [&targets.lips, &targets.other_lips].map(|lips| pick(lips, of, self.round));
+            if let [Some(own), Some(other)] = lips {
+                tests.extend([own, other].map(Test::Source));
+            }
+            if router.mtu < ETHERNET_MTU {
+                tests.extend([router.mtu, ETHERNET_MTU].map(Test::Length));
+            }
+            probes.extend(tests.into_iter().map(|test| Probe { test, router: router.clone() }));
+        }
+        probes
+    }
+
+    /// Takes the result of a round: each probe, and whether it was answered.
+    pub fn record(&mut self, targets: &Targets, results: &[(Probe, bool)], traffic: &Traffic) {
+        for of in 0..2 {
+            let results = results.iter().filter(|(probe, _)| family(probe.router.gateway) == of);
+            self.record_addresses(of, targets, &results.collect::<Vec<_>>(), traffic);
+        }
+        // Both tests are pairs of a control and the probe itself.
+        let losses = |before: &BTreeMap<Router, u32>, is_of_pair: fn(&Test) -> bool| {
+            let pairs: Vec<_> = results.iter().filter(|(p, _)| is_of_pair(&p.test)).collect();
+            let lost = pairs.chunks_exact(2).filter(|pair| pair[0].1 && !pair[1].1);
+            let count = |router: &Router| before.get(router).map_or(1, |n| n.saturating_add(1));
+            lost.map(|pair| (pair[0].0.router.clone(), count(&pair[0].0.router))).collect()
+        };
+        self.source_losses = losses(&self.source_losses, |test| matches!(test, Test::Source(_)));
+        self.length_losses = losses(&self.length_losses, |test| matches!(test, Test::Length(_)));
+    }
+
+    fn record_addresses(
+        &mut self,
+        of: usize,
+        targets: &Targets,
+        results: &[&(Probe, bool)],
+        traffic: &Traffic,
+    ) {
+        let answered = || results.iter().filter(|(_, answered)| *answered).map(|(p, _)| p.test);
+        let control = answered().any(|test| matches!(test, Test::Address(_) | Test::Control(_)));
+        let mut lost = false;
+        for (probe, answered) in results {
+            let Test::Address(address) = probe.test else { continue };
+            let Some(state) = self.addresses.get_mut(&address) else { continue };
+            if *answered {
+                *state = Address { router: state.router, ..Address::default() };
+            } else {
+                state.losses = if control { state.losses.saturating_add(1) } else { 1 };
+                state.router = state.router.wrapping_add(1);
+                lost = true;
+            }
+        }
+        self.blind[of] = if lost && !control { self.blind[of].saturating_add(1) } else { 0 };
+        // Replies are not counted by LIP. They overrule the probes only if no LIP that could have received them answers.
+        let mut lips = targets.lips.iter().filter(|lip| family(**lip) == of);
+        let replies = traffic.replies[of]
+            && lips.all(|lip| self.addresses.get(lip).is_some_and(|state| state.losses > 0));
+        for (address, state) in &mut self.addresses {
+            if family(*address) == of && state.losses >= LOSSES_BEFORE_TRAFFIC {
+                state.filtered |=
+                    traffic.vips.contains(address) || replies && targets.lips.contains(address);
+            }
+        }
+    }
+
+    /// The outages that the probes have shown.
+    pub fn findings(&self, targets: &Targets) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        for (kind, noun, addresses) in [
+            (OutageKind::VipUndelivered, "VIP", &targets.vips),
+            (OutageKind::LipUndelivered, "LIP", &targets.lips),
+        ] {
+            let is_lost = |state: &Address| state.losses >= LOSSES && !state.filtered;
+            let lost = addresses.iter().filter(|a| self.addresses.get(a).is_some_and(is_lost));
+            let lost: Vec<_> = lost.collect();
+            if !lost.is_empty() {
+                let lost = list(&lost);
+                findings.push(Finding::new(
+                    kind,
+                    format!("the routers do not deliver {noun} {lost}: probes sent through them reach no director"),
+                    format!(
+                        "check that the routers accept and install the directors' routes (FRR needs an inbound \
+                         policy), and that no filter drops traffic or ICMP echo to the {noun}s"
+                    ),
+                ));
+            }
+        }
+        let lasting = |losses: &BTreeMap<Router, u32>| -> BTreeSet<(String, u16)> {
+            let routers = losses.iter().filter(|(_, losses)| **losses >= LOSSES);
+            routers.map(|(router, _)| (router.interface.clone(), router.mtu)).collect()
+        };
+        for (interface, mtu) in lasting(&self.length_losses) {
+            findings.push(Finding::new(
+                OutageKind::Mtu,
+                format!(
+                    "{interface} has MTU {mtu}, but the router sends it packets of {ETHERNET_MTU} bytes, which are \
+                     lost: large transfers hang"
+                ),
+                format!(
+                    "give both ends of the link the same MTU (`ip link set {interface} mtu {ETHERNET_MTU}`)"
+                ),
+            ));
+        }
+        for (interface, _) in lasting(&self.source_losses) {
+            findings.push(Finding::new(
+                OutageKind::SourceFilter,
+                format!(
+                    "the router on {interface} drops packets whose source is another director's LIP: connections \
+                     will break at a takeover"
+                ),
+                "turn off strict reverse-path filtering and source filters on the router's links to directors \
+                 (Linux: `rp_filter` 0 or 2)",
+            ));
+        }
+        findings
+    }
+
+    /// What cannot be verified because ICMP is filtered.
+    pub fn warnings(&self) -> Vec<String> {
+        let blind = ["IPv4", "IPv6"].into_iter().zip(self.blind).filter(|(_, n)| *n >= LOSSES);
+        let mut warnings: Vec<String> = blind
+            .map(|(family, _)| {
+                format!(
+                    "delivery of {family} VIPs and LIPs is not verified: the routers forward no ICMP echo from the \
+                     director"
+                )
+            })
+            .collect();
+        let filtered = self.addresses.iter().filter(|(_, state)| state.filtered);
+        let filtered: Vec<_> = filtered.map(|(address, _)| address).collect();
+        if !filtered.is_empty() {
+            warnings.push(format!(
+                "delivery of {} is not verified: traffic has arrived, but ICMP echo from the director does not",
+                list(&filtered)
+            ));
+        }
+        warnings
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ip(text: &str) -> IpAddr {
+        text.parse().unwrap()
+    }
+
+    fn router(mac: u8, source: &str, gateway: &str) -> Router {
+        let (source, gateway) = (ip(source), ip(gateway));
+        Router {
+            interface: "eth0".into(),
+            own_mac: [2; 6],
+            mac: [mac; 6],
+            source,
+            gateway,
+            mtu: 1500,
+        }
+    }
+
+    fn targets() -> Targets {
+        Targets {
+            routers: vec![router(4, "192.0.2.2", "192.0.2.1"), router(4, "2001:db8::2", "fe80::1")],
+            vips: vec![ip("203.0.113.10"), ip("2001:db8:1::10")],
+            lips: vec![ip("198.51.100.0"), ip("198.51.100.1")],
+            other_lips: vec![ip("198.51.100.2")],
+            backends: vec![ip("10.0.0.1")],
+        }
+    }
+
+    /// Runs rounds in a network that loses the probes for which `loses` holds. Returns the kinds of outage found.
+    fn run(
+        delivery: &mut Delivery,
+        (targets, traffic): (&Targets, &Traffic),
+        rounds: u32,
+        loses: impl Fn(&Probe) -> bool,
+    ) -> Vec<String> {
+        for _ in 0..rounds {
+            let probes = delivery.plan(targets);
+            assert!(probes.len() <= SWEEP + RETRIES + 6 * targets.routers.len());
+            let results: Vec<_> = probes.into_iter().map(|p| (p.clone(), !loses(&p))).collect();
+            delivery.record(targets, &results, traffic);
+        }
+        delivery.findings(targets).into_iter().map(|finding| finding.kind).collect()
+    }
+
+    fn any_address(probe: &Probe) -> bool {
+        matches!(probe.test, Test::Address(_))
+    }
+
+    #[test]
+    fn missing_routes_are_reported_until_repaired() {
+        let (mut delivery, idle) = (Delivery::default(), (&targets(), &Traffic::default()));
+        assert_eq!(run(&mut delivery, idle, 20, |_| false), [""; 0]);
+        assert_eq!(run(&mut delivery, idle, LOSSES - 1, any_address), [""; 0]);
+        assert_eq!(
+            run(&mut delivery, idle, 1, any_address),
+            ["vip_undelivered", "lip_undelivered"]
+        );
+        let vips = &delivery.findings(idle.0)[0].message;
+        assert!(vips.contains("VIP 203.0.113.10, 2001:db8:1::10:"), "{vips}");
+        assert_eq!(run(&mut delivery, idle, 1, |_| false), [""; 0]);
+    }
+
+    #[test]
+    fn network_without_icmp_gives_only_warnings() {
+        let (mut delivery, idle) = (Delivery::default(), (&targets(), &Traffic::default()));
+        assert_eq!(run(&mut delivery, idle, 20, |_| true), [""; 0]);
+        assert_eq!(delivery.warnings().len(), 2);
+    }
+
+    #[test]
+    fn traffic_overrules_lost_probes() {
+        let (mut delivery, targets) = (Delivery::default(), targets());
+        let busy = Traffic { vips: targets.vips.iter().copied().collect(), replies: [true, false] };
+        assert_eq!(run(&mut delivery, (&targets, &busy), LOSSES, any_address), [""; 0]);
+        assert_eq!(run(&mut delivery, (&targets, &Traffic::default()), 20, any_address), [""; 0]);
+        assert_eq!(delivery.warnings().len(), 1);
+        let one_lip = |probe: &Probe| probe.test == Test::Address(targets.lips[0]);
+        let found = run(&mut Delivery::default(), (&targets, &busy), LOSSES, one_lip);
+        assert_eq!(found, ["lip_undelivered"], "the replies may be those of the other LIP");
+    }
+
+    #[test]
+    fn traffic_from_before_the_outage_does_not_hide_it() {
+        let (mut delivery, targets) = (Delivery::default(), targets());
+        let busy = Traffic { vips: targets.vips.iter().copied().collect(), replies: [true; 2] };
+        run(&mut delivery, (&targets, &busy), LOSSES_BEFORE_TRAFFIC - 1, any_address);
+        assert_eq!(run(&mut delivery, (&targets, &Traffic::default()), 3, any_address).len(), 2);
+    }
+
+    #[test]
+    fn thousand_vips_are_judged_within_eleven_rounds() {
+        let vips = (0..1_000u32).map(|n| IpAddr::from((0xc612_0000 + n).to_be_bytes())).collect();
+        let idle = (&Targets { vips, ..targets() }, &Traffic::default());
+        for vip in [idle.0.vips[0], idle.0.vips[199], idle.0.vips[999]] {
+            let mut delivery = Delivery::default();
+            run(&mut delivery, idle, 1, |_| false);
+            let found = run(&mut delivery, idle, 11, |probe| probe.test == Test::Address(vip));
+            assert_eq!(found, ["vip_undelivered"], "{vip}");
+        }
+        assert_eq!(run(&mut Delivery::default(), idle, 11, any_address)[0], "vip_undelivered");
+    }
+
+    #[test]
+    fn one_delivering_router_is_enough() {
+        let mut targets = targets();
+        targets.routers.push(router(6, "192.0.3.2", "192.0.3.1"));
+        let first = |probe: &Probe| any_address(probe) && probe.router == targets.routers[0];
+        let found = run(&mut Delivery::default(), (&targets, &Traffic::default()), 20, first);
+        assert_eq!(found, [""; 0]);
+    }
+
+    #[test]
+    fn length_and_source_tests_need_their_controls() {
+        let mut targets = targets();
+        targets.routers.iter_mut().for_each(|router| router.mtu = 1400);
+        let found = |loses: &dyn Fn(Test) -> bool| {
+            let idle = (&targets, &Traffic::default());
+            run(&mut Delivery::default(), idle, LOSSES, |probe| loses(probe.test))
+        };
+        assert_eq!(found(&|test| test == Test::Length(1500)), ["mtu"]);
+        assert_eq!(found(&|test| matches!(test, Test::Length(_))), [""; 0]);
+        assert_eq!(found(&|test| test == Test::Source(targets.other_lips[0])), ["source_filter"]);
+        assert_eq!(found(&|test| matches!(test, Test::Source(_))), [""; 0]);
+    }
+}

@@ -1,0 +1,168 @@
+//! Finds the leading drop reason, and decides whether it is an outage.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use holdfast_director::core::{Count, DropReason};
+use holdfast_director::director::CounterSnapshot;
+use holdfast_schema::admin::{LeadingDrop, OutageKind};
+
+use super::report::Finding;
+
+/// The rounds that are considered.
+const WINDOW: usize = 10;
+
+/// An outage drops packets in this many rounds of the window. A takeover does so in one or two.
+const ROUNDS: usize = 4;
+
+/// An outage needs this many drops in the window, unless the reason is in [`FAULTS`]. Scanners cause a few drops on
+/// every idle director.
+const NOISE: u64 = 100;
+
+/// Reasons that point to a fault of the director or its network even when they are rare, with their remedies.
+const FAULTS: [(&str, &str); 8] = [
+    (
+        "transport_checksum",
+        "run `ethtool -K DEVICE tx off` on senders that share a hypervisor with the director",
+    ),
+    (
+        "no_route",
+        "give the director a route to its clients and backends, and check that the next hop answers ARP or NDP",
+    ),
+    ("no_lip", "add LIPs of the backends' address family to `lip-pool`"),
+    ("no_free_port", "add LIPs (`lips-per-director`) or backends"),
+    ("session_table_full", "raise `max-sessions`"),
+    ("too_big", "raise the MTU on the route to the backends, or set the listener's `mss`"),
+    ("xdp_no_socket", "give the director a worker for each receive queue (`workers`)"),
+    ("xdp_vlan", "deliver VIP and LIP traffic untagged"),
+];
+
+/// The counters of one moment.
+#[derive(Clone, Debug, Default)]
+pub struct Sample {
+    /// Packets for VIPs and LIPs, without answered echo requests.
+    pub packets: u64,
+    /// Dropped packets by reason.
+    pub dropped: BTreeMap<&'static str, u64>,
+}
+
+impl Sample {
+    /// Reads the forwarder's counters.
+    pub fn of(counted: &CounterSnapshot) -> Sample {
+        let core = &counted.packets;
+        // These two count replies that the director requested and consumed.
+        let consumed = [DropReason::ReachAnswer, DropReason::EndAtRest];
+        let reasons = DropReason::ALL.iter().filter(|reason| !consumed.contains(reason));
+        let mut dropped: BTreeMap<_, _> = reasons.map(|r| (r.label(), core.dropped(*r))).collect();
+        let mut packets = core.count(Count::ReceivedPackets);
+        for (reason, count) in crate::metrics::collect::dropped_outside_the_core(counted) {
+            match reason {
+                // Counts failed attempts; the packets are in `xsk_rx_dropped`.
+                "xsk_fill_ring_empty" => continue,
+                // The fast lane has counted these packets as received.
+                "xdp_unsent" => {}
+                _ => packets += count,
+            }
+            dropped.insert(reason, count);
+        }
+        Sample { packets: packets.saturating_sub(core.count(Count::AnsweredEcho)), dropped }
+    }
+
+    fn since(&self, earlier: &Sample, reason: &str) -> u64 {
+        let count = |sample: &Sample| sample.dropped.get(reason).copied().unwrap_or(0);
+        count(self).saturating_sub(count(earlier))
+    }
+}
+
+/// The samples of the last rounds.
+#[derive(Debug, Default)]
+pub struct Drops(VecDeque<Sample>);
+
+impl Drops {
+    /// Takes the sample of a round.
+    pub fn record(&mut self, sample: Sample) {
+        self.0.push_back(sample);
+        if self.0.len() > WINDOW + 1 {
+            self.0.pop_front();
+        }
+    }
+
+    /// The reason with the most drops in the window.
+    pub fn leading(&self) -> Option<LeadingDrop> {
+        let (first, last) = (self.0.front()?, self.0.back()?);
+        let counts = last.dropped.keys().map(|reason| (last.since(first, reason), *reason));
+        let (packets, reason) = counts.max().filter(|(packets, _)| *packets > 0)?;
+        Some(LeadingDrop {
+            reason: reason.to_owned(),
+            packets,
+            of_packets: last.packets.saturating_sub(first.packets).max(packets),
+            seconds: self.0.len() as u32 - 1,
+        })
+    }
+
+    /// The outage, if the leading reason persistently accounts for most packets.
+    pub fn finding(&self) -> Option<Finding> {
+        let LeadingDrop { reason, packets, of_packets, .. } = self.leading()?;
+        let rounds = self.0.iter().zip(self.0.iter().skip(1));
+        let rounds = rounds.filter(|(earlier, later)| later.since(earlier, &reason) > 0).count();
+        let remedy = FAULTS.iter().find(|(fault, _)| *fault == reason).map(|(_, remedy)| *remedy);
+        if 2 * packets <= of_packets || rounds < ROUNDS || remedy.is_none() && packets < NOISE {
+            return None;
+        }
+        let help = DropReason::ALL.iter().find(|known| known.label() == reason);
+        let help = help.map_or_else(String::new, |known| format!(". {}", known.help()));
+        Some(Finding::new(
+            OutageKind::Drops,
+            format!("most packets are dropped as `{reason}`{}", help.trim_end_matches('.')),
+            remedy.unwrap_or(
+                "find the sender with `tcpdump` on the router; docs/metrics.md explains each drop reason",
+            ),
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The state after rounds with these numbers of packets and of drops among them.
+    fn after(reason: &'static str, rounds: &[(u64, u64)]) -> Drops {
+        let (mut drops, mut sample) = (Drops::default(), Sample::default());
+        drops.record(sample.clone());
+        for (packets, dropped) in rounds {
+            sample.packets += packets;
+            *sample.dropped.entry(reason).or_default() += dropped;
+            drops.record(sample.clone());
+        }
+        drops
+    }
+
+    #[test]
+    fn one_client_with_bad_checksums_is_reported() {
+        let retransmissions = [1, 1, 0, 1, 0, 0, 0, 1].map(|n| (n, n));
+        let finding = after("transport_checksum", &retransmissions).finding().unwrap();
+        assert!(
+            finding.message.contains("`transport_checksum`") && finding.remedy.contains("tx off")
+        );
+        let over = [&retransmissions[..], &[(0, 0); WINDOW]].concat();
+        assert_eq!(after("transport_checksum", &over).leading(), None);
+    }
+
+    #[test]
+    fn bursts_scans_and_minorities_are_not_outages() {
+        for (reason, rounds) in [
+            ("no_route", &[(900, 900), (90, 90), (1, 0), (1, 0)][..]),
+            ("no_listener", &[(3, 3); 20]),
+            ("no_route", &[(1_000, 500); 20]),
+        ] {
+            let drops = after(reason, rounds);
+            assert_eq!((drops.finding(), drops.leading().unwrap().reason), (None, reason.into()));
+        }
+        assert!(after("no_listener", &[(50, 30); ROUNDS]).finding().is_some());
+    }
+
+    #[test]
+    fn remedies_name_existing_reasons() {
+        let of_core = |reason| DropReason::ALL.iter().any(|known| known.label() == reason);
+        assert!(FAULTS.iter().all(|(reason, _)| reason.starts_with("xdp_") || of_core(*reason)));
+    }
+}

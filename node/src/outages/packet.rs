@@ -1,0 +1,139 @@
+//! Encodes probes as Ethernet frames and recognizes what returns. Pure.
+
+use std::net::IpAddr;
+
+use holdfast_director::core::delivery::MARK;
+use holdfast_director::wire::ip::{header_len_of, pseudo_header};
+use holdfast_director::wire::{checksum, emit, ethernet, icmp, ipv4, ipv6};
+use holdfast_schema::flow::Addr;
+
+const ICMP_V6: u8 = 58;
+const FRAGMENT_V6: u8 = 44;
+const FRAGMENT_HEADER_LEN: usize = 8;
+
+/// Where the ICMP header of a probe begins in a frame: IPv4, IPv6, and IPv6 with a fragment header.
+pub const ICMP_OFFSETS: [usize; 3] = [
+    ethernet::HEADER_LEN + ipv4::HEADER_LEN,
+    ethernet::HEADER_LEN + ipv6::HEADER_LEN,
+    ethernet::HEADER_LEN + ipv6::HEADER_LEN + FRAGMENT_HEADER_LEN,
+];
+
+/// An ICMP echo message whose data is [`MARK`] and a token.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Echo {
+    /// Its source address.
+    pub src: IpAddr,
+    /// Its destination, of the same family.
+    pub dst: IpAddr,
+    /// Whether it is an echo reply, which no host answers.
+    pub is_reply: bool,
+    /// Pads the IP packet to this length and sends it in fragments. None: one small packet.
+    pub padded_to: Option<u16>,
+}
+
+impl Echo {
+    /// The frames that carry it from `src_mac` to `dst_mac` over a link with this MTU.
+    pub fn frames(&self, token: u64, src_mac: [u8; 6], dst_mac: [u8; 6], mtu: u16) -> Vec<Vec<u8>> {
+        let (src, dst, v4) = (Addr::from(self.src), Addr::from(self.dst), self.dst.is_ipv4());
+        let (message, header_len) = (self.message(token), header_len_of(&dst));
+        let protocol = if v4 { ipv4::PROTOCOL_ICMP } else { ICMP_V6 };
+        let frame = |protocol: u8, payload: &[u8]| {
+            let mut mac = [0; ethernet::HEADER_LEN];
+            ethernet::write(&mut mac, dst_mac, src_mac, v4);
+            let mut ip = vec![0; header_len];
+            emit::ip_header(&mut ip, payload.len() as u16, protocol, &src, &dst);
+            [&mac, &ip[..], payload].concat()
+        };
+        if self.padded_to.is_none() {
+            return vec![frame(protocol, &message)];
+        }
+        // At least two fragments, also if the packet fits the link.
+        let room = usize::from(mtu).saturating_sub(header_len + FRAGMENT_HEADER_LEN);
+        let size = (room.min(message.len() - 1) & !7).max(8);
+        let fragment = |(index, data): (usize, &[u8])| {
+            let offset = (index * size) as u16;
+            let more = u16::from((index + 1) * size < message.len());
+            if !v4 {
+                let (place, id) = ((offset | more).to_be_bytes(), (token as u32).to_be_bytes());
+                return frame(FRAGMENT_V6, &[&[protocol, 0], &place[..], &id, data].concat());
+            }
+            let mut frame = frame(protocol, data);
+            let ip = &mut frame[ethernet::HEADER_LEN..][..ipv4::HEADER_LEN];
+            ip[4..6].copy_from_slice(&(token as u16).to_be_bytes());
+            ip[6..8].copy_from_slice(&((more << 13) | (offset / 8)).to_be_bytes());
+            ip[10..12].fill(0);
+            let sum = checksum::finish(checksum::sum(ip));
+            ip[10..12].copy_from_slice(&sum.to_be_bytes());
+            frame
+        };
+        message.chunks(size).enumerate().map(fragment).collect()
+    }
+
+    fn message(&self, token: u64) -> Vec<u8> {
+        let (src, dst) = (Addr::from(self.src), Addr::from(self.dst));
+        let kind = match (self.dst.is_ipv4(), self.is_reply) {
+            (true, false) => icmp::ECHO_REQUEST,
+            (true, true) => icmp::ECHO_REPLY,
+            (false, false) => icmp::ECHO_REQUEST_V6,
+            (false, true) => icmp::ECHO_REPLY_V6,
+        };
+        let token = token.to_be_bytes();
+        // Identifier and sequence number are the token's low half.
+        let mut message = [&[kind, 0, 0, 0], &token[4..], &MARK, &token].concat();
+        let padded = usize::from(self.padded_to.unwrap_or(0)).saturating_sub(header_len_of(&dst));
+        message.resize(padded.max(message.len()), 0);
+        let pseudo = match self.dst {
+            IpAddr::V4(_) => 0,
+            IpAddr::V6(_) => pseudo_header(&src, &dst, ICMP_V6, message.len()),
+        };
+        let sum = checksum::finish(pseudo + checksum::sum(&message));
+        message[2..4].copy_from_slice(&sum.to_be_bytes());
+        message
+    }
+}
+
+/// The token in a received frame, and whether the message is an echo reply.
+pub fn token(frame: &[u8]) -> Option<(u64, bool)> {
+    ICMP_OFFSETS.into_iter().find_map(|offset| {
+        let (header, data) = frame.get(offset..)?.split_at_checked(icmp::HEADER_LEN)?;
+        let token = u64::from_be_bytes(*data.strip_prefix(&MARK)?.first_chunk()?);
+        Some((token, [icmp::ECHO_REPLY, icmp::ECHO_REPLY_V6].contains(&header[0])))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_director::wire::Ip;
+
+    use super::*;
+
+    #[test]
+    fn fragments_fit_the_link_and_reassemble() {
+        for (src, dst) in [("192.0.2.2", "192.0.2.1"), ("2001:db8::2", "2001:db8::1")] {
+            let (src, dst) = (src.parse().unwrap(), dst.parse().unwrap());
+            for length in [1400, 1500] {
+                let echo = Echo { src, dst, is_reply: false, padded_to: Some(length) };
+                let (frames, mut whole) = (echo.frames(7, [2; 6], [4; 6], 1400), Vec::<u8>::new());
+                assert_eq!((frames.len(), token(&frames[0])), (2, Some((7, false))));
+                for (index, frame) in frames.iter().enumerate() {
+                    let ip = Ip::in_frame(frame).unwrap();
+                    let fragment = ip.fragment().unwrap();
+                    assert!(ip.total_len() <= 1400);
+                    assert_eq!((fragment.offset, fragment.more), (whole.len(), index == 0));
+                    whole.extend(ip.payload());
+                }
+                assert_eq!(whole, echo.message(7));
+                assert_eq!(whole.len() + header_len_of(&dst.into()), usize::from(length));
+            }
+        }
+    }
+
+    #[test]
+    fn truncated_frame_has_no_token() {
+        let address = "192.0.2.2".parse().unwrap();
+        let echo = Echo { src: address, dst: address, is_reply: true, padded_to: None };
+        let frame = echo.frames(u64::MAX, [2; 6], [4; 6], 1500).remove(0);
+        assert_eq!(token(&frame), Some((u64::MAX, true)));
+        assert!((0..frame.len()).all(|length| token(&frame[..length]).is_none()));
+    }
+}

@@ -1,0 +1,177 @@
+//! What each director reports about itself, and the outages of the cluster that follow from all reports. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use holdfast_schema::admin::{Outage, OutageKind};
+use holdfast_schema::cluster::{ClusterState, Listener, ListenerId};
+use holdfast_schema::config::HealthCheck;
+use holdfast_schema::session::ForwardingMode;
+use serde::{Deserialize, Serialize};
+
+use super::list;
+use super::unanswered::{self, Pair, Suspect};
+
+/// An outage that one director has found by itself.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Finding {
+    /// An [`OutageKind`]'s label. It is text because a later release may have more kinds.
+    pub kind: String,
+    /// The cause, without the director's name.
+    pub message: String,
+    /// What to do.
+    pub remedy: String,
+}
+
+impl Finding {
+    /// A finding of a known kind.
+    pub fn new(kind: OutageKind, message: String, remedy: impl Into<String>) -> Finding {
+        Finding { kind: kind.label().to_owned(), message, remedy: remedy.into() }
+    }
+}
+
+/// One director's result of a round. Older releases neither send nor read it.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Report {
+    /// Its own findings.
+    pub findings: Vec<Finding>,
+    /// What it cannot verify.
+    pub warnings: Vec<String>,
+    /// The smallest MTU of its data interfaces. None: it is not in service.
+    pub mtu: Option<u32>,
+    /// VIPs for which it has forwarded a client's packet in this round.
+    pub receiving: BTreeSet<IpAddr>,
+    /// Pairs whose new connections get no answer on it.
+    pub suspects: Vec<Suspect>,
+    /// Other directors' suspects for which it has forwarded an answer, and how many rounds ago.
+    pub answered: BTreeSet<(Pair, u32)>,
+}
+
+/// The view of the whole cluster.
+#[derive(Clone, Debug, Default)]
+pub struct Merged {
+    /// The outages, causes before their consequences.
+    pub outages: Vec<Outage>,
+    /// What cannot be verified.
+    pub warnings: Vec<String>,
+    /// Listeners whose connections get no answer.
+    pub unanswered: BTreeSet<ListenerId>,
+}
+
+/// Merges the reports of the named directors. What several directors report alike appears once.
+pub fn merge(cluster: &ClusterState, reports: &[(&str, &Report)]) -> Merged {
+    let mut findings: BTreeMap<&Finding, Vec<&str>> = BTreeMap::new();
+    let mut warnings: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut mtus: BTreeMap<u32, Vec<&str>> = BTreeMap::new();
+    let mut suspects: BTreeMap<ListenerId, Vec<(&str, &Suspect)>> = BTreeMap::new();
+    for (name, report) in reports {
+        report.findings.iter().for_each(|f| findings.entry(f).or_default().push(name));
+        report.warnings.iter().for_each(|w| warnings.entry(w).or_default().push(name));
+        report.mtu.iter().for_each(|mtu| mtus.entry(*mtu).or_default().push(name));
+        report.suspects.iter().for_each(|s| suspects.entry(s.pair.0).or_default().push((name, s)));
+    }
+    let mut merged = Merged::default();
+    for (finding, names) in findings {
+        let message = format!("{}: {}", names.join(", "), finding.message);
+        merged.outages.push(outage(Finding { message, ..finding.clone() }, names));
+    }
+    if mtus.len() > 1 {
+        let each = mtus.iter().map(|(mtu, names)| format!("{mtu} on {}", names.join(", ")));
+        let finding = Finding::new(
+            OutageKind::Mtu,
+            format!("directors differ in MTU ({})", each.collect::<Vec<_>>().join("; ")),
+            "give all data interfaces the MTU of the routers' links (`ip link set INTERFACE mtu N`); large transfers \
+             hang on a director whose MTU is smaller",
+        );
+        merged.outages.push(outage(finding, mtus.into_values().flatten()));
+    }
+    for listener in cluster.listeners.values() {
+        let confirmed = unanswered::confirmed(suspects.remove(&listener.id).unwrap_or_default());
+        if let Some(finding) = unanswered_finding(cluster, listener, &confirmed) {
+            merged.outages.push(outage(finding, confirmed.iter().map(|(name, _)| *name)));
+            merged.unanswered.insert(listener.id);
+        }
+    }
+    merged.outages.sort_by_key(|o| OutageKind::ALL.iter().position(|kind| kind.label() == o.kind));
+    let line =
+        |(text, names): (&str, Vec<&str>)| printable(&format!("{}: {text}", names.join(", ")));
+    merged.warnings = warnings.into_iter().map(line).collect();
+    merged
+}
+
+fn outage<'n>(finding: Finding, names: impl IntoIterator<Item = &'n str>) -> Outage {
+    let names: BTreeSet<&str> = names.into_iter().collect();
+    Outage {
+        kind: printable(&finding.kind),
+        directors: names.into_iter().map(str::to_owned).collect(),
+        message: printable(&finding.message),
+        remedy: printable(&finding.remedy),
+    }
+}
+
+/// Findings contain text from BIRD and from other directors. It must not control a terminal.
+fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}
+
+/// One finding for a listener, however many of its backends are silent: they usually have one cause.
+fn unanswered_finding(
+    cluster: &ClusterState,
+    listener: &Listener,
+    suspects: &[(&str, &Suspect)],
+) -> Option<Finding> {
+    let spec = &listener.spec;
+    let group = cluster.groups.get(&spec.group).filter(|_| !suspects.is_empty())?;
+    let silent: BTreeSet<_> = suspects.iter().map(|(_, suspect)| suspect.pair.1).collect();
+    let silent = group.backends.iter().filter(|(_, backend)| silent.contains(&backend.id));
+    let silent: Vec<String> = silent.map(|(name, _)| format!("{}/{name}", spec.group)).collect();
+    let route = match spec.mode {
+        ForwardingMode::Dnat => {
+            "the routers send the backends' answers to the directors (the policy route of `dnat`)"
+        }
+        _ => {
+            "the backends' firewalls accept the LIP pool, and that the backends have a route to it"
+        }
+    };
+    let (health, running) = match group.spec.health.check {
+        HealthCheck::None => (", and the group has no health check", "the backends run, that "),
+        _ => (", although health checks pass", ""),
+    };
+    (!silent.is_empty()).then(|| {
+        let (name, silent) = (&spec.name, list(&silent));
+        Finding::new(
+            OutageKind::ListenerUnanswered,
+            format!("connections through listener {name} get no answer from {silent}{health}"),
+            format!("check that {running}{route}"),
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::announce::wish::tests::cluster;
+
+    #[test]
+    fn equal_findings_merge_and_mtus_are_compared() {
+        let finding = Finding::new(OutageKind::BgpDown, "it is\u{1b}down".to_owned(), "repair it");
+        let report = |mtu| Report { findings: vec![finding.clone()], mtu, ..Report::default() };
+        let (wide, narrow, drained) = (report(Some(1500)), report(Some(1400)), Report::default());
+        let messages = |reports: &[(&str, &Report)]| -> Vec<String> {
+            merge(&cluster(), reports).outages.into_iter().map(|outage| outage.message).collect()
+        };
+        assert_eq!(messages(&[("d1", &wide), ("d2", &drained)]), ["d1: it is down"]);
+        assert_eq!(
+            messages(&[("d1", &wide), ("d2", &narrow), ("d3", &wide)]),
+            ["d1, d2, d3: it is down", "directors differ in MTU (1400 on d2; 1500 on d1, d3)"]
+        );
+    }
+
+    #[test]
+    fn report_of_a_later_release_is_read() {
+        let text = r#"{"findings":[{"kind":"new","message":"m","remedy":"r","more":1}],"more":1}"#;
+        let report: Report = serde_json::from_str(text).unwrap();
+        assert_eq!(merge(&cluster(), &[("d1", &report)]).outages[0].kind, "new");
+    }
+}

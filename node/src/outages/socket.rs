@@ -1,0 +1,166 @@
+//! Sends probes to the routers and receives what returns.
+//!
+//! Probes use packet sockets. The kernel's routes would not do: a router in the directors' subnet redirects them to
+//! another director, and later probes would bypass the router.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read};
+use std::net::IpAddr;
+use std::os::fd::AsRawFd;
+use std::time::{Duration, Instant};
+
+use holdfast_director::core::delivery::MARK;
+use holdfast_director::tables::Route;
+use holdfast_director::wire::{ethernet, icmp};
+use nix::ifaddrs::getifaddrs;
+use nix::sys::socket::{LinkAddr, MsgFlags, SockaddrStorage, sendto};
+use socket2::{Domain, SockFilter, Socket, Type};
+
+use super::delivery::{Probe, Router};
+use super::packet::{self, ICMP_OFFSETS};
+use crate::netlink::watch::Network;
+
+/// Probes that are sent together. Their replies fit the receive buffer.
+const BURST: usize = 25;
+
+/// The pause after a burst.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// Routers of one family that probes go through.
+const MOST_ROUTERS: usize = 4;
+
+/// Bytes of a frame that are received: enough for the token.
+const SNAP_LEN: usize = 128;
+
+/// One packet socket for each family.
+pub struct Prober {
+    sockets: [Socket; 2],
+    links: BTreeMap<String, LinkAddr>,
+}
+
+/// Accepts only frames that have the probes' mark, so that other traffic cannot fill the receive buffer.
+fn filter() -> Vec<SockFilter> {
+    const LOAD: u16 = (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16;
+    const EQUALS: u16 = (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16;
+    const RETURN: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
+    let mark = u32::from_be_bytes([MARK[0], MARK[1], MARK[2], MARK[3]]);
+    let accept_at = |offset: usize| {
+        [
+            SockFilter::new(LOAD, 0, 0, (offset + icmp::HEADER_LEN) as u32),
+            SockFilter::new(EQUALS, 0, 1, mark),
+            SockFilter::new(RETURN, 0, 0, SNAP_LEN as u32),
+        ]
+    };
+    ICMP_OFFSETS.into_iter().flat_map(accept_at).chain([SockFilter::new(RETURN, 0, 0, 0)]).collect()
+}
+
+fn ip_of(address: &SockaddrStorage) -> Option<IpAddr> {
+    let v4 = address.as_sockaddr_in().map(|address| address.ip().into());
+    v4.or_else(|| address.as_sockaddr_in6().map(|address| address.ip().into()))
+}
+
+/// The number of leading bits in which two addresses agree. None: they are of different families.
+fn common_bits(a: IpAddr, b: IpAddr) -> Option<u32> {
+    match (a, b) {
+        (IpAddr::V4(a), IpAddr::V4(b)) => Some((a.to_bits() ^ b.to_bits()).leading_zeros()),
+        (IpAddr::V6(a), IpAddr::V6(b)) => Some((a.to_bits() ^ b.to_bits()).leading_zeros()),
+        _ => None,
+    }
+}
+
+impl Prober {
+    /// Opens the sockets. Needs `CAP_NET_RAW`.
+    pub fn open() -> io::Result<Prober> {
+        let open = |ether_type: u16| -> io::Result<Socket> {
+            let protocol = i32::from(ether_type.to_be()).into();
+            let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(protocol))?;
+            socket.attach_filter(&filter())?;
+            Ok(socket)
+        };
+        let sockets = [open(ethernet::TYPE_IPV4)?, open(ethernet::TYPE_IPV6)?];
+        Ok(Prober { sockets, links: BTreeMap::new() })
+    }
+
+    /// The resolved gateways on the data interfaces, those of the shortest routes first.
+    pub fn routers(&mut self, network: &Network) -> io::Result<Vec<Router>> {
+        let mut addresses = Vec::new();
+        self.links.clear();
+        for entry in getifaddrs()? {
+            let Some(address) = entry.address else { continue };
+            if let Some(link) = address.as_link_addr() {
+                self.links.insert(entry.interface_name, *link);
+            } else if let Some(ip) = ip_of(&address)
+                && !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
+            {
+                addresses.push((entry.interface_name, ip));
+            }
+        }
+        let mut routers: Vec<Router> = Vec::new();
+        for (prefix, route) in network.hops.table.iter().rev() {
+            let Route::Gateway(hop) = route else { continue };
+            let v6 = prefix.address().is_ipv6();
+            let known = || routers.iter().filter(|router| router.gateway.is_ipv6() == v6);
+            if known().count() == MOST_ROUTERS || known().any(|router| router.mac == hop.dst_mac) {
+                continue;
+            }
+            let router = || {
+                let (name, link) = network.links.iter().find(|(_, l)| l.mac == hop.src_mac)?;
+                let mut gateways = network.hops.gateways.iter().filter(|(_, g)| g.resolved);
+                let ((_, gateway), _) =
+                    gateways.find(|((on, ip), _)| *on == link.index && ip.is_ipv6() == v6)?;
+                let own = addresses.iter().filter(|(on, ip)| on == name && ip.is_ipv6() == v6);
+                let (_, source) = own.max_by_key(|(_, ip)| common_bits(*ip, *gateway))?;
+                Some(Router {
+                    interface: name.clone(),
+                    own_mac: hop.src_mac,
+                    mac: hop.dst_mac,
+                    source: *source,
+                    gateway: *gateway,
+                    mtu: u16::try_from(link.mtu).unwrap_or(u16::MAX),
+                })
+            };
+            routers.extend(router());
+        }
+        Ok(routers)
+    }
+
+    /// Sends the probes, waits until `deadline`, and returns the indexes of those that were answered.
+    pub fn exchange(&self, probes: &[Probe], deadline: Instant) -> BTreeSet<usize> {
+        let (first_token, mut answered) = (rand::random::<u64>(), BTreeSet::new());
+        let mut receive = || {
+            let mut frame = [0; SNAP_LEN];
+            for mut socket in &self.sockets {
+                for _ in 0..2 * probes.len() + BURST {
+                    let Ok(length) = socket.read(&mut frame) else { break };
+                    let Some((token, is_reply)) = packet::token(&frame[..length]) else { continue };
+                    let index = token.wrapping_sub(first_token) as usize;
+                    if probes.get(index).is_some_and(|probe| probe.accepts(is_reply)) {
+                        answered.insert(index);
+                    }
+                }
+            }
+        };
+        for (index, probe) in probes.iter().enumerate() {
+            self.send(probe, first_token.wrapping_add(index as u64));
+            if (index + 1) % BURST == 0 {
+                std::thread::sleep(PAUSE);
+                receive();
+            }
+        }
+        std::thread::sleep(deadline.saturating_duration_since(Instant::now()).max(PAUSE));
+        receive();
+        answered
+    }
+
+    /// A probe that cannot be sent counts as lost, and so do its controls.
+    fn send(&self, probe: &Probe, token: u64) {
+        let Router { interface, own_mac, mac, mtu, .. } = &probe.router;
+        let Some(link) = self.links.get(interface) else { return };
+        let socket = self.sockets[0].as_raw_fd();
+        for frame in probe.echo().frames(token, *own_mac, *mac, *mtu) {
+            if let Err(error) = sendto(socket, &frame, link, MsgFlags::empty()) {
+                tracing::debug!(interface, %error, "cannot send a delivery probe");
+            }
+        }
+    }
+}

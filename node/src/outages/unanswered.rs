@@ -1,0 +1,223 @@
+//! Finds backends that pass their health checks but do not answer clients. Pure.
+//!
+//! Health checks come from a director's own address, and answers to clients take another route. A TCP backend answers
+//! every SYN, also those of a flood, so new connections without a single packet in return are suspect. UDP is not
+//! judged, because many UDP services never answer.
+//!
+//! With `dnat` an answer may pass any director. So a director publishes its [`Suspect`]s, and the others report when
+//! they last forwarded an answer for each. A recent answer refutes the suspect.
+
+use std::collections::{BTreeMap, HashMap};
+
+use holdfast_schema::cluster::{BackendId, ListenerId};
+use serde::{Deserialize, Serialize};
+
+/// A backend as one listener uses it.
+pub type Pair = (ListenerId, BackendId);
+
+/// The most suspects of one director.
+const MOST_SUSPECTS: usize = 256;
+
+/// Rounds that a refutation may need.
+const REFUTATION: u32 = 3;
+
+/// Unanswered attempts through a listener, on all directors together, that make an outage.
+const ATTEMPTS: u64 = 3;
+
+/// A suspect is forgotten after this many rounds without an attempt.
+const FORGET: u32 = 20;
+
+/// What this director has counted for a pair since its start.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct Counts {
+    /// Sessions opened.
+    pub opened: u64,
+    /// Packets from clients.
+    pub requests: u64,
+    /// Packets from the backend.
+    pub answers: u64,
+}
+
+/// How a pair is judged.
+#[derive(Clone, Copy, Debug)]
+pub struct Rule {
+    /// Whether answers may pass other directors. Then only new connections are attempts; otherwise retransmissions are
+    /// attempts too.
+    pub shared: bool,
+    /// Rounds to wait, so that the health check can find a dead backend first.
+    pub patience: u32,
+}
+
+/// A pair whose new connections get no answer on one director.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Suspect {
+    /// The listener and the backend.
+    pub pair: Pair,
+    /// Unanswered attempts.
+    pub attempts: u64,
+    /// Rounds since the first attempt.
+    pub rounds: u32,
+    /// Whether the health check has had time to fail.
+    pub overdue: bool,
+}
+
+/// The state of one director.
+#[derive(Debug, Default)]
+pub struct Tracker {
+    round: u32,
+    counts: HashMap<Pair, Counts>,
+    /// The last round with an answer.
+    answered: HashMap<Pair, u32>,
+    /// Each suspect, with the round of its last attempt.
+    suspects: BTreeMap<Pair, (Suspect, u32)>,
+}
+
+impl Tracker {
+    /// Takes the counts of a round and returns what was added since the round before. `rule` gives none for pairs that
+    /// are not judged now. `elsewhere` has the rounds since the last answer on another director.
+    pub fn record(
+        &mut self,
+        counts: HashMap<Pair, Counts>,
+        rule: impl Fn(&Pair) -> Option<Rule>,
+        elsewhere: &HashMap<Pair, u32>,
+    ) -> Vec<(Pair, Counts)> {
+        self.round += 1;
+        self.answered.retain(|pair, _| counts.contains_key(pair));
+        let (mut earlier, mut all) = (std::mem::take(&mut self.suspects), Vec::new());
+        let mut room = MOST_SUSPECTS - earlier.len();
+        for (pair, now) in &counts {
+            let before = self.counts.get(pair).copied().unwrap_or_default();
+            let new = Counts {
+                opened: now.opened.saturating_sub(before.opened),
+                requests: now.requests.saturating_sub(before.requests),
+                answers: now.answers.saturating_sub(before.answers),
+            };
+            all.push((*pair, new));
+            if new.answers > 0 {
+                self.answered.insert(*pair, self.round);
+                continue;
+            }
+            let Some(rule) = rule(pair) else { continue };
+            let (mut suspect, mut last) = match earlier.remove(pair) {
+                Some((suspect, last)) => (Suspect { rounds: suspect.rounds + 1, ..suspect }, last),
+                None if new.opened > 0 && room > 0 => {
+                    room -= 1;
+                    (Suspect { pair: *pair, attempts: 0, rounds: 0, overdue: false }, self.round)
+                }
+                None => continue,
+            };
+            // The rounds of two directors are not aligned.
+            if rule.shared && elsewhere.get(pair).is_some_and(|age| *age <= suspect.rounds + 1) {
+                continue;
+            }
+            let attempts = if rule.shared { new.opened } else { new.requests.max(new.opened) };
+            if attempts > 0 {
+                (suspect.attempts, last) = (suspect.attempts + attempts, self.round);
+            }
+            suspect.overdue = suspect.rounds >= rule.patience;
+            if self.round - last < FORGET {
+                self.suspects.insert(*pair, (suspect, last));
+            }
+        }
+        self.counts = counts;
+        all
+    }
+
+    /// This director's suspects.
+    pub fn suspects(&self) -> Vec<Suspect> {
+        self.suspects.values().map(|(suspect, _)| suspect.clone()).collect()
+    }
+
+    /// The rounds since this director last forwarded an answer.
+    pub fn last_answer(&self, pair: &Pair) -> Option<u32> {
+        self.answered.get(pair).map(|round| self.round - round)
+    }
+}
+
+/// Of the suspects of one listener on all directors, those that make an outage.
+pub fn confirmed<T>(mut suspects: Vec<(T, &Suspect)>) -> Vec<(T, &Suspect)> {
+    suspects.retain(|(_, suspect)| suspect.rounds >= REFUTATION);
+    let attempts = suspects.iter().fold(0u64, |sum, (_, s)| sum.saturating_add(s.attempts));
+    if attempts < ATTEMPTS || !suspects.iter().any(|(_, suspect)| suspect.overdue) {
+        suspects.clear();
+    }
+    suspects
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PAIR: Pair = (ListenerId(1), BackendId(2));
+    const FULL_NAT: Option<Rule> = Some(Rule { shared: false, patience: 5 });
+    const DNAT: Option<Rule> = Some(Rule { shared: true, patience: 5 });
+
+    /// One round with these new sessions, client packets and answers. Returns whether there is an outage.
+    fn round(tracker: &mut Tracker, rule: Option<Rule>, new: [u64; 3], age: Option<u32>) -> bool {
+        let Counts { opened, requests, answers } =
+            tracker.counts.get(&PAIR).copied().unwrap_or_default();
+        let now = Counts {
+            opened: opened + new[0],
+            requests: requests + new[1],
+            answers: answers + new[2],
+        };
+        tracker.record(
+            [(PAIR, now)].into(),
+            |_| rule,
+            &age.map(|age| (PAIR, age)).into_iter().collect(),
+        );
+        !confirmed(tracker.suspects().iter().map(|suspect| ((), suspect)).collect()).is_empty()
+    }
+
+    #[test]
+    fn one_retransmitting_client_is_reported_until_answered() {
+        let mut tracker = Tracker::default();
+        let syns = [[1, 1, 0], [0, 1, 0], [0; 3], [0, 1, 0], [0; 3], [0; 3], [0, 0, 1]];
+        let found = syns.map(|new| round(&mut tracker, FULL_NAT, new, None));
+        assert_eq!(found, [false, false, false, false, false, true, false]);
+    }
+
+    #[test]
+    fn outage_without_further_attempts_is_forgotten() {
+        let mut tracker = Tracker::default();
+        round(&mut tracker, FULL_NAT, [9, 9, 0], None);
+        let found: Vec<_> =
+            (0..FORGET).map(|_| round(&mut tracker, FULL_NAT, [0; 3], None)).collect();
+        assert_eq!(found[FORGET as usize - 2..], [true, false]);
+    }
+
+    #[test]
+    fn floods_and_unjudged_pairs_are_not_reported() {
+        // A flood with few answers; one-way UDP or an unhealthy backend; packets of old connections.
+        for (rule, new) in [(FULL_NAT, [9_999, 9_999, 1]), (None, [9, 9, 0]), (DNAT, [0, 99, 0])] {
+            let mut tracker = Tracker::default();
+            assert!((0..30).all(|_| !round(&mut tracker, rule, new, None)));
+        }
+    }
+
+    #[test]
+    fn dnat_answers_at_another_director_refute_the_suspect() {
+        for (answers, expected) in [(0, true), (1, false)] {
+            let (mut here, mut there) = (Tracker::default(), Tracker::default());
+            let (mut age, mut found) = (None, false);
+            for second in 0..10 {
+                let published = here.suspects();
+                found |= round(&mut here, DNAT, [if second == 0 { 5 } else { 0 }, 9, 0], age);
+                round(&mut there, DNAT, [0, 0, if second == 0 { answers } else { 0 }], None);
+                age = published.first().and_then(|suspect| there.last_answer(&suspect.pair));
+            }
+            assert_eq!(found, expected);
+        }
+    }
+
+    #[test]
+    fn suspects_are_bounded() {
+        let mut tracker = Tracker::default();
+        for opened in 1..4 {
+            let counts = Counts { opened, ..Counts::default() };
+            let all = (0..1_000).map(|n| ((PAIR.0, BackendId(n)), counts));
+            tracker.record(all.collect(), |_| FULL_NAT, &HashMap::new());
+            assert_eq!(tracker.suspects().len(), MOST_SUSPECTS);
+        }
+    }
+}

@@ -1,0 +1,305 @@
+//! The thread that runs the rounds, and the reports that it shares with the rest of the daemon.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use holdfast_director::accounts::Counted;
+use holdfast_schema::admin::{LeadingDrop, Outage};
+use holdfast_schema::cluster::{BackendId, ClusterState, DirectorId, ListenerId, MemberState};
+use holdfast_schema::config::{HealthSpec, ListenerSpec};
+use holdfast_schema::flow::Protocol;
+use holdfast_schema::session::ForwardingMode;
+use parking_lot::Mutex;
+
+use super::delivery::{Delivery, Probe, Targets, Traffic, family};
+use super::drops::{Drops, Sample};
+use super::report::{self, Merged, Report};
+use super::sessions::Sessions;
+use super::socket::Prober;
+use super::unanswered::{Counts, Pair, Rule, Tracker};
+use crate::clock::mono_ms;
+use crate::forward::Forwarder;
+use crate::health::service::say;
+use crate::node::Node;
+use crate::peers::{Message, SUMMARY_LIFETIME_MS};
+
+/// The length of a round.
+const ROUND: Duration = Duration::from_secs(1);
+
+/// The latest reports of all directors, this one included.
+#[derive(Default)]
+pub struct Reports {
+    received: Mutex<BTreeMap<DirectorId, (Arc<Report>, u64)>>,
+    leading_drop: Mutex<Option<LeadingDrop>>,
+}
+
+impl Reports {
+    /// Stores a director's report.
+    pub fn put(&self, from: DirectorId, report: Report) {
+        self.received.lock().insert(from, (Arc::new(report), mono_ms()));
+    }
+
+    /// The reports that have not expired.
+    fn fresh(&self) -> BTreeMap<DirectorId, Arc<Report>> {
+        let (mut received, now_ms) = (self.received.lock(), mono_ms());
+        received.retain(|_, (_, at_ms)| now_ms < *at_ms + SUMMARY_LIFETIME_MS);
+        received.iter().map(|(id, (report, _))| (*id, report.clone())).collect()
+    }
+
+    /// The outages of the cluster.
+    pub fn merged(&self, cluster: &ClusterState) -> Merged {
+        let fresh = self.fresh();
+        let members = cluster.members.values().filter(|m| m.state == MemberState::Active);
+        let named = members.filter_map(|m| Some((m.name.as_str(), &**fresh.get(&m.id)?)));
+        report::merge(cluster, &named.collect::<Vec<_>>())
+    }
+
+    /// This director's leading drop reason.
+    pub fn leading_drop(&self) -> Option<LeadingDrop> {
+        self.leading_drop.lock().clone()
+    }
+}
+
+/// Runs rounds until the daemon withdraws.
+pub fn run(node: &Node) {
+    let mut watch = Watch::default();
+    match Prober::open() {
+        Ok(prober) => watch.prober = Some(prober),
+        Err(error) => tracing::warn!(%error, "cannot open the sockets for delivery probes"),
+    }
+    while !node.withdrawing.load(Ordering::Relaxed) {
+        let deadline = Instant::now() + ROUND;
+        if let (Some(cluster), Some(me)) = (node.cluster(), node.me()) {
+            let report = watch.round(node, &cluster, me);
+            node.outages.put(me, report.clone());
+            say(node, &Message::Outages(Box::new(report)));
+            watch.log(node.outages.merged(&cluster).outages);
+            watch.probe(deadline);
+        }
+        std::thread::sleep(deadline.saturating_duration_since(Instant::now()));
+    }
+}
+
+#[derive(Default)]
+struct Watch {
+    prober: Option<Prober>,
+    delivery: Delivery,
+    /// What the last probes were planned for, and their results. None: no probes are sent now.
+    targets: Option<Targets>,
+    results: Vec<(Probe, bool)>,
+    drops: Drops,
+    sessions: Sessions,
+    tracker: Tracker,
+    /// The other directors that reported in the last round.
+    reporters: Vec<DirectorId>,
+    logged: Vec<Outage>,
+}
+
+/// This director's place in the cluster during one round.
+struct Situation<'a> {
+    node: &'a Node,
+    cluster: &'a ClusterState,
+    me: DirectorId,
+    /// The other directors' reports.
+    others: BTreeMap<DirectorId, Arc<Report>>,
+    /// It is active and ready.
+    serving: bool,
+    /// A running director sends no reports: it has an older release, or has just started.
+    mixed: bool,
+}
+
+impl Watch {
+    fn round(&mut self, node: &Node, cluster: &ClusterState, me: DirectorId) -> Report {
+        let mut report = Report::default();
+        let Some(forwarder) = node.forwarder.get() else { return report };
+        let mut others = node.outages.fresh();
+        others.remove(&me);
+        let silent =
+            |id: &DirectorId| node.summaries.get(*id).is_some() && !others.contains_key(id);
+        let mixed = cluster.members.keys().any(silent);
+        let active = cluster.members.get(&me).is_some_and(|m| m.state == MemberState::Active);
+        let serving = active && node.announced.lock().ready;
+        let now = Situation { node, cluster, me, others, serving, mixed };
+
+        let traffic = self.connections(&now, forwarder, &mut report);
+        self.deliveries(&now, &traffic, &mut report);
+        if let Ok(counters) = forwarder.counters() {
+            self.drops.record(Sample::of(&counters));
+        }
+        *node.outages.leading_drop.lock() = self.drops.leading();
+        report.findings.extend(self.drops.finding().filter(|_| serving));
+        if active {
+            self.routing(&now, &mut report);
+            let network = node.network.borrow().clone();
+            report.mtu = network.links.iter().filter(|(_, l)| l.up).map(|(_, l)| l.mtu).min();
+        } else {
+            self.sessions = Sessions::default();
+        }
+        report
+    }
+
+    /// Examines BGP and BFD.
+    fn routing(&mut self, now: &Situation<'_>, report: &mut Report) {
+        let Some(bird) = now.node.bird.as_ref().map(|bird| bird.latest()) else { return };
+        let peers = now.node.store.peers();
+        let alone = !peers.is_empty() && peers.iter().all(|peer| !peer.up);
+        match &*bird {
+            // It is cut off from the network. The others report it as down, and its sessions get their usual time to
+            // come up when it is back.
+            Ok(bird) if alone && bird.established.is_empty() => {
+                self.sessions = Sessions::default();
+                report.warnings.extend(bird.down.iter().map(|session| {
+                    format!(
+                        "no other director is reachable, and BGP session {} is down: BIRD reports {:?}",
+                        session.name, session.info
+                    )
+                }));
+            }
+            bird => self.sessions.record(bird),
+        }
+        report.findings.extend(self.sessions.findings());
+    }
+
+    /// Looks for unanswered connections. Returns the traffic that has arrived.
+    fn connections(
+        &mut self,
+        now: &Situation<'_>,
+        forwarder: &Forwarder,
+        report: &mut Report,
+    ) -> Traffic {
+        let Situation { node, cluster, others, .. } = now;
+        let listeners: HashMap<ListenerId, &ListenerSpec> =
+            cluster.listeners.values().map(|listener| (listener.id, &listener.spec)).collect();
+        let backends: HashMap<BackendId, (IpAddr, &HealthSpec)> = (cluster.groups.values())
+            .flat_map(|g| {
+                g.backends.values().map(|b| (b.id, (b.spec.address.ip(), &g.spec.health)))
+            })
+            .collect();
+        // A director that has left may have taken the knowledge of answers with it.
+        let reporters: Vec<DirectorId> = others.keys().copied().collect();
+        let stable = std::mem::replace(&mut self.reporters, reporters) == self.reporters;
+        let (judged, checked) = (node.health.current(), node.health.runner.report());
+        let rule = |(listener, backend): &Pair| {
+            let (listener, (_, health)) = (listeners.get(listener)?, backends.get(backend)?);
+            let healthy = [&judged.healthy, &checked.healthy].map(|all| all.get(backend).copied());
+            // Without BGP the routers do not know which director owns a LIP.
+            let shared = listener.mode == ForwardingMode::Dnat || node.spec.announce.is_none();
+            let applies = now.serving
+                && listener.protocol == Protocol::Tcp
+                && !listener.mode.is_direct()
+                && !healthy.contains(&Some(false))
+                && (!shared || stable && !now.mixed);
+            applies.then(|| Rule { shared, patience: patience(health) })
+        };
+        let mut elsewhere: HashMap<Pair, u32> = HashMap::new();
+        for (pair, age) in others.values().flat_map(|other| &other.answered) {
+            elsewhere.entry(*pair).and_modify(|least| *least = (*least).min(*age)).or_insert(*age);
+        }
+        let counts = forwarder.sessions().counted().0.iter().filter_map(counts).collect();
+        let mut traffic = Traffic::default();
+        for ((listener, backend), new) in self.tracker.record(counts, rule, &elsewhere) {
+            let Some(listener) = listeners.get(&listener) else { continue };
+            if new.requests > 0 {
+                report.receiving.insert(listener.vip);
+            }
+            if let Some((address, _)) = backends.get(&backend) {
+                traffic.replies[family(*address)] |=
+                    new.answers > 0 && listener.mode == ForwardingMode::FullNat;
+            }
+        }
+        report.suspects = self.tracker.suspects();
+        let suspects = others.values().flat_map(|other| &other.suspects);
+        report.answered =
+            suspects.filter_map(|s| Some((s.pair, self.tracker.last_answer(&s.pair)?))).collect();
+        let receiving = others.values().flat_map(|other| &other.receiving);
+        traffic.vips = receiving.chain(&report.receiving).copied().collect();
+        traffic
+    }
+
+    /// Evaluates the last round's probes, and chooses the next targets.
+    fn deliveries(&mut self, now: &Situation<'_>, traffic: &Traffic, report: &mut Report) {
+        let next = self.next_targets(now);
+        match (&self.targets, &next) {
+            (Some(targets), Some(_)) => {
+                self.delivery.record(targets, &self.results, traffic);
+                report.findings.extend(self.delivery.findings(targets));
+                report.warnings.extend(self.delivery.warnings());
+            }
+            _ => self.delivery = Delivery::default(),
+        }
+        self.targets = next;
+        if self.prober.is_none() {
+            let warning =
+                "delivery of VIPs and LIPs is not verified: holdfastd cannot open packet sockets";
+            report.warnings.push(warning.to_owned());
+        }
+    }
+
+    fn next_targets(&mut self, now: &Situation<'_>) -> Option<Targets> {
+        let Situation { node, cluster, me, .. } = now;
+        let announces = |announcement: Option<&str>| announcement.is_some_and(|a| a != "withdrawn");
+        let peer_announces = |id: &DirectorId| {
+            node.summaries.get(*id).is_some_and(|s| announces(s.announcement.as_deref()))
+        };
+        let announced = node.spec.announce.is_none()
+            || announces(node.announced.lock().announcement.as_deref())
+            || now.others.keys().any(peer_announces);
+        // Without announcements the cause is known already.
+        if !now.serving || !announced {
+            return None;
+        }
+        let network = node.network.borrow().clone();
+        let routers = self.prober.as_mut()?.routers(&network);
+        let routers = routers.inspect_err(|error| tracing::warn!(%error, "cannot list addresses"));
+        let in_service = now.others.iter().filter(|(_, report)| report.mtu.is_some());
+        let health = node.health.current();
+        let backends = cluster.groups.values().flat_map(|group| group.backends.values());
+        let backends = backends.filter(|backend| health.healthy.get(&backend.id) == Some(&true));
+        let mut targets = Targets { routers: routers.ok()?, ..Targets::default() };
+        // A probe may reach any director, and older releases do not answer all of them.
+        if !now.mixed {
+            targets.vips = cluster.vips();
+            targets.lips = cluster.lips_of(*me).collect();
+            targets.other_lips = in_service.flat_map(|(id, _)| cluster.lips_of(*id)).collect();
+            targets.backends = backends.map(|backend| backend.spec.address.ip()).collect();
+        }
+        Some(targets)
+    }
+
+    /// Sends this round's probes and waits for their replies.
+    fn probe(&mut self, deadline: Instant) {
+        let (Some(prober), Some(targets)) = (&self.prober, &self.targets) else { return };
+        let probes = self.delivery.plan(targets);
+        let answered = prober.exchange(&probes, deadline);
+        let result = |(index, probe)| (probe, answered.contains(&index));
+        self.results = probes.into_iter().enumerate().map(result).collect();
+    }
+
+    /// Logs when a kind of outage begins and ends. Its message may change in every round.
+    fn log(&mut self, outages: Vec<Outage>) {
+        let has = |outages: &[Outage], kind: &str| outages.iter().any(|outage| outage.kind == kind);
+        for outage in outages.iter().filter(|outage| !has(&self.logged, &outage.kind)) {
+            tracing::warn!(kind = outage.kind, "outage: {outage}");
+        }
+        for outage in self.logged.iter().filter(|outage| !has(&outages, &outage.kind)) {
+            tracing::info!(kind = outage.kind, "outage ended: {}", outage.message);
+        }
+        self.logged = outages;
+    }
+}
+
+fn counts(counted: &Counted) -> Option<(Pair, Counts)> {
+    let sums = &counted.sums;
+    let (requests, answers) = (sums.forwarded(false).0, sums.forwarded(true).0);
+    let counts = Counts { opened: sums.opened(), requests, answers };
+    Some(((counted.listener?, counted.backend?), counts))
+}
+
+/// The rounds that a health check needs to find a dead backend, within what an operator can wait for.
+fn patience(health: &HealthSpec) -> u32 {
+    let ms = u32::from(health.fall) * health.interval_ms + health.timeout_ms;
+    (ms.div_ceil(1_000) + 1).clamp(5, 9)
+}

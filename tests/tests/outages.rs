@@ -1,0 +1,312 @@
+//! `holdfast status` reports faults of the network within 15 s, and reports none in a healthy cluster.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use holdfast_tests::answers::by_the_directors;
+use holdfast_tests::exchange::{Echo, Exchange};
+use holdfast_tests::service::{counted, listen_with};
+use holdfast_tests::{Director, Lab, eventually, run, within};
+use serde_json::Value;
+
+/// The time within which an outage has to be reported.
+const REPORTED: Duration = Duration::from_secs(15);
+const SOON: Duration = Duration::from_secs(60);
+
+const LIP_POOL: &str = "198.51.100.0/26";
+const DNAT_PORT: u16 = 9001;
+
+/// Repeats an action in a namespace until the result is dropped.
+fn repeat(netns: &str, pause_ms: u64, action: impl Fn() + Send + 'static) -> Sender<()> {
+    let ((running, stop), netns) = (channel(), netns.to_owned());
+    std::thread::spawn(move || {
+        within(&netns, move || {
+            let pause = Duration::from_millis(pause_ms);
+            while stop.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+                action();
+            }
+            Ok(())
+        })
+    });
+    running
+}
+
+/// Sends a datagram from a new port.
+fn datagram(to: SocketAddr) {
+    UdpSocket::bind("0.0.0.0:0").and_then(|socket| socket.send_to(b"log line", to)).ok();
+}
+
+struct Network {
+    lab: Lab,
+    directors: Vec<Director>,
+    router: String,
+    backend: String,
+    /// The folder of the router's BIRD, and its correct configuration.
+    bird: (PathBuf, String),
+}
+
+impl Network {
+    fn run(&self, netns: &str, words: &str) -> Result<()> {
+        let (program, arguments) = words.split_once(' ').context("a command has arguments")?;
+        run(self.lab.command_in(netns, program).args(arguments.split(' ')), SOON)?.ok().map(drop)
+    }
+
+    /// Replaces the test's filter on a hook of a machine. An empty rule removes it.
+    fn filter(&self, netns: &str, hook: &str, rule: &str) -> Result<()> {
+        let rules = format!(
+            "add table inet fault\ndelete table inet fault\n\
+             table inet fault {{\nchain rules {{\ntype filter hook {hook} priority 0\n{rule}\n}}\n}}"
+        );
+        run(self.lab.command_in(netns, "nft").arg(rules), SOON)?.ok().map(drop)
+    }
+
+    /// Gives the router its correct configuration with these replacements.
+    fn configure_router(&self, mistakes: &[(&str, &str)]) -> Result<()> {
+        let (folder, mut text) = self.bird.clone();
+        for (right, wrong) in mistakes {
+            ensure!(text.contains(right), "the router's configuration has no {right:?}");
+            text = text.replace(right, wrong);
+        }
+        fs::write(folder.join("bird.conf"), text)?;
+        let mut birdc = Command::new("birdc");
+        let reply =
+            run(birdc.arg("-s").arg(folder.join("bird.ctl")).arg("configure"), SOON)?.ok()?;
+        ensure!(reply.contains("Reconfig"), "{reply}");
+        Ok(())
+    }
+
+    fn set_mtu(&self, directors: &[Director], mtu: u16) -> Result<()> {
+        directors.iter().try_for_each(|director| {
+            let interface = self.lab.interface(&director.netns)?;
+            self.run(&director.netns, &format!("ip link set {interface} mtu {mtu}"))
+        })
+    }
+
+    fn outages(&self, director: &Director) -> Result<Vec<Value>> {
+        let status = self.lab.ask(director, &["status"])?;
+        status["cluster"]["outages"].as_array().cloned().context("the status has no outages")
+    }
+
+    fn metric(&self, director: &Director, series: &str) -> Result<u64> {
+        counted(&self.lab, &self.router, &director.metrics, series)
+    }
+
+    fn no_outage(&self) -> Result<()> {
+        self.directors.iter().try_for_each(|director| {
+            let outages = self.outages(director)?;
+            ensure!(outages.is_empty(), "{} reports {outages:?}", director.id);
+            Ok(())
+        })
+    }
+
+    /// Waits until every director reports these kinds and texts, and no other kind.
+    fn expect(&self, expected: &[(&str, &str)]) -> Result<()> {
+        let (began, kinds) = (Instant::now(), BTreeSet::from_iter(expected.iter().map(|e| e.0)));
+        eventually(&format!("{kinds:?} is reported"), REPORTED, || {
+            self.directors.iter().try_for_each(|director| {
+                let outages = self.outages(director)?;
+                let has = |(kind, text): &(&str, &str)| {
+                    outages.iter().any(|o| o["kind"] == *kind && o.to_string().contains(text))
+                };
+                let found: BTreeSet<_> =
+                    outages.iter().filter_map(|o| o["kind"].as_str()).collect();
+                ensure!(found == kinds && expected.iter().all(has), "{outages:#?}");
+                Ok(())
+            })
+        })?;
+        let check = self.lab.holdfast(&self.directors[0], &["status", "--check-services"])?;
+        println!("{kinds:?} after {:.1?}: {}", began.elapsed(), check.stderr);
+        ensure!(check.code == 5, "--check-services exits with {}", check.code);
+        for (kind, text) in expected {
+            ensure!(check.stderr.contains(text), "no {text:?} in {}", check.stderr);
+            let series = format!("holdfast_outages{{kind=\"{kind}\"}}");
+            let each = self.directors.iter().map(|director| self.metric(director, &series));
+            ensure!(each.sum::<Result<u64>>()? > 0, "{series} is 0");
+        }
+        Ok(())
+    }
+
+    fn recovers(&self) -> Result<()> {
+        eventually("the outages end", SOON, || {
+            self.no_outage()?;
+            self.lab.holdfast(&self.directors[0], &["status", "--check-services"])?.ok().map(drop)
+        })
+    }
+
+    /// Runs a planned change to its end. No director may report an outage meanwhile.
+    fn planned(&self, verb: &str) -> Result<()> {
+        let director = &self.directors[1];
+        std::thread::scope(|scope| {
+            let change = scope.spawn(|| {
+                self.lab.holdfast(director, &["node", verb, &director.id])?.ok()?;
+                self.lab.settled(director, SOON).map(drop)
+            });
+            let watched = eventually(verb, 2 * SOON, || {
+                let outage = self.no_outage();
+                ensure!(outage.is_err() || change.is_finished(), "it is under way");
+                Ok(outage)
+            });
+            change.join().expect("no panic")?;
+            watched?.context(format!("during the {verb}"))
+        })
+    }
+}
+
+#[test]
+fn network_faults_are_reported_with_cause_and_remedy() -> Result<()> {
+    let lab = Lab::up_with(3, 1, 1, &["--families", "both"])?;
+    let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
+    let (vip, server) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
+    let at = |ip: &str, port| anyhow::Ok(SocketAddr::new(ip.parse()?, port));
+    by_the_directors(&lab, &[&server], DNAT_PORT)?;
+    let mut clients = Vec::new();
+    for (name, mode, port) in [("nat", "full-nat", 9000), ("plain", "dnat", DNAT_PORT)] {
+        let (front, back) = (at(&vip, port)?, at(&server, port)?);
+        Echo::start(&backend, back)?;
+        listen_with(&lab, name, &vip, &port.to_string(), &back.to_string(), &["--mode", mode])?;
+        eventually("it is served", SOON, || Exchange::tcp(&client, front)?.finish())?;
+        let connect = move || drop(TcpStream::connect_timeout(&front, Duration::from_millis(300)));
+        clients.push(repeat(&client, 100, connect));
+    }
+    // A UDP service that never answers. Its health check uses TCP.
+    let (front, back) = (at(&vip, 514)?, at(&server, 514)?);
+    let _sink =
+        within(&backend, || Ok((UdpSocket::bind(back)?, std::net::TcpListener::bind(back)?)))?;
+    listen_with(&lab, "syslog", &vip, "514", &back.to_string(), &["--protocol", "udp"])?;
+    clients.push(repeat(&client, 200, move || datagram(front)));
+
+    let (directors, router) = (lab.directors()?, lab.text("/routers/0/netns")?);
+    let folder = Path::new(&directors[0].admin_socket).ancestors().nth(2);
+    let folder = folder.context("the lab has a folder")?.join("r1");
+    let bird = (folder.clone(), fs::read_to_string(folder.join("bird.conf"))?);
+    let net = Network { lab, directors, router, backend, bird };
+
+    net.planned("drain")?;
+    net.planned("undrain")?;
+    unrouted_lips_and_one_small_mtu(&net)?;
+    lost_answers_and_small_mtus_without_bfd(&net)?;
+    rejected_routes(&net, &vip)?;
+    wrong_as_number(&net)?;
+    let closed = at(&vip, 9)?;
+    let flood = repeat(&client, 2, move || datagram(closed));
+    drops_in_a_network_without_icmp(&net)?;
+    drop(flood);
+    net.recovers()?;
+    services_without_a_leader(&net)?;
+    drop(clients);
+    net.lab.down()
+}
+
+fn unrouted_lips_and_one_small_mtu(net: &Network) -> Result<()> {
+    net.filter(&net.router, "forward", &format!("ip daddr {LIP_POOL} drop"))?;
+    net.set_mtu(&net.directors[1..2], 1400)?;
+    net.expect(&[
+        ("lip_undelivered", "d1: the routers do not deliver LIP 198.51.100."),
+        ("listener_unanswered", "listener nat get no answer from nat/b1"),
+        ("mtu", "directors differ in MTU (1400 on d2; 1500 on d1, d3)"),
+    ])?;
+    let unanswered = |listener: &str| {
+        let series = format!("holdfast_listener_unanswered{{listener=\"{listener}\"}}");
+        net.metric(&net.directors[0], &series)
+    };
+    ensure!([unanswered("nat")?, unanswered("plain")?, unanswered("syslog")?] == [1, 0, 0]);
+    net.filter(&net.router, "forward", "")?;
+    net.set_mtu(&net.directors, 1500)?;
+    net.recovers()
+}
+
+/// Faults that health checks and the probes of VIPs and LIPs all pass.
+fn lost_answers_and_small_mtus_without_bfd(net: &Network) -> Result<()> {
+    net.configure_router(&[("bfd on;", "bfd off;")])?;
+    net.expect(&[("bfd_down", "d1: BFD to 10.71.1.1 is configured but not up")])?;
+    ensure!(net.metric(&net.directors[0], "holdfast_bfd_sessions{state=\"down\"}")? == 1);
+
+    net.filter(&net.backend, "input", &format!("ip saddr {LIP_POOL} drop"))?;
+    let to_clients = format!("ip daddr 10.72.0.0/16 tcp sport {DNAT_PORT} drop");
+    net.filter(&net.router, "forward", &to_clients)?;
+    net.set_mtu(&net.directors, 1400)?;
+    net.run(&net.router, "sysctl -qw net.ipv4.conf.d3.rp_filter=1")?;
+    net.configure_router(&[])?;
+    net.expect(&[
+        ("listener_unanswered", "nat/b1, although health checks pass"),
+        ("listener_unanswered", "firewalls accept the LIP pool"),
+        ("listener_unanswered", "listener plain get no answer from plain/b1"),
+        ("mtu", "d1, d2, d3: data0 has MTU 1400, but the router sends it packets of 1500 bytes"),
+        ("source_filter", "d3: the router on data0 drops packets whose source is another"),
+    ])?;
+    net.run(&net.router, "sysctl -qw net.ipv4.conf.d3.rp_filter=0")?;
+    net.set_mtu(&net.directors, 1500)?;
+    net.filter(&net.router, "forward", "")?;
+    net.filter(&net.backend, "input", "")?;
+    net.recovers()
+}
+
+/// BGP is up and BIRD announces everything, but the router's policy accepts nothing.
+fn rejected_routes(net: &Network, vip: &str) -> Result<()> {
+    net.configure_router(&[("import filter from_directors;", "import none;")])?;
+    eventually("the router has no route", SOON, || {
+        ensure!(net.run(&net.router, &format!("ip route get {vip}")).is_err(), "it has one");
+        Ok(())
+    })?;
+    // Connections that began just before the routes went may be reported as unanswered, so other kinds are allowed.
+    eventually("VIPs and LIPs are reported", REPORTED, || {
+        let outages = Value::from(net.outages(&net.directors[0])?).to_string();
+        for text in [
+            "d1, d2, d3: the routers do not deliver VIP 203.0.113.10, ",
+            "2001:db8:2::",
+            "inbound policy",
+        ] {
+            ensure!(outages.contains(text), "no {text:?} in {outages}");
+        }
+        Ok(())
+    })?;
+    ensure!(net.lab.holdfast(&net.directors[0], &["status", "--check-services"])?.code == 5);
+    ensure!(net.metric(&net.directors[0], "holdfast_outages{kind=\"vip_undelivered\"}")? == 1);
+    net.configure_router(&[])?;
+    net.recovers()
+}
+
+fn wrong_as_number(net: &Network) -> Result<()> {
+    net.configure_router(&[("10.71.3.2 as 65100", "10.71.3.2 as 65199")])?;
+    net.expect(&[
+        ("bgp_down", "d3: BGP session router1 is down"),
+        ("bgp_down", "Received: Bad peer AS"),
+    ])?;
+    net.configure_router(&[])?;
+    net.recovers()
+}
+
+fn drops_in_a_network_without_icmp(net: &Network) -> Result<()> {
+    net.filter(&net.router, "forward", "meta l4proto { icmp, icmpv6 } drop")?;
+    eventually("the filter is noticed", REPORTED, || {
+        let warnings = net.lab.ask(&net.directors[0], &["status"])?["warnings"].to_string();
+        let expected =
+            |family| format!("d1, d2, d3: delivery of {family} VIPs and LIPs is not verified");
+        ensure!(["IPv4", "IPv6"].iter().all(|f| warnings.contains(&expected(f))), "{warnings}");
+        Ok(())
+    })?;
+    net.expect(&[("drops", "most packets are dropped as `no_listener`")])?;
+    let status = net.lab.ask(&net.directors[0], &["status"])?;
+    ensure!(status["leading_drop"]["reason"] == "no_listener", "{}", status["leading_drop"]);
+    net.filter(&net.router, "forward", "")
+}
+
+/// The last director serves although it has lost the majority.
+fn services_without_a_leader(net: &Network) -> Result<()> {
+    for director in &net.directors[1..] {
+        run(Command::new("kill").args(["-9", &director.daemon.to_string()]), SOON)?.ok()?;
+    }
+    let survivor = &net.directors[0];
+    eventually("the service check passes without a leader", SOON, || {
+        let status = net.lab.ask(survivor, &["status", "--check-services"])?;
+        ensure!(status["cluster"]["leader"].is_null(), "there is a leader");
+        ensure!(net.metric(survivor, "holdfast_member_up{director=\"d2\"}")? == 0, "d2 is up");
+        Ok(())
+    })
+}
