@@ -56,6 +56,7 @@ tests:
       - { series: 'holdfast_ready{job="holdfast", instance="d1"}', values: '1x7 0x11 stale _x239 0x7 1x52' }
       - { series: 'holdfast_drained{job="holdfast", instance="d1"}', values: '0x7 1x11 stale _x239 1x7 0x52' }
       - { series: 'holdfast_process_start_time_seconds{job="holdfast", instance="d1"}', values: '1x19 stale _x239 9x60' }
+      - { series: 'holdfast_bgp_sessions{job="holdfast", instance="d1", state="down"}', values: '0x9 1x9 stale' }
       - { series: 'holdfast_peer_up{job="holdfast", instance="d2", peer="d1"}', values: '1x19 0x240 1x60' }
       - { series: 'holdfast_peer_drained{job="holdfast", instance="d2", peer="d1"}', values: '0x7 1x260 0x52' }
       - { series: 'holdfast_ready{job="holdfast", instance="d3"}', values: '1x7 0x300' }
@@ -134,6 +135,105 @@ tests:
         eval_time: 4m
         exp_samples:
           - { labels: '{alertname="HoldfastBgpSessionDown", severity="warning", instance="d1"}', value: 1 }
+
+  - name: a confirmed BGP outage fires at once
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_outages{job="holdfast", instance="d1", kind="bgp_down"}', values: '0x8 1x3 0x8' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: *firing
+        eval_time: 2m15s
+        exp_samples:
+          - { labels: '{alertname="HoldfastBgpSessionDown", severity="warning", instance="d1"}', value: 1 }
+      - { expr: *firing, eval_time: 4m }
+
+  - name: HoldfastListenerUnanswered
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_cluster_info{job="holdfast", instance="d1", cluster_id="a"}', values: '1x30' }
+      - { series: 'holdfast_listener_unanswered{job="holdfast", instance="d1", listener="web"}', values: '0x8 1x3 0x8' }
+      - { series: 'holdfast_listener_unanswered{job="holdfast", instance="d1", listener="api"}', values: '0x30' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: *firing
+        eval_time: 2m15s
+        exp_samples:
+          - { labels: '{alertname="HoldfastListenerUnanswered", severity="critical", cluster_id="a"}', value: 1 }
+      - { expr: *firing, eval_time: 4m }
+
+  - name: HoldfastVipUndelivered
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_outages{job="holdfast", instance="d1", kind="vip_undelivered"}', values: '0x8 1x3 0x8' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: *firing
+        eval_time: 2m15s
+        exp_samples:
+          - { labels: '{alertname="HoldfastVipUndelivered", severity="critical", instance="d1"}', value: 1 }
+      - { expr: *firing, eval_time: 4m }
+
+  - name: HoldfastLipUndelivered
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_outages{job="holdfast", instance="d1", kind="lip_undelivered"}', values: '0x8 1x3 0x8' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: *firing
+        eval_time: 2m15s
+        exp_samples:
+          - { labels: '{alertname="HoldfastLipUndelivered", severity="critical", instance="d1"}', value: 1 }
+      - { expr: *firing, eval_time: 4m }
+
+  - name: HoldfastMtuMismatch
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_cluster_info{job="holdfast", instance="d1", cluster_id="a"}', values: '1x30' }
+      - { series: 'holdfast_outages{job="holdfast", instance="d1", kind="mtu"}', values: '0x8 1x3 0x8' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: *firing
+        eval_time: 2m15s
+        exp_samples:
+          - { labels: '{alertname="HoldfastMtuMismatch", severity="critical", cluster_id="a"}', value: 1 }
+      - { expr: *firing, eval_time: 4m }
+
+  - name: HoldfastMostPacketsDropped
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_outages{job="holdfast", instance="d1", kind="drops"}', values: '0x8 1x3 0x8' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: *firing
+        eval_time: 2m15s
+        exp_samples:
+          - { labels: '{alertname="HoldfastMostPacketsDropped", severity="critical", instance="d1"}', value: 1 }
+      - { expr: *firing, eval_time: 4m }
+
+  - name: HoldfastBfdDown
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_outages{job="holdfast", instance="d1", kind="bfd_down"}', values: '0x8 1x3 0x8' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: *firing
+        eval_time: 2m15s
+        exp_samples:
+          - { labels: '{alertname="HoldfastBfdDown", severity="warning", instance="d1"}', value: 1 }
+      - { expr: *firing, eval_time: 4m }
+
+  - name: HoldfastSourceFilter
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_outages{job="holdfast", instance="d1", kind="source_filter"}', values: '0x8 1x3 0x8' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: *firing
+        eval_time: 2m15s
+        exp_samples:
+          - { labels: '{alertname="HoldfastSourceFilter", severity="warning", instance="d1"}', value: 1 }
+      - { expr: *firing, eval_time: 4m }
 
   - name: HoldfastPeerUnreachable
     interval: 15s

@@ -72,14 +72,6 @@ groups:
         annotations:
           summary: "Backend {{ $labels.backend }} of group {{ $labels.group }} fails its health checks; `holdfast backend list {{ $labels.group }}` says why."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastbackendunhealthy
-      - alert: HoldfastBgpSessionDown
-        expr: holdfast_bgp_sessions{state="down"} > 0
-        for: 1m
-        labels:
-          severity: warning
-        annotations:
-          summary: "{{ $value }} BGP sessions of {{ $labels.instance }} are down; `birdc show protocols` there says which."
-          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastbgpsessiondown
       - alert: HoldfastPeerUnreachable
         expr: holdfast_peer_up == 0 unless holdfast_peer_drained == 1
         for: 1m
@@ -172,3 +164,77 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no free local port for some backend: give it more LIPs (`lips-per-director`)."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastnolocalports
+
+  # Directors confirm an outage for several seconds before they export it, so these rules do not wait again.
+  - name: holdfast-outages
+    interval: 2s
+    rules:
+      - alert: HoldfastBgpSessionDown
+        expr: |
+          max without (kind) (holdfast_outages{kind="bgp_down"}) > 0
+          # Older releases, and a director that reaches no other one, export only the sessions.
+          or max without (state) (
+            min_over_time(holdfast_bgp_sessions{state="down"}[1m]) > 0
+            and holdfast_bgp_sessions{state="down"} offset 1m > 0
+            and holdfast_bgp_sessions{state="down"} > 0
+          ) unless holdfast_drained == 1
+        labels:
+          severity: warning
+        annotations:
+          summary: "A BGP session of {{ $labels.instance }} is down; `holdfast status` quotes BIRD's reason. Compare the settings of both ends."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastbgpsessiondown
+      - alert: HoldfastListenerUnanswered
+        expr: |
+          max by (cluster_id, listener) (
+            holdfast_listener_unanswered * on (job, instance) group_left (cluster_id) holdfast_cluster_info
+          ) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "Connections through listener {{ $labels.listener }} get no answer although health checks pass; check the backends' firewalls and the route of their answers. `holdfast status` names the backends."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastlistenerunanswered
+      - alert: HoldfastVipUndelivered
+        expr: holdfast_outages{kind="vip_undelivered"} > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "The routers do not deliver a VIP to probes from {{ $labels.instance }}; check that they accept the directors' routes and do not filter the VIP. `holdfast status` names it."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastvipundelivered
+      - alert: HoldfastLipUndelivered
+        expr: holdfast_outages{kind="lip_undelivered"} > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "The routers do not deliver a LIP of {{ $labels.instance }}, so answers of backends are lost; check routes and filters for the LIP pool. `holdfast status` names it."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastlipundelivered
+      - alert: HoldfastMtuMismatch
+        expr: |
+          max by (cluster_id) (
+            holdfast_outages{kind="mtu"} * on (job, instance) group_left (cluster_id) holdfast_cluster_info
+          ) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "Directors differ in MTU from each other or from their router, so large transfers may hang; give all links the same MTU. `holdfast status` lists the values."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastmtumismatch
+      - alert: HoldfastMostPacketsDropped
+        expr: holdfast_outages{kind="drops"} > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} drops most of its packets for one reason; `holdfast status` gives the reason and the remedy."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastmostpacketsdropped
+      - alert: HoldfastBfdDown
+        expr: holdfast_outages{kind="bfd_down"} > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "BFD of {{ $labels.instance }} is configured but not up, so a failure would last until the BGP hold time expires; enable BFD on the router and allow UDP port 3784."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastbfddown
+      - alert: HoldfastSourceFilter
+        expr: holdfast_outages{kind="source_filter"} > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "The router of {{ $labels.instance }} drops packets from other directors' LIPs, so a takeover would break connections; turn off strict reverse-path filtering."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastsourcefilter
