@@ -7,7 +7,7 @@ use std::sync::Arc;
 use ahash::RandomState;
 use holdfast_schema::cluster::{BackendId, ClusterState, DirectorId, Group, GroupId};
 use holdfast_schema::config::{
-    ClientAddress, ListenerOptions, NewUdp, ReplicateAfter, UnknownSession,
+    ClientAddress, ListenerOptions, NewUdp, ReplicateAfter, Tunnel, UnknownSession,
 };
 use holdfast_schema::flow::{Addr, Protocol};
 use holdfast_schema::session::ForwardingMode;
@@ -181,7 +181,39 @@ fn listeners(
     all
 }
 
-/// A hash over what decides about new sessions, independent of director and time.
+/// The bytes that a listener's options add to the hash. Their spelling is frozen, whatever the Rust types are called.
+///
+/// A new option must add no bytes while it has its default value, and otherwise append its own behind these. Then every
+/// configuration that an older release can read keeps its hash.
+fn option_bytes(options: &ListenerOptions) -> String {
+    // No `..` here: a new field must not compile until it is handled.
+    let ListenerOptions { fast_lane, reset_dead_after_ms, tunnel, client_address, mss } = *options;
+    // The first release had no options, and behaved as these values do.
+    if (fast_lane, reset_dead_after_ms, tunnel, client_address, mss)
+        == (true, None, Tunnel::Ipip, ClientAddress::None, None)
+    {
+        return String::new();
+    }
+    let optional = |number: Option<u32>| number.map_or("None".to_owned(), |n| format!("Some({n})"));
+    let (reset, mss) = (optional(reset_dead_after_ms), optional(mss.map(u32::from)));
+    let tunnel = match tunnel {
+        Tunnel::Ipip => "Ipip",
+        Tunnel::Gre => "Gre",
+        Tunnel::Gue => "Gue",
+    };
+    let client_address = match client_address {
+        ClientAddress::None => "None",
+        ClientAddress::Toa => "Toa",
+        ClientAddress::ProxyV2 => "ProxyV2",
+    };
+    format!(
+        "ListenerOptions {{ fast_lane: {fast_lane}, reset_dead_after_ms: {reset}, tunnel: {tunnel}, \
+         client_address: {client_address}, mss: {mss} }}"
+    )
+}
+
+/// A hash over what decides about new sessions, independent of director and time. Directors of different releases
+/// compare it, so its input must not change for an existing configuration.
 fn content_hash(tables: &ForwardingTables) -> u64 {
     let mut hasher = SipHasher13::new_with_key(&tables.bucket_key.0);
     for shard in holdfast_schema::bucket::Bucket::all().map(|bucket| tables.shards.shard(bucket)) {
@@ -192,7 +224,12 @@ fn content_hash(tables: &ForwardingTables) -> u64 {
         hasher.write(&listener.vip.0);
         hasher.write_u16(listener.port);
         hasher.write_u8(listener.protocol.number());
-        hasher.write_u8(listener.mode as u8);
+        hasher.write_u8(match listener.mode {
+            ForwardingMode::FullNat => 0,
+            ForwardingMode::Dnat => 1,
+            ForwardingMode::DsrL2 => 2,
+            ForwardingMode::DsrTunnel => 3,
+        });
         hasher.write_u64(match listener.replicate_after {
             ReplicateAfter::Millis(ms) => u64::from(ms),
             ReplicateAfter::Never => u64::MAX,
@@ -201,10 +238,7 @@ fn content_hash(tables: &ForwardingTables) -> u64 {
         hasher.write_u8(u8::from(listener.unknown_session == UnknownSession::Reset));
         hasher.write_u8(u8::from(listener.new_udp == NewUdp::Ask));
         hasher.write_u64(listener.group.map_or(u64::MAX, |group| u64::from(group.0)));
-        // Older releases know no options, and agree where there are none.
-        if listener.options != ListenerOptions::default() {
-            hasher.write(format!("{:?}", listener.options).as_bytes());
-        }
+        hasher.write(option_bytes(&listener.options).as_bytes());
     }
     let mut backends: Vec<&BackendEntry> = tables.backends.values().collect();
     backends.sort_by_key(|backend| backend.id);
