@@ -25,8 +25,9 @@ static long (*const bpf_xdp_adjust_head)(struct xdp_md *ctx, int delta) = (void 
 static long (*const bpf_redirect_map)(void *map, __u64 key, __u64 flags) = (void *)51;
 static __u64 (*const bpf_jiffies64)(void) = (void *)118;
 static __u64 (*const bpf_xdp_get_buff_len)(struct xdp_md *ctx) = (void *)188;
+static long (*const bpf_xdp_load_bytes)(struct xdp_md *ctx, __u32 offset, void *to, __u32 length) = (void *)189;
 
-/* Frames may come in pieces (Linux 5.18). Headers lie in the first one. */
+/* Frames may span several buffers (Linux 5.18). Direct packet access covers only the first, which may be empty. */
 #ifdef IN_PIECES
 #define XDP "xdp.frags"
 #else

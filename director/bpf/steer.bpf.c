@@ -121,6 +121,24 @@ struct fragment {
 
 #define PROTOCOL_FRAGMENT 44 /* IPv6 */
 
+/*
+ * read_at copies a header out of the frame, and returns whether the frame is long enough.
+ *
+ * Some drivers leave the first buffer of a multi-buffer frame empty (mlx5 with striding receive queues), so the jumbo
+ * program reads through a helper. The other program must load on Linux 5.10, which lacks that helper.
+ */
+#ifdef IN_PIECES
+typedef __u32 position;
+#define frame_start(ctx) 0
+/* Without CAP_PERFMON, the verifier requires that the destination is initialised. */
+#define read_at(ctx, at, to, length) (__builtin_memset(to, 0, length), !bpf_xdp_load_bytes(ctx, at, to, length))
+#else
+typedef void *position;
+#define frame_start(ctx) ((void *)(long)(ctx)->data)
+#define read_at(ctx, at, to, length) \
+	((at) + (length) <= (void *)(long)(ctx)->data_end && (__builtin_memcpy(to, at, length), 1))
+#endif
+
 static __always_inline int count(__u32 which, int action)
 {
 	__u64 *value = bpf_map_lookup_elem(&counters, &which);
@@ -143,7 +161,7 @@ static __always_inline int for_another(struct xdp_md *ctx, const struct ethernet
 	return own && own != to;
 }
 
-/* Takes a single tag away. */
+/* Takes a single tag away. That fails unless the tag lies in the first buffer. */
 static __always_inline int untag(struct xdp_md *ctx)
 {
 	struct ethernet *ethernet = (void *)(long)ctx->data;
@@ -165,39 +183,40 @@ static __always_inline int untag(struct xdp_md *ctx)
  * What the way to such a backend has to say goes to its client's own address, too. Such an error is found by the
  * packet that it quotes. Returns whether the source is that of the backend that the quoted packet went to.
  */
-static __always_inline int of_quoted(struct source *source, void *message, void *end)
+static __always_inline int of_quoted(struct xdp_md *ctx, struct source *source, position message)
 {
-	__u8 *icmp = message;
-	__u16 *ports;
+	position transport;
+	__u16 ports[2];
+	__u8 type;
 
-	if (source->protocol == ICMP) {
-		struct ipv4 *quoted = message + 8;
-
-		if ((void *)(quoted + 1) > end || (icmp[0] != 3 && icmp[0] != 11))
-			return 0;
-		source->address.words[3] = quoted->destination;
-		source->protocol = quoted->protocol;
-		ports = (void *)quoted + (quoted->version_ihl & 15) * 4;
-	} else if (source->protocol == ICMPV6) {
-		struct ipv6 *quoted = message + 8;
-		struct fragment *fragment = (void *)(quoted + 1);
-
-		if ((void *)(quoted + 1) > end || icmp[0] < 1 || icmp[0] > 3)
-			return 0;
-		source->address.words[0] = quoted->destination[0];
-		source->address.words[1] = quoted->destination[1];
-		source->address.words[2] = quoted->destination[2];
-		source->address.words[3] = quoted->destination[3];
-		source->protocol = quoted->protocol;
-		ports = (void *)fragment;
-		if (quoted->protocol == PROTOCOL_FRAGMENT && (void *)(fragment + 1) <= end) {
-			source->protocol = fragment->protocol;
-			ports = (void *)(fragment + 1);
-		}
-	} else {
+	if (!read_at(ctx, message, &type, sizeof(type)))
 		return 0;
+	if (source->protocol == ICMP) {
+		struct ipv4 quoted;
+
+		if ((type != 3 && type != 11) || !read_at(ctx, message + 8, &quoted, sizeof(quoted)))
+			return 0;
+		source->address.words[3] = quoted.destination;
+		source->protocol = quoted.protocol;
+		transport = message + 8 + (quoted.version_ihl & 15) * 4;
+	} else {
+		struct fragment fragment;
+		struct ipv6 quoted;
+
+		if (type < 1 || type > 3 || !read_at(ctx, message + 8, &quoted, sizeof(quoted)))
+			return 0;
+		source->address.words[0] = quoted.destination[0];
+		source->address.words[1] = quoted.destination[1];
+		source->address.words[2] = quoted.destination[2];
+		source->address.words[3] = quoted.destination[3];
+		source->protocol = quoted.protocol;
+		transport = message + 8 + sizeof(quoted);
+		if (quoted.protocol == PROTOCOL_FRAGMENT && read_at(ctx, transport, &fragment, sizeof(fragment))) {
+			source->protocol = fragment.protocol;
+			transport += sizeof(fragment);
+		}
 	}
-	if ((void *)(ports + 2) > end)
+	if (!read_at(ctx, transport, ports, sizeof(ports)))
 		return 0;
 	source->port = ports[1];
 	return 1;
@@ -208,13 +227,11 @@ int steer(struct xdp_md *ctx)
 {
 	struct left up = {};
 	int action = fast_lane(ctx, &up);
-	struct ethernet *ethernet = (void *)(long)ctx->data;
-	void *end = (void *)(long)ctx->data_end;
+	position at = frame_start(ctx);
 	struct address address = {};
 	struct source source = {};
-	void *network = ethernet + 1;
+	struct ethernet ethernet;
 	__u32 *kind;
-	__u16 *ports;
 	__u16 type, vlans = 0;
 	__u16 offset = 0; /* of a fragment, but for the first one */
 	__u32 queue;
@@ -222,57 +239,58 @@ int steer(struct xdp_md *ctx)
 
 	if (action >= 0)
 		return action;
-	if (network > end)
+	if (!read_at(ctx, at, &ethernet, sizeof(ethernet)))
 		return count(DROPPED_MALFORMED, XDP_DROP);
-	type = ethernet->type;
+	at += sizeof(ethernet);
+	type = ethernet.type;
 
 	/* At most two tags (QinQ); the kernel may have what lies deeper, it is not addressed to it. */
 #pragma unroll
 	for (int i = 0; i < 2; i++) {
-		struct vlan *vlan = network;
+		struct vlan vlan;
 
 		if (type != hf_htons(ETHERTYPE_CTAG) && type != hf_htons(ETHERTYPE_STAG))
 			break;
-		network = vlan + 1;
-		if (network > end)
+		if (!read_at(ctx, at, &vlan, sizeof(vlan)))
 			return count(DROPPED_MALFORMED, XDP_DROP);
-		type = vlan->type;
-		vlans |= vlan->tci & hf_htons(0x0fff);
+		at += sizeof(vlan);
+		type = vlan.type;
+		vlans |= vlan.tci & hf_htons(0x0fff);
 		tags += 1;
 	}
 
 	if (type == hf_htons(ETHERTYPE_IPV4)) {
-		struct ipv4 *ip = network;
+		struct ipv4 ip;
 
-		if ((void *)(ip + 1) > end || ip->version_ihl >> 4 != 4)
+		if (!read_at(ctx, at, &ip, sizeof(ip)) || ip.version_ihl >> 4 != 4)
 			return count(DROPPED_MALFORMED, XDP_DROP);
 		address.words[2] = hf_htonl(0xffff);
-		address.words[3] = ip->destination;
+		address.words[3] = ip.destination;
 		source.address.words[2] = hf_htonl(0xffff);
-		source.address.words[3] = ip->source;
-		source.protocol = ip->protocol;
-		ports = network + (ip->version_ihl & 15) * 4;
-		offset = ip->fragment & hf_htons(0x1fff);
+		source.address.words[3] = ip.source;
+		source.protocol = ip.protocol;
+		at += (ip.version_ihl & 15) * 4;
+		offset = ip.fragment & hf_htons(0x1fff);
 	} else if (type == hf_htons(ETHERTYPE_IPV6)) {
-		struct ipv6 *ip = network;
-		struct fragment *fragment = (void *)(ip + 1);
+		struct fragment fragment;
+		struct ipv6 ip;
 
-		if ((void *)(ip + 1) > end || ip->version_class >> 4 != 6)
+		if (!read_at(ctx, at, &ip, sizeof(ip)) || ip.version_class >> 4 != 6)
 			return count(DROPPED_MALFORMED, XDP_DROP);
-		address.words[0] = ip->destination[0];
-		address.words[1] = ip->destination[1];
-		address.words[2] = ip->destination[2];
-		address.words[3] = ip->destination[3];
-		source.address.words[0] = ip->source[0];
-		source.address.words[1] = ip->source[1];
-		source.address.words[2] = ip->source[2];
-		source.address.words[3] = ip->source[3];
-		source.protocol = ip->protocol;
-		ports = (void *)(ip + 1);
-		if (ip->protocol == PROTOCOL_FRAGMENT && (void *)(fragment + 1) <= end) {
-			source.protocol = fragment->protocol;
-			offset = fragment->offset & hf_htons(0xfff8);
-			ports = (void *)(fragment + 1);
+		address.words[0] = ip.destination[0];
+		address.words[1] = ip.destination[1];
+		address.words[2] = ip.destination[2];
+		address.words[3] = ip.destination[3];
+		source.address.words[0] = ip.source[0];
+		source.address.words[1] = ip.source[1];
+		source.address.words[2] = ip.source[2];
+		source.address.words[3] = ip.source[3];
+		source.protocol = ip.protocol;
+		at += sizeof(ip);
+		if (ip.protocol == PROTOCOL_FRAGMENT && read_at(ctx, at, &fragment, sizeof(fragment))) {
+			source.protocol = fragment.protocol;
+			offset = fragment.offset & hf_htons(0xfff8);
+			at += sizeof(fragment);
 		}
 	} else {
 		return count(PASSED, XDP_PASS);
@@ -282,17 +300,17 @@ int steer(struct xdp_md *ctx)
 	if (kind && *kind == OWN)
 		return count(PASSED, XDP_PASS);
 	if (!kind) {
-		if ((void *)(ports + 1) > end)
-			return count(PASSED, XDP_PASS);
-		source.port = offset ? 0 : *ports;
-		if (!offset && (source.protocol == ICMP || source.protocol == ICMPV6)) {
-			if (!of_quoted(&source, ports, end))
+		/* A later fragment keeps port 0. Its payload is not read, because it may be a single byte. */
+		if (!offset) {
+			int is_icmp = source.protocol == ICMP || source.protocol == ICMPV6;
+
+			if (is_icmp ? !of_quoted(ctx, &source, at) : !read_at(ctx, at, &source.port, sizeof(source.port)))
 				return count(PASSED, XDP_PASS);
 		}
 		if (!bpf_map_lookup_elem(&sources, &source))
 			return count(PASSED, XDP_PASS);
 	}
-	if (for_another(ctx, ethernet))
+	if (for_another(ctx, &ethernet))
 		return count(PASSED, XDP_PASS);
 	/* VLAN 0 is none: such a tag only says how urgent the frame is. */
 	if (tags > 1 || vlans || (tags && untag(ctx)))

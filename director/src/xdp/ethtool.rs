@@ -4,24 +4,14 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 
-use super::sys;
+use super::{statistics, sys};
 
 const SIOCETHTOOL: libc::c_ulong = 0x8946;
 const ETHTOOL_GFLAGS: u32 = 0x25;
 const ETHTOOL_SFLAGS: u32 = 0x26;
 const ETHTOOL_GGRO: u32 = 0x2b;
 const ETHTOOL_SGRO: u32 = 0x2c;
-const ETHTOOL_GSTRINGS: u32 = 0x1b;
-const ETHTOOL_GSTATS: u32 = 0x1d;
-const ETHTOOL_GSSET_INFO: u32 = 0x37;
 const ETHTOOL_GCHANNELS: u32 = 0x3c;
-
-/// The set of strings that names a driver's counters.
-const ETH_SS_STATS: u32 = 1;
-/// Words of eight bytes that a name takes.
-const NAME_WORDS: usize = 4;
-/// More counters than any driver has.
-const MOST_COUNTERS: u64 = 1 << 16;
 
 /// What the device does with received frames by itself, and AF_XDP cannot have.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -98,36 +88,12 @@ impl Request {
         .map(drop)
     }
 
-    /// An ethtool request that fills words behind its head, which are as many as the head says.
-    fn ethtool_words(&mut self, words: &mut [u64]) -> io::Result<()> {
-        self.request.ifr_ifru.ifru_data = words.as_mut_ptr().cast();
-        self.call(SIOCETHTOOL)
-    }
-
     /// How many frames the driver did not send that an XDP program gave it (`XDP_TX`). None: it does not say.
     pub(super) fn program_errors(&mut self) -> io::Result<Option<u64>> {
-        // Command, reserved; mask of sets; then the size of each.
-        let mut info = [u64::from(ETHTOOL_GSSET_INFO), 1 << ETH_SS_STATS, 0];
-        self.ethtool_words(&mut info)?;
-        let count = info[2] & u64::from(u32::MAX);
-        if info[1] == 0 || count == 0 || count > MOST_COUNTERS {
-            return Ok(None);
-        }
-        let count = count as usize;
-        // Command, set; how many, and from the middle of that word on the names.
-        let mut names = vec![0; 2 + count * NAME_WORDS];
-        names[0] = u64::from(ETHTOOL_GSTRINGS) | u64::from(ETH_SS_STATS) << 32;
-        names[1] = count as u64;
-        self.ethtool_words(&mut names)?;
-        let mut values = vec![0; 1 + count];
-        values[0] = u64::from(ETHTOOL_GSTATS) | (count as u64) << 32;
-        self.ethtool_words(&mut values)?;
-        let bytes: Vec<u8> = names.iter().flat_map(|word| word.to_ne_bytes()).skip(12).collect();
-        let is_meant = |name: &[u8]| name.windows(10).any(|part| part == b"xdp_tx_err");
-        let meant = bytes.chunks_exact(8 * NAME_WORDS).zip(&values[1..]);
-        let meant: Vec<u64> =
-            meant.filter(|(name, _)| is_meant(name)).map(|(_, value)| *value).collect();
-        Ok((!meant.is_empty()).then(|| meant.iter().sum()))
+        statistics::program_errors(|buffer| {
+            self.request.ifr_ifru.ifru_data = buffer.bytes().as_mut_ptr().cast();
+            self.call(SIOCETHTOOL)
+        })
     }
 
     /// An ethtool request whose argument is `T`, one of the `repr(C)` structs of this file.

@@ -11,7 +11,10 @@ mod ethtool;
 mod interface;
 pub(crate) mod ring;
 mod socket;
+mod statistics;
 mod steer;
+#[cfg(test)]
+mod steer_tests;
 pub(crate) mod sys;
 pub(crate) mod umem;
 

@@ -101,6 +101,34 @@ impl Drop for Mapping {
     }
 }
 
+/// A zeroed buffer followed by an inaccessible page. A system call that writes past its end fails with `EFAULT`.
+#[derive(Debug)]
+pub(super) struct GuardedBuffer {
+    mapping: Mapping,
+    length: usize,
+}
+
+impl GuardedBuffer {
+    /// A buffer of at least `length` bytes.
+    pub(super) fn new(length: usize) -> io::Result<GuardedBuffer> {
+        // SAFETY: takes an integer.
+        let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
+        let length = length.next_multiple_of(page);
+        let mapping = Mapping::anonymous(length + page)?;
+        // SAFETY: the range is the last page of this mapping, to which nothing refers.
+        check(unsafe {
+            libc::mprotect(mapping.address.add(length).as_ptr().cast(), page, libc::PROT_NONE)
+        })?;
+        Ok(GuardedBuffer { mapping, length })
+    }
+
+    /// All bytes in front of the inaccessible page.
+    pub(super) fn bytes(&mut self) -> &mut [u8] {
+        // SAFETY: these bytes are mapped, initialised and writable, and `self` is borrowed exclusively.
+        unsafe { std::slice::from_raw_parts_mut(self.mapping.address.as_ptr(), self.length) }
+    }
+}
+
 /// Turns a C result into an `io::Result`.
 pub(crate) fn check(result: libc::c_int) -> io::Result<libc::c_int> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
