@@ -249,3 +249,36 @@ fn new_tables_change_what_is_steered_and_served() {
     wait_for("the packet to be passed on", || director.counters().unwrap().steer.passed > passed);
     accounted(&director);
 }
+
+#[test]
+fn closed_fast_lane_names_the_restart_that_reopens_it() {
+    if !privileged() {
+        return;
+    }
+    let link = link(1);
+    link.peer.ethtool("p0", ETHTOOL_SGRO, 0);
+    let bind = || link.peer.run(|| UdpSocket::bind((PEER, 0)).unwrap());
+    let (client, server) = (bind(), bind());
+    for socket in [&client, &server] {
+        socket.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
+    }
+    let tables = ready_tables(&[server.local_addr().unwrap()]);
+    let exchange = || -> std::io::Result<usize> {
+        client.send_to(b"query", VIP)?;
+        server.send_to(b"reply", server.recv_from(&mut [0; 9])?.1)?;
+        client.recv(&mut [0; 9])
+    };
+    let first = start(&link, 1, tables.clone());
+    wait_for("the fast lane to close", || exchange().is_ok() && first.fast_lane().1.is_some());
+    let reason = first.fast_lane().1.unwrap();
+    assert!(reason.contains("gro on") && reason.contains("restart holdfastd"), "{reason}");
+
+    link.peer.ethtool("p0", ETHTOOL_SGRO, 1);
+    first.stop();
+    let second = start(&link, 1, tables);
+    wait_for("the fast lane to deliver", || {
+        let before = second.fast_lane().0.to_client_packets;
+        exchange().is_ok() && second.fast_lane().0.to_client_packets > before
+    });
+    assert_eq!(second.fast_lane().1, None);
+}

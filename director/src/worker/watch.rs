@@ -15,9 +15,10 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// How often it looks whether the fast lane has begun to forward: what a driver does not send is lost.
 const TRIAL: Duration = Duration::from_millis(10);
 
-/// Why the fast lane is closed when the driver does not send.
+/// Why the fast lane is closed when the driver does not send. It does not reopen by itself: the only test of the driver
+/// is to forward clients' packets again, and each failed test would lose some.
 const UNSENT: &str = "the driver does not send what the XDP program forwards (the other end of a veth device needs \
-                      `ethtool -K ... gro on`)";
+                      `ethtool -K ... gro on`); correct that, then restart holdfastd to reopen the fast lane";
 
 /// What the driver did not send of the fast lane's packets, by two counters that are read one after the other.
 #[derive(Default)]
