@@ -142,11 +142,7 @@ fn complete_checksum(l4: &mut [u8], to: &Ends) -> Option<()> {
     let sum = pseudo_header(&to.src, &to.dst, Protocol::Udp.number(), length)
         + checksum::sum(&to.ports)
         + checksum::sum(rest);
-    let check = match checksum::finish(sum) {
-        0 => 0xffff,
-        check => check,
-    };
-    l4.get_mut(6..8)?.copy_from_slice(&check.to_be_bytes());
+    l4.get_mut(6..8)?.copy_from_slice(&checksum::finish_udp(sum).to_be_bytes());
     Some(())
 }
 

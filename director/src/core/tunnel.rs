@@ -1,8 +1,9 @@
 //! Packets that go to their backend whole, in a tunnel (RFC 2003, RFC 2473, RFC 2784, RFC 8086's port rule for GUE).
 //!
 //! The outer header forbids fragmentation and carries the inner one's DSCP and ECN (RFC 6040). Its source is a LIP: what
-//! the way has to say about it comes back to a director. GUE's UDP checksum is 0, so that receivers do not merge
-//! datagrams before they have been unwrapped.
+//! the way has to say about it comes back to a director. Over IPv4, GUE's UDP checksum is 0, so that receivers do not
+//! merge datagrams before they have been unwrapped. IPv6 requires the checksum (RFC 8200 section 8.1). An outer IPv6
+//! header has a flow label derived from the inner flow (RFC 6438).
 
 use holdfast_schema::config::Tunnel;
 use holdfast_schema::flow::{Addr, FlowKey};
@@ -10,7 +11,7 @@ use holdfast_schema::flow::{Addr, FlowKey};
 use super::frame::Frame;
 use super::meta::Meta;
 use crate::tables::NextHop;
-use crate::wire::ip::header_len_of;
+use crate::wire::ip::{header_len_of, pseudo_header};
 use crate::wire::{Ip, checksum, emit, ethernet, ipv4, ipv6, udp};
 
 /// Where receivers expect GUE.
@@ -38,6 +39,18 @@ pub fn overhead(tunnel: Tunnel, to: impl Into<Addr>) -> usize {
 fn source_port(key: &FlowKey) -> u16 {
     let fold = |addr: &Addr| checksum::fold(checksum::sum(&addr.0)).rotate_left(5);
     0xc000 | fold(&key.src) ^ key.src_port ^ fold(&key.dst).rotate_left(3) ^ key.dst_port
+}
+
+/// The flow label of one flow's packets. It is never 0, which means that a packet has no label.
+fn flow_label(key: &FlowKey) -> u32 {
+    let words = key.src.0.as_chunks().0.iter().chain(key.dst.0.as_chunks().0);
+    let rest = u64::from(key.src_port) << 24
+        | u64::from(key.dst_port) << 8
+        | u64::from(key.protocol.number());
+    let mix =
+        |hash: u64, word: u64| (hash.rotate_left(32) ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let hash = words.map(|word| u64::from_be_bytes(*word)).chain([rest]).fold(0, mix);
+    ((hash >> 44) as u32).max(1)
 }
 
 /// Puts a packet into a tunnel from `src` to `dst`.
@@ -68,13 +81,18 @@ pub(super) fn wrap(
             let ([a, b], [c, d]) = (source_port(key).to_be_bytes(), GUE_PORT.to_be_bytes());
             let [e, f] = length.to_be_bytes();
             *rest.first_chunk_mut()? = [a, b, c, d, e, f, 0, 0];
+            if !dst.is_v4() {
+                let pseudo = pseudo_header(src, dst, ipv4::PROTOCOL_UDP, rest.len());
+                let check = checksum::finish_udp(pseudo + checksum::sum(rest));
+                rest.get_mut(6..8)?.copy_from_slice(&check.to_be_bytes());
+            }
             ipv4::PROTOCOL_UDP
         }
     };
     emit::ip_header(ip, length, protocol, src, dst);
     if let Some(header) = ip.first_chunk_mut::<{ ipv6::HEADER_LEN }>() {
-        header[0] |= class >> 4;
-        header[1] |= class << 4;
+        let first = 6 << 28 | u32::from(class) << 20 | flow_label(key);
+        header[..4].copy_from_slice(&first.to_be_bytes());
     } else if let Some(header) = ip.first_chunk_mut::<{ ipv4::HEADER_LEN }>() {
         header[1] = class;
         header[10..12].fill(0);

@@ -33,6 +33,15 @@ pub fn finish(total: u64) -> u16 {
     !fold(total)
 }
 
+/// The UDP checksum of a sum. A computed zero is sent as all ones, because zero means "none" (RFC 768).
+#[inline]
+pub fn finish_udp(total: u64) -> u16 {
+    match finish(total) {
+        0 => 0xffff,
+        check => check,
+    }
+}
+
 /// Whether bytes that contain their own checksum sum up as they should.
 #[inline]
 pub fn verifies(total: u64) -> bool {
