@@ -1,8 +1,9 @@
 //! Packets of known sessions on every way but the quickest: IPv6, and the modes in which a packet stays whole.
 
 use holdfast_schema::cluster::BackendId;
+use holdfast_schema::config::ClientAddress;
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
-use holdfast_schema::session::ForwardingMode;
+use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
 use super::answer::IcmpError;
 use super::counters::Count;
@@ -13,9 +14,9 @@ use super::meta::{Content, Meta};
 use super::reason::DropReason;
 use super::rewrite::Ends;
 use super::{Core, Moment, across, errors, fragment, rewrite, tunnel};
-use crate::session::{Lookup, Side, Slot};
+use crate::session::{Lookup, Session, Side, Slot};
 use crate::tables::{ForwardingTables, NextHop};
-use crate::wire::{Ip, ethernet, ipv6};
+use crate::wire::{Ip, ethernet, ipv4, ipv6};
 
 /// What a sender is to be told of the MTU when its packets leave longer, or shorter, than they came; or into parts of
 /// which size they go.
@@ -27,6 +28,26 @@ pub(super) fn too_big(meta: &Meta, hop: &NextHop, came: usize, leaves: usize) ->
     }
     let least = if meta.six { ipv6::LEAST_MTU } else { 0 };
     Obstacle::Tell(IcmpError::TooBig(u16::try_from(mtu).unwrap_or(u16::MAX).max(least)))
+}
+
+/// The next hop with the MTU that applies to a packet translated for `to`.
+///
+/// IPv6 routers do not fragment, and an IPv4 sender that leaves DF clear does not expect "packet too big". So its packets
+/// are fragmented to fit every IPv6 link (RFC 7915 section 4.1). Packets with IPv4 options are never fragmented here.
+pub(super) fn with_path_mtu(hop: NextHop, meta: &Meta, to: &Addr) -> NextHop {
+    let divisible = !meta.dont_fragment && usize::from(meta.ip_header_len) == ipv4::HEADER_LEN;
+    match divisible && !meta.six && !to.is_v4() {
+        true => NextHop { mtu: hop.mtu.min(ipv6::LEAST_MTU), ..hop },
+        false => hop,
+    }
+}
+
+/// Whether the director adds the client's address to a session's segments. Such segments cannot be fragmented, because
+/// the first fragment would be edited a second time.
+fn adds_client_address(tables: &ForwardingTables, session: &Session<'_>) -> bool {
+    let listener = tables.listener_by_id(session.listener());
+    session.flags().has(SessionFlags::PREFACED)
+        || listener.is_some_and(|listener| listener.options.client_address == ClientAddress::Toa)
 }
 
 impl Core {
@@ -55,6 +76,10 @@ impl Core {
         let ends = Ends::against(other);
         let piece = meta.six == ends.dst.is_v4() && fragment::is_piece(frame.packet());
         let hop = at.tables.next_hop(&other.src).ok_or(Obstacle::Reason(DropReason::NoRoute))?;
+        let hop = match meta.dont_fragment || adds_client_address(at.tables, &session) {
+            true => hop,
+            false => with_path_mtu(hop, meta, &ends.dst),
+        };
         let more = if piece && !meta.six { across::HEADER } else { 0 };
         let (came, leaves) = (usize::from(meta.total_len), ends.new_len(meta) + more);
         let done = match meta.content {

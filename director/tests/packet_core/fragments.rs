@@ -169,7 +169,9 @@ fn payload() -> Vec<u8> {
 
 #[test]
 fn datagrams_arrive_whole_in_any_order_and_both_ways() {
-    let payload = payload();
+    // Fragments of this size fit the smallest IPv6 MTU, so none is divided.
+    const PART: usize = 1_232;
+    let payload = payload()[..3_500].to_vec();
     let modes = [ForwardingMode::FullNat, ForwardingMode::Dnat];
     let same = modes.into_iter().flat_map(|mode| [false, true].map(|six| (mode, (six, six))));
     let across = [(false, true), (true, false)].map(|six| (ForwardingMode::FullNat, six));
@@ -287,6 +289,43 @@ fn what_is_too_large_for_the_way_on_goes_there_in_parts() {
         let sums = case.lab.counters();
         assert_eq!((sums.count(Count::PacketsDivided), sums.dropped_packets()), (3, 0));
         assert_eq!(sums.unaccounted(), 0);
+    }
+}
+
+/// A narrower IPv6 link may lie behind the next hop, and a sender that leaves DF clear does not adapt to it.
+#[test]
+fn ipv4_without_df_is_fragmented_at_1280_for_ipv6() {
+    let payload = payload();
+    for from_backend in [false, true] {
+        let six = (from_backend, !from_backend);
+        let mut case = Case::new(ForwardingMode::FullNat, six, ListenerOptions::default());
+        let query = case.to_vip(Protocol::Udp, (0, 0, 0), b"");
+        let lip = read(&case.lab.sent(&write(&query))).src;
+        let ends = if from_backend { Sent { src: case.server, dst: lip, ..query } } else { query };
+        let datagram = |bytes| write(&Sent { payload: &payload[..bytes], ..ends });
+        let largest_whole = case.lab.sent(&split(&datagram(1_232), 1, 1_480)[0]);
+        assert_eq!((largest_whole.len(), read(&largest_whole).payload.len()), (14 + 1_280, 1_232));
+        assert_eq!(case.lab.sent(&datagram(1_400)).len(), 14 + 1_448, "DF is set");
+        for (id, (bytes, part)) in (2..).zip([(1_233, 1_480), (1_472, 1_480)]) {
+            let out = pass(&mut case.lab, &split(&datagram(bytes), id, part));
+            assert!(out.iter().all(|frame| frame.len() <= 14 + 1_280), "{bytes}");
+            let mut receiver = Receiver::default();
+            let whole = out.iter().find_map(|frame| receiver.take(frame));
+            assert_eq!(whole.expect("it is complete").payload, payload[..bytes]);
+        }
+    }
+}
+
+/// These segments cannot be fragmented, so the smallest IPv6 MTU would drop them although they fit.
+#[test]
+fn edited_segments_without_df_use_the_next_hops_mtu() {
+    for client_address in [ClientAddress::Toa, ClientAddress::ProxyV2] {
+        let options = ListenerOptions { client_address, ..ListenerOptions::default() };
+        let mut case = Case::new(ForwardingMode::FullNat, (false, true), options);
+        accepted(&mut case);
+        let data = write(&case.to_vip(Protocol::Tcp, (ACK, 101, 901), &[7; 1_400]));
+        let sent = case.lab.sent(&split(&data, 9, 1_480)[0]);
+        assert!(read(&sent).payload.ends_with(&[7; 1_400]), "{client_address:?}");
     }
 }
 
