@@ -16,7 +16,7 @@ use super::waiting::WaitFor;
 use super::{Core, Moment};
 use crate::accounts::Failure;
 use crate::session::{CLASS_PORTS, NewSession, OpenError, Side, Slot};
-use crate::tables::{ListenerEntry, PORT_TRIES};
+use crate::tables::{BackendEntry, ForwardingTables, ListenerEntry, PORT_TRIES};
 use crate::wire::Ip;
 use crate::wire::checksum::transport_ok;
 
@@ -39,6 +39,22 @@ fn opening_flags(listener: &ListenerEntry) -> SessionFlags {
         (ClientAddress::ProxyV2, Protocol::Tcp) => opened.with(SessionFlags::PREFACED),
         _ => opened,
     }
+}
+
+/// The backends for a new session, in the order of preference. It depends only on the tables and the key, so all
+/// directors choose alike.
+///
+/// With `dnat`, backends at the client's own address are skipped: the packet would arrive with equal source and
+/// destination, and the reply would never leave that host.
+fn backend_choices<'t>(
+    tables: &'t ForwardingTables,
+    listener: &'t ListenerEntry,
+    key: &'t FlowKey,
+) -> impl Iterator<Item = &'t BackendEntry> {
+    let dnat = listener.mode == ForwardingMode::Dnat;
+    (0..)
+        .map_while(|nth| tables.schedule_nth(listener, &key.src, key.src_port, nth))
+        .filter(move |backend| !(dnat && backend.addr == key.src))
 }
 
 /// What came of looking for a place.
@@ -191,9 +207,9 @@ impl Core {
         self.next_lip = self.next_lip.wrapping_add(1);
         let (mut refusal, mut refused_by) = (DropReason::NoRoute, None);
         let mut whole_classes = 0;
+        let mut choices = backend_choices(tables, listener, key);
         for attempt in 0..BACKEND_TRIES {
-            let chosen = tables.schedule_nth(listener, &key.src, key.src_port, attempt);
-            let Some(backend) = chosen else {
+            let Some(backend) = choices.next() else {
                 return match attempt {
                     0 => Place::Refused(DropReason::NoBackend, None),
                     _ => Place::Refused(refusal, refused_by),

@@ -86,9 +86,10 @@ impl SessionTable {
     pub fn open(&self, new: NewSession, now_ms: u64) -> Result<Slot, OpenError> {
         let (key, reply) = (PackedKey::new(&new.key), PackedKey::new(&new.reply));
         // Look first: a taken port is the common failure and should cost next to nothing.
-        if self.target(&reply, Wait::No)?.is_some() {
-            return Err(OpenError::ReplyTaken);
-        }
+        let closed = match self.target(&reply, Wait::No)? {
+            Some(holder) => Some(self.closed_dnat(holder, &new).ok_or(OpenError::ReplyTaken)?),
+            None => None,
+        };
         let old = self.target(&key, Wait::No)?.map(Target::slot);
         let mut stamp = new.stamp;
         if let Some(old) = old {
@@ -101,6 +102,13 @@ impl SessionTable {
                 return Err(OpenError::Exists(old));
             }
             stamp = stamp.max(self.record(old).get(word::STAMP).saturating_add(1));
+        }
+        if let Some((closed, version)) = closed {
+            // Directors that still hold the closed session give its reply key to the newer incarnation.
+            stamp = stamp.max(self.record(closed).get(word::STAMP).saturating_add(1));
+            if self.free(closed, version, Wait::No) {
+                count(&self.counts.superseded);
+            }
         }
         let half_open = !new.flags.established();
         let class = if half_open { Some(self.reserve_half_open(&reply, new.mode)?) } else { None };
@@ -120,6 +128,19 @@ impl SessionTable {
         self.index(slot, version, old, Wait::No)?;
         self.count_opened(slot);
         Ok(slot)
+    }
+
+    /// The slot and version of the holder of a reply key, if it is a closed `dnat` session that yields the key to `new`.
+    ///
+    /// With `dnat` the reply key has the client's port, so the new session cannot choose another one.
+    fn closed_dnat(&self, holder: Target, new: &NewSession) -> Option<(Slot, u64)> {
+        if new.mode != ForwardingMode::Dnat || new.replaces == Some(holder.slot()) {
+            return None;
+        }
+        let record = self.record(holder.slot());
+        let version = record.live()?;
+        let yields = record.mode() == ForwardingMode::Dnat && record.flags().closing();
+        yields.then_some((holder.slot(), version))
     }
 
     pub(super) fn contended(&self) -> OpenError {

@@ -157,6 +157,7 @@ pub(super) fn read(frame: &[u8]) -> Seen {
 /// A director with one listener for TCP and one for UDP.
 pub(super) struct Case {
     pub(super) lab: Lab,
+    pub(super) cluster: ClusterState,
     pub(super) client: SocketAddr,
     pub(super) vip: SocketAddr,
     pub(super) server: SocketAddr,
@@ -185,7 +186,7 @@ impl Case {
         (cluster.next.listener, cluster.next.group, cluster.next.backend) = (22, 10, 21);
         let mut lab = Lab::new();
         lab.install(&cluster);
-        Case { lab, client: SocketAddr::new(ip(CLIENTS[outside]), 41_000), vip, server }
+        Case { lab, cluster, client: SocketAddr::new(ip(CLIENTS[outside]), 41_000), vip, server }
     }
 
     pub(super) fn to_vip<'p>(
@@ -238,6 +239,9 @@ pub(super) fn unwrap(
         assert!(header.dont_fragment);
         assert_eq!(header.dscp.value() << 2 | header.ecn.value(), class);
     }
+    if let Some(ip) = net.ipv6() {
+        assert_ne!(ip.header().flow_label().value(), 0);
+    }
     let kind = if six { [0x86, 0xdd] } else { [8, 0] };
     let number = net.payload_ip_number().0;
     let inner = match tunnel {
@@ -251,7 +255,10 @@ pub(super) fn unwrap(
         }
         Tunnel::Gue => {
             let udp = etherparse::UdpSlice::from_slice(&rest).unwrap();
-            assert_eq!((number, udp.destination_port(), udp.checksum()), (17, 6_080, 0));
+            let checksum = net.ipv6().map_or(0, |ip| {
+                udp.to_header().calc_checksum_ipv6(&ip.header().to_header(), udp.payload()).unwrap()
+            });
+            assert_eq!((number, udp.destination_port(), udp.checksum()), (17, 6_080, checksum));
             assert!(udp.source_port() >= 0xc000);
             rest[8..].to_vec()
         }

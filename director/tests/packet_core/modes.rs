@@ -1,5 +1,6 @@
 //! Every forwarding mode that changes addresses, in every pairing of families, for TCP and UDP: packets in, packets out.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use etherparse::icmpv4::DestUnreachableHeader;
@@ -7,12 +8,13 @@ use etherparse::{
     IcmpEchoHeader, Icmpv4Type, Icmpv6Type, NetSlice, PacketBuilder, SlicedPacket, TransportSlice,
 };
 use holdfast_director::core::{DropReason, MissAnswer, Verdict};
-use holdfast_schema::config::ListenerOptions;
+use holdfast_schema::cluster::{Backend, BackendId, Listener, ListenerId};
+use holdfast_schema::config::{BackendSpec, ListenerOptions, Tunnel};
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::ForwardingMode;
 
 use super::families::*;
-use super::support::packet::{ACK, RST, SYN};
+use super::support::packet::{ACK, FIN, RST, SYN};
 use super::support::*;
 
 #[test]
@@ -272,5 +274,120 @@ fn dnat_keeps_the_clients_address() {
         assert_eq!(case.lab.one(&write(&stray)).0, Verdict::Parked);
         let own = Sent { src: SocketAddr::new(case.server.ip(), 55_000), ..stray };
         assert_eq!(case.lab.one(&write(&own)).0, Verdict::Drop(DropReason::NotOurs));
+    }
+}
+
+#[test]
+fn dnat_backend_is_never_scheduled_to_itself() {
+    for (six, protocol) in
+        [false, true].into_iter().flat_map(|six| [(six, Protocol::Tcp), (six, Protocol::Udp)])
+    {
+        let mut case = Case::new(ForwardingMode::Dnat, (six, six), ListenerOptions::default());
+        let (own, vip) = (case.server.ip(), case.vip);
+        let syn = |port| {
+            write(&Sent {
+                src: (own, port).into(),
+                dst: vip,
+                protocol,
+                tcp: (SYN, 1, 0),
+                payload: b"",
+            })
+        };
+        assert_eq!(case.lab.one(&syn(999)).0, Verdict::Drop(DropReason::NoBackend));
+
+        // The client's host has more backends than the director tries for a session.
+        let others =
+            if six { ["2001:db8:1::2", "2001:db8:1::3"] } else { ["10.1.0.2", "10.1.0.3"] };
+        let others = others.map(ip);
+        let group = case.cluster.groups.get_mut("modes").unwrap();
+        for (id, addr) in (21..).zip([own, own, own, others[0], others[1]]) {
+            let spec = BackendSpec::new(format!("b{id}"), (addr, id).into());
+            group.backends.insert(spec.name.clone(), Backend { id: BackendId(id.into()), spec });
+        }
+        case.cluster.next.backend = 26;
+        let choices = || {
+            let mut director = Lab::new();
+            director.install(&case.cluster);
+            (1_000..1_100).map(|port| read(&director.sent(&syn(port))).dst.ip()).collect::<Vec<_>>()
+        };
+        assert_eq!(BTreeSet::from_iter(choices()), others.into());
+        assert_eq!(choices(), choices(), "all directors choose alike");
+    }
+}
+
+/// A `dnat` director with a second VIP in front of the same backend, and that VIP.
+fn dnat_with_two_vips(six: bool) -> (Case, SocketAddr) {
+    let mut case = Case::new(ForwardingMode::Dnat, (six, six), ListenerOptions::default());
+    let mut spec = case.cluster.listeners["modes-tcp"].spec.clone();
+    (spec.name, spec.vip) =
+        ("second".into(), ip(if six { "2001:db8:113::21" } else { "203.0.113.21" }));
+    let vip = SocketAddr::new(spec.vip, spec.port);
+    case.cluster.listeners.insert(spec.name.clone(), Listener { id: ListenerId(22), spec });
+    case.cluster.next.listener = 23;
+    case.lab.install(&case.cluster);
+    (case, vip)
+}
+
+/// The frame of a `dnat` backend's segment.
+fn from_backend(case: &Case, tcp: (u8, u32, u32)) -> Vec<u8> {
+    write(&Sent { src: case.server, dst: case.client, protocol: Protocol::Tcp, tcp, payload: b"" })
+}
+
+/// The segments of a connection whose backend closes first, and whether the backend sends each.
+const CONNECTION: [(bool, (u8, u32, u32)); 5] = [
+    (false, (SYN, 100, 0)),
+    (true, (SYN | ACK, 900, 101)),
+    (false, (ACK, 101, 901)),
+    (true, (FIN | ACK, 901, 101)),
+    (false, (FIN | ACK, 101, 902)),
+];
+
+fn send(case: &mut Case, (backend, tcp): (bool, (u8, u32, u32))) {
+    let from_client = write(&case.to_vip(Protocol::Tcp, tcp, b""));
+    let frame = if backend { from_backend(case, tcp) } else { from_client };
+    case.lab.sent(&frame);
+}
+
+#[test]
+fn closed_dnat_session_yields_its_port_to_another_vip() {
+    for six in [false, true] {
+        let (mut case, second) = dnat_with_two_vips(six);
+        let syn = write(&Sent { dst: second, ..case.to_vip(Protocol::Tcp, (SYN, 7_000, 0), b"") });
+        for (n, segment) in CONNECTION.into_iter().enumerate() {
+            if n > 0 {
+                assert_eq!(case.lab.one(&syn).0, Verdict::Drop(DropReason::NoFreePort), "{n}");
+            }
+            send(&mut case, segment);
+        }
+        let closed = case.session(Protocol::Tcp).unwrap();
+        assert_eq!(read(&case.lab.sent(&syn)).dst, case.server);
+        let answer = from_backend(&case, (SYN | ACK, 50_000, 7_001));
+        assert_eq!(read(&case.lab.sent(&answer)).src, second);
+        assert_eq!(case.session(Protocol::Tcp), None);
+        // The store may still distribute the closed session.
+        assert!(case.lab.table.install(&closed, case.lab.now_ns / MS).is_err());
+        assert_eq!(read(&case.lab.sent(&answer)).src, second);
+    }
+}
+
+#[test]
+fn tunnels_over_ipv6_have_one_flow_label_per_flow() {
+    for (tunnel, client_v6) in
+        [Tunnel::Ipip, Tunnel::Gre, Tunnel::Gue].into_iter().flat_map(|t| [(t, false), (t, true)])
+    {
+        let options = ListenerOptions { tunnel, ..Default::default() };
+        let mut case = Case::new(ForwardingMode::DsrTunnel, (client_v6, true), options);
+        let mut label = |port, payload| {
+            case.client.set_port(port);
+            let sent = case.lab.sent(&write(&case.to_vip(Protocol::Udp, (0, 0, 0), payload)));
+            unwrap(&sent, tunnel, client_v6, CLASS);
+            let outer = etherparse::Ipv6HeaderSlice::from_slice(&sent[14..]).unwrap();
+            assert_eq!(outer.traffic_class(), CLASS);
+            outer.flow_label().value()
+        };
+        let labels: Vec<u32> = (2_000..2_200).map(|port| label(port, b"odd")).collect();
+        assert!((2_000..).zip(&labels).all(|(port, first)| label(port, b"even") == *first));
+        assert_eq!(BTreeSet::from_iter(&labels).len(), 200);
+        assert_eq!(BTreeSet::from_iter(labels.iter().map(|label| label % 8)).len(), 8);
     }
 }
