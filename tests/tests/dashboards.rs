@@ -1,12 +1,14 @@
-//! Every query of the consoles and dashboards that are shipped finds something in a lab, and the consoles name the
-//! director that has a fault.
+//! The shipped consoles and dashboards against a real Prometheus: every query finds data, and a dead listener, a
+//! dead director and firing alerts are shown in red.
 
+use std::collections::BTreeMap;
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use holdfast_tests::{Lab, eventually, run};
+use holdfast_tests::{Director, Lab, eventually, run, within};
 use serde_json::Value;
 
 const SOON: Duration = Duration::from_secs(30);
@@ -29,7 +31,8 @@ fn files(folder: &str) -> Result<Vec<(PathBuf, String)>> {
 fn of_console(text: &str) -> Vec<String> {
     let actions = text.split("{{").skip(1).filter_map(|rest| rest.split("}}").next());
     let texts = actions.flat_map(|action| action.split('"').skip(1).step_by(2));
-    let queries = texts.filter(|text| text.contains("holdfast_") || text.contains("up{"));
+    let queries =
+        texts.filter(|text| ["holdfast_", "up{", "ALERTS{"].iter().any(|m| text.contains(m)));
     queries.map(|query| query.replace("%s", ".+")).collect()
 }
 
@@ -44,21 +47,28 @@ fn of_dashboard(text: &str) -> Result<Vec<String>> {
         }
     }
     for variable in dashboard["templating"]["list"].as_array().context("it has no variables")? {
-        let Some(query) = variable["definition"].as_str() else { continue };
-        let inner = query.split_once('(').and_then(|(_, rest)| rest.rsplit_once(')'));
-        let (inner, _) = inner.with_context(|| format!("{query} is no function"))?;
-        // `label_values(SELECTOR, LABEL)`, `query_result(QUERY)`
-        let is_values = query.starts_with("label_values(");
-        let selector =
-            if is_values { inner.rsplit_once(", ").map(|(s, _)| s) } else { Some(inner) };
-        queries.push(selector.context("it asks for no label")?.to_owned());
+        queries.extend(selector(variable)?.map(str::to_owned));
     }
-    let filled = queries.into_iter().map(|query| {
-        let variables = ["$cluster", "$director", "$listener", "$group"];
-        let query = query.replace("$__rate_interval", "1m");
-        variables.iter().fold(query, |query, variable| query.replace(variable, ".+"))
-    });
-    Ok(filled.collect())
+    Ok(queries)
+}
+
+/// The query behind a variable of a dashboard, if it has one.
+fn selector(variable: &Value) -> Result<Option<&str>> {
+    let Some(query) = variable["definition"].as_str() else { return Ok(None) };
+    let inner = query.split_once('(').and_then(|(_, rest)| rest.rsplit_once(')'));
+    let (inner, _) = inner.with_context(|| format!("{query} is no function"))?;
+    // `label_values(SELECTOR, LABEL)`, `query_result(QUERY)`
+    if !query.starts_with("label_values(") {
+        return Ok(Some(inner));
+    }
+    Ok(Some(inner.rsplit_once(", ").context("it asks for no label")?.0))
+}
+
+/// A query in which the variables of a dashboard match everything.
+fn filled(query: &str) -> String {
+    let variables = ["$cluster", "$director", "$listener", "$group"];
+    let query = query.replace("$__rate_interval", "1m");
+    variables.iter().fold(query, |query, variable| query.replace(variable, ".+"))
 }
 
 fn all_queries() -> Result<Vec<Query>> {
@@ -80,68 +90,248 @@ fn fetch(address: &str, arguments: &[String]) -> Result<String> {
     run(&mut curl, SOON)?.ok()
 }
 
-/// The row of a console's table that begins with the link to this director.
-fn row<'p>(page: &'p str, director: &str) -> Option<&'p str> {
-    let (_, row) = page.split_once(&format!(">{director}</a></td>"))?;
-    row.split("</tr>").next()
+/// The row of a console's table that begins with the link to this director or listener.
+fn row<'p>(page: &'p str, name: &str) -> Result<&'p str> {
+    let (_, rest) = page
+        .split_once(&format!(">{name}</a></td>"))
+        .with_context(|| format!("{name} has no row in {page}"))?;
+    Ok(rest.split("</tr>").next().unwrap_or(rest).trim())
 }
 
-#[test]
-fn every_query_finds_something_and_consoles_name_who_is_gone() -> Result<()> {
-    let queries = all_queries()?;
-    let lab = Lab::up_with(2, 1, 1, &["--prometheus"])?;
-    let consoles = lab.text("/consoles")?;
-    let server = consoles.split("/consoles/").next().context("an address")?;
+/// The cell of a console's top row under this title.
+fn summary<'p>(page: &'p str, title: &str) -> Result<&'p str> {
+    let (_, table) = page.split_once("id=\"summary\">").context("the page has no top row")?;
+    let (titles, cells) = table.split_once("</tr>").context("the top row has no cells")?;
+    let column = titles.split("<th>").position(|t| t == title).context("no such title")?;
+    cells.split("<td").nth(column).context("no such cell")
+}
 
-    // Rates need two scrapes.
-    let mut left = queries;
-    eventually("every query finds something", SOON, || {
+fn ensure_red(page: &str, title: &str, text: &str) -> Result<()> {
+    let cell = summary(page, title)?;
+    ensure!(cell.starts_with(" class=\"bad\"") && cell.contains(text), "{title}: {cell}");
+    Ok(())
+}
+
+fn dashboard(name: &str) -> Result<Value> {
+    let file = format!("holdfast-{name}.json");
+    let found = files("grafana")?.into_iter().find(|(path, _)| path.ends_with(&file));
+    Ok(serde_json::from_str(&found.with_context(|| format!("{file} is missing"))?.1)?)
+}
+
+fn panel<'d>(dashboard: &'d Value, title: &str) -> Result<&'d Value> {
+    let mut panels = dashboard["panels"].as_array().into_iter().flatten();
+    panels.find(|panel| panel["title"] == title).with_context(|| format!("no panel {title}"))
+}
+
+/// The colour that a stat panel gives a value: that of its mapping, or else of its threshold.
+fn colour(panel: &Value, value: f64) -> &str {
+    let defaults = &panel["fieldConfig"]["defaults"];
+    let mapped = defaults["mappings"][0]["options"][value.to_string()]["color"].as_str();
+    let steps = defaults["thresholds"]["steps"].as_array().into_iter().flatten();
+    let step = steps.rev().find(|step| step["value"].as_f64().is_none_or(|from| value >= from));
+    mapped.or_else(|| step?["color"].as_str()).unwrap_or("none")
+}
+
+/// The lab's Prometheus.
+struct Prometheus {
+    address: String,
+}
+
+impl Prometheus {
+    /// The labels and the value of each series.
+    fn query(&self, query: &str) -> Result<Vec<(Value, f64)>> {
+        let argument = ["--data-urlencode".to_owned(), format!("query={}", filled(query))];
+        let answer = fetch(&format!("{}/api/v1/query", self.address), &argument)
+            .with_context(|| query.to_owned())?;
+        let answer: Value = serde_json::from_str(&answer)?;
+        let series = answer["data"]["result"].as_array().context("no result")?;
+        let read = |one: &Value| {
+            Ok((one["metric"].clone(), one["value"][1].as_str().context("no value")?.parse()?))
+        };
+        series.iter().map(read).collect()
+    }
+
+    /// The values of a query by one of their labels.
+    fn by(&self, label: &str, query: &str) -> Result<BTreeMap<String, f64>> {
+        let name = |labels: Value| labels[label].as_str().unwrap_or_default().to_owned();
+        Ok(self.query(query)?.into_iter().map(|(labels, value)| (name(labels), value)).collect())
+    }
+
+    /// The values of a panel's first query, by the label in its legend or, in a table, by director.
+    fn values(&self, panel: &Value) -> Result<BTreeMap<String, f64>> {
+        let target = &panel["targets"][0];
+        let legend = target["legendFormat"].as_str().filter(|legend| !legend.is_empty());
+        let label = legend.map_or("director", |legend| legend.trim_matches(['{', '}']));
+        self.by(label, target["expr"].as_str().context("no query")?)
+    }
+
+    /// Ensures that a stat panel is in the top row and has a tile of this name and colour.
+    fn ensure_tile(&self, dashboard: &Value, title: &str, name: &str, wanted: &str) -> Result<()> {
+        let panel = panel(dashboard, title)?;
+        ensure!(panel["gridPos"]["y"] == 0, "{title} is not in the top row");
+        let tiles = self.values(panel)?;
+        let shown = tiles.get(name).map(|value| colour(panel, *value));
+        ensure!(shown == Some(wanted), "{title}: {name} is {shown:?}, not {wanted}: {tiles:?}");
+        Ok(())
+    }
+
+    fn console(&self, page: &str) -> Result<String> {
+        fetch(&format!("{}/consoles/{page}", self.address), &[])
+    }
+
+    /// Runs every query, and keeps those that find nothing.
+    fn keep_empty(&self, queries: &mut Vec<Query>) -> Result<()> {
         let mut empty = Vec::new();
-        for (path, query) in &left {
-            let query_argument = ["--data-urlencode".to_owned(), format!("query={query}")];
-            let answer = fetch(&format!("{server}/api/v1/query"), &query_argument)
-                .with_context(|| format!("{}: {query}", path.display()))?;
-            let answer: Value = serde_json::from_str(&answer)?;
-            if answer["data"]["result"].as_array().is_none_or(Vec::is_empty) {
+        for (path, query) in queries.iter() {
+            if self.query(query).with_context(|| path.display().to_string())?.is_empty() {
                 empty.push((path.clone(), query.clone()));
             }
         }
-        left = empty;
-        ensure!(left.is_empty(), "nothing is found by {left:#?}");
+        *queries = empty;
         Ok(())
-    })?;
-
-    let [first, second] = &lab.directors()?[..] else { anyhow::bail!("there are two directors") };
-    let healthy = "<td>yes</td>";
-    let page = eventually("both directors answer", SOON, || {
-        let page = fetch(&consoles, &[])?;
-        for director in [first, second] {
-            let row = row(&page, &director.id);
-            ensure!(row.is_some_and(|row| row.trim().starts_with(healthy)), "{row:?}");
-        }
-        Ok(page)
-    })?;
-    ensure!(!page.contains("LOST"), "{page}");
-    let instance = second.metrics.trim_start_matches("http://").trim_end_matches("/metrics");
-    for (page, shows) in [
-        (format!("holdfast-director.html?instance={instance}"), second.id.as_str()),
-        ("holdfast-listener.html?listener=echo".to_owned(), "b1"),
-    ] {
-        let text = fetch(&format!("{server}/consoles/{page}"), &[])?;
-        ensure!(
-            text.contains(&format!("<td>{shows}</td>")),
-            "{page} does not show {shows}:\n{text}"
-        );
     }
+}
 
-    // Nobody needs more than the page to see who is gone.
+const UP: &str = "<td>yes</td>";
+const DOWN: &str = "<td class=\"bad\">no</td>";
+/// Idle connections through the listener `echo`. The chance that one director owns them all is 2 in 2^40.
+const SESSIONS: usize = 40;
+
+fn ensure_healthy(prometheus: &Prometheus, directors: [&Director; 2]) -> Result<()> {
+    let (cluster, page) = (dashboard("cluster")?, prometheus.console("holdfast.html")?);
+    prometheus.ensure_tile(&cluster, "Listeners", "All listeners", "green")?;
+    prometheus.ensure_tile(&cluster, "Directors", "All directors", "green")?;
+    prometheus.ensure_tile(&cluster, "Firing alerts", "Alerts", "green")?;
+    prometheus.ensure_tile(&cluster, "Outages", "Outages", "green")?;
+    ensure!(!page.contains("class=\"bad\"") && !page.contains(" bad\""), "{page}");
+    let owned = prometheus.values(panel(&cluster, "Sessions by owner")?)?;
+    for director in directors {
+        ensure!(row(&page, &director.id)?.starts_with(UP), "{page}");
+        ensure!(owned.get(&director.id).is_some_and(|sessions| *sessions > 0.0), "{owned:?}");
+    }
+    let replicated =
+        prometheus.by("listener", "min by (listener) (holdfast_listener_sessions_replicated)")?;
+    ensure!(replicated.get("echo") == Some(&(SESSIONS as f64)), "{replicated:?}");
+    ensure_all_sessions_counted(prometheus)
+}
+
+fn ensure_all_sessions_counted(prometheus: &Prometheus) -> Result<()> {
+    for (name, title) in [("cluster", "Sessions by listener"), ("listener", "Sessions")] {
+        let sessions = prometheus.values(panel(&dashboard(name)?, title)?)?;
+        ensure!(sessions.get("echo") == Some(&(SESSIONS as f64)), "{title}: {sessions:?}");
+    }
+    let cell = format!("<td class=\"n\">{SESSIONS}</td>");
+    let page = prometheus.console("holdfast.html")?;
+    ensure!(row(&page, "echo")?.contains(&cell), "{page}");
+    let page = prometheus.console("holdfast-listener.html?listener=echo")?;
+    ensure!(page.contains("<td>b1</td>"), "{page}");
+    ensure!(page.matches(&cell).count() >= 2, "for the listener and its backend: {page}");
+    Ok(())
+}
+
+fn ensure_dead_listener_is_red(prometheus: &Prometheus) -> Result<()> {
+    let (cluster, listener) = (dashboard("cluster")?, dashboard("listener")?);
+    prometheus.ensure_tile(&cluster, "Listeners", "dead", "red")?;
+    prometheus.ensure_tile(&cluster, "Unhealthy backends", "", "red")?;
+    prometheus.ensure_tile(&listener, "State", "dead", "red")?;
+    prometheus.ensure_tile(&listener, "State", "echo", "green")?;
+    prometheus.ensure_tile(&listener, "Backend health", "closed", "red")?;
+    let page = prometheus.console("holdfast.html")?;
+    ensure_red(&page, "Listeners down", ">dead<")?;
+    ensure_red(&page, "Unhealthy backends", ">1<")?;
+    ensure!(row(&page, "dead")?.starts_with(DOWN) && row(&page, "echo")?.starts_with(UP), "{page}");
+    let drops = prometheus.values(panel(&dashboard("director")?, "Drops per second by reason")?)?;
+    ensure!(
+        drops.contains_key("no_backend") && drops.values().all(|rate| *rate > 0.0),
+        "{drops:?}"
+    );
+    Ok(())
+}
+
+fn ensure_dead_director_is_shown(
+    prometheus: &Prometheus,
+    alive: &Director,
+    dead: &Director,
+) -> Result<()> {
+    let cluster = dashboard("cluster")?;
+    prometheus.ensure_tile(&cluster, "Directors", &dead.id, "red")?;
+    let wanted = BTreeMap::from([(alive.id.clone(), 1.0), (dead.id.clone(), 0.0)]);
+    for title in ["Up", "Director status"] {
+        let shown = prometheus.values(panel(&cluster, title)?)?;
+        ensure!(shown == wanted, "{title}: {shown:?}");
+    }
+    let director = dashboard("director")?;
+    let mut variables = director["templating"]["list"].as_array().into_iter().flatten();
+    let picker = variables.find(|v| v["name"] == "director").context("no director picker")?;
+    let choices =
+        prometheus.by("director", selector(picker)?.context("the picker has no query")?)?;
+    ensure!(choices.keys().eq(wanted.keys()), "{choices:?}");
+
+    let page = prometheus.console("holdfast.html")?;
+    ensure_red(&page, "Directors down", &format!(">{}<", dead.id))?;
+    ensure!(row(&page, &dead.id)?.starts_with(DOWN), "{page}");
+    ensure!(row(&page, &alive.id)?.starts_with(UP), "{page}");
+    let instance = dead.metrics.trim_start_matches("http://").trim_end_matches("/metrics");
+    let page = prometheus.console(&format!("holdfast-director.html?instance={instance}"))?;
+    ensure!(page.contains(&format!("<h1>Director {}</h1>", dead.id)), "{page}");
+    Ok(())
+}
+
+#[test]
+fn dashboards_show_dead_listener_and_dead_director() -> Result<()> {
+    let mut empty = all_queries()?;
+    let lab = Lab::up_with(2, 1, 1, &["--prometheus"])?;
+    let consoles = lab.text("/consoles")?;
+    let address = consoles.split("/consoles/").next().context("an address")?.to_owned();
+    let prometheus = Prometheus { address };
+    let [first, second] = &lab.directors()?[..] else { anyhow::bail!("there are two directors") };
+    let listeners = eventually("listeners are scraped", SOON, || {
+        prometheus.query("holdfast_listener_info{listener='echo'}")?.pop().context("not yet")
+    })?;
+    let label = |name: &str| listeners.0[name].as_str().context("a label is missing");
+    let (vip, client) = (label("vip")?, lab.text("/clients/0/netns")?);
+    let echo: SocketAddr = format!("{vip}:{}", label("port")?).parse()?;
+
+    let _idle: Vec<TcpStream> = within(&client, || {
+        (0..SESSIONS).map(|_| Ok(TcpStream::connect_timeout(&echo, SOON)?)).collect()
+    })?;
+    eventually("everything is green", SOON, || ensure_healthy(&prometheus, [first, second]))?;
+
+    let backend = lab.text("/backends/0/addr")?;
+    for command in [
+        "group add dead".to_owned(),
+        format!("backend add dead closed {backend}:9"),
+        format!("listener add dead --vip {vip} --port 9 --group dead"),
+    ] {
+        lab.holdfast(first, &command.split(' ').collect::<Vec<_>>())?.ok()?;
+    }
+    eventually("the dead listener is red", SOON, || {
+        let dead = SocketAddr::new(echo.ip(), 9);
+        let attempt = within(&client, || Ok(TcpStream::connect_timeout(&dead, SOON / 300)))?;
+        ensure!(attempt.is_err(), "the dead listener accepted a connection");
+        ensure_dead_listener_is_red(&prometheus)
+    })?;
+    prometheus.keep_empty(&mut empty)?;
+
     run(Command::new("kill").args(["-KILL", &second.daemon.to_string()]), SOON)?.ok()?;
-    eventually("the console names the director that is gone", SOON, || {
-        let page = fetch(&consoles, &[])?;
-        let gone = row(&page, &second.id);
-        ensure!(gone.is_some_and(|row| row.trim().starts_with("<td class=\"bad\">no")), "{gone:?}");
-        ensure!(row(&page, &first.id).is_some_and(|row| row.trim().starts_with(healthy)));
+    eventually("the dead director is shown", SOON, || {
+        ensure_dead_director_is_shown(&prometheus, first, second)
+    })?;
+    ensure_all_sessions_counted(&prometheus)?;
+
+    // The first alert has the label `job`, the second only `cluster_id`. The second fires within 45 s.
+    eventually("firing alerts are red", 3 * SOON, || {
+        let (cluster, page) = (dashboard("cluster")?, prometheus.console("holdfast.html")?);
+        for alert in ["HoldfastDirectorDown", "HoldfastListenerDown"] {
+            prometheus.ensure_tile(&cluster, "Firing alerts", alert, "red")?;
+            ensure_red(&page, "Firing alerts", alert)?;
+        }
         Ok(())
     })?;
+
+    // This lab has no outage in the network, so only the list of outages may stay empty.
+    prometheus.keep_empty(&mut empty)?;
+    empty.retain(|(_, query)| query != "sum by (kind) (holdfast_outages) > 0");
+    ensure!(empty.is_empty(), "nothing is found by {empty:#?}");
     lab.down()
 }
