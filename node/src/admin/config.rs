@@ -125,17 +125,38 @@ fn try_out(cluster: &ClusterState, command: ControlCommand) -> Result<u64, ApiEr
     done(control::apply(&mut copy, &ControlEntry::Command(Box::new(proposal))).outcome)
 }
 
+/// Why the open sessions of a listener would break if it were changed in place; none: they continue.
+///
+/// A session keeps its mode and its backend, and `holdfast-backend` keeps a VIP for its remaining sessions. So only
+/// what directors read from the current listener matters here.
+fn breaks_sessions(old: &ListenerSpec, new: &ListenerSpec) -> Option<&'static str> {
+    match old.mode {
+        // Replies are recognised by the backends of the listeners that are in this mode now.
+        ForwardingMode::Dnat if new.mode != old.mode || new.group != old.group => {
+            Some("directors would no longer translate the replies of its dnat sessions")
+        }
+        // A file cannot name a tunnel for another mode, so the kind falls back to the default.
+        ForwardingMode::DsrTunnel
+            if new.mode != old.mode && new.options.tunnel != old.options.tunnel =>
+        {
+            Some(
+                "its dsr-tunnel sessions would change to a tunnel that the backends may not accept; `holdfast \
+             listener set NAME --mode MODE` keeps their tunnel",
+            )
+        }
+        _ => None,
+    }
+}
+
 /// Listeners and backends that the new configuration lacks. What gets another number is gone too:
 /// the sessions of the old number are left without.
 fn removed(cluster: &ClusterState, spec: &ClusterSpec) -> Uses {
     let mut gone = Uses::default();
     for (name, listener) in &cluster.listeners {
         let old = &listener.spec;
-        // Answers are found by the backends of a listener that is in this mode now.
-        let answers = |l: &ListenerSpec| (l.mode == ForwardingMode::Dnat).then(|| l.group.clone());
         let kept = spec.listeners.iter().any(|new| {
             new.name == *name
-                && answers(old).is_none_or(|group| answers(new) == Some(group))
+                && breaks_sessions(old, new).is_none()
                 && (new.vip, new.port, new.protocol) == (old.vip, old.port, old.protocol)
         });
         if !kept {
@@ -165,7 +186,19 @@ async fn refuse_live(
     if gone.is_empty() {
         return Ok(());
     }
-    judge(&gather::live(&api.node, gone).await)
+    judge(&gather::live(&api.node, gone).await).map_err(|mut refusal| {
+        refusal.0.message.extend(explanations(cluster, spec));
+        refusal
+    })
+}
+
+/// Explains each listener that counts as removed although it stays.
+fn explanations(cluster: &ClusterState, spec: &ClusterSpec) -> Vec<String> {
+    let explain = |new: &ListenerSpec| {
+        let reason = breaks_sessions(&cluster.listeners.get(&new.name)?.spec, new)?;
+        Some(format!(". Listener {} counts as removed: {reason}", new.name))
+    };
+    spec.listeners.iter().filter_map(explain).collect()
 }
 
 /// Nobody may use it, and everybody must have said so: a director that does not answer may have
@@ -207,7 +240,7 @@ mod tests {
     use super::*;
     use crate::announce::wish::tests::cluster;
     use holdfast_schema::cluster::{Backend, BackendId, DirectorId, Group, GroupId};
-    use holdfast_schema::config::{BackendSpec, GroupSpec, ListenerSpec};
+    use holdfast_schema::config::{BackendSpec, GroupSpec, ListenerSpec, Tunnel};
     use holdfast_schema::flow::Protocol;
 
     /// One listener (number 1) and one backend (number 7), and the configuration that says so.
@@ -253,6 +286,31 @@ mod tests {
         let mut spec = same.clone();
         spec.listeners[0].idle_timeout_ms += 1;
         assert!(removed(&cluster, &spec).is_empty(), "everything else changes in place");
+    }
+
+    #[test]
+    fn only_changes_that_break_sessions_count_as_removal() {
+        use ForwardingMode::{Dnat, DsrL2, DsrTunnel, FullNat};
+        let is_removal = |mode, change: &dyn Fn(&mut ListenerSpec)| {
+            let (mut cluster, mut spec) = configured();
+            (spec.listeners[0].mode, spec.listeners[0].options.tunnel) = (mode, Tunnel::Gue);
+            cluster.listeners.get_mut("web").unwrap().spec = spec.listeners[0].clone();
+            change(&mut spec.listeners[0]);
+            let gone = removed(&cluster, &spec).listeners.len();
+            assert_eq!(explanations(&cluster, &spec).len(), gone);
+            gone == 1
+        };
+        let modes = [FullNat, Dnat, DsrL2, DsrTunnel];
+        for old in modes {
+            assert_eq!(is_removal(old, &|l| l.group = "other".to_owned()), old == Dnat, "{old:?}");
+            for new in modes {
+                let leaves = |mode| old == mode && new != mode;
+                assert_eq!(is_removal(old, &|l| l.mode = new), leaves(Dnat), "{old:?} to {new:?}");
+                let with_tunnel =
+                    is_removal(old, &|l| (l.mode, l.options.tunnel) = (new, Tunnel::Ipip));
+                assert_eq!(with_tunnel, leaves(Dnat) || leaves(DsrTunnel), "{old:?} to {new:?}");
+            }
+        }
     }
 
     #[test]
