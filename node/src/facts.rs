@@ -1,6 +1,7 @@
 //! Tells backends what the cluster is: `GET /v1/backend-facts` over HTTPS, read-only, for those that the cluster's
 //! authority has certified.
 
+use std::collections::BTreeSet;
 use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
@@ -39,12 +40,23 @@ pub fn of(cluster: &ClusterState) -> BackendFacts {
         protocol: spec.protocol,
         port: spec.port,
         mode: spec.mode,
+        group: Some(spec.group.clone()),
+        mss: spec.options.mss,
+        idle_timeout_ms: Some(spec.idle_timeout_ms),
     };
+    // Draining and unhealthy backends are included: they may still have sessions.
+    let backends = |name: &String| {
+        let backends =
+            cluster.groups.get(name).into_iter().flat_map(|group| group.backends.values());
+        (name.clone(), backends.map(|backend| backend.spec.address).collect())
+    };
+    let groups: BTreeSet<&String> = cluster.listeners.values().map(|l| &l.spec.group).collect();
     BackendFacts {
         revision: cluster.revision,
         lips: cluster.spec.lip_pool.clone(),
         directors: cluster.members.values().map(|member| member.address.ip()).collect(),
         vips: cluster.listeners.values().map(|listener| vip(&listener.spec)).collect(),
+        groups: groups.into_iter().map(backends).collect(),
     }
 }
 
@@ -60,7 +72,7 @@ pub async fn run(listener: TcpListener, node: Arc<Node>) {
     let (ready, streams) = mpsc::channel(HANDSHAKES);
     tokio::spawn(greet(listener, node, ready));
     if let Err(error) = axum::serve(Streams { address, streams }, router).await {
-        tracing::error!(%error, "backends are told nothing any more");
+        tracing::error!(%error, "the backend-facts server stopped; backends will receive no updates");
     }
 }
 
@@ -141,6 +153,8 @@ impl axum::serve::Listener for Streams {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_schema::cluster::{Backend, BackendId, Group, GroupId};
+    use holdfast_schema::config::{BackendSpec, GroupSpec};
     use holdfast_schema::session::ForwardingMode;
 
     use super::*;
@@ -158,5 +172,30 @@ mod tests {
         assert_eq!(facts.directors.len(), cluster.members.len());
         assert!(facts.vips.iter().all(|vip| vip.mode == ForwardingMode::DsrTunnel));
         assert_eq!(facts.vips.len(), cluster.listeners.len());
+    }
+
+    #[test]
+    fn listener_facts_include_backends_mss_and_timeout() {
+        let mut cluster = cluster();
+        let address: SocketAddr = "10.0.0.1:80".parse().unwrap();
+        let spec = BackendSpec { name: "b1".to_owned(), address, weight: 0, draining: true };
+        for name in ["web", "unused"] {
+            let backends =
+                [("b1".to_owned(), Backend { id: BackendId(7), spec: spec.clone() })].into();
+            let spec = GroupSpec {
+                name: name.to_owned(),
+                health: Default::default(),
+                backends: vec![spec.clone()],
+            };
+            cluster.groups.insert(name.to_owned(), Group { id: GroupId(1), spec, backends });
+        }
+        cluster.listeners.get_mut("web").unwrap().spec.options.mss = Some(1200);
+        let facts = of(&cluster);
+        assert_eq!(facts.groups, [("web".to_owned(), vec![address])].into());
+        let vip = &facts.vips[0];
+        assert_eq!(
+            (vip.group.as_deref(), vip.mss, vip.idle_timeout_ms),
+            (Some("web"), Some(1200), Some(900_000))
+        );
     }
 }

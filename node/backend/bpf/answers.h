@@ -1,14 +1,14 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /*
  * What backends send to clients directly, past the directors: datagrams leave from the VIP that was asked, and
- * SYN-ACKs ask for segments that fit into the tunnel.
+ * SYN-ACKs announce an MSS that fits into the tunnel and obeys the listener's `mss`.
  */
 #ifndef HOLDFAST_BACKEND_ANSWERS_H
 #define HOLDFAST_BACKEND_ANSWERS_H
 
 #include "packet.h"
 
-/* Who asked which port. The same client and port at two VIPs are one flow: the later VIP counts. */
+/* Who asked which port. The same client and port at two addresses are one flow: the later address counts. */
 struct flow {
 	struct address client;
 	__u16 client_port; /* network order */
@@ -23,18 +23,40 @@ struct {
 	__type(value, struct address);
 } asked SEC(".maps");
 
-/* Notes which VIP a datagram was for. */
-static __always_inline void learn_question(struct __sk_buff *skb, __u32 at, const struct ip *ip)
+/* Records the VIP that a datagram is addressed to. A datagram to any other address clears the record. */
+static __always_inline void learn_question(struct __sk_buff *skb, __u32 at, int version, const struct ip *ip,
+					   __u32 destination_role)
 {
 	struct flow flow = { ip->source };
+	__u32 udp = find_udp(skb, at, version, ip);
 	__u16 ports[2];
 
-	if (ip->fragment || !(role(&ip->destination) & IS_VIP) ||
-	    bpf_skb_load_bytes(skb, at + ip->bytes, ports, sizeof(ports)))
+	if (!udp || bpf_skb_load_bytes(skb, udp, ports, sizeof(ports)))
 		return;
 	flow.client_port = ports[0];
 	flow.port = hf_htons(ports[1]);
-	bpf_map_update_elem(&asked, &flow, &ip->destination, 0);
+	if (destination_role & IS_VIP)
+		bpf_map_update_elem(&asked, &flow, &ip->destination, 0);
+	else
+		delete_if_present(&asked, &flow);
+}
+
+/*
+ * The source address for a reply, if it is a VIP. Linux fails the call for a source that the socket's namespace lacks,
+ * so a released VIP is not used, and containers are left alone: connection tracking restores the VIP in their replies.
+ */
+static __always_inline struct address *reply_source(struct bpf_sock_addr *ctx, const struct flow *flow)
+{
+	struct address *vip = bpf_map_lookup_elem(&asked, flow);
+	__u32 zero = 0;
+	__u64 *cookie;
+
+	if (!vip || !(role(vip) & IS_VIP))
+		return 0;
+	cookie = bpf_map_lookup_elem(&netns_cookie, &zero);
+	if (!cookie || bpf_get_netns_cookie(ctx) != (*cookie ? *cookie : bpf_get_netns_cookie(0)))
+		return 0;
+	return vip;
 }
 
 SEC("cgroup/sendmsg4")
@@ -49,7 +71,7 @@ int answer4(struct bpf_sock_addr *ctx)
 	flow.client = mapped(ctx->user_ip4);
 	flow.client_port = ctx->user_port;
 	flow.port = ctx->sk->src_port;
-	vip = bpf_map_lookup_elem(&asked, &flow);
+	vip = reply_source(ctx, &flow);
 	if (vip) {
 		ctx->msg_src_ip4 = vip->words[3];
 		count(UDP_ANSWERS);
@@ -72,7 +94,7 @@ int answer6(struct bpf_sock_addr *ctx)
 	flow.client.words[3] = ctx->user_ip6[3];
 	flow.client_port = ctx->user_port;
 	flow.port = ctx->sk->src_port;
-	vip = bpf_map_lookup_elem(&asked, &flow);
+	vip = reply_source(ctx, &flow);
 	if (vip) {
 		ctx->msg_src_ip6[0] = vip->words[0];
 		ctx->msg_src_ip6[1] = vip->words[1];
@@ -94,7 +116,8 @@ int clamp_mss(struct __sk_buff *skb)
 {
 	int version = ip_version(skb);
 	struct settings *settings = get_settings();
-	__u32 tcp, overhead;
+	__u32 tcp, overhead, *limit, most = 0xffff;
+	struct listener listener;
 	__u8 header[TCP_BYTES + 4];
 	__u16 said, fits;
 	struct ip ip;
@@ -106,10 +129,18 @@ int clamp_mss(struct __sk_buff *skb)
 	if (bpf_skb_load_bytes(skb, tcp, header, sizeof(header)) || (header[13] & TCP_SYN_ACK) != TCP_SYN_ACK ||
 	    header[12] >> 4 < 6 || header[TCP_BYTES] != OPTION_MSS || header[TCP_BYTES + 1] != 4)
 		return TC_ACT_UNSPEC;
-	if (settings->mtu <= overhead || !(role(&ip.source) & IS_TUNNELLED))
+	if (ip.fragment)
 		return TC_ACT_UNSPEC;
+	if (!(settings->tunnels & NO_TUNNEL_CLAMP) && settings->mtu > overhead && settings->mtu - overhead < most &&
+	    (role(&ip.source) & IS_TUNNELLED))
+		most = settings->mtu - overhead;
+	listener.vip = ip.source;
+	listener.port = header[0] << 8 | header[1];
+	limit = bpf_map_lookup_elem(&mss_limits, &listener);
+	if (limit && *limit < most)
+		most = *limit;
 	__builtin_memcpy(&said, header + TCP_BYTES + 2, 2);
-	fits = hf_htons(settings->mtu - overhead);
+	fits = hf_htons(most);
 	if (hf_htons(said) <= hf_htons(fits))
 		return TC_ACT_UNSPEC;
 	bpf_l4_csum_replace(skb, tcp + TCP_CHECKSUM, said, fits, 2);

@@ -78,28 +78,46 @@ static __always_inline int read_toa(struct bpf_sock_ops *ops, struct client *cli
 	return 0;
 }
 
+/*
+ * Whether a connection comes from a director's full NAT. A connection to a VIP does not, whatever its source is:
+ * with direct server return, the client has written both the source address and the options.
+ */
+static __always_inline int is_from_full_nat(struct bpf_sock_ops *ops)
+{
+	struct address peer, local;
+
+	peer = mapped(ops->remote_ip4);
+	local = mapped(ops->local_ip4);
+	/* Or clang would join these reads and those below into one at a chosen place, which the kernel refuses. */
+	SEPARATELY();
+	if (ops->family == AF_INET6) {
+		struct address peer6 = { { ops->remote_ip6[0], ops->remote_ip6[1], ops->remote_ip6[2],
+					   ops->remote_ip6[3] } };
+		struct address local6 = { { ops->local_ip6[0], ops->local_ip6[1], ops->local_ip6[2],
+					    ops->local_ip6[3] } };
+
+		SEPARATELY();
+		/* An IPv4 connection to an IPv6 socket has both addresses mapped. If only the peer's is, it was
+		 * the source of an IPv6 packet. */
+		if (is_mapped(&peer6) != is_mapped(&local6) || (is_mapped(&peer6) && peer6.words[3] != peer.words[3]))
+			return 0;
+		peer = peer6;
+		local = local6;
+	}
+	return is_lip(&peer) && !(role(&local) & IS_VIP);
+}
+
+/* Runs once for a connection, so no later segment can replace its client. */
 SEC("sockops")
 int learn_client(struct bpf_sock_ops *ops)
 {
 	struct client client = {};
-	struct prefix peer = { 128 };
-	__u32 ipv4 = ops->remote_ip4;
 	int said, trusted;
 
-	/* Or clang would join this read and the last one below into one at a chosen place, which the kernel refuses. */
-	SEPARATELY();
 	if (ops->op != BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB)
 		return 1;
-	if (ops->family == AF_INET6) {
-		peer.address.words[0] = ops->remote_ip6[0];
-		peer.address.words[1] = ops->remote_ip6[1];
-		peer.address.words[2] = ops->remote_ip6[2];
-		peer.address.words[3] = ops->remote_ip6[3];
-	} else {
-		peer.address = mapped(ipv4);
-	}
+	trusted = is_from_full_nat(ops);
 	said = read_toa(ops, &client);
-	trusted = !!bpf_map_lookup_elem(&lips, &peer);
 	if (said && trusted && ops->sk &&
 	    bpf_sk_storage_get(&clients, ops->sk, &client, BPF_SK_STORAGE_GET_F_CREATE))
 		count(CLIENTS_LEARNED);
@@ -143,22 +161,33 @@ int show_client6(struct bpf_sock_addr *ctx)
 	return 1;
 }
 
+/*
+ * Leaves the result of a getsockopt() call as it is. After the last program, Linux copies `optlen` bytes and `optlen`
+ * itself to the caller, unless that is 0. After an error this would overwrite the required length that the kernel has
+ * reported, and a length beyond the buffer would turn success into EFAULT. In all other cases the copy is harmless,
+ * and it may be the answer of another program.
+ */
+static __always_inline int keep_result(struct bpf_sockopt *ctx)
+{
+	long room = (long)ctx->optval_end - (long)ctx->optval;
+
+	SEPARATELY();
+	if (ctx->retval || ctx->optlen > room)
+		ctx->optlen = 0;
+	return 1;
+}
+
 SEC("cgroup/getsockopt")
 int tell_client(struct bpf_sockopt *ctx)
 {
 	struct client *client;
 	__u8 *answer = ctx->optval;
 
-	/* Longer answers of the kernel's do not fit into what a program sees; 0 leaves them alone. */
-	if (ctx->optlen > 4096) {
-		ctx->optlen = 0;
-		return 1;
-	}
 	if (ctx->level != 0 || (ctx->optname != ASK_CLIENT && ctx->optname != ASK_IPV6_CLIENT))
-		return 1;
+		return keep_result(ctx);
 	client = client_of(ctx->sk);
 	if (!client || answer + ANSWER_BYTES > (__u8 *)ctx->optval_end)
-		return 1;
+		return keep_result(ctx);
 	if (ctx->optname == ASK_CLIENT) {
 		__builtin_memcpy(answer, &client->family, 2);
 		__builtin_memcpy(answer + 2, &client->port, 2);
@@ -174,8 +203,9 @@ int tell_client(struct bpf_sockopt *ctx)
 		answer[18] = 0;
 		answer[19] = 0;
 	} else {
-		return 1;
+		return keep_result(ctx);
 	}
+	SEPARATELY();
 	ctx->optlen = ANSWER_BYTES;
 	SEPARATELY();
 	ctx->retval = 0;

@@ -11,6 +11,7 @@
 #include "helpers.h" /* director/bpf */
 
 static long (*const bpf_map_update_elem)(void *map, const void *key, const void *value, __u64 flags) = (void *)2;
+static long (*const bpf_map_delete_elem)(void *map, const void *key) = (void *)3;
 static long (*const bpf_skb_store_bytes)(struct __sk_buff *skb, __u32 at, const void *from, __u32 length,
 					 __u64 flags) = (void *)9;
 static long (*const bpf_l3_csum_replace)(struct __sk_buff *skb, __u32 at, __u64 from, __u64 to,
@@ -21,6 +22,7 @@ static long (*const bpf_skb_load_bytes)(const void *skb, __u32 at, void *to, __u
 static long (*const bpf_skb_change_tail)(struct __sk_buff *skb, __u32 length, __u64 flags) = (void *)38;
 static long (*const bpf_skb_adjust_room)(struct __sk_buff *skb, __s32 by, __u32 mode, __u64 flags) = (void *)50;
 static void *(*const bpf_sk_storage_get)(void *map, void *socket, void *value, __u64 flags) = (void *)107;
+static __u64 (*const bpf_get_netns_cookie)(void *ctx) = (void *)122;
 
 #define AF_INET 2
 #define AF_INET6 10
@@ -42,6 +44,18 @@ static __always_inline struct address mapped(__u32 ipv4)
 	struct address address = { { 0, 0, hf_htonl(0xffff), ipv4 } };
 
 	return address;
+}
+
+static __always_inline int is_mapped(const struct address *address)
+{
+	return !address->words[0] && !address->words[1] && address->words[2] == hf_htonl(0xffff);
+}
+
+/* Deleting takes a lock even if the key is absent, which it is for most packets. */
+static __always_inline void delete_if_present(void *map, const void *key)
+{
+	if (bpf_map_lookup_elem(map, key))
+		bpf_map_delete_elem(map, key);
 }
 
 enum counter {
@@ -81,6 +95,7 @@ static __always_inline void count(__u32 which)
 #define IS_DIRECTOR 1 /* tunnel packets may come from it */
 #define IS_VIP 2      /* clients are answered from it directly */
 #define IS_TUNNELLED 4 /* a VIP whose packets come through tunnels */
+#define IS_RETIRING 8  /* a VIP that keeps one of these roles only for its remaining sessions */
 
 struct {
 	PINNED;
@@ -96,6 +111,53 @@ static __always_inline __u32 role(const struct address *address)
 
 	return is ? *is : 0;
 }
+
+/* A retiring role (IS_VIP or IS_TUNNELLED) of a VIP. */
+struct vip_role {
+	struct address vip;
+	__u32 role;
+};
+
+/* The daemon inserts each retiring role, and a packet that needs the role deletes it. */
+struct {
+	PINNED;
+	__uint(type, BPF_MAP_TYPE_HASH);
+	__uint(max_entries, 32768);
+	__uint(map_flags, BPF_F_NO_PREALLOC);
+	__type(key, struct vip_role);
+	__type(value, __u32);
+} idle_roles SEC(".maps");
+
+static __always_inline void mark_in_use(const struct address *vip, __u32 role)
+{
+	struct vip_role key = { *vip, role };
+
+	delete_if_present(&idle_roles, &key);
+}
+
+struct listener {
+	struct address vip;
+	__u32 port; /* host order */
+};
+
+/* The `mss` of TCP listeners with direct server return. */
+struct {
+	PINNED;
+	__uint(type, BPF_MAP_TYPE_HASH);
+	__uint(max_entries, 16384);
+	__uint(map_flags, BPF_F_NO_PREALLOC);
+	__type(key, struct listener);
+	__type(value, __u32);
+} mss_limits SEC(".maps");
+
+/* The cookie of the daemon's network namespace. 0 stands for the initial namespace. */
+struct {
+	PINNED;
+	__uint(type, BPF_MAP_TYPE_ARRAY);
+	__uint(max_entries, 1);
+	__type(key, __u32);
+	__type(value, __u64);
+} netns_cookie SEC(".maps");
 
 /* Prefixes of LIPs: only from there a client's address is believed. */
 struct prefix {
@@ -120,9 +182,11 @@ static __always_inline int is_lip(const struct address *address)
 	return !!bpf_map_lookup_elem(&lips, &one);
 }
 
+#define NO_TUNNEL_CLAMP (1u << 31) /* only a listener's `mss` lowers the MSS */
+
 /* What the configuration says. */
 struct settings {
-	__u32 tunnels; /* 1 << TUNNEL_IPIP and so on: those that are accepted */
+	__u32 tunnels; /* 1 << TUNNEL_IPIP and so on: those that are accepted; and NO_TUNNEL_CLAMP */
 	__u32 mtu;     /* the longest IP packet that fits into a tunnel */
 };
 

@@ -8,7 +8,14 @@
 #define ETHERNET_BYTES 14
 #define ETHERTYPE_IPV4 0x0800
 #define ETHERTYPE_IPV6 0x86dd
+#define PROTOCOL_IPV6_HOP_BY_HOP 0
+#define PROTOCOL_IPV6_ROUTING 43
 #define PROTOCOL_IPV6_FRAGMENT 44
+#define PROTOCOL_IPV6_OPTIONS 60
+#define IPV4_MORE_FRAGMENTS 0x2000
+#define IPV4_OFFSET 0x1fff
+#define IPV6_OFFSET 0xfff8
+#define MAX_EXTENSION_HEADERS 6
 
 struct ipv4 {
 	__u8 version_length;
@@ -37,9 +44,12 @@ struct ip {
 	struct address source;
 	struct address destination;
 	__u32 bytes; /* of the header */
-	__u32 fragment;
+	__u32 fragment; /* not 0 in a fragment; IPv4: the header's flag and offset */
 	__u8 protocol;
 	__u8 class; /* DSCP and ECN */
+	/* An IPv6 header with an IPv4-mapped address. The maps would take that for the IPv4 address, which filters
+	 * at the edge of the network do not. */
+	__u8 has_mapped;
 };
 
 /* Reads the header at `at`. 0: there is none of this version. */
@@ -54,9 +64,10 @@ static __always_inline int read_ip(struct __sk_buff *skb, __u32 at, int version,
 		ip->source = mapped(header.source);
 		ip->destination = mapped(header.destination);
 		ip->bytes = (header.version_length & 15) * 4;
-		ip->fragment = header.fragment & hf_htons(0x3fff);
+		ip->fragment = header.fragment & hf_htons(IPV4_MORE_FRAGMENTS | IPV4_OFFSET);
 		ip->protocol = header.protocol;
 		ip->class = header.class;
+		ip->has_mapped = 0;
 	} else {
 		struct ipv6 header;
 
@@ -69,8 +80,37 @@ static __always_inline int read_ip(struct __sk_buff *skb, __u32 at, int version,
 		ip->fragment = header.next == PROTOCOL_IPV6_FRAGMENT;
 		ip->protocol = header.next;
 		ip->class = hf_htonl(header.version_class) >> 20;
+		ip->has_mapped = is_mapped(&header.source) || is_mapped(&header.destination);
 	}
 	return 1;
+}
+
+/* The offset of the UDP header of the IP packet at `at`. 0: another protocol, or a fragment other than the first. */
+static __always_inline __u32 find_udp(struct __sk_buff *skb, __u32 at, int version, const struct ip *ip)
+{
+	__u8 next = ip->protocol;
+
+	at += ip->bytes;
+	if (version == 4)
+		return next == PROTOCOL_UDP && !(ip->fragment & hf_htons(IPV4_OFFSET)) ? at : 0;
+#pragma unroll
+	for (int i = 0; i < MAX_EXTENSION_HEADERS; i++) {
+		struct {
+			__u8 next;
+			__u8 length;
+			__u16 offset;
+		} header;
+
+		if (next != PROTOCOL_IPV6_HOP_BY_HOP && next != PROTOCOL_IPV6_ROUTING &&
+		    next != PROTOCOL_IPV6_FRAGMENT && next != PROTOCOL_IPV6_OPTIONS)
+			break;
+		if (bpf_skb_load_bytes(skb, at, &header, sizeof(header)) ||
+		    (next == PROTOCOL_IPV6_FRAGMENT && (header.offset & hf_htons(IPV6_OFFSET))))
+			return 0;
+		at += next == PROTOCOL_IPV6_FRAGMENT ? 8 : (header.length + 1) * 8;
+		next = header.next;
+	}
+	return next == PROTOCOL_UDP ? at : 0;
 }
 
 /* The IP version of a frame; 0: another protocol. */

@@ -121,32 +121,38 @@ int receive(struct __sk_buff *skb)
 	struct settings *settings = get_settings();
 	struct tunnel tunnel;
 	struct ip outer, inner;
-	__u32 at;
+	__u32 at, vip_role;
 
 	/* Frames for other machines are none of ours: a promiscuous interface has them, too. */
 	if (!version || !settings || skb->pkt_type || !read_ip(skb, ETHERNET_BYTES, version, &outer))
 		return TC_ACT_UNSPEC;
 	tunnel = read_tunnel(skb, &outer);
-	if (!tunnel.kind) {
-		if (outer.protocol == PROTOCOL_UDP)
-			learn_question(skb, ETHERNET_BYTES, &outer);
-		return TC_ACT_UNSPEC;
+	if (outer.has_mapped)
+		return tunnel.kind ? leave(TUNNEL_NOT_DIRECTOR) : TC_ACT_UNSPEC;
+	if (!tunnel.kind || (!is_lip(&outer.source) && !(role(&outer.source) & IS_DIRECTOR))) {
+		vip_role = role(&outer.destination);
+		if (vip_role & IS_RETIRING)
+			mark_in_use(&outer.destination, IS_VIP);
+		learn_question(skb, ETHERNET_BYTES, version, &outer, vip_role);
+		return tunnel.kind ? leave(TUNNEL_NOT_DIRECTOR) : TC_ACT_UNSPEC;
 	}
-	if (!is_lip(&outer.source) && !(role(&outer.source) & IS_DIRECTOR))
-		return leave(TUNNEL_NOT_DIRECTOR);
 	if (!(settings->tunnels & 1 << tunnel.kind))
 		return leave(TUNNEL_NOT_ACCEPTED);
 	if (outer.fragment)
 		return leave(TUNNEL_FRAGMENT);
 	at = ETHERNET_BYTES + tunnel.bytes;
-	if (!tunnel.version || !read_ip(skb, at, tunnel.version, &inner))
+	if (!tunnel.version || !read_ip(skb, at, tunnel.version, &inner) || inner.has_mapped)
 		return drop(TUNNEL_MALFORMED);
-	if (!(role(&inner.destination) & IS_TUNNELLED))
+	vip_role = role(&inner.destination);
+	if (!(vip_role & IS_TUNNELLED))
 		return drop(TUNNEL_NOT_VIP);
+	if (vip_role & IS_RETIRING) {
+		mark_in_use(&inner.destination, IS_VIP);
+		mark_in_use(&inner.destination, IS_TUNNELLED);
+	}
 	if ((outer.class & ECN_MASK) == ECN_CONGESTED && !carry_congestion(skb, at, tunnel.version, inner.class))
 		return drop(TUNNEL_MALFORMED);
-	if (inner.protocol == PROTOCOL_UDP)
-		learn_question(skb, at, &inner);
+	learn_question(skb, at, tunnel.version, &inner, vip_role);
 	/* Where the outer header was IPv6, the kernel leaves no packet shorter than such a header. What is added lies
 	 * behind the inner packet's end, like the padding of short frames. */
 	if (version == 6 && skb->len < at + sizeof(struct ipv6) &&

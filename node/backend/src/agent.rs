@@ -3,23 +3,31 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use anyhow::{Context, bail};
+use holdfast_schema::facts::BackendFacts;
 use nix::fcntl::{Flock, FlockArg};
 
 use crate::config::{Config, Tunnel};
-use crate::judge::{Finding, Survey, judge, tunnel_mtu};
-use crate::machine::{Direction, Machine, SETTINGS, set_setting, setting};
-use crate::maps::{Change, IS_TUNNELLED, IS_VIP, Maps, Settings, folder};
+use crate::judge::{Finding, GUE_SUBJECTS, PROGRAM_ORDER, Survey, judge, tunnel_mtu};
+use crate::machine::{Direction, Link, Machine, SETTINGS, set_setting, setting};
+use crate::maps::{Change, DaemonMaps, IS_VIP, Maps, NO_TUNNEL_CLAMP, Settings, folder};
 use crate::programs::{ANSWER_HOOKS, CLIENT_HOOKS, Programs, detach_from_interface};
-use crate::survey::{cgroup, survey};
+use crate::retirement::Retirement;
+use crate::survey::{cgroup, own_addresses, survey};
 use crate::wanted::Wanted;
+use crate::{sys, tcx};
 
 /// Changes this machine. There is one at a time.
 pub struct Agent {
     config: Config,
     machine: Machine,
     maps: Maps,
+    daemon_maps: DaemonMaps,
+    retirement: Retirement,
+    /// The warnings that were logged last.
+    warnings: Vec<Finding>,
     programs: Programs,
     cgroup: Option<PathBuf>,
     /// Filters that are of this process's version: others are replaced.
@@ -54,9 +62,10 @@ pub fn refusals(findings: &[Finding]) -> Option<String> {
 impl Agent {
     /// Judges the machine, and begins if nothing speaks against it. `None`: the facts are not known yet, those of
     /// an earlier process count.
-    pub async fn start(config: Config, wanted: Option<&Wanted>) -> anyhow::Result<Agent> {
+    pub async fn start(config: Config, facts: Option<&BackendFacts>) -> anyhow::Result<Agent> {
         let machine = Machine::open()?;
-        let first = wanted.cloned().unwrap_or_default();
+        let own = own_addresses(&config, &machine).await?;
+        let first = facts.map(|facts| Wanted::new(facts, &own)).transpose()?.unwrap_or_default();
         let found = survey(&config, &first, &machine).await?;
         if let Some(reasons) = refusals(&judge(&config, &first, &found)) {
             bail!("{reasons}");
@@ -64,30 +73,64 @@ impl Agent {
         let programs = Programs::load(&config.pins)?;
         let alone = lock(&config.pins)?;
         let maps = Maps::open(&config.pins)?;
-        let remembered = Wanted { roles: maps.roles()?, lips: maps.lips()? };
+        let mut daemon_maps = DaemonMaps::open(&config.pins)?;
+        daemon_maps
+            .set_netns(sys::netns_cookie().context("cannot identify the network namespace")?)?;
+        let remembered = Wanted {
+            roles: maps.roles()?,
+            lips: maps.lips()?,
+            mss_limits: daemon_maps.mss_limits()?,
+            kept_interfaces: maps.interfaces()?,
+            ..Wanted::default()
+        };
         let mut agent = Agent {
             cgroup: cgroup(&config),
             config,
             machine,
             maps,
+            daemon_maps,
+            retirement: Retirement::default(),
+            warnings: Vec::new(),
             programs,
             current: BTreeSet::new(),
             hooks: None,
             _alone: alone,
         };
-        agent.apply(wanted.unwrap_or(&remembered)).await?;
+        match facts {
+            Some(facts) => agent.update(facts).await?,
+            None => agent.apply(&remembered).await?,
+        }
         Ok(agent)
     }
 
+    /// Applies the cluster's facts, and keeps the VIPs that earlier sessions may still use.
+    pub async fn update(&mut self, facts: &BackendFacts) -> anyhow::Result<()> {
+        let mut wanted = Wanted::new(facts, &own_addresses(&self.config, &self.machine).await?)?;
+        let idle = self.daemon_maps.idle_roles()?;
+        let retiring =
+            self.retirement.retain(&mut wanted, &self.maps.roles()?, &idle, Instant::now());
+        self.daemon_maps.watch_roles(&retiring, &idle)?;
+        if !retiring.is_empty() {
+            wanted.kept_interfaces = self.maps.interfaces()?;
+        }
+        self.apply(&wanted).await
+    }
+
     /// Brings everything to what is wanted. What is so already is left alone.
-    pub async fn apply(&mut self, wanted: &Wanted) -> anyhow::Result<()> {
+    async fn apply(&mut self, wanted: &Wanted) -> anyhow::Result<()> {
         let found = survey(&self.config, wanted, &self.machine).await?;
         let findings = judge(&self.config, wanted, &found);
         let mut tunnels: u32 = self.config.tunnels.iter().map(|tunnel| tunnel.bit()).sum();
-        // Merged packets would be lost without a trace. Left to the kernel, they are counted.
-        if findings.iter().any(|finding| finding.refused && finding.subject == "GRO") {
+        // Merged packets would be lost without a trace, and forged ones accepted. Left to the kernel, they are counted.
+        if findings.iter().any(|finding| finding.refused && GUE_SUBJECTS.contains(&finding.subject))
+        {
             tunnels &= !Tunnel::Gue.bit();
         }
+        if !self.config.clamp_mss {
+            tunnels |= NO_TUNNEL_CLAMP;
+        }
+        self.warn_of_order(&findings);
+        self.daemon_maps.set_mss_limits(&wanted.mss_limits)?;
         self.maps
             .set_settings(Settings { tunnels, mtu: tunnel_mtu(&self.config, wanted, &found) })?;
         self.maps.set_roles(&wanted.roles)?;
@@ -117,35 +160,69 @@ impl Agent {
         Ok(())
     }
 
-    /// Whether packets of this direction pass a program.
-    fn filtered(&self, direction: Direction, wanted: &Wanted) -> bool {
-        match direction {
-            Direction::In => {
-                let unpacks = !self.config.tunnels.is_empty() && wanted.has(IS_TUNNELLED);
-                unpacks || (self.config.udp_answers && wanted.has(IS_VIP))
-            }
-            Direction::Out => self.config.clamp_mss && wanted.has(IS_TUNNELLED),
+    fn warn_of_order(&mut self, findings: &[Finding]) {
+        // Until this process has attached, the order is that of its predecessor.
+        if self.current.is_empty() {
+            return;
         }
+        let order = findings.iter().filter(|finding| finding.subject == PROGRAM_ORDER);
+        let warnings: Vec<Finding> = order.cloned().collect();
+        for finding in warnings.iter().filter(|finding| !self.warnings.contains(finding)) {
+            if let Some(problem) = &finding.problem {
+                tracing::warn!("{problem}. Remedy: {}", finding.remedy);
+            }
+        }
+        self.warnings = warnings;
     }
 
     async fn attach_filters(&mut self, wanted: &Wanted, found: &Survey) -> anyhow::Result<()> {
-        for direction in [Direction::In, Direction::Out] {
-            let outward = direction == Direction::Out;
-            let on = self.filtered(direction, wanted);
-            for way in &found.ways {
-                let (index, name) = (way.link.index, &way.link.name);
-                let there = self.machine.filters(index, direction).await?.ours;
-                if on && !(there && self.current.contains(&(index, outward))) {
-                    self.programs.attach_to_interface(name, index, direction, &mut self.maps)?;
-                    self.current.insert((index, outward));
-                } else if !on && there {
-                    detach_from_interface(name, direction);
+        let mut used = BTreeSet::new();
+        for link in found.ways.iter().filter(|way| !way.ingress_qdisc).map(|way| &way.link) {
+            for direction in [Direction::In, Direction::Out] {
+                if wanted.needs_program(&self.config, direction) {
+                    self.attach_filter(link, direction, found.tcx).await?;
+                    used.insert(link.index);
+                } else {
+                    detach(&self.config.pins, &self.machine, link, direction).await?;
                 }
             }
         }
-        let ways: Vec<u32> = found.ways.iter().map(|way| way.link.index).collect();
-        let on = self.filtered(Direction::In, wanted) || self.filtered(Direction::Out, wanted);
-        leave_interfaces(&self.machine, &mut self.maps, |index| !on || !ways.contains(&index)).await
+        leave_interfaces(&self.config.pins, &self.machine, &mut self.maps, |index| {
+            !used.contains(&index)
+        })
+        .await
+    }
+
+    /// Attaches with one mechanism, and only then removes what an earlier process attached with the other.
+    async fn attach_filter(
+        &mut self,
+        link: &Link,
+        direction: Direction,
+        use_tcx: bool,
+    ) -> anyhow::Result<()> {
+        let (pins, key) = (&self.config.pins, (link.index, direction == Direction::Out));
+        let is_current = self.current.contains(&key);
+        let has_filter = self.machine.filters(link.index, direction).await?.ours;
+        if use_tcx {
+            if !(is_current && tcx::is_attached(pins, link.index, direction)?) {
+                self.programs.attach_with_tcx(pins, link, direction, &mut self.maps)?;
+            }
+            if has_filter {
+                detach_from_interface(&link.name, direction);
+            }
+        } else {
+            if !(is_current && has_filter) {
+                self.programs.attach_to_interface(
+                    &link.name,
+                    link.index,
+                    direction,
+                    &mut self.maps,
+                )?;
+            }
+            tcx::detach(pins, link.index, direction)?;
+        }
+        self.current.insert(key);
+        Ok(())
     }
 
     async fn hold_vips(&mut self, wanted: &Wanted) -> anyhow::Result<()> {
@@ -176,8 +253,26 @@ impl Agent {
     }
 }
 
+/// Detaches our program of a direction, however it was attached.
+async fn detach(
+    pins: &Path,
+    machine: &Machine,
+    link: &Link,
+    direction: Direction,
+) -> anyhow::Result<()> {
+    tcx::detach(pins, link.index, direction)?;
+    if machine.filters(link.index, direction).await?.ours {
+        detach_from_interface(&link.name, direction);
+        if machine.filters(link.index, direction).await?.ours {
+            bail!("the program at `{}` does not go away; `tc filter show dev {0}`", link.name);
+        }
+    }
+    Ok(())
+}
+
 /// Takes our programs off those interfaces that have them.
 pub async fn leave_interfaces(
+    pins: &Path,
     machine: &Machine,
     maps: &mut Maps,
     which: impl Fn(u32) -> bool,
@@ -189,23 +284,18 @@ pub async fn leave_interfaces(
         if !which(index) {
             continue;
         }
-        if let Some(link) = links.iter().find(|link| link.index == index) {
-            for direction in [Direction::In, Direction::Out] {
-                if machine.filters(index, direction).await?.ours {
-                    detach_from_interface(&link.name, direction);
-                }
-                if machine.filters(index, direction).await?.ours {
-                    bail!(
-                        "the program at `{}` does not go away; `tc filter show dev {0}`",
-                        link.name
-                    );
-                }
-            }
-            if changes.contains_key(&Change::Qdisc(index)) {
-                machine.remove_qdisc(index).await?;
+        let link = links.iter().find(|link| link.index == index);
+        for direction in [Direction::In, Direction::Out] {
+            match link {
+                Some(link) => detach(pins, machine, link, direction).await?,
+                // The pin outlives its interface.
+                None => tcx::detach(pins, index, direction)?,
             }
         }
         if changes.contains_key(&Change::Qdisc(index)) {
+            if link.is_some() {
+                machine.remove_qdisc(index).await?;
+            }
             maps.forget(Change::Qdisc(index))?;
         }
         maps.forget(*change)?;

@@ -8,16 +8,18 @@ use crate::machine::Machine;
 use crate::programs::Programs;
 use crate::source::fetch;
 use crate::status::print;
-use crate::survey::survey;
+use crate::survey::{own_addresses, survey};
 use crate::wanted::Wanted;
 
 /// Looks at everything. Whether nothing is missing.
 pub async fn check(config: &Config, json: bool) -> anyhow::Result<bool> {
     let mut findings = Vec::new();
-    let wanted = match fetch(&config.source).await {
-        Ok(facts) => {
+    let machine = Machine::open()?;
+    let own = own_addresses(config, &machine).await?;
+    let wanted = match fetch(&config.source).await.and_then(|facts| Wanted::new(&facts, &own)) {
+        Ok(wanted) => {
             findings.push(Finding::fine("facts"));
-            Wanted::from(&facts)
+            wanted
         }
         Err(error) => {
             let remedy = "see `facts` or `directors` in the configuration".to_owned();
@@ -26,7 +28,7 @@ pub async fn check(config: &Config, json: bool) -> anyhow::Result<bool> {
         }
     };
     findings.push(kernel(config));
-    findings.extend(judge(config, &wanted, &survey(config, &wanted, &Machine::open()?).await?));
+    findings.extend(judge(config, &wanted, &survey(config, &wanted, &machine).await?));
     let fine = findings.iter().all(|finding| finding.problem.is_none());
     if json {
         print(&(serde_json::to_string_pretty(&findings)? + "\n"))?;

@@ -1,6 +1,6 @@
 //! The configuration file.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -101,6 +101,10 @@ pub struct Config {
     pub udp_answers: bool,
     /// Whether VIPs are put on `lo`.
     pub hold_vips: bool,
+    /// Backend addresses of this machine that none of its interfaces has, as behind one-to-one NAT.
+    pub addresses: Vec<IpAddr>,
+    /// Whether programs are attached with tcx where the kernel has it.
+    pub tcx: bool,
 }
 
 #[derive(Deserialize)]
@@ -136,6 +140,10 @@ struct File {
     udp_answers: bool,
     #[serde(default = "yes")]
     hold_vips: bool,
+    #[serde(default)]
+    addresses: Vec<IpAddr>,
+    #[serde(default = "yes")]
+    tcx: bool,
 }
 
 #[derive(Deserialize)]
@@ -241,6 +249,8 @@ impl Config {
             clamp_mss: file.clamp_mss,
             udp_answers: file.udp_answers,
             hold_vips: file.hold_vips,
+            addresses: file.addresses,
+            tcx: file.tcx,
         })
     }
 }

@@ -47,7 +47,11 @@ pub const FAMILIES: [Family; 5] = [
                 "client=\"unknown\"",
                 "connections of a LIP without the client's address",
             ),
-            (ClientsForeign, "client=\"refused\"", "client's address from no LIP, ignored"),
+            (
+                ClientsForeign,
+                "client=\"refused\"",
+                "client's address from no LIP or to a VIP, ignored",
+            ),
         ],
     },
     Family {
@@ -76,7 +80,7 @@ pub const FAMILIES: [Family; 5] = [
     },
     Family {
         name: "holdfast_backend_mss_clamped_total",
-        help: "SYN-ACKs whose MSS was lowered, so that what clients send fits into the tunnel.",
+        help: "SYN-ACKs whose MSS was lowered to fit the tunnel or the listener's mss.",
         counters: &[(MssClamped, "", "SYN-ACKs with a lowered MSS")],
     },
     Family {

@@ -3,9 +3,9 @@
 use serde::Serialize;
 
 use crate::config::{Config, Tunnel};
-use crate::machine::{Link, SETTINGS};
+use crate::machine::{Direction, Link, SETTINGS};
 use crate::maps::{IS_TUNNELLED, IS_VIP};
-use crate::wanted::Wanted;
+use crate::wanted::{GUE_PORT, Wanted};
 
 /// The longest packet that clients send, as a rule.
 const USUAL_MTU: u32 = 1500;
@@ -15,6 +15,12 @@ const LEAST_MTU: u32 = 576;
 
 /// With one of these the kernel merges datagrams of a tunnel, and takes the header off the first one only.
 const MERGING: [&str; 2] = ["rx-udp-gro-forwarding", "rx-gro-list"];
+
+/// The subject of findings about programs that run before ours.
+pub const PROGRAM_ORDER: &str = "program order";
+
+/// The subjects of refusals that turn GUE off in a running daemon.
+pub const GUE_SUBJECTS: [&str; 2] = ["GRO", "GUE port"];
 
 /// An interface that packets of the cluster pass.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -31,6 +37,10 @@ pub struct Way {
     pub from_directors: bool,
     /// Answers to clients leave here.
     pub to_clients: bool,
+    /// The qdisc `ingress` occupies the place of the `clsact` that our filters need. Never set with tcx.
+    pub ingress_qdisc: bool,
+    /// Descriptions of the programs that run before ours.
+    pub earlier: Vec<(Direction, String)>,
 }
 
 /// What was looked at.
@@ -40,6 +50,8 @@ pub struct Survey {
     pub capabilities: Vec<String>,
     /// Whether there is a cgroup v2.
     pub cgroup: bool,
+    /// Whether programs are attached with tcx instead of tc filters.
+    pub tcx: bool,
     /// The interfaces of the configuration, or those that were found.
     pub ways: Vec<Way>,
     /// Interfaces of the configuration that do not exist.
@@ -88,7 +100,16 @@ pub fn judge(config: &Config, wanted: &Wanted, survey: &Survey) -> Vec<Finding> 
     subject("capabilities", capabilities(survey));
     subject("cgroup v2", cgroup(config, wanted, survey));
     subject("interfaces", interfaces(config, wanted, survey));
+    subject("backend address", listed(wanted));
+    if [Direction::In, Direction::Out]
+        .into_iter()
+        .any(|direction| wanted.needs_program(config, direction))
+    {
+        subject("qdisc", qdisc(survey));
+        subject(PROGRAM_ORDER, order(survey));
+    }
     if tunnelled {
+        subject("GUE port", gue_port(config, wanted));
         subject("reverse path filter", reverse_path(survey));
         subject("MTU", mtu(config, wanted, survey));
         subject("GRO", merging(config, survey));
@@ -149,6 +170,66 @@ fn interfaces(config: &Config, wanted: &Wanted, survey: &Survey) -> Vec<Finding>
         }
     }
     found
+}
+
+fn listed(wanted: &Wanted) -> Vec<Finding> {
+    if !wanted.unlisted {
+        return Vec::new();
+    }
+    let problem =
+        "no address of this machine is a backend of any listener, so it takes no VIP".to_owned();
+    let remedy = "add it to a group; if the directors reach it through NAT, list that address in `addresses`".to_owned();
+    vec![Finding::lack("backend address", problem, remedy)]
+}
+
+/// The qdisc `ingress` has one list of filters, in which our egress program would replace our ingress program.
+fn qdisc(survey: &Survey) -> Vec<Finding> {
+    let refuse = |way: &Way| {
+        let name = &way.link.name;
+        let problem =
+            format!("`{name}` has the qdisc `ingress`, but without tcx the programs need `clsact`");
+        let remedy = format!(
+            "`tc qdisc del dev {name} ingress; tc qdisc add dev {name} clsact`, then add its filters again with \
+             `tc filter add dev {name} ingress ...`; or use Linux 6.6 or newer with `tcx = true`"
+        );
+        Finding::refusal("qdisc", problem, remedy)
+    };
+    survey.ways.iter().filter(|way| way.ingress_qdisc).map(refuse).collect()
+}
+
+/// `run` starts in spite of earlier programs, because they may well pass packets on.
+fn order(survey: &Survey) -> Vec<Finding> {
+    let remedy = match survey.tcx {
+        true => "`systemctl restart holdfast-backend` attaches before all other programs",
+        false => {
+            "give the other filter a priority above 7, or use Linux 6.6 or newer with `tcx = true`"
+        }
+    };
+    let mut found = Vec::new();
+    for way in &survey.ways {
+        for (direction, program) in &way.earlier {
+            let problem = format!(
+                "{program} runs first at the {} of `{}`; packets that it accepts or redirects bypass holdfast-backend",
+                direction.name(),
+                way.link.name
+            );
+            found.push(Finding::lack(PROGRAM_ORDER, problem, remedy.to_owned()));
+        }
+    }
+    found
+}
+
+/// Full NAT delivers a client's datagram from a LIP. At the GUE port, its payload would be unpacked as a director's.
+fn gue_port(config: &Config, wanted: &Wanted) -> Vec<Finding> {
+    let Some(listener) = wanted.gue_conflict.filter(|_| config.tunnels.contains(&Tunnel::Gue))
+    else {
+        return Vec::new();
+    };
+    let problem = format!(
+        "the full-nat listener {listener} forwards to UDP port {GUE_PORT} of this machine, so its clients could forge GUE packets"
+    );
+    let remedy = "move that backend to another port, or take \"gue\" out of `tunnels`".to_owned();
+    vec![Finding::refusal("GUE port", problem, remedy)]
 }
 
 /// Strict filtering drops a client's packet where the way back to the client is another one. What comes out of a tunnel

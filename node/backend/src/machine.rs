@@ -1,6 +1,6 @@
 //! What this machine's network is, and the little that is changed of it: addresses on `lo` and two kernel settings.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -10,13 +10,13 @@ use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkLayerType};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage};
-use rtnetlink::packet_route::tc::TcHandle;
+use rtnetlink::packet_route::tc::{TcAttribute, TcHandle};
 use rtnetlink::{Handle, RouteMessageBuilder};
 
 use crate::programs::{FILTER_HANDLE, FILTER_PRIORITY};
 
 /// `lo` has this number in every network namespace.
-const LOOPBACK: u32 = 1;
+pub const LOOPBACK: u32 = 1;
 
 /// A kernel setting that keeps VIPs from being announced by ARP: below `/proc/sys/net/ipv4/conf/all`, and the
 /// least that is enough.
@@ -46,13 +46,25 @@ pub enum Direction {
     Out,
 }
 
+impl Direction {
+    /// Its name in `tc` commands.
+    pub fn name(self) -> &'static str {
+        match self {
+            Direction::In => "ingress",
+            Direction::Out => "egress",
+        }
+    }
+}
+
 /// Filters of one interface and direction.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Filters {
     /// Ours is there.
     pub ours: bool,
     /// How many others there are.
     pub others: usize,
+    /// The priorities of those that can run before ours.
+    pub earlier: BTreeSet<u32>,
 }
 
 /// A connection to the kernel.
@@ -145,6 +157,38 @@ impl Machine {
         Ok(found)
     }
 
+    /// All addresses of this machine, each with its interface.
+    pub async fn addresses(&self) -> anyhow::Result<BTreeMap<IpAddr, u32>> {
+        let mut found = BTreeMap::new();
+        let mut dump = self.0.address().get().execute();
+        while let Some(message) = dump.try_next().await.context("cannot list addresses")? {
+            let (mut local, mut address) = (None, None);
+            for attribute in message.attributes {
+                match attribute {
+                    AddressAttribute::Local(ip) => local = Some(ip),
+                    AddressAttribute::Address(ip) => address = Some(ip),
+                    _ => {}
+                }
+            }
+            // On a point-to-point link, `Address` is the peer's.
+            found.extend(local.or(address).map(|ip| (ip, message.header.index)));
+        }
+        Ok(found)
+    }
+
+    /// The interfaces that have the qdisc `ingress`, which occupies the place of `clsact`.
+    pub async fn ingress_qdiscs(&self) -> anyhow::Result<BTreeSet<u32>> {
+        let kind = TcAttribute::Kind("ingress".to_owned());
+        let mut found = BTreeSet::new();
+        let mut dump = self.0.qdisc().get().execute();
+        while let Some(message) = dump.try_next().await.context("cannot list qdiscs")? {
+            if message.attributes.contains(&kind) {
+                found.insert(message.header.index.cast_unsigned());
+            }
+        }
+        Ok(found)
+    }
+
     /// The addresses on `lo`.
     pub async fn held(&self) -> anyhow::Result<BTreeSet<IpAddr>> {
         let mut found = BTreeSet::new();
@@ -202,6 +246,12 @@ impl Machine {
                         && handle == TcHandle { major: 0, minor: FILTER_HANDLE };
                     found.ours |= ours;
                     found.others += usize::from(!ours);
+                    // Packets begin in chain 0. Within one priority, the newest filter runs first.
+                    let elsewhere =
+                        message.attributes.iter().any(|a| matches!(a, TcAttribute::Chain(1..)));
+                    if !ours && !elsewhere && priority <= u32::from(FILTER_PRIORITY) {
+                        found.earlier.insert(priority);
+                    }
                 }
                 Ok(None) => return Ok(found),
                 // No such queueing discipline, or no such interface any more.

@@ -12,12 +12,14 @@ mod judge;
 mod machine;
 mod maps;
 mod programs;
+mod retirement;
 mod run;
 mod source;
 mod status;
 mod survey;
 #[allow(unsafe_code)]
 mod sys;
+mod tcx;
 mod uninstall;
 mod wanted;
 

@@ -1,12 +1,12 @@
 //! The pinned maps, shared with the BPF programs. Mirrors `bpf/maps.h`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow};
 use aya::maps::lpm_trie::{Key, LpmTrie};
-use aya::maps::{Array, HashMap, Map, MapData, PerCpuArray};
+use aya::maps::{Array, HashMap, Map, MapData, MapError, PerCpuArray};
 use holdfast_schema::flow::Addr;
 use holdfast_schema::prefix::Prefix;
 
@@ -22,6 +22,11 @@ pub const IS_DIRECTOR: u32 = 1;
 pub const IS_VIP: u32 = 2;
 /// A VIP whose packets come through tunnels.
 pub const IS_TUNNELLED: u32 = 4;
+/// A VIP that keeps one of these roles only for its remaining sessions.
+pub const IS_RETIRING: u32 = 8;
+
+/// In [`Settings::tunnels`]: only a listener's `mss` lowers the MSS.
+pub const NO_TUNNEL_CLAMP: u32 = 1 << 31;
 
 /// The most entries of `roles` and `lips`; as in `bpf/maps.h`.
 const MOST_ROLES: usize = 16_384;
@@ -178,6 +183,12 @@ impl Maps {
         Ok(pairs?.into_iter().filter_map(|(key, v)| Some((Change::from_bytes(key)?, v))).collect())
     }
 
+    /// The interfaces that have our programs.
+    pub fn interfaces(&self) -> anyhow::Result<BTreeSet<u32>> {
+        let index = |change| if let Change::Interface(index) = change { Some(index) } else { None };
+        Ok(self.changes()?.into_keys().filter_map(index).collect())
+    }
+
     /// Remembers a change. Whoever makes one says so first: it may not survive to say it afterwards.
     pub fn remember(&mut self, change: Change, value: u32) -> anyhow::Result<()> {
         Ok(self.changes.insert(change.bytes(), value, 0)?)
@@ -187,6 +198,95 @@ impl Maps {
     pub fn forget(&mut self, change: Change) -> anyhow::Result<()> {
         Ok(self.changes.remove(&change.bytes())?)
     }
+}
+
+/// The maps that only the daemon opens. Pins of an earlier release lack them until [`crate::programs::Programs::load`]
+/// has run, and `status` and `uninstall` must work with those pins too.
+pub struct DaemonMaps {
+    idle_roles: HashMap<MapData, [u8; 20], u32>,
+    mss_limits: HashMap<MapData, [u8; 20], u32>,
+    netns_cookie: Array<MapData, u64>,
+}
+
+impl DaemonMaps {
+    /// Opens the pinned maps.
+    pub fn open(pins: &Path) -> anyhow::Result<DaemonMaps> {
+        Ok(DaemonMaps {
+            idle_roles: open(pins, "idle_roles")?,
+            mss_limits: open(pins, "mss_limits")?,
+            netns_cookie: open(pins, "netns_cookie")?,
+        })
+    }
+
+    /// Sets the network namespace whose UDP servers reply from VIPs; none: the initial one.
+    pub fn set_netns(&mut self, cookie: Option<u64>) -> anyhow::Result<()> {
+        Ok(self.netns_cookie.set(0, cookie.unwrap_or(0), 0)?)
+    }
+
+    /// The roles that no packet has needed since [`DaemonMaps::watch_roles`].
+    pub fn idle_roles(&self) -> anyhow::Result<BTreeSet<(IpAddr, u32)>> {
+        Ok(entries(&self.idle_roles)?.into_keys().collect())
+    }
+
+    /// Marks these roles as idle. The next packet that needs one removes its mark.
+    pub fn watch_roles(
+        &mut self,
+        roles: &BTreeSet<(IpAddr, u32)>,
+        idle: &BTreeSet<(IpAddr, u32)>,
+    ) -> anyhow::Result<()> {
+        // Only what was read as in use is marked again, so a packet that has arrived since is not overlooked.
+        for role in roles.difference(idle) {
+            self.idle_roles.insert(pair_key(*role), 1, 0)?;
+        }
+        for role in idle.difference(roles) {
+            match self.idle_roles.remove(&pair_key(*role)) {
+                Err(MapError::SyscallError(e))
+                    if e.io_error.kind() == std::io::ErrorKind::NotFound => {}
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+
+    /// The MSS limit of each listener that has one.
+    pub fn mss_limits(&self) -> anyhow::Result<BTreeMap<SocketAddr, u16>> {
+        let limit = |((vip, port), mss): ((IpAddr, u32), u32)| {
+            (SocketAddr::new(vip, port as u16), mss as u16)
+        };
+        Ok(entries(&self.mss_limits)?.into_iter().map(limit).collect())
+    }
+
+    /// Replaces the MSS limits.
+    pub fn set_mss_limits(&mut self, wanted: &BTreeMap<SocketAddr, u16>) -> anyhow::Result<()> {
+        let there = self.mss_limits()?;
+        fits(wanted.len(), MOST_ROLES, "listeners with `mss`")?;
+        let key = |listener: &SocketAddr| pair_key((listener.ip(), listener.port().into()));
+        for listener in there.keys().filter(|listener| !wanted.contains_key(listener)) {
+            self.mss_limits.remove(&key(listener))?;
+        }
+        for (listener, mss) in
+            wanted.iter().filter(|(listener, mss)| there.get(listener) != Some(mss))
+        {
+            self.mss_limits.insert(key(listener), u32::from(*mss), 0)?;
+        }
+        Ok(())
+    }
+}
+
+/// `struct vip_role` or `struct listener`: an address and a number.
+fn pair_key((address, number): (IpAddr, u32)) -> [u8; 20] {
+    let mut key = [0; 20];
+    key[..16].copy_from_slice(&Addr::from(address).0);
+    key[16..].copy_from_slice(&number.to_ne_bytes());
+    key
+}
+
+fn entries(map: &HashMap<MapData, [u8; 20], u32>) -> anyhow::Result<BTreeMap<(IpAddr, u32), u32>> {
+    let entry = |(key, value): ([u8; 20], u32)| {
+        let address = Addr(std::array::from_fn(|i| key[i])).to_ip();
+        ((address, u32::from_ne_bytes(std::array::from_fn(|i| key[16 + i]))), value)
+    };
+    Ok(map.iter().map(|pair| pair.map(entry)).collect::<Result<_, _>>()?)
 }
 
 fn fits(wanted: usize, most: usize, what: &str) -> anyhow::Result<()> {

@@ -12,9 +12,9 @@ use aya::programs::tc::{self, NlOptions, SchedClassifierLink, TcAttachOptions, T
 use aya::programs::{Program, ProgramError, SchedClassifier, TcAttachType};
 use aya::{Ebpf, EbpfLoader};
 
-use crate::machine::Direction;
+use crate::machine::{Direction, Link};
 use crate::maps::{Change, Maps, folder};
-use crate::sys;
+use crate::{sys, tcx};
 
 /// The compiled `bpf/backend.bpf.c`.
 static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/backend.bpf.o"));
@@ -156,7 +156,23 @@ impl Programs {
         Ok(())
     }
 
-    /// Attaches the program of a direction to an interface, or replaces an older one there.
+    /// Attaches the program of a direction with tcx, before all others, or replaces an older one there.
+    pub fn attach_with_tcx(
+        &mut self,
+        pins: &Path,
+        link: &Link,
+        direction: Direction,
+        maps: &mut Maps,
+    ) -> anyhow::Result<()> {
+        let name = filter(direction).0;
+        let program = self.program(name)?.fd()?.as_fd();
+        maps.remember(Change::Interface(link.index), 1)?;
+        tcx::attach(pins, program, link.index, direction).with_context(|| {
+            format!("cannot attach the BPF program `{name}` to `{}` with tcx", link.name)
+        })
+    }
+
+    /// Attaches the program of a direction as a tc filter, or replaces an older one there.
     pub fn attach_to_interface(
         &mut self,
         interface: &str,
@@ -173,7 +189,6 @@ impl Programs {
             Err(TcError::NetlinkError(e)) if e.raw_os_error() == Some(libc::EEXIST) => {}
             Err(error) => bail!("cannot add clsact to `{interface}`: {}", chain(&error)),
         }
-        // Filters and not links: Linux has links here since 6.6 only.
         if let Ok(link) = program.attach_to_link(our_filter(interface, attach_type)?) {
             keep(program, link)?;
             return Ok(());

@@ -19,7 +19,6 @@ use crate::config::{Config, Source};
 use crate::counters::exposition;
 use crate::maps::Maps;
 use crate::source::fetch;
-use crate::wanted::Wanted;
 
 /// What Prometheus hears besides the programs' counters.
 #[derive(Default)]
@@ -51,7 +50,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         }
     };
     let (source, refresh, pins) = (config.source.clone(), config.refresh, config.pins.clone());
-    let mut agent = Agent::start(config, first.as_ref().map(Wanted::from).as_ref()).await?;
+    let mut agent = Agent::start(config, first.as_ref()).await?;
     if let Some(facts) = &first {
         note(&health, begun, facts.revision);
     }
@@ -72,7 +71,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
             () = tokio::time::sleep(refresh) => {}
         }
         let result = match fetch(&source).await {
-            Ok(facts) => agent.apply(&Wanted::from(&facts)).await.map(|()| facts.revision),
+            Ok(facts) => agent.update(&facts).await.map(|()| facts.revision),
             Err(error) => Err(error),
         };
         match result {

@@ -11,8 +11,9 @@ use serde::Serialize;
 use crate::config::{Config, Tunnel};
 use crate::counters::FAMILIES;
 use crate::machine::{Direction, Machine, SETTINGS};
-use crate::maps::{Change, IS_DIRECTOR, IS_VIP, Maps};
+use crate::maps::{Change, IS_DIRECTOR, IS_RETIRING, IS_VIP, Maps};
 use crate::programs::attached;
+use crate::tcx;
 
 /// What `--json` prints.
 #[derive(Serialize, Debug)]
@@ -29,6 +30,8 @@ struct Status {
     lips: Vec<Prefix>,
     directors: Vec<IpAddr>,
     vips: Vec<IpAddr>,
+    /// VIPs that are kept, or accepted from tunnels, only for their remaining sessions.
+    retiring_vips: Vec<IpAddr>,
     /// VIPs that were put on `lo`.
     held_vips: Vec<IpAddr>,
     /// Kernel settings that were changed, with their old values.
@@ -58,6 +61,7 @@ async fn look(config: &Config) -> anyhow::Result<Status> {
         lips: maps.lips()?.into_iter().collect(),
         directors: that_are(IS_DIRECTOR),
         vips: that_are(IS_VIP),
+        retiring_vips: that_are(IS_RETIRING),
         held_vips: Vec::new(),
         changed_settings: BTreeMap::new(),
         counters: BTreeMap::new(),
@@ -74,7 +78,9 @@ async fn look(config: &Config) -> anyhow::Result<Status> {
                 let Some(link) = links.iter().find(|link| link.index == index) else { continue };
                 let directions = status.interfaces.entry(link.name.clone()).or_default();
                 for (direction, name) in [(Direction::In, "in"), (Direction::Out, "out")] {
-                    if machine.filters(index, direction).await?.ours {
+                    if tcx::is_attached(&config.pins, index, direction)?
+                        || machine.filters(index, direction).await?.ours
+                    {
                         directions.push(name);
                     }
                 }
@@ -129,6 +135,9 @@ pub async fn status(config: &Config, json: bool) -> anyhow::Result<()> {
     writeln!(text, "LIPs        {}", list(&status.lips))?;
     writeln!(text, "directors   {}", list(&status.directors))?;
     writeln!(text, "VIPs        {}", list(&status.vips))?;
+    if !status.retiring_vips.is_empty() {
+        writeln!(text, "retiring    {} (kept until idle)", list(&status.retiring_vips))?;
+    }
     text.push('\n');
     let maps = Maps::open(&config.pins)?;
     for (counter, _, meaning) in FAMILIES.iter().flat_map(|family| family.counters) {

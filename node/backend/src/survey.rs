@@ -1,16 +1,17 @@
 //! Looks at this machine, for [`crate::judge`].
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use caps::{CapSet, Capability};
 
 use crate::config::{Config, Interfaces};
 use crate::judge::{Survey, Way};
-use crate::machine::{Link, Machine, SETTINGS, setting};
+use crate::machine::{Direction, Link, Machine, SETTINGS, setting};
 use crate::maps::{IS_DIRECTOR, IS_VIP};
-use crate::sys;
 use crate::wanted::Wanted;
+use crate::{sys, tcx};
 
 const NEEDED: [Capability; 3] =
     [Capability::CAP_BPF, Capability::CAP_NET_ADMIN, Capability::CAP_PERFMON];
@@ -36,6 +37,11 @@ fn is_unified(path: &Path) -> bool {
     path.join("cgroup.controllers").exists()
 }
 
+/// The addresses under which this machine can be a backend.
+pub async fn own_addresses(config: &Config, machine: &Machine) -> anyhow::Result<BTreeSet<IpAddr>> {
+    Ok(machine.addresses().await?.into_keys().chain(config.addresses.iter().copied()).collect())
+}
+
 /// Looks at everything that is judged.
 pub async fn survey(config: &Config, wanted: &Wanted, machine: &Machine) -> anyhow::Result<Survey> {
     let links = machine.links().await?;
@@ -47,7 +53,10 @@ pub async fn survey(config: &Config, wanted: &Wanted, machine: &Machine) -> anyh
     let mut absent = Vec::new();
     let chosen: Vec<&Link> = match &config.interfaces {
         Interfaces::Auto => {
-            let all: BTreeSet<u32> = arrive.union(&leave).copied().collect();
+            let mut all: BTreeSet<u32> = arrive.union(&leave).copied().collect();
+            all.extend(&wanted.kept_interfaces);
+            let addresses = machine.addresses().await?;
+            all.extend(wanted.direct_addresses.iter().filter_map(|address| addresses.get(address)));
             let wired = links.iter().filter(|link| link.ethernet);
             wired.filter(|link| all.contains(&link.index)).collect()
         }
@@ -58,13 +67,25 @@ pub async fn survey(config: &Config, wanted: &Wanted, machine: &Machine) -> anyh
         }
     };
     let held = machine.held().await?;
+    let tcx = config.tcx && tcx::is_supported();
+    let ingress_qdiscs = if tcx { BTreeSet::new() } else { machine.ingress_qdiscs().await? };
+    let mut ways = Vec::new();
+    for link in chosen {
+        let mut way = way(link, arrive.contains(&link.index), leave.contains(&link.index))?;
+        way.ingress_qdisc = ingress_qdiscs.contains(&link.index);
+        for direction in [Direction::In, Direction::Out] {
+            if wanted.needs_program(config, direction) && !way.ingress_qdisc {
+                let earlier = earlier_programs(config, machine, link, direction, tcx).await?;
+                way.earlier.extend(earlier.into_iter().map(|program| (direction, program)));
+            }
+        }
+        ways.push(way);
+    }
     Ok(Survey {
         capabilities: missing_capabilities(),
         cgroup: cgroup(config).is_some(),
-        ways: chosen
-            .into_iter()
-            .map(|link| way(link, arrive.contains(&link.index), leave.contains(&link.index)))
-            .collect::<Result<_, _>>()?,
+        tcx,
+        ways,
         absent,
         not_held: wanted
             .that_are(IS_VIP)
@@ -72,6 +93,31 @@ pub async fn survey(config: &Config, wanted: &Wanted, machine: &Machine) -> anyh
             .map(|vip| vip.to_string())
             .collect(),
     })
+}
+
+/// Describes the programs that run before ours, or would once ours is attached.
+async fn earlier_programs(
+    config: &Config,
+    machine: &Machine,
+    link: &Link,
+    direction: Direction,
+    use_tcx: bool,
+) -> anyhow::Result<Vec<String>> {
+    let mut ids = tcx::programs(link.index, direction)?;
+    if let Some(ours) = tcx::position(&config.pins, link.index, direction)? {
+        ids.truncate(ours);
+        return Ok(tcx::describe(&link.name, direction, &ids));
+    }
+    let filters = machine.filters(link.index, direction).await?;
+    // `run` will attach before all others. A filter of an earlier release counts until then.
+    if use_tcx && !filters.ours {
+        return Ok(Vec::new());
+    }
+    let mut found = tcx::describe(&link.name, direction, &ids);
+    found.extend(
+        filters.earlier.iter().map(|priority| format!("a tc filter with priority {priority}")),
+    );
+    Ok(found)
 }
 
 fn missing_capabilities() -> Vec<String> {
@@ -97,5 +143,6 @@ fn way(link: &Link, from_directors: bool, to_clients: bool) -> anyhow::Result<Wa
         features: sys::features(&link.name).unwrap_or_default(),
         from_directors,
         to_clients,
+        ..Way::default()
     })
 }

@@ -1,4 +1,4 @@
-//! System calls that no library here makes: links of cgroup programs, and a card's features.
+//! System calls that no library here makes: BPF links, a network namespace's cookie, and a card's features.
 
 use std::ffi::CString;
 use std::io;
@@ -9,8 +9,14 @@ use std::path::Path;
 const OBJECT_PIN: libc::c_int = 6;
 const OBJECT_GET: libc::c_int = 7;
 const OBJECT_INFO: libc::c_int = 15;
+const PROGRAM_QUERY: libc::c_int = 16;
 const LINK_CREATE: libc::c_int = 28;
 const LINK_UPDATE: libc::c_int = 29;
+const LINK_DETACH: libc::c_int = 34;
+/// `BPF_F_BEFORE`. Without a reference to another program, the new one runs first.
+const BEFORE: u32 = 1 << 3;
+/// The kernel's limit for one tcx hook.
+const MAX_TCX_PROGRAMS: usize = 64;
 
 /// `bpf_attr` for pinning and getting.
 #[repr(C)]
@@ -28,7 +34,22 @@ struct InfoRequest {
     info: u64,
 }
 
-/// `bpf_link_info` of a link to a cgroup.
+/// `bpf_attr` for listing attached programs. The kernel writes `attach_flags`, `count` and `revision`.
+#[repr(C)]
+#[derive(Default)]
+struct Query {
+    interface: u32,
+    attach_type: u32,
+    query_flags: u32,
+    attach_flags: u32,
+    programs: u64,
+    count: u32,
+    padding: u32,
+    unused_lists: [u64; 3],
+    revision: u64,
+}
+
+/// `bpf_link_info` of a link to a cgroup. All kinds of link share the first three fields.
 #[repr(C)]
 #[derive(Default)]
 struct LinkInfo {
@@ -78,8 +99,47 @@ pub fn update_link(link: BorrowedFd<'_>, program: BorrowedFd<'_>) -> io::Result<
     bpf(LINK_UPDATE, &[number(link), number(program), 0, 0]).map(drop)
 }
 
+/// Attaches a program to a tcx hook of an interface, before all others there.
+pub fn link_first(
+    program: BorrowedFd<'_>,
+    interface: u32,
+    attach_type: u32,
+) -> io::Result<OwnedFd> {
+    bpf(LINK_CREATE, &[number(program), interface, attach_type, BEFORE]).map(owned)
+}
+
+/// Detaches a link's program now. Removing the pin alone does so only after a delay.
+pub fn detach_link(link: BorrowedFd<'_>) -> io::Result<()> {
+    bpf(LINK_DETACH, &number(link)).map(drop)
+}
+
+/// The IDs of the programs at a tcx hook, in the order in which they run. Aya's query also opens each program, which
+/// needs `CAP_SYS_ADMIN`.
+pub fn tcx_programs(interface: u32, attach_type: u32) -> io::Result<Vec<u32>> {
+    let mut ids = vec![0u32; MAX_TCX_PROGRAMS];
+    let (programs, count) = (ids.as_mut_ptr() as u64, ids.len() as u32);
+    let mut query = Query { interface, attach_type, programs, count, ..Query::default() };
+    // SAFETY: the kernel writes only to `query` and to at most `count` elements of `ids`; both outlive the call.
+    let result =
+        unsafe { libc::syscall(libc::SYS_bpf, PROGRAM_QUERY, &raw mut query, size_of::<Query>()) };
+    if result < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    ids.truncate(query.count as usize);
+    Ok(ids)
+}
+
 /// The cgroup's number that a link belongs to: its inode. 0: it is gone.
 pub fn cgroup_of(link: BorrowedFd<'_>) -> io::Result<u64> {
+    Ok(link_info(link)?.cgroup)
+}
+
+/// The ID of a link's program.
+pub fn program_of(link: BorrowedFd<'_>) -> io::Result<u32> {
+    Ok(link_info(link)?.program)
+}
+
+fn link_info(link: BorrowedFd<'_>) -> io::Result<LinkInfo> {
     let mut info = LinkInfo::default();
     let request = InfoRequest {
         fd: number(link),
@@ -87,7 +147,7 @@ pub fn cgroup_of(link: BorrowedFd<'_>) -> io::Result<u64> {
         info: std::ptr::from_mut(&mut info) as u64,
     };
     bpf(OBJECT_INFO, &request)?;
-    Ok(info.cgroup)
+    Ok(info)
 }
 
 /// Keeps an object under a name in bpffs.
@@ -101,6 +161,28 @@ pub fn pin(object: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
 pub fn pinned(path: &Path) -> io::Result<OwnedFd> {
     let path = c_path(path)?;
     bpf(OBJECT_GET, &Pin { path: path.as_ptr() as u64, fd: 0, flags: 0 }).map(owned)
+}
+
+/// The cookie of this process's network namespace; none before Linux 5.14.
+pub fn netns_cookie() -> io::Result<Option<u64>> {
+    const SO_NETNS_COOKIE: libc::c_int = 71;
+    let socket = std::os::unix::net::UnixDatagram::unbound()?;
+    let (mut cookie, mut length) = (0u64, size_of::<u64>() as libc::socklen_t);
+    // SAFETY: the kernel writes at most `length` bytes to `cookie`, which outlives the call.
+    let result = unsafe {
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_SOCKET,
+            SO_NETNS_COOKIE,
+            (&raw mut cookie).cast(),
+            &raw mut length,
+        )
+    };
+    if result == 0 {
+        return Ok(Some(cookie));
+    }
+    let error = io::Error::last_os_error();
+    if error.raw_os_error() == Some(libc::ENOPROTOOPT) { Ok(None) } else { Err(error) }
 }
 
 const SIOCETHTOOL: libc::c_ulong = 0x8946;

@@ -16,7 +16,7 @@ pub async fn uninstall(pins: &Path) -> anyhow::Result<()> {
         // Who died while making them has changed nothing yet.
         if let Ok(mut maps) = Maps::open(pins) {
             let machine = Machine::open()?;
-            leave_interfaces(&machine, &mut maps, |_| true).await?;
+            leave_interfaces(pins, &machine, &mut maps, |_| true).await?;
             release_vips(&machine, &mut maps, |_| true).await?;
             restore_settings(&mut maps)?;
         }

@@ -1,13 +1,24 @@
 //! What the cluster's facts mean for this machine. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
+use anyhow::{Context, ensure};
 use holdfast_schema::facts::BackendFacts;
+use holdfast_schema::flow::Protocol;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;
 
-use crate::maps::{IS_DIRECTOR, IS_TUNNELLED, IS_VIP};
+use crate::config::Config;
+use crate::machine::Direction;
+use crate::maps::{IS_DIRECTOR, IS_RETIRING, IS_TUNNELLED, IS_VIP};
+
+/// As in `bpf/tunnels.h`.
+pub const GUE_PORT: u16 = 6080;
+
+/// The smallest `mss` that a listener can have.
+const MIN_MSS: u16 = 536;
 
 /// The bytes of an outer IPv4 header, and of an IPv6 one.
 const OUTER: [u32; 2] = [20, 40];
@@ -19,28 +30,85 @@ pub struct Wanted {
     pub roles: BTreeMap<IpAddr, u32>,
     /// Where LIPs are taken from.
     pub lips: BTreeSet<Prefix>,
+    /// The `mss` of the direct TCP listeners that this machine serves.
+    pub mss_limits: BTreeMap<SocketAddr, u16>,
+    /// The longest idle timeout at each VIP of the cluster, whoever serves it.
+    pub idle_timeouts: BTreeMap<IpAddr, Duration>,
+    /// This machine's addresses in the groups of direct listeners.
+    pub direct_addresses: BTreeSet<IpAddr>,
+    /// Interfaces that keep their programs, because the facts no longer name the address that packets arrive at.
+    pub kept_interfaces: BTreeSet<u32>,
+    /// A full-NAT UDP listener whose backend is the GUE port of this machine.
+    pub gue_conflict: Option<SocketAddr>,
+    /// The cluster has direct listeners, but this machine is a backend of no listener at all.
+    pub unlisted: bool,
 }
 
-impl From<&BackendFacts> for Wanted {
-    fn from(facts: &BackendFacts) -> Wanted {
-        let mut roles: BTreeMap<IpAddr, u32> = BTreeMap::new();
-        for director in &facts.directors {
-            *roles.entry(*director).or_default() |= IS_DIRECTOR;
-        }
+impl Wanted {
+    /// Selects what concerns the machine with the addresses `own`.
+    pub fn new(facts: &BackendFacts, own: &BTreeSet<IpAddr>) -> anyhow::Result<Wanted> {
+        let mut wanted = Wanted {
+            roles: facts.directors.iter().map(|director| (*director, IS_DIRECTOR)).collect(),
+            lips: facts.lips.iter().copied().collect(),
+            unlisted: facts.vips.iter().any(|vip| vip.mode.is_direct()),
+            ..Wanted::default()
+        };
         for vip in &facts.vips {
-            let is = match vip.mode {
+            let listener = SocketAddr::new(vip.address, vip.port);
+            ensure!(
+                vip.mss.is_none_or(|mss| mss >= MIN_MSS),
+                "the facts give {listener} an `mss` below {MIN_MSS}"
+            );
+            if let Some(ms) = vip.idle_timeout_ms {
+                let longest = wanted.idle_timeouts.entry(vip.address).or_default();
+                *longest = Duration::from_millis(ms.into()).max(*longest);
+            }
+            let mut local = Vec::new();
+            if let Some(group) = &vip.group {
+                let backends = facts.groups.get(group).with_context(|| {
+                    format!("the facts give {listener} the group {group:?}, which `groups` lacks")
+                })?;
+                local
+                    .extend(backends.iter().copied().filter(|backend| own.contains(&backend.ip())));
+                if local.is_empty() {
+                    continue;
+                }
+            }
+            wanted.unlisted = false;
+            let role = match vip.mode {
+                ForwardingMode::FullNat if vip.protocol == Protocol::Udp => {
+                    if local.iter().any(|backend| backend.port() == GUE_PORT) {
+                        wanted.gue_conflict = Some(listener);
+                    }
+                    continue;
+                }
                 // Backends see their own address there, and answer through a director.
                 ForwardingMode::FullNat | ForwardingMode::Dnat => continue,
                 ForwardingMode::DsrL2 => IS_VIP,
                 ForwardingMode::DsrTunnel => IS_VIP | IS_TUNNELLED,
             };
-            *roles.entry(vip.address).or_default() |= is;
+            *wanted.roles.entry(vip.address).or_default() |= role;
+            wanted.direct_addresses.extend(local.iter().map(SocketAddr::ip));
+            if let (Protocol::Tcp, Some(mss)) = (vip.protocol, vip.mss) {
+                wanted.mss_limits.insert(listener, mss);
+            }
         }
-        Wanted { roles, lips: facts.lips.iter().copied().collect() }
+        Ok(wanted)
     }
-}
 
-impl Wanted {
+    /// Whether packets of this direction have to pass a program.
+    pub fn needs_program(&self, config: &Config, direction: Direction) -> bool {
+        match direction {
+            Direction::In => {
+                let unpacks = !config.tunnels.is_empty() && self.has(IS_TUNNELLED);
+                unpacks || (config.udp_answers && self.has(IS_VIP)) || self.has(IS_RETIRING)
+            }
+            Direction::Out => {
+                (config.clamp_mss && self.has(IS_TUNNELLED)) || !self.mss_limits.is_empty()
+            }
+        }
+    }
+
     /// Addresses that are one of these.
     pub fn that_are(&self, role: u32) -> impl Iterator<Item = IpAddr> {
         self.roles.iter().filter(move |(_, is)| **is & role != 0).map(|(address, _)| *address)
@@ -62,18 +130,54 @@ impl Wanted {
 #[cfg(test)]
 mod tests {
     use holdfast_schema::facts::VipFacts;
-    use holdfast_schema::flow::Protocol;
 
     use super::*;
 
-    #[test]
-    fn only_what_is_answered_directly_is_a_vip_here() {
-        let vip = |last: u8, mode| VipFacts {
-            address: [203, 0, 113, last].into(),
+    fn vip(last: u8, mode: ForwardingMode) -> VipFacts {
+        let address = [203, 0, 113, last].into();
+        VipFacts {
+            address,
             protocol: Protocol::Tcp,
             port: 80,
             mode,
+            group: None,
+            mss: None,
+            idle_timeout_ms: None,
+        }
+    }
+
+    #[test]
+    fn machine_serves_only_vips_of_its_groups() {
+        let listener = |last, mode, group: &str| VipFacts {
+            group: Some(group.to_owned()),
+            mss: Some(1200),
+            ..vip(last, mode)
         };
+        let group = |name: &str, backend: &str| (name.to_owned(), vec![backend.parse().unwrap()]);
+        let mut facts = BackendFacts {
+            vips: vec![
+                listener(1, ForwardingMode::FullNat, "web"),
+                listener(2, ForwardingMode::DsrTunnel, "db"),
+            ],
+            groups: [group("web", "10.0.0.1:80"), group("db", "10.0.0.2:80")].into(),
+            ..BackendFacts::default()
+        };
+        let of =
+            |facts: &BackendFacts, last: u8| Wanted::new(facts, &[[10, 0, 0, last].into()].into());
+        let [web, db, other] = [1, 2, 3].map(|last| of(&facts, last).unwrap());
+        assert!(web.roles.is_empty() && web.mss_limits.is_empty() && !web.unlisted);
+        assert_eq!(db.roles, [([203, 0, 113, 2].into(), IS_VIP | IS_TUNNELLED)].into());
+        assert_eq!(db.mss_limits, [("203.0.113.2:80".parse().unwrap(), 1200)].into());
+        assert!(other.roles.is_empty() && other.unlisted);
+
+        facts.groups.remove("db");
+        assert!(of(&facts, 1).unwrap_err().to_string().contains("\"db\", which `groups` lacks"));
+        facts.vips[0].mss = Some(0);
+        assert!(of(&facts, 1).unwrap_err().to_string().contains("`mss` below 536"));
+    }
+
+    #[test]
+    fn only_what_is_answered_directly_is_a_vip_here() {
         let mut facts = BackendFacts {
             directors: vec!["10.0.0.1".parse().unwrap()],
             vips: vec![
@@ -84,11 +188,11 @@ mod tests {
             ],
             ..BackendFacts::default()
         };
-        let wanted = Wanted::from(&facts);
+        let wanted = Wanted::new(&facts, &BTreeSet::new()).unwrap();
         let roles: Vec<u32> = wanted.roles.values().copied().collect();
         assert_eq!(roles, [IS_DIRECTOR, IS_VIP, IS_VIP | IS_TUNNELLED]);
         assert_eq!(wanted.overhead(8), 28);
         facts.directors.push("2001:db8::1".parse().unwrap());
-        assert_eq!(Wanted::from(&facts).overhead(8), 48);
+        assert_eq!(Wanted::new(&facts, &BTreeSet::new()).unwrap().overhead(8), 48);
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! Versioned by the names of its fields: who does not know one passes over it, and what is absent is empty.
 
-use std::net::IpAddr;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +27,9 @@ pub struct BackendFacts {
     /// What clients connect to.
     #[serde(default)]
     pub vips: Vec<VipFacts>,
+    /// The backends of each group that a listener names.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub groups: BTreeMap<String, Vec<SocketAddr>>,
 }
 
 /// One listener, as its backends see it.
@@ -40,6 +44,16 @@ pub struct VipFacts {
     pub port: u16,
     /// How its packets reach the backends.
     pub mode: ForwardingMode,
+    /// Its key in [`BackendFacts::groups`]. Without one, every backend serves the listener.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
+    /// The listener's `mss`. With direct server return only the backend can apply it to the SYN-ACK.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mss: Option<u16>,
+    /// The listener's idle timeout. A backend that no longer serves the VIP directly keeps it until it has been idle
+    /// for this long, because sessions keep the mode and the backend that they began with.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub idle_timeout_ms: Option<u32>,
 }
 
 #[cfg(test)]

@@ -3,15 +3,12 @@
 use std::io::{Read, Write};
 
 use crate::support::client::Connection;
+use crate::support::plain;
 use crate::support::server::IPV4_PORT;
 use crate::support::world::{BACKEND4, DIRECTOR4, VIP4, VIP6, World, wait_for};
 use serde_json::json;
 
 const TOA: [u8; 8] = [254, 8, 0x30, 0x3a, 198, 51, 100, 7];
-
-fn plain(packet: Vec<u8>) -> Vec<u8> {
-    packet
-}
 
 #[test]
 fn a_restart_costs_no_client_and_uninstalling_leaves_nothing() {

@@ -11,28 +11,14 @@ use crate::support::client::{Answer, Connection, Port};
 use crate::support::server::{DUAL_PORT, IPV4_PORT};
 use crate::support::tunnel::{KINDS, Kind, datagram, header, wrap};
 use crate::support::world::{
-    BACKEND4, BACKEND6, DIRECTOR4, DIRECTOR6, VIP4, VIP6, World, wait_for,
+    BACKEND4, BACKEND6, CLIENT4, CLIENT6, DIRECTOR4, DIRECTOR6, VIP4, VIP6, World, wait_for,
 };
+use crate::support::{at, ip, ipip, plain};
 
-const CLIENT4: &str = "198.51.100.7";
-const CLIENT6: &str = "2001:db8::77";
 /// Port 12346, client as above.
 const TOA4: [u8; 8] = [254, 8, 0x30, 0x3a, 198, 51, 100, 7];
 const TOA6: [u8; 20] =
     [254, 20, 0x30, 0x3a, 0x20, 0x01, 0x0d, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x77];
-
-fn ip(text: &str) -> IpAddr {
-    text.parse().unwrap()
-}
-
-fn at(address: &str, port: u16) -> SocketAddr {
-    (ip(address), port).into()
-}
-
-/// Full NAT: packets go as they are.
-fn plain(packet: Vec<u8>) -> Vec<u8> {
-    packet
-}
 
 /// What a server sees of a connection that a LIP (or somebody else) opens.
 fn seen(port: &mut Port, from: SocketAddr, to: SocketAddr, options: &[u8]) -> String {
@@ -120,6 +106,36 @@ fn nobody_but_a_lip_is_believed() {
     }
 }
 
+#[test]
+fn toa_counts_only_in_a_full_nat_handshake() {
+    let mut world = World::new();
+    world.start();
+    world.serve();
+    let mut port = world.port();
+    // With direct server return the client writes the source address, which may be a LIP.
+    for (lip, vip) in [("10.50.0.1", VIP4), ("fd50::1", VIP6)] {
+        let mut connection =
+            Connection::open(&mut port, &ipip, at(lip, 3100), at(vip, DUAL_PORT), &TOA4);
+        let text = connection.ask(&mut port, &ipip);
+        assert!(text.contains(&format!("{lip}]:3100;peer=")), "{text}");
+    }
+    assert_eq!(world.counter("connections.refused"), 2);
+
+    // Neither a second option nor a later segment changes the peer.
+    let forged = [254, 8, 0, 99, 192, 0, 2, 99];
+    let both = [TOA4, forged].concat();
+    for (source_port, options, peer) in
+        [(3101, &both[..], "198.51.100.7:12346"), (3102, &[], "10.50.0.1:3102")]
+    {
+        let (from, to) = (at("10.50.0.1", source_port), at(BACKEND4, IPV4_PORT));
+        let mut connection = Connection::open(&mut port, &plain, from, to, options);
+        connection.acknowledge(&mut port, &plain);
+        connection.set_options(&forged);
+        let text = connection.ask(&mut port, &plain);
+        assert!(text.starts_with(&format!("accept={peer};peer={peer};")), "{text}");
+    }
+}
+
 /// The tunnel's ends and what is inside, by family.
 fn families() -> [(IpAddr, IpAddr, &'static str, &'static str); 4] {
     let (outer4, outer6) = ((ip(DIRECTOR4), ip(BACKEND4)), (ip(DIRECTOR6), ip(BACKEND6)));
@@ -192,7 +208,13 @@ fn only_directors_packets_for_vips_are_unpacked() {
         packet[10..12].copy_from_slice(&sum.to_be_bytes());
         packet
     };
+    let mapped = |address: &str| ip(&format!("::ffff:{address}"));
+    let inner6 = |from, to| datagram((from, 5000), (to, DUAL_PORT), b"?");
     for (packet, reason) in [
+        (wrap(Kind::Gre, mapped("10.50.0.1"), ip(BACKEND6), 0, &inner(VIP4)), "not_director"),
+        (wrap(Kind::Gue1, mapped(DIRECTOR4), ip(BACKEND6), 0, &inner(VIP4)), "not_director"),
+        (wrap(Kind::Gre, director, backend, 0, &inner6(mapped(CLIENT4), ip(VIP6))), "malformed"),
+        (wrap(Kind::Gre, director, backend, 0, &inner6(ip(CLIENT6), mapped(VIP4))), "malformed"),
         (wrap(Kind::Gre, ip("10.2.0.9"), backend, 0, &inner(VIP4)), "not_director"),
         (wrap(Kind::Gre, director, backend, 0, &inner("203.0.113.11")), "not_vip"),
         (wrap(Kind::Gre, director, backend, 0, &inner(BACKEND4)), "not_vip"),

@@ -163,6 +163,11 @@ impl Connection {
         })
     }
 
+    /// Sets the options of the next segment.
+    pub fn set_options(&mut self, options: &[u8]) {
+        self.opening = options.to_vec();
+    }
+
     /// Completes the handshake without data.
     pub fn acknowledge(&mut self, port: &mut Port, wrap: Wrap) {
         let options = std::mem::take(&mut self.opening);

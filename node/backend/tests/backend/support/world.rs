@@ -16,8 +16,11 @@ pub const BACKEND4: &str = "10.2.0.2";
 pub const BACKEND6: &str = "fd02::2";
 pub const DIRECTOR4: &str = "10.2.0.1";
 pub const DIRECTOR6: &str = "fd02::1";
+pub const CLIENT4: &str = "198.51.100.7";
+pub const CLIENT6: &str = "2001:db8::77";
 pub const VIP4: &str = "203.0.113.10";
 pub const VIP6: &str = "2001:db8:1::10";
+const CONTAINER4: &str = "172.17.0.2";
 /// Everything that takes longer has failed.
 pub const PATIENCE: Duration = Duration::from_secs(10);
 
@@ -27,6 +30,8 @@ pub struct World {
     name: String,
     cgroup: PathBuf,
     folder: tempfile::TempDir,
+    /// The folder of the pins. Another name makes another, independent installation.
+    pub installation: &'static str,
     agent: Option<Child>,
     servers: Vec<Child>,
 }
@@ -70,6 +75,7 @@ impl World {
             cgroup: Path::new(unified).join(&name),
             name,
             folder: tempfile::tempdir().unwrap(),
+            installation: "agent",
             agent: None,
             servers: Vec::new(),
         };
@@ -97,7 +103,7 @@ impl World {
     }
 
     pub fn pins(&self) -> PathBuf {
-        self.folder.path().join("bpf/agent")
+        self.folder.path().join("bpf").join(self.installation)
     }
 
     fn config(&self) -> PathBuf {
@@ -135,9 +141,13 @@ impl World {
 
     /// A command on the backend, in its cgroup. `ip netns exec` would hide the cgroups.
     fn on_backend(&self, program: &Path) -> Command {
+        self.in_namespace("be", program)
+    }
+
+    fn in_namespace(&self, namespace: &str, program: &Path) -> Command {
         let mut command = Command::new("sh");
         let enter = format!(
-            "echo $$ >{}/cgroup.procs; exec nsenter --net=/run/netns/{}-be \"$@\"",
+            "echo $$ >{}/cgroup.procs; exec nsenter --net=/run/netns/{}-{namespace} \"$@\"",
             self.cgroup.display(),
             self.name
         );
@@ -145,9 +155,10 @@ impl World {
         command
     }
 
-    /// The real program with these arguments.
+    /// The real program with these arguments, and with only the capabilities of its systemd unit.
     fn agent(&self, arguments: &[&str]) -> Command {
-        let mut command = self.on_backend(Path::new(PROGRAM));
+        let mut command = self.on_backend(Path::new("setpriv"));
+        command.args(["--bounding-set=-all,+bpf,+net_admin,+perfmon", "--inh-caps=-all", PROGRAM]);
         command.arg("--config").arg(self.config()).args(arguments);
         command
     }
@@ -203,7 +214,36 @@ impl World {
 
     /// Starts this test program once more, as a server on the backend ([`super::server`]).
     pub fn serve(&mut self) {
+        self.serve_in("be");
+    }
+
+    /// Starts the server in a container, and publishes its IPv4 UDP port as Docker does.
+    pub fn serve_in_container(&mut self) {
+        let (n, port) = (&self.name, super::server::IPV4_PORT);
+        run(&format!(
+            "set -e; ip netns add {n}-ct
+            ip link add host0 netns {n}-be type veth peer name eth0 netns {n}-ct
+            ip -n {n}-be address add 172.17.0.1/24 dev host0; ip -n {n}-be link set host0 up
+            ip -n {n}-ct address add {CONTAINER4}/24 dev eth0; ip -n {n}-ct link set eth0 up
+            ip -n {n}-ct route add default via 172.17.0.1"
+        ));
+        self.shell(&format!(
+            "sysctl -qw net.ipv4.ip_forward=1 && nft \"table ip nat {{ chain published {{ \
+             type nat hook prerouting priority dstnat; udp dport {port} dnat to {CONTAINER4}; }}; }}\""
+        ));
+        self.serve_in("ct");
+    }
+
+    /// Runs an ignored test of this program on the backend, below the BPF programs' cgroup.
+    pub fn run_test(&self, name: &str) {
         let mut command = self.on_backend(&std::env::current_exe().unwrap());
+        let output = command.args(["--exact", name, "--ignored"]).output().unwrap();
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(text.contains("1 passed"), "{text}");
+    }
+
+    fn serve_in(&mut self, namespace: &str) {
+        let mut command = self.in_namespace(namespace, &std::env::current_exe().unwrap());
         command.args(["--exact", "support::server::serve", "--ignored", "--nocapture"]);
         let child = command.env(super::server::ASKED, "1").stdout(Stdio::piped()).spawn().unwrap();
         self.servers.push(child);
@@ -247,7 +287,9 @@ impl Drop for World {
             let _ = child.wait();
         }
         let (name, folder) = (&self.name, self.folder.path().display());
-        try_run(&format!("ip netns del {name}-net; ip netns del {name}-be; umount {folder}/bpf"));
+        try_run(&format!(
+            "ip netns del {name}-net; ip netns del {name}-be; ip netns del {name}-ct; umount {folder}/bpf"
+        ));
         // The kernel forgets processes a moment after they have been waited for.
         for _ in 0..200 {
             if fs::remove_dir(&self.cgroup).is_ok() {

@@ -1,0 +1,99 @@
+//! Keeps VIPs for their remaining sessions after a listener has changed its mode or its group. No I/O.
+//!
+//! Directors forward a session in its original mode and to its original backend until it has been idle for the
+//! listener's idle timeout. So a role that no packet has needed for that long has no session left.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Instant;
+
+use crate::maps::{IS_RETIRING, IS_TUNNELLED, IS_VIP};
+use crate::wanted::Wanted;
+
+/// When each retiring role of a VIP was last seen in use. A restart of the daemon restarts these timers.
+#[derive(Default)]
+pub struct Retirement(BTreeMap<(IpAddr, u32), Instant>);
+
+impl Retirement {
+    /// Adds to `wanted` those `current` roles that sessions may still need, and returns them. No packet has needed the
+    /// roles in `idle` since the last call.
+    pub fn retain(
+        &mut self,
+        wanted: &mut Wanted,
+        current: &BTreeMap<IpAddr, u32>,
+        idle: &BTreeSet<(IpAddr, u32)>,
+        now: Instant,
+    ) -> BTreeSet<(IpAddr, u32)> {
+        let earlier = std::mem::take(&mut self.0);
+        for (vip, roles) in current {
+            // Sessions end with their listener, so a VIP without listeners is released at once.
+            let Some(timeout) = wanted.idle_timeouts.get(vip) else { continue };
+            let lost = roles & !wanted.roles.get(vip).copied().unwrap_or(0);
+            for role in [IS_VIP, IS_TUNNELLED].into_iter().filter(|role| lost & role != 0) {
+                let key = (*vip, role);
+                let used =
+                    earlier.get(&key).copied().filter(|_| idle.contains(&key)).unwrap_or(now);
+                if now.duration_since(used) < *timeout {
+                    self.0.insert(key, used);
+                    *wanted.roles.entry(*vip).or_default() |= role | IS_RETIRING;
+                }
+            }
+        }
+        self.0.keys().copied().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+    use std::time::Duration;
+
+    use super::*;
+
+    const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1));
+    const BOTH: u32 = IS_VIP | IS_TUNNELLED;
+
+    /// Runs refreshes for a tunnel VIP whose listener now wants `role` and has a 10 s timeout. Each step has its second
+    /// and the roles that packets have needed since the previous step. Returns the VIP's roles after each step.
+    fn roles_after(role: u32, steps: &[(u64, u32)]) -> Vec<u32> {
+        let (start, mut retirement) = (Instant::now(), Retirement::default());
+        let (mut current, mut idle) = (BTreeMap::from([(VIP, BOTH)]), BTreeSet::new());
+        let step = |(second, used): &(u64, u32)| {
+            let mut wanted = Wanted {
+                idle_timeouts: [(VIP, Duration::from_secs(10))].into(),
+                ..Wanted::default()
+            };
+            wanted.roles.extend((role != 0).then_some((VIP, role)));
+            idle.retain(|(_, role)| role & used == 0);
+            idle = retirement.retain(
+                &mut wanted,
+                &current,
+                &idle,
+                start + Duration::from_secs(*second),
+            );
+            current = wanted.roles;
+            current.get(&VIP).copied().unwrap_or(0)
+        };
+        steps.iter().map(step).collect()
+    }
+
+    #[test]
+    fn vip_is_released_one_timeout_after_last_packet() {
+        let kept = BOTH | IS_RETIRING;
+        let roles = roles_after(0, &[(0, 0), (9, BOTH), (18, 0), (19, 0), (20, BOTH)]);
+        assert_eq!(roles, [kept, kept, kept, 0, 0]);
+    }
+
+    #[test]
+    fn plain_packets_do_not_keep_the_tunnel() {
+        assert_eq!(roles_after(IS_VIP, &[(0, 0), (10, IS_VIP)]), [BOTH | IS_RETIRING, IS_VIP]);
+    }
+
+    #[test]
+    fn vip_without_listener_is_released_at_once() {
+        let (mut wanted, current) = (Wanted::default(), [(VIP, BOTH)].into());
+        let retiring =
+            Retirement::default().retain(&mut wanted, &current, &BTreeSet::new(), Instant::now());
+        assert!(retiring.is_empty() && wanted.roles.is_empty());
+    }
+}

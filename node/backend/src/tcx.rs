@@ -1,0 +1,123 @@
+//! Attaches programs to interfaces with tcx (Linux 6.6). They run before all tc filters and need no qdisc.
+
+use std::io::ErrorKind;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use aya::programs::{SchedClassifier, TcAttachType};
+
+use crate::machine::{Direction, LOOPBACK};
+use crate::maps::folder;
+use crate::sys;
+
+/// `BPF_TCX_INGRESS` and `BPF_TCX_EGRESS`.
+fn attach_type(direction: Direction) -> u32 {
+    match direction {
+        Direction::In => 46,
+        Direction::Out => 47,
+    }
+}
+
+fn pin_path(pins: &Path, index: u32, direction: Direction) -> PathBuf {
+    folder(pins).join(format!("tcx_{index}_{}", direction.name()))
+}
+
+fn pinned_link(path: &Path) -> anyhow::Result<Option<OwnedFd>> {
+    match sys::pinned(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        link => link.map(Some).with_context(|| format!("cannot open {}", path.display())),
+    }
+}
+
+/// Whether the kernel has tcx.
+pub fn is_supported() -> bool {
+    sys::tcx_programs(LOOPBACK, attach_type(Direction::In)).is_ok()
+}
+
+/// The IDs of all tcx programs of a direction, in the order in which they run.
+pub fn programs(index: u32, direction: Direction) -> anyhow::Result<Vec<u32>> {
+    match sys::tcx_programs(index, attach_type(direction)) {
+        // No tcx, no such interface, or no capability; the last two have findings of their own.
+        Err(error)
+            if matches!(error.raw_os_error(), Some(libc::EINVAL | libc::ENODEV | libc::EPERM)) =>
+        {
+            Ok(Vec::new())
+        }
+        ids => ids.with_context(|| format!("cannot list the tcx programs of interface {index}")),
+    }
+}
+
+/// How many programs run before ours; none: ours is not attached.
+pub fn position(pins: &Path, index: u32, direction: Direction) -> anyhow::Result<Option<usize>> {
+    let ids = programs(index, direction)?;
+    if ids.is_empty() {
+        return Ok(None);
+    }
+    let Some(link) = pinned_link(&pin_path(pins, index, direction))? else { return Ok(None) };
+    let ours = sys::program_of(link.as_fd())?;
+    Ok(ids.iter().position(|id| *id == ours))
+}
+
+/// Whether our program is attached.
+pub fn is_attached(pins: &Path, index: u32, direction: Direction) -> anyhow::Result<bool> {
+    Ok(position(pins, index, direction)?.is_some())
+}
+
+/// Describes programs for the operator. Their names are available only with `CAP_SYS_ADMIN`.
+pub fn describe(interface: &str, direction: Direction, ids: &[u32]) -> Vec<String> {
+    if ids.is_empty() {
+        return Vec::new();
+    }
+    let hook =
+        if direction == Direction::In { TcAttachType::Ingress } else { TcAttachType::Egress };
+    let (_, infos) = SchedClassifier::query_tcx(interface, hook).unwrap_or_default();
+    let describe = |id: &u32| match infos
+        .iter()
+        .find(|info| info.id() == *id)
+        .and_then(|info| info.name_as_str())
+    {
+        Some(name) => format!("the tcx program {name:?} (ID {id})"),
+        None => format!("the tcx program with ID {id}"),
+    };
+    ids.iter().map(describe).collect()
+}
+
+/// Attaches a program before all others. An older one of ours is detached afterwards, so there is no gap.
+pub fn attach(
+    pins: &Path,
+    program: BorrowedFd<'_>,
+    index: u32,
+    direction: Direction,
+) -> anyhow::Result<()> {
+    let path = pin_path(pins, index, direction);
+    let staged = staged(&path);
+    remove(&staged)?;
+    let old = pinned_link(&path)?;
+    let link = sys::link_first(program, index, attach_type(direction))?;
+    sys::pin(link.as_fd(), &staged)
+        .and_then(|()| std::fs::rename(&staged, &path))
+        .with_context(|| format!("cannot pin {}", path.display()))?;
+    Ok(old.map_or(Ok(()), |old| sys::detach_link(old.as_fd()))?)
+}
+
+/// Detaches our program, if it is attached.
+pub fn detach(pins: &Path, index: u32, direction: Direction) -> anyhow::Result<()> {
+    let path = pin_path(pins, index, direction);
+    remove(&staged(&path))?;
+    remove(&path)
+}
+
+/// Where a new link is pinned before it replaces the old one. A process that was killed may have left one there.
+fn staged(path: &Path) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push("_new");
+    name.into()
+}
+
+fn remove(path: &Path) -> anyhow::Result<()> {
+    let Some(link) = pinned_link(path)? else { return Ok(()) };
+    sys::detach_link(link.as_fd())
+        .and_then(|()| std::fs::remove_file(path))
+        .with_context(|| format!("cannot detach {}", path.display()))
+}

@@ -1,0 +1,121 @@
+//! Other software on the backend: earlier tc and tcx programs, qdiscs, and callers of `getsockopt`. Needs Linux 6.6.
+
+use std::os::fd::AsRawFd;
+
+use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
+use serde_json::json;
+
+use crate::support::client::Connection;
+use crate::support::server::IPV4_PORT;
+use crate::support::world::{CLIENT4, VIP4, World, wait_for};
+use crate::support::{at, ipip};
+
+/// A filter that accepts every packet and so ends the chain, as Cilium's does.
+const ACCEPT_ALL: &str = "prio 1 protocol all u32 match u32 0 0 classid 1:1";
+
+/// Asserts that both programs see packets: the SYN is unpacked, and the SYN-ACK's MSS is lowered.
+fn assert_tunnel_works(world: &World, client_port: u16) {
+    let (from, to) = (at(CLIENT4, client_port), at(VIP4, IPV4_PORT));
+    assert_eq!(Connection::open(&mut world.port(), &ipip, from, to, &[]).mss, 1396);
+}
+
+fn assert_check(world: &World, expected_code: i32, part: &str) {
+    let (code, output, errors) = world.ask(&["check"]);
+    assert!(code == expected_code && output.contains(part), "{output}{errors}");
+}
+
+#[test]
+fn earlier_programs_are_overtaken_or_reported() {
+    let mut world = World::new();
+    world.write_config("tcx = false");
+    world.start();
+    world.serve();
+    assert_tunnel_works(&world, 2000);
+    assert_check(&world, 0, "ok       program order");
+
+    world.shell(&format!(
+        "tc filter add dev b0 ingress {ACCEPT_ALL} && tc filter add dev b0 egress {ACCEPT_ALL}"
+    ));
+    assert_check(&world, 1, "a tc filter with priority 1 runs first at the ingress of `b0`");
+    wait_for("a warning", || world.log().contains("runs first at the egress").then_some(()));
+
+    // As after an upgrade from a release without tcx.
+    world.stop();
+    world.write_config("");
+    world.start();
+    assert_tunnel_works(&world, 2001);
+    assert_check(&world, 0, "ok       program order");
+    let filters = world.shell("tc filter show dev b0 ingress; tc filter show dev b0 egress");
+    assert!(filters.contains("u32") && !filters.contains("bpf"), "{filters}");
+
+    // A second installation stands for a program that attaches in front of ours.
+    world.stop();
+    for installation in ["other", "agent"] {
+        world.installation = installation;
+        world.write_config("");
+        if installation == "agent" {
+            assert_check(&world, 1, "the tcx program \"receive\"");
+        }
+        world.start();
+        assert_check(&world, 0, "ok       program order");
+        world.stop();
+    }
+}
+
+#[test]
+fn ingress_qdisc_works_with_tcx_or_is_refused() {
+    let mut world = World::new();
+    world.shell(&format!(
+        "tc qdisc add dev b0 ingress && tc filter add dev b0 ingress {ACCEPT_ALL}"
+    ));
+    let look = |world: &World| world.shell("tc qdisc show dev b0; tc filter show dev b0 ingress");
+    let before = look(&world);
+    world.write_config("tcx = false");
+    assert_check(&world, 1, "`b0` has the qdisc `ingress`");
+    let (code, _, errors) = world.ask(&["run"]);
+    assert!(code == 1 && errors.contains("tc qdisc add dev b0 clsact"), "{errors}");
+
+    world.write_config("");
+    world.start();
+    world.serve();
+    assert_tunnel_works(&world, 2000);
+    assert_eq!(world.status()["interfaces"], json!({ "b0": ["in", "out"] }));
+    assert_eq!(look(&world), before);
+}
+
+#[test]
+fn getsockopt_hook_leaves_other_options_alone() {
+    let mut world = World::new();
+    world.start();
+    world.run_test("coexistence::short_buffer_receives_required_length");
+}
+
+/// systemd sizes its buffers with such calls.
+#[test]
+#[ignore = "run below the hooks by `getsockopt_hook_leaves_other_options_alone`"]
+fn short_buffer_receives_required_length() {
+    let socket = socket(
+        AddressFamily::Netlink,
+        SockType::Raw,
+        SockFlag::SOCK_CLOEXEC,
+        SockProtocol::NetlinkRoute,
+    )
+    .unwrap();
+    let (fd, mut value, mut length) = (socket.as_raw_fd(), libc::RTNLGRP_LINK, 0);
+    // SAFETY: the kernel reads four bytes of `value`, and writes at most `length` bytes to it.
+    let results = unsafe {
+        let value = (&raw mut value).cast();
+        [
+            libc::setsockopt(fd, libc::SOL_NETLINK, libc::NETLINK_ADD_MEMBERSHIP, value, 4),
+            libc::getsockopt(
+                fd,
+                libc::SOL_NETLINK,
+                libc::NETLINK_LIST_MEMBERSHIPS,
+                value,
+                &raw mut length,
+            ),
+        ]
+    };
+    assert_eq!(results, [0, 0], "{}", std::io::Error::last_os_error());
+    assert!(length >= 4);
+}

@@ -1,0 +1,141 @@
+//! What a backend takes from the listeners in its facts: their VIPs, their `mss` and their changes.
+
+use serde_json::{Value, json};
+
+use crate::replies::ask;
+use crate::support::client::{Connection, Wrap};
+use crate::support::server::{DUAL_PORT, IPV4_PORT};
+use crate::support::world::{BACKEND4, CLIENT4, CLIENT6, DIRECTOR4, VIP4, VIP6, World, wait_for};
+use crate::support::{at, ipip, plain};
+
+const OTHER_BACKEND: &str = "10.2.0.3";
+
+/// A listener of the group `here`, `elsewhere` or `gue-port`.
+fn listener(vip: &str, port: u16, mode: &str, group: &str) -> Value {
+    json!({ "address": vip, "protocol": "tcp", "port": port, "mode": mode, "group": group })
+}
+
+fn with(mut listener: Value, key: &str, value: impl Into<Value>) -> Value {
+    listener[key] = value.into();
+    listener
+}
+
+fn write_facts(world: &World, listeners: &[Value]) {
+    let groups = json!({ "here": [at(BACKEND4, 80)], "elsewhere": [at(OTHER_BACKEND, 80)], "gue-port": [at(BACKEND4, 6080)] });
+    world.write_these_facts(
+        &json!({ "directors": [DIRECTOR4], "vips": listeners, "groups": groups }),
+    );
+}
+
+fn wait_for_status(world: &World, key: &str, expected: &Value) {
+    wait_for(&format!("{key} = {expected}"), || (world.status()[key] == *expected).then_some(()));
+}
+
+#[test]
+fn backend_holds_only_vips_of_its_groups() {
+    let mut world = World::new();
+    let foreign = listener(VIP6, 80, "dsr-tunnel", "elsewhere");
+    write_facts(&world, std::slice::from_ref(&foreign));
+    let (code, output, _) = world.ask(&["check"]);
+    assert!(code == 1 && output.contains("no address of this machine is a backend"), "{output}");
+
+    write_facts(&world, &[listener(VIP4, 80, "dsr-tunnel", "here"), foreign]);
+    world.start();
+    assert_eq!(world.status()["held-vips"], json!([VIP4]));
+    world.stop();
+    world.write_config(&format!("addresses = [\"{OTHER_BACKEND}\"]"));
+    world.start();
+    assert_eq!(world.status()["held-vips"], json!([VIP4, VIP6]));
+}
+
+#[test]
+fn connections_outlive_change_of_mode_or_group() {
+    let mut world = World::new();
+    let facts = |world: &World, [first, second]: [(&str, &str); 2], timeout_ms: u32| {
+        let listeners = [(VIP4, first), (VIP6, second)].map(|(vip, (mode, group))| {
+            with(listener(vip, DUAL_PORT, mode, group), "idle-timeout-ms", timeout_ms)
+        });
+        write_facts(world, &listeners);
+    };
+    facts(&world, [("dsr-tunnel", "here"), ("dsr-l2", "here")], 900_000);
+    world.start();
+    world.serve();
+    let mut port = world.port();
+    let mut tunnelled =
+        Connection::open(&mut port, &ipip, at(CLIENT4, 2000), at(VIP4, DUAL_PORT), &[]);
+    let mut direct =
+        Connection::open(&mut port, &plain, at(CLIENT6, 2000), at(VIP6, DUAL_PORT), &[]);
+    let mut use_both = || {
+        tunnelled.ask(&mut port, &ipip);
+        direct.ask(&mut port, &plain);
+    };
+    use_both();
+
+    let changed = [("full-nat", "here"), ("dsr-l2", "elsewhere")];
+    facts(&world, changed, 900_000);
+    wait_for_status(&world, "retiring-vips", &json!([VIP4, VIP6]));
+    world.stop();
+    world.start();
+    use_both();
+
+    // Traffic keeps both VIPs for longer than the timeout, and silence releases them.
+    facts(&world, changed, 2000);
+    let begun = std::time::Instant::now();
+    wait_for("five seconds of traffic", || {
+        use_both();
+        (begun.elapsed().as_secs() >= 5).then_some(())
+    });
+    assert_eq!(world.status()["held-vips"], json!([VIP4, VIP6]));
+    wait_for_status(&world, "held-vips", &json!([]));
+    assert_eq!(world.status()["interfaces"], json!({}));
+}
+
+#[test]
+fn syn_ack_obeys_listener_mss() {
+    let mut world = World::new();
+    let limited = |vip, port, mode, mss: u16| with(listener(vip, port, mode, "here"), "mss", mss);
+    write_facts(
+        &world,
+        &[
+            limited(VIP4, IPV4_PORT, "dsr-tunnel", 1200),
+            limited(VIP4, DUAL_PORT, "dsr-tunnel", 8000),
+            limited(VIP6, DUAL_PORT, "dsr-l2", 1100),
+        ],
+    );
+    world.start();
+    world.serve();
+    let mut port = world.port();
+    let mut client_port = 2000;
+    let mut mss = |wrap: Wrap, client, server| {
+        client_port += 1;
+        Connection::open(&mut port, wrap, at(client, client_port), server, &[]).mss
+    };
+    assert_eq!(mss(&ipip, CLIENT4, at(VIP4, IPV4_PORT)), 1200);
+    assert_eq!(mss(&ipip, CLIENT4, at(VIP4, DUAL_PORT)), 1416, "the tunnel is narrower");
+    assert_eq!(mss(&plain, CLIENT6, at(VIP6, DUAL_PORT)), 1100);
+    assert_eq!(mss(&plain, CLIENT4, at(BACKEND4, IPV4_PORT)), 1460);
+
+    // Without a tunnel, the limit alone attaches the program. A removed limit no longer applies.
+    write_facts(&world, &[limited(VIP4, DUAL_PORT, "dsr-l2", 1000)]);
+    wait_for_status(&world, "held-vips", &json!([VIP4]));
+    assert_eq!(mss(&plain, CLIENT4, at(VIP4, DUAL_PORT)), 1000);
+    assert_eq!(mss(&plain, CLIENT4, at(VIP4, IPV4_PORT)), 1460);
+}
+
+#[test]
+fn full_nat_listener_at_gue_port_turns_gue_off() {
+    let mut world = World::new();
+    let tunnelled = listener(VIP4, 80, "dsr-tunnel", "here");
+    write_facts(&world, std::slice::from_ref(&tunnelled));
+    world.start();
+    world.serve();
+    write_facts(
+        &world,
+        &[tunnelled, with(listener(VIP6, 53, "full-nat", "gue-port"), "protocol", "udp")],
+    );
+    wait_for_status(&world, "tunnels", &json!(["ipip", "gre"]));
+    let (code, output, _) = world.ask(&["check"]);
+    assert!(code == 1 && output.contains("forwards to UDP port 6080"), "{output}");
+    let vip = at(VIP4, IPV4_PORT);
+    assert_eq!(ask(&mut world.port(), &ipip, at(CLIENT4, 5000), vip), vip);
+}
