@@ -1,6 +1,8 @@
 //! Routes, rules and next hops against a real kernel, each test in a network namespace that lives
 //! as long as its thread. Needs root.
 
+mod privileges;
+
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::IpAddr;
@@ -14,22 +16,8 @@ use holdfast_node::netlink::routes::{Announcements, Wanted};
 use holdfast_node::netlink::rules::{Rules, wanted};
 use holdfast_node::netlink::{Netlink, NetlinkError, watch};
 
-/// Whether tests that need root may run. Without root they fail, unless they are skipped explicitly.
-fn privileged() -> bool {
-    if nix::unistd::geteuid().is_root() {
-        return true;
-    }
-    assert!(
-        std::env::var_os("HOLDFAST_SKIP_PRIVILEGED").is_some(),
-        "this test needs root (network namespaces): run it as root or through sudo, \
-         or set HOLDFAST_SKIP_PRIVILEGED=1 to skip all such tests"
-    );
-    eprintln!("skipped: it needs root, and HOLDFAST_SKIP_PRIVILEGED is set");
-    false
-}
-
 fn in_namespace<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send + 'static) {
-    if !privileged() {
+    if !privileges::root() {
         return;
     }
     let thread = std::thread::spawn(move || {

@@ -176,7 +176,7 @@ pub fn compute(
     let gateways_towards =
         |prefix| routes.covering(prefix).filter_map(|route| routed.get(&route.prefix).copied());
     let mut table = BTreeMap::new();
-    // XDP cannot pass a packet to its own kernel once a worker has it, so the router sends it back.
+    // A worker can only transmit, so packets for this machine go to the router, which sends them back.
     for own in routes.own.iter().copied().map(Prefix::host) {
         table.insert(own, gateways_towards(own).next().map_or(Route::Unusable, Route::Gateway));
     }
