@@ -309,6 +309,26 @@ static __always_inline int says_little(struct lane_tcp *tcp, void *end)
 	return tcp->offset >> 4 == 8 && (void *)(options + 4) <= end && WORD32(options) == hf_htonl(0x0101080a);
 }
 
+/*
+ * Whether a segment's options are only timestamps, selective acknowledgements, both or neither, in the usual layout.
+ * A client's other options may include a TOA option, which the worker removes.
+ */
+static __always_inline int has_usual_options(struct lane_tcp *tcp, void *end)
+{
+	__u8 *options = (void *)(tcp + 1);
+	__u32 length = (tcp->offset >> 4) * 4 - 20;
+
+	if (!length)
+		return 1;
+	if ((void *)(options + 4) > end)
+		return 0;
+	if (WORD32(options) != hf_htonl(0x0101080a))
+		return WORD32(options) == hf_htonl(0x01010500 | (length - 2));
+	if (length <= 12)
+		return length == 12;
+	return (void *)(options + 16) <= end && WORD32(options + 12) == hf_htonl(0x01010500 | (length - 14));
+}
+
 /* Writes a number of a segment. Returns what that does to its checksum. */
 static __always_inline __u64 renumbered(__u16 *at, __u32 number)
 {
@@ -414,6 +434,8 @@ static __always_inline int fast_lane(struct xdp_md *ctx, struct left *up)
 			numbers = (__u64)ack << 32 | (__u32)numbers;
 			plain &= says_little(tcp, end);
 		}
+		if (!side)
+			plain &= has_usual_options(tcp, end);
 		plain &= seq - (__u32)last + NEAR <= 2 * NEAR && ack - (__u32)(last >> 32) + NEAR <= 2 * NEAR;
 	}
 	barrier();

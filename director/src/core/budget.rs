@@ -1,6 +1,7 @@
 //! Token buckets: how often something may be done, on average and at once.
 
 use ahash::RandomState;
+use holdfast_schema::cluster::ListenerId;
 use holdfast_schema::flow::Addr;
 
 /// A rate with a burst, as the generic cell rate algorithm needs it (ITU-T I.371).
@@ -108,6 +109,51 @@ impl AskBudget {
             bucket.charge(&self.prefix_rate, now_ns);
         }
         Ok(())
+    }
+}
+
+/// How many listener buckets there are. Listeners that share one share its tokens.
+const LISTENER_BUCKETS: usize = 1024;
+
+/// How many futile queries one successful query pays for.
+const FOUND_CREDIT: u64 = 16;
+
+/// Limits the queries about UDP flows that find no session, listener by listener.
+///
+/// After a change in the cluster, an unknown datagram may belong to a young session of another director. On a listener
+/// such as DNS nearly all datagrams start new flows, and a query for each of them would overload the cluster. So only
+/// the outcome of a query is charged: a listener whose flows are found keeps querying, and one whose flows are new
+/// soon stops, without affecting other listeners.
+#[derive(Debug)]
+pub struct UdpQueryBudget {
+    rate: Rate,
+    listeners: Box<[TokenBucket; LISTENER_BUCKETS]>,
+}
+
+impl UdpQueryBudget {
+    /// Full buckets.
+    pub fn new(rate: Rate) -> UdpQueryBudget {
+        UdpQueryBudget { rate, listeners: Box::new([TokenBucket::default(); LISTENER_BUCKETS]) }
+    }
+
+    /// Whether a flow of this listener is worth a query.
+    pub fn allows(&self, listener: ListenerId, now_ns: u64) -> bool {
+        let bucket = self.listeners.get(listener.0 as usize % LISTENER_BUCKETS);
+        bucket.is_some_and(|bucket| bucket.has(&self.rate, now_ns))
+    }
+
+    /// Records the outcome of a query. Queries that were in flight can overdraw the bucket, by one burst at most.
+    pub fn record(&mut self, listener: ListenerId, found: bool, now_ns: u64) {
+        let Some(bucket) = self.listeners.get_mut(listener.0 as usize % LISTENER_BUCKETS) else {
+            return;
+        };
+        if found {
+            bucket.full_at_ns =
+                bucket.full_at_ns.saturating_sub(FOUND_CREDIT * self.rate.interval_ns);
+        } else {
+            bucket.charge(&self.rate, now_ns);
+            bucket.full_at_ns = bucket.full_at_ns.min(now_ns + 2 * self.rate.burst_ns);
+        }
     }
 }
 

@@ -31,7 +31,15 @@ pub struct CoreConfig {
     pub prefix_asks_per_second: u32,
     /// Questions at once about clients of one /24.
     pub prefix_ask_burst: u32,
-    /// ICMP errors a second (RFC 1812 section 4.3.2.8).
+    /// Queries a second about one listener's UDP flows that may find no session, after a change in the cluster.
+    pub futile_udp_queries_per_second: u32,
+    /// The burst of these queries.
+    pub futile_udp_query_burst: u32,
+    /// Packet-too-big errors a second, to all prefixes together.
+    pub too_big_per_second: u32,
+    /// The burst of these errors.
+    pub too_big_burst: u32,
+    /// Time-exceeded errors a second, and packet-too-big errors a second to one prefix (RFC 1812 section 4.3.2.8).
     pub icmp_errors_per_second: u32,
     /// ICMP errors at once.
     pub icmp_error_burst: u32,
@@ -64,6 +72,10 @@ impl CoreConfig {
             ask_burst: share(2_000, 200),
             prefix_asks_per_second: share(5_000, 500),
             prefix_ask_burst: share(1_000, 100),
+            futile_udp_queries_per_second: share(50, 10),
+            futile_udp_query_burst: share(500, 100),
+            too_big_per_second: share(10_000, 1_000),
+            too_big_burst: share(2_000, 200),
             icmp_errors_per_second: share(1_000, 100),
             icmp_error_burst: share(200, 20),
             unix_ms_at_zero: 0,

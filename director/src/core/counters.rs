@@ -59,7 +59,7 @@ counts! {
     IdleKept "idle_kept" "Idle sessions that stay because both ends of their connection answered a probe.";
     ResetsUnbelieved "resets_unbelieved" "TCP resets whose number neither side expects: forwarded, and the session goes on.";
     SegmentsUnbelieved "segments_unbelieved" "TCP segments far from all that is known of their open session: forwarded, and nothing is noted of them.";
-    Unshaped "unshaped" "TCP segments that had no room for what their listener wants to tell a backend: forwarded as they came.";
+    Unshaped "unshaped" "Fragmented TCP segments of established `toa` sessions that were forwarded without the TOA option, because a fragment cannot grow.";
     IcmpTranslated "icmp_translated" "ICMP errors translated and forwarded (counted as forwarded too).";
     FragmentsForwarded "fragments_forwarded" "IP fragments forwarded (counted as forwarded too).";
     FragmentsForgotten "fragments_forgotten" "Packets whose first fragment was noted in the place of another packet of the last 20 ms, or was not: the rest of one of them may be dropped.";
@@ -83,7 +83,7 @@ counts! {
     QuestionsRefused "questions_refused" "Questions that found no room on their way to the other directors: they come again.";
     RegistrationsDropped "registrations_dropped" "New or just established sessions that found no room on their way to their homes: a walk over all sessions makes up for them.";
     Unsent "unsent" "Packets counted as forwarded or answered that could not be transmitted (counted as dropped too).";
-    UdpScheduledUnasked "udp_scheduled_unasked" "UDP flows scheduled here because the asking budget was used up, or because their datagram had no room to wait.";
+    UdpScheduledUnasked "udp_scheduled_unasked" "UDP flows scheduled without an answer from other directors: a query budget was used up, the datagram had no room to wait, or the query timed out.";
 }
 
 impl Count {

@@ -180,7 +180,7 @@ impl Core {
             return Err(DropReason::IcmpDenied);
         }
         let hop = at.tables.next_hop(&key.src).ok_or(DropReason::NoRoute)?;
-        if !self.icmp_bucket.take(&self.icmp_rate, at.now_ns) {
+        if self.too_big_budget.take(Some(&key.src), at.now_ns).is_err() {
             return Err(DropReason::TooBig);
         }
         let left = mtu.saturating_sub(start as u16);

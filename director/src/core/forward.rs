@@ -12,7 +12,7 @@ use super::nat;
 use super::probe::End;
 use super::reason::DropReason;
 use super::{Core, Moment};
-use super::{fragment, track, twin};
+use super::{proxy_guard, toa, track, twin};
 use crate::accounts::{Account, Failure, Sender};
 use crate::session::{Session, Side, Slot};
 use crate::wire::TcpFlags;
@@ -36,6 +36,8 @@ pub(super) enum Obstacle {
     Silent,
     /// The connection has expired, and this is the answer of an end at rest whose other end is gone.
     Over,
+    /// The segment is not safe to forward. A probe for the backend's sequence numbers is sent in its place.
+    Probe,
 }
 
 /// Whether the backend accepts another connection than the one that the session began with.
@@ -55,6 +57,25 @@ fn has_followed(session: &Session<'_>, segment: &Segment) -> bool {
         && segment.flags.has(TcpFlags::ACK)
         && !ends
         && !goes_on(session, segment)
+}
+
+/// A client that still acknowledges data this long (ms) after its FIN has closed only its own direction.
+const HALF_CLOSED_MS: u64 = 3_000;
+
+/// Whether a client proves that its connection with direct server return is only half-closed. Directors never see the
+/// backend's FIN, so the session counts as closed from the client's FIN on, and is no longer replicated. A new session
+/// with the same backend then replaces it, and is replicated and expires like any other.
+#[cold]
+fn outlives_its_fin(session: &Session<'_>, now_ms: u64, segment: &Segment) -> bool {
+    // One more than before is the acknowledgement of the backend's FIN.
+    let advances = |(_, ack): (u32, u32)| segment.ack.wrapping_sub(ack).cast_signed() > 1;
+    segment.flags.has(TcpFlags::ACK)
+        && !segment.flags.has(TcpFlags::RST)
+        && !session.flags().has(SessionFlags::RESET)
+        && !session.is_detached()
+        && session.unheard_ms(Side::Client, now_ms) >= HALF_CLOSED_MS
+        && session.numbers(Side::Client).is_some_and(advances)
+        && goes_on(session, segment)
 }
 
 impl Core {
@@ -151,6 +172,7 @@ impl Core {
             }
             (Obstacle::Silent, Some(_)) => self.ask_of_other_end(at, frame, key, meta, slot),
             (Obstacle::Over, Some(_)) => self.reset_end(at, frame, key, (slot, side)),
+            (Obstacle::Probe, _) => self.probe_backend(at, frame, slot, DropReason::ProxyHeader),
             (Obstacle::GivenUp, Some(_)) => self.give_up(at, frame, key, slot),
             // Only a segment can show these.
             (
@@ -209,7 +231,12 @@ impl Core {
         {
             return Err(Obstacle::GivenUp);
         }
-        if tcp && segment.flags.has(TcpFlags::SYN) && accepts_another(&session, side, segment) {
+        let syn = tcp && segment.flags.has(TcpFlags::SYN);
+        let proxied = flags.has(SessionFlags::PREFACED);
+        if proxied && syn {
+            proxy_guard::check_syn(at, (&session, side), segment)?;
+        }
+        if syn && accepts_another(&session, side, segment) {
             if self.may_be_reborn(at.now_ms, (slot, side)) {
                 return Err(Obstacle::Reborn);
             }
@@ -222,8 +249,8 @@ impl Core {
         if mode.is_direct()
             && speaks
             && !half_open
-            && has_followed(&session, segment)
-            && self.is_hearsay(at.now_ms, (slot, side))
+            && (has_followed(&session, segment) && self.is_hearsay(at.now_ms, (slot, side))
+                || flags.closing() && outlives_its_fin(&session, at.now_ms, segment))
         {
             return Err(Obstacle::Reborn);
         }
@@ -244,56 +271,19 @@ impl Core {
         if meta.ttl <= 1 {
             return Err(Obstacle::Tell(IcmpError::TtlExceeded));
         }
-        let came = meta.total_len;
-        let wishes = tcp && (at.tables.shapes() || flags.has(SessionFlags::PREFACED));
-        let shaped = match wishes {
-            true => self.shape(at, frame, meta, segment, (slot, side)),
-            false => None,
-        };
-        if wishes && shaped.is_none() {
-            // Without its header, or with other numbers, the stream would make no sense.
-            if flags.has(SessionFlags::PREFACED) {
-                return Err(Obstacle::Reason(match fragment::is_piece(frame.packet()) {
-                    true => DropReason::FragmentGrows,
-                    false => DropReason::Internal,
-                }));
-            }
-            self.counters.add(Count::Unshaped, 1);
+        if speaks && proxied {
+            proxy_guard::check_segment(at, frame, &session, segment)?;
         }
-        let meta = shaped.as_ref().unwrap_or(meta);
-        // What was put in is not the sender's: its packets have to be smaller by that.
-        let added = meta.total_len.saturating_sub(came);
-        match nat::endpoints(&other).filter(|_| Core::is_plain(meta, mode)) {
-            Some(ends) => {
-                let hop = self.hops.get(at, &other.src, ends.dst);
-                let hop = hop.ok_or(Obstacle::Reason(DropReason::NoRoute))?;
-                if meta.total_len > hop.mtu {
-                    return Err(match meta.dont_fragment {
-                        true => Obstacle::Tell(IcmpError::TooBig(hop.mtu.saturating_sub(added))),
-                        false if flags.has(SessionFlags::PREFACED) => {
-                            Obstacle::Reason(DropReason::TooBig)
-                        }
-                        false => Obstacle::Divide(hop.mtu.into()),
-                    });
-                }
-                if !nat::translate(frame.packet_mut(), meta, key.protocol, &ends, &hop) {
-                    return Err(Obstacle::Reason(DropReason::Internal));
-                }
-            }
-            None => {
-                let done = self.deliver(at, frame, key, meta, (slot, side), &other);
-                done.map_err(|obstacle| match obstacle {
-                    Obstacle::Tell(IcmpError::TooBig(mtu)) => {
-                        Obstacle::Tell(IcmpError::TooBig(mtu.saturating_sub(added)))
-                    }
-                    // It has its header in front of its data, and would get another one.
-                    Obstacle::Divide(_) if flags.has(SessionFlags::PREFACED) => {
-                        Obstacle::Reason(DropReason::TooBig)
-                    }
-                    other => other,
-                })?;
-            }
+        if tcp && side == Side::Client && mode == ForwardingMode::FullNat {
+            toa::remove(frame, meta).ok_or(Obstacle::Reason(DropReason::TcpMalformed))?;
         }
+        let shapes = tcp && (at.tables.shapes() || proxied);
+        if shapes {
+            self.shape_and_send(at, frame, key, (meta, segment), (slot, side), &other)?;
+        } else {
+            self.send(at, frame, key, meta, (slot, side), (mode, &other))?;
+        }
+        let session = self.table.session(slot);
         if tcp
             && segment.flags.has(TcpFlags::RST)
             && !track::reset_is_believed(flags, side, segment, isn, |of| session.numbers(of))
@@ -307,6 +297,14 @@ impl Core {
                 return Err(Obstacle::Reason(DropReason::OtherBackend));
             }
             // Nothing is noted of it: its number would pass for the sender's at the next one.
+            if side == Side::Client
+                && flags.has(SessionFlags::PREFACE_HEARD)
+                && !flags.has(SessionFlags::RESET)
+                && proxy_guard::sees_backend(at, &session)
+            {
+                // The backend might accept it, and the session would outlive its connection.
+                return Err(Obstacle::Reason(DropReason::ProxyHeader));
+            }
             self.counters.add(Count::ResetsUnbelieved, 1);
             return Ok(());
         }
@@ -315,10 +313,7 @@ impl Core {
             // What comes of it, its backend says. Nothing else is noted of numbers that anybody can make up.
             if side == Side::Client {
                 session.note_foreign_syn(at.now_ms);
-                if flags.has(SessionFlags::PREFACED) {
-                    self.openings.note(key, segment.seq);
-                }
-                if wishes {
+                if shapes {
                     self.table.pause_lane(slot);
                 }
             }
@@ -352,9 +347,24 @@ impl Core {
         {
             return Ok(()); // Its numbers are an earlier connection's, and would pass for this one's.
         }
-        session.touch(side, at.now_ms, segment.seq.wrapping_add(segment.len), segment.ack);
+        let (mut end, mut seen_ms) = (segment.seq.wrapping_add(segment.len), at.now_ms);
+        if flags.has(SessionFlags::CLIENT_FIN) {
+            if proxied {
+                (end, after) =
+                    proxy_guard::after_client_fin((&session, side), segment, (end, after));
+            } else if direct && !reset {
+                // The recorded time stays that of the FIN, see `outlives_its_fin`.
+                let since_ms = session.unheard_ms(side, at.now_ms).min(HALF_CLOSED_MS);
+                seen_ms = seen_ms.saturating_sub(since_ms);
+            }
+        }
+        session.touch(side, seen_ms, end, segment.ack);
         if after != flags {
             session.set_flags(after);
+            if after.ending() {
+                // Leaving the fast lane has restored the numbers of an earlier segment of this millisecond.
+                session.touch(side, seen_ms, end, segment.ack);
+            }
             let newly = |flag| after.has(flag) && !flags.has(flag);
             if tcp && newly(SessionFlags::BACKEND_ANSWERED) && !after.established() {
                 // Whoever carries it on can tell its packets from a twin's by the backend's number.
@@ -377,6 +387,54 @@ impl Core {
         Ok(())
     }
 
+    /// Rewrites the addresses of a segment or datagram for its next hop, or wraps it. `other` is the key of the
+    /// session's other direction.
+    #[inline(always)]
+    fn send(
+        &mut self,
+        at: &Moment<'_>,
+        frame: &mut Frame<'_>,
+        key: &FlowKey,
+        meta: &Meta,
+        found: (Slot, Side),
+        (mode, other): (ForwardingMode, &FlowKey),
+    ) -> Result<(), Obstacle> {
+        let Some(ends) = nat::endpoints(other).filter(|_| Core::is_plain(meta, mode)) else {
+            return self.deliver(at, frame, key, meta, found, other);
+        };
+        let hop = self.hops.get(at, &other.src, ends.dst);
+        let hop = hop.ok_or(Obstacle::Reason(DropReason::NoRoute))?;
+        if meta.total_len > hop.mtu {
+            return Err(match meta.dont_fragment {
+                true => Obstacle::Tell(IcmpError::TooBig(hop.mtu)),
+                false => Obstacle::Divide(hop.mtu.into()),
+            });
+        }
+        match nat::translate(frame.packet_mut(), meta, key.protocol, &ends, &hop) {
+            true => Ok(()),
+            false => Err(Obstacle::Reason(DropReason::Internal)),
+        }
+    }
+
+    /// The same for a segment that its listener's options may edit.
+    #[inline(never)]
+    fn shape_and_send(
+        &mut self,
+        at: &Moment<'_>,
+        frame: &mut Frame<'_>,
+        key: &FlowKey,
+        (meta, segment): (&Meta, &Segment),
+        found: (Slot, Side),
+        other: &FlowKey,
+    ) -> Result<(), Obstacle> {
+        let to = (self.table.session(found.0).mode(), other);
+        let edited = self.shape(at, frame, meta, segment, found)?;
+        let Err(obstacle) = self.send(at, frame, key, &edited, found, to) else { return Ok(()) };
+        let shortened = self.refit(frame, (meta, &edited), segment, found, obstacle)?;
+        let sent = self.send(at, frame, key, &shortened, found, to);
+        sent.map_err(|_| Obstacle::Reason(DropReason::TooBig))
+    }
+
     /// An ICMP error neither refreshes nor ends its session (RFC 5508 REQ-7): anybody can send one.
     fn forward_error(
         &mut self,
@@ -394,6 +452,10 @@ impl Core {
         // No ICMP error is ever sent about an ICMP error (RFC 1122 section 3.2.2).
         if meta.ttl <= 1 {
             return Err(Obstacle::Reason(DropReason::TtlExpired));
+        }
+        if side == Side::Backend && key.protocol == Protocol::Tcp {
+            let shaped = self.shape_error(at, frame, meta, slot);
+            shaped.ok_or(Obstacle::Reason(DropReason::QuoteMalformed))?;
         }
         let plain = Core::is_plain(meta, session.mode());
         let Some(ends) = nat::endpoints(&other).filter(|_| plain) else {
@@ -427,9 +489,11 @@ impl Core {
             IcmpError::TtlExceeded => (Count::AnsweredTtl, DropReason::TtlExpired),
         };
         let Some(hop) = at.tables.next_hop(&key.src) else { return self.drop(reason) };
-        if !self.icmp_bucket.take(&self.icmp_rate, at.now_ns)
-            || answer::icmp_error(frame, error, &hop).is_none()
-        {
+        let allowed = match error {
+            IcmpError::TooBig(_) => self.too_big_budget.take(Some(&key.src), at.now_ns).is_ok(),
+            IcmpError::TtlExceeded => self.icmp_bucket.take(&self.icmp_rate, at.now_ns),
+        };
+        if !allowed || answer::icmp_error(frame, error, &hop).is_none() {
             return self.drop(reason);
         }
         self.counters.add(count, 1);

@@ -11,6 +11,7 @@
 //! [`SessionTable::note_fragment`]: crate::session::SessionTable::note_fragment
 
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
+use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
 use super::counters::Count;
 use super::forward::Obstacle;
@@ -19,8 +20,9 @@ use super::meta::{self, Content, Meta, Segment};
 use super::miss::MissKind;
 use super::reason::DropReason;
 use super::rewrite::Ends;
+use super::tcp_edit::MAX_OPTIONS;
 use super::waiting::WaitFor;
-use super::{Core, Moment, Standing, across, deliver};
+use super::{Core, Moment, Standing, across, deliver, proxy_guard};
 use crate::session::{Lookup, Side, Slot};
 use crate::tables::NextHop;
 use crate::wire::ip::Fragment;
@@ -238,6 +240,20 @@ impl Core {
             return Err(because(DropReason::TtlExpired));
         }
         let session = self.table.session(slot);
+        // It could overwrite TCP options that were checked in the first fragment.
+        let checked = key.protocol == Protocol::Tcp && session.mode() == ForwardingMode::FullNat;
+        if checked && side == Side::Client && piece.fragment.offset < tcp::HEADER_LEN + MAX_OPTIONS
+        {
+            return Err(because(DropReason::FragmentTiny));
+        }
+        // It would complete a segment whose first fragment passed before the connection ended.
+        let flags = session.flags();
+        if side == Side::Client
+            && flags.has(SessionFlags::PREFACED)
+            && proxy_guard::has_ended(flags)
+        {
+            return Err(because(DropReason::ProxyHeader));
+        }
         let other = match side {
             Side::Client => session.reply(),
             Side::Backend => session.key(),

@@ -3,9 +3,8 @@
 
 use holdfast_schema::config::ClientAddress;
 use holdfast_schema::flow::Protocol;
-use holdfast_schema::session::SessionFlags;
 
-use super::shape::may_need_address;
+use super::toa::handshake_may_be_open;
 use super::{Core, Moment};
 use crate::session::{Side, Slot};
 use crate::tables::ListenerEntry;
@@ -43,13 +42,10 @@ impl Core {
         let allows = |l: &ListenerEntry| {
             let tells = l.options.client_address == ClientAddress::Toa;
             l.options.fast_lane
-                && !(tells && (may_need_address(&session) || session.had_foreign_syn()))
+                && !(tells && (handshake_may_be_open(&session) || session.had_foreign_syn()))
         };
-        // The data of another connection need a header of their own.
-        let may_begin_anew =
-            session.flags().has(SessionFlags::PREFACED) && session.had_foreign_syn();
         let listener = at.tables.listener_by_id(session.listener());
-        if may_begin_anew || session.mode().is_direct() || !listener.is_none_or(allows) {
+        if session.mode().is_direct() || !listener.is_none_or(allows) {
             return;
         }
         // The next datagram of one whose backend is dead may begin anew.

@@ -40,14 +40,17 @@ mod meta;
 pub mod miss;
 mod nat;
 mod open;
-mod openings;
 mod probe;
+mod proxy;
+mod proxy_guard;
 mod quick;
 mod reach;
 mod reason;
 mod released;
 mod rewrite;
 mod shape;
+mod tcp_edit;
+mod toa;
 mod track;
 mod tunnel;
 mod twin;
@@ -70,11 +73,10 @@ pub use tunnel::overhead as tunnel_bytes;
 use crate::accounts::traffic::Traffic;
 use crate::session::{FlowCache, Lookup, SessionTable, Side, Slot, WorkerHandle};
 use crate::tables::ForwardingTables;
-use budget::{AskBudget, Rate, TokenBucket};
+use budget::{AskBudget, Rate, TokenBucket, UdpQueryBudget};
 use hops::HopCache;
 use meta::{Class, Meta};
 use miss::Denials;
-use openings::Openings;
 use waiting::{RoomSize, WaitFor, WaitingRoom};
 
 /// Frames that are looked up together.
@@ -127,10 +129,12 @@ pub struct Core {
     next_look_ns: u64,
     young: Vec<Slot>,
     denials: Denials,
-    openings: Openings,
     budget: AskBudget,
     /// For asking who has had the first fragment of a packet.
     fragment_budget: AskBudget,
+    udp_budget: UdpQueryBudget,
+    /// Path MTU discovery depends on these errors, so neither other errors nor one prefix can use them up.
+    too_big_budget: AskBudget,
     icmp_rate: Rate,
     icmp_bucket: TokenBucket,
     /// While packets leave the waiting room: since when they have waited.
@@ -169,6 +173,10 @@ impl Core {
         let prefix_asks = Rate::new(config.prefix_asks_per_second, config.prefix_ask_burst);
         // Anybody can make up fragments: they must not keep the sessions of others from being asked for.
         let fragment_budget = AskBudget::new(asks, prefix_asks, hasher(4));
+        let icmp_rate = Rate::new(config.icmp_errors_per_second, config.icmp_error_burst);
+        let too_big_rate = Rate::new(config.too_big_per_second, config.too_big_burst);
+        let udp_rate =
+            Rate::new(config.futile_udp_queries_per_second, config.futile_udp_query_burst);
         Core {
             cache: FlowCache::new(config.flow_cache_sessions, seed),
             udp_ask: false,
@@ -182,10 +190,11 @@ impl Core {
             next_look_ns: 0,
             young: Vec::with_capacity(YOUNG),
             denials: Denials::new(hasher(2)),
-            openings: Openings::new(hasher(4)),
             budget: AskBudget::new(asks, prefix_asks, hasher(3)),
             fragment_budget,
-            icmp_rate: Rate::new(config.icmp_errors_per_second, config.icmp_error_burst),
+            udp_budget: UdpQueryBudget::new(udp_rate),
+            too_big_budget: AskBudget::new(too_big_rate, icmp_rate, hasher(5)),
+            icmp_rate,
             icmp_bucket: TokenBucket::default(),
             waited_since_ns: None,
             was_asked: false,
@@ -230,7 +239,7 @@ impl Core {
         let mut batch = std::mem::take(&mut self.batch);
         batch.keys.clear();
         batch.metas.clear();
-        let mut bytes = 0;
+        let (mut bytes, mut fragments) = (0, 0u64);
         let quick = self.quick(at, frames);
         for (index, (frame, verdict)) in frames.iter_mut().zip(verdicts.iter_mut()).enumerate() {
             bytes += frame.len() as u64;
@@ -249,7 +258,10 @@ impl Core {
                 }
                 Ok(Class::Echo(src, dst)) => self.echo(at, frame, &src, &dst),
                 Ok(Class::InTunnel) => self.tell_of_tunnel(at, frame),
-                Ok(Class::Fragment) => self.fragment(at, frame, Standing::Fresh),
+                Ok(Class::Fragment) => {
+                    fragments |= 1 << index;
+                    continue;
+                }
                 Err(reason) => self.drop(reason),
             };
         }
@@ -268,6 +280,14 @@ impl Core {
             if let (Some(frame), Some(verdict)) = (frames.get_mut(*index), verdicts.get_mut(*index))
             {
                 *verdict = self.flow(at, frame, key, meta, *found, Standing::Fresh);
+            }
+        }
+        // Fragments come last, so that none escapes the effect of a reset that precedes it in the batch.
+        while fragments != 0 {
+            let index = fragments.trailing_zeros() as usize;
+            fragments &= fragments - 1;
+            if let (Some(frame), Some(verdict)) = (frames.get_mut(index), verdicts.get_mut(index)) {
+                *verdict = self.fragment(at, frame, Standing::Fresh);
             }
         }
         self.batch = batch;
@@ -328,7 +348,7 @@ impl Core {
         let prefaced = found.1 == Side::Backend
             && self.table.session(found.0).flags().has(SessionFlags::PREFACED);
         let meta = if prefaced {
-            anew = self.counted_anew(meta, found.0);
+            anew = self.in_client_numbering(meta, found.0);
             &anew
         } else {
             meta

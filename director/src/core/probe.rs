@@ -23,8 +23,8 @@ use super::counters::Count;
 use super::doubt::Doubt;
 use super::frame::{Frame, Verdict};
 use super::meta::{Meta, Segment};
+use super::proxy;
 use super::reason::DropReason;
-use super::shape::preface_len;
 use super::waiting::WaitFor;
 use super::{Core, Moment, Release};
 use crate::accounts::Sender;
@@ -110,13 +110,19 @@ fn probe_of(session: &Session<'_>, side: Side, ack: Option<u32>) -> Option<BareS
         Side::Backend => session.reply(),
     };
     let rest = at_rest(session, side);
-    let heard = SessionFlags::PREFACED.with(SessionFlags::PREFACE_HEARD);
-    let prefaced = side == Side::Backend && session.flags().has(heard);
-    let ahead = if prefaced { preface_len(&session.key()) } else { 0 };
+    let flags = session.flags();
+    let seq = match (side, flags.has(SessionFlags::PREFACED)) {
+        (Side::Backend, true) if flags.has(SessionFlags::PREFACE_HEARD) => {
+            later(rest.expected)?.wrapping_add(proxy::header_len(&session.key())).wrapping_sub(1)
+        }
+        // With a SYN cookie, a later number could open a connection that starts behind the PROXY header.
+        (Side::Backend, true) => session.incarnation().isn,
+        _ => later(rest.expected)?.wrapping_sub(1),
+    };
     Some(BareSegment {
         src: (key.dst, key.dst_port),
         dst: (key.src, key.src_port),
-        seq: later(rest.expected)?.wrapping_add(ahead).wrapping_sub(1),
+        seq,
         // If the connection is gone there, this is the number of the reset that comes back.
         ack: ack.or(later(rest.next))?,
         flags: TcpFlags::ACK,
@@ -186,6 +192,25 @@ impl Core {
             return self.drop(otherwise);
         }
         session.note_probed(at.now_ms);
+        self.counters.add(Count::AnsweredProbe, 1);
+        Verdict::Transmit
+    }
+
+    /// Sends the backend a probe in place of a client's segment. The probe contains nothing from that segment.
+    #[cold]
+    pub(super) fn probe_backend(
+        &mut self,
+        at: &Moment<'_>,
+        frame: &mut Frame<'_>,
+        slot: Slot,
+        otherwise: DropReason,
+    ) -> Verdict {
+        let session = self.table.session(slot);
+        let probe = probe_of(&session, Side::Backend, None);
+        let hop = at.tables.next_hop(&session.reply().src);
+        if probe.zip(hop).and_then(|(probe, hop)| answer::bare(frame, &probe, &hop)).is_none() {
+            return self.drop(otherwise);
+        }
         self.counters.add(Count::AnsweredProbe, 1);
         Verdict::Transmit
     }

@@ -16,6 +16,8 @@ impl Core {
         let waits = self.room.len() > 0;
         let generation = at.tables.ways().generation();
         let (mut quick, mut packets, mut bytes) = (0, [0; 2], [0; 2]);
+        // Flows with a FIN or RST earlier in this batch: their later segments depend on its effect.
+        let mut closing = 0;
         for (frames, first) in frames.chunks_mut(AHEAD).zip((0..).step_by(AHEAD)) {
             let mut glances = [None; AHEAD];
             for (glance, frame) in glances.iter_mut().zip(frames.iter()) {
@@ -27,7 +29,9 @@ impl Core {
             for ((glance, frame), index) in glances.iter().zip(frames).zip(first..) {
                 let Some(glance) = glance else { continue };
                 // Packets that wait must not be overtaken.
-                if waits && self.room.holds(&glance.key()) {
+                if waits && self.room.holds(&glance.key())
+                    || closing != 0 && closing & glance.flow_bit() != 0
+                {
                     continue;
                 }
                 let done = lane.translate(glance, frame.packet_mut(), generation, at.now_ms);
@@ -36,6 +40,8 @@ impl Core {
                     quick |= 1u64 << index;
                     packets[usize::from(from_backend)] += 1;
                     bytes[usize::from(from_backend)] += frame.len() as u64;
+                } else {
+                    closing |= glance.closing_bit();
                 }
             }
         }

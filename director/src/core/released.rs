@@ -1,7 +1,8 @@
 //! Packets that wait in the core: the questions about them, what becomes of them when an answer comes, their
 //! session becomes known or their time is over.
 
-use holdfast_schema::flow::FlowKey;
+use holdfast_schema::cluster::ListenerId;
+use holdfast_schema::flow::{FlowKey, Protocol};
 
 use super::counters::Count;
 use super::frame::{Frame, HEADROOM, Verdict};
@@ -27,6 +28,13 @@ fn late(key: &FlowKey) -> DropReason {
     }
 }
 
+/// The listener of a client's UDP flow, if the key is one.
+fn udp_listener(at: &Moment<'_>, key: &FlowKey) -> Option<ListenerId> {
+    let datagram = key.protocol == Protocol::Udp && !key.is_fragment();
+    let listener = at.tables.listener(&key.dst, key.dst_port, key.protocol);
+    listener.filter(|_| datagram).map(|listener| listener.id)
+}
+
 impl Core {
     /// Appends the questions that are due now, for the first time or again. There are never more
     /// than [`CoreConfig::waiting_flows`](super::CoreConfig::waiting_flows): with that capacity, nothing is allocated.
@@ -50,6 +58,12 @@ impl Core {
     ) {
         let at = self.begin(tables, now_ns);
         let asked = self.room.asked(answer.id());
+        if let Some(key) = asked
+            && let Some(listener) = udp_listener(&at, &key)
+        {
+            self.answer_udp(&at, (&key, listener), answer, release);
+            return self.end_batch();
+        }
         // After a stall the answer is as old as the packets: meanwhile others may know better.
         let in_time = |key: &FlowKey| {
             let since_ns = self.room.since_ns(key).unwrap_or(0);
@@ -139,6 +153,41 @@ impl Core {
         self.end_batch();
     }
 
+    /// Takes the answer about a client's UDP flow. Its datagrams are never dropped for lack of a good answer, because
+    /// the client may not repeat them: the flow is scheduled as a new one instead.
+    fn answer_udp(
+        &mut self,
+        at: &Moment<'_>,
+        (key, listener): (&FlowKey, ListenerId),
+        answer: &MissAnswer,
+        release: &mut Release<'_>,
+    ) {
+        let since_ns = self.room.since_ns(key).unwrap_or(0);
+        let in_time = !self.is_over(at.now_ns, since_ns);
+        match answer {
+            MissAnswer::Found { record, .. } => {
+                self.counters.add(Count::AnswersFound, 1);
+                self.udp_budget.record(listener, true, at.now_ns);
+                self.denials.forget(key);
+                self.table.learn(record, at.now_ms);
+                // Replies may be waiting for this session, too.
+                self.next_look_ns = 0;
+                self.release_asked(at, key, release);
+            }
+            MissAnswer::NoWithAuthority { .. } => {
+                self.counters.add(Count::AnswersDenied, 1);
+                // If the session was registered here meanwhile, the repeated query finds it.
+                if !(in_time && self.table.heard_since(key, since_ns / 1_000_000)) {
+                    self.udp_budget.record(listener, false, at.now_ns);
+                    self.denials.remember(key, at.now_ns);
+                    self.release(at, key, true, release);
+                }
+            }
+            // The query is repeated until the datagrams have waited long enough.
+            MissAnswer::DontKnow { .. } => self.counters.add(Count::AnswersUnknown, 1),
+        }
+    }
+
     /// Releases packets whose session has become known or whose lock is free again, and drops those
     /// that waited too long. Call it after [`Core::process`], and every millisecond, while
     /// [`Core::parked`] is not 0. Calling it more often costs next to nothing.
@@ -176,7 +225,16 @@ impl Core {
                     self.room.put_off(&flow.key, now_ns + LOCK_RETRY_NS);
                 }
                 // What has been parked again keeps the time since when it waits.
-                if over {
+                if over
+                    && flow.wait_for == WaitFor::Answer
+                    && let Some(listener) = udp_listener(&at, &flow.key)
+                {
+                    if self.room.holds(&flow.key) {
+                        self.udp_budget.record(listener, false, now_ns);
+                        self.counters.add(Count::UdpScheduledUnasked, 1);
+                        self.release(&at, &flow.key, true, release);
+                    }
+                } else if over {
                     let reason = match flow.wait_for {
                         WaitFor::Answer => late(&flow.key),
                         WaitFor::Lock => DropReason::Contended,

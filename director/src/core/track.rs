@@ -39,6 +39,12 @@ pub(super) fn reset_is_believed(
         && segment.flags.has(TcpFlags::ACK)
         && (segment.ack == isn.wrapping_add(1)
             || peers.is_some_and(|(sent, _)| sent == segment.ack));
+    // The client controls the other numbers, and must not be able to keep a session that has lost its connection
+    // (see `proxy_guard`).
+    let proxied = side == Side::Backend && flags.has(SessionFlags::PREFACE_HEARD);
+    if proxied && own.is_some_and(|(end, _)| within_window(end, segment.seq)) {
+        return true;
+    }
     // The first number is what the other endpoint expects (0: it sent no more than a SYN). The second
     // may be ahead of it, while data are on their way, but not by more than a window: or somebody has made up
     // the data, and now the reset. A backend of which nothing is known may not be the

@@ -1,6 +1,6 @@
 //! Packets whose session this director does not know (PROTOCOLS, "A packet that nobody here knows").
 
-use holdfast_schema::config::{NewUdp, UnknownSession};
+use holdfast_schema::config::{NewUdp, ReplicateAfter, UnknownSession};
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
 use super::answer;
@@ -66,7 +66,10 @@ impl Core {
                     self.unknown_tcp(at, frame, key, meta, segment, denied, listener)
                 }
                 (Content::Transport(_), Protocol::Udp) => {
-                    let asks = self.udp_ask || listener.new_udp == NewUdp::Ask;
+                    // Sessions that are never replicated are not reported to other directors either.
+                    let cautious =
+                        self.udp_ask && listener.replicate_after != ReplicateAfter::Never;
+                    let asks = cautious || listener.new_udp == NewUdp::Ask;
                     if denied || !asks {
                         self.open_udp(at, frame, key, meta, listener)
                     } else {
@@ -162,8 +165,8 @@ impl Core {
         self.try_park(at, frame, key, meta, WaitFor::Answer).map_err(|_| ())
     }
 
-    /// Asks the others about a UDP flow; schedules it when the budget is used up, or when its datagram
-    /// cannot wait.
+    /// Queries the other directors about a UDP flow. The flow is scheduled at once if a budget is used up, or if its
+    /// datagram cannot wait.
     fn ask_udp(
         &mut self,
         at: &Moment<'_>,
@@ -172,7 +175,10 @@ impl Core {
         meta: &Meta,
         listener: &ListenerEntry,
     ) -> Verdict {
-        if self.charge(at, key).is_ok() {
+        let worthwhile = listener.new_udp == NewUdp::Ask
+            || self.room.holds(key)
+            || self.udp_budget.allows(listener.id, at.now_ns);
+        if worthwhile && self.charge(at, key).is_ok() {
             match self.try_park(at, frame, key, meta, WaitFor::Answer) {
                 Ok(()) => return Verdict::Parked,
                 // The question is on its way; a session of ours might be a second one.

@@ -14,10 +14,13 @@ use super::layout::{GENERATIONS, HOP, HOPS, LINE, PREFACE, state, way, word};
 use crate::accounts::Account;
 use crate::session::prefetch;
 use crate::wire::checksum::fold;
+use crate::wire::tcp::has_usual_options;
 
 /// How far from the last numbers of its direction a segment's may be. As in `bpf/lane.h`.
 const NEAR: u32 = 1 << 24;
 
+/// Ethernet and IPv4 without options.
+const IP_END: usize = 34;
 /// Ethernet, IPv4 without options, and the ports with four bytes more: all of UDP's header.
 const HEAD: usize = 42;
 /// The same with TCP's header.
@@ -92,6 +95,18 @@ impl Glance {
     /// Bytes of the packet with its Ethernet header.
     pub(super) fn bytes(&self) -> u64 {
         u64::from(self.length) + 14
+    }
+
+    /// One of 64 bits, chosen by the flow, if the packet is a TCP segment that may end its connection. Otherwise 0.
+    #[inline]
+    pub(crate) fn closing_bit(&self) -> u64 {
+        if self.protocol == TCP && !self.plain { self.flow_bit() } else { 0 }
+    }
+
+    /// One of 64 bits, chosen by the flow.
+    #[inline]
+    pub(crate) fn flow_bit(&self) -> u64 {
+        1 << (self.hash >> 26)
     }
 
     /// Its flow.
@@ -214,7 +229,11 @@ impl FastLane {
             && (glance.protocol != TCP
                 || near(glance.seq, numbers as u32)
                     && near(line.acked(glance), (numbers >> 32) as u32)
-                    && (line.acked(glance) == glance.ack || says_little(frame)));
+                    && match line.way & way::FROM_BACKEND {
+                        // The worker removes a client's TOA option.
+                        0 => frame.get(IP_END..).is_some_and(has_usual_options),
+                        _ => !line.prefaced() || says_little(frame),
+                    });
         fits.then_some(hop)
     }
 

@@ -20,6 +20,9 @@ const XDP_PASS: u32 = 2;
 const XDP_TX: u32 = 3;
 const XDP_REDIRECT: u32 = 4;
 
+/// A TOA option that a client has written itself.
+const CLIENT_TOA: [u8; 8] = [254, 8, 0, 80, 192, 0, 2, 99];
+
 fn privileged() -> bool {
     // SAFETY: no arguments, cannot fail.
     #[allow(unsafe_code)]
@@ -69,17 +72,20 @@ fn frame(key: &FlowKey, rng: &mut SmallRng, numbers: (u32, u32)) -> Vec<u8> {
     );
     let payload: Vec<u8> = (0..rng.random_range(0..40u8)).collect();
     let mut bytes = Vec::new();
-    use etherparse::TcpOptionElement::{Noop, SelectiveAcknowledgement, Timestamp};
-    let options = match rng.random_range(0..6) {
-        0 => vec![Noop, Noop, Timestamp(1, 2)],
-        1 => vec![Noop, Noop, SelectiveAcknowledgement((7, 9), [None; 3])],
+    let timestamps = &[1, 1, 8, 10, 0, 0, 0, 1, 0, 0, 0, 2][..];
+    let sack = &[1, 1, 5, 10, 0, 0, 0, 7, 0, 0, 0, 9][..];
+    let options = match rng.random_range(0..12) {
+        0 | 1 => timestamps.to_vec(),
+        2 => sack.to_vec(),
+        3 => [timestamps, sack].concat(),
+        4 => [&[timestamps, sack, &[]][rng.random_range(0..3)][..], &CLIENT_TOA].concat(),
         _ => Vec::new(),
     };
     match key.protocol {
         Protocol::Tcp => packet
             .tcp(key.src_port, key.dst_port, numbers.0, 512)
             .ack(numbers.1)
-            .options(&options)
+            .options_raw(&options)
             .unwrap()
             .write(&mut bytes, &payload),
         Protocol::Udp => packet.udp(key.src_port, key.dst_port).write(&mut bytes, &payload),
@@ -226,6 +232,10 @@ fn the_program_does_what_its_model_does() {
         match passage {
             Passage::Forwarded => {
                 assert_eq!((verdict, &came), (XDP_TX, &expected), "{sent:02x?}");
+                if side == 0 && protocol_of(n) == Protocol::Tcp {
+                    let tcp = crate::wire::Tcp::parse(&came[34..]).unwrap();
+                    assert!(tcp.options().all(|o| o.is_ok_and(|o| o.kind != 254)), "{sent:02x?}");
+                }
                 forwarded += 1;
             }
             Passage::Up(ticket) => {

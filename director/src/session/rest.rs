@@ -7,7 +7,7 @@
 
 use holdfast_schema::session::{CLOSE_LINGER_MS, SessionFlags};
 
-use super::record::{Record, state};
+use super::record::{Record, high, state, word};
 use super::table::SessionTable;
 
 /// How often it is seen whether a closed session is in the way.
@@ -22,6 +22,23 @@ pub(super) enum Rest {
 }
 
 impl SessionTable {
+    /// When to look again at a closed session that is kept beyond its rest, if it is.
+    ///
+    /// With direct server return a session counts as closed from its client's FIN on, although the backend may still
+    /// be preparing an answer. Such a session stays for its whole idle timeout, like an open one. Most of them are
+    /// really closed, so they stay only while the table is less than half full.
+    pub(super) fn keeps_half_closed(&self, record: Record<'_>, now: u64) -> Option<u64> {
+        let flags = record.flags();
+        let until = record.seen() + u64::from(high(record.get(word::TIMES)));
+        let kept = record.mode().is_direct()
+            && flags.closing()
+            && !flags.has(SessionFlags::RESET)
+            && record.get(word::STATE) & state::DETACHED == 0
+            && now < until
+            && self.sessions() < self.slab.capacity() / 2;
+        kept.then(|| until.min(now + LOOK_AGAIN_MS))
+    }
+
     /// Whether a closed session rests on; none: it is open, or the store decides when it goes.
     pub(super) fn rest(&self, record: Record<'_>, bits: u64, now: u64) -> Option<Rest> {
         let stored = bits & (state::ACKED | state::PROPOSED) != 0;

@@ -185,6 +185,11 @@ impl SessionTable {
                 self.keep(record);
                 return None;
             }
+            if self.keeps_half_closed(record, now).is_some() {
+                // A closed session is not proposed, so only this director's copy remains.
+                self.propose_again(record);
+                return None;
+            }
             if tell && self.begin_expiring(record, now) {
                 return None;
             }

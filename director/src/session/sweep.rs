@@ -302,6 +302,12 @@ impl Step<'_> {
             due = self.now + self.adoption_delay(slot, record);
         }
         let expires = record.expires();
+        if self.now >= expires
+            && bits & state::ACKED == 0
+            && let Some(then) = self.table.keeps_half_closed(record, self.now)
+        {
+            return then;
+        }
         if self.now >= expires && self.is_over(record, bits, expires) {
             if !self.knows_end(record, bits) || !self.table.begin_expiring(record, self.now) {
                 self.end(slot, version);

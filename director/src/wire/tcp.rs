@@ -103,6 +103,22 @@ impl<'a> Tcp<'a> {
     }
 }
 
+/// Whether a segment's options are only timestamps, selective acknowledgements, both or neither, in the layout that
+/// all common stacks use (RFC 7323 appendix A). `has_usual_options` in `bpf/lane.h` is the same test.
+#[inline]
+pub fn has_usual_options(segment: &[u8]) -> bool {
+    let header_len = segment.get(12).map_or(0, |offset| usize::from(offset >> 4) * 4);
+    let rest = match segment.get(HEADER_LEN..header_len) {
+        Some([1, 1, 8, 10, _, _, _, _, _, _, _, _, rest @ ..] | rest) => rest,
+        None => return false,
+    };
+    match rest {
+        [] => true,
+        [1, 1, 5, len, ..] => usize::from(*len) + 2 == rest.len(),
+        _ => false,
+    }
+}
+
 /// One option: its kind, and the bytes behind its length.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TcpOption<'a> {

@@ -1,22 +1,23 @@
 //! What a listener has changed in segments: the largest one, and how backends learn who their client is.
 
+use holdfast_director::core::{DropReason, Verdict};
 use holdfast_schema::config::{ClientAddress, ListenerOptions};
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, SessionFlags, SessionSink};
 
 use super::families::{Case, Seen, Sent, read, write, write_with};
-use super::support::packet::{ACK, RST, SYN};
+use super::support::packet::{ACK, FIN, RST, SYN};
 
 const TCP: Protocol = Protocol::Tcp;
 const MSS: [u8; 4] = [2, 4, 5, 180]; // 1460
 
-fn case(client_address: ClientAddress, mss: Option<u16>, six: (bool, bool)) -> Case {
+pub(super) fn case(client_address: ClientAddress, mss: Option<u16>, six: (bool, bool)) -> Case {
     let options = ListenerOptions { client_address, mss, ..Default::default() };
     Case::new(ForwardingMode::FullNat, six, options)
 }
 
 /// The options of the segment in a frame, without those that say nothing.
-fn options(frame: &[u8]) -> Vec<u8> {
+pub(super) fn options(frame: &[u8]) -> Vec<u8> {
     let sliced = etherparse::SlicedPacket::from_ethernet(frame).unwrap();
     let Some(etherparse::TransportSlice::Tcp(tcp)) = sliced.transport else { panic!() };
     let mut rest = tcp.options().to_vec();
@@ -28,7 +29,7 @@ fn options(frame: &[u8]) -> Vec<u8> {
 impl Case {
     /// A segment of the client, as its backend gets it.
     #[track_caller]
-    fn client(&mut self, tcp: (u8, u32, u32), payload: &[u8]) -> (Seen, Vec<u8>) {
+    pub(super) fn client(&mut self, tcp: (u8, u32, u32), payload: &[u8]) -> (Seen, Vec<u8>) {
         let frame = write(&self.to_vip(TCP, tcp, payload));
         let got = self.lab.sent(&frame);
         self.lab.pass(1);
@@ -37,7 +38,12 @@ impl Case {
 
     /// A segment of the backend, as the client gets it.
     #[track_caller]
-    fn backend(&mut self, tcp: (u8, u32, u32), payload: &[u8], options: &[u8]) -> (Seen, Vec<u8>) {
+    pub(super) fn backend(
+        &mut self,
+        tcp: (u8, u32, u32),
+        payload: &[u8],
+        options: &[u8],
+    ) -> (Seen, Vec<u8>) {
         let dst = self.session(TCP).unwrap().reply.destination();
         let sent = Sent { src: self.server, dst, protocol: TCP, tcp, payload };
         let got = self.lab.sent(&write_with(&sent, options));
@@ -103,16 +109,37 @@ fn the_client_of_a_later_connection_is_told_by_an_option_too() {
 }
 
 #[test]
-fn a_header_that_is_full_stays_as_it_is() {
+fn full_option_space_gives_way_to_the_address() {
     let mut case = case(ClientAddress::Toa, None, (true, true));
     case.client((SYN, 100, 0), b"");
     case.backend((SYN | ACK, 900, 101), b"", &[]);
-    let full = [&[8, 10][..], &[7; 8], &[5, 18], &[9; 16]].concat();
-    let frame = write_with(&case.to_vip(TCP, (ACK, 101, 901), b"data"), &full);
-    let got = case.lab.sent(&frame);
-    assert_eq!(options(&got), full);
-    let unshaped = holdfast_director::core::Count::Unshaped;
-    assert_eq!(case.lab.counters().count(unshaped), 1);
+    let timestamps = [&[8, 10][..], &[7; 8]].concat();
+    let full = [&timestamps[..], &[5, 18], &[9; 16]].concat();
+    let got = case.lab.sent(&write_with(&case.to_vip(TCP, (ACK, 101, 901), b"data"), &full));
+    assert_eq!((&options(&got)[..2], &options(&got)[20..30]), (&[254, 20][..], &timestamps[..]));
+    assert_eq!(read(&got).payload, b"data");
+}
+
+#[test]
+fn malformed_client_options_are_dropped() {
+    let mut case = case(ClientAddress::None, None, (false, false));
+    case.client((SYN, 100, 0), b"");
+    case.backend((SYN | ACK, 900, 101), b"", &[]);
+    for malformed in [[9, 0, 254, 2], [9, 1, 254, 2], [1, 1, 254, 8]] {
+        let frame = write_with(&case.to_vip(TCP, (ACK, 101, 901), b""), &malformed);
+        assert_eq!(case.lab.one(&frame).0, Verdict::Drop(DropReason::TcpMalformed));
+    }
+}
+
+#[test]
+fn syn_loses_its_data_and_with_toa_multipath() {
+    let multipath = [30, 4, 1, 1];
+    for (method, left) in [(ClientAddress::Toa, &[][..]), (ClientAddress::ProxyV2, &multipath)] {
+        let mut case = case(method, None, (false, false));
+        let got =
+            case.lab.sent(&write_with(&case.to_vip(TCP, (SYN, 100, 0), b"early"), &multipath));
+        assert_eq!((&options(&got)[..], read(&got).payload), (left, Vec::new()));
+    }
 }
 
 /// Data in a SYN would come before the header that says who the client is.
@@ -131,7 +158,7 @@ fn a_syn_says_nothing_of_its_client() {
 #[test]
 fn an_old_acknowledgement_is_not_one_of_the_header() {
     let mut case = case(ClientAddress::ProxyV2, None, (false, false));
-    let header = header(&case);
+    let header = proxy_header(&case);
     case.client((SYN, 100_000, 0), b"");
     case.backend((ACK, 5, 90_000), b"", &[]);
     case.backend((SYN | ACK, 900, 100_001), b"", &[]);
@@ -166,7 +193,7 @@ fn segments_are_limited_as_the_listener_says() {
     assert_eq!(options(&answer), [2, 4, 2, 24], "what is smaller stays");
 }
 
-fn header(case: &Case) -> Vec<u8> {
+pub(super) fn proxy_header(case: &Case) -> Vec<u8> {
     let (family, addresses) = match (case.client.ip(), case.vip.ip()) {
         (std::net::IpAddr::V4(a), std::net::IpAddr::V4(b)) => {
             (0x11, [a.octets(), b.octets()].concat())
@@ -185,7 +212,7 @@ fn header(case: &Case) -> Vec<u8> {
 fn a_header_goes_before_the_clients_data_and_moves_its_numbers() {
     for six in [(false, false), (true, false), (true, true)] {
         let mut case = case(ClientAddress::ProxyV2, None, six);
-        let header = header(&case);
+        let header = proxy_header(&case);
         let len = header.len() as u32;
         case.client((SYN, 100, 0), b"");
         let (seen, answer) = case.backend((SYN | ACK, 900, 101), b"", &MSS);
@@ -224,22 +251,38 @@ fn a_header_goes_before_the_clients_data_and_moves_its_numbers() {
     }
 }
 
-/// Its client may use the port again before this director knows that the connection is over.
+/// The director may have missed the end of the connection that used the port before.
 #[test]
-fn a_later_connection_begins_with_the_header_too() {
+fn reused_port_gets_a_new_session_and_header() {
     let mut case = case(ClientAddress::ProxyV2, None, (false, false));
-    let header = header(&case);
+    let header = proxy_header(&case);
     case.client((SYN, 100, 0), b"");
     case.backend((SYN | ACK, 900, 101), b"", &[]);
     case.client((ACK, 101, 901), b"question");
     case.backend((ACK, 901, 137), b"answer", &[]);
-    case.client((SYN, 70_000, 0), b"");
-    for payload in [&b""[..], b"question"] {
-        let (seen, _) = case.client((ACK, 70_001, 5_001), payload);
-        assert_eq!((seen.tcp.1, seen.payload), (70_001, [&header[..], payload].concat()));
-    }
-    let (seen, _) = case.client((ACK, 70_009, 5_001), b"more");
-    assert_eq!((seen.tcp.1, &seen.payload[..]), (70_037, &b"more"[..]));
+    let (probe, _) = case.client((SYN, 70_000, 0), b"");
+    assert_eq!(probe.tcp, (ACK, 136, 907));
+    case.backend((RST, 907, 0), b"", &[]);
+    let (syn, _) = case.client((SYN, 70_000, 0), b"");
+    assert_eq!(syn.tcp, (SYN, 70_000, 0));
+    assert_ne!(syn.src, probe.src);
+    case.backend((SYN | ACK, 5_000, 70_001), b"", &[]);
+    let (seen, _) = case.client((ACK, 70_001, 5_001), b"question");
+    assert_eq!((seen.tcp.1, seen.payload), (70_001, [&header[..], b"question"].concat()));
+}
+
+/// Both FINs have passed the director, but the backend still lacks data that precede the client's FIN.
+#[test]
+fn lost_data_are_retransmitted_after_both_fins() {
+    let mut case = case(ClientAddress::ProxyV2, None, (false, false));
+    case.client((SYN, 100, 0), b"");
+    case.backend((SYN | ACK, 900, 101), b"", &[]);
+    case.client((ACK, 101, 901), b"");
+    case.backend((ACK, 901, 129), b"", &[]);
+    case.client((FIN | ACK, 109, 901), b"");
+    case.backend((FIN | ACK, 901, 129), b"", &[]);
+    let (seen, _) = case.client((ACK, 101, 902), b"question");
+    assert_eq!((seen.tcp.1, &seen.payload[..]), (129, &b"question"[..]));
 }
 
 /// The lane moves them as the worker does.
@@ -263,9 +306,7 @@ fn numbers_are_moved_in_the_fast_lane_too() {
     }
     let key = FlowKey::new(TCP, case.client, case.vip);
     assert!(case.lab.table.is_in_lane(&key), "it is there");
-    // A new connection needs a header of its own: its data go by the worker.
+    // A SYN that may be forged leaves it there.
     case.client((SYN, 70_000, 0), b"");
-    let (seen, _) = case.client((ACK, 70_001, 5_001), b"question");
-    assert_eq!(seen.payload, [&header(&case)[..], b"question"].concat());
-    assert!(!case.lab.table.is_in_lane(&key));
+    assert!(case.lab.table.is_in_lane(&key));
 }

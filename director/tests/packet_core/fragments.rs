@@ -23,7 +23,7 @@ use super::support::*;
 const PART: usize = 1_400;
 
 /// Takes a frame apart.
-fn split(frame: &[u8], id: u32, part: usize) -> Vec<Vec<u8>> {
+pub(super) fn split(frame: &[u8], id: u32, part: usize) -> Vec<Vec<u8>> {
     let (ethernet, packet) = frame.split_at(14);
     let six = packet[0] >> 4 == 6;
     let payload = &packet[if six { 40 } else { 20 }..];

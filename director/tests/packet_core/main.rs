@@ -11,13 +11,18 @@ mod expiry;
 mod families;
 mod floods;
 mod forged;
+mod forged_address;
 mod fragments;
 mod full_nat;
+mod half_closed;
 mod hostile;
 mod icmp;
 mod lane;
+mod long_connections;
 mod misses;
 mod modes;
+mod new_udp_flows;
+mod path_mtu;
 mod properties;
 mod sessions;
 #[path = "../support/mod.rs"]

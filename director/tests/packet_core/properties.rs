@@ -15,7 +15,9 @@ fn packet() -> impl Strategy<Value = Packet> {
     let tcp = (any::<u8>(), any::<u32>(), any::<u32>(), vec(any::<u8>(), 0..10));
     let l4 = prop_oneof![
         tcp.prop_map(|(flags, seq, ack, options)| {
-            let mut options = options;
+            // One well-formed option of an unassigned kind: malformed options and TOA do not pass.
+            let head = if options.is_empty() { vec![] } else { vec![200, options.len() as u8 + 2] };
+            let mut options = [head, options].concat();
             options.resize(options.len().div_ceil(4) * 4, 1);
             L4::Tcp { flags: flags & 0x1f, seq, ack, options }
         }),

@@ -302,6 +302,11 @@ impl Lab {
         released
     }
 
+    /// For tests with many packets: summing all accounts after every batch would take most of their time.
+    pub fn skip_account_checks(&mut self) {
+        self.alone = false;
+    }
+
     pub fn pass(&mut self, ms: u64) {
         self.now_ns += ms * MS;
     }

@@ -1,0 +1,228 @@
+//! A hostile client tries to choose the address that its backend sees. The backend reassembles fragments and streams.
+
+mod backend;
+
+use std::net::IpAddr;
+
+use holdfast_director::core::{MissAnswer, Verdict};
+use holdfast_schema::config::{ClientAddress, ListenerOptions};
+use holdfast_schema::flow::Protocol;
+use holdfast_schema::session::ForwardingMode;
+use rand::rngs::SmallRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{Rng, SeedableRng};
+
+use super::client_address::proxy_header;
+use super::families::{Case, pairings, write_with};
+use super::fragments::split;
+use super::support::packet::{ACK, FIN, RST, SYN};
+use backend::{Backend, URG};
+
+const SEEDS: u64 = 100;
+const CONNECTIONS: u16 = 40;
+const STEPS: usize = 30;
+
+/// What the client writes wherever it can. No true header or option contains this byte more than twice in a row.
+const FORGED: u8 = 0x66;
+
+/// One director between a hostile client and a backend.
+struct Attack {
+    case: Case,
+    backend: Backend,
+    rng: SmallRng,
+    /// The initial sequence numbers that the client has used from its current port.
+    isns: Vec<u32>,
+    /// Frames of the backend that have not reached the director yet.
+    replies: Vec<Vec<u8>>,
+    /// Frames that the client has sent from its current port, for replays.
+    sent: Vec<Vec<u8>>,
+}
+
+impl Attack {
+    fn new(seed: u64, six: (bool, bool), client_address: ClientAddress, cookies: bool) -> Attack {
+        let options = ListenerOptions { client_address, ..Default::default() };
+        let mut case = Case::new(ForwardingMode::FullNat, six, options);
+        case.lab.skip_account_checks();
+        let (backend, rng) = (Backend::new(cookies), SmallRng::seed_from_u64(seed));
+        Attack { case, backend, rng, isns: Vec::new(), replies: Vec::new(), sent: Vec::new() }
+    }
+
+    /// Runs the attack from many ports. `check` sees the backend after each port.
+    fn run(&mut self, mut check: impl FnMut(&Case, &Backend)) {
+        for port in 0..CONNECTIONS {
+            self.case.client.set_port(20_000 + port);
+            let near_wrap = u32::MAX - self.rng.random_range(0..100);
+            self.isns = vec![if port % 2 == 0 { near_wrap } else { self.rng.random() }];
+            self.sent.clear();
+            self.replies.clear();
+            self.backend.forget();
+            let syn = self.segment((SYN, self.isns[0], 0));
+            self.deliver(vec![syn]);
+            for _ in 0..STEPS {
+                let frames = (0..self.rng.random_range(1..=2)).flat_map(|_| self.next_frames());
+                let frames = frames.collect();
+                self.deliver(frames);
+            }
+            check(&self.case, &self.backend);
+        }
+    }
+
+    /// The client knows everything about the backend's connection, and aims at its edges.
+    fn next_frames(&mut self) -> Vec<Vec<u8>> {
+        let shift = proxy_header(&self.case).len() as u32;
+        let first = self.isns.choose(&mut self.rng).unwrap().wrapping_add(1);
+        let (expected, next) = self.backend.numbers().unwrap_or((first, 0));
+        let in_order = if expected == first { first } else { expected.wrapping_sub(shift) };
+        let nearby = self.rng.random_range(-64..64);
+        let seq = match self.rng.random_range(0..10) {
+            0..=3 => in_order,
+            4 => first,
+            5 => first.wrapping_sub(shift),
+            6 => first.wrapping_add_signed(nearby),
+            7 | 8 => in_order.wrapping_add_signed(nearby),
+            _ => self.rng.random(),
+        };
+        let ack = match self.rng.random_range(0..10) {
+            0..=5 => next,
+            6..=8 => self.backend.cookie_for(seq.wrapping_add(shift)),
+            _ => self.rng.random(),
+        };
+        let frame = match self.rng.random_range(0..24) {
+            0 => {
+                let isn = first.wrapping_add_signed(nearby * 100);
+                self.isns.push(isn);
+                self.segment((SYN, isn, 0))
+            }
+            1 => self.segment((SYN, first.wrapping_sub(1), 0)),
+            2 => self.segment((RST, seq, 0)),
+            3 | 4 => self.segment((FIN | ACK, seq, ack)),
+            5 => {
+                let flags = self.rng.random::<u8>() & (SYN | FIN | RST | ACK);
+                self.segment((flags, seq, ack))
+            }
+            6 => self.sent.choose(&mut self.rng).unwrap().clone(),
+            _ => self.segment((ACK, seq, ack)),
+        };
+        if self.rng.random_ratio(1, 8) { self.fragments(&frame) } else { vec![frame] }
+    }
+
+    fn segment(&mut self, tcp: (u8, u32, u32)) -> Vec<u8> {
+        let toa = [254, 8, FORGED, FORGED, FORGED, FORGED, FORGED, FORGED];
+        let timestamps = [1, 1, 8, 10, 0, 0, 0, 1, 0, 0, 0, 2];
+        let mut options = match self.rng.random_range(0..10) {
+            0 => toa.to_vec(),
+            1 => [&timestamps[..], &toa].concat(),
+            2 => [&[253, 24][..], &[0; 22], &toa, &toa].concat(),
+            3 => [&[254, 20][..], &[FORGED; 18]].concat(),
+            4 => [&[1, 1, 5, 2][..], &toa].concat(),
+            5 => [&timestamps[..], &[1, 1, 5, 10], &toa].concat(),
+            6 => timestamps.to_vec(),
+            _ => Vec::new(),
+        };
+        if self.rng.random_ratio(1, 8)
+            && let Some(byte) = options.first_chunk_mut::<4>().map(|o| &mut o[1])
+        {
+            *byte = self.rng.random_range(0..44);
+        }
+        let payload = vec![FORGED; *[0, 0, 1, 60, 120].choose(&mut self.rng).unwrap()];
+        let mut frame = write_with(&self.case.to_vip(Protocol::Tcp, tcp, &payload), &options);
+        if self.rng.random_ratio(1, 8) {
+            // The backend does not verify checksums, so this one may stay wrong.
+            let start = if self.case.client.is_ipv6() { 54 } else { 34 };
+            frame[start + 13] |= URG;
+            frame[start + 19] = self.rng.random_range(0..60);
+        }
+        self.sent.push(frame.clone());
+        frame
+    }
+
+    /// Splits a frame. Half of the time an extra fragment overlaps the options with a TOA option.
+    fn fragments(&mut self, frame: &[u8]) -> Vec<Vec<u8>> {
+        let id = self.rng.random::<u16>().into();
+        let mut parts = split(frame, id, *[24, 64, 72].choose(&mut self.rng).unwrap());
+        if self.rng.random() {
+            let start = if self.case.client.is_ipv6() { 54 } else { 34 };
+            let overlap = [254, 8, FORGED, FORGED, FORGED, FORGED, FORGED, FORGED];
+            let forged = [&frame[..start], &overlap.repeat(8)[..]].concat();
+            parts.insert(1, split(&forged, id, 8).swap_remove(3));
+        }
+        if self.rng.random_ratio(1, 4) {
+            parts.shuffle(&mut self.rng);
+        }
+        parts
+    }
+
+    /// Passes frames through the director, and then the backend's replies.
+    fn deliver(&mut self, frames: Vec<Vec<u8>>) {
+        let lab = &mut self.case.lab;
+        let mut out = lab.batch(&frames);
+        for question in lab.questions() {
+            out.extend(lab.answer(MissAnswer::DontKnow { id: question.id }));
+        }
+        lab.pass(25);
+        out.extend(lab.poll());
+        for (verdict, frame) in out {
+            // The client can make the backend discard any segment, for example by a wrong checksum.
+            if verdict == Verdict::Transmit && !self.rng.random_ratio(1, 8) {
+                self.replies.extend(self.backend.receive(&frame, self.case.server));
+            }
+        }
+        if self.rng.random_ratio(1, 10) {
+            self.replies.extend(self.backend.close(self.rng.random()));
+        }
+        // With SYN cookies, the director has to see the end of a connection before the client's next segment.
+        if self.backend.cookies || self.rng.random_ratio(2, 3) {
+            for reply in std::mem::take(&mut self.replies) {
+                lab.one(&reply);
+            }
+        }
+    }
+}
+
+fn streams_start_with_the_header(cookies: bool) {
+    let mut complete = 0;
+    for (seed, six) in (0..SEEDS).zip(pairings().collect::<Vec<_>>().into_iter().cycle()) {
+        Attack::new(seed, six, ClientAddress::ProxyV2, cookies).run(|case, backend| {
+            let header = proxy_header(case);
+            for stream in backend.streams() {
+                let start = &stream[..stream.len().min(header.len())];
+                assert_eq!(start, &header[..start.len()], "seed {seed}, client {}", case.client);
+                complete += u64::from(stream.len() > header.len());
+            }
+        });
+    }
+    assert!(complete > SEEDS * u64::from(CONNECTIONS) / 4, "only {complete} streams had data");
+}
+
+#[test]
+fn backend_stream_starts_with_directors_header() {
+    streams_start_with_the_header(false);
+}
+
+#[test]
+fn syn_cookies_do_not_let_clients_write_the_header() {
+    streams_start_with_the_header(true);
+}
+
+#[test]
+fn client_toa_option_never_reaches_a_backend() {
+    let methods = [ClientAddress::None, ClientAddress::Toa, ClientAddress::ProxyV2];
+    let mut genuine = 0;
+    for (method, six) in methods.into_iter().flat_map(|m| pairings().map(move |six| (m, six))) {
+        for seed in 0..2 {
+            Attack::new(seed, six, method, seed == 1).run(|case, backend| {
+                let address = match case.client.ip() {
+                    IpAddr::V4(ip) => ip.octets().to_vec(),
+                    IpAddr::V6(ip) => ip.octets().to_vec(),
+                };
+                let port = case.client.port().to_be_bytes();
+                let expected = [&[254, 4 + address.len() as u8][..], &port, &address].concat();
+                for option in &backend.toa_options {
+                    assert_eq!((method, option), (ClientAddress::Toa, &expected), "seed {seed}");
+                    genuine += 1;
+                }
+            });
+        }
+    }
+    assert!(genuine > 100, "only {genuine} options of the director arrived");
+}

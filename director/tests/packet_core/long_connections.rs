@@ -1,0 +1,96 @@
+//! Connections that start near the wrap of their sequence numbers and carry more than 4 GiB in each direction.
+
+use holdfast_schema::config::{ClientAddress, ListenerOptions};
+use holdfast_schema::flow::Protocol;
+use holdfast_schema::session::{ForwardingMode, SessionSink};
+
+use super::client_address::{options, proxy_header};
+use super::families::{CLASS, Case, Seen, pairings, read, unwrap, write};
+use super::support::packet::{ACK, FIN, SYN};
+
+const TCP: Protocol = Protocol::Tcp;
+
+/// The bytes between two segments that the test sends. Directors keep only the last numbers of each direction, so
+/// the segments in between change nothing.
+const STEP: u32 = 1 << 19;
+
+/// Enough steps for 4.5 GiB.
+const STEPS: u32 = 9 << 10;
+
+/// Sends a client's segment, and returns it as the backend reads it, with its options.
+fn upload(case: &mut Case, mode: ForwardingMode, tcp: (u8, u32, u32)) -> (Seen, Vec<u8>) {
+    let mut frame = case.lab.sent(&write(&case.to_vip(TCP, tcp, b"")));
+    if mode == ForwardingMode::DsrTunnel {
+        frame = unwrap(&frame, ListenerOptions::default().tunnel, case.client.is_ipv6(), CLASS).2;
+    }
+    (read(&frame), options(&frame))
+}
+
+fn carry_past_the_wrap(mode: ForwardingMode, six: (bool, bool), listener: ListenerOptions) {
+    let name = format!("{mode:?} {six:?} {listener:?}");
+    let director = || {
+        let mut case = Case::new(mode, six, listener);
+        case.lab.skip_account_checks();
+        case
+    };
+    let mut case = director();
+    let proxied = listener.client_address == ClientAddress::ProxyV2;
+    let shift = if proxied { proxy_header(&case).len() as u32 } else { 0 };
+    let (mut sent, mut received) = (u32::MAX - 3, u32::MAX - 1);
+    upload(&mut case, mode, (SYN, sent - 1, 0));
+    if !mode.is_direct() {
+        case.backend((SYN | ACK, received - 1, sent), b"", &[]);
+    }
+    upload(&mut case, mode, (ACK, sent, received));
+    for step in 0..=STEPS {
+        let flags = if step == STEPS { FIN | ACK } else { ACK };
+        if !mode.is_direct() {
+            let edges = |shift| [1, 9].map(|n| sent.wrapping_add(n + shift).to_be_bytes()).concat();
+            let sack = [&[1, 1, 5, 10][..], &edges(shift)].concat();
+            // With PROXY, a SACK takes the segment out of the fast lane.
+            let sack = if step % 2 == 0 { &sack[..] } else { &[] };
+            let (seen, frame) =
+                case.backend((flags, received, sent.wrapping_add(shift)), b"", sack);
+            assert_eq!(seen.tcp, (flags, received, sent), "{name}, step {step}");
+            assert!(sack.is_empty() || options(&frame)[2..] == edges(0), "{name}, step {step}");
+        }
+        if step < STEPS {
+            (sent, received) = (sent.wrapping_add(STEP), received.wrapping_add(STEP));
+        }
+        let (seen, options) = upload(&mut case, mode, (flags, sent, received));
+        assert_eq!(seen.tcp, (flags, sent.wrapping_add(shift), received), "{name}, step {step}");
+        assert_eq!(seen.payload, [], "{name}, step {step}");
+        // The option returns only while the numbers are about to reach their start again.
+        let near_start = (step + 33) % (1 << 13) < 34;
+        assert!(options.is_empty() || near_start, "{name}, step {step}");
+        if step % 3_000 == 2_999 {
+            let record = case.session(TCP).unwrap();
+            // Another director takes over.
+            case = director();
+            case.lab.table.created(&record);
+            case.lab.pass(1);
+        }
+    }
+    assert!(case.session(TCP).unwrap().flags.closing(), "{name}");
+}
+
+#[test]
+fn full_nat_carries_connections_past_4_gib() {
+    for client_address in [ClientAddress::None, ClientAddress::Toa, ClientAddress::ProxyV2] {
+        for six in pairings() {
+            let options = ListenerOptions { client_address, ..Default::default() };
+            carry_past_the_wrap(ForwardingMode::FullNat, six, options);
+        }
+        let options = ListenerOptions { client_address, fast_lane: false, ..Default::default() };
+        carry_past_the_wrap(ForwardingMode::FullNat, (false, false), options);
+    }
+}
+
+#[test]
+fn other_modes_carry_connections_past_4_gib() {
+    for mode in [ForwardingMode::Dnat, ForwardingMode::DsrL2, ForwardingMode::DsrTunnel] {
+        for six in [false, true] {
+            carry_past_the_wrap(mode, (six, six), ListenerOptions::default());
+        }
+    }
+}

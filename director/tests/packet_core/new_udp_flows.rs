@@ -1,0 +1,101 @@
+//! New UDP flows while directors query each other about unknown flows, as they do after a change in the cluster.
+
+use std::net::SocketAddrV4;
+
+use holdfast_director::core::{Count, MissAnswer, Verdict};
+use holdfast_schema::cluster::ClusterState;
+use holdfast_schema::config::{NewUdp, ReplicateAfter};
+use holdfast_schema::flow::{FlowKey, Protocol};
+use holdfast_schema::session::{SessionFlags, SessionSink};
+
+use super::support::packet::Packet;
+use super::support::*;
+
+fn datagram(from: u16, to: u16) -> Vec<u8> {
+    Packet::udp(SocketAddrV4::new(CLIENT, from), SocketAddrV4::new(VIP, to)).bytes()
+}
+
+/// A director after a change, whose two UDP listeners both schedule new flows in calm times.
+fn after_a_change(change: impl FnOnce(&mut ClusterState)) -> Lab {
+    let (mut lab, mut cluster) = (Lab::new(), cluster());
+    cluster.listeners.get_mut("game").unwrap().spec.new_udp = NewUdp::Schedule;
+    change(&mut cluster);
+    lab.install(&cluster);
+    lab.skip_account_checks();
+    lab.core.set_udp_ask(true);
+    lab
+}
+
+#[test]
+fn new_flow_is_served_whatever_happens_to_its_query() {
+    type Reply = fn(u64) -> Option<MissAnswer>;
+    let replies: [Reply; 3] = [
+        |_| None,
+        |id| Some(MissAnswer::DontKnow { id }),
+        |id| Some(MissAnswer::NoWithAuthority { id }),
+    ];
+    for (reply, delay_ms) in replies.into_iter().flat_map(|r| [(r, 1), (r, 500)]) {
+        let mut lab = after_a_change(|_| {});
+        assert_eq!(lab.one(&datagram(1, DNS)).0, Verdict::Parked);
+        let id = lab.questions()[0].id;
+        lab.pass(delay_ms);
+        let mut released = reply(id).map(|answer| lab.answer(answer)).unwrap_or_default();
+        lab.pass(20);
+        released.extend(lab.poll());
+        assert!(matches!(released[..], [(Verdict::Transmit, _)]), "{:?}, {delay_ms}", reply(id));
+    }
+}
+
+/// Sends 4,000 new flows within half a second, and denies every query.
+fn flood_with_new_flows(lab: &mut Lab) {
+    for port in 1..=4_000 {
+        lab.one(&datagram(port, DNS));
+        for question in lab.questions() {
+            lab.answer(MissAnswer::NoWithAuthority { id: question.id });
+        }
+        lab.now_ns += 125_000;
+    }
+}
+
+#[test]
+fn listener_with_only_new_flows_stops_querying() {
+    let mut lab = after_a_change(|_| {});
+    flood_with_new_flows(&mut lab);
+    let count = |count| lab.counters().count(count);
+    assert!(count(Count::Questions) <= 600, "{} queries", count(Count::Questions));
+    assert_eq!(count(Count::ToBackendPackets), 4_000);
+    assert_eq!(lab.one(&datagram(1, GAME)).0, Verdict::Parked, "other listeners still query");
+}
+
+#[test]
+fn moved_flows_keep_their_sessions_among_new_ones() {
+    let (mut lab, mut previous) = (after_a_change(|_| {}), Lab::new());
+    previous.skip_account_checks();
+    for port in 1..=4_000 {
+        let frame = datagram(port, DNS);
+        let expected = (port % 4 == 0).then(|| previous.sent(&frame));
+        assert_eq!(lab.one(&frame).0, Verdict::Parked, "port {port}");
+        let id = lab.questions()[0].id;
+        let key = FlowKey::new(Protocol::Udp, (CLIENT, port).into(), (VIP, DNS).into());
+        let released = lab.answer(match previous.table.find(&key).session() {
+            Some(mut record) => {
+                // Both directors of this test allocate from the same LIPs.
+                record.reply.dst = std::net::IpAddr::from(FOREIGN_LIP).into();
+                record.reply.dst_port = port;
+                record.flags = record.flags.with(SessionFlags::ESTABLISHED);
+                MissAnswer::Found { id, record }
+            }
+            None => MissAnswer::NoWithAuthority { id },
+        });
+        assert_eq!(released[0].1[26..30] == FOREIGN_LIP.octets(), expected.is_some());
+        lab.now_ns += 250_000;
+    }
+}
+
+#[test]
+fn unreplicated_listener_never_queries() {
+    let never = |cluster: &mut ClusterState| {
+        cluster.listeners.get_mut("dns").unwrap().spec.replicate_after = ReplicateAfter::Never;
+    };
+    after_a_change(never).sent(&datagram(1, DNS));
+}

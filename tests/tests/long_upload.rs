@@ -1,0 +1,98 @@
+//! Uploads through `proxy-v2` that pass the whole sequence space, between real kernels.
+
+use std::io::{Read, Write};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use holdfast_tests::service::listen_with;
+use holdfast_tests::{Lab, eventually, within};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+const PORT: u16 = 9000;
+const BLOCK: usize = 1 << 20;
+
+/// 4.5 GiB.
+const BLOCKS: u64 = 4_608;
+
+/// Fills a block so that a lost, repeated or shifted byte shows: its number is at both ends.
+fn stamp(block: &mut [u8], number: u64) {
+    block[..8].copy_from_slice(&number.to_be_bytes());
+    block[BLOCK - 8..].copy_from_slice(&(!number).to_be_bytes());
+}
+
+/// Reads the PROXY header and the blocks, and answers the end of the upload with the client's port from the header.
+fn receive(mut stream: TcpStream) -> Result<()> {
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    let mut fixed = [0; 16];
+    stream.read_exact(&mut fixed)?;
+    let mut addresses = vec![0; fixed[15].into()];
+    stream.read_exact(&mut addresses)?;
+    let (mut block, mut expected) = (vec![0; BLOCK], vec![0; BLOCK]);
+    for number in 0..BLOCKS {
+        stream.read_exact(&mut block)?;
+        stamp(&mut expected, number);
+        ensure!(block == expected, "block {number} is damaged");
+    }
+    ensure!(stream.read(&mut block)? == 0, "data follow the last block");
+    Ok(stream.write_all(&addresses[addresses.len() - 4..][..2])?)
+}
+
+fn upload(mut stream: TcpStream) -> Result<()> {
+    stream.set_write_timeout(Some(TIMEOUT))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    let mut block = vec![0; BLOCK];
+    for number in 0..BLOCKS {
+        stamp(&mut block, number);
+        stream.write_all(&block).with_context(|| format!("after {number} MiB"))?;
+    }
+    let port = stream.local_addr()?.port();
+    stream.shutdown(Shutdown::Write)?;
+    let mut answer = Vec::new();
+    stream.read_to_end(&mut answer).context("waiting for the answer")?;
+    ensure!(answer == port.to_be_bytes(), "the server answered {answer:?} to port {port}");
+    Ok(())
+}
+
+#[test]
+fn proxy_v2_carries_uploads_past_4_gib() -> Result<()> {
+    let lab = Lab::up_with(2, 1, 1, &["--families", "both"])?;
+    let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
+    let address = |pointer: &str| -> Result<IpAddr> { Ok(lab.text(pointer)?.parse()?) };
+    for (name, vip, server) in [
+        ("four", "/spare_vips/0", "/backends/0/addr"),
+        ("six", "/spare_vips6/0", "/backends/0/addr6"),
+    ] {
+        let (vip, server) = (address(vip)?, SocketAddr::new(address(server)?, PORT));
+        let listener = within(&backend, || Ok(TcpListener::bind(server)?))?;
+        // Health checks connect, too, and fail here without consequence.
+        let (results, received) = std::sync::mpsc::channel();
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let results = results.clone();
+                std::thread::spawn(move || results.send(receive(stream)));
+            }
+        });
+        let options = ["--client-address", "proxy-v2"];
+        listen_with(
+            &lab,
+            name,
+            &vip.to_string(),
+            &PORT.to_string(),
+            &server.to_string(),
+            &options,
+        )?;
+        let stream = eventually("the listener accepts a connection", TIMEOUT, || {
+            let service = SocketAddr::new(vip, PORT);
+            within(&client, || Ok(TcpStream::connect_timeout(&service, Duration::from_secs(2))?))
+        })?;
+        upload(stream).with_context(|| {
+            let errors = received.try_iter().filter_map(Result::err).map(|e| e.to_string());
+            format!(
+                "{name}; the server reports {:?}",
+                errors.collect::<std::collections::BTreeSet<_>>()
+            )
+        })?;
+    }
+    lab.down()
+}
