@@ -140,7 +140,8 @@ fn a_session_whose_backend_answers_directly_does_not_give_way() {
     bench.pass(u64::from(TIME_WAIT_LINGER_MS) - 1, CALM);
     assert_eq!(bench.progress.freed, 0);
     bench.pass(u64::from(TIME_WAIT_LINGER_MS), CALM);
-    assert_eq!(bench.progress.freed, 250);
+    // The others may be half-closed, and stay while the table is less than half full.
+    assert_eq!(bench.table.sessions(), bench.table.stats().capacity / 2 - 1);
 }
 
 #[test]
