@@ -61,7 +61,7 @@ impl Core {
             return;
         }
         let (client, backend) = (key.src, reply.src);
-        let number = |to| at.tables.next_hop(to).and_then(|hop| ways.number(&hop));
+        let number = |to| at.tables.resolved_hop(to).and_then(|hop| ways.number(&hop));
         let (Some(to_backend), Some(to_client)) = (number(&backend), number(&client)) else {
             return;
         };
