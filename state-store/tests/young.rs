@@ -97,6 +97,30 @@ async fn who_registers_a_connection_second_is_told_of_the_first() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn third_director_finds_the_duplicate_that_the_client_acknowledges() {
+    let lab = Lab::new(3).await;
+    let owners = Owner::all(&lab);
+    lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
+    let answered = |n: usize, ack| {
+        let mut record = opened(1, &owners[n]);
+        record.flags = record.flags.with(SessionFlags::BACKEND_ANSWERED);
+        (record.incarnation.stamp, record.backend_seen.seq) = (5 + n as u64, ack);
+        record
+    };
+    let (older, newer) = (answered(0, 100), answered(1, 200));
+    owners[0].open(older.clone());
+    let kept = |owner: &Owner| owner.store.young_stats().unwrap().1.kept == 1;
+    lab.until("registered", || owners[1..].iter().all(kept)).await;
+    owners[1].open(newer.clone());
+    lab.until("recognised", || owners[2].store.young_stats().unwrap().1.twins > 0).await;
+    for (ack, expected) in [(200, &newer), (100, &older), (300, &older)] {
+        let verdict = owners[2].store.ask_by_ack(key(1), ack, BRIEF).await;
+        let MissVerdict::Found(found) = verdict else { panic!("{ack}: {verdict:?}") };
+        assert_eq!(found.incarnation, expected.incarnation, "{ack}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn joiners_become_homes_and_are_told_what_is_young() {
     let mut lab = Lab::new(3).await;
     let mut owners = Owner::all(&lab);

@@ -33,6 +33,9 @@ pub struct MissQuestion {
     pub kind: MissKind,
     /// The use of the key that is known here: asked for is a later one.
     pub known: Option<Incarnation>,
+    /// The client's acknowledgement number, if it does not fit the half-open session that is known here. The query is
+    /// then for the duplicate session whose backend sent that number. Never set together with `known`.
+    pub ack: Option<u32>,
 }
 
 /// What came of a question. By value: a worker must not free what another thread has allocated.

@@ -3,7 +3,7 @@
 //!
 //! That segment may come before anybody has told of a twin. Forwarded to a backend whose number it does
 //! not acknowledge, it would make that one reset the client's connection with the other. So it waits until
-//! the others have been asked. If none knows of another session, it goes on where it may still belong to the
+//! the others have been asked for the session that expects its acknowledgement number. If none knows of another session, it goes on where it may still belong to the
 //! one that is here: it acknowledges a little more than the backend's first number (the handshake was
 //! completed at a director that died before it could tell). If that number is not known (replies came by
 //! another director, or the SYN was lost), the backend is asked for it ([`super::probe`]): one that has agreed
@@ -120,7 +120,13 @@ impl Core {
         // What is a little further on than the own backend's number is not the other's.
         let beside = known && may_be_its(&session, at.now_ms, segment);
         if session.has_twin() {
-            let excluded = known && !beside;
+            // A duplicate whose backend's number is unknown is a guess, because there may be a third session. It is
+            // taken only when the query has found nothing, or cannot be sent.
+            let last_resort = match self.waited_since_ns {
+                Some(since_ns) => self.is_over(at.now_ns, since_ns),
+                None => !self.room.holds(key) && !self.budget.has_plenty(at.now_ns),
+            };
+            let excluded = known && !beside && last_resort;
             match self.table.resolve_twin(slot, at.now_ms, excluded, segment.ack) {
                 TwinVerdict::Other(other) => {
                     self.replaced = self.replaced.wrapping_add(1);
@@ -136,7 +142,11 @@ impl Core {
             _ if asked && may_be_its => {}
             Some(since_ns) if may_be_its || self.is_over(at.now_ns, since_ns) => {}
             // The question goes on.
-            Some(_) => return self.park(at, frame, key, meta, WaitFor::Answer),
+            Some(_) => {
+                let verdict = self.park(at, frame, key, meta, WaitFor::Answer);
+                self.room.set_ack(key, segment.ack);
+                return verdict;
+            }
             // Those whose session is not known at all need the questions more.
             None if !self.room.holds(key) && !self.budget.has_plenty(at.now_ns) => {
                 if !may_be_its {
@@ -145,6 +155,7 @@ impl Core {
             }
             None => {
                 if self.try_ask(at, frame, key, meta).is_ok() {
+                    self.room.set_ack(key, segment.ack);
                     return Verdict::Parked;
                 }
             }
@@ -178,10 +189,11 @@ impl Core {
     /// Whether a session is here, but packets of its client may wait to be told of another one.
     pub(super) fn is_half_open(&self, key: &FlowKey, (slot, side): (Slot, Side)) -> bool {
         let session = self.table.session(slot);
+        let is_decided = |ack| self.table.twin_expects(slot, ack);
         key.protocol == Protocol::Tcp
             && side == Side::Client
             && !session.flags().established()
-            && !(session.has_twin() && number_of(&session).is_some())
+            && !(session.has_twin() && self.room.ack_of(key).is_some_and(is_decided))
     }
 
     /// Resets half-open connections of backends whose session gave way to its twin. Cheap when there are

@@ -48,6 +48,8 @@ struct Flow {
     asked: bool,
     /// What its packets would go by, if nobody knows better.
     doubt: Option<Doubt>,
+    /// The acknowledgement number of its first segment that does not fit a half-open session.
+    ack: Option<u32>,
     first: u32,
     last: u32,
     packets: u32,
@@ -142,6 +144,7 @@ impl WaitingRoom {
                     next_ns: 0,
                     asked: false,
                     doubt: None,
+                    ack: None,
                     first: NONE,
                     last: NONE,
                     packets: 0,
@@ -221,6 +224,18 @@ impl WaitingRoom {
     /// What the packets of a waiting flow would go by.
     pub(super) fn doubt_of(&self, key: &FlowKey) -> Option<Doubt> {
         self.position(key).and_then(|at| self.flow(at)).and_then(|flow| flow.doubt)
+    }
+
+    /// Records the acknowledgement number that a waiting flow's query carries, unless it has one.
+    pub(super) fn set_ack(&mut self, key: &FlowKey, ack: u32) {
+        if let Some(flow) = self.position(key).and_then(|at| self.flows.get_mut(at as usize)) {
+            flow.ack.get_or_insert(ack);
+        }
+    }
+
+    /// The acknowledgement number that a waiting flow's query carries.
+    pub(super) fn ack_of(&self, key: &FlowKey) -> Option<u32> {
+        self.position(key).and_then(|at| self.flow(at)).and_then(|flow| flow.ack)
     }
 
     /// Puts off the question about a flow.
@@ -324,6 +339,7 @@ impl WaitingRoom {
             next_ns: 0,
             asked: false,
             doubt: None,
+            ack: None,
             first: NONE,
             last: NONE,
             packets: 0,
@@ -427,7 +443,8 @@ impl WaitingRoom {
                 if flow.next_ns <= now_ns {
                     let known = flow.doubt.map(|doubt| doubt.incarnation);
                     let (id, key, kind) = (flow.id, flow.key, flow.kind);
-                    ask(MissQuestion { id, key, kind, known }, flow.asked);
+                    let ack = flow.ack.filter(|_| known.is_none());
+                    ask(MissQuestion { id, key, kind, known, ack }, flow.asked);
                     flow.asked = true;
                     flow.next_ns = now_ns + repeat_ns;
                 }

@@ -49,6 +49,10 @@ const ASIDE: usize = 1_024;
 /// How long (ms) one is kept aside.
 const ASIDE_MS: u64 = 30_000;
 
+/// How long (ms) a half-open duplicate must still live to replace a session at once. If it expired right afterwards, a
+/// late SYN-ACK could bring back the replaced session from a witness, although its backend was reset.
+const OUTLIVES_MS: u32 = 1_000;
+
 /// The backend's side of a half-open connection that is to be reset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HalfOpenReset {
@@ -166,7 +170,8 @@ impl SessionTable {
         }
         let two = other.incarnation.is_twin_of(&own.incarnation);
         let loses = !two || prevails((&other.incarnation, other.flags), (&own.incarnation, flags));
-        if decided || loses && !flags.has(SessionFlags::BACKEND_ANSWERED) {
+        let lasts = !two || other.idle_ms().saturating_add(OUTLIVES_MS) < other.idle_limit_ms();
+        if decided || loses && lasts && !flags.has(SessionFlags::BACKEND_ANSWERED) {
             self.give_up(own.slot, own.version, other, wait);
             let _ = self.accept(other, now, Source::Peer);
         } else if !other.flags.closing() {
@@ -192,6 +197,16 @@ impl SessionTable {
             aside.insert(PackedKey::new(&other.key), (now, other.clone()));
         }
         room
+    }
+
+    /// Whether the duplicate of the session in this slot expects this acknowledgement number. Never waits: while
+    /// another thread holds the lock, the result is false.
+    pub(crate) fn twin_expects(&self, slot: Slot, ack: u32) -> bool {
+        let key = self.record(slot).key(Side::Client);
+        let expects = |(_, other): &(u64, SessionRecord)| {
+            other.flags.has(SessionFlags::BACKEND_ANSWERED) && other.backend_seen.seq == ack
+        };
+        self.twins.aside.try_lock().is_some_and(|aside| aside.get(&key).is_some_and(expects))
     }
 
     /// The client's segment with this acknowledgement does not fit the session in this slot, which has a

@@ -178,6 +178,10 @@ fn one_that_has_expired_takes_nobodys_place() {
     second.lab.table.learn(&expired, second.lab.now_ns / 1_000_000);
     assert_eq!(second.record().incarnation, own);
     assert!(second.resets().is_empty());
+    // A duplicate that is about to expire does not replace it either.
+    expired.client.age_ms -= 1_000;
+    second.lab.table.twin(&expired);
+    assert_eq!(second.record().incarnation, own);
     // Its half-open limit counts, and its last packet of either side.
     expired.client.age_ms -= 1;
     second.lab.table.twin(&expired);
@@ -206,7 +210,7 @@ fn when_both_backends_have_answered_the_client_decides() {
     for own in [true, false] {
         let mut second = Second::answered(46_001);
         let before = second.record().incarnation;
-        second.lab.table.twin(&second.first.record);
+        second.lab.table.twin(&second.first_answered());
         assert_eq!(second.record().incarnation, before, "not decided yet");
         // A repeated SYN decides nothing.
         let syn = Packet::tcp(second.first.client, second.first.vip, SYN, 100, 0);
@@ -239,7 +243,7 @@ fn a_twin_whose_backend_denies_the_client_is_not_chosen_because_the_other_is_not
     denied.flags = denied.flags.with(SessionFlags::DENIED);
     second.lab.table.twin(&denied);
     let ack = second.ack(FIRST_ISN);
-    let dropped = vec![(Verdict::Drop(DropReason::MissUnknown), ack.bytes())];
+    let dropped = vec![(Verdict::Drop(DropReason::OtherBackend), ack.bytes())];
     assert_eq!(second.asked_in_vain(&ack), dropped);
     assert_eq!(second.record().incarnation, own);
     let ack = second.ack(OWN_ISN);
@@ -251,7 +255,7 @@ fn a_twin_whose_backend_denies_the_client_is_not_chosen_because_the_other_is_not
 #[test]
 fn what_comes_right_behind_the_deciding_segment_goes_the_same_way() {
     let mut second = Second::answered(46_013);
-    second.lab.table.twin(&second.first.record);
+    second.lab.table.twin(&second.first_answered());
     let ack = second.ack(FIRST_ISN);
     let request = Packet { payload: b"GET /".to_vec(), ..second.ack(FIRST_ISN) };
     let sent = second.lab.batch(&[ack.bytes(), request.bytes()]);
@@ -296,7 +300,7 @@ fn an_answer_to_another_backend_waits_until_its_session_is_told() {
     let mut second = Second::answered(46_005);
     let ack = second.ack(FIRST_ISN);
     let question = second.is_asked_about(&ack);
-    let first = second.first.record.clone();
+    let first = second.first_answered();
     assert_eq!(second.found(&question, &first), second.to_first(&ack));
     assert_eq!(second.record().incarnation, first.incarnation);
     second.own_backend_is_reset();
@@ -308,7 +312,7 @@ fn an_answer_to_another_backend_waits_until_its_session_is_told() {
     second.first.record.incarnation.stamp += 5_000;
     let ack = second.ack(FIRST_ISN);
     let question = second.is_asked_about(&ack);
-    let first = second.first.record.clone();
+    let first = second.first_answered();
     assert_eq!(second.found(&question, &first), second.to_first(&ack));
     second.own_backend_is_reset();
 }
@@ -409,9 +413,7 @@ fn what_is_a_little_further_on_than_the_own_number_is_not_its_twins() {
     let mut second = Second::answered(46_016);
     second.lab.table.twin(&second.first.record);
     let later = second.ack(OWN_ISN + 500);
-    second.is_asked_about(&later);
-    second.lab.pass(1);
-    assert_eq!(second.lab.poll(), second.to_own(&later));
+    assert_eq!(second.asked_in_vain(&later), second.to_own(&later));
     assert!(second.resets().is_empty());
 }
 
@@ -430,7 +432,7 @@ fn a_notice_of_the_twin_ends_the_waiting() {
     let mut second = Second::answered(46_010);
     let ack = second.ack(FIRST_ISN);
     second.is_asked_about(&ack);
-    second.lab.table.twin(&second.first.record);
+    second.lab.table.twin(&second.first_answered());
     second.lab.pass(1);
     assert_eq!(second.lab.poll(), second.to_first(&ack));
     second.own_backend_is_reset();
@@ -451,7 +453,7 @@ fn the_older_one_does_not_give_way_before_the_client_has_spoken() {
             older.lab.sent(&syn_ack.bytes());
         }
         let ack = older.ack(FIRST_ISN);
-        assert_eq!(older.lab.sent(&ack.bytes()), older.to_first(&ack)[0].1);
+        assert_eq!(older.asked_in_vain(&ack), older.to_first(&ack));
         older.own_backend_is_reset();
     }
 }
@@ -464,4 +466,52 @@ fn the_number_of_the_other_backend_decides_if_the_own_one_is_silent() {
     let ack = older.ack(FIRST_ISN);
     assert_eq!(older.lab.sent(&ack.bytes()), older.to_first(&ack)[0].1);
     older.own_backend_is_reset();
+}
+
+/// The ACK reaches a director without a session, and the witnesses return the older duplicate first.
+#[test]
+fn third_director_asks_again_with_the_ack_number() {
+    let mut second = Second::answered(46_030);
+    let (older, newer) = (second.first_answered(), second.record());
+    let ack = second.ack(OWN_ISN);
+    second.lab = Lab::new();
+    assert_eq!(second.lab.one(&ack.bytes()).0, Verdict::Parked);
+    let [plain] = second.lab.questions()[..] else { panic!("not one query") };
+    assert_eq!(plain.ack, None, "only a plain query can be denied");
+    assert_eq!(second.found(&plain, &older), []);
+    second.lab.pass(5);
+    let [by_ack] = second.lab.questions()[..] else { panic!("not one query") };
+    assert_eq!(by_ack.ack, Some(OWN_ISN + 1));
+    assert_eq!(second.found(&by_ack, &newer), second.to_own(&ack));
+    assert!(second.record().flags.established());
+}
+
+/// Three directors opened a session. The known duplicate has no SYN-ACK, and the client chose the third one.
+#[test]
+fn unanswered_duplicate_is_not_guessed_while_the_query_runs() {
+    let mut second = Second::answered(46_031);
+    let mut unanswered = second.first.record.clone();
+    unanswered.incarnation.stamp -= 1_000;
+    unanswered.reply.dst_port ^= 1 << 10;
+    second.lab.table.twin(&unanswered);
+    let ack = second.ack(FIRST_ISN);
+    let question = second.is_asked_about(&ack);
+    assert_eq!(question.ack, Some(FIRST_ISN + 1));
+    let chosen = second.first_answered();
+    assert_eq!(second.found(&question, &chosen), second.to_first(&ack));
+    second.own_backend_is_reset();
+}
+
+#[test]
+fn segments_that_fit_no_duplicate_share_one_query() {
+    let mut second = Second::answered(46_032);
+    second.lab.table.twin(&second.first_answered());
+    let mut ids = std::collections::BTreeSet::new();
+    for n in 0..19 {
+        second.lab.one(&second.ack(0x7000_0000 + n).bytes());
+        ids.extend(second.lab.questions().iter().map(|question| question.id));
+        second.lab.pass(1);
+        assert_eq!(second.lab.poll(), []);
+    }
+    assert_eq!(ids.len(), 1);
 }

@@ -163,7 +163,8 @@ pub enum Request {
     Miss {
         /// Either direction of it.
         key: FlowKey,
-        /// Its shard: answer for the shard if you lead it.
+        /// Its shard: answer for the shard if you lead it. With the top bit set it is an
+        /// [`AckTag`](crate::homes::AckTag) instead.
         shard: u16,
     },
     /// Propose this; you lead the control group.

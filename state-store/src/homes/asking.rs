@@ -9,6 +9,7 @@ use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::session::{Incarnation, Known, SessionRecord};
 
 use super::Kept;
+use super::rivals::{AckTag, awaited_ack, outranks};
 use super::whom::Whom;
 use crate::MissVerdict;
 
@@ -32,6 +33,31 @@ pub fn known(kept: Kept, table: Known) -> Answer {
         (Kept::Nobody { authority }, Known::Nobody) => {
             Answer::No { as_leader: false, as_home: authority }
         }
+    }
+}
+
+/// Like [`known`], but among half-open duplicates the one that waits for an ACK with this tag wins. The answer is never
+/// a denial: the director that asked has a session already, so no quorum has to confirm anything.
+pub fn known_by_ack(kept: Kept, table: Known, rival: Option<SessionRecord>, tag: AckTag) -> Answer {
+    let kept = match kept {
+        Kept::Session(record) => Some(record),
+        Kept::Nobody { .. } | Kept::Unsure => None,
+    };
+    let records = [kept, table.session().map(Box::new), rival.map(Box::new)];
+    let best = records.into_iter().flatten().reduce(|a, b| chosen(a, b, |r| tag.selects(r)));
+    best.map_or(Answer::DontKnow, Answer::Found)
+}
+
+/// [`later_of`], except that of two half-open duplicates the one that the client acknowledges wins.
+fn chosen(
+    kept: Box<SessionRecord>,
+    new: Box<SessionRecord>,
+    is_acknowledged: impl Fn(&SessionRecord) -> bool,
+) -> Box<SessionRecord> {
+    match (is_acknowledged(&kept), is_acknowledged(&new)) {
+        (true, false) if outranks(&kept, &new) => kept,
+        (false, true) if outranks(&new, &kept) => new,
+        _ => later_of(kept, new),
     }
 }
 
@@ -88,6 +114,8 @@ pub struct Asking {
     sent: bool,
     /// Who has which use of the key already, and doubts that it is the last.
     doubted: Option<(DirectorId, Incarnation)>,
+    /// The client's acknowledgement number, if the query is for the duplicate session that it belongs to.
+    ack: Option<u32>,
 }
 
 impl Asking {
@@ -107,6 +135,7 @@ impl Asking {
             until_us: now_us + patience_us,
             sent: false,
             doubted: None,
+            ack: None,
         }
     }
 
@@ -115,6 +144,18 @@ impl Asking {
     #[must_use]
     pub fn beyond(self, asker: DirectorId, known: Option<Incarnation>) -> Asking {
         Asking { doubted: known.map(|known| (asker, known)), ..self }
+    }
+
+    /// The asker has a half-open session, and its client acknowledges another number. Other half-open sessions then
+    /// decide nothing until all directors have answered, because a single one may have the right duplicate.
+    #[must_use]
+    pub fn acknowledging(self, ack: Option<u32>) -> Asking {
+        Asking { ack, ..self }
+    }
+
+    /// Whether a record is of a half-open session that the client does not acknowledge.
+    fn is_unacknowledged(&self, record: &SessionRecord) -> bool {
+        self.ack.is_some() && !record.flags.established() && awaited_ack(record) != self.ack
     }
 
     /// Whether a use of the key is news to the asker.
@@ -155,6 +196,8 @@ impl Asking {
             }
             _ => false,
         };
+        let unacknowledged =
+            matches!(&answer, Answer::Found(record) if self.is_unacknowledged(record));
         let Some(asked) = self.asked.iter_mut().find(|a| a.id == from) else { return };
         asked.heard = match answer {
             // The attempt before may have got there.
@@ -164,15 +207,19 @@ impl Asking {
             Answer::No { as_leader, as_home } => Heard::No { as_leader, as_home },
             Answer::Found(record) => {
                 let incarnation = record.incarnation;
-                if first {
+                if unacknowledged {
+                    self.until_us = self.until_us.min(now_us + LATER_US);
+                } else if first || self.ack.is_some() {
                     self.until_us = self.until_us.min(now_us + GRACE_US);
                 } else if self.doubted.is_some_and(|(_, known)| known == incarnation) {
                     self.until_us = self.until_us.min(now_us + LATER_US);
                 }
                 // Not the first to arrive counts, but the newest identity; of twins, the one that
                 // client and backend have agreed on; of the same, who has seen the latest.
+                let acknowledged =
+                    |r: &SessionRecord| self.ack.is_some() && awaited_ack(r) == self.ack;
                 self.best = Some(match self.best.take() {
-                    Some(best) => later_of(best, record),
+                    Some(best) => chosen(best, record, acknowledged),
                     None => record,
                 });
                 Heard::Found(incarnation)
@@ -196,7 +243,8 @@ impl Asking {
         if let Some(best) = &self.best {
             let agree = |a: &&Asked| a.heard == Heard::Found(best.incarnation);
             let agreed = self.asked.iter().filter(agree).count() >= 2;
-            let agreed = agreed && self.is_later(&best.incarnation);
+            let agreed =
+                agreed && self.is_later(&best.incarnation) && !self.is_unacknowledged(best);
             let decided = agreed || now_us >= self.until_us || !waiting(|h| *h != Heard::Nothing);
             return decided.then(|| MissVerdict::Found(best.clone()));
         }
@@ -232,6 +280,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::homes::rivals::tests::answered;
     use crate::shard::tests::record;
 
     const A: DirectorId = DirectorId(1);
@@ -482,6 +531,46 @@ mod tests {
         assert_eq!(known(nobody(true), Known::Unsure), Answer::DontKnow);
         assert_eq!(known(nobody(true), Known::Nobody), no(false, true));
         assert_eq!(known(nobody(false), Known::Nobody), no(false, false));
+    }
+
+    #[test]
+    fn query_with_ack_waits_for_the_acknowledged_duplicate() {
+        let (older, newer) = (answered(1, 100), answered(2, 200));
+        let start = || {
+            let mut asking = Asking::start(0, PATIENCE, whom()).acknowledging(Some(200));
+            assert_eq!(asking.sends(0), [A, B, C, L], "no more directors than for any query");
+            // An older release ignores the ACK number.
+            asking.answer(10, A, found(&older));
+            asking.answer(10, C, found(&older));
+            asking
+        };
+        let verdict = |record: &SessionRecord| Some(MissVerdict::Found(Box::new(record.clone())));
+        let mut asking = start();
+        assert_eq!(asking.verdict(10 + LATER_US - 1), None);
+        assert_eq!(asking.verdict(10 + LATER_US), verdict(&older));
+        asking.answer(2_000, B, found(&newer));
+        assert_eq!(asking.verdict(2_000 + GRACE_US), verdict(&newer));
+        asking.answer(2_010, L, found(&older));
+        assert_eq!(asking.verdict(2_010), verdict(&newer));
+    }
+
+    #[test]
+    fn ack_selects_only_among_half_open_duplicates() {
+        let (older, newer, tag) = (answered(1, 100), answered(2, 200), AckTag::of(200));
+        let kept = |r: &SessionRecord| Kept::Session(Box::new(r.clone()));
+        let table = |r: &SessionRecord| Known::Session(Box::new(r.clone()));
+        assert_eq!(known(kept(&older), table(&newer)), found(&older));
+        assert_eq!(known_by_ack(kept(&older), table(&newer), None, tag), found(&newer));
+        assert_eq!(known_by_ack(kept(&older), table(&newer), None, AckTag::of(7)), found(&older));
+        let with_rival = |r| known_by_ack(kept(r), Known::Nobody, Some(newer.clone()), tag);
+        assert_eq!(with_rival(&older), found(&newer));
+        let (mut established, mut next_use) = (older.clone(), answered(3, 300));
+        established.flags = established.flags.with(SessionFlags::ESTABLISHED);
+        next_use.incarnation.isn += 1;
+        assert_eq!(with_rival(&established), found(&established));
+        assert_eq!(with_rival(&next_use), found(&next_use));
+        let nobody = Kept::Nobody { authority: true };
+        assert_eq!(known_by_ack(nobody, Known::Nobody, None, tag), Answer::DontKnow);
     }
 
     fn any_answer() -> impl Strategy<Value = Answer> {

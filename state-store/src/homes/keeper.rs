@@ -8,6 +8,7 @@ use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{Incarnation, Known, SessionRecord};
 
 use super::confirmed::{Confirmed, Heading};
+use super::rivals::{AckTag, Rivals};
 use super::young::{Orphan, Registered, Young};
 use crate::codec::wire::{Register, Registration};
 
@@ -29,6 +30,7 @@ pub enum Kept {
 pub struct Keeper {
     me: DirectorId,
     young: Young,
+    rivals: Rivals,
     confirmed: Confirmed,
     epoch: u64,
     /// The members that are not down, and their lives.
@@ -85,6 +87,7 @@ impl Keeper {
         Keeper {
             me,
             young: Young::new(capacity),
+            rivals: Rivals::default(),
             confirmed: Confirmed::default(),
             epoch: 0,
             live: BTreeMap::new(),
@@ -134,6 +137,7 @@ impl Keeper {
                     consequences.adopt.push(record.clone());
                 }
                 if stays {
+                    self.rivals.insert(now_ms, &record);
                     twins.push(own.clone());
                     continue;
                 }
@@ -144,13 +148,15 @@ impl Keeper {
             match self.young.register(now_ms, bucket, said_by, record.clone()) {
                 Registered::Twin { kept, by } if self.sees_twins() => {
                     self.twins += 1;
+                    self.rivals.insert(now_ms, &record);
                     let both = tells_both(&kept, &record);
                     twins.push(*kept);
                     if both {
                         consequences.answers.push((by, told(record)));
                     }
                 }
-                Registered::Took(loser) if self.sees_twins() => {
+                Registered::Took(loser, replaced) if self.sees_twins() => {
+                    self.rivals.insert(now_ms, &replaced);
                     consequences.answers.push((loser, told(record)));
                 }
                 _ => {}
@@ -205,6 +211,11 @@ impl Keeper {
             Known::Unsure => Kept::Unsure,
             Known::Nobody => Kept::Nobody { authority: self.has_authority(now_ms) },
         }
+    }
+
+    /// The duplicate session with this client key that lost to another one here, and waits for an ACK with this tag.
+    pub fn rival(&self, now_ms: u64, key: &FlowKey, tag: AckTag) -> Option<SessionRecord> {
+        self.rivals.find(now_ms, key, tag)
     }
 
     /// Sessions of directors that are gone, which this home has to hand to their shards: at most so many.
@@ -355,6 +366,29 @@ mod tests {
         assert_eq!((stats.kept, stats.received, stats.twins), (1, 5, 4));
         home.applied(&agreed.key, &agreed.incarnation);
         assert_eq!(home.stats(84).kept, 0, "its replica answers now");
+    }
+
+    #[test]
+    fn answered_duplicates_are_found_by_ack_in_any_order() {
+        use crate::homes::rivals::tests::answered;
+
+        let cluster = Cluster::of(5).record.cluster;
+        let sessions = [answered(2, 200), answered(3, 300), answered(4, 400)];
+        for (order, own) in
+            [([0, 1, 2], None), ([2, 1, 0], None), ([1, 2, 0], Some(answered(1, 100)))]
+        {
+            let mut home = Keeper::new(DirectorId(1), 100);
+            home.membership(&cluster);
+            for session in order.map(|n| sessions[n].clone()) {
+                let from = session.owner;
+                let batch = batch(cluster.membership_epoch, 0, Some(0), vec![session]);
+                home.register(0, from, batch, std::slice::from_ref(&own));
+            }
+            for newer in &sessions[1..] {
+                let found = home.rival(0, &newer.key, AckTag::of(newer.backend_seen.seq));
+                assert_eq!(found.as_ref(), Some(newer), "{order:?}");
+            }
+        }
     }
 
     #[test]

@@ -26,14 +26,16 @@ mod asking;
 mod confirmed;
 mod keeper;
 mod part;
+mod rivals;
 mod saying;
 mod whom;
 mod young;
 
-pub use asking::{Answer, Asking, known};
+pub use asking::{Answer, Asking, known, known_by_ack};
 pub use confirmed::{Confirmed, Heading};
 pub use keeper::{Consequences, Keeper, KeeperStats, Kept};
 pub use part::Part;
+pub use rivals::AckTag;
 pub use saying::{BEAT_MS, Homes, INTERVAL_MS, Saying, SayingStats};
 pub use whom::{Whom, bucket_of};
 pub use young::{KEPT_MS, Orphan, Registered, Young};

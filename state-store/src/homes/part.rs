@@ -8,10 +8,13 @@ use std::sync::Arc;
 use holdfast_schema::bucket::Bucket;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::flow::FlowKey;
-use holdfast_schema::session::{SessionRecord, SessionSink};
+use holdfast_schema::session::{Known, SessionRecord, SessionSink};
 use parking_lot::{Mutex, RwLock};
 
-use super::{Homes, Keeper, KeeperStats, Kept, Orphan, Saying, SayingStats, Whom};
+use super::{
+    AckTag, Answer, Homes, Keeper, KeeperStats, Kept, Orphan, Saying, SayingStats, Whom,
+    known_by_ack,
+};
 use crate::codec::wire::{Register, Registration};
 
 /// Sessions of directors that are gone which are handed to their shards at a visit.
@@ -75,6 +78,22 @@ impl Part {
     /// What this director knows as a home.
     pub fn find(&self, now_ms: u64, bucket: Bucket, key: &FlowKey) -> Kept {
         self.keeping.lock().find(now_ms, bucket, key)
+    }
+
+    /// The answer to a query for the duplicate session that a client acknowledges. `table` looks the key up in this
+    /// director's session table.
+    pub fn find_by_ack(
+        &self,
+        now_ms: u64,
+        (bucket, key): (Bucket, &FlowKey),
+        tag: AckTag,
+        table: impl FnOnce() -> Known,
+    ) -> Answer {
+        let (kept, rival) = {
+            let mut keeping = self.keeping.lock();
+            (keeping.find(now_ms, bucket, key), keeping.rival(now_ms, key, tag))
+        };
+        known_by_ack(kept, table(), rival, tag)
     }
 
     /// These sessions were opened here. Tells the table of those that others have registered of the same openings, and

@@ -47,8 +47,8 @@ pub enum Registered {
     /// Kept, anew or once more.
     Kept,
     /// Kept in the place of what this director had registered from the same opening of the client. He
-    /// adopts it.
-    Took(DirectorId),
+    /// adopts it. The second field is the record that was replaced.
+    Took(DirectorId, Box<SessionRecord>),
     /// Another director has registered this connection with a better claim: same key, same opening of
     /// the client. Nothing was changed.
     Twin {
@@ -307,7 +307,7 @@ impl Young {
                     false => Registered::Older,
                 };
             }
-            loser = twin.then_some(kept.said_by.0);
+            loser = twin.then(|| Registered::Took(kept.said_by.0, Box::new(aged(kept, now_ms))));
             // Whoever is taken for dead and talks says it again and again: it keeps its place.
             turn = kept.turn.filter(|_| old == new);
             if old == new {
@@ -356,7 +356,7 @@ impl Young {
         }
         self.order.insert(place, key);
         self.entries.insert(key, entry);
-        loser.map_or(Registered::Kept, Registered::Took)
+        loser.unwrap_or(Registered::Kept)
     }
 
     /// What this home knows of a packet's key, whichever direction it is of.
@@ -505,8 +505,13 @@ fn is_orphan(entry: &Entry, live: &BTreeMap<DirectorId, u64>) -> bool {
 
 /// The record with its ages as they are now.
 fn aged(entry: &Entry, now_ms: u64) -> SessionRecord {
-    let since = now_ms.saturating_sub(entry.said_ms).min(u64::from(u32::MAX)) as u32;
-    let mut record = entry.record.clone();
+    older_by(&entry.record, now_ms.saturating_sub(entry.said_ms))
+}
+
+/// A copy of a record whose ages are greater by `ms`.
+pub(super) fn older_by(record: &SessionRecord, ms: u64) -> SessionRecord {
+    let since = ms.min(u64::from(u32::MAX)) as u32;
+    let mut record = record.clone();
     record.created_age_ms = record.created_age_ms.saturating_add(since);
     record.client.age_ms = record.client.age_ms.saturating_add(since);
     record.backend_seen.age_ms = record.backend_seen.age_ms.saturating_add(since);

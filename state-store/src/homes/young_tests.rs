@@ -92,7 +92,8 @@ fn who_does_not_own_a_session_adds_what_it_has_heard_and_does_not_take_it() {
     young.register(0, bucket(3), OTHER, newer.clone());
     let registered = young.register(1, bucket(3), (DirectorId(3), 1), older.clone());
     assert!(matches!(registered, Registered::Twin { by, .. } if by == OTHER.0));
-    assert_eq!(young.register(2, bucket(3), LIFE, older), Registered::Took(OTHER.0));
+    let took = Registered::Took(OTHER.0, Box::new(older_by(&newer, 2)));
+    assert_eq!(young.register(2, bucket(3), LIFE, older), took);
     // Who adopts it says that it is his now.
     let mut young = Young::new(10);
     young.register(0, bucket(2), LIFE, second.clone());
@@ -114,11 +115,11 @@ fn of_two_directors_that_saw_one_opening_the_later_is_told_of_the_earlier() {
     assert_eq!((kept.incarnation, by), (earlier.incarnation, LIFE.0));
     let mut young = Young::new(10);
     assert_eq!(young.register(0, bucket(1), OTHER, later.clone()), Registered::Kept);
-    let took = Registered::Took(OTHER.0);
+    let took = Registered::Took(OTHER.0, Box::new(older_by(&later, 1)));
     assert_eq!(young.register(1, bucket(1), LIFE, earlier.clone()), took, "OTHER has to be told");
     // But the backend that the client has agreed with counts more than who was first.
     let agreed = established(later);
-    let took = Registered::Took(LIFE.0);
+    let took = Registered::Took(LIFE.0, Box::new(older_by(&earlier, 1)));
     assert_eq!(young.register(2, bucket(1), OTHER, agreed.clone()), took, "LIFE has to be told");
     let Registered::Twin { kept, by } = young.register(3, bucket(1), LIFE, earlier) else {
         panic!("no twin")

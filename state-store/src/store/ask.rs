@@ -17,7 +17,7 @@ use super::Store;
 use super::member::{Groups, Member};
 use super::types::MissVerdict;
 use crate::codec::wire::{Request, Response};
-use crate::homes::{Answer, Asking, Whom, bucket_of, known};
+use crate::homes::{AckTag, Answer, Asking, Whom, bucket_of, known};
 use crate::metrics::count;
 use crate::raft::Input;
 
@@ -52,9 +52,19 @@ impl Store {
         known: Option<Incarnation>,
         deadline: Duration,
     ) -> MissVerdict {
+        self.counted(self.ask_all(key, known, None, deadline)).await
+    }
+
+    /// Asks the same directors as [`Store::ask`] for the duplicate session whose backend sent the number that the client
+    /// acknowledges. This director has a half-open session with this client key.
+    pub async fn ask_by_ack(&self, key: FlowKey, ack: u32, deadline: Duration) -> MissVerdict {
+        self.counted(self.ask_all(key, None, Some(ack), deadline)).await
+    }
+
+    async fn counted(&self, query: impl Future<Output = MissVerdict>) -> MissVerdict {
         let metrics = &self.shared.metrics;
         count(&metrics.misses_asked);
-        let verdict = self.ask_all(key, known, deadline).await;
+        let verdict = query.await;
         count(match verdict {
             MissVerdict::Found(_) => &metrics.misses_found,
             MissVerdict::NoWithAuthority => &metrics.misses_denied,
@@ -67,6 +77,7 @@ impl Store {
         &self,
         key: FlowKey,
         known: Option<Incarnation>,
+        ack: Option<u32>,
         deadline: Duration,
     ) -> MissVerdict {
         let Ok(member) = self.member() else { return MissVerdict::DontKnow };
@@ -86,8 +97,10 @@ impl Store {
         };
         let begun = Instant::now();
         let now_us = || begun.elapsed().as_micros() as u64;
-        let mut asking =
-            Asking::start(0, deadline.as_micros() as u64, whom).beyond(member.me, known);
+        let mut asking = Asking::start(0, deadline.as_micros() as u64, whom)
+            .beyond(member.me, known)
+            .acknowledging(ack);
+        let shard = ack.map_or(shard, |ack| AckTag::of(ack).to_wire());
         let mut answers: FuturesUnordered<BoxFuture<'_, (DirectorId, Answer)>> =
             FuturesUnordered::new();
         loop {
@@ -127,6 +140,11 @@ impl Store {
     }
 
     async fn know(&self, member: &Member, key: &FlowKey, shard: u16) -> Answer {
+        if let Some(tag) = AckTag::from_wire(shard) {
+            let Some(view) = self.shared.published.view() else { return Answer::DontKnow };
+            let bucket = bucket_of(&view.cluster, key);
+            return member.young.find_by_ack((bucket, key), tag, || self.in_table(key));
+        }
         let answer = self.look(member, key);
         if !matches!(answer, Answer::No { .. }) {
             return answer;

@@ -17,7 +17,7 @@ use super::Store;
 use super::member::Member;
 use crate::codec;
 use crate::codec::wire::{Register, Registration};
-use crate::homes::{Keeper, KeeperStats, Kept, Part, Saying, SayingStats, Whom};
+use crate::homes::{AckTag, Answer, Keeper, KeeperStats, Kept, Part, Saying, SayingStats, Whom};
 use crate::metrics::count;
 use crate::peer::Lane;
 
@@ -66,6 +66,16 @@ impl Young {
     /// What this director knows as a home.
     pub(super) fn find(&self, bucket: Bucket, key: &FlowKey) -> Kept {
         self.part.find(self.now_ms(), bucket, key)
+    }
+
+    /// See [`Part::find_by_ack`].
+    pub(super) fn find_by_ack(
+        &self,
+        flow: (Bucket, &FlowKey),
+        tag: AckTag,
+        table: impl FnOnce() -> Known,
+    ) -> Answer {
+        self.part.find_by_ack(self.now_ms(), flow, tag, table)
     }
 }
 
