@@ -61,6 +61,11 @@ pub fn plan(plan: Plan) -> Outcome {
     run(plan, World::run)
 }
 
+/// Runs a plan until its last client has left. This checks every rule but conservation, in less time.
+pub fn briefly(plan: Plan) -> Outcome {
+    run(plan, World::run_while_clients_remain)
+}
+
 /// Has `drive` run the world of a plan. What was noted until a part of it panics is kept.
 fn run(plan: Plan, drive: impl FnOnce(&mut World)) -> Outcome {
     let (seed, mild) = (plan.seed, plan.mild);

@@ -1,126 +1,140 @@
-//! Negative controls: with a part switched off, seeds fail, and the report names a rule that the part is
-//! there for. What finds nothing has to be able to find something.
+//! Negative controls: each test runs one fault schedule over consecutive seeds, with a protection on and off.
+//!
+//! With the protection no seed may break any rule. Without it a stated share of the seeds must break a rule that the
+//! protection exists for. This shows that the simulation detects the faults that it is meant to find.
 
-use holdfast_simulation::plan::{Fault, Plan, Planned, Without};
+use holdfast_simulation::plan::{Fault, Plan, Without};
 use holdfast_simulation::run::{self, Outcome};
 use holdfast_simulation::world::rules::Rule;
 
-const S: u64 = 1_000_000;
+/// Each control runs the seeds from 1 to this one.
+const SEEDS: u64 = 20;
 
-/// What broke which rule, of these runs.
-fn broken(outcomes: impl Iterator<Item = Outcome>) -> Vec<(u64, Rule)> {
-    let rule = |outcome: Outcome| {
-        if outcome.violation.is_some() {
-            println!("{}", outcome.report());
-        }
-        Some((outcome.seed, outcome.violation?.rule))
-    };
-    outcomes.filter_map(rule).collect()
+/// The runs of seeds 1 to `seeds` that broke a rule.
+fn failures(seeds: u64, plan: impl Fn(u64) -> Plan) -> Vec<Outcome> {
+    let outcomes = (1..=seeds).map(|seed| run::briefly(plan(seed)));
+    outcomes.filter(|outcome| outcome.violation.is_some()).collect()
 }
 
-/// With a part none of these runs breaks a rule. Without it at least two do, and every one that does names a rule that
-/// the part is there for.
 #[track_caller]
-fn control(
-    part: Without,
-    seeds: &[u64],
-    run: impl Fn(u64, Option<Without>) -> Outcome,
-    rules: &[Rule],
-) {
-    let with = broken(seeds.iter().map(|seed| run(*seed, None)));
-    assert!(with.is_empty(), "{with:?}");
-    let without = broken(seeds.iter().map(|seed| run(*seed, Some(part))));
-    assert!(without.len() >= 2, "{without:?}");
-    assert!(without.iter().all(|(_, rule)| rules.contains(rule)), "{without:?}");
+fn assert_none_fails(seeds: u64, plan: impl Fn(u64) -> Plan) {
+    let failed = failures(seeds, plan);
+    let seeds: Vec<u64> = failed.iter().map(|outcome| outcome.seed).collect();
+    assert!(failed.is_empty(), "seeds {seeds:?} fail; the first:\n{}", failed[0].report());
 }
 
-/// What a seed stands for without the harsher faults, which would only have other seeds take their place.
-fn drawn(seed: u64, without: Option<Without>) -> Outcome {
-    run::plan(Plan { without, ..Plan::mild(seed) })
-}
-
-#[test]
-fn without_the_flush_directors_attract_clients_that_they_do_not_know() {
-    control(Without::Flush, &[1, 3, 9, 31], drawn, &[Rule::Ready]);
+/// No seed fails with `protection`. At least `percent` of them fail without it, and each of those breaks one of `rules`.
+#[track_caller]
+fn control(protection: Without, percent: u64, rules: &[Rule], plan: impl Fn(u64) -> Plan) {
+    assert_none_fails(SEEDS, &plan);
+    let failed = failures(SEEDS, |seed| Plan { without: Some(protection), ..plan(seed) });
+    println!("{protection:?}: {} of {SEEDS} seeds fail without it", failed.len());
+    for outcome in &failed {
+        let expected =
+            outcome.violation.as_ref().is_some_and(|broken| rules.contains(&broken.rule));
+        assert!(expected, "not one of {rules:?}:\n{}", outcome.report());
+    }
+    assert!(failed.len() as u64 * 100 >= SEEDS * percent, "only {} of {SEEDS} fail", failed.len());
 }
 
 #[test]
-fn without_the_veto_living_connections_are_forgotten_and_reset() {
-    control(Without::Veto, &[83, 119, 127, 132], drawn, &[Rule::NoReset]);
+fn without_flush_a_returning_director_lacks_sessions() {
+    control(Without::Flush, 75, &[Rule::Ready], |seed| {
+        let plan = Plan::scheduled(seed, 3, 90, 2_000..10_000).during(3_000..8_000, Fault::Kill(2));
+        Plan { replicate_after_ms: 20_000, ..plan }
+    });
+}
+
+/// Director 2 forwards packets that it cannot report to the shard leaders, so the store expires live sessions.
+#[test]
+fn without_veto_live_connections_are_reset() {
+    control(Without::Veto, 50, &[Rule::NoReset], |seed| {
+        let plan = Plan::scheduled(seed, 2, 150, 2_000..16_000);
+        Plan { idle_timeout_ms: 4_000, ..plan.during(4_000..15_000, Fault::OneWay(2, 1)) }
+    });
 }
 
 #[test]
-fn without_twins_a_repeated_syn_ends_its_connection() {
-    // SYNs and their answers are lost, and the router sends their repetitions elsewhere.
-    let repeated = |seed, without| {
-        let loss = Planned { at_us: 5 * S, until_us: 35 * S, fault: Fault::Loss(100_000) };
-        let reshuffles = (10..70).map(|half| {
-            let at_us = half * S / 2;
-            Planned { at_us, until_us: at_us, fault: Fault::Reshuffle }
-        });
-        let faults = reshuffles.chain([loss]).collect();
-        run::plan(Plan { faults, without, ..Plan::fair(seed) })
-    };
-    // What a second backend gets is of another connection; or its reset is noticed first.
-    let rules = [Rule::OneBackend, Rule::NoReset];
-    // One seed in fifty loses a connection in this weather with twins, too (docs/ARCHITECTURE.md), such as 6.
-    control(Without::Twins, &[1, 2, 3, 4, 5, 7], repeated, &rules);
+fn without_duplicate_detection_a_split_syn_reaches_the_wrong_backend() {
+    control(Without::Twins, 75, &[Rule::OneBackend, Rule::NoReset], Plan::split_syns);
 }
 
-/// Identity is the key alone: what is said of a client's next connection from the same port is taken for
-/// news of the one before.
+/// The client completes the newer of two sessions, and its ACK reaches a director that has neither.
 #[test]
-fn without_incarnations_the_next_use_of_a_port_is_taken_for_the_last_one() {
-    let rules = [Rule::NoReset, Rule::WithoutLeader];
-    control(Without::Incarnations, &[2, 4, 9, 10, 14, 30], drawn, &rules);
+fn without_ack_in_query_a_handshake_across_three_directors_times_out() {
+    control(Without::AckInQuery, 15, &[Rule::WithoutLeader], Plan::split_syns);
 }
 
-/// A replica that has lost its memory and goes on under its number lacks what it has acknowledged; Raft finds that
-/// out when its leader speaks of it.
+/// A tenth of all packets is lost for 30 s, and the router rehashes twice a second.
 #[test]
-fn without_new_replica_numbers_acknowledged_entries_are_lost() {
-    let seeds = [44, 55, 69, 71, 82, 85];
-    control(Without::ReplicaIds, &seeds, drawn, &[Rule::Acknowledged]);
+fn lossy_network_with_frequent_rehashing_loses_no_connection() {
+    assert_none_fails(100, |seed| {
+        Plan::fair(seed).during(5_000..35_000, Fault::Loss(100_000)).reshuffling(5_000..35_000, 500)
+    });
 }
 
+/// Updates for a client's next connection from the same port are applied to the previous connection.
 #[test]
-fn without_homes_young_sessions_die_with_their_director() {
-    let death = |seed, without| {
-        let (at_us, until_us) = (16 * S, 18 * S);
-        let faults = vec![Planned { at_us, until_us, fault: Fault::Kill(1) }];
-        run::plan(Plan { faults, without, replicate_after_ms: 20_000, ..Plan::fair(seed) })
-    };
-    control(Without::Tier1, &[1, 2, 3, 4, 5, 6], death, &[Rule::Young]);
+fn without_incarnations_a_reused_port_is_mistaken_for_its_last_use() {
+    control(Without::Incarnations, 25, &[Rule::NoReset, Rule::WithoutLeader], |seed| {
+        Plan::scheduled(seed, 3, 300, 13_000..18_000).reshuffling(13_000..18_000, 250)
+    });
 }
 
-/// Each director is upgraded while others are still of the release before.
+/// A replica that lost its disk and keeps its ID lacks entries that it has acknowledged.
 #[test]
-fn without_a_look_at_what_members_read_they_get_what_they_cannot() {
-    let upgraded = |seed, without| run::plan(Plan { without, ..Plan::upgraded(seed) });
-    control(Without::Readers, &[4, 7, 13, 19, 21, 23], upgraded, &[Rule::Readable]);
-}
-
-/// Numbers alone would hold nearly all of them back: so neither run looks at those.
-#[test]
-fn a_session_that_stays_in_the_fast_lane_gets_its_successors_packets() {
-    let run = |part| broken((1..9).map(|seed| drawn(seed, Some(part))));
-    let (leaving, staying) = (run(Without::Numbers), run(Without::Leaving));
-    assert!(leaving.len() <= 1, "{leaving:?}");
-    assert!(staying.len() >= 6, "{staying:?}");
-}
-
-/// Half-open sessions live for half a minute here, and a flood fills all places of them in seconds.
-#[test]
-fn without_a_place_for_newcomers_a_flood_keeps_clients_out() {
-    let flooded = |seed, without| {
-        let flood = Planned { at_us: 3 * S, until_us: 30 * S, fault: Fault::Flood(2_000) };
-        let plan = Plan { idle_timeout_ms: 30_000, ..Plan::fair(seed) };
-        run::plan(Plan { faults: vec![flood], without, ..plan })
-    };
-    control(Without::GivingWay, &[1, 2, 3], flooded, &[Rule::WithoutLeader, Rule::Liveness]);
+fn without_new_replica_ids_acknowledged_entries_are_lost() {
+    control(Without::ReplicaIds, 75, &[Rule::Acknowledged], |seed| {
+        Plan::scheduled(seed, 3, 60, 2_000..8_000).during(5_000..7_000, Fault::Crash(2))
+    });
 }
 
 #[test]
-fn without_authority_a_no_of_somebody_who_does_not_know_resets() {
-    control(Without::Authority, &[4, 5, 75], drawn, &[Rule::NoReset]);
+fn without_witnesses_young_sessions_die_with_their_director() {
+    control(Without::Tier1, 75, &[Rule::Young], |seed| {
+        let plan =
+            Plan::scheduled(seed, 3, 90, 13_000..17_000).during(16_000..17_000, Fault::Kill(1));
+        Plan { replicate_after_ms: 20_000, ..plan }
+    });
+}
+
+/// Director 3 is upgraded last. Its restart ensures that an upgraded director leads meanwhile.
+#[test]
+fn without_format_check_older_members_receive_unreadable_frames() {
+    control(Without::Readers, 75, &[Rule::Readable], |seed| {
+        Plan::scheduled(seed, 3, 30, 2_000..22_000)
+            .upgrading([3_000, 5_000, 20_000])
+            .during(7_000..10_000, Fault::Kill(3))
+    });
+}
+
+/// The fast lane's check of sequence numbers would hide most of this fault, so that check is off in both halves. With
+/// only that check off, no seed may fail.
+#[test]
+fn session_that_stays_in_the_fast_lane_takes_its_successors_packets() {
+    let plan = |seed| Plan::scheduled(seed, 3, 150, 2_000..8_000);
+    assert_none_fails(SEEDS, |seed| Plan { without: Some(Without::Numbers), ..plan(seed) });
+    let rules = [Rule::WithoutLeader, Rule::NoReset, Rule::OneBackend];
+    control(Without::Leaving, 75, &rules, plan);
+}
+
+/// Half-open sessions live for 30 s here, and the flood fills their pool within seconds.
+#[test]
+fn without_eviction_a_syn_flood_keeps_clients_out() {
+    control(Without::GivingWay, 75, &[Rule::WithoutLeader, Rule::Liveness], |seed| {
+        let plan =
+            Plan::scheduled(seed, 2, 30, 2_000..7_000).during(3_000..7_000, Fault::Flood(1_000));
+        Plan { idle_timeout_ms: 30_000, ..plan }
+    });
+}
+
+/// The only director that knows a session is partitioned, and the router moves the client.
+#[test]
+fn without_authority_an_uninformed_denial_resets_clients() {
+    control(Without::Authority, 50, &[Rule::NoReset], |seed| {
+        let plan = Plan::scheduled(seed, 3, 150, 2_000..12_000)
+            .during(4_000..11_000, Fault::Partition(vec![1]))
+            .reshuffling(6_000..8_000, 1_000);
+        Plan { resets_unknown: true, ..plan }
+    });
 }

@@ -38,7 +38,9 @@ impl Questions {
             return;
         }
         self.next += 1;
-        let asking = Asking::start(now_us, DEADLINE_US, whom).beyond(me, question.known);
+        let asking = Asking::start(now_us, DEADLINE_US, whom)
+            .beyond(me, question.known)
+            .acknowledging(question.ack);
         self.pending.insert(self.next, Pending { worker, question, asking });
     }
 

@@ -7,7 +7,7 @@ use holdfast_schema::flow::FlowKey;
 use holdfast_schema::format::Format;
 use holdfast_state_store::codec::Framed;
 use holdfast_state_store::codec::wire::{Register, Registration};
-use holdfast_state_store::homes::Answer;
+use holdfast_state_store::homes::{AckTag, Answer};
 use holdfast_state_store::liveness::View;
 use holdfast_state_store::peer::Lane;
 use holdfast_state_store::simulation::{newest_in_image, newest_in_message};
@@ -33,6 +33,8 @@ pub enum Message {
         id: u64,
         /// Either direction.
         key: FlowKey,
+        /// Selects among duplicate sessions. Older releases ignore it.
+        tag: Option<AckTag>,
     },
     /// What came of that.
     Answer {

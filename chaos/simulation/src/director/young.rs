@@ -10,7 +10,7 @@ use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{SessionRecord, SessionSink};
 use holdfast_state_store::codec::wire::{Register, Registration};
-use holdfast_state_store::homes::{self, Answer, Keeper, Kept, Part, Saying, bucket_of};
+use holdfast_state_store::homes::{self, AckTag, Answer, Keeper, Kept, Part, Saying, bucket_of};
 use parking_lot::Mutex;
 
 use super::message::Message;
@@ -152,6 +152,18 @@ impl YoungSessions {
         let kept = self.part.keeping().lock().find(now_ms, bucket_of(cluster, key), key);
         self.table.tick(now_ms);
         homes::known(kept, self.table.find(key))
+    }
+
+    /// The same for a query that carries the client's acknowledgement number.
+    pub fn look_by_ack(
+        &self,
+        now_ms: u64,
+        cluster: &ClusterState,
+        key: &FlowKey,
+        tag: AckTag,
+    ) -> Answer {
+        self.table.tick(now_ms);
+        self.part.find_by_ack(now_ms, (bucket_of(cluster, key), key), tag, || self.table.find(key))
     }
 
     /// Whether a home keeps this session of a director that died.

@@ -344,6 +344,10 @@ impl Backend {
             served.ended = true;
             summary.intended += 1;
         }
+        if let Some(dialogue) = served.service.dialogue() {
+            let (up, down) = dialogue.volume.strides();
+            served.tcp.set_strides(down, up);
+        }
         let id = served.id();
         let mut note = |kind| log.note(now_us, id, sockets, kind);
         if known.is_none()

@@ -215,6 +215,8 @@ impl Client {
                 continue;
             }
             let mut tcp = Tcp::connect(&self.plan.tcp, sockets, plan.isn, now_us, out);
+            let (up, down) = plan.dialogue.volume.strides();
+            tcp.set_strides(up, down);
             for _ in 1..plan.syn_copies {
                 tcp.repeat_syn(out);
             }
@@ -376,6 +378,10 @@ impl Client {
             End::Intended => self.summary.intended += 1,
             End::Reset => self.summary.reset += 1,
             End::TimedOut => self.summary.timed_out += 1,
+        }
+        if matches!(end, End::Closed) {
+            let (sent, received) = connection.tcp.progress();
+            self.summary.past_4_gib += u64::from(sent >> 32 > 0) + u64::from(received >> 32 > 0);
         }
         let id = connection.plan.dialogue.id;
         let sequence_end = connection.tcp.sequence_end();

@@ -24,6 +24,31 @@ pub enum Volume {
     Up,
     /// Small requests, large responses.
     Down,
+    /// Small messages, and each request but the first stands for another [`STRIDE`] bytes.
+    HugeUp,
+    /// The same for responses.
+    HugeDown,
+    /// The same for both.
+    HugeBoth,
+}
+
+/// The bytes that a message of a huge transfer omits before its data.
+///
+/// Sending 4 GiB would take minutes, so only the last segment of each window of about 1 MiB is sent. Directors see
+/// sequence numbers advance as if all other segments had taken another path. A larger step would look forged to them.
+pub const STRIDE: u32 = (1 << 20) - 4_096;
+
+impl Volume {
+    /// The bytes omitted before each request and before each response.
+    #[must_use]
+    pub fn strides(self) -> (u32, u32) {
+        match self {
+            Volume::Small | Volume::Up | Volume::Down => (0, 0),
+            Volume::HugeUp => (STRIDE, 0),
+            Volume::HugeDown => (0, STRIDE),
+            Volume::HugeBoth => (STRIDE, STRIDE),
+        }
+    }
 }
 
 /// How a connection ends.
@@ -54,7 +79,8 @@ const ENDINGS: [Ending; 7] = [
     Ending::ResetInResponse,
     Ending::Vanish,
 ];
-const VOLUMES: [Volume; 3] = [Volume::Small, Volume::Up, Volume::Down];
+const VOLUMES: [Volume; 6] =
+    [Volume::Small, Volume::Up, Volume::Down, Volume::HugeUp, Volume::HugeDown, Volume::HugeBoth];
 
 impl Ending {
     /// Whether the backend closes when it has answered everything.
@@ -113,7 +139,7 @@ impl Dialogue {
     #[must_use]
     pub fn think_us(&self, number: u32) -> u64 {
         match self.size(3, number, 0, 3) {
-            0 => self.size(4, number, 0, 20_000) as u64,
+            0 if self.volume.strides() == (0, 0) => self.size(4, number, 0, 20_000) as u64,
             _ => 0,
         }
     }
@@ -231,7 +257,7 @@ mod tests {
                 id: ConnectionId(0x0102_0304_0506_0708 + index as u64),
                 client: client.parse().unwrap(),
                 requests: 300,
-                volume: VOLUMES[index % 3],
+                volume: VOLUMES[index % VOLUMES.len()],
                 ending,
             };
             let request = dialogue.request(0, 0);

@@ -219,6 +219,8 @@ pub struct Summary {
     pub forgotten: u64,
     /// Requests (backend) or responses (client) that arrived whole.
     pub delivered: u64,
+    /// Directions of a client's connections that advanced past 4 GiB and then closed cleanly.
+    pub past_4_gib: u64,
 }
 
 impl Summary {

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::dialogue::{Dialogue, Ending, Volume};
+use super::dialogue::{Dialogue, Ending, STRIDE, Volume};
 use super::event::ConnectionId;
 use super::tcp::TcpConfig;
 use crate::rng::Rng;
@@ -102,7 +102,42 @@ pub struct ClientPlan {
 /// The first local port.
 const FIRST_PORT: u64 = 20_000;
 
+/// How far a huge transfer advances: past 4 GiB, where its sequence numbers repeat.
+const HUGE_BYTES: u64 = (4 << 30) + (64 << 20);
+
 impl ClientPlan {
+    /// Adds a connection that starts just below the wrap of its sequence numbers and advances past 4 GiB. It uses a
+    /// port that no drawn connection has.
+    pub fn add_huge(
+        &mut self,
+        id: ConnectionId,
+        volume: Volume,
+        target: SocketAddr,
+        start_us: u64,
+        rng: &mut Rng,
+    ) {
+        let endings = [Ending::ClientCloses, Ending::BackendCloses, Ending::HalfClose];
+        let dialogue = Dialogue {
+            id,
+            client: SocketAddr::new(self.address, FIRST_PORT as u16 - 1),
+            requests: (HUGE_BYTES / u64::from(STRIDE)) as u16,
+            volume,
+            ending: endings[rng.below(3) as usize],
+        };
+        self.connections.push(ConnectionPlan {
+            kind: Kind::Bulk,
+            dialogue,
+            target,
+            start_us,
+            after: None,
+            pause_us: (0, 0),
+            // The wrap falls into the PROXY header, or into the first request.
+            isn: 0_u32.wrapping_sub(rng.between(1, 60) as u32),
+            syn_copies: 1,
+            forges_address: false,
+        });
+    }
+
     /// Draws a plan.
     #[must_use]
     pub fn draw(setting: &Setting, seed: u64) -> ClientPlan {

@@ -22,6 +22,11 @@ impl Reassembly {
         self.next
     }
 
+    /// Counts `bytes` as received without delivering them.
+    pub(super) fn skip(&mut self, bytes: i64) {
+        self.next += bytes;
+    }
+
     /// Whether the FIN and all before it was taken.
     pub(super) fn finished(&self) -> bool {
         self.fin.is_some_and(|fin| self.next > fin)

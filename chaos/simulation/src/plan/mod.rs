@@ -3,6 +3,7 @@
 pub mod cluster;
 pub mod faults;
 mod harsh;
+mod schedule;
 mod strangers;
 pub mod upgrade;
 pub mod way;
@@ -44,11 +45,13 @@ pub enum Without {
     Leaving,
     /// A full pool of half-open sessions refuses newcomers.
     GivingWay,
+    /// Queries do not carry the client's acknowledgement number.
+    AckInQuery,
 }
 
 impl Without {
     /// All of them.
-    pub const ALL: [Without; 12] = [
+    pub const ALL: [Without; 13] = [
         Without::Replication,
         Without::Tier1,
         Without::Twins,
@@ -61,6 +64,7 @@ impl Without {
         Without::Numbers,
         Without::Leaving,
         Without::GivingWay,
+        Without::AckInQuery,
     ];
 
     /// Its name on the command line.
@@ -72,6 +76,7 @@ impl Without {
             Without::Numbers => "numbers",
             Without::Leaving => "leaving",
             Without::GivingWay => "giving-way",
+            Without::AckInQuery => "ack-in-query",
             Without::Authority => "authority",
             Without::Veto => "veto",
             Without::Incarnations => "incarnations",
@@ -148,6 +153,10 @@ pub struct Plan {
     pub drift_ppm: u32,
     /// Connections that clients open.
     pub connections: u32,
+    /// Whether some clients open another connection from the same port right after a close.
+    pub reuses_ports: bool,
+    /// Whether there are also three connections that advance past 4 GiB: up, down, and in both directions.
+    pub huge_transfers: bool,
     /// When the first client comes (us).
     pub clients_from_us: u64,
     /// When the safety phase ends: faults heal, no new connection begins.
@@ -256,6 +265,8 @@ impl Plan {
             peer_us: (rng.between(50, 300), rng.between(300, 2_000)),
             drift_ppm: rng.below(300) as u32,
             connections: rng.between(60, 120) as u32,
+            reuses_ports: true,
+            huge_transfers: false,
             clients_from_us: 2 * S,
             heal_us: rng.between(30, 40) * S,
             faults: Vec::new(),

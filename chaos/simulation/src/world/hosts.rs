@@ -12,6 +12,7 @@ use super::rules::Rule;
 use super::wraps::Wraps;
 use super::{Event, World};
 use crate::director::frame;
+use crate::endpoint::dialogue::Volume;
 use crate::endpoint::segment::Flags;
 use crate::endpoint::{
     self, Backend, BackendConfig, Client, ClientPlan, ConnectionId, EventKind, Setting, Target,
@@ -72,7 +73,14 @@ impl Hosts {
                 tcp,
                 patience_us: plan.patience_us(),
             };
-            let drawn = ClientPlan::draw(&setting, rng.draw());
+            let mut drawn = ClientPlan::draw(&setting, rng.draw());
+            drawn.connections.retain(|connection| plan.reuses_ports || connection.after.is_none());
+            if plan.huge_transfers {
+                let volume = [Volume::HugeUp, Volume::HugeDown, Volume::HugeBoth][n as usize];
+                let id = ConnectionId(u64::from(1 + plan.connections + n));
+                let start_us = plan.clients_from_us + 1_000_000;
+                drawn.add_huge(id, volume, plan.way.tcp(), start_us, &mut rng);
+            }
             Host { host: Client::new(drawn, rng.draw()), wake_us: None }
         });
         let clients = clients.collect();
@@ -115,6 +123,11 @@ impl Hosts {
     pub(super) fn open(&self) -> Vec<(SocketAddr, String)> {
         let open = self.clients.iter().flat_map(|client| client.host.open());
         open.map(|c| (c.local, format!("{} to {} is {}", c.local, c.remote, c.state))).collect()
+    }
+
+    /// Directions of connections that advanced past 4 GiB and then closed cleanly.
+    pub(super) fn past_4_gib(&self) -> u64 {
+        self.clients.iter().map(|client| client.host.summary().past_4_gib).sum()
     }
 
     /// Connections that were begun, and that were established.

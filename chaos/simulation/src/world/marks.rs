@@ -136,11 +136,13 @@ pub enum Mark {
     DirectTakeover,
     /// An answer for a client's own address passed another director than what the client had said.
     AnsweredElsewhere,
+    /// One direction of a connection advanced past 4 GiB, and the connection closed cleanly.
+    Past4Gib,
 }
 
 impl Mark {
     /// All of them.
-    pub const ALL: [Mark; 62] = [
+    pub const ALL: [Mark; 63] = [
         Mark::MissFound,
         Mark::MissDenied,
         Mark::AuthorityWithheld,
@@ -203,6 +205,7 @@ impl Mark {
         Mark::MadeUp,
         Mark::DirectTakeover,
         Mark::AnsweredElsewhere,
+        Mark::Past4Gib,
     ];
 
     /// Those that a few hundred seeds may well miss: regression tests reach them.
@@ -210,6 +213,7 @@ impl Mark {
         Mark::LastHomeDied,
         Mark::EndFollowed,
         Mark::StartHindered,
+        Mark::ExpiredUnheard,
         Mark::OwnEarlierLife,
         Mark::JustOver,
         Mark::JustHalfOver,
@@ -222,8 +226,13 @@ impl Mark {
     ];
 
     /// Those that hardly one of ten thousand seeds reaches: regression tests have to.
-    pub const OF_TESTS: &[Mark] =
-        &[Mark::LackedNothing, Mark::BackendResetInPlace, Mark::HomesDeaf, Mark::WentOnAfterDenial];
+    pub const OF_TESTS: &[Mark] = &[
+        Mark::LackedNothing,
+        Mark::BackendResetInPlace,
+        Mark::HomesDeaf,
+        Mark::WentOnAfterDenial,
+        Mark::Past4Gib,
+    ];
 
     /// Those that so many seeds have to reach between them.
     pub fn due(seeds: u64) -> impl Iterator<Item = Mark> {

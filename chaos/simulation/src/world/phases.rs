@@ -25,15 +25,25 @@ const SETTLE_US: u64 = 30 * S;
 impl World {
     /// Runs until nothing is left to be seen, or a rule is broken.
     pub fn run(&mut self) {
+        self.serve_clients();
+        if self.violations.is_empty() {
+            self.conservation();
+        }
+        self.collect_marks();
+    }
+
+    /// Like [`World::run`], but ends when the last client has left, without waiting for all sessions to expire.
+    pub fn run_while_clients_remain(&mut self) {
+        self.serve_clients();
+        self.collect_marks();
+    }
+
+    fn serve_clients(&mut self) {
         self.begin();
         self.safety();
         if self.violations.is_empty() {
             self.liveness();
         }
-        if self.violations.is_empty() {
-            self.conservation();
-        }
-        self.collect_marks();
     }
 
     /// Lets time pass until `done`, a rule is broken, or it is `until_us`. Whether it is done.
@@ -149,7 +159,8 @@ impl World {
     }
 
     fn collect_marks(&mut self) {
-        let World { directors, marks, peers, .. } = self;
+        let World { directors, marks, peers, hosts, .. } = self;
+        marks.reach(Mark::Past4Gib, hosts.past_4_gib());
         marks.reach(Mark::Overtaken, peers.seen.overtook);
         marks.reach(Mark::StreamWaited, peers.seen.waited);
         for director in directors {

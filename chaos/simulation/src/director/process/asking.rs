@@ -5,14 +5,26 @@ use holdfast_node::node::NO_DENIAL_MS;
 use holdfast_node::sessions::misses;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::flow::FlowKey;
+use holdfast_schema::format::Format;
 use holdfast_schema::session::SessionSink;
-use holdfast_state_store::homes::{Answer, Whom, bucket_of};
+use holdfast_state_store::homes::{AckTag, Answer, Whom, bucket_of};
 
 use super::{Effects, Miss, Process};
 use crate::director::message::Message;
 use crate::plan::Without;
 
 impl Process {
+    /// Whether this process is of a release that does not know [`AckTag`].
+    fn is_older_release(&self) -> bool {
+        self.reads < Format::NEWEST
+    }
+
+    /// A worker's query as this process sends it.
+    pub(super) fn as_sent(&self, question: MissQuestion) -> MissQuestion {
+        let omits = self.is_older_release() || self.without == Some(Without::AckInQuery);
+        MissQuestion { ack: question.ack.filter(|_| !omits), ..question }
+    }
+
     /// Who has to answer a question.
     pub(super) fn whom(&self, now_ms: u64, question: &MissQuestion) -> Whom {
         let cluster = &self.cluster;
@@ -31,9 +43,10 @@ impl Process {
     pub(super) fn go_on_asking(&mut self, now_us: u64, out: &mut Effects) {
         let now_ms = now_us / 1_000;
         for (to, id, question) in self.questions.sends(now_us) {
+            let (key, tag) = (question.key, question.ack.map(AckTag::of));
             match to == self.me {
-                true => self.asked(now_us, self.me, id, question.key, out),
-                false => out.messages.push((to, Message::Ask { id, key: question.key })),
+                true => self.asked(now_us, self.me, id, (key, tag), out),
+                false => out.messages.push((to, Message::Ask { id, key, tag })),
             }
         }
         let counts =
@@ -59,9 +72,20 @@ impl Process {
         now_us: u64,
         from: DirectorId,
         id: u64,
-        key: FlowKey,
+        (key, tag): (FlowKey, Option<AckTag>),
         out: &mut Effects,
     ) {
+        if let Some(tag) = tag {
+            let known = match self.is_older_release() {
+                // It reads the tag as a shard that it does not have, and therefore denies nothing.
+                true => match self.young.look(now_us / 1_000, &self.cluster, &key) {
+                    Answer::No { .. } => Answer::DontKnow,
+                    known => known,
+                },
+                false => self.young.look_by_ack(now_us / 1_000, &self.cluster, &key, tag),
+            };
+            return self.tell(now_us, from, id, known, out);
+        }
         let known = self.young.look(now_us / 1_000, &self.cluster, &key);
         let shard = self.cluster.shards.shard(bucket_of(&self.cluster, &key));
         let no = matches!(known, Answer::No { .. });

@@ -294,6 +294,7 @@ impl Process {
             |worker, question| asked.push((worker, question)),
         );
         for (worker, question) in asked {
+            let question = self.as_sent(question);
             let whom = self.whom(now_us / 1_000, &question);
             self.questions.ask(now_us, self.me, worker, question, whom);
         }
@@ -316,7 +317,7 @@ impl Process {
             Message::Heartbeat { incarnation, sequence, views } => {
                 self.liveness.heard(now_ms, from, incarnation, sequence, &views);
             }
-            Message::Ask { id, key } => self.asked(now_us, from, id, key, out),
+            Message::Ask { id, key, tag } => self.asked(now_us, from, id, (key, tag), out),
             Message::Answer { id, answer } => {
                 self.questions.answer(now_us, from, id, answer);
                 self.go_on_asking(now_us, out);

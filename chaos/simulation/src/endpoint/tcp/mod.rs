@@ -133,6 +133,8 @@ pub struct Tcp {
     buffer: VecDeque<u8>,
     /// Where the FIN is, once this end has closed.
     fin: Option<i64>,
+    /// Bytes omitted before each of this end's messages, and before each of the peer's.
+    strides: (i64, i64),
     peer_window: i64,
     mss: usize,
     duplicate_acks: u32,
@@ -160,6 +162,7 @@ impl Tcp {
             unsent: 1,
             buffer: VecDeque::new(),
             fin: None,
+            strides: (0, 0),
             peer_window: 0,
             mss: 536,
             duplicate_acks: 0,
@@ -211,6 +214,18 @@ impl Tcp {
     /// Own segments pretend this client address from now on.
     pub fn forge(&mut self, address: SocketAddr) {
         self.forged = Some(address);
+    }
+
+    /// Makes both ends omit bytes before their messages ([`STRIDE`](super::dialogue::STRIDE)). The peer needs the same
+    /// values, exchanged. Each message has to fit into one segment.
+    pub fn set_strides(&mut self, own: u32, peers: u32) {
+        self.strides = (own.into(), peers.into());
+    }
+
+    /// The bytes sent and the bytes received so far, omitted ones included.
+    #[must_use]
+    pub fn progress(&self) -> (u64, u64) {
+        (self.unacked as u64, self.received.next() as u64)
     }
 
     /// Sends the SYN once more, as if the network had doubled it.
@@ -275,6 +290,11 @@ impl Tcp {
     /// Writes data. Nothing is sent before [`Tcp::flush`].
     pub fn write(&mut self, data: &[u8]) {
         debug_assert!(self.fin.is_none(), "written behind the end");
+        // The first message is sent in full, because it announces the strides.
+        if self.unacked > 1 && self.buffer.is_empty() {
+            self.unacked += self.strides.0;
+            self.unsent += self.strides.0;
+        }
         self.buffer.extend(data);
     }
 

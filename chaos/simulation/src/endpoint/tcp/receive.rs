@@ -64,8 +64,12 @@ impl Tcp {
 
     fn receive_synchronised(&mut self, now_us: u64, segment: &Segment<'_>, out: &mut Vec<Vec<u8>>) {
         let flags = segment.flags;
-        let next = self.received.next();
         let at = self.peer_position(segment.seq);
+        // Only the exact number is accepted, so a director that shifts it by a byte stalls the connection.
+        if !segment.payload.is_empty() && at == self.received.next() + self.strides.1 {
+            self.received.skip(self.strides.1);
+        }
+        let next = self.received.next();
         let window = i64::from(self.config.window);
         // The SYN again: the SYN-ACK was lost, or the network doubled the SYN.
         if self.state == State::SynReceived && flags.has(Flags::SYN) && at == 0 {

@@ -1,0 +1,72 @@
+//! Explicit fault schedules, for tests.
+//!
+//! What a drawn seed does changes with the code. A schedule states its faults, and leaves only traffic and timing to the
+//! seed. Times are milliseconds.
+
+use std::ops::Range;
+
+use super::{Fault, MS, Plan, Planned};
+
+impl Plan {
+    /// A short run without faults, in which `connections` connections begin within `ms`. The router is not resilient, so
+    /// most flows move at every change.
+    ///
+    /// The cluster's start is a planned change: until about 12 s every session is replicated at once, and no query is
+    /// denied.
+    pub fn scheduled(seed: u64, directors: u32, connections: u32, ms: Range<u64>) -> Plan {
+        Plan {
+            directors,
+            founding: directors,
+            connections,
+            clients_from_us: ms.start * MS,
+            heal_us: ms.end * MS,
+            resilient: false,
+            ..Plan::fair(seed)
+        }
+    }
+
+    /// Five directors, of which only three are witnesses of a session. Many first SYNs or SYN-ACKs are lost. During the
+    /// retransmissions the router rehashes every millisecond, so SYN, retransmitted SYN and ACK reach different
+    /// directors. Then it stops, and each client stays where it is.
+    pub fn split_syns(seed: u64) -> Plan {
+        let plan = Plan::scheduled(seed, 5, 150, 14_000..14_100)
+            .during(14_000..14_100, Fault::Loss(200_000))
+            .reshuffling(15_000..15_110, 1);
+        Plan { reuses_ports: false, ..plan }
+    }
+
+    /// Starts the cluster with the oldest release, and upgrades directors 1, 2, ... at these times.
+    #[must_use]
+    pub fn upgrading(self, at_ms: impl IntoIterator<Item = u64>) -> Plan {
+        let upgrade = |(id, at_ms)| Planned {
+            at_us: at_ms * MS,
+            until_us: (at_ms + 400) * MS,
+            fault: Fault::Upgrade(id),
+        };
+        self.upgrade((1..).zip(at_ms).map(upgrade).collect())
+    }
+
+    /// Adds a fault that lasts for this time.
+    #[must_use]
+    pub fn during(mut self, ms: Range<u64>, fault: Fault) -> Plan {
+        self.faults.push(Planned { at_us: ms.start * MS, until_us: ms.end * MS, fault });
+        self
+    }
+
+    /// Adds a fault of `lasts_ms` every `period_ms` within this time.
+    #[must_use]
+    pub fn repeating(
+        self,
+        ms: Range<u64>,
+        (period_ms, lasts_ms): (usize, u64),
+        fault: &Fault,
+    ) -> Plan {
+        ms.step_by(period_ms).fold(self, |plan, at| plan.during(at..at + lasts_ms, fault.clone()))
+    }
+
+    /// Makes the router rehash all flows every `period_ms` within this time.
+    #[must_use]
+    pub fn reshuffling(self, ms: Range<u64>, period_ms: usize) -> Plan {
+        self.repeating(ms, (period_ms, 0), &Fault::Reshuffle)
+    }
+}

@@ -1,0 +1,68 @@
+//! Connections that start just below the wrap of their sequence numbers and advance past 4 GiB, in every mode.
+//!
+//! Each run has an upload, a download and a transfer in both directions (`endpoint::dialogue::STRIDE`). The router
+//! rehashes every second and one director dies, so directors take them over with numbers that are gigabytes old.
+
+use holdfast_schema::config::{ClientAddress, Tunnel};
+use holdfast_schema::session::ForwardingMode;
+use holdfast_simulation::plan::way::Family::{self, V4, V6};
+use holdfast_simulation::plan::{Fault, Plan, Way};
+use holdfast_simulation::run;
+use holdfast_simulation::world::marks::Mark;
+
+const SAME: [(Family, Family); 2] = [(V4, V4), (V6, V6)];
+const ALL: [(Family, Family); 4] = [(V4, V4), (V6, V6), (V4, V6), (V6, V4)];
+
+#[track_caller]
+fn transfers_complete(
+    mode: ForwardingMode,
+    client_address: ClientAddress,
+    families: &[(Family, Family)],
+) {
+    let tunnels = [Tunnel::Ipip, Tunnel::Gre, Tunnel::Gue];
+    for &(clients, backends) in families {
+        for (seed, tunnel) in (1..).zip(tunnels) {
+            for fast_lane in [false, true] {
+                let way = Way { mode, tunnel, clients, backends };
+                let plan = Plan::scheduled(seed, 3, 6, 2_000..12_000)
+                    .reshuffling(4_000..12_000, 1_000)
+                    .during(6_500..8_000, Fault::Kill(1));
+                let plan = Plan { huge_transfers: true, fast_lane, client_address, way, ..plan };
+                let outcome = run::briefly(plan);
+                let case = format!("{way:?}, fast lane {fast_lane}");
+                assert!(outcome.violation.is_none(), "{case}: {}", outcome.report());
+                assert_eq!(outcome.marks.count(Mark::Past4Gib), 4, "{case}, seed {seed}");
+            }
+        }
+    }
+}
+
+#[test]
+fn full_nat_carries_more_than_4_gib() {
+    transfers_complete(ForwardingMode::FullNat, ClientAddress::None, &ALL);
+}
+
+#[test]
+fn proxy_v2_carries_more_than_4_gib() {
+    transfers_complete(ForwardingMode::FullNat, ClientAddress::ProxyV2, &ALL);
+}
+
+#[test]
+fn toa_carries_more_than_4_gib() {
+    transfers_complete(ForwardingMode::FullNat, ClientAddress::Toa, &SAME);
+}
+
+#[test]
+fn dnat_carries_more_than_4_gib() {
+    transfers_complete(ForwardingMode::Dnat, ClientAddress::None, &SAME);
+}
+
+#[test]
+fn dsr_l2_carries_more_than_4_gib() {
+    transfers_complete(ForwardingMode::DsrL2, ClientAddress::None, &SAME);
+}
+
+#[test]
+fn dsr_tunnel_carries_more_than_4_gib() {
+    transfers_complete(ForwardingMode::DsrTunnel, ClientAddress::None, &SAME);
+}
