@@ -29,10 +29,9 @@ const BUDGETS: &[Budget] = &[
     budget(Cause::Orphaned, Loss::Reset, 160, 5),
     budget(Cause::Stranded, Loss::TimedOut, 150, 5),
     budget(Cause::Stranded, Loss::Reset, 40, 3),
-    budget(Cause::Flooded, Loss::TimedOut, 4_600, 19),
     budget(Cause::Unserved, Loss::TimedOut, 40, 12),
+    budget(Cause::Flooded, Loss::TimedOut, 5, 6),
     budget(Cause::Orphaned, Loss::Stalled, 5, 6),
-    budget(Cause::Unanswered, Loss::TimedOut, 5, 6),
     budget(Cause::InVain, Loss::Reset, 5, 6),
 ];
 
@@ -126,8 +125,8 @@ mod tests {
 
     #[test]
     fn what_was_never_excused_has_no_budget() {
-        // Nobody may reset a flow because somebody cannot be asked.
-        let never = (Cause::Unanswered, Loss::Reset);
+        // A flood never permits a reset.
+        let never = (Cause::Flooded, Loss::Reset);
         assert!(bill(10_000, 2, never).is_paid() && !bill(10_000, 3, never).is_paid());
         let told = bill(5, 3, never).table();
         assert!(

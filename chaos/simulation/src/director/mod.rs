@@ -79,12 +79,6 @@ impl Director {
         self.process.is_some() && self.frozen_since.is_none() && !self.dead
     }
 
-    /// Since when (us) it does not run, if it does not.
-    pub fn gone_since(&self) -> u64 {
-        let ended_us = self.ended_us.values().max().copied().unwrap_or(0);
-        self.frozen_since.unwrap_or(ended_us)
-    }
-
     /// Whether no process runs here, and the one before has left this session on the disk.
     pub fn has_on_disk(&self, record: &SessionRecord) -> bool {
         let same = |(key, incarnation): &(FlowKey, Incarnation)| {

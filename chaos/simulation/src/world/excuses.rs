@@ -42,10 +42,7 @@ pub enum Cause {
     /// No director announced the address: nobody heard the client, lately or for so long that its session
     /// expired.
     Unserved,
-    /// The first datagrams of a flow were asked about, and not everybody who may know it could answer.
-    Unanswered,
-    /// The first datagrams of a flow were asked about, and a home could not say that it knows nothing of it: a flood
-    /// had filled the home's memory, and what gave way there may live.
+    /// A flood evicted the half-open session of a TCP connection before its client confirmed it.
     Flooded,
     /// Its packets came to directors that could ask nobody who knew it, until its session expired.
     InVain,
@@ -110,7 +107,7 @@ pub(super) struct Excuses {
     unheard: Unheard,
     /// For how long they have come to somebody in vain.
     in_vain: InVain,
-    /// When a first datagram was last dropped because somebody could not answer (us), and why.
+    /// When (us) a segment was last dropped as unknown during a flood.
     unanswered: BTreeMap<FlowId, (u64, Cause)>,
     /// Connections of which an end was lost and excused, and why: the other end follows.
     lost: BTreeMap<FlowId, Cause>,
@@ -170,13 +167,9 @@ impl Excuses {
         self.in_vain.sent_on(flow);
     }
 
-    /// A first datagram of this flow was dropped as one that nobody knows for sure to be new. If all could
-    /// answer, no earlier silence is to blame.
-    pub(super) fn unknown(&mut self, flow: FlowId, now_us: u64, why: Option<Cause>) {
-        match why {
-            None => self.unanswered.remove(&flow),
-            Some(cause) => self.unanswered.insert(flow, (now_us, cause)),
-        };
+    /// A segment of this flow was dropped as unknown while a flood had filled the witnesses.
+    pub(super) fn flooded(&mut self, flow: FlowId, now_us: u64) {
+        self.unanswered.insert(flow, (now_us, Cause::Flooded));
     }
 
     /// A new connection begins.
@@ -438,17 +431,14 @@ mod tests {
     }
 
     #[test]
-    fn a_new_flow_that_somebody_had_to_be_asked_about_in_vain_is_excused_for_a_while() {
+    fn recent_drop_in_a_flood_permits_a_timeout() {
         let mut excuses = Excuses::default();
-        excuses.unknown(7, 13_000_000, Some(Cause::Unanswered));
+        excuses.flooded(7, 13_000_000);
         assert!(!judge(&mut excuses, Loss::TimedOut, false), "it could have tried again");
-        excuses.unknown(7, 19_000_000, Some(Cause::Unanswered));
+        excuses.flooded(7, 19_000_000);
         assert!(!judge(&mut excuses, Loss::Reset, false), "nobody may reset it");
-        excuses.unknown(7, 19_500_000, None);
-        assert!(!judge(&mut excuses, Loss::TimedOut, false), "all could answer since");
-        excuses.unknown(7, 19_600_000, Some(Cause::Unanswered));
         assert!(judge(&mut excuses, Loss::TimedOut, false));
-        assert_eq!(excuses.counts.times(Cause::Unanswered), 1);
+        assert_eq!(excuses.counts.times(Cause::Flooded), 1);
     }
 
     #[test]

@@ -180,7 +180,7 @@ impl World {
                     if let (DropReason::MissUnknown, Some(flow), Some(before)) =
                         (reason, flow, before)
                     {
-                        self.note_unknown(id, flow, before);
+                        self.note_unknown(flow, before);
                         self.note_in_vain(id, flow, before);
                     }
                     self.note(flow, Happening::Dropped(id, reason, glance));

@@ -2,8 +2,8 @@
 //! addresses and ports.
 //!
 //! None of them is answered by anybody who is there. That clients are served all the same, and no connection is lost,
-//! the other rules say. One thing only is excused: a home that a flood has filled denies nothing for a while, so a new
-//! UDP flow that has to be asked about waits ([`Cause::Flooded`](super::excuses::Cause::Flooded)).
+//! the other rules say. One loss only is permitted: a flood can evict a half-open session before its client confirms
+//! it ([`Cause::Flooded`](super::excuses::Cause::Flooded)).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
