@@ -23,7 +23,7 @@
 //!
 //! What fits goes on in any case, and so do the last segments of a connection that ends.
 
-use holdfast_schema::session::Incarnation;
+use holdfast_schema::session::{ForwardingMode, Incarnation};
 
 use super::frame::{Frame, Verdict};
 use super::meta::{Content, Meta, Segment};
@@ -144,6 +144,11 @@ impl Core {
         // (A SYN begins a new session.)
         let speaks = side == Side::Client && meta.continues();
         if flags.closing() {
+            // With `dnat`, a session of another VIP may have taken the reply key at another director.
+            let syn_ack = side == Side::Backend && segment.flags.has(TcpFlags::SYN);
+            if syn_ack && session.mode() == ForwardingMode::Dnat {
+                return misfits(&session, side, segment);
+            }
             let unknown = at_rest(&session, side).next == [None, None];
             return speaks && (unknown || misfits(&session, side, segment));
         }

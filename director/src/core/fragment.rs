@@ -263,6 +263,7 @@ impl Core {
         }
         let to = Ends::against(&other);
         let hop = at.tables.next_hop(&to.dst).ok_or(because(DropReason::NoRoute))?;
+        let hop = deliver::with_path_mtu(hop, &piece.meta, &to.dst);
         let grows = !piece.meta.six && !to.dst.is_v4();
         let leaves = to.new_len(&piece.meta) + if grows { across::HEADER } else { 0 };
         if leaves > usize::from(hop.mtu) {

@@ -306,7 +306,7 @@ fn ipv4_without_df_is_fragmented_at_1280_for_ipv6() {
         let largest_whole = case.lab.sent(&split(&datagram(1_232), 1, 1_480)[0]);
         assert_eq!((largest_whole.len(), read(&largest_whole).payload.len()), (14 + 1_280, 1_232));
         assert_eq!(case.lab.sent(&datagram(1_400)).len(), 14 + 1_448, "DF is set");
-        for (id, (bytes, part)) in (2..).zip([(1_233, 1_480), (1_472, 1_480)]) {
+        for (id, (bytes, part)) in (2..).zip([(1_233, 1_480), (1_472, 1_480), (4_000, 1_400)]) {
             let out = pass(&mut case.lab, &split(&datagram(bytes), id, part));
             assert!(out.iter().all(|frame| frame.len() <= 14 + 1_280), "{bytes}");
             let mut receiver = Receiver::default();

@@ -391,3 +391,20 @@ fn tunnels_over_ipv6_have_one_flow_label_per_flow() {
         assert_eq!(BTreeSet::from_iter(labels.iter().map(|label| label % 8)).len(), 8);
     }
 }
+
+/// The SYN for the second VIP reaches another director than the backend's answer does.
+#[test]
+fn dnat_answer_on_a_closed_session_follows_the_new_vip() {
+    let ((mut case, second), (mut other, _)) =
+        (dnat_with_two_vips(false), dnat_with_two_vips(false));
+    CONNECTION.into_iter().for_each(|segment| send(&mut case, segment));
+    let closed = case.session(Protocol::Tcp).unwrap();
+    other.lab.table.install(&closed, other.lab.now_ns / MS).unwrap();
+    other.vip = second;
+    send(&mut other, (false, (SYN, 7_000, 0)));
+    let answer = from_backend(&case, (SYN | ACK, 50_000, 7_001));
+    assert_eq!(case.lab.one(&answer).0, Verdict::Parked);
+    let (id, record) = (case.lab.questions()[0].id, other.session(Protocol::Tcp).unwrap());
+    let released = case.lab.answer(MissAnswer::Found { id, record });
+    assert_eq!((released[0].0, read(&released[0].1).src), (Verdict::Transmit, second));
+}

@@ -79,10 +79,12 @@ impl Whom {
 }
 
 /// Whoever carries on a session, as far as a record tells: its owner sees its client, the owner of its LIP
-/// hears its backend. Of one that expires, an end may have answered anybody.
+/// hears its backend. Of one that expires, an end may have answered anybody. The reply key of a `dnat` session that is
+/// ending may have passed to a session of another VIP, which any director can have opened.
 fn carriers(cluster: &ClusterState, record: &SessionRecord) -> Vec<DirectorId> {
     let live = |id: &DirectorId| cluster.members.get(id).is_some_and(|m| !m.down);
-    if [&record.client, &record.backend_seen].iter().any(|half| half.age_ms == u32::MAX) {
+    let expires = [&record.client, &record.backend_seen].iter().any(|half| half.age_ms == u32::MAX);
+    if expires || record.mode == ForwardingMode::Dnat && record.flags.ending() {
         return cluster.members.keys().copied().filter(live).collect();
     }
     let lip = cluster.lips.get(&record.reply.dst.to_ip());
@@ -145,6 +147,11 @@ mod tests {
         let mut expiring = session.clone();
         expiring.backend_seen.age_ms = u32::MAX;
         assert_eq!(asked(&cluster, Some(&expiring)).len(), 6, "its backend may answer anybody");
+        let mut closed = session.clone();
+        closed.flags = holdfast_schema::session::SessionFlags::RESET;
+        assert_eq!(asked(&cluster, Some(&closed)), [C, B]);
+        closed.mode = ForwardingMode::Dnat;
+        assert_eq!(asked(&cluster, Some(&closed)).len(), 6, "another VIP may have its reply key");
         cluster.members.get_mut(&C).unwrap().down = true;
         assert_eq!(asked(&cluster, Some(&session)), [B], "the other cannot answer");
     }
