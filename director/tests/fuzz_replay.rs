@@ -3,15 +3,20 @@
 //!
 //! `HOLDFAST_WRITE_CORPUS=1 cargo test -p holdfast-director --test fuzz_replay` writes the seeds anew.
 
-#[path = "../fuzz/checks.rs"]
+#[path = "../fuzz/checks/mod.rs"]
 mod checks;
 #[path = "support/mod.rs"]
 mod support;
 
 use std::path::{Path, PathBuf};
 
+use checks::script::{self, step};
+use checks::setup::{Setup, VARIANTS};
+use checks::traffic::Spec;
 use etherparse::icmpv4::DestUnreachableHeader;
 use etherparse::{IcmpEchoHeader, Icmpv4Type};
+use holdfast_schema::config::ClientAddress;
+use holdfast_schema::session::ForwardingMode;
 use support::packet::*;
 use support::*;
 
@@ -38,13 +43,93 @@ fn replay(target: &str, check: fn(&[u8])) -> usize {
 #[test]
 fn wire_corpus() {
     write_seeds();
-    assert!(replay("wire", checks::wire) >= 8);
+    assert!(replay("wire", checks::parsers::wire) >= 8);
 }
 
 #[test]
 fn core_corpus() {
     write_seeds();
-    assert!(replay("core", checks::core) >= 8);
+    assert!(replay("core", |data| _ = script::core(data)) >= 8);
+}
+
+/// A fuzzer that starts from seeds which stop at the first packet would check next to nothing.
+#[test]
+fn seeds_reach_established_sessions_in_every_setup() {
+    for bytes in setups() {
+        let setup = Setup::decode(&bytes);
+        let [tcp, udp, takeover] = session_seeds(bytes).map(|(_, seed)| script::core(&seed));
+        for reached in [tcp, udp, takeover] {
+            assert!(reached.established, "{setup:?}: {reached:?}");
+            assert_eq!(reached.tunnelled, setup.mode == ForwardingMode::DsrTunnel, "{setup:?}");
+        }
+        assert!(udp.reassembled && tcp.icmp, "{setup:?}: {udp:?} {tcp:?}");
+        assert_eq!(tcp.toa, setup.options.client_address == ClientAddress::Toa, "{setup:?}");
+    }
+}
+
+/// The bytes of every variant of listener, in every pairing of families that it supports.
+fn setups() -> impl Iterator<Item = [u8; 3]> {
+    (0..).zip(VARIANTS).flat_map(|(variant, (mode, ..))| {
+        let same_only = matches!(mode, ForwardingMode::Dnat | ForwardingMode::DsrL2);
+        let pairings = [0, 3, 1, 2].into_iter().take(if same_only { 2 } else { 4 });
+        pairings.map(move |families| [variant, families, if families == 3 { 150 } else { 0 }])
+    })
+}
+
+/// Scripts for one setup: a TCP connection with a hostile client, a UDP flow, and a takeover.
+fn session_seeds(setup: [u8; 3]) -> [(&'static str, Vec<u8>); 3] {
+    use script::{ANSWER, ERROR, MUTATE, OPEN, PASS, SEND, SETUP, TAKEOVER};
+    let send = |spec: Spec<'_>| step(SEND, &spec.encode());
+    let (client, backend) = (Spec::default(), Spec { who: Spec::BACKEND, ..Spec::default() });
+    let forged = &[1, 1, 254, 8, 0, 80, 192, 0, 2, 99, 8, 10, 0, 0, 0, 1, 0, 0, 0, 2];
+    let sack = &[1, 1, 5, 10, 0, 0, 0, 40, 0, 0, 0, 90];
+    let open = step(OPEN, &[0, 0xff, 0xff, 0xff, 0xf0]);
+    let too_big = step(ERROR, &[0, 4, 5, 120]);
+    let tcp = vec![
+        open.clone(),
+        send(Spec { options: forged, len: 100, ..client }),
+        too_big.clone(),
+        send(Spec { options: sack, len: 300, ..backend }),
+        send(Spec { options: forged, len: 2_000, first_fragment: 20, ..client }),
+        send(Spec { options: forged, len: 1_440, who: Spec::MAY_FRAGMENT, ..client }),
+        send(Spec { len: 1_500, extension: 1, ..client }),
+        send(Spec { options: forged, flags: SYN, seq: 900, ..client }),
+        send(Spec { flags: FIN | ACK, ..backend }),
+        step(MUTATE, &[1, 0x02]),
+    ];
+    let datagram = Spec { who: Spec::UDP, len: 3_000, first_fragment: 150, ..client };
+    let udp = vec![
+        step(OPEN, &[Spec::UDP]),
+        step(PASS, &[5]),
+        send(Spec { order: Spec::REVERSED, ..datagram }),
+        send(Spec { who: Spec::UDP | Spec::BACKEND, order: Spec::ONE_BATCH, ..datagram }),
+        send(Spec {
+            who: Spec::UDP | Spec::MAY_FRAGMENT | Spec::NO_CHECKSUM,
+            len: 1_472,
+            ..client
+        }),
+        too_big,
+    ];
+    let takeover = vec![
+        open,
+        step(TAKEOVER, &[]),
+        send(Spec { options: forged, len: 100, ..client }),
+        step(ANSWER, &[2]),
+        send(Spec { len: 100, ..backend }),
+    ];
+    [("tcp", tcp), ("udp", udp), ("takeover", takeover)]
+        .map(|(name, steps)| (name, [step(SETUP, &setup), steps.concat()].concat()))
+}
+
+/// IPv6 packets for the parsers: whole, behind extension headers, and in fragments.
+fn ipv6_packets() -> impl Iterator<Item = (String, Vec<u8>)> {
+    let setup = Setup::decode(&[0, 3]);
+    let kinds = [(0, 0, 0), (Spec::UDP, 0x01, 0), (0, 0x11, 0), (0, 0x30, 0), (Spec::UDP, 0x22, 3)];
+    let frames = kinds.into_iter().flat_map(move |(who, extension, first_fragment)| {
+        let spec = Spec { who, extension, first_fragment, len: 33, ..Spec::default() };
+        spec.frames((setup.client(false), setup.vip()), (1, 2), 7)
+    });
+    frames.enumerate().map(|(n, frame)| (format!("ipv6_{n}"), frame[14..].to_vec()))
 }
 
 fn packets() -> Vec<(&'static str, Vec<u8>)> {
@@ -91,7 +176,7 @@ fn packets() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 fn core_seeds() -> Vec<(String, Vec<u8>)> {
-    use checks::{ANSWER, PACKET, PASS, RAW, UDP_ASK, step};
+    use script::{ANSWER, PACKET, PASS, RAW, UDP_ASK};
     let packets = packets();
     let packet = |name: &str| {
         let (_, bytes) = packets.iter().find(|(n, _)| *n == name).expect("a known name");
@@ -135,6 +220,10 @@ fn core_seeds() -> Vec<(String, Vec<u8>)> {
         let frame = ethernet(MAC_ROUTER, MAC_ME, bytes);
         seeds.push((format!("raw_{name}"), step(raw[0], &frame)));
     }
+    for setup @ [variant, families, _] in setups() {
+        let named = |(name, seed)| (format!("{name}_{variant}_{families}"), seed);
+        seeds.extend(session_seeds(setup).map(named));
+    }
     seeds
 }
 
@@ -149,7 +238,9 @@ fn write_seeds() {
             let l4 = ip[usize::from(ip[0] & 15) * 4..].to_vec();
             [(format!("{name}_ip"), ip), (format!("{name}_l4"), l4)]
         });
-        for (target, seeds) in [("wire", wire.collect()), ("core", core_seeds())] {
+        for (target, seeds) in
+            [("wire", wire.chain(ipv6_packets()).collect()), ("core", core_seeds())]
+        {
             std::fs::create_dir_all(folder(target)).unwrap();
             for (name, bytes) in seeds {
                 std::fs::write(folder(target).join(format!("seed_{name}")), bytes).unwrap();

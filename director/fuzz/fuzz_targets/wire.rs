@@ -1,9 +1,9 @@
 #![no_main]
 
-#[path = "../checks.rs"]
+#[path = "../checks/mod.rs"]
 #[allow(dead_code)] // each target uses its own part
 mod checks;
 #[path = "../../tests/support/mod.rs"]
 mod support;
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| checks::wire(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| checks::parsers::wire(data));

@@ -1,0 +1,168 @@
+//! The invariants of every frame that the director sends.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use holdfast_director::session::SessionTable;
+use holdfast_schema::config::ClientAddress;
+use holdfast_schema::flow::{FlowKey, Protocol};
+use holdfast_schema::session::{ForwardingMode, SessionSink};
+
+use super::super::support::MAC_ME;
+use super::reference::{ICMP, ICMPV6, Packet, TCP, UDP, checksum, octets};
+use super::setup::{LISTENER, Setup};
+
+const TOA: u8 = 254;
+const GUE_PORT: u16 = 6_080;
+const MTU: usize = 1_500;
+
+/// What a script reached. The replay test uses it to show that the seeds exercise every check.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Reached {
+    pub established: bool,
+    pub tunnelled: bool,
+    pub reassembled: bool,
+    pub icmp: bool,
+    pub toa: bool,
+}
+
+/// The fragments of a packet by their offset: whether more follow, and the bytes.
+type Fragments = BTreeMap<usize, (bool, Vec<u8>)>;
+
+pub struct Oracle {
+    setup: Setup,
+    /// Whether every packet received so far had a valid checksum. A packet that has waited cannot be matched with the
+    /// received one, so its checksum is checked only while this holds.
+    all_valid: bool,
+    fragments: BTreeMap<(IpAddr, IpAddr, u8, u32), Fragments>,
+    pub reached: Reached,
+}
+
+fn has_valid_checksum(frame: &[u8]) -> bool {
+    Packet::in_frame(frame).and_then(|packet| packet.checksum_valid()) == Some(true)
+}
+
+/// The options of a TCP header with their offsets, as far as a receiver reads them.
+fn options(header: &[u8]) -> Vec<(usize, &[u8])> {
+    let (mut found, mut at) = (Vec::new(), 20);
+    loop {
+        let length = match header[at..] {
+            [1, ..] => 1,
+            [2..=255, length @ 2..=40, ..] => usize::from(length),
+            _ => return found,
+        };
+        let Some(option) = header.get(at..at + length) else { return found };
+        found.push((at, option));
+        at += length;
+    }
+}
+
+impl Oracle {
+    pub fn new(setup: Setup) -> Oracle {
+        Oracle { setup, all_valid: true, fragments: BTreeMap::new(), reached: Reached::default() }
+    }
+
+    /// Notes a received frame that may be damaged.
+    pub fn note_arbitrary(&mut self, frame: &[u8]) {
+        self.all_valid &= has_valid_checksum(frame);
+    }
+
+    /// Discards incomplete packets, so that a later packet may reuse their identification.
+    pub fn forget_fragments(&mut self) {
+        self.fragments.clear();
+    }
+
+    /// Checks a sent frame. `received` is the frame that it was made from, unless that has waited.
+    pub fn check(&mut self, table: &SessionTable, received: Option<&[u8]>, sent: &[u8]) {
+        let packet = Packet::in_frame(sent).unwrap_or_else(|| panic!("malformed: {sent:02x?}"));
+        assert_eq!(sent[6..12], MAC_ME);
+        let is_icmp = matches!(packet.protocol, ICMP | ICMPV6);
+        assert!(is_icmp || packet.header.len() + packet.payload.len() <= MTU, "exceeds the MTU");
+        self.reached.icmp |= is_icmp;
+        let was_valid = self.all_valid || received.is_some_and(has_valid_checksum);
+        match self.decapsulate(&packet) {
+            Some(inner) => {
+                self.reached.tunnelled = true;
+                self.check_checksums(&packet, true);
+                self.check_checksums(&inner, was_valid);
+            }
+            None => self.check_checksums(&packet, was_valid),
+        }
+        if packet.protocol == TCP {
+            self.check_toa(table, &packet);
+        }
+    }
+
+    fn decapsulate<'a>(&self, outer: &Packet<'a>) -> Option<Packet<'a>> {
+        let is_gue = || {
+            let to_port = outer.ends().is_some_and(|(_, dst)| dst.port() == GUE_PORT);
+            to_port && outer.dst == self.setup.backend().ip() && Setup::is_own_lip(outer.src)
+        };
+        let shim = match outer.protocol {
+            4 | 41 => 0,
+            47 => 4,
+            UDP if self.setup.mode == ForwardingMode::DsrTunnel && is_gue() => 8,
+            _ => return None,
+        };
+        let inner = Packet::parse(&outer.payload[shim..]).expect("a tunnel carries an IP packet");
+        assert_eq!(shim + inner.header.len() + inner.payload.len(), outer.payload.len());
+        Some(inner)
+    }
+
+    fn check_checksums(&mut self, packet: &Packet<'_>, was_valid: bool) {
+        assert!(packet.ttl > 0, "{packet:02x?}");
+        assert!(packet.src.is_ipv6() || checksum(&[packet.header]) == 0, "{packet:02x?}");
+        let Some((id, offset, more)) = packet.fragment else {
+            let valid = packet.checksum_valid() != Some(false);
+            assert!(valid || !was_valid, "the checksum became invalid: {packet:02x?}");
+            return;
+        };
+        let parts =
+            self.fragments.entry((packet.src, packet.dst, packet.protocol, id)).or_default();
+        parts.insert(offset, (more, packet.payload.to_vec()));
+        let mut whole = Vec::new();
+        for (offset, (more, bytes)) in parts.iter() {
+            if *offset != whole.len() {
+                return;
+            }
+            whole.extend(bytes);
+            if !more && self.all_valid {
+                let whole = Packet { fragment: None, payload: &whole, ..*packet };
+                assert_eq!(whole.checksum_valid(), Some(true), "reassembled: {whole:02x?}");
+                self.reached.reassembled = true;
+                return;
+            }
+        }
+    }
+
+    /// With full NAT, a backend receives option 254 only from the director: on a `toa` listener, in first place, with
+    /// the session's client.
+    fn check_toa(&mut self, table: &SessionTable, packet: &Packet<'_>) {
+        if let Some((id, ..)) = packet.fragment.filter(|_| Setup::is_own_lip(packet.src)) {
+            let parts = &self.fragments[&(packet.src, packet.dst, TCP, id)];
+            let header = parts.get(&0).map_or(0, |(_, first)| usize::from(first[12] >> 4) * 4);
+            let overlaps = parts.keys().any(|offset| (1..header).contains(offset));
+            assert!(!overlaps, "a later fragment overwrites the TCP header: {parts:02x?}");
+        }
+        let Some((src, dst)) = packet.ends() else { return };
+        let reply = FlowKey::new(Protocol::Tcp, dst, src);
+        let session = table.find(&reply).session();
+        let session = session.filter(|s| s.reply == reply && s.mode == ForwardingMode::FullNat);
+        if session.is_none() && !Setup::is_own_lip(packet.src) {
+            return;
+        }
+        let (header, _) =
+            packet.tcp().expect("a later fragment could supply the rest of the header");
+        for (at, option) in options(header).into_iter().filter(|(_, option)| option[0] == TOA) {
+            let uses_toa = self.setup.options.client_address == ClientAddress::Toa;
+            let session = session.as_ref().filter(|s| s.listener == LISTENER && uses_toa);
+            let own = session.map(|session| {
+                let client = session.key.source();
+                [&client.port().to_be_bytes()[..], &octets(client.ip())].concat()
+            });
+            let is_own = at == 20 && own.is_some_and(|own| own == option[2..]);
+            assert!(is_own, "a client's option 254 reaches the backend: {header:02x?}");
+            self.reached.toa = true;
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! A simple IP parser and checksum that share no code with the director.
+
+use std::net::{IpAddr, SocketAddr};
+
+pub const ICMP: u8 = 1;
+pub const TCP: u8 = 6;
+pub const UDP: u8 = 17;
+pub const FRAGMENT: u8 = 44;
+pub const ICMPV6: u8 = 58;
+
+/// The Internet checksum (RFC 1071) of these parts. All but the last one have an even length.
+pub fn checksum(parts: &[&[u8]]) -> u16 {
+    let word = |pair: &[u8]| u64::from(pair[0]) << 8 | u64::from(*pair.get(1).unwrap_or(&0));
+    let mut sum: u64 = parts.iter().flat_map(|part| part.chunks(2)).map(word).sum();
+    while sum > 0xffff {
+        sum = (sum & 0xffff) + (sum >> 16);
+    }
+    !(sum as u16)
+}
+
+pub fn octets(addr: IpAddr) -> Vec<u8> {
+    match addr {
+        IpAddr::V4(addr) => addr.octets().to_vec(),
+        IpAddr::V6(addr) => addr.octets().to_vec(),
+    }
+}
+
+fn be16(bytes: &[u8], at: usize) -> Option<u16> {
+    Some(u16::from_be_bytes(*bytes.get(at..)?.first_chunk()?))
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Packet<'a> {
+    pub src: IpAddr,
+    pub dst: IpAddr,
+    pub ttl: u8,
+    pub protocol: u8,
+    /// Identification, offset in bytes, and whether more fragments follow.
+    pub fragment: Option<(u32, usize, bool)>,
+    /// The IP header with its options or extension headers.
+    pub header: &'a [u8],
+    pub payload: &'a [u8],
+}
+
+impl<'a> Packet<'a> {
+    /// The packet in a frame whose EtherType matches its IP version.
+    pub fn in_frame(frame: &'a [u8]) -> Option<Packet<'a>> {
+        let packet = Packet::parse(frame.get(14..)?)?;
+        (be16(frame, 12)? == if packet.src.is_ipv4() { 0x0800 } else { 0x86dd }).then_some(packet)
+    }
+
+    pub fn parse(bytes: &'a [u8]) -> Option<Packet<'a>> {
+        match bytes.first()? >> 4 {
+            4 => Packet::parse_v4(bytes),
+            6 => Packet::parse_v6(bytes),
+            _ => None,
+        }
+    }
+
+    fn parse_v4(bytes: &'a [u8]) -> Option<Packet<'a>> {
+        let bytes = bytes.get(..be16(bytes, 2)?.into())?;
+        let (header, payload) = bytes.split_at_checked(usize::from(bytes.first()? & 15) * 4)?;
+        let (id, place) = (be16(header, 4)?, be16(header, 6)?);
+        let fragment = (id.into(), usize::from(place & 0x1fff) * 8, place & 0x2000 != 0);
+        Some(Packet {
+            src: IpAddr::from(*header.get(12..)?.first_chunk::<4>()?),
+            dst: IpAddr::from(*header.get(16..)?.first_chunk::<4>()?),
+            ttl: header[8],
+            protocol: header[9],
+            fragment: (place & 0x3fff != 0).then_some(fragment),
+            header,
+            payload,
+        })
+    }
+
+    fn parse_v6(bytes: &'a [u8]) -> Option<Packet<'a>> {
+        let bytes = bytes.get(..40 + usize::from(be16(bytes, 4)?))?;
+        let (mut protocol, mut at, mut fragment) = (bytes[6], 40, None);
+        while matches!(protocol, 0 | 43 | FRAGMENT | 60) && !matches!(fragment, Some((_, 1.., _))) {
+            let &[next, units, high, low, a, b, c, d] = bytes.get(at..)?.first_chunk()?;
+            let place = u16::from_be_bytes([high, low]);
+            if protocol == FRAGMENT && fragment.is_none() && place & 0xfff9 != 0 {
+                let id = u32::from_be_bytes([a, b, c, d]);
+                fragment = Some((id, usize::from(place & 0xfff8), place & 1 != 0));
+            }
+            at += if protocol == FRAGMENT { 8 } else { 8 + usize::from(units) * 8 };
+            protocol = next;
+        }
+        let (header, payload) = bytes.split_at_checked(at)?;
+        Some(Packet {
+            src: IpAddr::from(*header[8..].first_chunk::<16>()?),
+            dst: IpAddr::from(*header[24..].first_chunk::<16>()?),
+            ttl: header[7],
+            protocol,
+            fragment,
+            header,
+            payload,
+        })
+    }
+
+    /// The payload, if it begins with the transport header.
+    fn transport(&self) -> Option<&'a [u8]> {
+        matches!(self.fragment, None | Some((_, 0, _))).then_some(self.payload)
+    }
+
+    /// Source and destination of a segment or datagram.
+    pub fn ends(&self) -> Option<(SocketAddr, SocketAddr)> {
+        let l4 = self.transport()?;
+        Some(((self.src, be16(l4, 0)?).into(), (self.dst, be16(l4, 2)?).into()))
+    }
+
+    /// The whole TCP header, and the data behind it.
+    pub fn tcp(&self) -> Option<(&'a [u8], &'a [u8])> {
+        let l4 = self.transport()?;
+        let length = usize::from(l4.get(12)? >> 4) * 4;
+        l4.split_at_checked(length).filter(|_| length >= 20)
+    }
+
+    /// The offset of the transport checksum in the payload, and the checksum over all that it covers (0 if it is
+    /// valid). None: the packet is a fragment, or has no such header.
+    pub fn transport_checksum(&self) -> Option<(usize, u16)> {
+        let (at, least, length) = match (self.protocol, self.src) {
+            (TCP, _) => (16, 20, self.payload.len()),
+            (UDP, _) => (6, 8, be16(self.payload, 4)?.into()),
+            (ICMP, IpAddr::V4(_)) | (ICMPV6, IpAddr::V6(_)) => (2, 8, self.payload.len()),
+            _ => return None,
+        };
+        let covered = self.payload.get(..length);
+        let covered = covered.filter(|_| length >= least && self.fragment.is_none())?;
+        if self.protocol == ICMP {
+            return Some((at, checksum(&[covered])));
+        }
+        let (src, dst, length) = (octets(self.src), octets(self.dst), length as u16);
+        Some((at, checksum(&[&src, &dst, &[0, self.protocol], &length.to_be_bytes(), covered])))
+    }
+
+    /// Whether a receiver accepts the transport checksum. Only UDP over IPv4 may omit it.
+    pub fn checksum_valid(&self) -> Option<bool> {
+        let (at, sum) = self.transport_checksum()?;
+        let omitted = self.protocol == UDP && be16(self.payload, at) == Some(0);
+        Some(if omitted { self.src.is_ipv4() } else { sum == 0 })
+    }
+}

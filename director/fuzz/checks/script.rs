@@ -1,0 +1,327 @@
+//! The `core` target: a script of packets, answers and time, run through the whole packet core.
+//!
+//! Random bytes almost never complete a handshake. So most steps describe a packet relative to the state of its
+//! connection, and [`super::traffic`] builds it with valid lengths and checksums.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use holdfast_director::core::{CoreConfig, Count, MissAnswer, Verdict};
+use holdfast_director::session::SessionTable;
+use holdfast_schema::cluster::{BackendId, ListenerId};
+use holdfast_schema::flow::{FlowKey, Protocol};
+use holdfast_schema::session::{
+    ForwardingMode, HalfSeen, Incarnation, SessionFlags, SessionRecord, SessionSink,
+};
+
+use super::super::support::packet::{ACK, SYN};
+use super::super::support::{BACKEND_PORT, BACKENDS, FOREIGN_LIP, Lab, ME, OTHER, tables_of};
+use super::oracle::{Oracle, Reached};
+use super::reference::{Packet, TCP};
+use super::setup::Setup;
+use super::traffic::{self, Input, Spec};
+
+/// A frame as it is.
+pub const RAW: u8 = 0;
+/// An IP packet of either family. Its length and checksums are corrected.
+pub const PACKET: u8 = 1;
+/// As many milliseconds pass as the first byte gives.
+pub const PASS: u8 = 2;
+/// All queries are answered. The first byte selects the answer: denied, unknown or found.
+pub const ANSWER: u8 = 3;
+/// Switches queries for new UDP flows on or off.
+pub const UDP_ASK: u8 = 4;
+/// Selects the listener of the following steps ([`Setup`]). Only the first step of a script can do so.
+pub const SETUP: u8 = 5;
+/// A TCP handshake, or a datagram and its reply. The first byte is [`Spec::who`]; four more give the initial number.
+pub const OPEN: u8 = 6;
+/// A segment or datagram of a flow, whole or in fragments ([`Spec`]).
+pub const SEND: u8 = 7;
+/// An ICMP error about the last packet that the director sent ([`traffic::icmp_error`]).
+pub const ERROR: u8 = 8;
+/// The last received packet again, changed by pairs of offset and value. Its length and checksums are corrected.
+pub const MUTATE: u8 = 9;
+/// A director without sessions takes over. Its queries are answered from the table of the previous director.
+pub const TAKEOVER: u8 = 10;
+const KINDS: u8 = 11;
+
+/// Encodes a step: its kind, its length (two bytes) and its bytes.
+pub fn step(kind: u8, bytes: &[u8]) -> Vec<u8> {
+    [&[kind][..], &(bytes.len() as u16).to_be_bytes(), bytes].concat()
+}
+
+fn steps(mut data: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
+    std::iter::from_fn(move || {
+        let ([kind, high, low], rest) = data.split_first_chunk::<3>()?;
+        let length = usize::from(u16::from_be_bytes([*high, *low])).min(rest.len());
+        let (bytes, rest) = rest.split_at(length);
+        data = rest;
+        Some((*kind % KINDS, bytes))
+    })
+}
+
+/// Runs a script, and returns what it reached.
+pub fn core(data: &[u8]) -> Reached {
+    let setup = steps(data).next().filter(|(kind, _)| *kind == SETUP);
+    let mut run = Run::new(Setup::decode(setup.map_or(&[], |(_, bytes)| bytes)));
+    for (kind, bytes) in steps(data).take(64) {
+        run.step(kind, bytes);
+    }
+    run.drain();
+    run.oracle.reached
+}
+
+/// What the two ends of a flow know.
+#[derive(Clone, Copy, Default)]
+struct Flow {
+    /// The next sequence number of the client and of the backend.
+    next: [u32; 2],
+    /// The end of the last segment that the backend received. It includes a PROXY header.
+    received: u32,
+    /// Source and destination of the backend's packets.
+    reply: Option<(SocketAddr, SocketAddr)>,
+}
+
+/// Packets of one director, counted by their verdicts.
+#[derive(Default)]
+struct Tally {
+    received: u64,
+    sent: u64,
+    dropped: u64,
+}
+
+struct Run {
+    setup: Setup,
+    lab: Lab,
+    previous: Option<Arc<SessionTable>>,
+    oracle: Oracle,
+    tally: Tally,
+    flows: [Flow; 4],
+    next_id: u16,
+    last_received: Vec<u8>,
+    last_sent: Vec<u8>,
+}
+
+/// A director with small limits, so that scripts reach them.
+fn director(setup: &Setup, boots: u64) -> Lab {
+    let config = CoreConfig {
+        waiting_packets: 16,
+        waiting_flows: 8,
+        waiting_packets_a_flow: 3,
+        ..CoreConfig::for_workers(64, 1)
+    };
+    let table = Arc::new(SessionTable::new(16, 8, ME, boots));
+    Lab::on(table, tables_of(&setup.cluster()), config)
+}
+
+impl Run {
+    fn new(setup: Setup) -> Run {
+        Run {
+            lab: director(&setup, 1),
+            previous: None,
+            oracle: Oracle::new(setup),
+            setup,
+            tally: Tally::default(),
+            flows: Default::default(),
+            next_id: 0,
+            last_received: Vec::new(),
+            last_sent: Vec::new(),
+        }
+    }
+
+    fn step(&mut self, kind: u8, bytes: &[u8]) {
+        let mut input = Input(bytes);
+        match kind {
+            RAW => self.arbitrary(bytes.to_vec()),
+            PACKET => self.arbitrary(traffic::corrected(bytes)),
+            PASS => self.lab.pass(input.byte().into()),
+            ANSWER => self.answer(input.byte()),
+            UDP_ASK => self.lab.core.set_udp_ask(input.byte() & 1 == 1),
+            OPEN => self.open(input.byte(), u32::from_be_bytes(input.array())),
+            SEND => self.send(&Spec::decode(bytes)),
+            ERROR => {
+                if let Some(frame) = traffic::icmp_error(&self.last_sent, bytes) {
+                    self.receive(&[frame]);
+                }
+            }
+            MUTATE => {
+                let mut packet = self.last_received.get(14..).unwrap_or(&[]).to_vec();
+                for [at, value] in bytes.as_chunks().0 {
+                    if let Some(byte) = packet.get_mut(usize::from(*at)) {
+                        *byte = *value;
+                    }
+                }
+                self.arbitrary(traffic::corrected(&packet));
+            }
+            TAKEOVER if self.previous.is_none() => {
+                self.drain();
+                let next = Lab { now_ns: self.lab.now_ns, ..director(&self.setup, 2) };
+                self.previous = Some(std::mem::replace(&mut self.lab, next).table);
+                self.tally = Tally::default();
+            }
+            _ => {}
+        }
+        self.poll();
+        self.oracle.forget_fragments();
+    }
+
+    fn arbitrary(&mut self, frame: Vec<u8>) {
+        self.oracle.note_arbitrary(&frame);
+        self.receive(&[frame]);
+    }
+
+    fn open(&mut self, who: u8, isn: u32) {
+        let client = Spec { who: who & (Spec::SECOND_CLIENT | Spec::UDP), ..Spec::default() };
+        let backend = Spec { who: client.who | Spec::BACKEND, ..client };
+        self.flows[client.flow()].next = [isn, isn.rotate_left(16)];
+        let options = &[2, 4, 5, 180];
+        self.send(&Spec { flags: SYN, options, ..client });
+        self.send(&Spec { flags: SYN | ACK, options, ..backend });
+        self.send(&client);
+    }
+
+    fn send(&mut self, spec: &Spec<'_>) {
+        let client = (self.setup.client(spec.has(Spec::SECOND_CLIENT)), self.setup.vip());
+        let key = FlowKey::new(spec.protocol(), client.0, client.1);
+        let flow = &mut self.flows[spec.flow()];
+        let from_backend = spec.has(Spec::BACKEND);
+        let Some(ends) = (if from_backend { flow.reply } else { Some(client) }) else { return };
+        let ack = if from_backend { flow.received } else { flow.next[1] };
+        let next = &mut flow.next[usize::from(from_backend)];
+        let (seq, ack) = spec.numbers(*next, ack);
+        if spec.seq == 0 || spec.flags & SYN != 0 {
+            *next = seq.wrapping_add(traffic::sequence_len(spec.flags, spec.len.into()));
+        }
+        self.next_id += 1;
+        let frames = spec.frames(ends, (seq, ack), self.next_id);
+        let batch = if spec.order & Spec::ONE_BATCH != 0 { frames.len().max(1) } else { 1 };
+        for frames in frames.chunks(batch) {
+            self.receive(frames);
+            self.poll();
+        }
+        if let Some(session) = self.lab.table.find(&key).session() {
+            let reply = session.reply;
+            self.flows[spec.flow()].reply = Some((reply.source(), reply.destination()));
+            self.oracle.reached.established |= session.flags.established();
+        }
+    }
+
+    fn answer(&mut self, choice: u8) {
+        for question in self.lab.questions() {
+            let (id, key) = (question.id, &question.key);
+            let record = match &self.previous {
+                Some(table) => table.find(key).session(),
+                None => (!key.is_fragment()).then(|| invented_record(key)),
+            };
+            let released = self.lab.answer(match (choice % 3, record) {
+                (0, _) => MissAnswer::NoWithAuthority { id },
+                (2, Some(record)) => MissAnswer::Found { id, record },
+                _ => MissAnswer::DontKnow { id },
+            });
+            self.released(released);
+        }
+    }
+
+    fn receive(&mut self, frames: &[Vec<u8>]) {
+        self.tally.received += frames.len() as u64;
+        for (frame, (verdict, sent)) in frames.iter().zip(self.lab.batch(frames)) {
+            self.count(verdict, Some(frame), sent);
+            self.last_received.clone_from(frame);
+        }
+    }
+
+    fn poll(&mut self) {
+        let released = self.lab.poll();
+        self.released(released);
+    }
+
+    fn released(&mut self, packets: Vec<(Verdict, Vec<u8>)>) {
+        for (verdict, sent) in packets {
+            self.count(verdict, None, sent);
+        }
+        let (counters, Tally { received, sent, dropped }) = (self.lab.counters(), &self.tally);
+        assert_eq!(counters.count(Count::ReceivedPackets), *received);
+        assert_eq!(counters.dropped_packets(), *dropped);
+        assert_eq!(
+            received + counters.count(Count::PacketsDivided),
+            sent + dropped + u64::from(self.lab.core.parked()),
+            "every packet has exactly one verdict"
+        );
+    }
+
+    fn count(&mut self, verdict: Verdict, received: Option<&[u8]>, sent: Vec<u8>) {
+        match verdict {
+            Verdict::Parked => {}
+            Verdict::Drop(_) => self.tally.dropped += 1,
+            Verdict::Transmit => {
+                self.tally.sent += 1;
+                self.oracle.check(&self.lab.table, received, &sent);
+                self.deliver_to_backend(&sent);
+                self.last_sent = sent;
+            }
+        }
+    }
+
+    /// Lets a backend acknowledge a segment as it arrives there.
+    fn deliver_to_backend(&mut self, frame: &[u8]) {
+        let Some(packet) = Packet::in_frame(frame).filter(|p| p.protocol == TCP) else { return };
+        let (Some((src, dst)), Some((header, data))) = (packet.ends(), packet.tcp()) else {
+            return;
+        };
+        let seq = u32::from_be_bytes([header[4], header[5], header[6], header[7]]);
+        let end = seq.wrapping_add(traffic::sequence_len(header[13], data.len()));
+        // The first SYN arrives before the flow's reply address is known.
+        let matches = |flow: &&mut Flow| flow.reply.is_none_or(|reply| reply == (dst, src));
+        if dst == self.setup.backend() {
+            self.flows.iter_mut().filter(matches).for_each(|flow| flow.received = end);
+        }
+    }
+
+    /// Lets every waiting packet time out.
+    fn drain(&mut self) {
+        // A released packet may be divided, and its remainder waits again.
+        for _ in 0..8 {
+            self.lab.pass(100);
+            self.poll();
+        }
+        assert_eq!(self.lab.core.parked(), 0, "no packet waits for ever");
+    }
+}
+
+/// An invented record of another director for this key, of either direction.
+fn invented_record(asked: &FlowKey) -> SessionRecord {
+    let backend = (BACKENDS[0], BACKEND_PORT).into();
+    let bucket = asked.src_port & 0x3f;
+    let to_lip = asked.dst == FOREIGN_LIP.into();
+    let (key, reply) = match to_lip {
+        true => {
+            let client = ([198, 51, 100, 1], asked.dst_port).into();
+            (FlowKey::new(asked.protocol, client, ([203, 0, 113, 10], 80).into()), *asked)
+        }
+        false => {
+            let local = (FOREIGN_LIP, 1024 + bucket).into();
+            (*asked, FlowKey::new(asked.protocol, backend, local))
+        }
+    };
+    let seen = HalfSeen { age_ms: 5, seq: 1, ack: 1 };
+    SessionRecord {
+        key,
+        reply,
+        incarnation: Incarnation { stamp: 7, creator: OTHER, counter: 1, isn: 0 },
+        generation: 1,
+        listener: ListenerId(1),
+        backend: BackendId(1),
+        mode: match asked.src_port % 7 {
+            0 => ForwardingMode::Dnat,
+            _ => ForwardingMode::FullNat,
+        },
+        owner: OTHER,
+        flags: SessionFlags(asked.src_port & 0xff),
+        created_age_ms: 10,
+        idle_timeout_ms: if asked.protocol == Protocol::Tcp { 900_000 } else { 120_000 },
+        isn_delta: 0,
+        timestamp_delta: 0,
+        client: seen,
+        backend_seen: seen,
+    }
+}

@@ -1,0 +1,104 @@
+//! The listener that a script exercises, beside the plain IPv4 listeners of the test cluster.
+
+use std::net::{IpAddr, SocketAddr};
+
+use holdfast_schema::cluster::{
+    Backend, BackendId, ClusterState, Group, GroupId, LipAssignment, Listener, ListenerId,
+};
+use holdfast_schema::config::{
+    BackendSpec, ClientAddress, GroupSpec, ListenerOptions, ListenerSpec, Tunnel,
+};
+use holdfast_schema::flow::Protocol;
+use holdfast_schema::session::ForwardingMode;
+
+use super::super::support::{BACKEND_PORT, BACKENDS, CLIENT, ME, OWN_LIPS, cluster};
+use super::traffic::Input;
+
+const OWN_LIP_V6: [u16; 8] = [0x2001, 0xdb8, 9, 0, 0, 0, 0, 1];
+
+/// The TCP listener; the UDP listener has the next ID.
+pub const LISTENER: ListenerId = ListenerId(20);
+
+/// Every distinct combination of mode, client address and tunnel.
+pub const VARIANTS: [(ForwardingMode, ClientAddress, Tunnel); 8] = [
+    (ForwardingMode::FullNat, ClientAddress::None, Tunnel::Ipip),
+    (ForwardingMode::FullNat, ClientAddress::Toa, Tunnel::Ipip),
+    (ForwardingMode::FullNat, ClientAddress::ProxyV2, Tunnel::Ipip),
+    (ForwardingMode::Dnat, ClientAddress::None, Tunnel::Ipip),
+    (ForwardingMode::DsrL2, ClientAddress::None, Tunnel::Ipip),
+    (ForwardingMode::DsrTunnel, ClientAddress::None, Tunnel::Ipip),
+    (ForwardingMode::DsrTunnel, ClientAddress::None, Tunnel::Gre),
+    (ForwardingMode::DsrTunnel, ClientAddress::None, Tunnel::Gue),
+];
+
+#[derive(Clone, Copy, Debug)]
+pub struct Setup {
+    pub mode: ForwardingMode,
+    pub options: ListenerOptions,
+    client_v6: bool,
+    backend_v6: bool,
+}
+
+impl Setup {
+    /// The bytes are: an index into [`VARIANTS`], the families (1: IPv6 client, 2: IPv6 backend), and an eighth of the
+    /// `mss` (0: none).
+    pub fn decode(bytes: &[u8]) -> Setup {
+        let [variant, families, mss] = Input(bytes).array();
+        let (mode, client_address, tunnel) = VARIANTS[usize::from(variant) % VARIANTS.len()];
+        let mss = (mss > 0).then_some(u16::from(mss) * 8);
+        let client_v6 = families & 1 != 0;
+        let may_differ = matches!(mode, ForwardingMode::FullNat | ForwardingMode::DsrTunnel);
+        Setup {
+            mode,
+            options: ListenerOptions { client_address, tunnel, mss, ..Default::default() },
+            client_v6,
+            backend_v6: if may_differ { families & 2 != 0 } else { client_v6 },
+        }
+    }
+
+    pub fn client(&self, second: bool) -> SocketAddr {
+        let port = 41_000 + u16::from(second);
+        match self.client_v6 {
+            true => ([0x2001, 0xdb8, 0x51, 0, 0, 0, 0, 7], port).into(),
+            false => (CLIENT, port).into(),
+        }
+    }
+
+    pub fn vip(&self) -> SocketAddr {
+        let port = if self.mode.is_direct() { BACKEND_PORT } else { 80 };
+        match self.client_v6 {
+            true => ([0x2001, 0xdb8, 0x113, 0, 0, 0, 0, 0x20], port).into(),
+            false => ([203, 0, 113, 20], port).into(),
+        }
+    }
+
+    pub fn backend(&self) -> SocketAddr {
+        match self.backend_v6 {
+            true => ([0x2001, 0xdb8, 1, 0, 0, 0, 0, 1], BACKEND_PORT).into(),
+            false => (BACKENDS[0], BACKEND_PORT).into(),
+        }
+    }
+
+    pub fn is_own_lip(addr: IpAddr) -> bool {
+        addr == IpAddr::from(OWN_LIP_V6) || OWN_LIPS.iter().any(|lip| addr == *lip)
+    }
+
+    pub fn cluster(&self) -> ClusterState {
+        let mut cluster = cluster();
+        let lip = LipAssignment { owner: Some(ME), quarantined: false };
+        cluster.lips.insert(OWN_LIP_V6.into(), lip);
+        let spec = BackendSpec::new("b", self.backend());
+        let mut group = GroupSpec::new("fuzz");
+        group.backends.push(spec.clone());
+        let backends = [("b".into(), Backend { id: BackendId(20), spec })].into();
+        cluster.groups.insert("fuzz".into(), Group { id: GroupId(9), spec: group, backends });
+        for (protocol, id) in [Protocol::Tcp, Protocol::Udp].into_iter().zip(LISTENER.0..) {
+            let (name, vip) = (format!("fuzz-{protocol}"), self.vip());
+            let mut spec = ListenerSpec::new(&name, vip.ip(), vip.port(), protocol, "fuzz");
+            (spec.mode, spec.options) = (self.mode, self.options);
+            cluster.listeners.insert(name, Listener { id: ListenerId(id), spec });
+        }
+        (cluster.next.listener, cluster.next.group, cluster.next.backend) = (22, 10, 21);
+        cluster
+    }
+}
