@@ -78,7 +78,7 @@ fn frame(key: &FlowKey, rng: &mut SmallRng, numbers: (u32, u32)) -> Vec<u8> {
         0 | 1 => timestamps.to_vec(),
         2 => sack.to_vec(),
         3 => [timestamps, sack].concat(),
-        4 => [&[timestamps, sack, &[]][rng.random_range(0..3)][..], &CLIENT_TOA].concat(),
+        4 => [[timestamps, sack, &[]][rng.random_range(0..3)], &CLIENT_TOA].concat(),
         _ => Vec::new(),
     };
     match key.protocol {

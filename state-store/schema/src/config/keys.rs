@@ -201,7 +201,7 @@ pub static NODE: Section = Section {
             name: "udp-ask",
             kind: Kind::Millis(limits::UDP_ASK_MS),
             presence: Presence::Default("\"10s\""),
-            meaning: "For how long after a membership or announcement change unknown UDP flows ask the other directors before they are scheduled.",
+            meaning: "For how long after a membership or announcement change unknown UDP flows ask the other directors before they are scheduled. A listener whose queries find no sessions stops early.",
         },
         Key {
             name: "announce",
@@ -369,7 +369,7 @@ pub static LISTENER: Section = Section {
             name: "new-udp",
             kind: Kind::OneOf(&["schedule", "ask"], &[]),
             presence: Presence::Default("\"schedule\""),
-            meaning: "What the first datagram of an unknown UDP flow gets: a backend at once, or a question to the other directors first. UDP only.",
+            meaning: "What the first datagram of an unknown UDP flow gets: a backend at once, or a question to the other directors first. Without an answer within 20 ms it gets a backend, too. UDP only.",
         },
         Key {
             name: "tunnel",
@@ -387,7 +387,7 @@ pub static LISTENER: Section = Section {
             name: "mss",
             kind: Kind::Integer(limits::MSS),
             presence: Presence::Absent("what the two ends announce stays"),
-            meaning: "Largest TCP segment that client and backend may announce to each other, in bytes. TCP only.",
+            meaning: "Largest TCP segment that client and backend may announce to each other, in bytes. TCP only. With `dsr-l2` and `dsr-tunnel`, `holdfast-backend` applies it to the backend's SYN-ACK, which directors do not see.",
         },
         Key {
             name: "reset-dead-after",
