@@ -26,8 +26,10 @@ pub async fn raise(plan: &Plan) -> Result<()> {
         let mut own = String::new();
         for address in addresses(backend) {
             // Alone: what it says to directors goes by way of the router.
-            let alone = if address.is_ipv4() { 32 } else { 128 };
-            writeln!(own, "addr add {address}/{alone} dev {DATA_INTERFACE}")?;
+            // The backend's own connections use its first address. With IPv6 this one has to be deprecated for that.
+            let (alone, lifetime) =
+                if address.is_ipv4() { (32, "") } else { (128, " preferred_lft 0") };
+            writeln!(own, "addr add {address}/{alone} dev {DATA_INTERFACE}{lifetime}")?;
         }
         ip_batch(Some(&plan.netns(backend)), &own).await?;
     }

@@ -1,5 +1,7 @@
 //! What this machine lacks for what the configuration wants, each with its remedy. No I/O: [`crate::survey`] looks.
 
+use std::net::{IpAddr, SocketAddr};
+
 use serde::Serialize;
 
 use crate::config::{Config, Tunnel};
@@ -56,6 +58,8 @@ pub struct Survey {
     pub ways: Vec<Way>,
     /// Interfaces of the configuration that do not exist.
     pub absent: Vec<String>,
+    /// The source address of this machine's own connections to each `dnat` listener that it serves.
+    pub dnat_sources: Vec<(SocketAddr, IpAddr)>,
     /// VIPs that are not on `lo`.
     pub not_held: Vec<String>,
 }
@@ -107,6 +111,9 @@ pub fn judge(config: &Config, wanted: &Wanted, survey: &Survey) -> Vec<Finding> 
     {
         subject("qdisc", qdisc(survey));
         subject(PROGRAM_ORDER, order(survey));
+    }
+    if !wanted.dnat_addresses.is_empty() {
+        subject("source address", dnat_sources(config, wanted, survey));
     }
     if tunnelled {
         subject("GUE port", gue_port(config, wanted));
@@ -180,6 +187,22 @@ fn listed(wanted: &Wanted) -> Vec<Finding> {
         "no address of this machine is a backend of any listener, so it takes no VIP".to_owned();
     let remedy = "add it to a group; if the directors reach it through NAT, list that address in `addresses`".to_owned();
     vec![Finding::lack("backend address", problem, remedy)]
+}
+
+/// Directors never send a `dnat` client to itself, but recognize a backend only by its address in the group.
+fn dnat_sources(config: &Config, wanted: &Wanted, survey: &Survey) -> Vec<Finding> {
+    let judge = |(listener, source): &(SocketAddr, IpAddr)| {
+        // Behind NAT, the group's address is on no interface.
+        let own = wanted.dnat_addresses.get(listener).filter(|own| !config.addresses.contains(own));
+        let own = own.filter(|own| *own != source)?;
+        let problem = format!(
+            "this machine connects to the dnat listener {listener} from {source}, but is its backend as {own}; such a \
+             connection hangs when it is scheduled to this machine"
+        );
+        let remedy = format!("`ip route add {} via GATEWAY src {own}`", listener.ip());
+        Some(Finding::lack("source address", problem, remedy))
+    };
+    survey.dnat_sources.iter().filter_map(judge).collect()
 }
 
 /// The qdisc `ingress` has one list of filters, in which our egress program would replace our ingress program.

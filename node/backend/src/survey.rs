@@ -1,7 +1,7 @@
 //! Looks at this machine, for [`crate::judge`].
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use caps::{CapSet, Capability};
@@ -87,12 +87,25 @@ pub async fn survey(config: &Config, wanted: &Wanted, machine: &Machine) -> anyh
         tcx,
         ways,
         absent,
+        dnat_sources: wanted
+            .dnat_addresses
+            .keys()
+            .filter_map(|listener| Some((*listener, source_for(*listener)?)))
+            .collect(),
         not_held: wanted
             .that_are(IS_VIP)
             .filter(|vip| !held.contains(vip))
             .map(|vip| vip.to_string())
             .collect(),
     })
+}
+
+/// The source address that the kernel chooses for a destination. Connecting a UDP socket sends nothing.
+fn source_for(destination: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = if destination.is_ipv4() { [0u8; 4].into() } else { [0u8; 16].into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(destination).ok()?;
+    Some(socket.local_addr().ok()?.ip())
 }
 
 /// Describes the programs that run before ours, or would once ours is attached.

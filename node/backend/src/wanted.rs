@@ -36,6 +36,8 @@ pub struct Wanted {
     pub idle_timeouts: BTreeMap<IpAddr, Duration>,
     /// This machine's addresses in the groups of direct listeners.
     pub direct_addresses: BTreeSet<IpAddr>,
+    /// The VIPs of `dnat` listeners that this machine serves, each with its address in the listener's group.
+    pub dnat_addresses: BTreeMap<SocketAddr, IpAddr>,
     /// Interfaces that keep their programs, because the facts no longer name the address that packets arrive at.
     pub kept_interfaces: BTreeSet<u32>,
     /// A full-NAT UDP listener whose backend is the GUE port of this machine.
@@ -83,7 +85,11 @@ impl Wanted {
                     continue;
                 }
                 // Backends see their own address there, and answer through a director.
-                ForwardingMode::FullNat | ForwardingMode::Dnat => continue,
+                ForwardingMode::FullNat => continue,
+                ForwardingMode::Dnat => {
+                    wanted.dnat_addresses.extend(local.first().map(|own| (listener, own.ip())));
+                    continue;
+                }
                 ForwardingMode::DsrL2 => IS_VIP,
                 ForwardingMode::DsrTunnel => IS_VIP | IS_TUNNELLED,
             };

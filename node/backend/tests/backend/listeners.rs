@@ -32,6 +32,22 @@ fn wait_for_status(world: &World, key: &str, expected: &Value) {
 }
 
 #[test]
+fn check_names_a_foreign_source_address_for_dnat() {
+    let world = World::new();
+    write_facts(&world, &[listener(VIP4, 80, "dnat", "here")]);
+    let route = |source: &str| {
+        world.shell(&format!("ip route replace {VIP4} via {DIRECTOR4} src {source}"));
+        world.ask(&["check"])
+    };
+    world.shell("ip address add 10.2.0.9/32 dev b0");
+    let (code, output, _) = route("10.2.0.9");
+    let expected = format!("from 10.2.0.9, but is its backend as {BACKEND4}");
+    assert!(code == 1 && output.contains(&expected), "{output}");
+    let (_, output, _) = route(BACKEND4);
+    assert!(output.contains("ok       source address"), "{output}");
+}
+
+#[test]
 fn backend_holds_only_vips_of_its_groups() {
     let mut world = World::new();
     let foreign = listener(VIP6, 80, "dsr-tunnel", "elsewhere");
