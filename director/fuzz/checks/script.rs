@@ -68,6 +68,9 @@ pub fn core(data: &[u8]) -> Reached {
         run.step(kind, bytes);
     }
     run.drain();
+    // Once for the whole script, because summing the accounts takes longer than running it.
+    run.lab.alone = true;
+    run.lab.check_counters();
     run.oracle.reached
 }
 
@@ -111,7 +114,9 @@ fn director(setup: &Setup, boots: u64) -> Lab {
         ..CoreConfig::for_workers(64, 1)
     };
     let table = Arc::new(SessionTable::new(16, 8, ME, boots));
-    Lab::on(table, tables_of(&setup.cluster()), config)
+    let mut lab = Lab::on(table, tables_of(&setup.cluster()), config);
+    lab.skip_account_checks();
+    lab
 }
 
 impl Run {
