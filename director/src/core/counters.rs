@@ -44,11 +44,11 @@ counts! {
     ToClientBytes "to_client_bytes" "Bytes forwarded to clients, Ethernet headers included.";
     EstablishedByWorker "established_by_worker" "Packets of established sessions that a worker forwarded and that needed no thought (counted as forwarded too).";
     AnsweredEcho "answered_echo" "Echo requests answered.";
-    AnsweredReset "answered_reset" "Packets of denied sessions answered with a TCP reset.";
+    AnsweredReset "answered_reset" "Packets of denied sessions, and of `proxy-v2` sessions that were reset, answered with a TCP reset.";
     AnsweredDead "answered_dead" "Packets of clients answered with a TCP reset because their backend is dead and their listener waits no longer.";
     AnsweredTooBig "answered_too_big" "Packets answered with ICMP fragmentation needed.";
     AnsweredTtl "answered_ttl" "Packets answered with ICMP time exceeded.";
-    AnsweredProbe "answered_probe" "Packets of clients that are far from all that is known of their session, or perhaps of another backend's connection: their backend was asked for its numbers in their place.";
+    AnsweredProbe "answered_probe" "Packets of clients that are far from all that is known of their session, perhaps of another backend's connection, or unsafe with `proxy-v2`: their backend was asked for its numbers in their place.";
     ExpiredClientsReset "expired_clients_reset" "Clients whose session expired and whose backend did not answer, and who were sent a reset.";
     ExpiredBackendsReset "expired_backends_reset" "Backends whose session expired and whose client did not answer, and which were sent a reset.";
     AnsweredReach "answered_reach" "Answers of backends to health checks that travel as clients' packets do: each got the reset that ends its connection.";

@@ -38,6 +38,8 @@ pub(super) enum Obstacle {
     Over,
     /// The segment is not safe to forward. A probe for the backend's sequence numbers is sent in its place.
     Probe,
+    /// The connection has been reset, and the client's segment is answered with another reset.
+    Reset,
 }
 
 /// Whether the backend accepts another connection than the one that the session began with.
@@ -172,6 +174,7 @@ impl Core {
             }
             (Obstacle::Silent, Some(_)) => self.ask_of_other_end(at, frame, key, meta, slot),
             (Obstacle::Over, Some(_)) => self.reset_end(at, frame, key, (slot, side)),
+            (Obstacle::Reset, _) => self.repeat_reset(at, frame, key),
             (Obstacle::Probe, _) => self.probe_backend(at, frame, slot, DropReason::ProxyHeader),
             (Obstacle::GivenUp, Some(_)) => self.give_up(at, frame, key, slot),
             // Only a segment can show these.
@@ -302,8 +305,9 @@ impl Core {
                 && !flags.has(SessionFlags::RESET)
                 && proxy_guard::sees_backend(at, &session)
             {
-                // The backend might accept it, and the session would outlive its connection.
-                return Err(Obstacle::Reason(DropReason::ProxyHeader));
+                // The backend might accept it, and the session would outlive its connection. A client that has really
+                // gone answers the backend's reply to the probe with the expected number.
+                return Err(Obstacle::Probe);
             }
             self.counters.add(Count::ResetsUnbelieved, 1);
             return Ok(());

@@ -113,7 +113,9 @@ fn probe_of(session: &Session<'_>, side: Side, ack: Option<u32>) -> Option<BareS
     let flags = session.flags();
     let seq = match (side, flags.has(SessionFlags::PREFACED)) {
         (Side::Backend, true) if flags.has(SessionFlags::PREFACE_HEARD) => {
-            later(rest.expected)?.wrapping_add(proxy::header_len(&session.key())).wrapping_sub(1)
+            // After lost data, the client's last number lies inside the backend's window and would get no answer.
+            let [sent, acknowledged] = rest.expected;
+            acknowledged.or(sent)?.wrapping_add(proxy::header_len(&session.key())).wrapping_sub(1)
         }
         // With a SYN cookie, a later number could open a connection that starts behind the PROXY header.
         (Side::Backend, true) => session.incarnation().isn,

@@ -12,14 +12,16 @@
 //!
 //! `docs/security.md` describes what remains possible with SYN cookies.
 
+use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::SessionFlags;
 
+use super::counters::Count;
 use super::forward::Obstacle;
-use super::frame::Frame;
+use super::frame::{Frame, Verdict};
 use super::meta::Segment;
 use super::proxy::Shift;
 use super::reason::DropReason;
-use super::{Moment, doubt, fragment};
+use super::{Core, Moment, answer, doubt, fragment};
 use crate::session::{Session, Side};
 use crate::wire::TcpFlags;
 
@@ -85,9 +87,12 @@ pub(super) fn check_segment(
     if segment.flags.has(TcpFlags::RST) {
         return Ok(());
     }
+    if flags.has(SessionFlags::RESET) {
+        return Err(Obstacle::Reset);
+    }
     if has_ended(flags) {
         let has_data = segment.data || fragment::is_piece(frame.packet());
-        return if has_data || flags.has(SessionFlags::RESET) { REFUSED } else { Ok(()) };
+        return if has_data { REFUSED } else { Ok(()) };
     }
     if flags.has(SessionFlags::PREFACE_HEARD) {
         return Ok(());
@@ -98,7 +103,8 @@ pub(super) fn check_segment(
     }
     let shift = Shift::of(session);
     if shift.precedes_stream(segment.seq) {
-        return REFUSED;
+        // A keep-alive looks like this if the header's acknowledgement was lost, and needs an answer.
+        return Err(Obstacle::Probe);
     }
     let acknowledges_more =
         session.numbers(Side::Backend).is_some_and(|(end, _)| end != segment.ack);
@@ -130,5 +136,24 @@ pub(super) fn after_client_fin(
             (end, after.with(SessionFlags::BACKEND_CLOSED_FIRST))
         }
         Side::Backend => (end, after),
+    }
+}
+
+impl Core {
+    /// Answers a client's segment with a reset, as its backend would. The client may have missed the first reset, or
+    /// have challenged it because earlier data were lost (RFC 5961 section 3.2).
+    #[cold]
+    pub(super) fn repeat_reset(
+        &mut self,
+        at: &Moment<'_>,
+        frame: &mut Frame<'_>,
+        key: &FlowKey,
+    ) -> Verdict {
+        let Some(hop) = at.tables.next_hop(&key.src) else { return self.drop(DropReason::NoRoute) };
+        if answer::reset(frame, &hop).is_none() {
+            return self.drop(DropReason::ProxyHeader);
+        }
+        self.counters.add(Count::AnsweredReset, 1);
+        Verdict::Transmit
     }
 }

@@ -41,7 +41,7 @@ reasons! {
     FragmentRoomFull "fragment_room_full" "As many fragments wait for the first one of their packet as may.";
     FragmentBudget "fragment_budget" "The first fragment of the packet has not been here, and the budget for asking other directors for it is used up.";
     FragmentGrows "fragment_grows" "The fragment cannot be edited: it would have to carry the client's address (`toa`, `proxy-v2`), or client and backend are of different families and the datagram has no checksum, or has options in its first fragment.";
-    ProxyHeader "proxy_header" "The segment of a `proxy-v2` connection could have let the client write the PROXY header: it precedes the first byte, repeats the handshake, follows the end of the connection, or is a reset with an unexpected sequence number.";
+    ProxyHeader "proxy_header" "The segment of a `proxy-v2` connection could have let the client write the PROXY header: it repeats the handshake, carries data after the end of the connection, or cannot be replaced by a probe.";
     DirectReply "direct_reply" "A backend's answer came by a director although its listener's mode has backends answer clients directly.";
     IpProtocol "ip_protocol" "The packet is neither TCP, UDP nor ICMP.";
     TcpMalformed "tcp_malformed" "The TCP header does not fit the packet, or options that the director has to inspect are malformed.";

@@ -271,6 +271,49 @@ fn reused_port_gets_a_new_session_and_header() {
     assert_eq!((seen.tcp.1, seen.payload), (70_001, [&header[..], b"question"].concat()));
 }
 
+/// A connection with an acknowledged header, on which the client's next number is 101.
+fn proxied() -> Case {
+    let mut case = case(ClientAddress::ProxyV2, None, (false, false));
+    case.client((SYN, 100, 0), b"");
+    case.backend((SYN | ACK, 900, 101), b"", &[]);
+    case.client((ACK, 101, 901), b"");
+    case.backend((ACK, 901, 129), b"", &[]);
+    case
+}
+
+#[test]
+fn challenge_ack_after_backend_reset_gets_an_exact_reset() {
+    let mut case = proxied();
+    case.backend((ACK, 901, 129), b"lost", &[]);
+    case.backend((RST | ACK, 905, 129), b"", &[]);
+    let (seen, _) = case.client((ACK, 101, 901), b"");
+    assert_eq!((seen.dst, seen.tcp.0 & RST, seen.tcp.1), (case.client, RST, 901));
+}
+
+#[test]
+fn client_reset_after_lost_data_reaches_the_backend_through_a_probe() {
+    let mut case = proxied();
+    for seq in [101, 105, 101] {
+        case.client((ACK, seq, 901), b"lost");
+    }
+    let (probe, _) = case.client((RST, 109, 0), b"");
+    assert_eq!((probe.dst, probe.tcp), (case.server, (ACK, 128, 901)));
+    let (answer, _) = case.backend((ACK, 901, 129), b"", &[]);
+    let (reset, _) = case.client((RST, answer.tcp.2, 0), b"");
+    assert_eq!((reset.dst, reset.tcp.0, reset.tcp.1), (case.server, RST, 129));
+}
+
+#[test]
+fn keep_alive_is_answered_when_the_header_ack_was_lost() {
+    let mut case = case(ClientAddress::ProxyV2, None, (false, false));
+    case.client((SYN, 100, 0), b"");
+    case.backend((SYN | ACK, 900, 101), b"", &[]);
+    case.client((ACK, 101, 901), b"");
+    let (probe, _) = case.client((ACK, 100, 901), b"?");
+    assert_eq!((probe.dst, probe.tcp, probe.payload), (case.server, (ACK, 100, 901), Vec::new()));
+    assert_eq!(case.backend((ACK, 901, 129), b"", &[]).0.tcp, (ACK, 901, 101));
+}
+
 /// Both FINs have passed the director, but the backend still lacks data that precede the client's FIN.
 #[test]
 fn lost_data_are_retransmitted_after_both_fins() {
