@@ -69,6 +69,10 @@ fn sessions_of_another() -> Vec<SessionRecord> {
         if record.key.src_port < 40_000 {
             let answered = record.flags.with(SessionFlags::BACKEND_ANSWERED);
             record.flags = answered.with(SessionFlags::ESTABLISHED);
+        } else {
+            // A duplicate whose backend has answered with the number that the client will acknowledge.
+            record.flags = record.flags.with(SessionFlags::BACKEND_ANSWERED);
+            (record.backend_seen.seq, record.backend_seen.ack) = (1 << 30, 101);
         }
         all.push(record);
     });
