@@ -211,6 +211,18 @@ tests:
           - { labels: '{alertname="HoldfastMostPacketsDropped", severity="critical", instance="d1"}', value: 1 }
       - { expr: *firing, eval_time: 4m }
 
+  - name: HoldfastFlood
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_outages{job="holdfast", instance="d1", kind="flood"}', values: '0x8 1x3 0x8' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: *firing
+        eval_time: 2m15s
+        exp_samples:
+          - { labels: '{alertname="HoldfastFlood", severity="warning", instance="d1"}', value: 1 }
+      - { expr: *firing, eval_time: 4m }
+
   - name: HoldfastBfdDown
     interval: 15s
     input_series:

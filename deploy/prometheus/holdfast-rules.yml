@@ -191,7 +191,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Connections through listener {{ $labels.listener }} get no answer although health checks pass; check the backends' firewalls and the route of their answers. `holdfast status` names the backends."
+          summary: "Connections through listener {{ $labels.listener }} get no answer from backends that are still counted as healthy; check the backends' firewalls and the route of their answers. `holdfast status` names the backends."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastlistenerunanswered
       - alert: HoldfastVipUndelivered
         expr: holdfast_outages{kind="vip_undelivered"} > 0
@@ -224,6 +224,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} drops most of its packets for one reason; `holdfast status` gives the reason and the remedy."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastmostpacketsdropped
+      - alert: HoldfastFlood
+        expr: holdfast_outages{kind="flood"} > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Most packets that reach {{ $labels.instance }} are a flood that it drops; `holdfast status` gives the drop reason. Find the sender on the router."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastflood
       - alert: HoldfastBfdDown
         expr: holdfast_outages{kind="bfd_down"} > 0
         labels:

@@ -194,7 +194,13 @@ fn network_faults_are_reported_with_cause_and_remedy() -> Result<()> {
     rejected_routes(&net, &vip)?;
     wrong_as_number(&net)?;
     let closed = at(&vip, 9)?;
-    let flood = repeat(&client, 2, move || datagram(closed));
+    // One flow, so that one director receives all of it: up to 5,000 packets a second.
+    let socket = within(&client, || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+    let flood = repeat(&client, 10, move || {
+        for _ in 0..50 {
+            socket.send_to(b"flood", closed).ok();
+        }
+    });
     drops_in_a_network_without_icmp(&net)?;
     drop(flood);
     net.recovers()?;
@@ -234,7 +240,7 @@ fn lost_answers_and_small_mtus_without_bfd(net: &Network) -> Result<()> {
     net.run(&net.router, "sysctl -qw net.ipv4.conf.d3.rp_filter=1")?;
     net.configure_router(&[])?;
     net.expect(&[
-        ("listener_unanswered", "nat/b1, although health checks pass"),
+        ("listener_unanswered", "nat/b1, which is still counted as healthy"),
         ("listener_unanswered", "firewalls accept the LIP pool"),
         ("listener_unanswered", "listener plain get no answer from plain/b1"),
         ("mtu", "d1, d2, d3: data0 has MTU 1400, but the router sends it packets of 1500 bytes"),
@@ -291,9 +297,10 @@ fn drops_in_a_network_without_icmp(net: &Network) -> Result<()> {
         ensure!(["IPv4", "IPv6"].iter().all(|f| warnings.contains(&expected(f))), "{warnings}");
         Ok(())
     })?;
-    net.expect(&[("drops", "most packets are dropped as `no_listener`")])?;
-    let status = net.lab.ask(&net.directors[0], &["status"])?;
-    ensure!(status["leading_drop"]["reason"] == "no_listener", "{}", status["leading_drop"]);
+    net.expect(&[("flood", "most packets are dropped as `no_listener`")])?;
+    let leading = |director| Ok(net.lab.ask(director, &["status"])?["leading_drop"].clone());
+    let leading = net.directors.iter().map(leading).collect::<Result<Vec<Value>>>()?;
+    ensure!(leading.iter().any(|drop| drop["reason"] == "no_listener"), "{leading:?}");
     net.filter(&net.router, "forward", "")
 }
 

@@ -2,6 +2,8 @@
 //!
 //! A lost probe alone proves nothing, because the network may filter ICMP. So every conclusion needs a *control*: a
 //! similar probe that was answered in the same round. Real traffic for an address also overrules its lost probes.
+//!
+//! A rate limit drops the end of a round. So a control counts only if it was sent after the lost probe.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,6 +25,9 @@ const LOSSES: u32 = 6;
 
 /// After this many losses, observed traffic is newer than the first loss.
 const LOSSES_BEFORE_TRAFFIC: u32 = 4;
+
+/// Further losses before a filter is reported. When an outage ends, traffic arrives before the next probe.
+const LOSSES_AFTER_TRAFFIC: u32 = 2;
 
 /// The MTU that clients and backends usually have.
 const ETHERNET_MTU: u16 = 1_500;
@@ -113,8 +118,29 @@ struct Address {
     losses: u32,
     /// Selects the router for the next probe; it changes after a loss.
     router: usize,
+    /// The last round with an answer.
+    answered: usize,
     /// Traffic arrived while probes were lost.
-    filtered: bool,
+    filtered: Option<Filtered>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Filtered {
+    /// Losses since traffic first arrived.
+    losses: u32,
+    /// The last round with traffic.
+    traffic: usize,
+}
+
+/// A number of rounds as an age. The steps are coarse, so that the directors' warnings merge.
+fn age(rounds: usize) -> &'static str {
+    match rounds {
+        0..10 => "less than 10 s ago",
+        10..60 => "more than 10 s ago",
+        60..600 => "more than a minute ago",
+        600..3_600 => "more than 10 minutes ago",
+        _ => "more than an hour ago",
+    }
 }
 
 /// The results of past rounds.
@@ -155,13 +181,16 @@ impl Delivery {
         self.addresses = all.map(|address| (*address, state(address))).collect();
 
         let lost = || self.addresses.iter().filter(|(_, state)| state.losses > 0);
-        let mut retries: Vec<_> = lost().filter(|(_, state)| !state.filtered).collect();
+        let mut retries: Vec<_> = lost().filter(|(_, state)| state.filtered.is_none()).collect();
         retries.sort_by_key(|(_, state)| std::cmp::Reverse(state.losses.min(LOSSES)));
         let (before, behind): (Vec<_>, Vec<_>) =
             self.addresses.iter().partition(|(address, _)| Some(**address) <= self.swept);
         let sweep: Vec<_> = behind.into_iter().chain(before).take(SWEEP).collect();
         self.swept = sweep.last().map(|(address, _)| **address);
         let due: BTreeMap<_, _> = retries.into_iter().take(RETRIES).chain(sweep).collect();
+        // Suspects go first and answered addresses last, so a rate limit affects other addresses in each round.
+        let mut due = Vec::from_iter(due);
+        due.sort_by_key(|(_, state)| (state.filtered.is_some(), state.losses == 0, state.answered));
 
         let mut probes = Vec::new();
         for (address, state) in due {
@@ -177,26 +206,26 @@ impl Delivery {
             }
             let lips = [&targets.lips, &targets.other_lips].map(|lips| pick(lips, of, self.round));
             if let [Some(own), Some(other)] = lips {
-                tests.extend([own, other].map(Test::Source));
+                tests.extend([other, own].map(Test::Source));
             }
             if router.mtu < ETHERNET_MTU {
-                tests.extend([router.mtu, ETHERNET_MTU].map(Test::Length));
+                tests.extend([ETHERNET_MTU, router.mtu].map(Test::Length));
             }
             probes.extend(tests.into_iter().map(|test| Probe { test, router: router.clone() }));
         }
         probes
     }
 
-    /// Takes the result of a round: each probe, and whether it was answered.
+    /// Takes the result of a round: each probe in the planned order, and whether it was answered.
     pub fn record(&mut self, targets: &Targets, results: &[(Probe, bool)], traffic: &Traffic) {
         for of in 0..2 {
             let results = results.iter().filter(|(probe, _)| family(probe.router.gateway) == of);
             self.record_addresses(of, targets, &results.collect::<Vec<_>>(), traffic);
         }
-        // Both tests are pairs of a control and the probe itself.
+        // Both tests are pairs of the probe itself and a control.
         let losses = |before: &BTreeMap<Router, u32>, is_of_pair: fn(&Test) -> bool| {
             let pairs: Vec<_> = results.iter().filter(|(p, _)| is_of_pair(&p.test)).collect();
-            let lost = pairs.chunks_exact(2).filter(|pair| pair[0].1 && !pair[1].1);
+            let lost = pairs.chunks_exact(2).filter(|pair| !pair[0].1 && pair[1].1);
             let count = |router: &Router| before.get(router).map_or(1, |n| n.saturating_add(1));
             lost.map(|pair| (pair[0].0.router.clone(), count(&pair[0].0.router))).collect()
         };
@@ -211,29 +240,39 @@ impl Delivery {
         results: &[&(Probe, bool)],
         traffic: &Traffic,
     ) {
-        let answered = || results.iter().filter(|(_, answered)| *answered).map(|(p, _)| p.test);
-        let control = answered().any(|test| matches!(test, Test::Address(_) | Test::Control(_)));
+        let last_control = results.iter().rposition(|(probe, answered)| {
+            *answered && matches!(probe.test, Test::Address(_) | Test::Control(_))
+        });
         let mut lost = false;
-        for (probe, answered) in results {
+        for (index, (probe, answered)) in results.iter().enumerate() {
             let Test::Address(address) = probe.test else { continue };
             let Some(state) = self.addresses.get_mut(&address) else { continue };
             if *answered {
-                *state = Address { router: state.router, ..Address::default() };
+                *state =
+                    Address { router: state.router, answered: self.round, ..Address::default() };
             } else {
+                if let Some(filtered) = &mut state.filtered {
+                    filtered.losses = filtered.losses.saturating_add(1);
+                }
+                let control = last_control > Some(index);
                 state.losses = if control { state.losses.saturating_add(1) } else { 1 };
                 state.router = state.router.wrapping_add(1);
                 lost = true;
             }
         }
-        self.blind[of] = if lost && !control { self.blind[of].saturating_add(1) } else { 0 };
+        self.blind[of] =
+            if lost && last_control.is_none() { self.blind[of].saturating_add(1) } else { 0 };
         // Replies are not counted by LIP. They overrule the probes only if no LIP that could have received them answers.
         let mut lips = targets.lips.iter().filter(|lip| family(**lip) == of);
         let replies = traffic.replies[of]
             && lips.all(|lip| self.addresses.get(lip).is_some_and(|state| state.losses > 0));
         for (address, state) in &mut self.addresses {
-            if family(*address) == of && state.losses >= LOSSES_BEFORE_TRAFFIC {
-                state.filtered |=
-                    traffic.vips.contains(address) || replies && targets.lips.contains(address);
+            let suspect = state.losses >= LOSSES_BEFORE_TRAFFIC || state.filtered.is_some();
+            if family(*address) == of
+                && suspect
+                && (traffic.vips.contains(address) || replies && targets.lips.contains(address))
+            {
+                state.filtered.get_or_insert_default().traffic = self.round;
             }
         }
     }
@@ -245,7 +284,7 @@ impl Delivery {
             (OutageKind::VipUndelivered, "VIP", &targets.vips),
             (OutageKind::LipUndelivered, "LIP", &targets.lips),
         ] {
-            let is_lost = |state: &Address| state.losses >= LOSSES && !state.filtered;
+            let is_lost = |state: &Address| state.losses >= LOSSES && state.filtered.is_none();
             let lost = addresses.iter().filter(|a| self.addresses.get(a).is_some_and(is_lost));
             let lost: Vec<_> = lost.collect();
             if !lost.is_empty() {
@@ -301,20 +340,25 @@ impl Delivery {
                 )
             })
             .collect();
-        let filtered = self.addresses.iter().filter(|(_, state)| state.filtered);
-        let filtered: Vec<_> = filtered.map(|(address, _)| address).collect();
-        if !filtered.is_empty() {
-            warnings.push(format!(
-                "delivery of {} is not verified: traffic has arrived, but ICMP echo from the director does not",
-                list(&filtered)
-            ));
+        let mut by_age: BTreeMap<&str, Vec<IpAddr>> = BTreeMap::new();
+        for (address, state) in &self.addresses {
+            if let Some(filtered) = state.filtered.filter(|f| f.losses >= LOSSES_AFTER_TRAFFIC) {
+                by_age.entry(age(self.round - filtered.traffic)).or_default().push(*address);
+            }
         }
+        warnings.extend(by_age.into_iter().map(|(age, addresses)| {
+            format!(
+                "delivery of {} is not verified: ICMP echo from the director does not arrive, and traffic last \
+                 arrived {age}",
+                list(&addresses)
+            )
+        }));
         warnings
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
     fn ip(text: &str) -> IpAddr {
@@ -333,7 +377,7 @@ mod tests {
         }
     }
 
-    fn targets() -> Targets {
+    pub fn targets() -> Targets {
         Targets {
             routers: vec![router(4, "192.0.2.2", "192.0.2.1"), router(4, "2001:db8::2", "fe80::1")],
             vips: vec![ip("203.0.113.10"), ip("2001:db8:1::10")],
@@ -394,6 +438,52 @@ mod tests {
         let one_lip = |probe: &Probe| probe.test == Test::Address(targets.lips[0]);
         let found = run(&mut Delivery::default(), (&targets, &busy), LOSSES, one_lip);
         assert_eq!(found, ["lip_undelivered"], "the replies may be those of the other LIP");
+    }
+
+    #[test]
+    fn filter_warning_states_when_traffic_last_arrived() {
+        let (mut delivery, targets) = (Delivery::default(), targets());
+        let busy = Traffic { vips: targets.vips.iter().copied().collect(), replies: [true; 2] };
+        run(&mut delivery, (&targets, &busy), 20, any_address);
+        assert!(delivery.warnings()[0].ends_with("less than 10 s ago"));
+        run(&mut delivery, (&targets, &Traffic::default()), 10, any_address);
+        assert!(delivery.warnings()[0].ends_with("more than 10 s ago"));
+    }
+
+    #[test]
+    fn end_of_an_outage_under_load_gives_no_warning() {
+        let (mut delivery, targets) = (Delivery::default(), targets());
+        let busy = Traffic { vips: targets.vips.iter().copied().collect(), replies: [true; 2] };
+        run(&mut delivery, (&targets, &Traffic::default()), 20, any_address);
+        for lost in [true, true, false] {
+            assert_eq!(
+                run(&mut delivery, (&targets, &busy), 1, |p| lost && any_address(p)),
+                [""; 0]
+            );
+            assert_eq!(delivery.warnings(), [""; 0]);
+        }
+    }
+
+    #[test]
+    fn rate_limit_causes_no_outage_and_hides_none() {
+        let vips = (0..40u32).map(|n| IpAddr::from((0xc612_0000 + n).to_be_bytes())).collect();
+        let mut targets = Targets { vips, ..targets() };
+        targets.routers[0].mtu = 1400;
+        for limit in 2..60 {
+            let mut delivery = Delivery::default();
+            let mut round = |dead: Option<IpAddr>| {
+                let sent = std::cell::Cell::new(0);
+                run(&mut delivery, (&targets, &Traffic::default()), 1, |probe| {
+                    sent.replace(sent.get() + 1) >= limit
+                        || Some(probe.test) == dead.map(Test::Address)
+                })
+            };
+            assert!((0..30).all(|_| round(None).is_empty()), "limit {limit}");
+            if limit >= 10 {
+                let found = (0..12).map(|_| round(Some(targets.vips[39]))).collect::<Vec<_>>();
+                assert_eq!(found[11], ["vip_undelivered"], "limit {limit}");
+            }
+        }
     }
 
     #[test]

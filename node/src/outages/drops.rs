@@ -14,9 +14,12 @@ const WINDOW: usize = 10;
 /// An outage drops packets in this many rounds of the window. A takeover does so in one or two.
 const ROUNDS: usize = 4;
 
-/// An outage needs this many drops in the window, unless the reason is in [`FAULTS`]. Scanners cause a few drops on
-/// every idle director.
+/// The drops in the window that a reason in [`HARMFUL`] needs.
 const NOISE: u64 = 100;
+
+/// The drops in a round that make a flood. Any sender can cause the reasons that are in neither [`FAULTS`] nor
+/// [`HARMFUL`], without harm to clients, and scanners do so on every idle director.
+const FLOOD: u64 = 1_000;
 
 /// Reasons that point to a fault of the director or its network even when they are rare, with their remedies.
 const FAULTS: [(&str, &str); 8] = [
@@ -34,6 +37,37 @@ const FAULTS: [(&str, &str); 8] = [
     ("too_big", "raise the MTU on the route to the backends, or set the listener's `mss`"),
     ("xdp_no_socket", "give the director a worker for each receive queue (`workers`)"),
     ("xdp_vlan", "deliver VIP and LIP traffic untagged"),
+];
+
+/// Reasons that cost clients' packets but also occur briefly in normal operation, with their remedies.
+const HARMFUL: [(&[&str], &str); 5] = [
+    (
+        &["no_backend"],
+        "repair, undrain or add a backend; `holdfast backend list` shows the state of each",
+    ),
+    (
+        &["half_open_full"],
+        "raise `max-sessions`, and check for a SYN flood or a backend that does not answer",
+    ),
+    (
+        &["ask_budget", "waiting_room_full", "miss_timeout", "miss_unknown"],
+        "check the network between the directors, and look for a flood with `tcpdump` on the router",
+    ),
+    (
+        &[
+            "contended",
+            "tx_ring_full",
+            "no_free_chunk",
+            "stale",
+            "xsk_rx_ring_full",
+            "xsk_rx_dropped",
+        ],
+        "give the director more CPU or `workers`, or add directors",
+    ),
+    (
+        &["direct_reply", "unsupported_mode", "internal", "bad_length", "xdp_unsent"],
+        "see the director's log; docs/metrics.md explains each drop reason",
+    ),
 ];
 
 /// The counters of one moment.
@@ -102,20 +136,29 @@ impl Drops {
     /// The outage, if the leading reason persistently accounts for most packets.
     pub fn finding(&self) -> Option<Finding> {
         let LeadingDrop { reason, packets, of_packets, .. } = self.leading()?;
+        let fault = FAULTS.iter().find(|(fault, _)| *fault == reason);
+        let harmful = HARMFUL.iter().find(|(reasons, _)| reasons.contains(&reason.as_str()));
+        let (kind, in_round, in_window, remedy) = match (fault, harmful) {
+            (Some((_, remedy)), _) => (OutageKind::Drops, 1, 1, *remedy),
+            (_, Some((_, remedy))) => (OutageKind::Drops, 1, NOISE, *remedy),
+            _ => (
+                OutageKind::Flood,
+                FLOOD,
+                FLOOD,
+                "find the sender with `tcpdump` on the router; docs/metrics.md explains each drop reason",
+            ),
+        };
         let rounds = self.0.iter().zip(self.0.iter().skip(1));
-        let rounds = rounds.filter(|(earlier, later)| later.since(earlier, &reason) > 0).count();
-        let remedy = FAULTS.iter().find(|(fault, _)| *fault == reason).map(|(_, remedy)| *remedy);
-        if 2 * packets <= of_packets || rounds < ROUNDS || remedy.is_none() && packets < NOISE {
+        let rounds = rounds.filter(|(earlier, later)| later.since(earlier, &reason) >= in_round);
+        if 2 * packets <= of_packets || rounds.count() < ROUNDS || packets < in_window {
             return None;
         }
         let help = DropReason::ALL.iter().find(|known| known.label() == reason);
         let help = help.map_or_else(String::new, |known| format!(". {}", known.help()));
         Some(Finding::new(
-            OutageKind::Drops,
+            kind,
             format!("most packets are dropped as `{reason}`{}", help.trim_end_matches('.')),
-            remedy.unwrap_or(
-                "find the sender with `tcpdump` on the router; docs/metrics.md explains each drop reason",
-            ),
+            remedy,
         ))
     }
 }
@@ -151,18 +194,33 @@ mod tests {
     fn bursts_scans_and_minorities_are_not_outages() {
         for (reason, rounds) in [
             ("no_route", &[(900, 900), (90, 90), (1, 0), (1, 0)][..]),
-            ("no_listener", &[(3, 3); 20]),
+            ("no_listener", &[(50, 50); 20]),
+            ("no_listener", &[(999, 999); 20]),
+            ("no_backend", &[(3, 3); 20]),
             ("no_route", &[(1_000, 500); 20]),
         ] {
             let drops = after(reason, rounds);
             assert_eq!((drops.finding(), drops.leading().unwrap().reason), (None, reason.into()));
         }
-        assert!(after("no_listener", &[(50, 30); ROUNDS]).finding().is_some());
+    }
+
+    #[test]
+    fn flood_has_its_own_kind() {
+        let finding = after("no_listener", &[(1_500, FLOOD); ROUNDS]).finding().unwrap();
+        assert!(finding.kind == "flood" && finding.remedy.contains("tcpdump"));
+    }
+
+    #[test]
+    fn missing_backend_needs_no_flood_and_has_its_own_remedy() {
+        let finding = after("no_backend", &[(50, 30); ROUNDS]).finding().unwrap();
+        assert!(finding.kind == "drops" && finding.remedy.contains("holdfast backend list"));
     }
 
     #[test]
     fn remedies_name_existing_reasons() {
         let of_core = |reason| DropReason::ALL.iter().any(|known| known.label() == reason);
         assert!(FAULTS.iter().all(|(reason, _)| reason.starts_with("xdp_") || of_core(*reason)));
+        let mut harmful = HARMFUL.iter().flat_map(|(reasons, _)| *reasons);
+        assert!(harmful.all(|reason| reason.starts_with('x') || of_core(*reason)));
     }
 }

@@ -4,12 +4,13 @@
 //! [merges](report::merge) the reports into the outages of the cluster. All delays count rounds, not time, so a director
 //! that was stalled draws no conclusion from the pause.
 //!
-//! The cores are [`delivery`], [`drops`], [`sessions`], [`unanswered`] and [`report`]. [`packet`] encodes probes,
-//! `socket` sends them, and [`watch`] is the thread that runs the rounds.
+//! The cores are [`delivery`], [`drops`], [`redirects`], [`sessions`], [`unanswered`] and [`report`]. [`packet`] encodes
+//! probes, `socket` sends them, and [`watch`] is the thread that runs the rounds.
 
 pub mod delivery;
 pub mod drops;
 pub mod packet;
+pub mod redirects;
 pub mod report;
 pub mod sessions;
 mod socket;

@@ -7,7 +7,12 @@ use holdfast_director::wire::ip::{header_len_of, pseudo_header};
 use holdfast_director::wire::{checksum, emit, ethernet, icmp, ipv4, ipv6};
 use holdfast_schema::flow::Addr;
 
-const ICMP_V6: u8 = 58;
+/// The protocol number of ICMPv6.
+pub const ICMP_V6: u8 = 58;
+/// The type of a redirect in ICMP and in ICMPv6.
+pub const REDIRECT: [u8; 2] = [5, 137];
+/// Where a frame has its protocol number: IPv4, IPv6.
+pub const PROTOCOL_OFFSETS: [usize; 2] = [ethernet::HEADER_LEN + 9, ethernet::HEADER_LEN + 6];
 const FRAGMENT_V6: u8 = 44;
 const FRAGMENT_HEADER_LEN: usize = 8;
 
@@ -80,6 +85,10 @@ impl Echo {
         let token = token.to_be_bytes();
         // Identifier and sequence number are the token's low half.
         let mut message = [&[kind, 0, 0, 0], &token[4..], &MARK, &token].concat();
+        // A stateful router must not match an unsolicited reply with a request of the same round.
+        if self.is_reply {
+            message[4] ^= 0x80;
+        }
         let padded = usize::from(self.padded_to.unwrap_or(0)).saturating_sub(header_len_of(&dst));
         message.resize(padded.max(message.len()), 0);
         let pseudo = match self.dst {
@@ -92,9 +101,41 @@ impl Echo {
     }
 }
 
+fn is_ipv6(frame: &[u8]) -> bool {
+    frame.get(12..ethernet::HEADER_LEN) == Some(&ethernet::TYPE_IPV6.to_be_bytes())
+}
+
+/// A received ICMP or ICMPv6 redirect.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Redirect {
+    /// The MAC address that it was sent to.
+    pub to_mac: [u8; 6],
+    /// The address for which it names another next hop.
+    pub destination: IpAddr,
+}
+
+/// The redirect in a received frame, which may be truncated.
+pub fn redirect(frame: &[u8]) -> Option<Redirect> {
+    let of = usize::from(is_ipv6(frame));
+    let message = frame.get(ICMP_OFFSETS[of]..)?;
+    let found = (*frame.get(PROTOCOL_OFFSETS[of])?, *message.first()?);
+    if found != ([ipv4::PROTOCOL_ICMP, ICMP_V6][of], REDIRECT[of]) {
+        return None;
+    }
+    // The destination follows 16 bytes of the quoted IPv4 header, or the IPv6 target address.
+    let rest = message.get(icmp::HEADER_LEN + 16..)?;
+    let destination = match of {
+        0 => IpAddr::from(*rest.first_chunk::<4>()?),
+        _ => IpAddr::from(*rest.first_chunk::<16>()?),
+    };
+    Some(Redirect { to_mac: *frame.first_chunk()?, destination })
+}
+
 /// The token in a received frame, and whether the message is an echo reply.
 pub fn token(frame: &[u8]) -> Option<(u64, bool)> {
-    ICMP_OFFSETS.into_iter().find_map(|offset| {
+    // An IPv4 error quotes the probe at the offset of an IPv6 fragment, and is not an answer.
+    let offsets = if is_ipv6(frame) { &ICMP_OFFSETS[1..] } else { &ICMP_OFFSETS[..1] };
+    offsets.iter().find_map(|&offset| {
         let (header, data) = frame.get(offset..)?.split_at_checked(icmp::HEADER_LEN)?;
         let token = u64::from_be_bytes(*data.strip_prefix(&MARK)?.first_chunk()?);
         Some((token, [icmp::ECHO_REPLY, icmp::ECHO_REPLY_V6].contains(&header[0])))
@@ -125,6 +166,40 @@ mod tests {
                 assert_eq!(whole, echo.message(7));
                 assert_eq!(whole.len() + header_len_of(&dst.into()), usize::from(length));
             }
+        }
+    }
+
+    #[test]
+    fn unsolicited_reply_has_its_own_identifier() {
+        let address = "192.0.2.2".parse().unwrap();
+        let identifier = |is_reply, token| {
+            Echo { src: address, dst: address, is_reply, padded_to: None }.message(token)[4..6]
+                .to_vec()
+        };
+        for first in [0, 0xfff0, 0x7fff_fff0, 0xffff_fff0] {
+            assert!(
+                (0..300).all(|n| identifier(false, first + n) != identifier(true, first + 300))
+            );
+        }
+    }
+
+    #[test]
+    fn redirect_is_recognized_and_answers_no_probe() {
+        for (of, src, dst) in
+            [(0, "192.0.2.2", "203.0.113.10"), (1, "2001:db8::2", "2001:db8:1::10")]
+        {
+            let (src, dst) = (src.parse().unwrap(), dst.parse().unwrap());
+            let echo = Echo { src, dst, is_reply: false, padded_to: None };
+            let probe = echo.frames(7, [4; 6], [2; 6], 1500).remove(0);
+            let body = match dst {
+                IpAddr::V4(_) => probe[ethernet::HEADER_LEN..].to_vec(),
+                IpAddr::V6(dst) => [[0xfe; 16], dst.octets()].concat(),
+            };
+            let header = [REDIRECT[of], 0, 0, 0, 0, 0, 0, 0];
+            let frame = [&probe[..ICMP_OFFSETS[of]], &header, &body].concat();
+            assert_eq!(redirect(&frame), Some(Redirect { to_mac: [2; 6], destination: dst }));
+            assert_eq!((token(&frame), redirect(&probe)), (None, None));
+            assert!((0..62).all(|length| redirect(&frame[..length]).is_none()));
         }
     }
 

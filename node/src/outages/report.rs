@@ -12,6 +12,9 @@ use serde::{Deserialize, Serialize};
 use super::list;
 use super::unanswered::{self, Pair, Suspect};
 
+/// The rounds before a new MTU is compared, so that an operator can change all directors.
+const MTU_ROUNDS: u32 = 5;
+
 /// An outage that one director has found by itself.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Finding {
@@ -40,12 +43,30 @@ pub struct Report {
     pub warnings: Vec<String>,
     /// The smallest MTU of its data interfaces. None: it is not in service.
     pub mtu: Option<u32>,
+    /// The MTU has just changed and is not compared yet.
+    pub mtu_is_new: bool,
     /// VIPs for which it has forwarded a client's packet in this round.
     pub receiving: BTreeSet<IpAddr>,
     /// Pairs whose new connections get no answer on it.
     pub suspects: Vec<Suspect>,
     /// Other directors' suspects for which it has forwarded an answer, and how many rounds ago.
     pub answered: BTreeSet<(Pair, u32)>,
+}
+
+/// How long this director has had its MTU.
+#[derive(Debug, Default)]
+pub struct MtuAge {
+    mtu: Option<u32>,
+    rounds: u32,
+}
+
+impl MtuAge {
+    /// Takes the MTU of a round and returns whether it is new.
+    pub fn record(&mut self, mtu: Option<u32>) -> bool {
+        let rounds = if mtu == self.mtu { self.rounds.saturating_add(1) } else { 0 };
+        *self = MtuAge { mtu, rounds };
+        rounds < MTU_ROUNDS
+    }
 }
 
 /// The view of the whole cluster.
@@ -68,7 +89,9 @@ pub fn merge(cluster: &ClusterState, reports: &[(&str, &Report)]) -> Merged {
     for (name, report) in reports {
         report.findings.iter().for_each(|f| findings.entry(f).or_default().push(name));
         report.warnings.iter().for_each(|w| warnings.entry(w).or_default().push(name));
-        report.mtu.iter().for_each(|mtu| mtus.entry(*mtu).or_default().push(name));
+        if let Some(mtu) = report.mtu.filter(|_| !report.mtu_is_new) {
+            mtus.entry(mtu).or_default().push(name);
+        }
         report.suspects.iter().for_each(|s| suspects.entry(s.pair.0).or_default().push((name, s)));
     }
     let mut merged = Merged::default();
@@ -136,7 +159,11 @@ fn unanswered_finding(
     };
     let (health, running) = match group.spec.health.check {
         HealthCheck::None => (", and the group has no health check", "the backends run, that "),
-        _ => (", although health checks pass", ""),
+        // Slow checks may be failing already without having reached `fall`.
+        _ if silent.len() == 1 => {
+            (", which is still counted as healthy", "the backends run, that ")
+        }
+        _ => (", which are still counted as healthy", "the backends run, that "),
     };
     (!silent.is_empty()).then(|| {
         let (name, silent) = (&spec.name, list(&silent));
@@ -166,6 +193,18 @@ mod tests {
             messages(&[("d1", &wide), ("d2", &narrow), ("d3", &wide)]),
             ["d1, d2, d3: it is down", "directors differ in MTU (1400 on d2; 1500 on d1, d3)"]
         );
+    }
+
+    #[test]
+    fn mtu_difference_is_confirmed_for_five_rounds() {
+        let (mut age, other) = (MtuAge::default(), Report { mtu: Some(1500), ..Report::default() });
+        let mut differs = |mtu| {
+            let own = Report { mtu, mtu_is_new: age.record(mtu), ..Report::default() };
+            !merge(&cluster(), &[("d1", &own), ("d2", &other)]).outages.is_empty()
+        };
+        assert!((0..9).all(|_| !differs(Some(1500))));
+        assert!((0..MTU_ROUNDS).all(|_| !differs(Some(1400))));
+        assert!(differs(Some(1400)) && !differs(Some(1500)));
     }
 
     #[test]

@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 
 use holdfast_director::core::delivery::MARK;
 use holdfast_director::tables::Route;
-use holdfast_director::wire::{ethernet, icmp};
+use holdfast_director::wire::{ethernet, icmp, ipv4};
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{LinkAddr, MsgFlags, SockaddrStorage, sendto};
 use socket2::{Domain, SockFilter, Socket, Type};
 
 use super::delivery::{Probe, Router};
-use super::packet::{self, ICMP_OFFSETS};
+use super::packet::{self, ICMP_OFFSETS, ICMP_V6, PROTOCOL_OFFSETS, REDIRECT, Redirect};
 use crate::netlink::watch::Network;
 
 /// Probes that are sent together. Their replies fit the receive buffer.
@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// Routers of one family that probes go through.
 const MOST_ROUTERS: usize = 4;
 
-/// Bytes of a frame that are received: enough for the token.
+/// Bytes of a frame that are received: enough for the token, and for a redirect's destination.
 const SNAP_LEN: usize = 128;
 
 /// One packet socket for each family.
@@ -38,8 +38,9 @@ pub struct Prober {
     links: BTreeMap<String, LinkAddr>,
 }
 
-/// Accepts only frames that have the probes' mark, so that other traffic cannot fill the receive buffer.
-fn filter() -> Vec<SockFilter> {
+/// Accepts only redirects and frames that have the probes' mark, so that other traffic cannot fill the receive buffer.
+fn filter(ether_type: u16) -> Vec<SockFilter> {
+    const LOAD_BYTE: u16 = (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS) as u16;
     const LOAD: u16 = (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16;
     const EQUALS: u16 = (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16;
     const RETURN: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
@@ -51,7 +52,17 @@ fn filter() -> Vec<SockFilter> {
             SockFilter::new(RETURN, 0, 0, SNAP_LEN as u32),
         ]
     };
-    ICMP_OFFSETS.into_iter().flat_map(accept_at).chain([SockFilter::new(RETURN, 0, 0, 0)]).collect()
+    let of = usize::from(ether_type == ethernet::TYPE_IPV6);
+    // This comes first, because a load beyond the end of a frame rejects the frame.
+    let redirects = [
+        SockFilter::new(LOAD_BYTE, 0, 0, PROTOCOL_OFFSETS[of] as u32),
+        SockFilter::new(EQUALS, 0, 3, [ipv4::PROTOCOL_ICMP, ICMP_V6][of].into()),
+        SockFilter::new(LOAD_BYTE, 0, 0, ICMP_OFFSETS[of] as u32),
+        SockFilter::new(EQUALS, 0, 1, REDIRECT[of].into()),
+        SockFilter::new(RETURN, 0, 0, SNAP_LEN as u32),
+    ];
+    let marks = ICMP_OFFSETS.into_iter().flat_map(accept_at);
+    redirects.into_iter().chain(marks).chain([SockFilter::new(RETURN, 0, 0, 0)]).collect()
 }
 
 fn ip_of(address: &SockaddrStorage) -> Option<IpAddr> {
@@ -74,7 +85,7 @@ impl Prober {
         let open = |ether_type: u16| -> io::Result<Socket> {
             let protocol = i32::from(ether_type.to_be()).into();
             let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(protocol))?;
-            socket.attach_filter(&filter())?;
+            socket.attach_filter(&filter(ether_type))?;
             Ok(socket)
         };
         let sockets = [open(ethernet::TYPE_IPV4)?, open(ethernet::TYPE_IPV6)?];
@@ -124,14 +135,21 @@ impl Prober {
         Ok(routers)
     }
 
-    /// Sends the probes, waits until `deadline`, and returns the indexes of those that were answered.
-    pub fn exchange(&self, probes: &[Probe], deadline: Instant) -> BTreeSet<usize> {
+    /// Sends the probes, waits until `deadline`, and returns the indexes of those that were answered, and the
+    /// redirects that were received.
+    pub fn exchange(
+        &self,
+        probes: &[Probe],
+        deadline: Instant,
+    ) -> (BTreeSet<usize>, Vec<Redirect>) {
+        let mut redirects = Vec::new();
         let (first_token, mut answered) = (rand::random::<u64>(), BTreeSet::new());
         let mut receive = || {
             let mut frame = [0; SNAP_LEN];
             for mut socket in &self.sockets {
-                for _ in 0..2 * probes.len() + BURST {
+                for _ in 0..3 * probes.len() + BURST {
                     let Ok(length) = socket.read(&mut frame) else { break };
+                    redirects.extend(packet::redirect(&frame[..length]));
                     let Some((token, is_reply)) = packet::token(&frame[..length]) else { continue };
                     let index = token.wrapping_sub(first_token) as usize;
                     if probes.get(index).is_some_and(|probe| probe.accepts(is_reply)) {
@@ -149,7 +167,7 @@ impl Prober {
         }
         std::thread::sleep(deadline.saturating_duration_since(Instant::now()).max(PAUSE));
         receive();
-        answered
+        (answered, redirects)
     }
 
     /// A probe that cannot be sent counts as lost, and so do its controls.

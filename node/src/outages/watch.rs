@@ -16,7 +16,8 @@ use parking_lot::Mutex;
 
 use super::delivery::{Delivery, Probe, Targets, Traffic, family};
 use super::drops::{Drops, Sample};
-use super::report::{self, Merged, Report};
+use super::redirects::Redirects;
+use super::report::{self, Merged, MtuAge, Report};
 use super::sessions::Sessions;
 use super::socket::Prober;
 use super::unanswered::{Counts, Pair, Rule, Tracker};
@@ -90,6 +91,8 @@ struct Watch {
     /// What the last probes were planned for, and their results. None: no probes are sent now.
     targets: Option<Targets>,
     results: Vec<(Probe, bool)>,
+    redirects: Redirects,
+    mtu_age: MtuAge,
     drops: Drops,
     sessions: Sessions,
     tracker: Tracker,
@@ -138,6 +141,7 @@ impl Watch {
         } else {
             self.sessions = Sessions::default();
         }
+        report.mtu_is_new = self.mtu_age.record(report.mtu);
         report
     }
 
@@ -227,6 +231,7 @@ impl Watch {
                 self.delivery.record(targets, &self.results, traffic);
                 report.findings.extend(self.delivery.findings(targets));
                 report.warnings.extend(self.delivery.warnings());
+                report.warnings.extend(self.redirects.warnings());
             }
             _ => self.delivery = Delivery::default(),
         }
@@ -273,7 +278,8 @@ impl Watch {
     fn probe(&mut self, deadline: Instant) {
         let (Some(prober), Some(targets)) = (&self.prober, &self.targets) else { return };
         let probes = self.delivery.plan(targets);
-        let answered = prober.exchange(&probes, deadline);
+        let (answered, redirects) = prober.exchange(&probes, deadline);
+        self.redirects.record(targets, &redirects);
         let result = |(index, probe)| (probe, answered.contains(&index));
         self.results = probes.into_iter().enumerate().map(result).collect();
     }

@@ -23,11 +23,13 @@ pub enum OutageKind {
     BfdDown,
     /// A router drops packets whose source is another director's LIP.
     SourceFilter,
+    /// Most of a director's traffic is a flood that it drops for one reason.
+    Flood,
 }
 
 impl OutageKind {
     /// All kinds, causes before their consequences.
-    pub const ALL: [OutageKind; 8] = [
+    pub const ALL: [OutageKind; 9] = [
         OutageKind::BgpDown,
         OutageKind::VipUndelivered,
         OutageKind::LipUndelivered,
@@ -36,6 +38,7 @@ impl OutageKind {
         OutageKind::ListenerUnanswered,
         OutageKind::BfdDown,
         OutageKind::SourceFilter,
+        OutageKind::Flood,
     ];
 
     /// The name in the API and in metrics.
@@ -49,6 +52,7 @@ impl OutageKind {
             OutageKind::ListenerUnanswered => "listener_unanswered",
             OutageKind::BfdDown => "bfd_down",
             OutageKind::SourceFilter => "source_filter",
+            OutageKind::Flood => "flood",
         }
     }
 }
