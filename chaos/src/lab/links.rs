@@ -23,13 +23,19 @@ const EVERYWHERE: [&str; 5] = [
 ///
 /// Not by policy 1: on veth links it follows the hash that the sending socket drew at random and
 /// carries along (and draws anew at each timeout), not the 4-tuple. Policy 3 reads the packet.
-const ROUTER: [&str; 5] = [
+const ROUTER: [&str; 6] = [
     "net.ipv4.ip_forward=1",
     "net.ipv6.conf.all.forwarding=1",
     "net.ipv4.fib_multipath_hash_policy=3",
     "net.ipv6.fib_multipath_hash_policy=3",
+    // An interface sends redirects if either `all` or its own setting allows them.
     "net.ipv4.conf.all.send_redirects=0",
+    "net.ipv4.conf.default.send_redirects=0",
 ];
+
+/// Linux has no setting that turns IPv6 redirects off.
+const NO_REDIRECTS: &str = "table ip6 redirects {\nchain output {\n\
+    type filter hook output priority 0\nicmpv6 type nd-redirect drop\n}\n}";
 
 /// A client: opens thousands of connections within a minute, and the ports of those that are over rest.
 const CLIENT: [&str; 1] = ["net.ipv4.ip_local_port_range=10000 65000"];
@@ -41,6 +47,7 @@ pub async fn raise_router(plan: &Plan) -> Result<()> {
     sysctl(&router, EVERYWHERE.iter().chain(&ROUTER)).await?;
     hash_by(plan, HashFields::All).await?;
     run_in(&router, &["nft", probes::RULES]).await?;
+    run_in(&router, &["nft", NO_REDIRECTS]).await?;
     // BIRD replaces an IPv6 route by taking it away first. What comes in between is dropped, as on the way
     // through a router that does it in one; without this the sender would be told that there is no route.
     ip_batch(
