@@ -1,9 +1,9 @@
-//! Asking for a session that nobody here knows: when again, and what the answers amount to
-//! (PROTOCOLS, a packet that nobody here knows).
+//! A query to other directors for a session that this director does not have: when to repeat it, and how the answers
+//! combine into a verdict.
 //!
-//! A pure machine. Times are microseconds of any steady clock; whoever drives it sends what
-//! [`Asking::sends`] names, brings the answers, and looks at [`Asking::verdict`] whenever something
-//! came or [`Asking::wake_us`] has passed.
+//! This is a pure state machine. Times are microseconds of any monotonic clock. The caller sends the query to the
+//! directors that [`Asking::sends`] returns, passes in their answers, and checks [`Asking::verdict`] after each answer
+//! and when [`Asking::wake_us`] has passed.
 
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::session::{Incarnation, Known, SessionRecord};
@@ -13,18 +13,20 @@ use super::rivals::{AckTag, awaited_ack, outranks};
 use super::whom::Whom;
 use crate::MissVerdict;
 
-/// Who has not answered by then is asked once more: a lost packet costs QUIC 25 ms.
+/// Directors that have not answered after this time are queried once more, because QUIC takes 25 ms to recover from a
+/// lost packet.
 pub const REPEAT_US: u64 = 5_000;
 
-/// After the first record, others get this long to show a newer one, unless somebody agrees sooner.
+/// After the first record arrives, other directors have this long to return a newer one. The wait ends early if two
+/// directors return the same record.
 pub const GRACE_US: u64 = 800;
 
-/// Who doubts the record that he has asks whether there is a later one; after the first who has the same,
-/// others get this long: time enough to be asked twice.
+/// Applies when a director revalidates a possibly stale record. After the first answer with the same incarnation, other
+/// directors have this long to return a later one. That is long enough to query them twice.
 pub const LATER_US: u64 = 8_000;
 
-/// What a director that is asked knows as a home and from its table. (Ask the home first: what is applied
-/// goes from there into the table, never back.)
+/// Builds a director's answer from its witness store and its session table. Look in the witness store first: an applied
+/// session moves from there to the table, never the other way.
 pub fn known(kept: Kept, table: Known) -> Answer {
     match (kept, table) {
         (Kept::Session(young), Known::Session(record)) => Answer::Found(later_of(young, record)),
@@ -61,7 +63,7 @@ fn chosen(
     }
 }
 
-/// Which of two uses of a key prevails; if they are the same one, with the latest of both.
+/// Returns the prevailing one of two records for a key. Records of the same incarnation are merged.
 fn later_of(kept: Box<SessionRecord>, new: Box<SessionRecord>) -> Box<SessionRecord> {
     let same = kept.incarnation == new.incarnation;
     let (mut best, other) = if new.prevails_over(&kept) { (new, kept) } else { (kept, new) };
@@ -74,22 +76,22 @@ fn later_of(kept: Box<SessionRecord>, new: Box<SessionRecord>) -> Box<SessionRec
 /// What one director answers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Answer {
-    /// It has it.
+    /// The director has the session.
     Found(Box<SessionRecord>),
-    /// It does not have it.
+    /// The director does not have the session.
     No {
-        /// It led the shard, confirmed by a quorum after the question came.
+        /// The director leads the shard, and a quorum confirmed that after the query arrived.
         as_leader: bool,
-        /// As a home it was told everything by every live director.
+        /// The director is a witness that is in sync with every live director.
         as_home: bool,
     },
-    /// It cannot be sure.
+    /// The director cannot rule out that the session exists.
     DontKnow,
-    /// The question did not get there.
+    /// The query did not reach the director.
     Failed,
 }
 
-/// What is known of one director that is asked.
+/// The answer received so far from one queried director.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Heard {
     Nothing,
@@ -104,7 +106,7 @@ struct Asked {
     heard: Heard,
 }
 
-/// One question on its way.
+/// One query in progress.
 pub struct Asking {
     whom: Whom,
     asked: Vec<Asked>,
@@ -112,14 +114,14 @@ pub struct Asking {
     repeat_us: Option<u64>,
     until_us: u64,
     sent: bool,
-    /// Who has which use of the key already, and doubts that it is the last.
+    /// When revalidating: the querying director, and the possibly stale incarnation that it has.
     doubted: Option<(DirectorId, Incarnation)>,
     /// The client's acknowledgement number, if the query is for the duplicate session that it belongs to.
     ack: Option<u32>,
 }
 
 impl Asking {
-    /// A question that has to be decided within `patience_us`.
+    /// Starts a query that must be decided within `patience_us`.
     pub fn start(now_us: u64, patience_us: u64, whom: Whom) -> Asking {
         let mut asked: Vec<Asked> = Vec::new();
         for id in whom.homes.iter().chain(&whom.leader).chain(&whom.others) {
@@ -139,8 +141,8 @@ impl Asking {
         }
     }
 
-    /// The asker has this use of the key already, and fears that there is a later one: that others have
-    /// the same decides nothing before all have answered, and that it has it itself nothing at all.
+    /// Makes this a revalidation: `asker` has the incarnation `known` and looks for a later one. Answers with the same
+    /// incarnation do not decide the query until all directors have answered, and the asker's own copy never counts.
     #[must_use]
     pub fn beyond(self, asker: DirectorId, known: Option<Incarnation>) -> Asking {
         Asking { doubted: known.map(|known| (asker, known)), ..self }
@@ -158,18 +160,18 @@ impl Asking {
         self.ack.is_some() && !record.flags.established() && awaited_ack(record) != self.ack
     }
 
-    /// Whether a use of the key is news to the asker.
+    /// Whether an incarnation is later than the one that the asker has, if it has one.
     fn is_later(&self, incarnation: &Incarnation) -> bool {
         self.doubted.as_ref().is_none_or(|(_, known)| incarnation > known)
     }
 
-    /// Whether an answer is what its asker doubts, from itself.
+    /// Whether an answer is the asker's own copy of the record that it is revalidating.
     fn is_own_doubt(&self, from: DirectorId, answer: &Answer) -> bool {
         let Answer::Found(record) = answer else { return false };
         self.doubted == Some((from, record.incarnation))
     }
 
-    /// Whom to send the question to now: everybody first, then once more whoever is silent.
+    /// Returns the directors to send the query to now: all of them at first, then once more those without an answer.
     pub fn sends(&mut self, now_us: u64) -> Vec<DirectorId> {
         let again = self.repeat_us.is_some_and(|at| now_us >= at);
         if self.sent && !again {
@@ -183,7 +185,7 @@ impl Asking {
         self.asked.iter().filter(silent).map(|a| a.id).collect()
     }
 
-    /// An answer has come.
+    /// Records a director's answer.
     pub fn answer(&mut self, now_us: u64, from: DirectorId, answer: Answer) {
         let answer = match self.is_own_doubt(from, &answer) {
             true => Answer::DontKnow,
@@ -200,7 +202,7 @@ impl Asking {
             matches!(&answer, Answer::Found(record) if self.is_unacknowledged(record));
         let Some(asked) = self.asked.iter_mut().find(|a| a.id == from) else { return };
         asked.heard = match answer {
-            // The attempt before may have got there.
+            // Keep the result of the other attempt, which may have succeeded.
             Answer::Failed if asked.heard != Heard::Nothing => return,
             Answer::Failed => Heard::Failed,
             Answer::DontKnow => Heard::DontKnow,
@@ -214,8 +216,8 @@ impl Asking {
                 } else if self.doubted.is_some_and(|(_, known)| known == incarnation) {
                     self.until_us = self.until_us.min(now_us + LATER_US);
                 }
-                // Not the first to arrive counts, but the newest identity; of twins, the one that
-                // client and backend have agreed on; of the same, who has seen the latest.
+                // Arrival order does not matter: the newest incarnation wins. Among duplicates, the session whose
+                // handshake the client completed wins. Records of the same incarnation are merged.
                 let acknowledged =
                     |r: &SessionRecord| self.ack.is_some() && awaited_ack(r) == self.ack;
                 self.best = Some(match self.best.take() {
@@ -227,15 +229,15 @@ impl Asking {
         };
     }
 
-    /// When to look again, if nothing comes before.
+    /// When to check again if no answer arrives earlier.
     pub fn wake_us(&self) -> u64 {
         self.repeat_us.unwrap_or(u64::MAX).min(self.until_us)
     }
 
-    /// What came of it; none: not decided yet.
+    /// The result of the query, or `None` while it is undecided.
     pub fn verdict(&self, now_us: u64) -> Option<MissVerdict> {
-        // Who doubts what it has goes by that in the end, and a director that hangs would only hold it up.
-        // It gets the time until the question is repeated, in case it was only late.
+        // A revalidation falls back on the asker's own record, so a hung director would only delay the packet.
+        // Wait for such a director until the query is repeated, in case it is merely slow.
         let hangs = self.doubted.is_some() && self.repeat_us.is_none_or(|at| now_us >= at);
         let given_up = |a: &Asked| hangs && self.whom.silent.contains(&a.id);
         let waiting =
@@ -252,7 +254,7 @@ impl Asking {
         (!open || now_us >= self.until_us).then(|| self.denial())
     }
 
-    /// What it means that nobody has it.
+    /// The verdict when no director returned the session.
     fn denial(&self) -> MissVerdict {
         let denies = |a: &Asked| matches!(a.heard, Heard::No { .. });
         if self.asked.is_empty() || !self.asked.iter().all(denies) {
@@ -287,7 +289,7 @@ mod tests {
     const B: DirectorId = DirectorId(2);
     const C: DirectorId = DirectorId(3);
     const L: DirectorId = DirectorId(4);
-    /// Is asked nothing.
+    /// A director that is not queried.
     const D: DirectorId = DirectorId(5);
     const PATIENCE: u64 = 18_000;
 
@@ -319,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn everybody_is_asked_once_and_the_silent_once_more() {
+    fn query_is_repeated_once_to_silent_directors() {
         let mut asking = Asking::start(0, PATIENCE, whom());
         assert_eq!(asking.sends(0), [A, B, C, L]);
         assert!(asking.sends(1).is_empty());
@@ -334,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn two_that_agree_decide_at_once_and_a_lone_one_after_a_moment() {
+    fn two_matching_answers_skip_the_grace_period() {
         let one = record(1, 5, 0);
         let lone = [(A, found(&one))];
         assert_eq!(verdict_of(whom(), &lone, 20), None, "another may know a newer one");
@@ -347,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_no_has_authority_if_all_homes_and_the_leader_have_it_and_nothing_moved() {
+    fn authoritative_denial_needs_witnesses_leader_and_stable_cluster() {
         let all = |a, b, c, l| vec![(A, a), (B, b), (C, c), (L, l)];
         let sure = all(no(false, true), no(false, true), no(false, true), no(true, false));
         assert_eq!(verdict_of(whom(), &sure, 20), Some(MissVerdict::NoWithAuthority));
@@ -370,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_opening_counts_and_of_twins_the_established_one() {
+    fn newest_syn_wins_then_established_duplicate() {
         let agreed = record(1, 5, 0);
         let mut twin = record(1, 6, 0);
         twin.flags = SessionFlags::CLIENT_OPENED;
@@ -390,9 +392,9 @@ mod tests {
         assert_eq!(pick(&reopened, &agreed), reopened.incarnation);
     }
 
-    /// Every replica has the record of the earlier use; only a home has heard of the later one.
+    /// Every replica has the earlier incarnation, and only one witness has the later one.
     #[test]
-    fn who_doubts_what_all_have_is_told_of_a_later_one() {
+    fn revalidation_waits_for_a_later_incarnation() {
         let earlier = record(1, 5, 0);
         let mut later = record(1, 7, 0);
         later.incarnation.isn += 1;
@@ -407,7 +409,7 @@ mod tests {
         assert!(
             matches!(told, Some(MissVerdict::Found(best)) if best.incarnation == later.incarnation)
         );
-        // It stays with the earlier one when all have answered, or some are silent.
+        // The verdict is the earlier incarnation once all directors have answered or the wait has timed out.
         for (silent, at_us) in [(false, 20), (true, 10 + LATER_US)] {
             let mut asking =
                 Asking::start(0, PATIENCE, whom()).beyond(D, Some(earlier.incarnation));
@@ -426,9 +428,9 @@ mod tests {
         }
     }
 
-    /// A director hangs, and another one has taken over a connection of its.
+    /// A director hangs, and another director has taken over one of its connections.
     #[test]
-    fn who_doubts_its_record_does_not_wait_for_one_that_hangs() {
+    fn revalidation_does_not_wait_for_hung_director() {
         let earlier = record(1, 5, 0);
         let hangs = || Whom { silent: vec![C], ..whom() };
         let start = |known| {
@@ -444,7 +446,7 @@ mod tests {
         assert_eq!(doubts.verdict(REPEAT_US - 1), None, "it may be late only");
         assert_eq!(doubts.sends(REPEAT_US), [C]);
         assert_eq!(doubts.verdict(REPEAT_US), Some(MissVerdict::DontKnow));
-        // Who has nothing needs every answer.
+        // A director that has no record needs every answer.
         let mut unknown = start(None);
         for who in [A, B, L] {
             unknown.answer(10, who, no(true, true));
@@ -452,9 +454,9 @@ mod tests {
         assert_eq!(unknown.verdict(PATIENCE - 1), None);
     }
 
-    /// The asker is a home of its key, or leads its shard.
+    /// The asker is itself a witness for the key, or the leader of its shard.
     #[test]
-    fn who_doubts_its_own_record_does_not_agree_with_itself() {
+    fn revalidation_ignores_the_askers_own_copy() {
         let earlier = record(1, 5, 0);
         let asked_by_itself = || {
             let mut asking =
@@ -489,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn of_one_session_the_latest_of_each_direction_is_told() {
+    fn answers_for_one_session_merge_per_direction() {
         let half = |age_ms, seq| HalfSeen { age_ms, seq, ack: 1 };
         let mut told = record(1, 5, 0);
         (told.client, told.backend_seen) = (half(9_000, 10), half(2_000, 20));
@@ -518,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_known_is_told_and_what_is_unsure_is_not_denied() {
+    fn answer_combines_witness_store_and_session_table() {
         let (old, new) = (record(1, 5, 0), record(1, 6, 0));
         let kept = |r: &SessionRecord| Kept::Session(Box::new(r.clone()));
         let table = |r: &SessionRecord| Known::Session(Box::new(r.clone()));
@@ -583,9 +585,9 @@ mod tests {
     }
 
     proptest! {
-        /// It always ends in time; whoever says that he has it is believed; a sure no takes everybody.
+        /// A query always ends within its time limit, and finds the session exactly if a queried director returned it.
         #[test]
-        fn it_ends_in_time_and_never_denies_what_somebody_has(
+        fn query_ends_in_time_and_keeps_found_sessions(
             answers in proptest::collection::vec((1u32..6, any_answer(), 0u64..4_000), 0..12),
         ) {
             let mut asking = Asking::start(0, PATIENCE, whom());

@@ -1,43 +1,44 @@
-//! When a home's *no* counts.
+//! Decides when a witness's "no such session" is authoritative.
 //!
-//! Owners number what they say to each home, and say how far back one has to have heard them to know
-//! everything: since the batch with which their last telling of all their young sessions began. A
-//! home that has missed nothing since then, and has heard of the owner a moment ago, knows all young
-//! sessions of that owner that it is a home of. Knowing that of every live owner, it may deny.
+//! An owner numbers the batches that it sends to each witness. A batch also carries the number of the batch that began
+//! the owner's last full resync. A witness that has missed no batch since that one, and has received a batch recently,
+//! has all of the owner's young sessions that it is a witness for. Its denials are authoritative when this holds for
+//! every live owner.
 
 use std::collections::BTreeMap;
 
 use holdfast_schema::cluster::DirectorId;
 
-/// Two batches of registrations (ms): what was on its way when the last owner confirmed is there.
+/// Delay (ms) between the last owner's confirmation and authority. It allows for two batches of registrations, so that
+/// those that were in flight at the confirmation have arrived.
 pub const SETTLING_MS: u64 = 10;
 
-/// How long (ms) an owner may be silent: three times the interval of [`super::saying::BEAT_MS`]. One
-/// that cannot be heard may have sessions that this home was not told of.
+/// How long (ms) an owner may be silent: three times [`super::saying::BEAT_MS`]. An owner that is silent for longer may
+/// have sessions that this witness has not received.
 pub const HEARD_MS: u64 = 150;
 
-/// What is said of a batch besides its records.
+/// The header of a batch of registrations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Heading {
-    /// The owner's life; an older one says nothing that counts.
+    /// The owner's boot count. Batches from an earlier boot confirm nothing.
     pub incarnation: u64,
-    /// The membership epoch that the owner goes by.
+    /// The owner's current membership epoch.
     pub epoch: u64,
-    /// Counts the batches of this owner to this home, from 0.
+    /// Sequence number of the batch, counted from 0 for each pair of owner and witness.
     pub number: u64,
-    /// Whoever has heard everything from this number on has been told everything.
+    /// A witness that has received every batch from this number on is in sync with the owner.
     pub told: Option<u64>,
 }
 
-/// What one owner has said.
+/// The state of the batch sequence from one owner.
 #[derive(Clone, Copy, Debug, Default)]
 struct Owner {
     incarnation: u64,
     /// The number the next batch must have.
     next: u64,
-    /// Every batch from this one on has been heard.
+    /// Every batch from this number on has been received.
     unbroken: u64,
-    /// The epoch for which everything is said, and since when (ms).
+    /// The epoch for which the witness is in sync with this owner, and since when (ms).
     complete: Option<(u64, u64)>,
     heard_ms: u64,
 }
@@ -49,14 +50,14 @@ pub struct Confirmed {
 }
 
 impl Confirmed {
-    /// A batch of an owner has come. Some: everything has to be said again, because what came before
-    /// the batch with that number was missed.
+    /// Records a batch from an owner. Returns `Some(n)` if the owner must do a full resync because a batch before
+    /// number `n` was missed.
     pub fn batch(&mut self, now_ms: u64, owner: DirectorId, heading: &Heading) -> Option<u64> {
         let said = self.owners.entry(owner).or_default();
         if heading.incarnation > said.incarnation {
             *said = Owner { incarnation: heading.incarnation, ..Owner::default() };
         }
-        // Stragglers of another connection, or of an earlier life: their loss was noticed already.
+        // Ignore late batches from another connection or an earlier boot. The gap has been detected already.
         if heading.incarnation < said.incarnation || heading.number < said.next {
             return None;
         }
@@ -84,7 +85,8 @@ impl Confirmed {
         }
     }
 
-    /// Whether this home may deny in `epoch`, given the live owners (itself left out) and their lives.
+    /// Whether this witness's denials are authoritative in `epoch`. `live` lists the other live directors and their
+    /// boot counts.
     pub fn has_authority(
         &self,
         now_ms: u64,
@@ -102,7 +104,7 @@ impl Confirmed {
         })
     }
 
-    /// Forgets owners that are no members any more.
+    /// Forgets owners that are no longer members.
     pub fn retain(&mut self, is_member: impl Fn(DirectorId) -> bool) {
         self.owners.retain(|owner, _| is_member(*owner));
     }
@@ -124,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn all_live_owners_have_to_confirm_and_what_was_under_way_has_to_arrive() {
+    fn authority_needs_all_owners_and_settling_time() {
         let mut home = Confirmed::default();
         assert_eq!(home.batch(100, A, &heading(0, Some(0))), None);
         assert_eq!(home.batch(100, B, &heading(0, None)), None);
@@ -137,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_that_falls_silent_takes_the_authority_along() {
+    fn silent_owner_suspends_authority() {
         let mut home = Confirmed::default();
         home.batch(0, A, &heading(0, Some(0)));
         assert!(home.has_authority(HEARD_MS, 4, [(A, 1)]));
@@ -147,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_takes_the_authority_until_everything_is_said_again() {
+    fn gap_suspends_authority_until_full_resync() {
         let mut home = Confirmed::default();
         assert_eq!(home.batch(0, A, &heading(0, Some(0))), None);
         assert_eq!(home.batch(20, A, &heading(1, Some(0))), None);
@@ -162,12 +164,12 @@ mod tests {
         assert_eq!(home.batch(62, A, &heading(5, None)), None, "it is being said");
         assert_eq!(home.batch(63, A, &heading(6, Some(5))), None);
         assert!(home.has_authority(63 + SETTLING_MS, 4, [(A, 1)]));
-        // Lost again while it was being said again.
+        // Another batch is lost during the resync.
         assert_eq!(home.batch(64, A, &heading(9, Some(7))), Some(9));
     }
 
     #[test]
-    fn a_home_that_begins_in_the_middle_has_missed_everything() {
+    fn witness_starting_mid_sequence_requests_resync() {
         let mut home = Confirmed::default();
         assert_eq!(home.batch(0, A, &heading(7, Some(0))), Some(7));
         assert_eq!(home.batch(1, A, &heading(6, Some(0))), None, "a straggler");
@@ -175,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_life_of_an_owner_is_not_listened_to() {
+    fn batches_from_earlier_boot_are_ignored() {
         let mut home = Confirmed::default();
         home.batch(0, A, &Heading { incarnation: 2, ..heading(0, Some(0)) });
         assert_eq!(home.batch(1, A, &heading(8, Some(9))), None);

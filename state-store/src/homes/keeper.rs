@@ -1,4 +1,4 @@
-//! A home's side: what it was told of others' young sessions, and what it says when it is asked.
+//! The witness store: holds the young sessions that other directors register, and answers queries for them.
 
 use std::collections::BTreeMap;
 
@@ -12,28 +12,28 @@ use super::rivals::{AckTag, Rivals};
 use super::young::{Orphan, Registered, Young};
 use crate::codec::wire::{Register, Registration};
 
-/// What a home knows of a packet's key.
+/// The result of looking up a packet's key in the witness store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Kept {
-    /// This young session.
+    /// The witness has this young session.
     Session(Box<SessionRecord>),
-    /// None; with authority if every live owner has told this home everything.
+    /// The witness has no such session.
     Nobody {
-        /// Whether the *no* counts.
+        /// Whether the denial is authoritative, which requires that the witness is in sync with every live owner.
         authority: bool,
     },
-    /// It may have been told of one that found no room.
+    /// The witness may have dropped the session for lack of room.
     Unsure,
 }
 
-/// Everything a home keeps. Times are milliseconds of any steady clock.
+/// The state of a witness. Times are milliseconds of any monotonic clock.
 pub struct Keeper {
     me: DirectorId,
     young: Young,
     rivals: Rivals,
     confirmed: Confirmed,
     epoch: u64,
-    /// The members that are not down, and their lives.
+    /// The members that are not down, and their boot counts.
     live: BTreeMap<DirectorId, u64>,
     bucket_key: BucketKey,
     received: u64,
@@ -42,47 +42,46 @@ pub struct Keeper {
     without: super::Without,
 }
 
-/// What follows from a batch.
+/// The actions that result from a batch of registrations.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Consequences {
-    /// What to answer, and whom.
+    /// Replies to send, each with its recipient.
     pub answers: Vec<(DirectorId, Registration)>,
-    /// Sessions of others of which this director itself has a twin.
+    /// Sessions of other directors that duplicate a session of this director.
     pub adopt: Vec<SessionRecord>,
 }
 
-/// How a home is doing.
+/// Statistics of a witness.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct KeeperStats {
     /// Records kept now.
     pub kept: u64,
-    /// Most records that are kept.
+    /// Maximum number of records.
     pub capacity: u64,
-    /// Half-open ones among them.
+    /// Half-open records kept now.
     pub half_open: u64,
-    /// Most half-open ones that are kept.
+    /// Maximum number of half-open records.
     pub half_open_capacity: u64,
-    /// Established ones among them that were found to have lost their owners, and which their shards do not
-    /// have yet.
+    /// Established records whose owners were found to be gone, and that their shards do not have yet.
     pub orphans: u64,
-    /// Buckets of which it is unsure now, because registrations found no room or records gave way.
+    /// Buckets that may be incomplete now, because registrations were rejected or records were evicted.
     pub unsure_buckets: u64,
     /// Registrations received.
     pub received: u64,
-    /// Registrations that found no room.
+    /// Registrations rejected for lack of room.
     pub turned_away: u64,
-    /// Records that gave way to others.
+    /// Records evicted to make room for others.
     pub evicted: u64,
-    /// Records of owners that are gone which were handed to their shards, each once.
+    /// Orphaned records handed to their shards. Retries are not counted.
     pub handed_over: u64,
     /// Registrations of a connection that another director had registered before.
     pub twins: u64,
-    /// Whether its *no* counts now.
+    /// Whether the witness's denials are authoritative now.
     pub authority: bool,
 }
 
 impl Keeper {
-    /// A home that has been told nothing, with room for so many records.
+    /// Creates an empty witness store with room for `capacity` records.
     pub fn new(me: DirectorId, capacity: usize) -> Keeper {
         Keeper {
             me,
@@ -99,7 +98,7 @@ impl Keeper {
         }
     }
 
-    /// The members as last committed.
+    /// Applies the last committed membership.
     pub fn membership(&mut self, cluster: &ClusterState) {
         self.bucket_key = cluster.bucket_key;
         self.epoch = cluster.membership_epoch;
@@ -109,8 +108,8 @@ impl Keeper {
         self.young.set_live(&self.live);
     }
 
-    /// A batch of an owner. `own` is what this director's own table knows of each of its sessions, or
-    /// nothing.
+    /// Stores a batch from an owner. For each record of the batch, `own` holds the session with the same key in this
+    /// director's session table, if there is one.
     pub fn register(
         &mut self,
         now_ms: u64,
@@ -168,7 +167,7 @@ impl Keeper {
         consequences
     }
 
-    /// Whether two sessions that are both open were made by one opening of the client.
+    /// Whether two open sessions are duplicates, created by the same opening packet of the client.
     fn are_twins(&self, known: &SessionRecord, record: &SessionRecord) -> bool {
         known.incarnation.isn == record.incarnation.isn
             && known.incarnation != record.incarnation
@@ -176,8 +175,8 @@ impl Keeper {
             && self.sees_twins()
     }
 
-    /// What another director has registered of the same opening that made this own session. One that is
-    /// established has nothing to learn of one that is not: it would be said again, and again looked for.
+    /// Returns another director's registered duplicate of the local session `own`. A half-open duplicate of an
+    /// established session is not returned: the session would be registered again, and this lookup would repeat.
     pub fn twin_of(&mut self, now_ms: u64, own: &SessionRecord) -> Option<SessionRecord> {
         let bucket = own.bucket(&self.bucket_key);
         let known = self.young.find(now_ms, bucket, &own.key).session()?;
@@ -192,19 +191,19 @@ impl Keeper {
         true
     }
 
-    /// Switches parts off, for the negative controls of the simulation.
+    /// Disables mechanisms, for the negative controls of the simulation.
     #[cfg(feature = "simulation")]
     pub fn set_without(&mut self, without: super::Without) {
         self.without = without;
     }
 
-    /// Everything it keeps, and who said it in which life.
+    /// All records, each with the director that registered it and that director's boot count.
     #[cfg(feature = "simulation")]
     pub fn records(&mut self, now_ms: u64) -> Vec<(SessionRecord, (DirectorId, u64))> {
         self.young.records(now_ms)
     }
 
-    /// What this home knows of the session that a packet of this bucket with this key belongs to.
+    /// Looks up the session for a packet with this bucket and key.
     pub fn find(&mut self, now_ms: u64, bucket: Bucket, key: &FlowKey) -> Kept {
         match self.young.find(now_ms, bucket, key) {
             Known::Session(record) => Kept::Session(record),
@@ -218,23 +217,23 @@ impl Keeper {
         self.rivals.find(now_ms, key, tag)
     }
 
-    /// Sessions of directors that are gone, which this home has to hand to their shards: at most so many.
-    /// This goes on with the search for them, too ([`Young::orphans`]).
+    /// Returns up to `most` sessions whose owners are gone, which this witness must hand to their shards. Also
+    /// continues the search for such sessions ([`Young::orphans`]).
     pub fn orphans(&mut self, now_ms: u64, most: usize) -> Vec<Orphan> {
         self.young.orphans(now_ms, most)
     }
 
-    /// This director's replica has this session now, and answers for it.
+    /// Forgets a session because this director's replica now has it and answers queries for it.
     pub fn replicated(&mut self, record: &SessionRecord) {
         self.young.replicated(record);
     }
 
-    /// This session has found its place or its end elsewhere.
+    /// Forgets a session that is now stored elsewhere or has ended.
     pub fn applied(&mut self, key: &FlowKey, incarnation: &Incarnation) {
         self.young.applied(key, incarnation);
     }
 
-    /// Forgets what is out of date, and says how it is.
+    /// Expires outdated records and returns the statistics.
     pub fn stats(&mut self, now_ms: u64) -> KeeperStats {
         self.young.expire(now_ms);
         KeeperStats {
@@ -260,15 +259,15 @@ impl Keeper {
         }
         let me = self.me;
         let others = self.live.iter().filter(|(id, _)| **id != me);
-        // Who is asked now may be others than those whom the dead have told: one that has to hand over
-        // sessions, or has still to look for them, does not join a denial of others.
+        // Queries may now go to other witnesses than those that a dead owner registered with. So a witness that still
+        // has orphans to find or hand over must not contribute to an authoritative denial.
         self.live.contains_key(&me)
             && !self.young.has_orphans()
             && self.confirmed.has_authority(now_ms, self.epoch, others.map(|(id, i)| (*id, *i)))
     }
 }
 
-/// Which of two twins stays, as this director has one of them.
+/// Whether this director's own session wins against a registered duplicate.
 fn own_stays(own: &SessionRecord, record: &SessionRecord) -> bool {
     match record.incarnation.is_twin_of(&own.incarnation) {
         true => !record.prevails_over(own),
@@ -276,8 +275,8 @@ fn own_stays(own: &SessionRecord, record: &SessionRecord) -> bool {
     }
 }
 
-/// Whether not only the one who has to give way is told: while no client has agreed with either, its next
-/// segment may come to the other one.
+/// Whether the winner's director is notified as well as the loser's. Until the client has completed either handshake,
+/// its next segment may arrive at either director.
 fn tells_both(stays: &SessionRecord, goes: &SessionRecord) -> bool {
     stays.incarnation.is_twin_of(&goes.incarnation) && !stays.flags.established()
 }
@@ -295,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn it_answers_for_what_it_was_told_and_denies_only_with_authority() {
+    fn witness_answers_queries_and_reports_duplicates() {
         let cluster = Cluster::of(3).record.cluster;
         let epoch = cluster.membership_epoch;
         let mut home = Keeper::new(DirectorId(1), 100);
@@ -317,7 +316,7 @@ mod tests {
         );
         home.register(20, c, batch(epoch, 0, Some(0), vec![]), &[]);
         assert_eq!(home.find(40, bucket, &absent), Kept::Nobody { authority: true });
-        // Membership moves on: everybody has to say everything again for the new epoch.
+        // After a membership change, every owner must resync for the new epoch.
         let mut later = cluster.clone();
         later.membership_epoch += 1;
         home.membership(&later);
@@ -326,8 +325,8 @@ mod tests {
             home.register(60, owner, batch(epoch + 1, 1, Some(1), vec![]), &[]);
         }
         assert_eq!(home.find(70, bucket, &absent), Kept::Nobody { authority: true });
-        // A second director that saw the same opening is told of the first, and the first of the
-        // second; and a gap is noticed.
+        // A second director registers the same SYN. Each director is notified of the other's session, and the gap in
+        // the batch numbers is detected.
         let second = || record(1, 3, 2, 7);
         let told = home.register(80, c, batch(epoch + 1, 3, Some(1), vec![second()]), &[None]);
         let [(first, of_second), (to, again)] = &told.answers[..] else { panic!("{told:?}") };
@@ -335,7 +334,7 @@ mod tests {
         assert_eq!(of_second.twins, [second()]);
         assert_eq!(again.twins.len(), 1);
         assert_eq!(again.twins[0].incarnation, said.incarnation);
-        // So it is if this very director is the first.
+        // The same happens if the witness itself owns the first session.
         let mine = record(1, 1, 1, 7);
         let second_again = batch(epoch + 1, 3, Some(1), vec![second()]);
         let told = home.register(81, c, second_again, &[Some(mine.clone())]);
@@ -347,13 +346,14 @@ mod tests {
         let mut mine_agreed = mine.clone();
         mine_agreed.flags = mine_agreed.flags.with(SessionFlags::ESTABLISHED);
         assert_eq!(home.twin_of(82, &mine_agreed), None, "decided");
-        // Two that tell each other at the same time: this one, as the later, gives way and says nothing.
+        // Two directors register with each other at once. This one has the later session, so it yields and reports no
+        // duplicate.
         let late = record(1, 1, 9, 7);
         let earlier = batch(epoch + 1, 1, Some(1), vec![said.clone()]);
         let told = home.register(82, b, earlier, &[Some(late)]);
         assert_eq!(told.adopt, std::slice::from_ref(&said));
         assert!(told.answers.iter().all(|(_, answer)| answer.twins.is_empty()));
-        // Unless the client has agreed on the later one: then everybody else gives way.
+        // If the client has completed the handshake of the later session, all other sessions yield.
         let mut agreed = record(1, 3, 2, 7);
         agreed.flags = agreed.flags.with(SessionFlags::ESTABLISHED);
         let batch = batch(epoch + 1, 4, Some(4), vec![agreed.clone()]);
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn it_denies_nothing_before_it_has_looked_for_sessions_of_the_dead() {
+    fn no_authority_until_orphan_search_ends() {
         let mut cluster = Cluster::of(3).record.cluster;
         let mut home = Keeper::new(DirectorId(1), 100);
         home.membership(&cluster);
@@ -409,7 +409,7 @@ mod tests {
         cluster.members.get_mut(&b).unwrap().down = true;
         home.membership(&cluster);
         home.register(10, c, batch(cluster.membership_epoch, 0, Some(0), vec![]), &[]);
-        // All the living have told it everything; but has it something of the dead?
+        // The witness is in sync with all live owners, but may still hold sessions of the dead one.
         assert_eq!(home.find(50, bucket, &absent.key), Kept::Nobody { authority: false });
         let stats = home.stats(50);
         assert_eq!((stats.orphans, stats.authority), (0, false));

@@ -1,24 +1,24 @@
-//! Homes: directors that keep each other's young sessions, so that those outlive their director.
+//! Witnesses: directors that hold each other's young (not yet replicated) sessions, so that these survive their owner.
 //!
 //! Pure cores: records, times and messages come in, answers and messages go out.
 //!
-//! - [`Saying`] is an owner's side: which sessions it tells which home, in which batches.
-//! - [`Keeper`] is a home's: [`Young`] holds the records, [`Confirmed`] knows whether every owner has
-//!   told this home everything it has to know.
-//! - [`Part`] joins the two for one director.
-//! - [`Asking`] is for whoever meets a packet of an unknown session; [`Whom`] it asks.
+//! - [`Saying`] is the registrar, on the owner's side. It decides which sessions go to which witness, in which batches.
+//! - [`Keeper`] is the witness store. [`Young`] holds its records, and [`Confirmed`] tracks whether it is in sync with
+//!   every owner.
+//! - [`Part`] combines both sides for one director.
+//! - [`Asking`] runs the query for a packet of an unknown session, and [`Whom`] selects the directors to query.
 //!
-//! Which director is a home of what is [`holdfast_schema::homes`].
+//! [`holdfast_schema::homes`] assigns witnesses to buckets.
 
-/// What the simulation switches off to prove that it notices. No daemon has it.
+/// Mechanisms that the simulation disables to prove that its checks detect their absence. Not built into the daemon.
 #[cfg(feature = "simulation")]
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Without {
     /// Nothing is registered.
     pub registration: bool,
-    /// Two sessions of one opening are not recognised.
+    /// Duplicate sessions are not detected.
     pub twins: bool,
-    /// Every home's *no* counts.
+    /// Every witness's denial is treated as authoritative.
     pub authority: bool,
 }
 

@@ -1,7 +1,7 @@
-//! A director's part in young sessions: it registers its own with their homes, and is a home of others'.
+//! A director's two roles for young sessions: it registers its own with their witnesses, and is a witness for others.
 //!
-//! What the two sides ([`Saying`], [`Keeper`]) have to do with each other and with the session table is decided here.
-//! Whoever uses it brings the time and carries the messages.
+//! This module coordinates the registrar ([`Saying`]), the witness store ([`Keeper`]) and the session table. The caller
+//! supplies the time and delivers the messages.
 
 use std::sync::Arc;
 
@@ -17,10 +17,10 @@ use super::{
 };
 use crate::codec::wire::{Register, Registration};
 
-/// Sessions of directors that are gone which are handed to their shards at a visit.
+/// Maximum number of orphaned sessions that are handed to their shards per call.
 const HANDED_OVER: usize = 16;
 
-/// Both sides, and who is a home of what. Times are milliseconds of any steady clock.
+/// The registrar, the witness store and the assignment of witnesses. Times are milliseconds of any monotonic clock.
 pub struct Part {
     saying: Mutex<Saying>,
     keeping: Arc<Mutex<Keeper>>,
@@ -28,7 +28,8 @@ pub struct Part {
 }
 
 impl Part {
-    /// The part of one life of a director. Without a cluster it knows no homes until it is told of a membership.
+    /// Creates the state for one boot of a director. Without `cluster`, there are no witnesses until the first
+    /// membership update.
     pub fn new(saying: Saying, keeper: Keeper, cluster: Option<&ClusterState>) -> Part {
         Part {
             saying: Mutex::new(saying),
@@ -37,19 +38,19 @@ impl Part {
         }
     }
 
-    /// What it keeps as a home: it is told of what the store applies.
+    /// The witness store. It is notified of the sessions that the replicated store applies.
     pub fn keeping(&self) -> &Arc<Mutex<Keeper>> {
         &self.keeping
     }
 
-    /// What it has to say to other homes.
+    /// The registrar, which queues this director's sessions for their witnesses.
     pub fn saying(&self) -> &Mutex<Saying> {
         &self.saying
     }
 
-    /// The members as last committed.
+    /// Applies the last committed membership.
     pub fn membership(&self, now_ms: u64, cluster: &ClusterState) {
-        // As a home first: it must not deny by the old epoch's confirmations in the new one.
+        // Update the witness store first: it must not deny in the new epoch based on confirmations from the old one.
         self.keeping.lock().membership(cluster);
         match &mut *self.homes.write() {
             Some(homes) => homes.change(now_ms, cluster),
@@ -58,12 +59,12 @@ impl Part {
         self.saying.lock().membership(now_ms, cluster);
     }
 
-    /// Looks at who is a home of what; none: no membership is known.
+    /// Calls `look` with the assignment of witnesses. Returns `None` if no membership is known yet.
     pub fn with_homes<T>(&self, look: impl FnOnce(&Homes) -> T) -> Option<T> {
         self.homes.read().as_ref().map(look)
     }
 
-    /// Whom to ask for a session.
+    /// Selects the directors to query for a session.
     pub fn whom(
         &self,
         now_ms: u64,
@@ -75,7 +76,7 @@ impl Part {
         self.with_homes(|homes| Whom::of(cluster, homes, now_ms, key, leader, unchanged))
     }
 
-    /// What this director knows as a home.
+    /// Looks up a key in this director's witness store.
     pub fn find(&self, now_ms: u64, bucket: Bucket, key: &FlowKey) -> Kept {
         self.keeping.lock().find(now_ms, bucket, key)
     }
@@ -96,8 +97,8 @@ impl Part {
         known_by_ack(kept, table(), rival, tag)
     }
 
-    /// These sessions were opened here. Tells the table of those that others have registered of the same openings, and
-    /// returns them.
+    /// Registers sessions that were opened on this director. If other directors have registered duplicates of them,
+    /// notifies the session table and returns the duplicates.
     pub fn opened(
         &self,
         now_ms: u64,
@@ -116,7 +117,7 @@ impl Part {
         twins
     }
 
-    /// Whether a walk over all young sessions has to begin now; it has begun, then.
+    /// Begins a walk over all young sessions if one is due, and returns whether it did.
     pub fn begins_walk(&self, now_ms: u64) -> bool {
         let mut saying = self.saying.lock();
         let wanted = saying.wants_walk(now_ms);
@@ -126,13 +127,13 @@ impl Part {
         wanted
     }
 
-    /// How many records the walk may bring now; none: the walk is not wanted any more.
+    /// How many records the walk may add now, or `None` if the walk is no longer needed.
     pub fn room(&self) -> Option<usize> {
         let saying = self.saying.lock();
         saying.walking().then(|| saying.room())
     }
 
-    /// Sessions that the walk has met; the last ones?
+    /// Queues the sessions that the walk has found. `complete` marks the end of the walk.
     pub fn walked(&self, now_ms: u64, records: &[SessionRecord], complete: bool) {
         let mut saying = self.saying.lock();
         records.iter().for_each(|record| saying.tell(now_ms, record));
@@ -141,8 +142,8 @@ impl Part {
         }
     }
 
-    /// The batches that leave now. `behind`: sessions may have been opened that were not brought here yet. Nothing is
-    /// said to a home while the way to it is crowded.
+    /// Returns the batches to send now. `behind` means that there may be new sessions that have not been passed in yet.
+    /// Nothing is sent to a witness while the link to it is congested.
     pub fn batches(
         &self,
         now_ms: u64,
@@ -155,15 +156,15 @@ impl Part {
         saying.tick(now_ms)
     }
 
-    /// Established sessions of directors that are gone, to be handed to their shards: their homes change with the next
-    /// change of membership, and no owner would register them with the new ones. They come again until their shards
-    /// have them.
+    /// Returns established sessions whose owners are gone, to be handed to their shards. This is necessary because the
+    /// next membership change reassigns their witnesses, and no owner would register them with the new ones. A session
+    /// is returned repeatedly until its shard has it.
     pub fn orphans(&self, now_ms: u64, table: Option<&dyn SessionSink>) -> Vec<SessionRecord> {
         let orphans = self.keeping.lock().orphans(now_ms, HANDED_OVER);
         let mut due = Vec::with_capacity(orphans.len());
         for Orphan { record, again } in orphans {
             let known = table.and_then(|table| table.find(&record.key).session());
-            // It was applied before it was registered here, or this director carries it and replicates it.
+            // The session was applied before it was registered here, or this director forwards and replicates it.
             if again && known.is_some_and(|known| known.incarnation == record.incarnation) {
                 self.keeping.lock().applied(&record.key, &record.incarnation);
             } else {
@@ -173,7 +174,7 @@ impl Part {
         due
     }
 
-    /// Another director has registered young sessions. Returns what to answer, and whom.
+    /// Handles a batch of young sessions from another director. Returns the replies and their recipients.
     pub fn register(
         &self,
         now_ms: u64,
@@ -192,7 +193,7 @@ impl Part {
         heard.answers
     }
 
-    /// A home has answered what was registered with it.
+    /// Handles a witness's reply to a registration.
     pub fn answered(
         &self,
         now_ms: u64,
@@ -208,7 +209,7 @@ impl Part {
         }
     }
 
-    /// How registration is doing, as an owner and as a home.
+    /// Statistics of the registrar and of the witness store.
     pub fn stats(&self, now_ms: u64) -> (SayingStats, KeeperStats) {
         (self.saying.lock().stats(), self.keeping.lock().stats(now_ms))
     }

@@ -1,10 +1,10 @@
-//! An owner's side: what it has to tell the homes of its young sessions, and in which batches.
+//! The registrar: sends an owner's young sessions to their witnesses in batches.
 //!
-//! Each new session is queued for its homes and leaves with the next batch. Whoever was told
-//! everything (a *telling*: a walk over all young sessions that it has to tell of) and has missed no batch since then
-//! may deny; so a home that missed one, a queue that overflowed, and every change of membership make
-//! a new telling necessary. Every live director hears from this one, if only that there is nothing
-//! new: silence would make its *no* worth nothing.
+//! Each new session is queued for its witnesses and sent with the next batch. A witness may deny a session only if it
+//! has received a *full resync* (a walk over all young sessions that the owner must register) and has missed no batch
+//! since. A missed batch, a queue overflow and every membership change therefore require another full resync. Every
+//! live director receives batches even when there is nothing new, because a witness loses its authority when an owner
+//! is silent.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,30 +15,29 @@ use holdfast_schema::session::SessionRecord;
 
 use crate::codec::wire::Register;
 
-/// Most records of a batch.
+/// Maximum number of records in a batch.
 pub const BATCH: usize = 512;
 
-/// Most records that a walk may bring into a queue: with room left in the next batch, so that no new
-/// session waits behind what is said again. (And none passes it, which might be older.)
+/// A walk fills a queue up to this length. That leaves room in the next batch, so a new session never waits behind
+/// repeated ones. It also never overtakes a queued record, which might be older.
 const WALKED: usize = BATCH * 3 / 4;
 
-/// Time (ms) between two batches to the same home.
+/// Time (ms) between two batches to the same witness.
 pub const INTERVAL_MS: u64 = 2;
 
-/// Time (ms) after which a batch leaves although there is nothing to say.
+/// Time (ms) after which an empty batch is sent as a heartbeat.
 pub const BEAT_MS: u64 = 50;
 
-/// For how long (ms) the homes of before a change are told as well, and asked.
+/// How long (ms) after a change the previous witnesses still receive registrations and queries.
 pub const BEFORE_MS: u64 = 10_000;
 
-/// How often (ms) everything that is still young is said again: homes forget what is not repeated.
+/// Interval (ms) at which all young sessions are registered again. Witnesses expire records that are not repeated.
 pub const REPEAT_MS: u64 = 10_000;
 
-/// How long (ms) a telling that an overflow made necessary is put off: what overflows now does so
-/// again at once.
+/// Delay (ms) of the full resync after an overflow. Without it the queue would overflow again at once.
 const RECOVERY_MS: u64 = 500;
 
-/// The homes of now and of a moment ago.
+/// The current assignment of witnesses and, shortly after a change, the previous one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Homes {
     now: HomeTable,
@@ -46,12 +45,12 @@ pub struct Homes {
 }
 
 impl Homes {
-    /// The homes of this cluster.
+    /// The assignment for this cluster state.
     pub fn of(cluster: &ClusterState) -> Homes {
         Homes { now: HomeTable::of(cluster), before: None }
     }
 
-    /// Goes over to the homes of another state of the cluster.
+    /// Switches to the assignment for a new cluster state.
     pub fn change(&mut self, now_ms: u64, cluster: &ClusterState) {
         let next = HomeTable::of(cluster);
         if next != self.now {
@@ -59,7 +58,7 @@ impl Homes {
         }
     }
 
-    /// The homes of this owner's young sessions of a bucket: those of now, then those of before.
+    /// The witnesses for this owner's young sessions in a bucket: the current ones, then the previous ones.
     fn homes(
         &self,
         now_ms: u64,
@@ -75,7 +74,8 @@ impl Homes {
         all.into_iter()
     }
 
-    /// Whom to ask for a young session of a bucket: those who have to answer, and who else may know.
+    /// The directors to query for a young session in a bucket: the current witnesses, which must answer, and the
+    /// previous ones, which may also have it.
     pub fn asked(&self, now_ms: u64, bucket: Bucket) -> (&[DirectorId], &[DirectorId]) {
         let before = self.before(now_ms).map_or(&[][..], |t| t.asked(bucket));
         (self.now.asked(bucket), before)
@@ -86,25 +86,25 @@ impl Homes {
     }
 }
 
-/// How far a home has been told everything.
+/// The state of the full resync of one witness.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Telling {
-    /// It has to be, not before this time.
+    /// A resync is needed, but must not begin before this time.
     Wanted(u64),
     /// A walk is under way, which began with this batch.
     Walk(u64),
-    /// Since the batch with this number, once nothing waits any more.
+    /// The resync that began with this batch is complete as soon as the queue is empty.
     Told(u64),
 }
 
-/// What is to be said to one home.
+/// The pending registrations for one witness.
 struct Queue {
     records: VecDeque<SessionRecord>,
     number: u64,
     telling: Telling,
-    /// Whether the walk that is under way is for this home, too (it may have been told before).
+    /// Whether the current walk includes this witness, which may be in sync already.
     walking: bool,
-    /// Whether nothing may be said to it now.
+    /// Whether sending to this witness is paused.
     held: bool,
     last_ms: Option<u64>,
     last_told: Option<u64>,
@@ -123,8 +123,8 @@ impl Queue {
         }
     }
 
-    /// What may be said now: as long as a record waits, here or behind here, its home does not know
-    /// everything.
+    /// The `told` field for the next batch. The witness is not in sync while a record is pending, in this queue or on
+    /// its way to the registrar.
     fn told(&self, behind: bool) -> Option<u64> {
         match self.telling {
             Telling::Told(since) if self.records.is_empty() && !behind => Some(since),
@@ -133,7 +133,7 @@ impl Queue {
     }
 }
 
-/// What one owner says to all homes. Times are milliseconds of any steady clock.
+/// The registrar of one owner, with a queue for each witness. Times are milliseconds of any monotonic clock.
 pub struct Saying {
     me: DirectorId,
     incarnation: u64,
@@ -141,12 +141,12 @@ pub struct Saying {
     bucket_key: BucketKey,
     homes: Option<Homes>,
     queues: BTreeMap<DirectorId, Queue>,
-    /// Above every number of a batch so far. A home that was down and is back takes lower ones for
-    /// stragglers.
+    /// Greater than every batch number used so far. A new queue starts here, because a witness that was down and is
+    /// back would ignore lower numbers as late batches.
     unused_number: u64,
-    /// Whether new sessions may wait that have not come here yet.
+    /// Whether there may be new sessions that have not reached the registrar yet.
     behind: bool,
-    /// Records that may wait for a home.
+    /// Maximum number of queued records per witness.
     limit: usize,
     repeated_ms: u64,
     sent: u64,
@@ -157,25 +157,25 @@ pub struct Saying {
     without: super::Without,
 }
 
-/// What an owner has said.
+/// Statistics of a registrar.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct SayingStats {
-    /// Registrations that wait, all homes together.
+    /// Pending registrations, summed over all witnesses.
     pub queued: u64,
-    /// Most registrations that may wait for one home.
+    /// Maximum number of pending registrations per witness.
     pub limit: u64,
     /// Registrations sent.
     pub sent: u64,
-    /// Registrations that found no room in a home's queue; a telling makes up for them.
+    /// Registrations dropped because a witness's queue was full. A full resync makes up for them.
     pub dropped: u64,
-    /// Times that the way to a home became crowded, and nothing was said to it until it was free.
+    /// How often sending to a witness was paused because the link to it became congested.
     pub held: u64,
-    /// Times a home was told everything.
+    /// Completed full resyncs.
     pub tellings: u64,
 }
 
 impl Saying {
-    /// For this life of a director; so many registrations may wait for each home.
+    /// Creates the registrar for one boot of a director. Up to `limit` registrations can be queued for each witness.
     pub fn new(me: DirectorId, incarnation: u64, limit: usize) -> Saying {
         Saying {
             me,
@@ -197,13 +197,13 @@ impl Saying {
         }
     }
 
-    /// Switches parts off, for the negative controls of the simulation.
+    /// Disables mechanisms, for the negative controls of the simulation.
     #[cfg(feature = "simulation")]
     pub fn set_without(&mut self, without: super::Without) {
         self.without = without;
     }
 
-    /// The members as last committed. Another epoch makes everybody need everything anew.
+    /// Applies the last committed membership. A new epoch requires a full resync of every witness.
     pub fn membership(&mut self, now_ms: u64, cluster: &ClusterState) {
         self.bucket_key = cluster.bucket_key;
         match &mut self.homes {
@@ -225,7 +225,7 @@ impl Saying {
         }
     }
 
-    /// A session has begun here.
+    /// Queues a session that was opened on this director.
     pub fn opened(&mut self, now_ms: u64, record: &SessionRecord) {
         self.queue(now_ms, record, false);
     }
@@ -252,7 +252,7 @@ impl Saying {
         }
     }
 
-    /// New sessions of this director were lost before they came here.
+    /// Schedules a full resync because new sessions were dropped before they reached the registrar.
     pub fn missed(&mut self, now_ms: u64) {
         for queue in self.queues.values_mut() {
             if !matches!(queue.telling, Telling::Wanted(_)) {
@@ -262,26 +262,26 @@ impl Saying {
         }
     }
 
-    /// Whether more new sessions may wait than have come here: nobody knows everything then.
+    /// Sets whether there may be new sessions that have not reached the registrar. If so, no witness is in sync.
     pub fn set_behind(&mut self, behind: bool) {
         self.behind = behind;
     }
 
-    /// The way to some homes is crowded: nothing is said to them until it is free. What comes meanwhile
-    /// waits, and if that gets too much, they are told everything again.
+    /// Pauses sending to witnesses whose links are congested, and resumes it for the others. Registrations are queued
+    /// meanwhile. If the queue overflows, the witness gets a full resync.
     pub fn hold(&mut self, now_ms: u64, crowded: impl Fn(DirectorId) -> bool) {
         for (home, queue) in &mut self.queues {
             let was_held = std::mem::replace(&mut queue.held, crowded(*home));
             self.held += u64::from(queue.held && !was_held);
             if queue.held && queue.walking {
-                // A walk waits for the slowest, so this one gets a walk of its own later.
+                // A walk advances at the pace of its slowest witness, so this witness gets a separate walk later.
                 queue.telling = Telling::Wanted(now_ms + RECOVERY_MS);
                 queue.walking = false;
             }
         }
     }
 
-    /// A home has missed what was said before the batch with this number.
+    /// Handles a witness's report that it missed a batch with a number below `before`.
     pub fn resync(&mut self, now_ms: u64, home: DirectorId, before: u64) {
         if let Some(queue) = self.queues.get_mut(&home)
             && matches!(queue.telling, Telling::Told(since) if since < before)
@@ -298,12 +298,12 @@ impl Saying {
         !self.walking() && (repeat || self.queues.values().any(wanted))
     }
 
-    /// Whether a walk is under way. One that has been overtaken by events ends by itself.
+    /// Whether a walk is in progress. A walk that has become obsolete ends by itself.
     pub fn walking(&self) -> bool {
         self.queues.values().any(|q| q.walking)
     }
 
-    /// The walk begins.
+    /// Begins a walk.
     pub fn begin_walk(&mut self, now_ms: u64) {
         let repeat = now_ms >= self.repeated_ms + REPEAT_MS;
         if repeat {
@@ -312,7 +312,7 @@ impl Saying {
         for queue in self.queues.values_mut() {
             match queue.telling {
                 Telling::Wanted(from) if now_ms >= from => {
-                    // What waits now leaves with this batch or later, and is told again anyway.
+                    // Records already queued are sent in this batch or later, and the walk repeats them anyway.
                     queue.telling = Telling::Walk(queue.number);
                     queue.walking = true;
                 }
@@ -322,18 +322,18 @@ impl Saying {
         }
     }
 
-    /// How many more records the walk may bring now: new sessions need room as well.
+    /// How many more records the walk may add now, leaving room for new sessions.
     pub fn room(&self) -> usize {
         let walking = self.queues.values().filter(|q| q.walking);
         walking.map(|q| WALKED.saturating_sub(q.records.len())).min().unwrap_or(0)
     }
 
-    /// A session that the walk has met.
+    /// Queues a session that the walk has found.
     pub fn tell(&mut self, now_ms: u64, record: &SessionRecord) {
         self.queue(now_ms, record, true);
     }
 
-    /// The walk has met all of them.
+    /// Ends the walk after it has visited all young sessions.
     pub fn end_walk(&mut self) {
         for queue in self.queues.values_mut().filter(|q| q.walking) {
             queue.walking = false;
@@ -344,7 +344,7 @@ impl Saying {
         }
     }
 
-    /// The batches that leave now, in the order of the homes.
+    /// Returns the batches to send now, ordered by witness ID.
     pub fn tick(&mut self, now_ms: u64) -> Vec<(DirectorId, Register)> {
         let mut out = Vec::new();
         for (home, queue) in &mut self.queues {
@@ -368,7 +368,7 @@ impl Saying {
         out
     }
 
-    /// What was said so far.
+    /// The statistics so far.
     pub fn stats(&self) -> SayingStats {
         SayingStats {
             queued: self.queues.values().map(|q| q.records.len() as u64).sum(),

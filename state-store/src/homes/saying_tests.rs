@@ -20,7 +20,7 @@ fn saying(cluster: &ClusterState, limit: usize) -> Saying {
     saying
 }
 
-/// Tells everybody everything there is: nothing.
+/// Completes a full resync of every witness, with no sessions.
 fn settle(saying: &mut Saying, now_ms: u64) {
     assert!(saying.wants_walk(now_ms));
     saying.begin_walk(now_ms);
@@ -33,7 +33,7 @@ fn homes_of(cluster: &ClusterState, record: &SessionRecord) -> Vec<DirectorId> {
 }
 
 #[test]
-fn a_new_session_goes_to_its_two_homes_with_the_next_batch() {
+fn new_session_is_sent_to_both_witnesses() {
     let cluster = cluster(5);
     let mut saying = saying(&cluster, 1_000);
     settle(&mut saying, 0);
@@ -55,7 +55,7 @@ fn a_new_session_goes_to_its_two_homes_with_the_next_batch() {
 }
 
 #[test]
-fn everybody_hears_something_now_and_then() {
+fn idle_registrar_sends_heartbeats() {
     let mut saying = saying(&cluster(3), 1_000);
     settle(&mut saying, 0);
     assert!(saying.tick(BEAT_MS - 1).is_empty());
@@ -65,7 +65,7 @@ fn everybody_hears_something_now_and_then() {
 }
 
 #[test]
-fn a_telling_counts_when_its_last_record_has_left() {
+fn resync_completes_when_last_record_is_sent() {
     let cluster = cluster(2);
     let mut saying = saying(&cluster, 10_000);
     saying.begin_walk(0);
@@ -83,7 +83,7 @@ fn a_telling_counts_when_its_last_record_has_left() {
 }
 
 #[test]
-fn a_home_that_missed_something_and_no_other_is_told_everything() {
+fn only_the_witness_with_a_gap_is_resynced() {
     let cluster = cluster(3);
     let mut saying = saying(&cluster, 1_000);
     settle(&mut saying, 0);
@@ -104,7 +104,7 @@ fn a_home_that_missed_something_and_no_other_is_told_everything() {
 }
 
 #[test]
-fn a_change_of_membership_makes_new_homes_and_the_old_ones_hear_for_a_while() {
+fn previous_witnesses_get_registrations_for_a_while() {
     let mut clusters = Cluster::of(4);
     let four = clusters.record.cluster.clone();
     let mut saying = saying(&four, 1_000);
@@ -137,7 +137,7 @@ fn a_change_of_membership_makes_new_homes_and_the_old_ones_hear_for_a_while() {
 }
 
 #[test]
-fn an_overflow_is_counted_and_made_up_for_later() {
+fn overflow_is_counted_and_triggers_delayed_resync() {
     let cluster = cluster(2);
     let mut saying = saying(&cluster, BATCH);
     settle(&mut saying, 0);
@@ -150,13 +150,13 @@ fn an_overflow_is_counted_and_made_up_for_later() {
     assert!(!saying.wants_walk(2), "not while it lasts");
     assert!(saying.wants_walk(1 + RECOVERY_MS));
     settle(&mut saying, 1 + RECOVERY_MS);
-    // So is what was lost before it came here.
+    // Sessions that were dropped before they reached the registrar also trigger a delayed resync.
     saying.missed(2_000);
     assert!(!saying.wants_walk(2_000) && saying.wants_walk(2_000 + RECOVERY_MS));
 }
 
 #[test]
-fn what_stays_young_is_repeated() {
+fn young_sessions_are_registered_periodically() {
     let mut saying = saying(&cluster(2), 1_000);
     settle(&mut saying, 0);
     assert!(!saying.wants_walk(REPEAT_MS - 1));
@@ -170,7 +170,7 @@ fn what_stays_young_is_repeated() {
 }
 
 #[test]
-fn a_home_that_is_back_hears_numbers_that_it_has_not_heard() {
+fn returning_witness_gets_unused_batch_numbers() {
     use crate::homes::{Confirmed, Heading};
 
     let mut clusters = Cluster::of(3);
@@ -195,7 +195,7 @@ fn a_home_that_is_back_hears_numbers_that_it_has_not_heard() {
         turn(&mut saying, now, true);
     }
     assert!(turn(&mut saying, 1_000, true));
-    // It is declared down and up again, by the same life, and the last words before were lost.
+    // The witness is declared down and up again without a restart, and the last batch before that is lost.
     turn(&mut saying, 1_050, false);
     clusters.down(b.0);
     saying.membership(1_100, &clusters.record.cluster);
@@ -210,7 +210,7 @@ fn a_home_that_is_back_hears_numbers_that_it_has_not_heard() {
 }
 
 #[test]
-fn nobody_is_told_that_he_knows_everything_while_something_waits_for_him() {
+fn witness_is_not_synced_while_records_are_queued() {
     let mut saying = saying(&cluster(2), 2_000);
     settle(&mut saying, 0);
     for n in 0..(BATCH as u16 + 1) {
@@ -223,7 +223,7 @@ fn nobody_is_told_that_he_knows_everything_while_something_waits_for_him() {
 }
 
 #[test]
-fn who_is_behind_with_his_new_sessions_has_not_told_everything() {
+fn no_witness_is_synced_while_registrar_lags() {
     let mut saying = saying(&cluster(3), 1_000);
     settle(&mut saying, 0);
     saying.set_behind(true);
@@ -238,7 +238,7 @@ fn who_is_behind_with_his_new_sessions_has_not_told_everything() {
 }
 
 #[test]
-fn a_home_whose_way_is_crowded_hears_later_and_keeps_nobody_else_waiting() {
+fn congested_witness_does_not_delay_others() {
     let mut saying = saying(&cluster(3), 1_000);
     settle(&mut saying, 0);
     let (b, c) = (DirectorId(2), DirectorId(3));
@@ -263,7 +263,7 @@ fn a_home_whose_way_is_crowded_hears_later_and_keeps_nobody_else_waiting() {
 }
 
 #[test]
-fn new_sessions_leave_with_the_next_batch_while_all_are_repeated() {
+fn periodic_walk_does_not_delay_new_sessions() {
     let mut saying = saying(&cluster(2), 16_384);
     settle(&mut saying, 0);
     saying.begin_walk(REPEAT_MS);
@@ -283,10 +283,10 @@ fn new_sessions_leave_with_the_next_batch_while_all_are_repeated() {
 }
 
 proptest! {
-    /// Whatever happens, a home that a batch says was told everything since a number has been sent every
-    /// session of its own that is open, within the batches from that number on.
+    /// If a batch reports that a witness is in sync since batch `n`, the batches from `n` on contained every open
+    /// session that is assigned to this witness.
     #[test]
-    fn who_is_told_that_he_knows_everything_does(
+    fn synced_witness_has_every_open_session(
         steps in proptest::collection::vec((0u8..9, 0u16..40, 1u64..30), 1..120),
     ) {
         let mut clusters = Cluster::of(4);
@@ -307,7 +307,7 @@ proptest! {
             for port in ports {
                 let one = record(port, 1, now, now as u32);
                 open.retain(|r| r.key != one.key);
-                // What a walk has not met yet may have moved: it begins anew.
+                // Sessions that the walk has not visited yet may have moved in the list, so restart it.
                 cursor = cursor.map(|_| 0);
                 open.push(one.clone());
                 saying.opened(now, &one);

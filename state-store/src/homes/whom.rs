@@ -1,4 +1,4 @@
-//! Whom to ask for a session that nobody here knows.
+//! Selects the directors to query for a session that this director does not have.
 
 use holdfast_schema::bucket::Bucket;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
@@ -7,29 +7,30 @@ use holdfast_schema::session::{ForwardingMode, SessionRecord};
 
 use super::Homes;
 
-/// Whom to ask.
+/// The recipients of a query.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Whom {
-    /// The homes-to-be of the bucket: the first of its order.
+    /// The candidate witnesses of the bucket: the first directors in the bucket's order.
     pub homes: Vec<DirectorId>,
     /// The leader of the shard, if one is known.
     pub leader: Option<DirectorId>,
-    /// Who may know as well: homes of before a change, the owner of the LIP that a reply came to.
+    /// Other directors that may have the session: the witnesses from before a change and, for a reply, the LIP's owner.
     pub others: Vec<DirectorId>,
-    /// Nothing has changed in the last ten seconds: a *no* may count.
+    /// Nothing has changed in the last ten seconds, so a denial can be authoritative.
     pub settled: bool,
-    /// Who has not been heard for a moment. They are asked; but a packet whose session is here, and only in doubt, does
-    /// not wait for them.
+    /// Directors from which nothing was received recently. They are queried, but the revalidation of a possibly stale
+    /// session does not wait for them.
     pub silent: Vec<DirectorId>,
 }
 
-/// Whether a *no* may count: nothing has moved for a while, and every member is up. One that was declared
-/// down may live, cut off from here but not from its clients, and know sessions that nobody else does.
+/// Whether a denial can be authoritative: the cluster has been stable for a while, and every member is up. A member
+/// that was declared down may be alive, partitioned from this director but not from its clients, and may have sessions
+/// that no other director has.
 fn may_deny(cluster: &ClusterState, unchanged: bool) -> bool {
     unchanged && !cluster.change_planned() && cluster.members.values().all(|m| !m.down)
 }
 
-/// The bucket of a packet's key, whichever direction it is of.
+/// The bucket of a packet's key, for either direction.
 pub fn bucket_of(cluster: &ClusterState, key: &FlowKey) -> Bucket {
     let to = key.dst.to_ip();
     if cluster.lips.contains_key(&to) {
@@ -44,8 +45,8 @@ pub fn bucket_of(cluster: &ClusterState, key: &FlowKey) -> Bucket {
 }
 
 impl Whom {
-    /// Whom to ask about this key. `unchanged`: neither membership nor planned changes have moved for
-    /// ten seconds, as far as is known here.
+    /// Selects the directors to query for this key. `unchanged` means that this director has seen no change of the
+    /// membership or of planned changes for ten seconds.
     pub fn of(
         cluster: &ClusterState,
         homes: &Homes,
@@ -71,16 +72,18 @@ impl Whom {
 }
 
 impl Whom {
-    /// Asks everybody: the first fragment of a packet can have come to any director. That it did not is no answer.
+    /// Selects all live directors, because any of them may have received a packet's first fragment. Their denials are
+    /// never authoritative.
     fn all(cluster: &ClusterState) -> Whom {
         let live = cluster.members.values().filter(|member| !member.down);
         Whom { others: live.map(|member| member.id).collect(), ..Whom::default() }
     }
 }
 
-/// Whoever carries on a session, as far as a record tells: its owner sees its client, the owner of its LIP
-/// hears its backend. Of one that expires, an end may have answered anybody. The reply key of a `dnat` session that is
-/// ending may have passed to a session of another VIP, which any director can have opened.
+/// The directors that forward a session, judging by its record: its owner receives the client's packets, and the owner
+/// of its LIP receives the backend's. Two cases need all directors. The endpoints of an expiring session may have
+/// answered a probe at any director. The reply key of a `dnat` session that is ending may have passed to a session of
+/// another VIP, which any director can have opened.
 fn carriers(cluster: &ClusterState, record: &SessionRecord) -> Vec<DirectorId> {
     let live = |id: &DirectorId| cluster.members.get(id).is_some_and(|m| !m.down);
     let expires = [&record.client, &record.backend_seen].iter().any(|half| half.age_ms == u32::MAX);
@@ -93,7 +96,7 @@ fn carriers(cluster: &ClusterState, record: &SessionRecord) -> Vec<DirectorId> {
 }
 
 impl Whom {
-    /// Asks those as well who carry on what is known here and doubted: it may be what they have, farther on.
+    /// Adds the directors that forward a possibly stale session, because they may have a more recent state of it.
     #[must_use]
     pub fn and_carriers(mut self, cluster: &ClusterState, doubted: Option<&SessionRecord>) -> Whom {
         self.others.extend(doubted.into_iter().flat_map(|record| carriers(cluster, record)));
@@ -114,7 +117,7 @@ mod tests {
     const C: DirectorId = DirectorId(3);
 
     #[test]
-    fn a_reply_is_asked_of_its_lips_owner_and_both_directions_of_the_same_homes() {
+    fn reply_query_goes_to_same_witnesses_and_lip_owner() {
         let mut cluster = Cluster::of(6).record.cluster;
         let mut session = record(1, 2, 1, 7);
         let bucket = session.bucket(&cluster.bucket_key);
@@ -133,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_carries_on_what_is_doubted_is_asked_as_well() {
+    fn revalidation_also_queries_forwarding_directors() {
         let mut cluster = Cluster::of(6).record.cluster;
         let mut session = record(1, 2, 1, 7);
         session.owner = C;
@@ -157,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_up_is_asked_for_the_first_fragment() {
+    fn fragment_query_goes_to_all_live_directors() {
         let mut cluster = Cluster::of(4).record.cluster;
         cluster.members.get_mut(&B).unwrap().down = true;
         let key = record(1, 2, 1, 7).key;
@@ -168,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_is_down_may_live_cut_off() {
+    fn down_member_prevents_authoritative_denial() {
         use holdfast_schema::cluster::ControlCommand;
 
         let mut cluster = Cluster::of(3);

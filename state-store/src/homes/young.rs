@@ -1,4 +1,4 @@
-//! The young sessions of others, in memory, bounded.
+//! A bounded in-memory table of other directors' young sessions.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -10,57 +10,58 @@ use holdfast_schema::session::{Incarnation, Known, SessionRecord};
 
 use super::saying::REPEAT_MS;
 
-/// How long (ms) a record stays after it was last said. Owners repeat what is still young sooner.
-/// One whose owner is gone nobody can repeat: it stays for its idle timeout.
+/// How long (ms) a record is kept after its last registration. Owners repeat the registration of young sessions sooner.
+/// If the owner is gone, the registration cannot be repeated, so the record is kept for its idle timeout.
 pub const KEPT_MS: u64 = 30_000;
 
-/// What a living owner has not repeated for so long (ms) is over, or replicated: two seconds more than it
-/// takes him to come back to it.
+/// A session that its live owner has not registered again for this long (ms) has ended or been replicated. This is two
+/// seconds more than the owner's repeat interval.
 const OVER_MS: u64 = REPEAT_MS + 2_000;
 
-/// Half-open sessions have at most this part of the room: a flood of them leaves the rest alone.
+/// Half-open sessions may use the capacity divided by this number, so that a SYN flood leaves room for other sessions.
 const HALF_OPEN_PART: usize = 4;
 
-/// Among how many one is looked for that is over: those that nobody can repeat are passed over.
+/// How many records are examined to find an ended session to evict. Records whose owners are gone are skipped.
 const ORPHANS_PASSED: usize = 8;
 
-/// How often (ms) an established session of a director that is gone is handed to its shard, until it is
-/// applied.
+/// Interval (ms) at which an orphan (an established session whose owner is gone) is handed to its shard, until the
+/// shard has applied it.
 const HAND_OVER_MS: u64 = 1_000;
 
-/// How many records a visit looks at or forgets: registrations, answers to misses and Raft's driver wait for
-/// it (0.8 ms, of a million). The next visit comes two milliseconds later at the latest: a million records are
-/// looked at within three seconds.
+/// How many records one periodic call examines or expires. Registrations, answers to queries and the Raft driver are
+/// blocked meanwhile (0.8 ms in a table of a million records). The next call follows within two milliseconds, so a
+/// million records are examined within three seconds.
 const STEP: usize = 1_024;
 
-/// How many records each call forgets that comes for something else: more than it can add.
+/// How many records each registration or lookup expires as a side effect. This is more than the call can add.
 const FORGOTTEN: usize = 16;
 
-/// A director and its life.
+/// A director and its boot count.
 pub type Life = (DirectorId, u64);
 
 type Map<V> = HashMap<FlowKey, V, ahash::RandomState>;
 
-/// What a registration came to.
+/// The outcome of a registration.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Registered {
-    /// Kept, anew or once more.
+    /// The record was inserted or refreshed.
     Kept,
-    /// Kept in the place of what this director had registered from the same opening of the client. He
-    /// adopts it. The second field is the record that was replaced.
+    /// The record replaced a duplicate that the given director had registered. That director adopts the new record.
+    /// The second field is the record that was replaced.
     Took(DirectorId, Box<SessionRecord>),
-    /// Another director has registered this connection with a better claim: same key, same opening of
-    /// the client. Nothing was changed.
+    /// Another director has registered a duplicate (same key, same opening packet of the client) that takes precedence.
+    /// Nothing was changed.
     Twin {
-        /// What is kept. Whoever said the other one adopts it, and gives up his own half-open backend side.
+        /// The record that stays. The director that registered the duplicate adopts this record and resets its own
+        /// half-open backend connection.
         kept: Box<SessionRecord>,
-        /// Who has registered it.
+        /// The director that registered `kept`.
         by: DirectorId,
     },
-    /// A newer use of the key is kept already; nothing was changed.
+    /// A newer incarnation of the key is stored already. Nothing was changed.
     Older,
-    /// No room: the youngest gives way, and nobody is younger than the newcomer. This home is unsure
-    /// of the bucket for a while.
+    /// The table is full. The youngest session is the one to drop, and that is the new one. The witness treats the
+    /// bucket as incomplete for a while.
     Full,
 }
 
@@ -77,45 +78,44 @@ struct Entry {
     record: SessionRecord,
     bucket: Bucket,
     said_by: Life,
-    /// When it was last said; the record's ages were true then.
+    /// Time of the last registration. The record's ages are relative to it.
     said_ms: u64,
-    /// Its place among the half-open ones, if it is one.
+    /// The entry's key in `half_open`, if the session is half-open.
     said: Place,
-    /// When it was last put into the order.
+    /// When the entry was last inserted into `order`.
     mention_ms: u64,
-    /// Its place there.
+    /// The entry's key in `order`.
     mention: Place,
-    /// Its place among the orphans.
+    /// The entry's key in `orphans`.
     turn: Option<Turn>,
 }
 
-/// How many places were given before, in any of the orders.
+/// A position in one of the ordered maps. All of them draw positions from one counter.
 type Place = u64;
 
-/// When (ms) an orphan is to be handed to its shard, and which of those that are due then it is.
+/// When (ms) an orphan is due to be handed to its shard, and its position among orphans that are due at the same time.
 type Turn = (u64, Place);
 
-/// Records by both keys. Times are milliseconds of any steady clock.
+/// Records, indexed by client key and by reply key. Times are milliseconds of any monotonic clock.
 pub struct Young {
     entries: Map<Entry>,
     /// Client keys by reply key.
     replies: Map<FlowKey>,
-    /// Each key once, what was not said for longest first. (A queue that old mentions stay in has to be
-    /// swept now and then, all of it at once.)
+    /// Each key once, least recently registered first. A plain queue would accumulate stale entries, and would need an
+    /// occasional sweep of its whole length.
     order: BTreeMap<Place, FlowKey>,
-    /// The half-open ones, what was not said for longest first.
+    /// The half-open sessions, least recently registered first.
     half_open: BTreeMap<Place, FlowKey>,
-    /// Established sessions of owners that are gone, each once, by when it is to be handed to its shard
-    /// (again).
+    /// Established sessions whose owners are gone, each once, ordered by the time of their next handover to the shard.
     orphans: BTreeMap<Turn, FlowKey>,
-    /// Where in the order there may be others, since the owner of some was found to be gone.
+    /// The range of `order` that remains to be searched for orphans after an owner has gone.
     unlooked: Option<Range<Place>>,
-    /// Places that were given so far.
+    /// The last position that was assigned.
     places: Place,
     capacity: usize,
-    /// The members that are not down, and their lives.
+    /// The members that are not down, and their boot counts.
     live: BTreeMap<DirectorId, u64>,
-    /// Until when a bucket may lack a session that is alive, by protocol: a flood of SYNs says nothing of datagrams.
+    /// Until when each bucket may lack a live session. Kept per protocol, so that a SYN flood does not affect UDP.
     unsure_until_ms: [[u64; BUCKETS]; 2],
     turned_away: u64,
     evicted: u64,
@@ -159,12 +159,12 @@ impl Young {
         self.entries.is_empty()
     }
 
-    /// How many registrations found no room so far.
+    /// How many registrations were rejected for lack of room.
     pub fn turned_away(&self) -> u64 {
         self.turned_away
     }
 
-    /// How many records gave way to others so far.
+    /// How many records were evicted to make room for others.
     pub fn evicted(&self) -> u64 {
         self.evicted
     }
@@ -194,18 +194,18 @@ impl Young {
         self.capacity
     }
 
-    /// How many buckets may lack a session that is alive.
+    /// How many buckets may lack a live session.
     pub fn unsure_buckets(&self, now_ms: u64) -> usize {
         let [tcp, udp] = &self.unsure_until_ms;
         tcp.iter().zip(udp).filter(|(tcp, udp)| **tcp.max(udp) > now_ms).count()
     }
 
-    /// Who is alive: can repeat what he has said.
+    /// Sets the live directors, which are the ones that can repeat their registrations.
     pub fn set_live(&mut self, live: &BTreeMap<DirectorId, u64>) {
         if self.live == *live {
             return;
         }
-        // Of those who were alive, that is; what others have said was looked at when it was said.
+        // Only directors that were live matter. Records from other directors were checked when they were registered.
         let gone = self.live.iter().any(|(id, life)| live.get(id) != Some(life));
         if (gone || self.live.is_empty()) && !self.order.is_empty() {
             self.unlooked = Some(0..self.places + 1);
@@ -213,8 +213,8 @@ impl Young {
         self.live = live.clone();
     }
 
-    /// Looks at some of those whose owners may be gone. Oldest first; and the map of the entries has no
-    /// order that a run could be repeated by.
+    /// Searches up to `most` records for orphans, oldest first. It iterates over `order` because the iteration order of
+    /// `entries` is not reproducible.
     fn look(&mut self, most: usize) {
         let Some(unlooked) = self.unlooked.take() else { return };
         let mut rest = self.order.range(unlooked.clone());
@@ -235,15 +235,15 @@ impl Young {
         }
     }
 
-    /// Sessions that nobody will replicate, because their owners are gone: at most so many that are due to
-    /// be handed to their shards, for the first time or again. Whoever has applied one says so
-    /// ([`Young::applied`]). For a thread that comes again and again: after somebody is gone it takes a visit
-    /// for each `STEP` records to find all.
+    /// Returns up to `most` orphans that are due to be handed to their shards, for the first time or again. Their
+    /// owners are gone and will not replicate them. The caller reports applied sessions with [`Young::applied`].
+    ///
+    /// Call this periodically: after an owner has gone, finding all orphans takes one call per `STEP` records.
     pub fn orphans(&mut self, now_ms: u64, most: usize) -> Vec<Orphan> {
         self.look(STEP);
         self.expire(now_ms);
         let mut due = Vec::new();
-        // All of them are none any more if it was not dead.
+        // Bound the loop: if the owner turns out to be alive, none of its entries is an orphan any more.
         for _ in 0..STEP {
             let next = self.orphans.first_entry().filter(|next| next.key().0 <= now_ms);
             let Some(next) = next.filter(|_| due.len() < most) else { break };
@@ -264,13 +264,13 @@ impl Young {
         due
     }
 
-    /// Whether there are sessions that only homes know, maybe not those that are asked now; or may be,
-    /// because not everything was looked at.
+    /// Whether there are orphans, or may be because the search is unfinished. Only witnesses have these sessions, and
+    /// not necessarily the witnesses that are queried now.
     pub fn has_orphans(&self) -> bool {
         !self.orphans.is_empty() || self.unlooked.is_some()
     }
 
-    /// Everything it holds and who said it, what was not said for longest first.
+    /// All records, each with the director that registered it, least recently registered first.
     #[cfg(feature = "simulation")]
     pub fn records(&mut self, now_ms: u64) -> Vec<(SessionRecord, Life)> {
         self.expire(now_ms);
@@ -278,8 +278,9 @@ impl Young {
         entries.map(|entry| (aged(entry, now_ms), entry.said_by)).collect()
     }
 
-    /// Takes a registration of a session of this bucket. What is kept of it already is merged with it; who does not
-    /// own the session (but has heard of it what its owner may not) leaves it to whoever has registered it.
+    /// Registers a session of this bucket, merging it with any stored record of the same incarnation. A director that
+    /// does not own the session can add information that the owner may lack, but the record stays attributed to the
+    /// director that registered it before.
     pub fn register(
         &mut self,
         now_ms: u64,
@@ -293,10 +294,10 @@ impl Young {
         if let Some(kept) = self.entries.get(&key) {
             let (old, new) = (&kept.record.incarnation, &record.incarnation);
             let twin = old != new && old.isn == new.isn && kept.said_by != said_by;
-            // Of datagrams that two directors have taken for the first, the flow stays with whoever
-            // registered it before: there is no handshake to tell which the client has agreed with.
+            // If two directors each opened a session for the same UDP flow, the first registration wins. There is no
+            // handshake that would show which session the client uses.
             let later = twin && !old.is_twin_of(new) && !record.flags.established();
-            // Who has only heard of one of two decides nothing between them.
+            // A registration from a director that does not own the session never decides between duplicates.
             let heard = twin && record.owner != said_by.0;
             if old != new && (later || heard || !record.prevails_over(&kept.record)) {
                 return match twin {
@@ -308,7 +309,7 @@ impl Young {
                 };
             }
             loser = twin.then(|| Registered::Took(kept.said_by.0, Box::new(aged(kept, now_ms))));
-            // Whoever is taken for dead and talks says it again and again: it keeps its place.
+            // An owner that was declared down but is alive keeps registering the session. Keep its handover time.
             turn = kept.turn.filter(|_| old == new);
             if old == new {
                 let known = aged(kept, now_ms);
@@ -327,7 +328,7 @@ impl Young {
             self.mark_unsure(now_ms, bucket, key.protocol);
             return Registered::Full;
         }
-        // A local port has one session: another one that was said to have it has ended.
+        // A local port belongs to one session, so an earlier session with this reply key has ended.
         if let Some(ended) = self.replies.get(&record.reply).copied() {
             self.remove(&ended);
         }
@@ -345,7 +346,7 @@ impl Young {
             mention: place,
             turn: None,
         };
-        // It may have died before its last words were heard.
+        // The owner may have died before its last batch arrived.
         if is_orphan(&entry, &self.live) && !self.live.is_empty() {
             let turn = turn.unwrap_or((0, place));
             entry.turn = Some(turn);
@@ -359,7 +360,7 @@ impl Young {
         loser.unwrap_or(Registered::Kept)
     }
 
-    /// What this home knows of a packet's key, whichever direction it is of.
+    /// Looks up a packet's key, which may be of either direction.
     pub fn find(&mut self, now_ms: u64, bucket: Bucket, key: &FlowKey) -> Known {
         self.forget(now_ms, FORGOTTEN);
         let client = self.replies.get(key).unwrap_or(key);
@@ -372,7 +373,7 @@ impl Young {
         }
     }
 
-    /// Forgets what its shard has, and a session of somebody who is gone that would not take its place.
+    /// Forgets a session that its shard now has. Also forgets an orphan with the same key that would lose against it.
     pub fn replicated(&mut self, record: &SessionRecord) {
         self.applied(&record.key, &record.incarnation);
         if self.unlooked.is_some() {
@@ -384,7 +385,7 @@ impl Young {
         }
     }
 
-    /// Forgets a session that has found its place elsewhere.
+    /// Forgets a session that is now stored elsewhere.
     pub fn applied(&mut self, key: &FlowKey, incarnation: &Incarnation) {
         if self.entries.get(key).is_some_and(|e| e.record.incarnation == *incarnation) {
             self.remove(key);
@@ -402,7 +403,7 @@ impl Young {
         }
     }
 
-    /// Whether there is room for a newcomer, or somebody who makes it.
+    /// Returns whether there is room for a new record, evicting another record if necessary and allowed.
     fn make_room(&mut self, now_ms: u64, established: bool) -> bool {
         if !established && self.half_open.len() >= self.half_open_capacity() {
             return self.drop_half_open(now_ms, OVER_MS);
@@ -412,7 +413,7 @@ impl Young {
             || established && self.drop_half_open(now_ms, 0)
     }
 
-    /// Drops the session that has not been repeated for longest, if it should have been.
+    /// Evicts the least recently registered session, if its registration is overdue.
     fn drop_over(&mut self, now_ms: u64) -> bool {
         for _ in 0..ORPHANS_PASSED {
             let Some(entry) = self.oldest() else { return false };
@@ -424,13 +425,13 @@ impl Young {
                 self.give_way(now_ms, &key);
                 return true;
             }
-            // Nobody can repeat it.
+            // The owner is gone and cannot repeat the registration, so keep the record.
             self.mention_again(now_ms, &key);
         }
         false
     }
 
-    /// Drops the oldest half-open session, if it is so old.
+    /// Evicts the oldest half-open session, if it was last registered at least `age_ms` ago.
     fn drop_half_open(&mut self, now_ms: u64, age_ms: u64) -> bool {
         let Some(key) = self.half_open.values().next().copied() else { return false };
         if self.entries.get(&key).is_some_and(|entry| now_ms < entry.said_ms + age_ms) {
@@ -440,7 +441,7 @@ impl Young {
         true
     }
 
-    /// A session goes that may be alive.
+    /// Evicts a session that may still be live, and marks its bucket as incomplete.
     fn give_way(&mut self, now_ms: u64, key: &FlowKey) {
         if let Some(bucket) = self.entries.get(key).map(|e| e.bucket) {
             self.mark_unsure(now_ms, bucket, key.protocol);
@@ -453,7 +454,7 @@ impl Young {
         self.unsure_until_ms[place_of(protocol)][bucket.index()] = now_ms + KEPT_MS;
     }
 
-    /// Forgets what nobody has repeated for too long, as much of it as one visit may.
+    /// Removes up to `STEP` records whose registration has not been repeated for too long.
     pub fn expire(&mut self, now_ms: u64) {
         self.forget(now_ms, STEP);
     }
@@ -474,18 +475,18 @@ impl Young {
         }
     }
 
-    /// What was not said for longest.
+    /// The first entry in `order`.
     fn oldest(&self) -> Option<&Entry> {
         self.entries.get(self.order.values().next()?)
     }
 
-    /// Whether this life of a director cannot repeat anything.
+    /// Whether the director is down, removed or restarted, and so cannot repeat the registrations of this boot.
     fn is_gone(&self, (director, life): Life) -> bool {
         self.live.get(&director) != Some(&life)
     }
 
     fn mention_again(&mut self, now_ms: u64, key: &FlowKey) {
-        // Its new place may lie behind those that are still to be looked at.
+        // Check the entry now, because its new position may be past the range that remains to be searched.
         self.look_at(key);
         let Some(entry) = self.entries.get_mut(key) else { return };
         self.order.remove(&entry.mention);
@@ -496,7 +497,7 @@ impl Young {
     }
 }
 
-/// Whether nobody will replicate this session unless its home does.
+/// Whether this session will only be replicated if its witness hands it to the shard.
 fn is_orphan(entry: &Entry, live: &BTreeMap<DirectorId, u64>) -> bool {
     let (owner, life) = entry.said_by;
     let flags = entry.record.flags;

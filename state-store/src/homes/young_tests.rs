@@ -48,7 +48,7 @@ fn established(mut record: SessionRecord) -> SessionRecord {
 }
 
 #[test]
-fn both_directions_find_it_and_it_grows_older() {
+fn lookup_by_either_key_returns_aged_record() {
     let mut young = Young::new(10);
     let said = record(1, 1, 1, 7);
     assert_eq!(young.register(100, bucket(1), LIFE, said.clone()), Registered::Kept);
@@ -61,7 +61,7 @@ fn both_directions_find_it_and_it_grows_older() {
 }
 
 #[test]
-fn who_does_not_own_a_session_adds_what_it_has_heard_and_does_not_take_it() {
+fn non_owner_registration_merges_without_taking_ownership() {
     let (first, second) = (record(1, 1, 1, 7), record(2, 1, 1, 8));
     let mut denied = first.clone();
     denied.flags = denied.flags.with(SessionFlags::DENIED);
@@ -69,7 +69,7 @@ fn who_does_not_own_a_session_adds_what_it_has_heard_and_does_not_take_it() {
     let mut answered = first.clone();
     answered.flags = answered.flags.with(SessionFlags::BACKEND_ANSWERED);
     answered.client.seq = 21;
-    // In whichever order they come.
+    // The order of the registrations does not matter.
     for words in [[(LIFE, &answered), (OTHER, &denied)], [(OTHER, &denied), (LIFE, &answered)]] {
         let mut young = Young::new(10);
         young.set_live(&[LIFE, OTHER].into());
@@ -80,13 +80,13 @@ fn who_does_not_own_a_session_adds_what_it_has_heard_and_does_not_take_it() {
         assert_eq!(found.flags, answered.flags.with(denied.flags));
         assert_eq!((found.client, found.backend_seen), (answered.client, denied.backend_seen));
         assert_eq!(found.owner, LIFE.0);
-        // It is the owner's: an orphan as soon as that one is gone.
+        // The record is attributed to the owner, so it becomes an orphan as soon as the owner is gone.
         young.register(1, bucket(1), LIFE, established(answered.clone()));
         young.register(1, bucket(1), OTHER, denied.clone());
         young.set_live(&[OTHER].into());
         assert_eq!(young.orphans(2, 10).len(), 1);
     }
-    // Nor does it take the place of a twin, which would give way.
+    // A non-owner's registration does not replace a duplicate, even one that would lose against it.
     let (older, newer) = (record(3, 1, 5, 7), record(3, 2, 6, 7));
     let mut young = Young::new(10);
     young.register(0, bucket(3), OTHER, newer.clone());
@@ -94,7 +94,7 @@ fn who_does_not_own_a_session_adds_what_it_has_heard_and_does_not_take_it() {
     assert!(matches!(registered, Registered::Twin { by, .. } if by == OTHER.0));
     let took = Registered::Took(OTHER.0, Box::new(older_by(&newer, 2)));
     assert_eq!(young.register(2, bucket(3), LIFE, older), took);
-    // Who adopts it says that it is his now.
+    // A director that adopts the session registers itself as the owner.
     let mut young = Young::new(10);
     young.register(0, bucket(2), LIFE, second.clone());
     let adopted = SessionRecord { owner: OTHER.0, ..second.clone() };
@@ -104,9 +104,9 @@ fn who_does_not_own_a_session_adds_what_it_has_heard_and_does_not_take_it() {
 }
 
 #[test]
-fn of_two_directors_that_saw_one_opening_the_later_is_told_of_the_earlier() {
+fn later_duplicate_loses_unless_established() {
     let (earlier, later) = (record(1, 1, 5, 7), record(1, 2, 6, 7));
-    // Whoever is heard first: another home may hear them in the other order.
+    // The order must not matter, because another witness may receive the registrations in the opposite order.
     let mut young = Young::new(10);
     assert_eq!(young.register(0, bucket(1), LIFE, earlier.clone()), Registered::Kept);
     let Registered::Twin { kept, by } = young.register(1, bucket(1), OTHER, later.clone()) else {
@@ -117,7 +117,7 @@ fn of_two_directors_that_saw_one_opening_the_later_is_told_of_the_earlier() {
     assert_eq!(young.register(0, bucket(1), OTHER, later.clone()), Registered::Kept);
     let took = Registered::Took(OTHER.0, Box::new(older_by(&later, 1)));
     assert_eq!(young.register(1, bucket(1), LIFE, earlier.clone()), took, "OTHER has to be told");
-    // But the backend that the client has agreed with counts more than who was first.
+    // An established session wins against an earlier half-open one.
     let agreed = established(later);
     let took = Registered::Took(LIFE.0, Box::new(older_by(&earlier, 1)));
     assert_eq!(young.register(2, bucket(1), OTHER, agreed.clone()), took, "LIFE has to be told");
@@ -129,7 +129,7 @@ fn of_two_directors_that_saw_one_opening_the_later_is_told_of_the_earlier() {
 }
 
 #[test]
-fn a_flow_of_datagrams_stays_with_whoever_registered_it_before() {
+fn first_registration_of_udp_flow_wins() {
     let mut young = Young::new(10);
     let first = record(1, 1, 5, 0);
     young.register(0, bucket(1), LIFE, first.clone());
@@ -142,7 +142,7 @@ fn a_flow_of_datagrams_stays_with_whoever_registered_it_before() {
 }
 
 #[test]
-fn a_new_use_of_the_key_takes_its_place_and_an_old_one_does_not() {
+fn only_newer_incarnation_replaces_record() {
     let mut young = Young::new(10);
     let old = record(1, 1, 5, 7);
     let new = record(1, 2, 6, 8);
@@ -154,7 +154,7 @@ fn a_new_use_of_the_key_takes_its_place_and_an_old_one_does_not() {
 }
 
 #[test]
-fn a_full_home_is_unsure_of_the_bucket_it_turned_away_and_of_no_other() {
+fn rejection_marks_only_its_bucket_incomplete() {
     let mut young = Young::new(1);
     young.register(0, bucket(1), LIFE, record(1, 1, 1, 1));
     assert_eq!(young.register(10, bucket(2), LIFE, record(2, 1, 1, 1)), Registered::Full);
@@ -168,14 +168,14 @@ fn a_full_home_is_unsure_of_the_bucket_it_turned_away_and_of_no_other() {
 }
 
 #[test]
-fn a_full_home_drops_what_should_have_been_repeated() {
+fn full_witness_evicts_overdue_record() {
     let mut young = Young::new(2);
     young.set_live(&alive());
     young.register(0, bucket(1), OTHER, established(record(1, 2, 1, 1)));
     young.register(1, bucket(2), LIFE, established(record(2, 1, 1, 1)));
     let newcomer = |n| established(record(n, 1, 1, 1));
     assert_eq!(young.register(OVER_MS, bucket(3), LIFE, newcomer(3)), Registered::Full);
-    // Not what is not repeated because its owner is gone.
+    // The record whose owner is gone is not evicted, although it is older.
     assert_eq!(young.register(OVER_MS + 1, bucket(4), LIFE, newcomer(4)), Registered::Kept);
     assert!(matches!(
         young.find(OVER_MS + 1, bucket(1), &record(1, 2, 1, 1).key),
@@ -187,14 +187,14 @@ fn a_full_home_drops_what_should_have_been_repeated() {
 }
 
 #[test]
-fn a_flood_of_half_open_sessions_has_its_share_and_gives_way() {
+fn half_open_sessions_are_capped_and_evicted_first() {
     let mut young = Young::new(8);
     young.set_live(&alive());
     let (open, half) = (|n| established(record(n, 1, 1, 1)), |n| record(n, 1, 1, 1));
     assert_eq!(young.register(0, bucket(1), LIFE, half(1)), Registered::Kept);
     assert_eq!(young.register(1, bucket(2), LIFE, half(2)), Registered::Kept);
     assert_eq!(young.register(2, bucket(3), LIFE, half(3)), Registered::Full);
-    // Those that are completed make room for others.
+    // A completed handshake frees a half-open slot.
     assert_eq!(young.register(3, bucket(2), LIFE, open(2)), Registered::Kept);
     assert_eq!(young.register(4, bucket(4), LIFE, half(4)), Registered::Kept);
     for n in 5..10 {
@@ -207,7 +207,7 @@ fn a_flood_of_half_open_sessions_has_its_share_and_gives_way() {
     assert_eq!(young.register(9, bucket(12), LIFE, open(12)), Registered::Full, "all established");
     assert_eq!((young.half_open(), young.half_open_capacity()), (0, 2));
     assert_eq!((young.evicted(), young.turned_away()), (2, 2));
-    // One that is over gives its place to another.
+    // An overdue half-open record is evicted for a new one.
     let mut young = Young::new(4);
     young.set_live(&alive());
     young.register(0, bucket(1), LIFE, half(1));
@@ -216,7 +216,7 @@ fn a_flood_of_half_open_sessions_has_its_share_and_gives_way() {
 }
 
 #[test]
-fn what_is_repeated_stays_and_what_is_not_goes() {
+fn records_expire_unless_registered_again() {
     let mut young = Young::new(10);
     young.set_live(&alive());
     young.register(0, bucket(1), LIFE, record(1, 1, 1, 1));
@@ -230,9 +230,9 @@ fn what_is_repeated_stays_and_what_is_not_goes() {
 }
 
 #[test]
-fn a_director_replaces_its_own_and_a_local_port_has_one_session() {
+fn reused_key_or_local_port_replaces_record() {
     let mut young = Young::new(10);
-    // Datagrams have no number of their own: a new use of the key by the same director is no twin.
+    // UDP has no ISN. When the same director reuses the key, the new session is not a duplicate.
     young.register(0, bucket(1), LIFE, record(1, 1, 5, 0));
     assert_eq!(young.register(1, bucket(1), LIFE, record(1, 1, 6, 0)), Registered::Kept);
     let mut next = record(2, 1, 7, 0);
@@ -244,14 +244,14 @@ fn a_director_replaces_its_own_and_a_local_port_has_one_session() {
 }
 
 #[test]
-fn what_a_dead_director_has_said_outlives_it() {
+fn dead_owners_record_stays_until_idle_timeout() {
     let mut young = Young::new(10);
     young.set_live(&alive());
     let said = record(1, 1, 1, 1);
     young.register(0, bucket(1), LIFE, said.clone());
     young.set_live(&[(DirectorId(1), 2)].into());
     young.expire(KEPT_MS);
-    // It came back without its memory: nobody but this home knows the session.
+    // The owner restarted and lost its sessions, so only this witness has the session.
     let Known::Session(found) = young.find(100_000, bucket(1), &said.key) else { panic!("lost") };
     assert_eq!(found.created_age_ms, 100_010);
     assert_eq!(young.find(900_000 + KEPT_MS, bucket(1), &said.key), Known::Nobody);
@@ -259,7 +259,7 @@ fn what_a_dead_director_has_said_outlives_it() {
 }
 
 #[test]
-fn what_a_dead_director_has_said_is_handed_to_its_shard_until_it_is_applied() {
+fn orphans_are_handed_over_until_applied() {
     let mut young = Young::new(10);
     young.set_live(&[LIFE, OTHER].into());
     let said: Vec<SessionRecord> = (1..=3).map(|n| established(record(n, 1, 1, 7))).collect();
@@ -271,7 +271,7 @@ fn what_a_dead_director_has_said_is_handed_to_its_shard_until_it_is_applied() {
     assert!(young.orphans(10, 10).is_empty() && !young.has_orphans());
     young.set_live(&[OTHER].into());
     assert!(young.has_orphans(), "maybe: nothing was looked at");
-    // Not the half-open one, and not that of the living.
+    // Neither the half-open session nor the live owner's session is an orphan.
     let mut due = young.orphans(20, 2);
     due.extend(young.orphans(21, 2));
     let mut ports: Vec<u16> = due.iter().map(|o| o.record.key.src_port).collect();
@@ -280,7 +280,7 @@ fn what_a_dead_director_has_said_is_handed_to_its_shard_until_it_is_applied() {
     assert!(due.iter().all(|o| !o.again && o.record.created_age_ms >= 30), "older by now");
     assert!(young.orphans(22, 10).is_empty());
     young.applied(&said[0].key, &said[0].incarnation);
-    // Somebody else carries the second one now.
+    // Another director adopts the second session.
     let adopted = SessionRecord { owner: OTHER.0, ..said[1].clone() };
     young.register(30, bucket(2), OTHER, adopted);
     let again = young.orphans(21 + HAND_OVER_MS, 10);
@@ -291,16 +291,16 @@ fn what_a_dead_director_has_said_is_handed_to_its_shard_until_it_is_applied() {
     assert!(young.has_orphans());
     young.applied(&said[2].key, &said[2].incarnation);
     assert!(young.orphans(22 + 2 * HAND_OVER_MS, 10).is_empty() && !young.has_orphans());
-    // Last words that were heard late.
+    // The dead owner's last registration arrives late.
     young.register(5_000, bucket(6), LIFE, established(record(6, 1, 1, 7)));
     assert_eq!(young.orphans(5_000, 10).len(), 1);
-    // It was not dead.
+    // The owner turns out to be alive.
     young.set_live(&[LIFE, OTHER].into());
     assert!(young.orphans(9_000, 10).is_empty() && !young.has_orphans());
 }
 
 #[test]
-fn sessions_of_the_dead_are_looked_for_in_steps() {
+fn orphan_search_runs_in_bounded_steps() {
     const SAID: u16 = 3 * STEP as u16;
     let mut young = Young::new(usize::MAX);
     young.set_live(&[LIFE, OTHER].into());
@@ -308,7 +308,7 @@ fn sessions_of_the_dead_are_looked_for_in_steps() {
         let (creator, said_by) = if n % 3 == 0 { (2, OTHER) } else { (1, LIFE) };
         young.register(0, bucket(n % 64), said_by, established(record(n, creator, 1, 7)));
     }
-    // Whoever joins leaves nothing to be looked for.
+    // A director that joins does not trigger a search.
     young.set_live(&[LIFE, OTHER, (DirectorId(3), 1)].into());
     assert!(!young.has_orphans());
     young.set_live(&[OTHER].into());
@@ -326,7 +326,7 @@ fn sessions_of_the_dead_are_looked_for_in_steps() {
     let ports: Vec<u16> = due.iter().map(|o| o.record.key.src_port).collect();
     assert_eq!(ports, (0..SAID).filter(|n| n % 3 != 0).collect::<Vec<_>>(), "each once, in order");
     assert!(young.orphans(10, 100).is_empty());
-    // It was not dead: to see that of all of them takes its steps, too.
+    // The owner turns out to be alive. Clearing its orphans also takes several steps.
     young.set_live(&[LIFE, OTHER].into());
     for left in [STEP, 0] {
         assert!(young.has_orphans() && young.orphans(2_000, 100).is_empty());
@@ -336,7 +336,7 @@ fn sessions_of_the_dead_are_looked_for_in_steps() {
 }
 
 #[test]
-fn what_is_mentioned_again_is_not_missed_by_the_search() {
+fn orphan_search_finds_requeued_records() {
     let mut young = Young::new(10);
     young.set_live(&[LIFE, OTHER].into());
     young.register(0, bucket(1), OTHER, established(record(1, 2, 1, 7)));
@@ -344,7 +344,7 @@ fn what_is_mentioned_again_is_not_missed_by_the_search() {
         young.register(0, bucket(n), LIFE, established(record(n, 1, 1, 7)));
     }
     young.set_live(&[OTHER].into());
-    // The first is over; the second goes behind all others, where nobody looks.
+    // The first record expires. The second moves to the end of the order, past the range that is searched.
     young.forget(KEPT_MS, 2);
     assert_eq!((young.len(), young.orphans.len()), (3, 1));
     young.look(1);
@@ -356,7 +356,7 @@ fn what_is_mentioned_again_is_not_missed_by_the_search() {
 }
 
 #[test]
-fn what_is_out_of_date_is_forgotten_in_steps() {
+fn expiry_runs_in_bounded_steps() {
     let mut young = Young::new(usize::MAX);
     young.set_live(&alive());
     for n in 0..2 * STEP as u16 {
@@ -372,7 +372,7 @@ fn what_is_out_of_date_is_forgotten_in_steps() {
 }
 
 #[test]
-fn what_a_replica_has_is_forgotten_though_nobody_has_looked_for_orphans() {
+fn superseded_orphan_is_dropped_before_the_search() {
     let mut young = Young::new(10);
     young.set_live(&[LIFE, OTHER].into());
     young.register(0, bucket(1), LIFE, established(record(1, 1, 1, 7)));
@@ -382,7 +382,7 @@ fn what_a_replica_has_is_forgotten_though_nobody_has_looked_for_orphans() {
 }
 
 #[test]
-fn whoever_is_gone_and_talks_is_handed_over_once() {
+fn repeatedly_registered_orphan_is_queued_once() {
     let mut young = Young::new(10);
     young.set_live(&alive());
     let said = established(record(1, 2, 1, 7));
@@ -391,7 +391,7 @@ fn whoever_is_gone_and_talks_is_handed_over_once() {
     }
     assert_eq!(young.orphans.len(), 1);
     assert_eq!(young.orphans(10, 10).len(), 1);
-    // To say it again does not bring its turn any nearer.
+    // Another registration does not bring the next handover forward.
     young.register(20, bucket(1), OTHER, said.clone());
     assert!(young.orphans(20, 10).is_empty());
     let again = young.orphans(10 + HAND_OVER_MS, 10);
@@ -410,7 +410,7 @@ fn whoever_is_gone_and_talks_is_handed_over_once() {
 }
 
 #[test]
-fn what_is_applied_makes_room() {
+fn applied_session_frees_its_slot() {
     let mut young = Young::new(1);
     let said = record(1, 1, 1, 1);
     young.register(0, bucket(1), LIFE, said.clone());
@@ -422,10 +422,10 @@ fn what_is_applied_makes_room() {
 }
 
 proptest! {
-    /// Whatever is said and whoever dies, the tables agree, the bound holds, no orphan is missed, and
-    /// nothing stays for ever.
+    /// For any sequence of registrations and failures, the indexes are consistent, the capacity is respected, no orphan
+    /// is missed, and every record expires eventually.
     #[test]
-    fn the_tables_agree(said in proptest::collection::vec(
+    fn indexes_stay_consistent(said in proptest::collection::vec(
         (0u16..12, 1u32..4, 0u64..6, 0u32..3, any::<bool>(), 0u64..9_000, 0u8..20), 0..200,
     )) {
         let mut young = Young::new(8);
