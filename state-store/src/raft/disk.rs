@@ -1,27 +1,27 @@
-//! What a driver has decided and wants to have written, without waiting for it.
+//! A driver's queue of asynchronous disk writes.
 //!
-//! Everything under the keys of a driver's groups goes through it, first in, first out: the order on
-//! the disk is the order of decision, and what a crash loses is the end of it.
+//! Every write to the keys of a driver's groups passes through this queue in FIFO order. Writes therefore reach the
+//! disk in the order in which the driver issued them, and a crash loses only the most recent ones.
 
 use std::collections::VecDeque;
 
 use crate::storage::Batch;
 
-/// Most jobs outstanding before new work has to wait.
+/// Maximum number of outstanding jobs before new work has to wait.
 pub const JOBS: usize = 1024;
-/// Most bytes outstanding before new work has to wait.
+/// Maximum number of outstanding bytes before new work has to wait.
 const BYTES: usize = 64 << 20;
 
-/// What a job is about, for its report.
+/// Identifies an item that a job writes. It is returned in the job's report.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Part {
-    /// The news of a group: raft-rs' ready of this number.
+    /// A raft-rs `Ready` of a group.
     Ready {
         /// The group.
         group: u16,
         /// Its generation.
         generation: u32,
-        /// raft-rs' number.
+        /// The number of the `Ready`.
         number: u64,
     },
     /// A checkpoint of a group up to this entry.
@@ -30,50 +30,50 @@ pub enum Part {
         group: u16,
         /// Its generation.
         generation: u32,
-        /// The last entry in it.
+        /// The last entry that the checkpoint covers.
         index: u64,
     },
 }
 
-/// Something to be written as a whole.
+/// One atomic write.
 #[derive(Default)]
 pub struct Job {
     /// What to write.
     pub batch: Batch,
-    /// Whether it has to be on the disk, not only with the kernel, when it is reported.
+    /// Whether the write must be synced to disk before it is reported.
     pub sync: bool,
-    /// What it is about.
+    /// The items in the batch.
     pub parts: Vec<Part>,
 }
 
-/// What became of a job.
+/// The outcome of a job.
 pub struct Report {
-    /// What it was about.
+    /// The items that the job contained.
     pub parts: Vec<Part>,
-    /// How large it was.
+    /// The size of the job.
     pub bytes: usize,
-    /// What the disk said. After an error every report is one.
+    /// The result of the write. After one error, all later reports are errors too.
     pub result: Result<(), String>,
 }
 
-/// The writer has ended without having been told to.
+/// The writer has terminated unexpectedly.
 #[derive(Debug)]
 pub struct Ended;
 
-/// Who writes a driver's jobs, in their order, and reports each of them, in their order.
+/// Writes a driver's jobs and reports on each of them, both in submission order.
 pub trait Writer: Send {
     /// Takes a job.
     fn submit(&mut self, job: Job) -> Result<(), Ended>;
-    /// The next report, if it is there.
+    /// Returns the next report, if one is available.
     fn report(&mut self) -> Result<Option<Report>, Ended>;
-    /// Waits for the next report. (Only while a job is outstanding.)
+    /// Waits for the next report. Call it only while a job is outstanding.
     fn wait(&mut self) -> Result<Report, Ended>;
 }
 
-/// A driver's handle of its writer.
+/// A driver's handle to its writer.
 pub struct Disk {
     writer: Box<dyn Writer>,
-    /// Parts that have been written and not been taken.
+    /// Items that have been written and that the driver has not collected yet.
     written: VecDeque<Part>,
     outstanding: usize,
     /// Jobs reported so far.
@@ -83,20 +83,20 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Has jobs written by this writer.
+    /// Creates a queue whose jobs go to `writer`.
     pub fn new(writer: Box<dyn Writer>) -> Disk {
         let written = VecDeque::new();
         Disk { writer, written, outstanding: 0, done: 0, bytes: 0, failed: None }
     }
 
-    /// Queues a job. An error: the disk, or its writer, has failed, and nothing is written any more.
+    /// Queues a job. An error means that the disk or its writer has failed, and that nothing more will be written.
     pub fn submit(&mut self, job: Job) -> Result<(), String> {
         self.outstanding += 1;
         self.bytes += job.batch.bytes();
         self.writer.submit(job).map_err(|e| self.ended(e))
     }
 
-    /// Whether so much waits that new work has to wait as well.
+    /// Whether the queue is full, so that new work has to wait.
     pub fn full(&self) -> bool {
         self.outstanding >= JOBS || self.bytes >= BYTES
     }
@@ -106,7 +106,7 @@ impl Disk {
         (self.outstanding > 0).then_some(self.done)
     }
 
-    /// The next part that has been written, if one has.
+    /// Returns the next item that has been written, if there is one.
     pub fn next_written(&mut self) -> Result<Option<Part>, String> {
         while self.written.is_empty() {
             match self.writer.report() {
@@ -132,7 +132,7 @@ impl Disk {
         self.failed.clone().map_or(Ok(()), Err)
     }
 
-    /// Writes this behind everything else, through to the disk, and waits for it.
+    /// Queues a synced write after all other jobs, and waits for it to complete.
     pub fn write_through(&mut self, batch: Batch) -> Result<(), String> {
         self.submit(Job { batch, sync: true, parts: Vec::new() })?;
         self.wait_idle()

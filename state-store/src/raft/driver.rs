@@ -1,7 +1,7 @@
-//! What drives a set of groups: inputs and the time in, messages and writes out.
+//! Drives a set of Raft groups: takes inputs and the time, and produces messages and disk writes.
 //!
-//! It has no thread, no clock, no queue and no randomness of its own. In a daemon a thread feeds it
-//! ([`super::shell`]); a simulation steps it by hand.
+//! The driver has no thread, clock, queue or randomness of its own. In the daemon a thread runs it
+//! ([`super::shell`]); the simulation steps it directly.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,57 +27,58 @@ use crate::metrics::{Metrics, count};
 use crate::peer::Lane;
 use crate::store::types::Limits;
 
-/// How long changes are gathered before they travel.
+/// How long changes are collected before they are sent as a batch.
 const GATHER: Duration = Duration::from_millis(2);
 
 /// Where a driver's messages go.
 pub trait Peers: Send + Sync {
-    /// Sends a message, best effort, in order per lane.
+    /// Sends a message, best effort. Messages on the same `Lane` stay in order.
     fn send(&self, to: DirectorId, lane: Lane, message: Bytes);
-    /// Whether so much waits for a peer that what can wait here should.
+    /// Whether the send queue to a peer is congested, so that the driver should hold back messages that can wait.
     fn crowded(&self, _to: DirectorId, _lane: Lane) -> bool {
         false
     }
-    /// Sends a snapshot from the replica of this address: header and image. What became of it comes
-    /// back as [`Input::SnapshotSent`], always: raft-rs would leave the follower paused for ever.
+    /// Sends a snapshot (header and image) from the replica in `address`. The outcome must always be reported with
+    /// [`Input::SnapshotSent`], or raft-rs would leave the follower paused forever.
     fn send_snapshot(&self, to: DirectorId, address: Address, header: Bytes, image: Bytes);
 }
 
-/// What is said to a driver.
+/// An input to a driver.
 pub enum Input {
-    /// Messages of a peer.
+    /// Messages from a peer.
     Raft(DirectorId, Vec<RaftEnvelope>),
     /// A snapshot from a peer: address, message, image.
     Snapshot(DirectorId, Address, Box<Message>, Bytes),
-    /// What became of a snapshot that was sent.
+    /// Whether a snapshot was sent successfully.
     SnapshotSent(Address, bool),
-    /// Propose an entry. The answer: taken, or who leads instead (0: nobody known).
+    /// Propose an entry. The reply is `Ok` if it was accepted, or else the leader's replica ID (0 if unknown).
     Propose(u16, Vec<u8>, oneshot::Sender<Result<(), u64>>),
-    /// A batch of changes of another director.
+    /// A batch of changes that another director has forwarded.
     Forwarded(u16, Vec<u8>),
     /// Changes wait in the feed.
     Fed,
-    /// Confirm by a quorum that this replica leads; dropping the sender is a no.
+    /// Confirm with a quorum that this replica is the leader. On failure the sender is dropped.
     Confirm(u16, oneshot::Sender<()>),
-    /// Commit a no-op; the answer is its index. Dropping the sender is a no.
+    /// Commit a no-op and reply with its index. On failure the sender is dropped.
     Barrier(u16, oneshot::Sender<u64>),
-    /// There is something to look for: reports of the disk, or news.
+    /// Wakes the driver to check for disk reports, membership updates and a new sink.
     Written,
     /// The members have changed.
     Members(Arc<Routes>),
     /// A sink has been attached.
     Attached,
-    /// Give leadership away where somebody can take it.
+    /// Transfer leadership in every group where another voter can take it.
     Resign,
-    /// Where the log of this group's replica ends.
+    /// Report the end of this replica's log in the given group.
     Last(u16, oneshot::Sender<Last>),
-    /// Form this group anew from what this replica has, as its only voter: its majority is lost for good.
+    /// Re-create a group that has permanently lost its majority from this replica's state, with this replica as its
+    /// only voter.
     Recover(u16, Rebuild, oneshot::Sender<Result<(), String>>),
-    /// Write checkpoints and end.
+    /// Write checkpoints and stop.
     Stop,
 }
 
-/// Where replicas live.
+/// Maps replica IDs to the directors that host them.
 pub type Routes = HashMap<u64, DirectorId>;
 
 /// How a driver is set up.
@@ -85,41 +86,41 @@ pub type Routes = HashMap<u64, DirectorId>;
 pub struct DriverConfig {
     /// Name of its thread.
     pub name: &'static str,
-    /// Whether entries are written through before they count.
+    /// Whether entries must be synced to disk before they count as persisted.
     pub sync_entries: bool,
     /// Counters.
     pub metrics: Arc<Metrics>,
     /// Limits.
     pub limits: Limits,
-    /// Where its randomness begins. Another one at each start.
+    /// The random seed. It differs at each start.
     pub seed: u64,
 }
 
-/// Drives a set of groups. Times are counted from any moment, the same for all calls.
+/// Drives a set of groups. Times are measured from an arbitrary origin, which must be the same for all calls.
 pub struct Driver<M: Machine> {
     pub(super) config: DriverConfig,
     pub(super) groups: Vec<Group<M>>,
     pub(super) outbox: Outbox,
     pub(super) peers: Arc<dyn Peers>,
     pub(super) routes: Arc<Routes>,
-    /// Replicas that the members list does not name yet, by who sent for them.
+    /// Routes to replicas that are not in the member list yet, learned from the senders of their messages.
     pub(super) learned: Routes,
     pub(super) feed: Option<Arc<Feed>>,
-    /// When the feed is looked at next.
+    /// When the feed is drained next.
     pub(super) feed_at: Option<Duration>,
     next_tick: Duration,
     pub(super) ticks: u64,
-    /// Where the search for the next image begins.
+    /// Position of the round-robin search for a group that needs a snapshot image.
     pub(super) image_at: usize,
-    /// Groups from here on have not been told of the sink that was attached last.
+    /// Groups from this index on have not yet sent their state to the most recently attached sink.
     pub(super) untold: usize,
     pub(super) disk: Disk,
-    /// The answer that the disk owed when it was last looked at, and how often it was the same.
+    /// The job that was awaited at the last disk check, and for how many checks it has stayed the same.
     pub(super) disk_looks: (Option<u64>, u32),
 }
 
 impl<M: Machine> Driver<M> {
-    /// A driver that begins now.
+    /// Creates a driver that starts at `now`.
     pub fn new(
         config: DriverConfig,
         groups: Vec<Group<M>>,
@@ -147,12 +148,12 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// What it shows, in the order of its groups.
+    /// The published states of the groups, in order.
     pub fn states(&self) -> Vec<Arc<GroupState>> {
         self.groups.iter().map(|g| g.state().clone()).collect()
     }
 
-    /// When it wants to be polled next, at the latest.
+    /// The deadline for the next poll.
     pub fn next(&self) -> Duration {
         if self.waits() {
             return Duration::ZERO;
@@ -160,9 +161,8 @@ impl<M: Machine> Driver<M> {
         self.feed_at.map_or(self.next_tick, |at| at.min(self.next_tick))
     }
 
-    /// Does what inputs and the time ask for. To be called after inputs, and at [`Driver::next`] (which
-    /// may have passed: there is something to do at once, but not in one go). An
-    /// error ends the driver: its replicas are to be halted with it.
+    /// Processes inputs and timers. Call it after inputs and at [`Driver::next`]. That time may be in the past, when
+    /// long work is split across several polls. An error is fatal, and the caller must halt the driver's replicas.
     pub fn poll(&mut self, now: Duration) -> Result<(), String> {
         if now >= self.next_tick {
             let late = now >= self.next_tick + TICK;
@@ -170,7 +170,7 @@ impl<M: Machine> Driver<M> {
             self.next_tick = (self.next_tick + TICK).max(now + TICK / 2);
             self.tick(now)?;
             if late {
-                // But whoever leads has to be heard now, not some ticks later.
+                // Leaders must still send a heartbeat now, not several ticks later.
                 self.groups.iter_mut().filter(|g| !g.halted()).for_each(|g| g.raw.ping());
             }
         }
@@ -184,7 +184,7 @@ impl<M: Machine> Driver<M> {
         self.take_turns(now)
     }
 
-    /// Takes one input; false: it is time to [`Driver::finish`].
+    /// Handles one input. Returns false when the caller should call [`Driver::finish`].
     pub fn take(&mut self, input: Input, now: Duration) -> Result<bool, String> {
         match input {
             Input::Raft(from, messages) => {
@@ -206,7 +206,7 @@ impl<M: Machine> Driver<M> {
                         false => Err(g.place.replica),
                     },
                 };
-                // Whoever asked may have given up.
+                // The caller may have stopped waiting.
                 let _ = reply.send(answer);
             }
             Input::Forwarded(shard, batch) => self.take_forwarded(shard, batch),
@@ -220,7 +220,7 @@ impl<M: Machine> Driver<M> {
                 }
             }
             Input::Barrier(group, reply) => self.barrier(group, reply, now),
-            // Every poll looks for them.
+            // Every poll checks for disk reports.
             Input::Written => {}
             Input::Members(routes) => {
                 self.routes = routes;
@@ -231,7 +231,7 @@ impl<M: Machine> Driver<M> {
             Input::Last(group, reply) => self.tell_last(group, reply),
             Input::Recover(group, rebuild, reply) => {
                 let done = self.recover(group, rebuild)?;
-                // Whoever asked may have given up; it is done all the same.
+                // The caller may have stopped waiting. The result stands regardless.
                 let _ = reply.send(done);
             }
             Input::Stop => return Ok(false),
@@ -243,7 +243,7 @@ impl<M: Machine> Driver<M> {
         self.groups.iter_mut().find(|g| g.place.group == group && !g.halted())
     }
 
-    /// The group this address means, if generation and replica match.
+    /// The group that `address` refers to, if the generation and replica match.
     pub(super) fn addressed(&mut self, address: Address) -> Option<&mut Group<M>> {
         self.groups.iter_mut().find(|g| {
             let p = g.place;
@@ -252,7 +252,7 @@ impl<M: Machine> Driver<M> {
         })
     }
 
-    /// The director whose replica this is.
+    /// The director that hosts a replica.
     pub(super) fn director_of(&self, _group: usize, replica: u64) -> Option<DirectorId> {
         self.routes.get(&replica).or_else(|| self.learned.get(&replica)).copied()
     }
@@ -313,7 +313,7 @@ impl<M: Machine> Driver<M> {
         }
         self.catch_up(now);
         if let Some(feed) = &self.feed {
-            // Changes that found no leader, or a crowded way to it, are tried again.
+            // Retry changes that found no leader, or a congested link to it.
             if feed.waiting() > 0 && self.feed_at.is_none() {
                 self.feed_at = Some(now);
             }

@@ -1,4 +1,4 @@
-//! Changes on their way into a driver.
+//! Queues of session changes that wait for a driver.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use crate::store::error::Busy;
 use crate::store::types::Limits;
 
-/// Changes that wait to be proposed, per shard. Shared by everybody who proposes and the driver.
+/// Changes that wait to be proposed, per shard. Shared between the proposers and the driver.
 pub struct Feed {
     shards: Vec<Mutex<VecDeque<SessionChange>>>,
     limit: usize,
@@ -23,7 +23,7 @@ impl Feed {
         Feed { shards, limit: limits.proposals_per_shard, told: AtomicBool::new(false) }
     }
 
-    /// Queues changes, all or none; `Ok(true)`: the driver has to be told.
+    /// Queues all of the changes or none. `Ok(true)` means that the caller must wake the driver.
     pub fn push(&self, shard: u16, changes: Vec<SessionChange>) -> Result<bool, Busy> {
         let queue = self.shards.get(usize::from(shard)).ok_or(Busy)?;
         let mut queue = queue.lock();
@@ -34,7 +34,7 @@ impl Feed {
         Ok(!self.told.swap(true, Ordering::AcqRel))
     }
 
-    /// Changes that wait.
+    /// The number of queued changes.
     pub fn waiting(&self) -> usize {
         self.shards.iter().map(|q| q.lock().len()).sum()
     }

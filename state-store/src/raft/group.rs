@@ -1,4 +1,4 @@
-//! One replica of one group: raft-rs' node, its log, its state machine, and who waits for what.
+//! One replica of one group: the raft-rs node, its log, its state machine and its pending requests.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -26,8 +26,8 @@ use crate::metrics::{Metrics, count};
 use crate::storage::{self, Batch, Database, Tag};
 use crate::store::error::StoreError;
 
-/// Ticks without a word of its leader after which a learner knows none: as many as a voter waits at the
-/// most before it asks for votes.
+/// Ticks without a message from the leader after which a learner reports no leader. This equals a voter's longest
+/// election timeout.
 const DEAF_TICKS: usize = 2 * ELECTION_TICKS;
 
 /// Bytes of entries that may wait until the storage thread can take them.
@@ -45,7 +45,7 @@ pub struct Place {
 }
 
 impl Place {
-    /// The group's name for people.
+    /// The group's human-readable name.
     pub fn name(&self) -> String {
         match self.group {
             Address::CONTROL => "control".to_owned(),
@@ -54,7 +54,7 @@ impl Place {
     }
 }
 
-/// A number that depends on both and on nothing else, and looks random (splitmix64).
+/// A deterministic pseudo-random function of both arguments (splitmix64).
 fn mix(seed: u64, salt: u64) -> u64 {
     let mut z = seed.wrapping_add(salt.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -68,15 +68,15 @@ pub fn stored_place(db: &Database, group: u16) -> Result<Option<Place>, StoreErr
     Ok(meta.map(|m| Place { group, generation: m.generation, replica: m.replica }))
 }
 
-/// Founds a group whose first voter is this replica, with this content, through to the disk.
+/// Creates a group with these records and this replica as its first voter, and syncs it to disk.
 ///
-/// Its log begins behind entry 1 of term 1, so that everybody else begins with a snapshot and
-/// learns content and configuration together.
+/// Its log starts after entry 1 of term 1, so that every other replica starts from a snapshot and receives the records
+/// and the configuration together.
 pub fn bootstrap(db: &Database, place: Place, records: &Records) -> Result<(), StoreError> {
     bootstrap_in_term(db, place, 1, records)
 }
 
-/// [`bootstrap`] for a group whose terms must not begin again.
+/// [`bootstrap`] for a group whose terms must keep increasing.
 pub(super) fn bootstrap_in_term(
     db: &Database,
     place: Place,
@@ -124,7 +124,7 @@ pub(super) struct Sending {
     pub since: Duration,
 }
 
-/// A replica and its machine. Lives on its driver's thread.
+/// A replica and its state machine. Lives on its driver's thread.
 pub struct Group<M> {
     pub(super) place: Place,
     pub(super) raw: RawNode<Log>,
@@ -133,11 +133,11 @@ pub struct Group<M> {
     pub(super) metrics: Arc<Metrics>,
     seed: u64,
     pub(super) db: Database,
-    /// Batches of changes that wait to be proposed; this replica leads.
+    /// Batches of changes that wait to be proposed while this replica is the leader.
     pub(super) pending: VecDeque<Vec<u8>>,
     pub(super) reads: Reads,
     pub(super) inflight: Inflight,
-    /// No-ops that somebody waits for, by index: term and who waits.
+    /// Pending barrier no-ops by index, each with its term and its waiter.
     pub(super) barriers: BTreeMap<u64, (u64, oneshot::Sender<u64>)>,
     /// When entries were proposed here, by last index.
     pub(super) proposed: VecDeque<(u64, Duration)>,
@@ -147,13 +147,13 @@ pub struct Group<M> {
     pub(super) checkpoints: VecDeque<u64>,
     pub(super) leader: u64,
     pub(super) joint_since: Option<Duration>,
-    /// No leader has said yet how far this replica had acknowledged the log before it started.
+    /// No leader's heartbeat has shown yet how much of the log this replica had acknowledged before it started.
     unproven: bool,
     halted: bool,
 }
 
 impl<M: Machine> Group<M> {
-    /// Opens a replica that is on the disk; `load` makes the machine of its records.
+    /// Opens a replica from disk. `load` builds the state machine from the stored records.
     pub fn open(
         db: &Database,
         place: Place,
@@ -169,7 +169,7 @@ impl<M: Machine> Group<M> {
         Self::open_with(db, place, config, Arc::default(), machine)
     }
 
-    /// Opens a replica whose machine is there already.
+    /// Opens a replica with an existing state machine.
     pub(super) fn open_with(
         db: &Database,
         place: Place,
@@ -213,12 +213,11 @@ impl<M: Machine> Group<M> {
         Ok(group)
     }
 
-    /// The machine without its group.
     pub(super) fn into_machine(self) -> M {
         self.machine
     }
 
-    /// What others see of this replica.
+    /// The published state of this replica.
     pub fn state(&self) -> &Arc<GroupState> {
         &self.state
     }
@@ -227,7 +226,7 @@ impl<M: Machine> Group<M> {
         self.halted
     }
 
-    /// Stops this replica for good and says why.
+    /// Stops this replica permanently and records the reason.
     pub(super) fn halt(&mut self, why: &str) {
         if !self.halted {
             tracing::error!(group = self.place.name(), why, "this replica stops");
@@ -242,8 +241,8 @@ impl<M: Machine> Group<M> {
         self.raw.raft.state == StateRole::Leader
     }
 
-    /// The leader as far as this replica hears one; 0: none. A learner takes no part in elections, and
-    /// raft-rs lets it believe in its last leader for ever.
+    /// The leader that this replica is in contact with, or 0. A learner needs its own timeout here: it takes no part in
+    /// elections, so raft-rs never clears its last leader.
     pub(super) fn leader(&self) -> u64 {
         let raft = &self.raw.raft;
         let deaf = !self.leads() && !raft.promotable() && raft.election_elapsed >= DEAF_TICKS;
@@ -255,20 +254,20 @@ impl<M: Machine> Group<M> {
         Address { group, generation, from: replica, to }
     }
 
-    /// Whether no other voter has to agree with this one.
+    /// Whether this replica is the only voter.
     pub(super) fn alone(&self) -> bool {
         let (conf, me) = (self.raw.store().conf(), self.place.replica);
         conf.voters == [me] && conf.voters_outgoing.iter().all(|voter| *voter == me)
     }
 
-    /// Others vote only when they are asked, and they are asked when the disk holds everything that
-    /// was decided. raft-rs lets a lone voter win at once: it has to wait before it campaigns.
+    /// Whether this replica may start an election. Vote requests are sent only after all earlier writes are on disk.
+    /// A sole voter sends none and raft-rs elects it at once, so it must wait for its writes before it campaigns.
     pub(super) fn may_campaign(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         !self.alone() || (self.inflight.is_empty() && log.persisted == log.last_index())
     }
 
-    /// The time goes on.
+    /// Advances the replica's clock by one tick.
     pub(super) fn tick(&mut self) {
         if self.leads() || self.may_campaign() {
             // raft-rs draws its election timeout from the thread's generator; this one overrides it.
@@ -276,14 +275,14 @@ impl<M: Machine> Group<M> {
             self.raw.raft.set_randomized_election_timeout(ELECTION_TICKS + spread);
             self.raw.tick();
         }
-        // A learner that turns deaf, or hears again, has nothing else to show for it.
+        // A learner that loses or regains contact with its leader produces no `Ready`, so publish the change here.
         if self.leader() != self.leader {
             self.show();
         }
     }
 
-    /// Messages that need not wait for the disk: a leader's, and those that speak of nothing but the
-    /// term, once the disk holds it.
+    /// Takes the messages that need not wait for pending writes, provided that term and vote are on disk: all of a
+    /// leader's messages, and other replicas' messages that depend only on the term.
     pub(super) fn take_urgent(&mut self) -> Vec<Message> {
         let (leads, hard) = (self.leads(), self.raw.store().hard());
         let decided = (hard.term, hard.vote);
@@ -306,7 +305,7 @@ impl<M: Machine> Group<M> {
         urgent
     }
 
-    /// Whether a message may be taken now. What is not, its sender repeats.
+    /// Whether a message can be processed now. The sender retransmits messages that are dropped here.
     fn takes(&self, message: &Message) -> bool {
         use MessageType::{
             MsgAppend, MsgRequestPreVoteResponse, MsgRequestVoteResponse, MsgTimeoutNow,
@@ -315,9 +314,9 @@ impl<M: Machine> Group<M> {
             MsgTimeoutNow | MsgRequestVoteResponse | MsgRequestPreVoteResponse => {
                 self.leads() || self.may_campaign()
             }
-            // They would fill the gap before a heartbeat could show it.
+            // Appends would fill a gap left by lost entries before a heartbeat could reveal it.
             MsgAppend if self.unproven => false,
-            // While the disk is behind, entries gather in memory.
+            // While the disk lags, entries accumulate in memory.
             MsgAppend if !message.entries.is_empty() => {
                 let room = self.raw.raft.raft_log.unstable.entries_size < UNSTABLE_BYTES;
                 if !room {
@@ -329,8 +328,8 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// What this replica has acknowledged and does not have (any more), if a leader's heartbeat shows that: it
-    /// speaks of commits only as far as this log was acknowledged to reach. raft-rs would panic.
+    /// Returns an error message if a leader's heartbeat shows that this replica has lost entries that it acknowledged.
+    /// A heartbeat's commit index never exceeds the recipient's acknowledged index. raft-rs would panic in this case.
     fn forgotten(&self, message: &Message) -> Option<String> {
         let (raft, last) = (&self.raw.raft, self.raw.raft.raft_log.last_index());
         let lacks = message.get_msg_type() == MessageType::MsgHeartbeat
@@ -345,7 +344,7 @@ impl<M: Machine> Group<M> {
         })
     }
 
-    /// Takes a message of a peer's replica.
+    /// Processes a message from another replica.
     pub(super) fn step(&mut self, message: Message) {
         if self.halted || !self.takes(&message) {
             return;
@@ -362,7 +361,7 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Proposes an entry; false: this replica does not lead or is full.
+    /// Proposes an entry. Returns false if this replica is not the leader or is full.
     pub(super) fn propose(&mut self, data: Vec<u8>, now: Duration) -> bool {
         if self.halted || !self.leads() {
             return false;
@@ -404,7 +403,7 @@ impl<M: Machine> Group<M> {
             if let Some((proposed_term, waiter)) = self.barriers.remove(&index)
                 && proposed_term == term
             {
-                // Whoever waited may have given up.
+                // The caller may have stopped waiting.
                 let _ = waiter.send(index);
             }
             while let Some((_, at)) = self.proposed.front().filter(|(i, _)| *i <= index) {
@@ -422,9 +421,8 @@ impl<M: Machine> Group<M> {
         change: &ConfChangeV2,
         disk: &mut Disk,
     ) -> Result<(), String> {
-        // After a restart, this replica knows the configuration of its checkpoint only. That the
-        // change is committed has to be on the disk before it counts: raft-rs then refuses to
-        // campaign until it has applied it again.
+        // After a restart, this replica has only the configuration of its checkpoint. So the commit index must be on
+        // disk before the change takes effect: raft-rs then refuses to campaign until it has applied the change again.
         let mut batch = Batch::default();
         let log = self.raw.mut_store();
         log.set_commit(index);
@@ -443,7 +441,7 @@ impl<M: Machine> Group<M> {
         Ok(())
     }
 
-    /// Takes a snapshot's content and starts over behind it.
+    /// Installs a snapshot and restarts the log after it.
     pub(super) fn install(
         &mut self,
         batch: &mut Batch,
@@ -461,7 +459,7 @@ impl<M: Machine> Group<M> {
         Ok(())
     }
 
-    /// Puts what changed in the machine, and where it stands, into a batch.
+    /// Adds the state machine's changed records and its applied position to a batch.
     pub(super) fn put_checkpoint(&mut self, batch: &mut Batch) -> Result<(), String> {
         let group = self.place.group;
         let dirty = self.machine.take_dirty();
@@ -483,7 +481,7 @@ impl<M: Machine> Group<M> {
         Ok(())
     }
 
-    /// Whether a replica is active and lacks few entries. Only a leader can say.
+    /// Whether a replica is active and lacks few entries. Valid only on the leader.
     pub(super) fn replica_caught_up(&self, replica: u64) -> bool {
         let last = self.raw.raft.raft_log.last_index();
         replica == self.place.replica
@@ -492,7 +490,7 @@ impl<M: Machine> Group<M> {
             })
     }
 
-    /// Notices a change of leader, and shows the numbers to everybody else.
+    /// Handles a change of leader, and publishes the replica's progress.
     pub(super) fn show(&mut self) {
         self.notice_leader();
         self.publish();

@@ -1,28 +1,28 @@
-//! What a replica has decided and its disk does not hold yet, and the messages that wait for it.
+//! Tracks a replica's `Ready`s that are not on disk yet, and the messages that must wait for them.
 
 use std::collections::VecDeque;
 
 use raft::eraftpb::Message;
 
 struct Decision {
-    /// raft-rs' number of it.
+    /// The number of the raft-rs `Ready`.
     number: u64,
     /// Whether it still has to be written.
     unwritten: bool,
     messages: Vec<Message>,
 }
 
-/// Decisions in their order.
+/// Pending `Ready`s, in order.
 #[derive(Default)]
 pub struct Inflight {
     decisions: VecDeque<Decision>,
-    /// The last decision that changes term or vote; 0: the disk holds term and vote.
+    /// The last pending `Ready` that changes the term or vote, or 0 if both are on disk.
     vital: u64,
 }
 
 impl Inflight {
-    /// A decision: whether it has to be written, whether it changes term or vote, and the messages
-    /// that may leave only behind it.
+    /// Adds a `Ready`. `unwritten` means that it must be written, and `vital` that it changes the term or vote.
+    /// `messages` may be sent only after it is on disk.
     pub fn add(&mut self, number: u64, unwritten: bool, vital: bool, messages: Vec<Message>) {
         if vital {
             self.vital = number;
@@ -30,14 +30,14 @@ impl Inflight {
         self.decisions.push_back(Decision { number, unwritten, messages });
     }
 
-    /// Decisions up to this number have been written.
+    /// Marks the `Ready`s up to this number as written.
     pub fn written(&mut self, number: u64) {
         for decision in self.decisions.iter_mut().take_while(|d| d.number <= number) {
             decision.unwritten = false;
         }
     }
 
-    /// Takes the decisions at the front that the disk holds: the last one's number, and the messages.
+    /// Removes the written `Ready`s from the front. Returns the number of the last one, and their messages.
     pub fn take_done(&mut self) -> Option<(u64, Vec<Message>)> {
         let (mut last, mut messages) = (None, Vec::new());
         while self.decisions.front().is_some_and(|d| !d.unwritten) {
@@ -51,12 +51,12 @@ impl Inflight {
         last.map(|number| (number, messages))
     }
 
-    /// Whether the disk holds the term and the vote that were decided.
+    /// Whether the current term and vote are on disk.
     pub fn vote_is_safe(&self) -> bool {
         self.vital == 0
     }
 
-    /// Whether the disk holds everything that was decided.
+    /// Whether no `Ready` is pending.
     pub fn is_empty(&self) -> bool {
         self.decisions.is_empty()
     }
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vote_is_safe_when_the_last_one_is_written() {
+    fn vote_is_safe_once_latest_vote_is_written() {
         let mut inflight = Inflight::default();
         inflight.add(1, true, true, Vec::new());
         inflight.add(2, true, true, Vec::new());

@@ -19,17 +19,17 @@ use crate::metrics::count;
 use crate::peer::Lane;
 use crate::storage::Batch;
 
-/// Bytes of batches in one entry.
+/// Maximum bytes of batches in one entry.
 const ENTRY_BYTES: usize = 512 << 10;
 /// Batches that may wait for a leader's log, per group.
 const PENDING: usize = 128;
-/// A joint configuration that raft-rs has not left by itself after this is left by hand.
+/// The driver leaves a joint configuration explicitly if raft-rs has not done so within this time.
 const JOINT_PATIENCE: Duration = Duration::from_secs(1);
-/// A snapshot that is not reported on after this counts as failed.
+/// A snapshot transfer with no reported outcome after this time counts as failed.
 const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(120);
-/// A snapshot that nobody wanted for so long is thrown away.
+/// A prepared snapshot is discarded after this time, unless it is being sent.
 const SNAPSHOT_KEPT: Duration = Duration::from_secs(10);
-/// Leadership is given away when the disk owes the same answer at so many looks, a second apart.
+/// Leadership is transferred when the same write is still outstanding at this many checks, one second apart.
 const DISK_PATIENCE: u32 = 5;
 /// Log is kept for slow followers and snapshots in flight, back to this many checkpoints at most.
 const CHECKPOINTS_KEPT: usize = 4;
@@ -58,8 +58,8 @@ impl<M: Machine> Driver<M> {
                 continue;
             }
             let Some(director) = self.director_of(at, leader) else { continue };
-            // What is full drops its oldest, and acknowledgements of entries go the same way. In the feed
-            // changes have a limit that whoever proposes them feels.
+            // A full send queue drops its oldest messages, and it also carries acknowledgements of entries. So changes
+            // stay in the feed, whose limit applies backpressure to the proposers.
             while !self.peers.crowded(director, Lane::Log) {
                 let changes = feed.take(shard, most);
                 if changes.is_empty() {
@@ -74,7 +74,7 @@ impl<M: Machine> Driver<M> {
 
     pub(super) fn take_forwarded(&mut self, shard: u16, batch: Vec<u8>) {
         let metrics = self.config.metrics.clone();
-        // Its sender proposes again what is not acknowledged.
+        // Dropping is safe: the sender proposes unacknowledged changes again.
         match self.group(shard).filter(|g| g.leads() && g.pending.len() < PENDING) {
             Some(group) if group.machine.acceptable(&batch) => group.pending.push_back(batch),
             Some(_) => count(&metrics.messages_malformed),
@@ -128,7 +128,7 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Begins one ReadIndex round per group for everybody who asked meanwhile.
+    /// Begins one ReadIndex round per group for all requests since the last round.
     pub(super) fn begin_reads(&mut self, now: Duration) {
         for group in self.groups.iter_mut().filter(|g| !g.halted() && g.reads.gathering()) {
             if group.leads() && group.raw.raft.commit_to_current_term() {
@@ -140,7 +140,7 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Replicas that have not caught up since their start ask their leader how far it is.
+    /// Requests the leader's commit index for each replica that has not caught up since it started.
     pub(super) fn catch_up(&mut self, now: Duration) {
         for group in self.groups.iter_mut().filter(|g| !g.halted() && !g.state.caught_up()) {
             if group.leader() != 0 && !group.reads.catching_up() {
@@ -150,7 +150,7 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// The duties of leaders, and of a lone voter that has to become one.
+    /// Runs the periodic work of leaders, and starts the election of a sole voter.
     pub(super) fn lead(&mut self, now: Duration) -> Result<(), String> {
         let now_ms = now.as_millis() as u64;
         for at in 0..self.groups.len() {
@@ -176,7 +176,8 @@ impl<M: Machine> Driver<M> {
                     && group.raw.raft.state == StateRole::Follower
                     && group.may_campaign()
                 {
-                    // Nobody to wait for. raft-rs refuses while a change is not applied yet.
+                    // A sole voter need not wait for the election timeout. raft-rs refuses to campaign while a
+                    // configuration change is unapplied.
                     if let Err(e) = group.raw.campaign() {
                         tracing::debug!(group = group.place.name(), %e, "no campaign");
                     }
@@ -213,7 +214,7 @@ impl<M: Machine> Driver<M> {
         let Place { group: number, generation, .. } = group.place;
         group.checkpointing = true;
         let parts = vec![Part::Checkpoint { group: number, generation, index }];
-        // What lies unwritten in the middle of a log when the power fails looks like damage.
+        // After a power failure, an unsynced write in the middle of a log would look like corruption.
         self.disk.submit(Job { batch, sync: self.config.sync_entries, parts })
     }
 
@@ -265,7 +266,7 @@ impl<M: Machine> Driver<M> {
         self.peers.send_snapshot(director, address, Bytes::from(header), prepared.image);
     }
 
-    /// Gives leadership away where a live voter can take it.
+    /// Transfers leadership in every group where a live voter can take it.
     pub(super) fn resign(&mut self) {
         for group in self.groups.iter_mut().filter(|g| !g.halted() && g.leads()) {
             let me = group.place.replica;
@@ -282,12 +283,12 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// A leader that cannot write commits only what the others have, and applies nothing: while that
-    /// is short, nobody should notice. A disk that is lost must not keep its groups.
+    /// Transfers leadership if the disk hangs. A leader that cannot write commits only entries that the other replicas
+    /// have, and applies nothing. A short stall should have no visible effect, but a failed disk must not block groups.
     pub(super) fn watch_disk(&mut self) {
         let awaited = self.disk.awaited();
         let (before, looks) = self.disk_looks;
-        // Looks are counted, not time: when the whole process stood still, it was not the disk.
+        // Count checks instead of time, so that a pause of the whole process is not blamed on the disk.
         let looks = if awaited.is_some() && awaited == before { looks + 1 } else { 0 };
         self.disk_looks = (awaited, looks);
         if looks >= DISK_PATIENCE {
@@ -297,17 +298,17 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Whether the disk has owed the same answer for so long that others shall lead.
+    /// Whether a write has been outstanding for so long that leadership should be transferred.
     #[cfg(feature = "simulation")]
     pub fn disk_is_overdue(&self) -> bool {
         self.disk_looks.1 >= DISK_PATIENCE
     }
 
-    /// Writes what would otherwise have to be read from the log again, and ends.
+    /// Shuts down with a final checkpoint, so that the next start need not replay the log.
     pub fn finish(&mut self, now: Duration) -> Result<(), String> {
         self.work(now)?;
         self.disk.wait_idle()?;
-        // What was only waiting for the disk.
+        // Finish the work that was waiting for the disk.
         self.work(now)?;
         let mut batch = Batch::default();
         for group in self.groups.iter_mut().filter(|g| !g.halted()) {
@@ -319,8 +320,8 @@ impl<M: Machine> Driver<M> {
     }
 }
 
-/// The last entry that may go now that a checkpoint covers `index`: what a snapshot in flight or a
-/// slightly slow follower still needs stays, up to a limit.
+/// The last entry that can be discarded now that a checkpoint covers `index`. Entries that a snapshot in flight or a
+/// slightly lagging follower still needs are kept, up to a limit.
 fn keep_from<M: Machine>(group: &Group<M>, index: u64) -> u64 {
     let floor = group.checkpoints.front().copied().unwrap_or(index);
     let mut keep = index;
@@ -332,14 +333,14 @@ fn keep_from<M: Machine>(group: &Group<M>, index: u64) -> u64 {
         let slowest = progress.filter(|(_, p)| p.recent_active).map(|(_, p)| p.matched).min();
         keep = keep.min(slowest.unwrap_or(index));
     } else {
-        // Should this replica come to lead, followers a little behind it need no snapshot.
+        // If this replica becomes the leader, followers that lag slightly will not need a snapshot.
         let before = group.checkpoints.iter().rev().nth(1).copied();
         keep = keep.min(before.unwrap_or(index));
     }
     keep.max(floor).min(index)
 }
 
-/// Takes the next step towards the voters that the members should make up.
+/// Takes the next step towards the set of voters that the current membership calls for.
 fn manage_members<M: Machine>(group: &mut Group<M>, now: Duration) {
     let raft = &group.raw.raft;
     if raft.has_pending_conf() || raft.lead_transferee.is_some() || !raft.commit_to_current_term() {

@@ -1,4 +1,4 @@
-//! A replica's log and Raft state: RocksDB behind, the tail of the log in memory.
+//! A replica's log and Raft state, stored in RocksDB, with the tail of the log cached in memory.
 
 use std::cell::Cell;
 
@@ -40,10 +40,10 @@ pub struct Log {
     truncated: (u64, u64),
     last: (u64, u64),
     tail: Tail,
-    /// Bytes of entries behind the last checkpoint.
+    /// Bytes of entries after the last checkpoint.
     bytes_since_checkpoint: u64,
     pub(super) prepared: Option<Prepared>,
-    /// A peer needs a snapshot, and there is none that serves.
+    /// A replica that needs a snapshot while no suitable one is prepared.
     wanted: Cell<Option<u64>>,
 }
 
@@ -60,7 +60,7 @@ pub fn read_meta(db: &Database, group: u16) -> Result<Option<GroupMeta>, StoreEr
 }
 
 impl Log {
-    /// Opens the log behind a stored checkpoint.
+    /// Opens the log that follows a stored checkpoint.
     pub fn open(db: &Database, group: u16, meta: &GroupMeta) -> Result<Log, StoreError> {
         let mut conf = ConfState::default();
         conf.merge_from_bytes(&meta.conf_state).map_err(|e| db.corrupt(e))?;
@@ -151,19 +151,19 @@ impl Log {
         self.last = (index - 1, 0);
     }
 
-    /// Notes term, vote and commit; tells whether term or vote changed.
+    /// Sets term, vote and commit index. Returns whether the term or vote changed.
     pub fn set_hard(&mut self, hard: &HardState) -> bool {
         let vital = hard.term != self.hard.term || hard.vote != self.hard.vote;
         self.hard = HardState { commit: self.hard.commit.max(hard.commit), ..hard.clone() };
         vital
     }
 
-    /// Term, vote and commit as last decided.
+    /// The latest term, vote and commit index, which may not be on disk yet.
     pub fn hard(&self) -> &HardState {
         &self.hard
     }
 
-    /// Notes the commit index only.
+    /// Advances only the commit index.
     pub fn set_commit(&mut self, commit: u64) {
         self.hard.commit = self.hard.commit.max(commit);
     }
@@ -174,7 +174,7 @@ impl Log {
         batch.put(storage::key(self.group, Tag::HardState, &[]), bytes);
     }
 
-    /// Starts over behind a snapshot.
+    /// Discards the log and restarts it after a snapshot.
     pub fn restart_at(&mut self, batch: &mut Batch, snapshot: &Snapshot) {
         let meta = snapshot.get_metadata();
         batch.delete_range(
@@ -244,7 +244,7 @@ impl Log {
         self.bytes_since_checkpoint
     }
 
-    /// A checkpoint of what is applied now has been begun.
+    /// Records that a checkpoint of the applied state has begun.
     pub fn checkpoint_begun(&mut self) {
         self.bytes_since_checkpoint = 0;
     }
@@ -254,12 +254,12 @@ impl Log {
         self.wanted.get().is_some()
     }
 
-    /// The replica that needs a snapshot, if one does; asking resets it.
+    /// Returns and clears the replica that needs a snapshot, if there is one.
     pub fn take_wanted(&self) -> Option<u64> {
         self.wanted.take()
     }
 
-    /// What describes a checkpoint of the machine as it is now.
+    /// The metadata for a checkpoint of the current state.
     pub fn meta(&self, generation: u32, replica: u64) -> Result<GroupMeta, StoreError> {
         Ok(GroupMeta {
             generation,
@@ -270,7 +270,7 @@ impl Log {
         })
     }
 
-    /// The term of an entry that is still there (or of the last one that is gone).
+    /// The term of an entry in the log, or of the last truncated entry.
     pub fn term_of(&self, index: u64) -> Result<u64, StoreError> {
         if index == self.truncated.0 {
             return Ok(self.truncated.1);
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_snapshot_is_asked_for_once() {
+    fn missing_snapshot_is_requested_once() {
         let (_dir, _db, mut log) = open();
         assert!(log.snapshot(0, 9).is_err());
         assert_eq!((log.take_wanted(), log.take_wanted()), (Some(9), None));

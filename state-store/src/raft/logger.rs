@@ -1,4 +1,4 @@
-//! raft-rs speaks slog; we speak tracing.
+//! Forwards the `slog` records of raft-rs to `tracing`.
 
 use slog::{Drain, Level, OwnedKVList, Record};
 
@@ -9,7 +9,7 @@ impl Drain for Bridge {
     type Err = slog::Never;
 
     fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), slog::Never> {
-        // raft-rs calls every change of role or configuration "info": that is debugging for us.
+        // raft-rs logs every change of role or configuration at info level. Here that is debug output.
         let fields = Fields(record, values);
         match record.level() {
             Level::Critical | Level::Error => tracing::error!(target: "raft", "{fields}"),

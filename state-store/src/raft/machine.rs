@@ -1,4 +1,4 @@
-//! What a group's driver needs of its state machine.
+//! The interface between a group's driver and its state machine.
 
 use crate::membership::MemberView;
 pub use crate::shard::Dirty;
@@ -12,16 +12,17 @@ pub trait Machine: Send + 'static {
     /// make it differ from the others.
     fn apply(&mut self, index: u64, data: &[u8]) -> Result<(), String>;
 
-    /// What changed since the last time this was asked.
+    /// Returns the records that changed since the last call.
     fn take_dirty(&mut self) -> Dirty;
 
-    /// Everything.
+    /// Returns all records.
     fn image(&self) -> Records;
 
-    /// Takes a snapshot's records in place of everything.
+    /// Replaces the whole state with a snapshot's records.
     fn install(&mut self, records: Records) -> Result<(), String>;
 
-    /// Somebody who is told what is applied may have been attached. Tells everything; false: there is nobody.
+    /// Called when a sink for applied changes may have been attached. Sends it the whole state, or returns false if
+    /// there is no sink.
     fn attached(&mut self) -> bool {
         false
     }
@@ -31,7 +32,7 @@ pub trait Machine: Send + 'static {
         0
     }
 
-    /// Leader only, a few times a second: entries it wants to propose of itself.
+    /// Called on the leader a few times a second. Returns entries that the state machine itself wants to propose.
     fn as_leader(&mut self, now_ms: u64) -> Vec<Vec<u8>>;
 
     /// Leader only: an entry that carries these batches of changes (perhaps none).
@@ -40,16 +41,15 @@ pub trait Machine: Send + 'static {
     /// Whether a batch that a peer or this director proposes can be applied.
     fn acceptable(&self, batch: &[u8]) -> bool;
 
-    /// The leadership has gone to somebody else, or came.
+    /// Called when the group's leader changes.
     fn role_changed(&mut self);
 
-    /// Generation of this group that the control group wants, and the replica that begins it; none:
-    /// there is only ever one.
+    /// The generation that the control group has set for this group, and the replica that bootstraps it. `None` if the
+    /// group only ever has one generation.
     fn form(&self) -> Option<(u32, u64)>;
 
-    /// The group is formed anew, and what this machine holds is not in it (unless this replica
-    /// begins it): propose it again and forget it. What there is no room for now, [`Machine::go_on`]
-    /// proposes later.
+    /// Called when another replica re-creates the group, so that the new generation lacks this machine's contents.
+    /// Proposes them again and clears the machine. [`Machine::go_on`] later proposes those that do not fit now.
     fn carry_over(&mut self);
 
     /// Called with every tick.

@@ -1,11 +1,11 @@
 //! Groups of replicas on raft-rs, and the threads that drive them.
 //!
-//! One driver serves all session groups, another one the control group. A driver is a core that is
-//! stepped ([`Driver::take`], [`Driver::poll`]); its thread ([`start`]) is a thin shell around it, a
-//! plain thread, so that a busy tokio runtime does not delay it. Each has a storage thread, which
-//! writes what its driver decides: a stalled disk delays what waits for it, but no tick and no
-//! heartbeat.
-//! Heartbeats between directors are elsewhere altogether ([`crate::peer`]).
+//! One driver serves all session groups, and another serves the control group. A driver is a core that is stepped
+//! ([`Driver::take`], [`Driver::poll`]). Its shell ([`start`]) is a plain thread, so that a busy tokio runtime does not
+//! delay it. Each driver also has a storage thread for its writes. A stalled disk therefore delays the work that
+//! depends on those writes, but never a tick or a heartbeat.
+//!
+//! Heartbeats between directors are a separate mechanism ([`crate::peer`]).
 
 mod disk;
 mod driver;
@@ -43,13 +43,13 @@ use std::time::Duration;
 pub const TICK: Duration = Duration::from_millis(50);
 /// Ticks between a leader's heartbeats.
 const HEARTBEAT_TICKS: usize = 2;
-/// Ticks without a leader before a follower asks for votes; the most is twice as many.
+/// Minimum election timeout in ticks. The maximum is twice as long.
 const ELECTION_TICKS: usize = 10;
-/// Most bytes of entries in one message.
+/// Maximum bytes of entries in one message.
 const MESSAGE_BYTES: u64 = 512 << 10;
 /// Append messages in flight to one follower.
 const INFLIGHT: usize = 16;
-/// Bytes of entries a leader takes before a majority has them.
+/// Maximum bytes of uncommitted entries that a leader accepts.
 const UNCOMMITTED_BYTES: u64 = 32 << 20;
 /// A learner that lacks at most this many entries may become a voter.
 const CAUGHT_UP_ENTRIES: u64 = 256;
@@ -64,8 +64,8 @@ fn config(replica: u64, applied: u64) -> raft::Config {
         max_inflight_msgs: INFLIGHT,
         check_quorum: true,
         pre_vote: true,
-        // raft-rs 0.7 would put entries that a follower needs again behind an empty message that is
-        // still waiting, without looking at its index; the follower then acknowledges what it has not.
+        // With batching, raft-rs 0.7 adds retransmitted entries to a queued empty message without checking its index.
+        // The follower then acknowledges entries that it does not have.
         batch_append: false,
         max_uncommitted_size: UNCOMMITTED_BYTES,
         max_committed_size_per_ready: 4 << 20,

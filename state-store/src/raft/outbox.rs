@@ -1,4 +1,4 @@
-//! Messages on their way out: those of all groups to one peer travel together.
+//! Outgoing Raft messages. The messages of all groups to one peer are sent as one batch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,10 +34,10 @@ impl Outbox {
         Outbox { peers, waiting: BTreeMap::new() }
     }
 
-    /// Adds a message. (Snapshots go another way.)
+    /// Adds a message. Snapshots are sent separately.
     pub fn add(&mut self, to: DirectorId, address: Address, message: &Message) {
         let Ok(bytes) = message.write_to_bytes() else { return };
-        // What keeps a leader a leader must not wait behind a megabyte of entries.
+        // Messages that maintain leadership must not queue behind a megabyte of entries.
         let lane = match message.get_msg_type() {
             MessageType::MsgAppend | MessageType::MsgAppendResponse => Lane::Log,
             _ => Lane::Control,
@@ -51,7 +51,7 @@ impl Outbox {
         }
     }
 
-    /// Sends what waits.
+    /// Sends all collected messages.
     pub fn flush(&mut self) {
         for ((to, lane), waiting) in std::mem::take(&mut self.waiting) {
             if !waiting.batch.messages.is_empty() {

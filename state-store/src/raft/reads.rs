@@ -1,4 +1,4 @@
-//! ReadIndex: a leader's proof that it still leads, and a follower's that it has caught up.
+//! ReadIndex rounds. They confirm that a leader still leads, and that a follower has caught up.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 pub struct Reads {
     /// The last round's number.
     last: u64,
-    /// Asked since the last round began.
+    /// Requests received since the last round began.
     gathering: Vec<oneshot::Sender<()>>,
     rounds: Vec<Round>,
 }
@@ -28,18 +28,18 @@ struct Round {
 }
 
 impl Reads {
-    /// Rounds with the numbers that follow this one. Anywhere: an answer to this replica's previous
-    /// life must not confirm a round of this one.
+    /// Numbers the rounds from `last + 1`. `last` should be random, so that a reply from before a restart cannot
+    /// confirm a new round.
     pub fn after(last: u64) -> Reads {
         Reads { last, gathering: Vec::new(), rounds: Vec::new() }
     }
 
-    /// Somebody wants this replica's leadership confirmed. Dropping the sender is a no.
+    /// Requests confirmation of this replica's leadership. On failure the sender is dropped.
     pub fn ask(&mut self, waiter: oneshot::Sender<()>) {
         self.gathering.push(waiter);
     }
 
-    /// Whether somebody waits for a round to begin.
+    /// Whether a request is waiting for a round to begin.
     pub fn gathering(&self) -> bool {
         !self.gathering.is_empty()
     }
@@ -49,7 +49,7 @@ impl Reads {
         self.rounds.iter().any(|r| r.catches_up)
     }
 
-    /// Begins a round for everybody who asked; the bytes name it in the whole group.
+    /// Begins a round for all waiting requests. Returns an ID for the round that is unique within the group.
     pub fn begin(&mut self, replica: u64, catches_up: bool, now: Duration) -> Vec<u8> {
         self.last = self.last.wrapping_add(1);
         let waiters = std::mem::take(&mut self.gathering);
@@ -78,7 +78,7 @@ impl Reads {
                     state.set_caught_up(true);
                 }
                 for waiter in round.waiters {
-                    // Whoever asked may have given up.
+                    // The caller may have stopped waiting.
                     let _ = waiter.send(());
                 }
             } else {
@@ -87,12 +87,12 @@ impl Reads {
         }
     }
 
-    /// Gives up rounds that nobody answered.
+    /// Abandons rounds that have timed out.
     pub fn expire(&mut self, now: Duration) {
         self.rounds.retain(|r| now.saturating_sub(r.since) < PATIENCE);
     }
 
-    /// Everybody gets a no.
+    /// Fails all pending requests.
     pub fn fail_all(&mut self) {
         self.gathering.clear();
         self.rounds.clear();
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_to_the_previous_life_confirms_nothing() {
+    fn reply_from_before_restart_confirms_nothing() {
         let (state, now) = (GroupState::default(), Duration::ZERO);
         let mut before = Reads::after(1 << 40);
         let late = before.begin(1, true, now);
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_begin_again_at_the_end() {
+    fn round_numbers_wrap_around() {
         let mut reads = Reads::after(u64::MAX);
         assert_eq!(reads.begin(1, false, Duration::ZERO)[8..], [0; 8]);
     }

@@ -1,8 +1,8 @@
-//! One round of raft-rs' work over all groups: send, have it written in one batch, apply.
+//! Processes the raft-rs `Ready`s of all groups: sends messages, writes one batch and applies entries.
 //!
-//! raft-rs' asynchronous interface is used: the driver does not wait for its disk. A leader's
-//! messages leave at once, a follower's when the disk holds what they speak of; raft-rs counts an
-//! entry of its own, and hands out committed ones, only after [`raft::RawNode::on_persist_ready`].
+//! The driver uses the asynchronous interface of raft-rs and does not wait for its disk. A leader's messages are sent
+//! at once, and a follower's when the state that they refer to is on disk. raft-rs counts a replica's own entry towards
+//! the quorum, and returns committed entries, only after [`raft::RawNode::on_persist_ready`].
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use super::machine::Machine;
 use crate::metrics::count;
 use crate::storage::Batch;
 
-/// What a group has decided, on its way.
+/// A group's `Ready` while it is being processed.
 struct News {
     at: usize,
     ready: Ready,
@@ -26,8 +26,7 @@ struct News {
 }
 
 impl<M: Machine> Driver<M> {
-    /// Works until no group has anything left to do but wait for the disk. An error of the disk ends
-    /// the driver.
+    /// Works until every group is idle or waiting for the disk. A disk error is fatal for the driver.
     pub(super) fn work(&mut self, now: Duration) -> Result<(), String> {
         // Bounded, so that ticks and inputs get their turn under a flood of entries.
         for _ in 0..16 {
@@ -57,7 +56,7 @@ impl<M: Machine> Driver<M> {
         Ok(())
     }
 
-    /// Takes what the storage thread has done.
+    /// Processes the storage thread's reports.
     fn take_reports(&mut self, now: Duration) -> Result<(), String> {
         while let Some(part) = self.disk.next_written()? {
             match part {
@@ -78,7 +77,7 @@ impl<M: Machine> Driver<M> {
         Ok(())
     }
 
-    /// Lets go of what waited for writes that are done.
+    /// Notifies raft-rs of completed writes, and sends the messages that waited for them.
     fn settle(&mut self, at: usize, now: Duration) {
         let group = &mut self.groups[at];
         if let Some((number, messages)) = group.inflight.take_done() {
@@ -110,7 +109,7 @@ impl<M: Machine> Driver<M> {
         Ok(())
     }
 
-    /// Puts a group's news into the job.
+    /// Adds a group's `Ready` to the job.
     fn write(&mut self, news: &mut News, job: &mut Job) -> Result<(), String> {
         let group = &mut self.groups[news.at];
         let (ready, place) = (&news.ready, group.place);
@@ -121,14 +120,14 @@ impl<M: Machine> Driver<M> {
         job.sync |= self.config.sync_entries && ready.must_sync();
         if let Some(hard) = ready.hs() {
             news.vital = log.set_hard(hard);
-            // Votes and terms are always written through: a vote forgotten could be given twice.
+            // Votes and terms are always synced, because a replica that lost its vote could vote twice.
             job.sync |= news.vital;
             news.unwritten |= news.vital;
         }
-        // A commit index alone is not worth a write: it is learned again. But no entry is on the disk
-        // without what was committed when it came: a leader proposes to leave a joint configuration
-        // only when entering it is committed, and whoever holds the one must know the other after a
-        // crash, or it might campaign among the old voters alone.
+        // A commit index alone is not worth a write, because the replica can learn it again. But every entry is written
+        // together with the current commit index. A leader proposes to leave a joint configuration only after the entry
+        // that entered it is committed. A replica that has the leaving entry must know of that commit after a crash, or
+        // it might campaign among the old voters alone.
         if news.unwritten {
             log.put_hard(&mut job.batch);
             let (group, generation, number) = (place.group, place.generation, ready.number());
@@ -137,7 +136,7 @@ impl<M: Machine> Driver<M> {
         Ok(())
     }
 
-    /// Takes a snapshot, and waits until the disk has it: raft-rs' log has a gap until then.
+    /// Installs a snapshot and waits until it is on disk, because the raft-rs log has a gap until then.
     fn install(&mut self, news: &mut News) -> Result<(), String> {
         let (group, ready) = (&mut self.groups[news.at], &news.ready);
         let mut batch = Batch::default();
@@ -164,7 +163,7 @@ impl<M: Machine> Driver<M> {
         let (mut free, mut bound) = (ready.take_messages(), ready.take_persisted_messages());
         let number = ready.number();
         group.raw.advance_append_async(ready);
-        // A lone voter is a leader before its vote is written: nobody may hear of it yet.
+        // A sole voter becomes leader before its vote is on disk. Hold back its messages until then.
         if vital || !group.inflight.vote_is_safe() {
             bound.append(&mut free);
         }

@@ -1,6 +1,6 @@
-//! The control group has lost its majority for good: it begins anew from what one replica has, and the
-//! replicas of the other survivors follow. (Session groups go by what the control group says:
-//! [`super::reform`].)
+//! Recovery of the control group after it has permanently lost its majority. The group is re-created from one replica's
+//! state, and the replicas of the other survivors follow. Session groups are instead re-created as the control group
+//! directs ([`super::reform`]).
 
 use holdfast_schema::cluster::DirectorId;
 use raft::GetEntriesContext;
@@ -24,8 +24,8 @@ pub struct Last {
     pub index: u64,
 }
 
-/// Makes the next generation, its number and what it begins with, of a machine's records and the entries
-/// that it has not applied; or says why not.
+/// Computes the next generation's number and initial records from a state machine's records and its unapplied entries,
+/// or returns the reason why that is impossible.
 pub type Rebuild = Box<dyn FnOnce(Records, Vec<Vec<u8>>) -> Result<(u32, Records), String> + Send>;
 
 impl<M: Machine> Driver<M> {
@@ -33,13 +33,13 @@ impl<M: Machine> Driver<M> {
         if let Some(group) = self.group(number) {
             let log = &group.raw.raft.raft_log;
             let (generation, index) = (group.place.generation, log.last_index());
-            // Whoever asked may have given up.
+            // The caller may have stopped waiting.
             let _ = reply.send(Last { generation, term: log.last_term(), index });
         }
     }
 
-    /// Forms a group anew with this replica as its only voter. On the disk one batch takes the old generation
-    /// away and brings the new one, so a crash leaves one of the two. The inner error: nothing was changed.
+    /// Re-creates a group with this replica as its only voter. One atomic batch replaces the old generation with the
+    /// new one, so a crash leaves one of the two. The inner error means that nothing was changed.
     pub(super) fn recover(
         &mut self,
         number: u16,
@@ -49,7 +49,7 @@ impl<M: Machine> Driver<M> {
         else {
             return Ok(Err("its replica here has stopped".to_owned()));
         };
-        // What the old generation has decided must not be written over the new one.
+        // Pending writes of the old generation must not overwrite the new one.
         self.disk.wait_idle()?;
         let (generation, records) = match self.groups[at].rebuilt(rebuild) {
             Ok(rebuilt) => rebuilt,
@@ -73,8 +73,8 @@ impl<M: Machine> Driver<M> {
         Ok(Ok(()))
     }
 
-    /// A member speaks in a newer generation of the control group: this replica begins it, empty, and gets a
-    /// snapshot.
+    /// Handles a member's message from a newer generation of the control group. This replica joins that generation
+    /// empty and receives a snapshot.
     pub(super) fn follow_recovery(
         &mut self,
         from: DirectorId,
@@ -100,8 +100,8 @@ impl<M: Machine> Driver<M> {
 }
 
 impl<M: Machine> Group<M> {
-    /// What the next generation begins with. The log may end with entries that were committed without this
-    /// replica knowing it: they count.
+    /// The initial state of the next generation. It includes the unapplied entries at the end of the log, because they
+    /// may have been committed without this replica learning of it.
     fn rebuilt(&self, rebuild: Rebuild) -> Result<(u32, Records), String> {
         if self.leader() != 0 {
             return Err("it has a leader again".to_owned());

@@ -1,18 +1,18 @@
-//! A group that lost its majority begins anew, with a new generation (DESIGN section 5).
+//! Re-creates a group that has lost its majority, as a new generation.
 
 use super::driver::{Driver, DriverConfig};
 use super::group::{Group, Place, bootstrap, found_empty};
 use super::machine::Machine;
 
 impl<M: Machine> Driver<M> {
-    /// Brings groups to the generation that the control group wants.
+    /// Moves each group to the generation that the control group has set.
     pub(super) fn follow_forms(&mut self) -> Result<(), String> {
         for at in 0..self.groups.len() {
             let Some((generation, first)) = self.groups[at].machine.form() else { continue };
             if generation <= self.groups[at].place.generation {
                 continue;
             }
-            // What the old generation has decided must not be written over the new one.
+            // Pending writes of the old generation must not overwrite the new one.
             self.disk.wait_idle()?;
             let group = self.groups.remove(at);
             let renewed =

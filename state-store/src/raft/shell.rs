@@ -1,4 +1,4 @@
-//! The thread around a driver: its queue, its clock, its end.
+//! The thread that runs a driver: its input queue, its clock and its shutdown.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ const INPUTS: usize = 16_384;
 const INPUT_BYTES: usize = 256 << 20;
 /// Inputs taken before the groups get to work.
 const INPUTS_PER_ROUND: usize = 256;
-/// How long a report of a snapshot waits for room in a driver's queue before it is tried again.
+/// Retry interval for reporting a snapshot's outcome while the driver's queue is full.
 const AGAIN: Duration = Duration::from_millis(10);
 
 /// What a driver's thread works with.
@@ -43,7 +43,7 @@ pub struct Surroundings {
 }
 
 impl Input {
-    /// Bytes of what a peer sent.
+    /// The size in bytes of an input from a peer, or 0 for other inputs.
     fn weight(&self) -> usize {
         match self {
             Input::Raft(_, messages) => messages.iter().map(|m| m.message.len()).sum(),
@@ -54,8 +54,7 @@ impl Input {
     }
 }
 
-/// What a driver is told beside its queue, because it must not get lost when that is full. Only the
-/// latest counts.
+/// Updates that bypass the driver's queue, because they must not be lost when it is full. Only the latest is kept.
 #[derive(Default)]
 struct News {
     members: Mutex<Option<Arc<Routes>>>,
@@ -81,7 +80,7 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Says something; false (and counted) when the driver is behind or gone.
+    /// Queues an input. Returns false if the driver has stopped, or if its queue is full, which counts as a drop.
     pub fn say(&self, input: Input) -> bool {
         let weight = input.weight();
         if weight > 0 && self.bytes.fetch_add(weight, Ordering::Relaxed) > INPUT_BYTES {
@@ -110,8 +109,8 @@ impl Handle {
         }
     }
 
-    /// The members have changed. Never gets lost. Of two who say so at once the one that has read them later is
-    /// heard.
+    /// Reports a membership change. The update is never lost. `routes` is called under a lock, so of two concurrent
+    /// callers the one that read the membership later wins.
     pub fn members(&self, routes: impl FnOnce() -> Routes) {
         let mut members = self.news.members.lock();
         *members = Some(Arc::new(routes()));
@@ -119,14 +118,14 @@ impl Handle {
         self.wake();
     }
 
-    /// A sink has been attached. Never gets lost.
+    /// Reports that a sink has been attached. The update is never lost.
     pub fn attached(&self) {
         self.news.attached.store(true, Ordering::Release);
         self.wake();
     }
 
     fn wake(&self) {
-        // A driver whose queue is full is awake, and looks for news in every round.
+        // A driver whose queue is full is awake, and checks for updates in every round.
         let _ = self.inputs.try_send(Input::Written);
     }
 
@@ -136,7 +135,7 @@ impl Handle {
     }
 }
 
-/// The inputs of a driver to come, so that its machines can hold them.
+/// Creates a driver's input queue ahead of the driver, so that its state machines can hold the handle.
 pub fn inputs(metrics: &Arc<Metrics>) -> (Handle, Receiver<Input>) {
     let (inputs, queue) = sync_channel(INPUTS);
     let handle = Handle {
@@ -153,7 +152,7 @@ pub fn inputs(metrics: &Arc<Metrics>) -> (Handle, Receiver<Input>) {
 pub struct Running {
     /// Its inputs.
     pub handle: Handle,
-    /// What it shows, in the order of its groups.
+    /// The published states of the groups, in order.
     pub states: Vec<Arc<GroupState>>,
     thread: Option<JoinHandle<()>>,
 }
@@ -162,7 +161,7 @@ impl Running {
     /// Ends the driver and waits for it.
     pub fn stop(&mut self) {
         if let Some(thread) = self.thread.take() {
-            // A full queue is no reason to be forgotten: wait for room.
+            // The stop request must not be lost, so block while the queue is full.
             let _ = self.handle.inputs.send(Input::Stop);
             let _ = thread.join();
         }
@@ -226,7 +225,7 @@ pub fn start<M: Machine>(
     let shown = states.clone();
     let mut turning = Loop { driver, inputs, handle: handle.clone(), started: Instant::now() };
     let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-        // raft-rs panics on what must never happen; then these replicas stop, visibly.
+        // raft-rs panics on violated invariants. Catch the panic and mark the replicas as halted.
         let end = catch_unwind(AssertUnwindSafe(|| turning.run()));
         let why = match end {
             Ok(Ok(())) => return,

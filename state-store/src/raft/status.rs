@@ -1,4 +1,4 @@
-//! What a driver thread shows of its groups to everybody else.
+//! The group state that a driver publishes to other threads.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
@@ -25,7 +25,7 @@ pub struct GroupState {
     forgetful: AtomicBool,
 }
 
-/// Numbers that change with every entry.
+/// The part of a replica's state that changes with every entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Progress {
     /// The leader's replica; 0: none known.
@@ -49,7 +49,7 @@ impl GroupState {
         self.committed.store(p.committed, Ordering::Relaxed);
         self.sessions.store(p.sessions, Ordering::Relaxed);
         self.leads.store(p.leads, Ordering::Relaxed);
-        // Whoever reads this index also sees what a sink that was told all was told up to it.
+        // Release ordering: a thread that reads this index also sees all updates of a fully synced sink up to it.
         self.applied.store(p.applied, Ordering::Release);
     }
 
@@ -61,7 +61,7 @@ impl GroupState {
         self.replica.store(replica, Ordering::Relaxed);
     }
 
-    /// Said last: whoever reads it sees nothing older than this generation afterwards.
+    /// Must be called last, so that a thread that reads this generation then sees no state of an older one.
     pub(super) fn set_generation(&self, generation: u32) {
         self.generation.store(generation, Ordering::Release);
     }
@@ -78,12 +78,12 @@ impl GroupState {
         self.forgetful.store(true, Ordering::Release);
     }
 
-    /// Whether it stopped because its disk lacks what it has acknowledged.
+    /// Whether the replica stopped because its disk lacks entries that it had acknowledged.
     pub fn forgetful(&self) -> bool {
         self.forgetful.load(Ordering::Acquire)
     }
 
-    /// The numbers.
+    /// The replica's current progress.
     pub fn progress(&self) -> Progress {
         Progress {
             leader: self.leader.load(Ordering::Relaxed),
@@ -107,17 +107,17 @@ impl GroupState {
         Form { generation, applied: self.progress().applied, voters, outgoing }
     }
 
-    /// Whether this replica hears a leader, and can do something about what it says.
+    /// Whether this replica is in contact with a leader and has not halted.
     pub fn led(&self) -> bool {
         self.progress().leader != 0 && self.halted.lock().is_none()
     }
 
-    /// This replica.
+    /// This replica's ID.
     pub fn replica(&self) -> u64 {
         self.replica.load(Ordering::Relaxed)
     }
 
-    /// The generation of the group that this replica is in. To be read first.
+    /// The generation of the group that this replica is in. Read it before the other fields.
     pub fn generation(&self) -> u32 {
         self.generation.load(Ordering::Acquire)
     }
@@ -131,12 +131,13 @@ impl GroupState {
         self.told.store(told, Ordering::Release);
     }
 
-    /// Whether the sink has been told everything once: groups tell a new one by turns, and others go on meanwhile.
+    /// Whether the sink has received this group's whole state once. Groups send their state to a new sink one at a
+    /// time, and the other groups keep running meanwhile.
     pub fn told(&self) -> bool {
         self.told.load(Ordering::Acquire)
     }
 
-    /// Whether the sink knows all that this replica could deny: what it has not, the group has not.
+    /// Whether the sink is complete enough for denials: a session that the sink lacks is not in the group either.
     pub fn sink_knows_all(&self) -> bool {
         self.caught_up() && self.told() && self.halted().is_none()
     }

@@ -1,4 +1,4 @@
-//! The end of a log in memory: what the disk does not hold yet, and as much more as fits.
+//! The in-memory tail of a log: all entries that are not on disk yet, and as many earlier ones as fit.
 
 use std::collections::VecDeque;
 
@@ -16,10 +16,9 @@ pub fn size(entry: &Entry) -> usize {
 pub struct Tail {
     entries: VecDeque<Entry>,
     bytes: usize,
-    /// The disk holds all entries up to here; those behind it are all in memory.
+    /// All entries up to this index are on disk. All later entries are in memory.
     written: u64,
-    /// Appends that are being written: raft-rs' number, and the last of their entries that is still
-    /// in the log.
+    /// Appends that are being written: the `Ready` number of each, and its last entry that is still in the log.
     appends: VecDeque<(u64, u64)>,
 }
 
@@ -29,14 +28,14 @@ impl Tail {
         Tail { entries: VecDeque::new(), bytes: 0, written: index, appends: VecDeque::new() }
     }
 
-    /// The next entry.
+    /// Appends an entry.
     pub fn push(&mut self, entry: Entry) {
         self.bytes += size(&entry);
         self.entries.push_back(entry);
         self.trim();
     }
 
-    /// The entries that were pushed last are in the write of this number.
+    /// Records that the most recently pushed entries belong to the write with this number.
     pub fn appended(&mut self, number: u64) {
         let last = self.entries.back().map_or(self.written, |e| e.index);
         self.appends.push_back((number, last));
@@ -51,7 +50,7 @@ impl Tail {
         self.trim();
     }
 
-    /// This and everything before it comes from the disk.
+    /// Marks the entries up to `index` as read from disk.
     pub fn stored(&mut self, index: u64) {
         self.written = self.written.max(index);
         self.trim();
@@ -64,7 +63,7 @@ impl Tail {
                 self.bytes -= size(&gone);
             }
         }
-        // A write that is still on its way brings entries that have been replaced since.
+        // A write that is still pending may contain entries that have now been replaced.
         self.written = self.written.min(index - 1);
         self.appends.iter_mut().for_each(|(_, last)| *last = (*last).min(index - 1));
     }
@@ -111,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_on_the_disk_stays_in_memory() {
+    fn unwritten_entries_stay_in_memory() {
         let mut tail = Tail::behind(1);
         for index in 2..=9 {
             push(&mut tail, index, 1);
@@ -126,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_write_of_replaced_entries_does_not_count_for_their_successors() {
+    fn late_write_does_not_cover_replacement_entries() {
         let mut tail = Tail::behind(1);
         (2..=5).for_each(|index| push(&mut tail, index, 1));
         tail.appended(1);
@@ -141,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_stored_once_is_not_when_it_is_replaced() {
+    fn replacements_of_stored_entries_count_as_unwritten() {
         let mut tail = Tail::behind(1);
         (2..=6).for_each(|index| push(&mut tail, index, 1));
         tail.stored(6);

@@ -1,6 +1,6 @@
-//! What takes long with many sessions: the image of a group for a follower, and telling a new sink
-//! everything. One of each a poll, so that the heartbeats of all groups leave in between: a director
-//! that leads all of them would else be silent until the last was done, and lead none.
+//! Work that is slow when there are many sessions: building a group's image for a follower, and sending a group's whole
+//! state to a new sink. Each poll does at most one of each, so that all groups can send heartbeats in between.
+//! Otherwise a director that leads all groups would be silent until the last was done, and would lose them all.
 
 use std::time::Duration;
 
@@ -19,14 +19,14 @@ impl<M: Machine> Driver<M> {
             || self.groups.iter().any(|g| !g.halted() && g.raw.store().wants())
     }
 
-    /// Makes one image and tells of one group, if there is need.
+    /// Sends one group's state to the sink and builds one image, where needed.
     pub(super) fn take_turns(&mut self, now: Duration) -> Result<(), String> {
         if let Some(group) = self.groups.get_mut(self.untold) {
             self.untold += 1;
             let told = group.machine.attached();
             group.state.set_told(told);
         }
-        // By turns: no group waits for ever behind one that needs a new image again and again.
+        // Round robin, so that a group that keeps needing new images cannot starve the others.
         for _ in 0..self.groups.len() {
             self.image_at = (self.image_at + 1) % self.groups.len();
             if self.prepare_snapshot(self.image_at, now) {
@@ -36,11 +36,11 @@ impl<M: Machine> Driver<M> {
         Ok(())
     }
 
-    /// Makes the snapshot that a follower needs, as of what is applied now; false: none does.
+    /// Prepares a snapshot of the applied state for a follower. Returns false if no follower needs one.
     fn prepare_snapshot(&mut self, at: usize, now: Duration) -> bool {
         let group = &mut self.groups[at];
         let Some(to) = group.raw.store().take_wanted() else { return false };
-        // Whoever needed it may have been removed since.
+        // The replica that needed it may have been removed since.
         let known = group.raw.raft.prs().get(to).is_some();
         if group.halted() || !group.leads() || !known {
             return false;

@@ -1,7 +1,6 @@
-//! The thread that writes what a driver has decided, so that a slow disk delays no heartbeat.
+//! The thread that performs a driver's writes, so that a slow disk delays no heartbeat.
 //!
-//! Its reports wait in a channel of their own, which never fills up: there are as many as the driver
-//! has jobs outstanding.
+//! Its reports use a separate channel, which cannot fill up: it holds at most one report per outstanding job.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +13,7 @@ use super::driver::Input;
 use crate::metrics::{Metrics, count};
 use crate::storage::{Batch, Database};
 
-/// Most jobs that share one fsync.
+/// Maximum number of jobs that share one fsync.
 const JOBS_PER_SYNC: usize = 64;
 /// A write that takes longer is worth a warning.
 const SLOW: Duration = Duration::from_millis(200);
@@ -50,8 +49,8 @@ impl Writer for DriverEnd {
     }
 
     fn report(&mut self) -> Result<Option<Report>, Ended> {
-        // What is reported after this wakes the driver again. (A plain store could pass the look at
-        // the reports, and a report in between would wake nobody.)
+        // Clear the flag so that later reports wake the driver again. A plain store could be reordered after the check
+        // for reports, and a report in between would not wake the driver.
         self.told.swap(false, Ordering::AcqRel);
         match self.reports.try_recv() {
             Ok(report) => Ok(Some(report)),
@@ -98,15 +97,15 @@ impl ThreadEnd {
         }
     }
 
-    /// Writes jobs that were found waiting; if one of them has to be synced, they are all reported
-    /// after the last, whose fsync is everybody's (RocksDB syncs all of its log).
+    /// Writes a run of queued jobs. If any of them must be synced, only the last write is synced, and all are reported
+    /// after it. That fsync covers them all, because RocksDB syncs its whole log.
     fn write_run(&self, run: Vec<Job>, failed: &mut Option<String>) {
         let sync = run.iter().any(|job| job.sync);
         let last = run.len() - 1;
         let mut done = Vec::new();
         for (at, job) in run.into_iter().enumerate() {
             let bytes = job.batch.bytes();
-            // After an error nothing more is written: the disk keeps a beginning of what was decided.
+            // After an error nothing more is written, so the disk holds a prefix of the submitted writes.
             if failed.is_none() {
                 *failed = self.write(&job.batch, sync && at == last).err();
             }
@@ -114,7 +113,7 @@ impl ThreadEnd {
             if !sync || at == last {
                 for mut report in done.drain(..) {
                     report.result = failed.clone().map_or(Ok(()), Err);
-                    // Without a driver there is nobody left to care.
+                    // If the driver is gone, the report is not needed.
                     let _ = self.reports.send(report);
                 }
                 self.wake();
@@ -168,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_do_not_wait_for_a_driver_that_waits() {
+    fn full_driver_queue_does_not_block_reports() {
         let (driver, _queue) = sync_channel(1);
         driver.send(Input::Attached).unwrap();
         let (_dir, _db, _metrics, mut disk) = start(driver);
@@ -215,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_outstanding_has_a_limit() {
+    fn outstanding_jobs_are_limited() {
         let (driver, _queue) = sync_channel(16);
         let (_dir, db, _metrics, mut disk) = start(driver);
         db.gate.set(Gate::Stalled);

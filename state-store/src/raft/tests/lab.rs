@@ -40,15 +40,15 @@ pub struct Memory {
     pub applied: Applied,
     pub members: Arc<Mutex<Vec<MemberView>>>,
     pub attached: Arc<AtomicBool>,
-    /// Generation and first replica that are wanted.
+    /// The generation and first replica that `form` returns.
     pub form: Arc<Mutex<Option<(u32, u64)>>>,
     pub dirty: Vec<u64>,
     pub replaced: bool,
-    /// A clock (ms) that goes on while it makes an image or tells a sink everything.
+    /// A clock (ms) that advances whenever the machine builds an image or sends its state to a sink.
     pub slow: Option<Arc<AtomicU64>>,
 }
 
-/// What either of them takes (ms) with a clock.
+/// How far (ms) each of those operations advances the `slow` clock.
 pub const SLOW_MS: u64 = 300;
 
 impl Memory {
@@ -111,15 +111,15 @@ impl Machine for Memory {
     }
 }
 
-/// Who is there, and what was promised in each term.
+/// The in-memory network. It records the votes and the leader of each term.
 #[derive(Default)]
 pub struct Net {
-    /// How many of a hundred messages get lost.
+    /// The percentage of messages that are lost.
     pub loss: AtomicU32,
     nodes: Mutex<HashMap<DirectorId, Handle>>,
-    /// Whom a replica voted for: by replica and term.
+    /// The candidate that each replica voted for, by replica and term.
     votes: Mutex<HashMap<(u64, u64), u64>>,
-    /// Who led, by term.
+    /// The leader of each term.
     pub leaders: Mutex<HashMap<u64, u64>>,
 }
 
@@ -228,16 +228,16 @@ pub struct Lab {
     pub nodes: Vec<Node>,
     /// How many entries have been proposed.
     pub proposed: u64,
-    /// What the leaders go by.
+    /// The membership that the leaders use.
     pub members: Arc<Mutex<Vec<MemberView>>>,
-    /// Of the replicas, whatever their number of lives.
+    /// Metrics per replica, kept across restarts.
     metrics: Vec<Arc<Metrics>>,
     dirs: Vec<tempfile::TempDir>,
     runtime: tokio::runtime::Runtime,
 }
 
 impl Lab {
-    /// So many members, of whom none runs yet.
+    /// Creates a lab with this many members, and starts none of them.
     pub fn idle(replicas: u64) -> Lab {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
@@ -254,7 +254,7 @@ impl Lab {
         lab
     }
 
-    /// So many voters.
+    /// Creates a lab with this many running voters.
     pub fn voters(replicas: u64) -> Lab {
         let mut lab = Lab::idle(replicas);
         (1..=replicas).for_each(|replica| lab.start(replica));
@@ -262,13 +262,13 @@ impl Lab {
         lab
     }
 
-    /// All members live and serve.
+    /// Marks all members as live and serving.
     pub fn all_serve(&self) {
         let member = |replica| MemberView { replica, live: true, serving: true };
         *self.members.lock() = (1..=self.dirs.len() as u64).map(member).collect();
     }
 
-    /// Waits until everybody votes.
+    /// Waits until all replicas are voters.
     pub fn all_vote(&self) {
         self.until("all are voters", |lab| {
             lab.nodes.iter().all(|n| {
@@ -321,7 +321,7 @@ impl Lab {
         self.nodes.push(Node { replica, db, applied, running });
     }
 
-    /// The process ends at once: what its disk has not taken is lost.
+    /// Crashes a replica. Its pending writes are lost.
     pub fn crash(&mut self, replica: u64) {
         let at = self.nodes.iter().position(|n| n.replica == replica).unwrap();
         let node = self.nodes.remove(at);
@@ -353,7 +353,7 @@ impl Lab {
         self.node(replica).running.states[0].progress().leads
     }
 
-    /// The one leader that all know.
+    /// Waits until all replicas agree on a leader, and returns it.
     pub fn leader(&self) -> u64 {
         let known = |lab: &Lab| {
             let leader = lab.nodes[0].running.states[0].progress().leader;
@@ -365,7 +365,7 @@ impl Lab {
         known(self).unwrap_or_else(|| self.leader())
     }
 
-    /// Proposes so many entries there.
+    /// Proposes this many entries at a replica.
     pub fn propose(&mut self, replica: u64, entries: u64) {
         for _ in 0..entries {
             self.proposed += 1;
@@ -376,7 +376,7 @@ impl Lab {
         }
     }
 
-    /// Proposes until an entry is applied by all: leadership may be on its way to somebody else.
+    /// Proposes until all replicas have applied an entry. It retries because a leadership transfer may be in progress.
     pub fn goes_on(&mut self) {
         let begun = Instant::now();
         loop {

@@ -1,4 +1,4 @@
-//! Disks that stall, break and come back, and what replicas make of it.
+//! Tests of replicas whose disks stall, fail and recover.
 
 pub mod lab;
 mod recover;
@@ -28,8 +28,8 @@ use lab::{GROUP, Lab, Memory};
 /// Rounds of faults.
 const ROUNDS: u32 = 100;
 
-/// Holds a disk for two seconds while entries are proposed: everybody else goes on, nobody is elected,
-/// and at the end nothing is lost.
+/// Stalls one disk for two seconds while entries are proposed. Checks that the other replicas make progress, that there
+/// is no election, and that no entry is lost.
 fn stall(of_leader: bool) {
     let mut lab = Lab::voters(3);
     let leader = lab.leader();
@@ -59,16 +59,16 @@ fn stall(of_leader: bool) {
 }
 
 #[test]
-fn a_stalled_disk_of_the_leader_does_not_look_like_death() {
+fn stalled_leader_disk_causes_no_election() {
     stall(true);
 }
 
 #[test]
-fn a_stalled_disk_of_a_follower_does_not_look_like_death() {
+fn stalled_follower_disk_causes_no_election() {
     stall(false);
 }
 
-/// Everything that any replica has applied: acknowledged, to be kept for ever.
+/// Collects the entries that any replica has applied. They count as acknowledged and must never be lost or changed.
 fn note(lab: &Lab, acknowledged: &mut BTreeMap<u64, Vec<u8>>) {
     for node in &lab.nodes {
         for (index, data) in node.applied.lock().iter() {
@@ -79,7 +79,7 @@ fn note(lab: &Lab, acknowledged: &mut BTreeMap<u64, Vec<u8>>) {
 }
 
 #[test]
-fn a_crash_with_writes_outstanding_loses_nothing_acknowledged_and_no_vote() {
+fn crash_loses_no_acknowledged_entry_or_vote() {
     let mut lab = Lab::voters(3);
     let mut acknowledged = BTreeMap::new();
     for round in 0..6 {
@@ -117,7 +117,7 @@ fn a_crash_with_writes_outstanding_loses_nothing_acknowledged_and_no_vote() {
 }
 
 #[test]
-fn who_lacks_what_it_acknowledged_stops() {
+fn replica_missing_acknowledged_entries_halts() {
     let dir = tempfile::tempdir().unwrap();
     let db = Database::open(dir.path()).unwrap();
     let place = Place { group: GROUP, generation: 1, replica: 2 };
@@ -137,10 +137,10 @@ fn who_lacks_what_it_acknowledged_stops() {
 }
 
 #[test]
-fn a_lone_voter_is_heard_of_only_when_its_vote_is_on_the_disk() {
+fn sole_voter_is_silent_until_vote_is_written() {
     let mut lab = Lab::idle(3);
     lab.start(1);
-    // Its campaign comes with a tick: the disk stalls before.
+    // The replica campaigns on a tick, so the disk stalls before that.
     lab.node(1).db.gate.set(Gate::Stalled);
     lab.until("it campaigned", |lab| lab.leads(1));
     let begun = Instant::now();
@@ -159,7 +159,7 @@ fn a_lone_voter_is_heard_of_only_when_its_vote_is_on_the_disk() {
 }
 
 #[test]
-fn a_disk_that_is_lost_does_not_keep_its_group() {
+fn leader_with_hung_disk_transfers_leadership() {
     let mut lab = Lab::voters(3);
     let leader = lab.leader();
     lab.node(leader).db.gate.set(Gate::Stalled);
@@ -180,7 +180,7 @@ fn a_disk_that_is_lost_does_not_keep_its_group() {
 }
 
 #[test]
-fn an_entry_on_the_disk_says_what_was_committed_before_it() {
+fn commit_index_is_written_with_each_entry() {
     let mut lab = Lab::voters(3);
     let leader = lab.leader();
     let follower = leader % 3 + 1;
@@ -202,8 +202,8 @@ fn stored_hard(db: &Database) -> HardState {
     hard
 }
 
-/// What a checkpoint lets go of is written with the vote of its time, and no other thread can bring
-/// that in behind a newer one.
+/// Truncating the log after a checkpoint also writes the vote of that moment. No other thread can reorder that write
+/// after a newer vote.
 #[test]
 fn a_checkpoint_never_brings_an_older_vote_back() {
     let dir = tempfile::tempdir().unwrap();
@@ -234,21 +234,21 @@ fn a_checkpoint_never_brings_an_older_vote_back() {
 }
 
 #[test]
-fn news_get_through_a_full_queue() {
+fn updates_bypass_a_full_input_queue() {
     let mut lab = Lab::idle(2);
     let attached = Arc::new(AtomicBool::new(false));
     let (handle, queue) = inputs(lab.metrics(1));
     while handle.say(Input::Fed) {}
     handle.attached();
     handle.members(|| Routes::from([(2, DirectorId(2))]));
-    // Without them it would know nobody to send to.
+    // The driver starts without routes, so it can send only if the membership update reaches it.
     lab.start_with(1, Routes::new(), (handle, queue), attached.clone());
     lab.until("a message to the other one", |lab| !lab.net.leaders.lock().is_empty());
     lab.until("told of the sink", |_| attached.load(Ordering::Relaxed));
 }
 
 #[test]
-fn elections_are_drawn_from_the_seed() {
+fn election_timeouts_derive_from_the_seed() {
     let dir = tempfile::tempdir().unwrap();
     let db = Database::open(dir.path()).unwrap();
     let place = Place { group: GROUP, generation: 1, replica: 2 };
@@ -272,7 +272,7 @@ fn elections_are_drawn_from_the_seed() {
 }
 
 #[test]
-fn a_voter_that_decides_alone_does_not_campaign_before_everything_is_written() {
+fn sole_voter_campaigns_only_after_pending_writes() {
     let dir = tempfile::tempdir().unwrap();
     let db = Database::open(dir.path()).unwrap();
     let place = Place { group: GROUP, generation: 1, replica: 1 };
@@ -291,10 +291,10 @@ fn a_voter_that_decides_alone_does_not_campaign_before_everything_is_written() {
     assert!(group.may_campaign());
 }
 
-/// Everything goes wrong by turns: nobody votes twice, no term has two leaders (the network watches),
-/// nobody's entries differ, and nothing that anybody applied is lost.
+/// Injects random faults. No replica may vote twice, no term may have two leaders (the network checks both), the
+/// replicas' entries must match, and no applied entry may be lost.
 #[test]
-fn whatever_disks_network_and_members_do_replicas_agree() {
+fn replicas_agree_under_random_faults() {
     let seed = rand::random();
     println!("seed {seed}");
     let mut random = SmallRng::seed_from_u64(seed);

@@ -1,4 +1,4 @@
-//! The control group formed anew from one replica, and a crash before, in and after it.
+//! Tests of re-creating the control group from one replica, with crashes before, during and after the recovery.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,7 +64,7 @@ fn disk() -> SimulatedDisk {
     disk
 }
 
-/// A daemon's start.
+/// Opens the control group as the daemon does at start.
 fn start(disk: &SimulatedDisk) -> (Driver<ControlMachine>, Arc<Published>) {
     let (db, published) = (disk.database(), Arc::<Published>::default());
     let place = stored_place(&db, Address::CONTROL).unwrap().unwrap();
@@ -96,7 +96,7 @@ fn stored(disk: &SimulatedDisk) -> (u32, ControlRecord) {
     (stored_place(&db, Address::CONTROL).unwrap().unwrap().generation, record)
 }
 
-/// Runs for a few seconds of its clock; tells whether it leads in the end.
+/// Runs the driver for a few simulated seconds, and returns whether it then leads.
 fn leads(driver: &mut Driver<ControlMachine>, disk: &SimulatedDisk) -> bool {
     for ms in (0..5_000).step_by(10) {
         driver.poll(Duration::from_millis(ms)).unwrap();
@@ -110,7 +110,7 @@ fn a_crash_leaves_the_old_generation_or_the_new_one() {
     let disk = disk();
     let (mut driver, _) = start(&disk);
     assert!(!leads(&mut driver, &disk), "the other voters are gone");
-    // The disk fails in the act: the driver ends, and the next start finds everything as it was.
+    // The disk fails during the recovery. The driver stops, and the next start finds the old state.
     let before = stored(&disk);
     disk.fail(Some("no space left"));
     let (reply, mut answer) = oneshot::channel();

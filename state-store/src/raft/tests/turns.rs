@@ -1,5 +1,5 @@
-//! Groups with so many sessions that an image of one takes longer than three heartbeats, and with more
-//! changes than the way to their leader takes.
+//! Tests of groups with so many sessions that building an image takes longer than three heartbeats, and with more
+//! changes than the link to their leader can carry.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::simulation::SimulatedDisk;
 
 const GROUPS: u16 = 16;
 
-/// What a director sends, and when it was heard last, by group and replica.
+/// A director's outgoing messages, and the time of its last heartbeat to each group and replica.
 #[derive(Default)]
 struct Out {
     clock: Arc<AtomicU64>,
@@ -105,7 +105,7 @@ fn director(id: u32, clock: &Arc<AtomicU64>, members: &Arc<Mutex<Vec<MemberView>
     Director { driver, disk, out, feed, attached }
 }
 
-/// One that leads all groups, and one that knows nothing yet.
+/// Two directors: one leads all groups, and the other starts empty.
 struct Pair {
     clock: Arc<AtomicU64>,
     members: Arc<Mutex<Vec<MemberView>>>,
@@ -165,7 +165,7 @@ impl Pair {
         }
     }
 
-    /// Nobody has waited for the leader for so long that he would elect another one.
+    /// Asserts that the leader was never silent for as long as an election timeout.
     fn assert_heard(&self) {
         let silence = Duration::from_millis(self.both[0].out.silence.load(Ordering::Relaxed));
         assert!(silence < TICK * ELECTION_TICKS as u32, "silent for {silence:?}");
@@ -173,14 +173,14 @@ impl Pair {
 }
 
 #[test]
-fn a_leader_of_all_groups_is_heard_while_a_new_learner_gets_their_snapshots() {
+fn heartbeats_continue_while_learner_gets_snapshots() {
     let mut pair = Pair::new();
     pair.learn();
     pair.assert_heard();
 }
 
 #[test]
-fn a_leader_of_all_groups_is_heard_while_a_sink_is_told_everything() {
+fn heartbeats_continue_while_sink_is_synced() {
     let mut pair = Pair::new();
     pair.learn();
     let now = pair.now();
@@ -193,7 +193,7 @@ fn a_leader_of_all_groups_is_heard_while_a_sink_is_told_everything() {
 }
 
 #[test]
-fn only_who_has_told_a_sink_everything_says_so_although_all_answer_meanwhile() {
+fn sink_is_complete_only_after_its_groups_turn() {
     let mut pair = Pair::new();
     let told = |pair: &Pair| -> Vec<bool> {
         pair.both[0].driver.states().iter().map(|state| state.told()).collect()
@@ -219,7 +219,7 @@ fn only_who_has_told_a_sink_everything_says_so_although_all_answer_meanwhile() {
 }
 
 #[test]
-fn changes_wait_in_the_feed_while_the_way_to_their_leader_is_crowded() {
+fn changes_stay_in_feed_while_link_is_congested() {
     let mut pair = Pair::new();
     pair.learn();
     let (feed, out) = (pair.both[1].feed.clone(), pair.both[1].out.clone());
