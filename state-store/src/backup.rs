@@ -1,4 +1,4 @@
-//! A cluster in one file: members, configuration and keys, sealed with a passphrase.
+//! The backup file of a cluster: members, configuration and keys, encrypted with a passphrase.
 //!
 //! | bytes | what |
 //! |---|---|
@@ -9,7 +9,7 @@
 //! | 12 | nonce |
 //! | 8 | length of what follows, without the checksum |
 //! | n | a [`ControlRecord`] frame, sealed with ChaCha20-Poly1305; everything before it is authenticated |
-//! | 32 | SHA-256 of everything before it: tells a damaged file from a wrong passphrase |
+//! | 32 | SHA-256 of everything before it, to distinguish a damaged file from a wrong passphrase |
 
 use std::num::NonZeroU32;
 
@@ -24,42 +24,42 @@ const MAGIC: &[u8; 16] = b"holdfast-backup\n";
 const VERSION: u16 = 1;
 /// About a quarter of a second for each guess.
 const ITERATIONS: u32 = 600_000;
-/// More are not read: a damaged file must not keep a director busy.
+/// Higher iteration counts are rejected, so that a damaged file cannot keep a director busy.
 const MOST_ITERATIONS: u32 = 10_000_000;
 const SALT: usize = 16;
 const HEADER: usize = MAGIC.len() + 2 + 4 + SALT + NONCE_LEN + 8;
 const CHECKSUM: usize = 32;
 
-/// The shortest passphrase that is taken for a new backup (bytes).
+/// The minimum passphrase length for a new backup (bytes).
 pub const SHORTEST_PASSPHRASE: usize = 8;
 
-/// Why a file is no backup that can be read.
+/// Why a backup cannot be written or read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
-    /// The passphrase for a new one is too short.
+    /// The passphrase for a new backup is too short.
     #[error("the passphrase is too short: {SHORTEST_PASSPHRASE} characters are the least")]
     Short,
-    /// Something else.
+    /// The file is not a Holdfast backup.
     #[error("this is no backup of a Holdfast cluster")]
     Foreign,
-    /// Of a newer release.
+    /// The backup was written by a newer release.
     #[error("the backup has version {0}, this release reads up to {VERSION}: install a newer one")]
     Newer(u16),
     /// The end is missing.
     #[error("the backup is cut short: {have} bytes of {want}")]
     Truncated {
-        /// Bytes there.
+        /// The actual length in bytes.
         have: u64,
-        /// Bytes announced.
+        /// The expected length in bytes.
         want: u64,
     },
-    /// It is whole, but not what was written.
+    /// The file is complete but corrupted.
     #[error("the backup is damaged: its checksum does not fit")]
     Damaged,
-    /// The key does not open it.
+    /// Decryption failed with this passphrase.
     #[error("the passphrase is wrong")]
     Passphrase,
-    /// It opens, and does not decode.
+    /// The file decrypts, but its content does not decode.
     #[error("what is in the backup cannot be read: {0}")]
     Content(String),
 }
@@ -74,7 +74,7 @@ fn key(passphrase: &str, salt: &[u8], iterations: u32) -> Result<LessSafeKey, Ba
     Ok(LessSafeKey::new(key))
 }
 
-/// The file of a cluster. Takes a moment of computing.
+/// Encrypts a cluster's record into a backup file. Deriving the key takes noticeable CPU time.
 pub fn seal(record: &ControlRecord, passphrase: &str) -> Result<Vec<u8>, BackupError> {
     if passphrase.len() < SHORTEST_PASSPHRASE {
         return Err(BackupError::Short);
@@ -108,7 +108,7 @@ fn seal_with(
     Ok(file)
 }
 
-/// The cluster in a file.
+/// Decrypts a backup file and returns the cluster's record.
 pub fn open(file: &[u8], passphrase: &str) -> Result<ControlRecord, BackupError> {
     let shown = file.len().min(MAGIC.len());
     if file[..shown] != MAGIC[..shown] || shown == 0 {
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_comes_back_with_its_keys_and_nothing_of_it_shows() {
+    fn backup_round_trips_and_shows_no_plaintext() {
         let (record, file) = sealed();
         assert_eq!(open(&file, SECRET).unwrap(), record);
         let shows = |text: &[u8]| file.windows(text.len()).any(|w| w == text);
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn each_reason_why_it_does_not_open_is_named() {
+    fn each_open_failure_has_its_own_error() {
         let (_, file) = sealed();
         assert_eq!(open(&file, "wrong horse").unwrap_err(), BackupError::Passphrase);
         assert_eq!(open(b"", SECRET).unwrap_err(), BackupError::Foreign);

@@ -1,23 +1,23 @@
 //! The replicated state of a Holdfast cluster: a control group and session groups on raft-rs,
-//! kept in RocksDB, spoken over QUIC.
+//! stored in RocksDB and replicated over QUIC.
 //!
 //! [`Store`] is the handle that the node layer uses. Sessions go in through [`Store::propose`] and
 //! come out, on every director, through the [`holdfast_schema::session::SessionSink`] attached to
-//! the store. The store knows no packets.
+//! the store. The store does not handle packets.
 //!
 //! | module | what it is |
 //! |---|---|
 //! | [`codec`] | the byte format of everything on the wire and on disk |
 //! | [`control`], [`shard`] | the two state machines: pure, deterministic |
-//! | [`backup`] | a cluster in one sealed file |
-//! | [`membership`] | who votes: a pure function |
-//! | [`homes`] | young sessions: who is told, what is kept, who is asked: pure cores |
-//! | [`liveness`] | who is alive: a pure core |
+//! | [`backup`] | the encrypted backup file of a cluster |
+//! | [`membership`] | the choice of voters: a pure function |
+//! | [`homes`] | witnesses of young sessions (registration, storage, queries): pure cores |
+//! | [`liveness`] | failure detection: a pure core |
 //! | [`raft`] | groups on raft-rs, their logs, the threads that drive them |
 //! | [`storage`] | RocksDB, the director's identity |
 //! | [`peer`], [`pki`] | QUIC between directors, keys and certificates |
 //! | `simulation` | what a deterministic simulation needs (feature `simulation`) |
-//! | `store` | the handle; finds leaders, asks peers, joins |
+//! | `store` | the handle; finds leaders, queries peers, joins a cluster |
 #![forbid(unsafe_code)]
 
 pub mod backup;

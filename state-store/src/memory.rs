@@ -21,10 +21,10 @@ use crate::transport::{Connector, Receiver, Transport};
 
 /// Messages that may be on their way between two directors.
 const IN_FLIGHT: usize = 16_384;
-/// How often directors hear each other.
+/// The interval between heartbeats.
 const HEARTBEAT: Duration = Duration::from_millis(50);
 
-/// The network. Clones are the same one.
+/// A handle to the network. Clones share the same network.
 #[derive(Clone, Default)]
 pub struct MemoryNetwork {
     inner: Arc<Inner>,
@@ -49,7 +49,7 @@ struct Node {
     queues: Mutex<HashMap<(DirectorId, Lane), mpsc::Sender<Bytes>>>,
     closed: AtomicBool,
     started: Instant,
-    /// Senders are plain threads as well.
+    /// Needed because senders may be plain threads outside the runtime.
     runtime: tokio::runtime::Handle,
 }
 
@@ -60,28 +60,28 @@ impl Node {
 }
 
 impl MemoryNetwork {
-    /// A network without anybody.
+    /// Creates an empty network.
     pub fn new() -> MemoryNetwork {
         MemoryNetwork::default()
     }
 
-    /// Nothing passes between these two any more.
+    /// Cuts the link between two directors, in both directions.
     pub fn cut(&self, a: DirectorId, b: DirectorId) {
         self.inner.cut.lock().extend([(a, b), (b, a)]);
     }
 
-    /// Nothing passes between this one and anybody.
+    /// Cuts all links of a director.
     pub fn isolate(&self, alone: DirectorId) {
         let others: Vec<DirectorId> = self.inner.nodes.lock().keys().copied().collect();
         others.into_iter().filter(|o| *o != alone).for_each(|o| self.cut(alone, o));
     }
 
-    /// From now on, so many messages in a hundred are lost.
+    /// Drops this percentage of messages from now on.
     pub fn lose(&self, percent: u8) {
         self.inner.loss_percent.store(percent, Ordering::Relaxed);
     }
 
-    /// Everything passes again.
+    /// Restores all links and stops dropping messages.
     pub fn heal(&self) {
         self.inner.cut.lock().clear();
         self.lose(0);
@@ -89,7 +89,7 @@ impl MemoryNetwork {
 }
 
 impl Inner {
-    /// The other end, if a message gets there.
+    /// The destination node, if it is reachable.
     fn reach(&self, from: &Node, to: DirectorId) -> Option<Arc<Node>> {
         if from.closed.load(Ordering::Relaxed) || self.cut.lock().contains(&(from.id, to)) {
             return None;
@@ -101,7 +101,7 @@ impl Inner {
 }
 
 impl Inner {
-    /// Whom this node calls its peer although it was removed there.
+    /// A peer of this node that has removed the node from its members.
     fn removed_by(&self, node: &Node) -> Option<DirectorId> {
         let members: Vec<DirectorId> = node.members.lock().iter().copied().collect();
         members.into_iter().find(|to| {
@@ -169,7 +169,7 @@ impl Connector for MemoryNetwork {
     }
 }
 
-/// Lets everybody who can be reached hear this node.
+/// Sends this node's heartbeats to all reachable members.
 async fn beat(inner: Weak<Inner>, node: Weak<Node>) {
     loop {
         tokio::time::sleep(HEARTBEAT).await;

@@ -1,4 +1,4 @@
-//! Counters of the store: plain atomics, read by whoever exports them.
+//! Counters of the store: plain atomics that the metrics exporter reads.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -48,11 +48,11 @@ macro_rules! counters {
 }
 
 counters! {
-    /// Session changes taken by `propose`.
+    /// Session changes accepted by `propose`.
     proposed_changes,
     /// Session changes refused because the queue of their shard was full.
     proposals_busy,
-    /// Forwarded batches dropped: no leader here, or no room.
+    /// Forwarded batches dropped because this director is not the leader or has no room.
     forwarded_dropped,
     /// Session changes applied.
     applied_changes,
@@ -80,15 +80,15 @@ counters! {
     messages_dropped,
     /// Peers' messages that could not be read.
     messages_malformed,
-    /// Misses asked.
+    /// Queries for unknown sessions (misses).
     misses_asked,
     /// Misses answered with a record.
     misses_found,
-    /// Misses denied by every authority.
+    /// Misses that were denied authoritatively.
     misses_denied,
-    /// Misses without a sure answer.
+    /// Misses without an authoritative answer.
     misses_unsure,
-    /// Times a home asked for everything anew because it had missed registrations.
+    /// Times a witness requested a full resync because it had missed registrations.
     registrations_missed,
     /// Creates dropped because the shard was full.
     shard_full,

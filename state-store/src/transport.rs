@@ -1,5 +1,4 @@
-//! What the store needs of a network, as a trait: the real one is QUIC ([`crate::peer`]), tests use
-//! one in memory.
+//! The store's interface to the network. Production uses QUIC ([`crate::peer`]), and tests use an in-memory network.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,14 +14,14 @@ use crate::liveness::Judgement;
 use crate::peer::{Lane, NetMetrics, PeerInfo, PeerLiveness};
 use crate::pki::JoinToken;
 
-/// Sends to peers. Nothing here waits unless it returns a future.
+/// Sends to peers. No method blocks: those that need to wait return a future.
 pub trait Transport: Send + Sync {
-    /// Sends a message, best effort, in order per lane.
+    /// Sends a message, best effort. Messages on the same `Lane` stay in order.
     fn send(&self, to: DirectorId, lane: Lane, message: Bytes);
-    /// Whether so much waits for a peer that what is not urgent should be held back: what is full loses
-    /// its oldest messages, urgent ones as well.
+    /// Whether the send queue to a peer is congested, so that non-urgent messages should be held back. A full queue
+    /// drops its oldest messages, including urgent ones.
     fn crowded(&self, to: DirectorId, lane: Lane) -> bool;
-    /// Asks and waits for the answer.
+    /// Sends a request and waits for the reply.
     fn request(
         &self,
         to: DirectorId,
@@ -37,24 +36,24 @@ pub trait Transport: Send + Sync {
         header: Bytes,
         image: Bytes,
     ) -> BoxFuture<'static, Result<(), String>>;
-    /// The members there are. Others are cut off.
+    /// Sets the members. All other directors are disconnected.
     fn set_members(&self, members: &[PeerInfo]);
-    /// Director numbers below this have been given out: whoever has one and is no member was removed,
-    /// and is told so. 0: nobody is told.
+    /// Director IDs below this value have been allocated. A peer that has such an ID but is not a member was removed,
+    /// and is notified of that. 0 disables the notification.
     fn set_numbers_given(&self, below: DirectorId);
-    /// Our incarnation, once it is committed: heartbeats begin.
+    /// Sets this director's incarnation once it is committed, and starts the heartbeats.
     fn set_incarnation(&self, incarnation: u64);
-    /// Takes a renewed certificate for new connections. Who has no certificates has nothing to do.
+    /// Uses a renewed certificate for new connections. A transport without certificates ignores it.
     fn set_identity(&self, _identity: &Identity) -> Result<(), String> {
         Ok(())
     }
-    /// What is known of each peer's life.
+    /// The liveness of each peer.
     fn liveness(&self) -> Vec<PeerLiveness>;
-    /// Whom we have not heard for a moment.
+    /// The peers whose heartbeats are overdue.
     fn silent(&self) -> Vec<DirectorId> {
         Vec::new()
     }
-    /// Who should be declared down or up.
+    /// The members that should be declared down or up.
     fn judge(&self) -> Vec<Judgement>;
     /// The counters, if it has any.
     fn metrics(&self) -> Option<Arc<NetMetrics>> {
@@ -64,21 +63,21 @@ pub trait Transport: Send + Sync {
     fn close(&self) -> BoxFuture<'static, ()>;
 }
 
-/// Takes what peers send. Called from network tasks: must not block.
+/// Handles input from peers. It is called from network tasks and must not block.
 pub trait Receiver: Send + Sync {
     /// A message.
     fn message(&self, from: DirectorId, message: Bytes);
-    /// A question.
+    /// A request. The future yields the reply.
     fn request(&self, from: DirectorId, body: Bytes) -> BoxFuture<'static, Bytes>;
     /// A whole snapshot.
     fn snapshot(&self, from: DirectorId, header: Bytes, image: Bytes) -> Result<(), String>;
-    /// A peer says that this director was removed from the cluster.
+    /// A peer reports that this director was removed from the cluster.
     fn removed(&self, by: DirectorId);
-    /// A stranger with a token.
+    /// A join request from an unauthenticated peer with a token.
     fn join(&self, request: Bytes) -> BoxFuture<'static, Bytes>;
 }
 
-/// Makes transports, and lets strangers ask to join.
+/// Creates transports, and sends the requests of directors that are not members yet.
 pub trait Connector: Send + Sync {
     /// Begins to listen. Must be called within a tokio runtime.
     fn bind(
@@ -87,13 +86,13 @@ pub trait Connector: Send + Sync {
         identity: &Identity,
         receiver: Arc<dyn Receiver>,
     ) -> Result<Arc<dyn Transport>, StoreError>;
-    /// Asks the members named in a token.
+    /// Sends a join request to the members that the token names.
     fn ask_to_join(
         &self,
         token: JoinToken,
         body: Bytes,
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Bytes, String>>;
-    /// Whether this member of a cluster answers at its address. Asked by somebody who is in no cluster.
+    /// Whether this member of a cluster responds at its address. Called by a director that is in no cluster.
     fn lives(&self, member: PeerInfo) -> BoxFuture<'static, bool>;
 }

@@ -1,23 +1,23 @@
-//! Who is alive: what directors hear of each other, and what follows from it.
+//! Failure detection: decides from heartbeats which directors are up and which are down.
 //!
 //! A pure core: no clock, no sockets. Time comes in as `now_ms` of one monotonic clock per director.
 //!
-//! Every director observes every other by its heartbeats, and every heartbeat carries what its
-//! sender sees of the others ([`View`]). So each director knows a matrix, *observer × subject*, of
-//! [`Seen`]. The control leader judges by it ([`Liveness::judge`]):
+//! Every director observes every other through its heartbeats, and every heartbeat carries the sender's observations of
+//! the others ([`View`]). Each director therefore has a matrix, *observer × subject*, of [`Seen`]. The control leader
+//! evaluates it ([`Liveness::judge`]):
 //!
-//! - *down*: more than half of the observers that are alive themselves missed the member for
-//!   [`Timing::down_after_ms`]. One-way silence between two directors declares nobody dead while
-//!   a third hears both. With two directors the other one's word is the only one.
-//! - *up* again: more than half of them heard it within [`Timing::up_within_ms`].
+//! - *down*: more than half of the live observers have received no heartbeat from the member for
+//!   [`Timing::down_after_ms`]. A one-way failure between two directors takes neither down while a third receives
+//!   both. With two directors, the other director is the only observer.
+//! - *up* again: more than half of them have received a heartbeat within [`Timing::up_within_ms`].
 //!
-//! An observer is alive when it is not declared down and the judge hears it; the judge always is.
-//! Who does not know yet says so ([`Seen::Blind`]) and does not count.
+//! An observer is live if it is not declared down and the leader receives its heartbeats. The leader itself is always
+//! live. An observer that has no observation yet reports [`Seen::Blind`] and is not counted.
 //!
-//! A director that was stopped (SIGSTOP, a paused machine) must not take its own sleep for the
-//! silence of others. When more than [`Timing::stall_ms`] pass between two calls, the sleep is taken
-//! out of every age, and the director is blind to each other one until it hears it again (or until
-//! it has missed it for the whole time while awake).
+//! A director that was stalled (SIGSTOP, a paused machine) must not mistake its own stall for the silence of others.
+//! When more than [`Timing::stall_ms`] pass between two calls, the stall is subtracted from every age. The director is
+//! then blind to each peer until it receives a heartbeat from that peer, or until the whole timeout has passed while it
+//! was running.
 
 use std::collections::BTreeMap;
 
@@ -26,25 +26,24 @@ use holdfast_schema::cluster::DirectorId;
 #[cfg(test)]
 mod tests;
 
-/// Heartbeats come every 100 ms, and some are late.
+/// A member counts as silent after this time. Heartbeats come every 100 ms, and some are late.
 const SILENT_MS: u64 = 180;
 
-/// Time passes in steps of 100 ms for whoever is awake.
+/// A running director advances its time every 100 ms. A gap longer than this means that it was stalled.
 const AWAKE_MS: u64 = 140;
 
-/// The times that liveness is judged by (ms).
+/// The timeouts of failure detection (ms).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timing {
-    /// Silence after which an observer misses a member.
+    /// Silence after which an observer reports a member as missed.
     pub down_after_ms: u64,
-    /// A member that was declared down is heard if a heartbeat came within this time.
+    /// An observer counts a down member as up again if a heartbeat arrived within this time.
     pub up_within_ms: u64,
-    /// A gap between two calls above this was a sleep of our own. Calls come every 100 ms or more
-    /// often.
+    /// A longer gap between two calls means that this director was stalled. Calls come at least every 100 ms.
     pub stall_ms: u64,
-    /// A member (or a new incarnation of one) that was never heard is missed after this time.
+    /// A member (or a new incarnation of one) that has sent no heartbeat yet is missed after this time.
     pub first_contact_ms: u64,
-    /// A judgement that was not committed meanwhile is repeated after this time.
+    /// A verdict that has not been committed is repeated after this time.
     pub repeat_ms: u64,
 }
 
@@ -60,32 +59,32 @@ impl Default for Timing {
     }
 }
 
-/// What an observer knows of a subject.
+/// An observer's observation of a subject.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Seen {
     /// Its last heartbeat is this old (ms).
     Heard(u32),
     /// It was silent for too long.
     Missed,
-    /// Not known: just added, or we slept.
+    /// Unknown, because the subject was just added or the observer was stalled.
     Blind,
 }
 
-/// One line of what a heartbeat says about others.
+/// A heartbeat's report about one other member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct View {
-    /// Whom it is about.
+    /// The observed member.
     pub subject: DirectorId,
-    /// The subject's incarnation that was heard (0: none yet).
+    /// The subject's incarnation in its last heartbeat (0 if none has arrived).
     pub incarnation: u64,
-    /// What was heard of it.
+    /// The observation.
     pub seen: Seen,
 }
 
 /// What the control group has committed about a member, as far as liveness is concerned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Committed {
-    /// Who.
+    /// The member.
     pub director: DirectorId,
     /// Its incarnation.
     pub incarnation: u64,
@@ -96,9 +95,9 @@ pub struct Committed {
 /// What should be committed about a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Judgement {
-    /// Who.
+    /// The member.
     pub director: DirectorId,
-    /// The committed incarnation that was judged.
+    /// The committed incarnation that the verdict applies to.
     pub incarnation: u64,
     /// What it should be declared to be.
     pub verdict: Verdict,
@@ -109,16 +108,16 @@ pub struct Judgement {
 pub enum Verdict {
     /// A majority of the live observers missed it.
     Down,
-    /// A majority of the live observers hears it again.
+    /// A majority of the live observers receives its heartbeats again.
     Up,
 }
 
-/// One director's knowledge of who is alive.
+/// One director's failure detector.
 #[derive(Debug)]
 pub struct Liveness {
     me: DirectorId,
     timing: Timing,
-    /// When we were last called: the end of the time we know to have been awake.
+    /// Time of the last call, up to which this director is known to have been running.
     awake_ms: u64,
     members: BTreeMap<DirectorId, Member>,
 }
@@ -127,12 +126,12 @@ pub struct Liveness {
 struct Member {
     incarnation: u64,
     down: bool,
-    /// Since when we wait for this incarnation.
+    /// Since when this incarnation's heartbeats have been expected.
     since_ms: u64,
     own: Option<Sight>,
-    /// What it told us about others.
+    /// The member's reported observations of the others.
     row: Option<Row>,
-    /// What we last said about it, and when.
+    /// The last verdict returned for the member, with its incarnation and time.
     said: Option<(Verdict, u64, u64)>,
 }
 
@@ -141,7 +140,7 @@ struct Member {
 struct Sight {
     incarnation: u64,
     at_ms: u64,
-    /// Heard since our last sleep.
+    /// A heartbeat has arrived since this director's last stall.
     fresh: bool,
 }
 
@@ -153,13 +152,13 @@ struct Row {
 }
 
 impl Liveness {
-    /// The knowledge of `me`, empty.
+    /// Creates the failure detector of director `me`, with no members.
     pub fn new(me: DirectorId, timing: Timing, now_ms: u64) -> Liveness {
         Liveness { me, timing, awake_ms: now_ms, members: BTreeMap::new() }
     }
 
-    /// Takes over what is committed. Who is not in it is forgotten. A new member, and a new
-    /// incarnation of one, gets [`Timing::first_contact_ms`] to be heard.
+    /// Applies the committed membership, and forgets directors that are not in it. A new member, or a new incarnation
+    /// of one, has [`Timing::first_contact_ms`] to send its first heartbeat.
     pub fn set_members(&mut self, now_ms: u64, members: impl IntoIterator<Item = Committed>) {
         self.advance(now_ms);
         let mut old = std::mem::take(&mut self.members);
@@ -182,8 +181,8 @@ impl Liveness {
         }
     }
 
-    /// A heartbeat came. `sequence` orders the heartbeats of a sender: what an older one says of
-    /// others is ignored. False: `from` is not a member.
+    /// Records a heartbeat. `sequence` orders a sender's heartbeats, and the views in an older one are ignored. Returns
+    /// false if `from` is not a member.
     pub fn heard(
         &mut self,
         now_ms: u64,
@@ -199,7 +198,7 @@ impl Liveness {
             return true;
         }
         if incarnation > newest {
-            // A new life counts its heartbeats from the start.
+            // A restarted director numbers its heartbeats from the start.
             member.row = None;
         }
         member.own = Some(Sight { incarnation, at_ms: now_ms, fresh: true });
@@ -217,7 +216,7 @@ impl Liveness {
         }
     }
 
-    /// Lets time pass; to be called every 100 ms. Returns how long we slept, if we did.
+    /// Advances the time. Call it every 100 ms. Returns the length of this director's stall, if there was one.
     pub fn advance(&mut self, now_ms: u64) -> Option<u64> {
         let gap = now_ms.saturating_sub(self.awake_ms);
         self.awake_ms = self.awake_ms.max(now_ms);
@@ -230,14 +229,14 @@ impl Liveness {
             if let Some(sight) = &mut member.own {
                 sight.at_ms += gap;
                 sight.fresh = false;
-                // Who was on the brink when we fell asleep gets time for some heartbeats. Who was
-                // missed before stays missed.
+                // A member that was close to the timeout before the stall gets time for a few heartbeats. A member that
+                // was already missed stays missed.
                 let age = now_ms.saturating_sub(sight.at_ms);
                 if age < down_after_ms {
                     sight.at_ms = now_ms - age.min(down_after_ms / 2);
                 }
             }
-            // What others told us before is older than it looks: they have to say it again.
+            // Reports from before the stall are older than they look, so wait for new ones.
             member.row = None;
         }
         Some(gap)
@@ -246,7 +245,7 @@ impl Liveness {
     /// What we ourselves see of a member.
     fn own_view(&self, now_ms: u64, subject: &Member) -> Seen {
         match &subject.own {
-            // An observation of an earlier life says nothing about this one.
+            // An observation of an earlier incarnation does not apply to this one.
             Some(sight) if sight.incarnation >= subject.incarnation => {
                 let age = now_ms.saturating_sub(sight.at_ms);
                 if age >= self.timing.down_after_ms {
@@ -264,7 +263,7 @@ impl Liveness {
         }
     }
 
-    /// What we tell others in our heartbeat.
+    /// The observations to send in this director's heartbeat.
     pub fn views(&self, now_ms: u64) -> Vec<View> {
         let others = self.members.iter().filter(|(id, _)| **id != self.me);
         let view = |(id, member): (&DirectorId, &Member)| View {
@@ -298,7 +297,7 @@ impl Liveness {
         }
     }
 
-    /// Who may testify: members not declared down that we hear, and we ourselves.
+    /// The live observers: this director, and the members that are not declared down and whose heartbeats arrive.
     fn observers(&self, now_ms: u64) -> Vec<DirectorId> {
         let alive = |(id, member): (&DirectorId, &Member)| {
             let heard = || matches!(self.own_view(now_ms, member), Seen::Heard(_));
@@ -307,7 +306,7 @@ impl Liveness {
         self.members.iter().filter_map(alive).collect()
     }
 
-    /// What the control leader should commit. Says a thing once, and again after
+    /// Returns the verdicts that the control leader should commit. Each is returned once, and again after
     /// [`Timing::repeat_ms`] if it still has not been committed.
     pub fn judge(&mut self, now_ms: u64) -> Vec<Judgement> {
         self.advance(now_ms);
@@ -324,7 +323,7 @@ impl Liveness {
                 }
                 asked += 1;
             }
-            // A judge is no witness in its own case, unless nobody else is there.
+            // The leader does not observe itself. It declares itself up only if there is no other observer.
             let alone = id == self.me && asked == 0;
             let verdict = match subject.down {
                 false if id != self.me && missed * 2 > asked => Verdict::Down,
@@ -337,7 +336,7 @@ impl Liveness {
         judgements
     }
 
-    /// Whether this has not been said just before; remembers that it was.
+    /// Whether this verdict is due, because it was not returned recently. If so, records it as returned.
     fn say(&mut self, now_ms: u64, judgement: &Judgement) -> bool {
         let Some(member) = self.members.get_mut(&judgement.director) else { return false };
         let key = (judgement.verdict, judgement.incarnation);
@@ -351,8 +350,8 @@ impl Liveness {
         true
     }
 
-    /// Whom we have not heard for a moment: long before anybody is declared down, but heartbeats are overdue.
-    /// Nobody, if we have been asleep ourselves: their heartbeats may wait to be read.
+    /// The members whose heartbeats are overdue, long before they would be declared down. The list is empty if this
+    /// director was stalled, because their heartbeats may be waiting to be read.
     pub fn silent(&self, now_ms: u64) -> Vec<DirectorId> {
         if now_ms.saturating_sub(self.awake_ms) > AWAKE_MS {
             return Vec::new();
@@ -363,7 +362,7 @@ impl Liveness {
         self.members.keys().copied().filter(is_silent).collect()
     }
 
-    /// How long ago (ms) we heard a member, and which incarnation; none: never.
+    /// The age (ms) and incarnation of a member's last heartbeat, or `None` if none has arrived.
     pub fn last_heard(&self, now_ms: u64, director: DirectorId) -> Option<(u64, u64)> {
         let sight = self.members.get(&director)?.own.as_ref()?;
         Some((now_ms.saturating_sub(sight.at_ms), sight.incarnation))

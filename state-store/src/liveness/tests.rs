@@ -1,5 +1,5 @@
-//! A cluster of cores in one thread: every 100 ms of simulated time each awake one sends a heartbeat
-//! to each other one, through a network that drops what the test says.
+//! A cluster of cores in one thread. Every 100 ms of simulated time, each running core sends a heartbeat to every other
+//! core, over a network whose losses the test controls.
 
 use proptest::prelude::*;
 
@@ -36,7 +36,7 @@ impl Cluster {
         Cluster { now_ms: 0, sequence: 0, cores, incarnations, committed, frozen }
     }
 
-    /// One beat of everybody; `passes(from, to)` says what arrives.
+    /// Runs one round of heartbeats. `passes(from, to)` decides which of them arrive.
     fn beat(&mut self, passes: &dyn Fn(usize, usize) -> bool) {
         self.now_ms += BEAT_MS;
         self.sequence += 1;
@@ -53,7 +53,7 @@ impl Cluster {
         }
     }
 
-    /// Beats for this long; returns what `leader` judged, with the time, and commits it if told to.
+    /// Runs for `for_ms`, and returns the verdicts of `leader` with their times. Commits them if `commit` is set.
     fn run(
         &mut self,
         for_ms: u64,
@@ -94,7 +94,7 @@ fn verdicts(said: &[(u64, Judgement)]) -> Vec<(u32, Verdict)> {
 const ALL: &dyn Fn(usize, usize) -> bool = &|_, _| true;
 
 #[test]
-fn nobody_is_judged_while_all_is_well() {
+fn healthy_cluster_has_no_verdicts() {
     let mut cluster = Cluster::new(5);
     assert_eq!(cluster.run(10_000, 0, true, ALL), []);
 }
@@ -113,9 +113,9 @@ fn a_silent_member_is_down_after_a_second_and_up_when_it_is_back() {
     assert!(said[0].0 <= 300, "{said:?}");
 }
 
-/// Long before it is down, and never because we were asleep ourselves.
+/// A member is reported as silent long before it is down, but never because the observer itself was stalled.
 #[test]
-fn whose_heartbeats_are_overdue_is_silent() {
+fn member_with_overdue_heartbeats_is_silent() {
     let mut cluster = Cluster::new(3);
     for _ in 0..5 {
         cluster.beat(&|_, _| true);
@@ -131,28 +131,28 @@ fn whose_heartbeats_are_overdue_is_silent() {
 }
 
 #[test]
-fn one_way_silence_declares_nobody_dead() {
+fn one_way_silence_takes_no_member_down() {
     let mut cluster = Cluster::new(3);
     cluster.run(2_000, 0, true, ALL);
-    // The leader does not hear the third; the second hears both.
+    // The leader receives nothing from the third director. The second receives both.
     assert_eq!(cluster.run(10_000, 0, true, &|from, to| (from, to) != (2, 0)), []);
-    // Nobody hears the third although it hears all: that is dead enough.
+    // The third director receives all heartbeats but none of its own arrive, so it is declared down.
     let said = cluster.run(2_000, 0, true, &|from, _| from != 2);
     assert_eq!(verdicts(&said), [(3, Verdict::Down)]);
-    // Only one of two hears it again: no majority.
+    // Only one of two observers receives it again, which is not a majority.
     assert_eq!(cluster.run(3_000, 0, true, &|from, to| (from, to) != (2, 0)), []);
     assert_eq!(verdicts(&cluster.run(3_000, 0, true, ALL)), [(3, Verdict::Up)]);
 }
 
 #[test]
-fn an_observer_that_slept_accuses_nobody() {
+fn stalled_observer_declares_no_member_down() {
     for sleeper in [0, 1] {
         let mut cluster = Cluster::new(3);
         cluster.run(2_000, 0, false, ALL);
         cluster.frozen[sleeper] = true;
         cluster.run(10_000, 0, false, ALL);
         cluster.frozen[sleeper] = false;
-        // The first judgement right after the thaw, before any heartbeat came.
+        // The first evaluation right after the stall, before any heartbeat has arrived.
         let now_ms = cluster.now_ms + 50;
         let said = cluster.cores[sleeper].judge(now_ms);
         assert_eq!(said, [], "sleeper {sleeper}");
@@ -163,7 +163,7 @@ fn an_observer_that_slept_accuses_nobody() {
 }
 
 #[test]
-fn who_died_while_we_slept_is_down_a_second_after_we_woke() {
+fn death_during_stall_is_detected_after_resuming() {
     let mut cluster = Cluster::new(2);
     cluster.run(2_000, 0, true, ALL);
     cluster.frozen = vec![true, true];
@@ -175,7 +175,7 @@ fn who_died_while_we_slept_is_down_a_second_after_we_woke() {
 }
 
 #[test]
-fn who_was_down_before_we_slept_does_not_look_alive_after() {
+fn down_member_stays_down_after_observer_stall() {
     let mut cluster = Cluster::new(2);
     cluster.run(1_000, 0, true, ALL);
     cluster.frozen[1] = true;
@@ -197,7 +197,7 @@ fn two_of_three_die_at_once() {
 }
 
 #[test]
-fn of_two_the_other_one_decides() {
+fn single_observer_decides_in_cluster_of_two() {
     let mut cluster = Cluster::new(2);
     cluster.run(2_000, 0, true, ALL);
     let said = cluster.run(3_000, 0, true, &|from, to| (from, to) != (1, 0));
@@ -206,14 +206,14 @@ fn of_two_the_other_one_decides() {
 }
 
 #[test]
-fn a_leader_that_was_declared_down_rises_by_the_word_of_others() {
+fn down_leader_is_declared_up_by_other_observers() {
     let mut cluster = Cluster::new(3);
     cluster.run(1_000, 0, true, ALL);
     cluster.committed[0].down = true;
     let committed = cluster.committed.clone();
     cluster.cores[0].set_members(cluster.now_ms, committed.iter().copied());
     assert_eq!(verdicts(&cluster.run(1_000, 0, true, ALL)), [(1, Verdict::Up)]);
-    // Alone there is nobody to ask.
+    // A single director has no other observer.
     let mut alone = Cluster::new(1);
     alone.committed[0].down = true;
     let committed = alone.committed.clone();
@@ -222,7 +222,7 @@ fn a_leader_that_was_declared_down_rises_by_the_word_of_others() {
 }
 
 #[test]
-fn a_member_never_heard_gets_time_for_its_first_contact() {
+fn new_member_gets_time_for_first_heartbeat() {
     let mut cluster = Cluster::new(3);
     cluster.frozen[2] = true;
     let said = cluster.run(4_000, 0, true, ALL);
@@ -231,10 +231,10 @@ fn a_member_never_heard_gets_time_for_its_first_contact() {
 }
 
 #[test]
-fn heartbeats_of_an_earlier_life_prove_nothing() {
+fn heartbeats_from_earlier_boot_are_ignored() {
     let mut cluster = Cluster::new(3);
     cluster.run(1_000, 0, true, ALL);
-    // The third has begun its second life (committed), but only the first is heard.
+    // The third director's second incarnation is committed, but only heartbeats of its first one arrive.
     cluster.committed[2].incarnation = 2;
     cluster.committed[2].down = true;
     let committed = cluster.committed.clone();
@@ -246,14 +246,14 @@ fn heartbeats_of_an_earlier_life_prove_nothing() {
     let said = cluster.run(1_000, 0, true, ALL);
     assert_eq!(verdicts(&said), [(3, Verdict::Up)]);
     assert_eq!(said[0].1.incarnation, 2);
-    // A late heartbeat of the first life does not take that back.
+    // A late heartbeat of the first incarnation does not undo that.
     let now_ms = cluster.now_ms;
     cluster.cores[0].heard(now_ms, id(2), 1, 1 << 40, &[]);
     assert_eq!(cluster.cores[0].last_heard(now_ms, id(2)), Some((0, 2)));
 }
 
 #[test]
-fn an_uncommitted_judgement_is_repeated_but_not_every_time() {
+fn uncommitted_verdict_is_repeated_at_intervals() {
     let mut cluster = Cluster::new(2);
     cluster.run(1_000, 0, false, ALL);
     cluster.frozen[1] = true;
@@ -262,14 +262,14 @@ fn an_uncommitted_judgement_is_repeated_but_not_every_time() {
 }
 
 #[test]
-fn strangers_are_not_heard() {
+fn heartbeats_from_non_members_are_ignored() {
     let mut core = Liveness::new(id(0), Timing::default(), 0);
     assert!(!core.heard(10, id(1), 1, 1, &[]));
     assert_eq!(core.last_heard(10, id(1)), None);
 }
 
 #[test]
-fn an_older_heartbeat_does_not_replace_what_a_newer_one_said() {
+fn older_heartbeat_does_not_replace_newer_views() {
     let mut core = Liveness::new(id(0), Timing::default(), 0);
     let committed = |i| Committed { director: id(i), incarnation: 1, down: false };
     core.set_members(0, (0..3).map(committed));
@@ -285,9 +285,9 @@ fn an_older_heartbeat_does_not_replace_what_a_newer_one_said() {
 }
 
 proptest! {
-    /// Whoever sleeps, for however long: those who are awake and heard by all are never accused.
+    /// For any stall of any director, a running director whose heartbeats reach all others is never declared down.
     #[test]
-    fn sleepers_never_accuse_the_living(
+    fn stalls_never_take_running_members_down(
         count in 2usize..6,
         naps in proptest::collection::vec((0usize..6, 1u64..40, 1u64..40), 1..6),
     ) {
@@ -305,10 +305,10 @@ proptest! {
         }
     }
 
-    /// Whoever falls silent is down between 1.0 and 1.3 s later, if a majority of the others lives,
-    /// whatever single link among the others is cut.
+    /// A director that falls silent is declared down between 1.0 and 1.3 s later, provided that a majority of the
+    /// others is alive. This holds whichever single link among the others is cut.
     #[test]
-    fn the_silent_one_is_found_in_time(count in 3usize..6, silent in 1usize..6, cut in (0usize..6, 0usize..6)) {
+    fn silent_member_is_detected_in_time(count in 3usize..6, silent in 1usize..6, cut in (0usize..6, 0usize..6)) {
         let silent = 1 + silent % (count - 1);
         let cut = (cut.0 % count, cut.1 % count);
         let mut cluster = Cluster::new(count);

@@ -1,8 +1,8 @@
-//! Who votes: a pure function from members, configuration and progress to the next step.
+//! Chooses a group's voters: a pure function from members, configuration and progress to the next step.
 //!
-//! Each group's leader asks it a few times a second and does what it says. The wish: as many voters
-//! as [`wanted`] says, taken from live serving members first; everybody else is a learner. One step
-//! at a time, and never one that could not be committed.
+//! Each group's leader calls it a few times a second and carries out the step. The goal is [`wanted`] voters, taken
+//! from live serving members first, with all other members as learners. It takes one step at a time, and never one that
+//! could not be committed.
 
 #[cfg(test)]
 mod tests;
@@ -16,7 +16,7 @@ pub struct MemberView {
     pub replica: u64,
     /// Not declared down.
     pub live: bool,
-    /// Neither draining nor drained: its votes are welcome.
+    /// Neither draining nor drained, and therefore preferred as a voter.
     pub serving: bool,
 }
 
@@ -38,7 +38,7 @@ pub enum Role {
     Voter,
     /// It follows without a vote.
     Learner,
-    /// It is no part of the group any more.
+    /// It is removed from the group.
     Gone,
 }
 
@@ -53,13 +53,13 @@ pub enum Step {
     Transfer(u64),
 }
 
-/// How many voters the members should make up.
+/// How many voters a group with these members should have.
 pub fn wanted(members: &[MemberView]) -> usize {
     voters_of(members.iter().filter(|m| m.live).count(), members.len())
 }
 
-/// The next step of the leader `me`, if there is anything to do. `caught_up` says of a replica that
-/// it is active and has (nearly) all of the log.
+/// The next step for the leader `me`, if there is anything to do. `caught_up` returns whether a replica is active and
+/// has (nearly) all of the log.
 pub fn plan(
     me: u64,
     members: &[MemberView],
@@ -69,7 +69,7 @@ pub fn plan(
     if conf.joint {
         return Some(Step::Leave);
     }
-    // The leader knows that it lives.
+    // The leader counts itself as live, even if it is declared down.
     let members: Vec<MemberView> =
         members.iter().map(|m| MemberView { live: m.live || m.replica == me, ..*m }).collect();
     let target = target_voters(me, &members, conf, caught_up);
@@ -84,7 +84,7 @@ pub fn plan(
     Some(Step::Change(changes))
 }
 
-/// The voters there should be; none: there are too few candidates yet, leave the voters alone.
+/// The desired voters. `None` means that there are too few candidates yet, so the voters stay as they are.
 fn target_voters(
     me: u64,
     members: &[MemberView],
@@ -100,7 +100,7 @@ fn target_voters(
         .then(|| candidates[..count].iter().map(|m| m.replica).collect())
 }
 
-/// Leadership moves before its holder's vote does, and away from whoever gives its traffic away.
+/// Transfers leadership away from a leader that is about to lose its vote, or that is draining or drained.
 fn hand_over(
     me: u64,
     members: &[MemberView],
@@ -121,7 +121,7 @@ fn hand_over(
         .find(|r| view(*r).is_some_and(|m| m.live && (m.serving || !stays)));
     match heir {
         Some(heir) => Some(Step::Transfer(heir)),
-        // Nobody of the new voters votes yet: one of them has to, before it can lead.
+        // None of the desired voters has a vote yet. One of them needs a vote before it can lead.
         None if !stays && !target.iter().any(|r| conf.voters.contains(r)) => {
             target.first().map(|first| Step::Change(vec![(*first, Role::Voter)]))
         }

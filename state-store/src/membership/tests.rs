@@ -96,7 +96,7 @@ fn a_drained_member_is_the_last_resort_as_a_voter() {
 }
 
 #[test]
-fn the_only_voter_of_two_drains_by_way_of_two_voters() {
+fn sole_voter_drains_via_two_voters() {
     let two = [draining(1), member(2)];
     let step = plan(1, &two, &conf(&[1], &[2]), &all);
     assert_eq!(step, Some(Change(vec![(2, Voter)])));
@@ -105,8 +105,8 @@ fn the_only_voter_of_two_drains_by_way_of_two_voters() {
 }
 
 #[test]
-fn an_amnesiac_replica_leaves_under_its_old_number_and_returns_under_a_new_one() {
-    // Director 3 lost its memory: replica 3 is nobody's any more, replica 7 is its new one.
+fn wiped_replica_is_replaced_by_its_new_id() {
+    // Director 3 lost its data. Replica 3 no longer belongs to a member, and replica 7 is its new one.
     let now = members(&[1, 2, 7]);
     let step = plan(1, &now, &conf(&[1, 2, 3], &[]), &|r| r < 3);
     assert_eq!(step, Some(Change(vec![(7, Learner)])));
@@ -128,10 +128,10 @@ fn a_joint_configuration_is_left_before_anything_else() {
     assert_eq!(plan(1, &members(&[1, 2, 3, 4]), &joint, &all), Some(Leave));
 }
 
-/// From any mixture of states, repeated planning comes to rest, and every configuration on the way
-/// has a live majority.
+/// From any mixture of member states, repeated planning converges, and every intermediate configuration has a live
+/// majority.
 #[test]
-fn planning_comes_to_rest() {
+fn planning_converges() {
     for bits in 0..4u32.pow(5) {
         let state = |r: u64| (bits / 4u32.pow(r as u32 - 1)) % 4;
         let members: Vec<MemberView> = (1..=5)

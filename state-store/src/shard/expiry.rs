@@ -1,15 +1,16 @@
-//! The leader's search for idle sessions, and its hand on the shard's clock.
+//! The leader's search for idle sessions, and its advancing of the shard's clock.
 //!
-//! An owner tells of a packet within a quarter of the idle timeout. One that ends takes its last news
-//! with it: until its very end it may have forwarded. So what it owned is idle from then on, not from
-//! the last word it said; also when it is back at once, and remembers nothing.
+//! An owner reports a packet within a quarter of the idle timeout. An owner that dies loses its unreported activity,
+//! and it may have forwarded packets until its last moment. Its sessions therefore count as idle from its death, not
+//! from its last report. This also applies if it restarts at once, without its memory.
 //!
-//! A director that takes a session over reports that with its next refresh. If it ends before, nobody else knows that
-//! it heard the client. Mostly that does no harm: directors probe both ends before they forget a session. They cannot
-//! probe a backend that answers its client directly, so its sessions count as idle from the last end of any director on.
+//! A director that takes over a session reports that with its next refresh. If it dies first, no other director knows
+//! that the client was active. That is usually harmless, because directors probe both endpoints before they drop a
+//! session. A backend that replies directly to its client cannot be probed, so its sessions count as idle from the most
+//! recent death of any director.
 //!
-//! That it has ended is known a moment later. Therefore nothing that is open expires before the last news
-//! of its owner would be here, or the owner's end be noticed.
+//! A death is detected after a delay. An open session therefore expires only when enough time has passed for its
+//! owner's last report to arrive, or for the owner's death to be detected.
 
 use std::collections::BTreeMap;
 
@@ -18,42 +19,42 @@ use holdfast_schema::session::{SessionChange, SessionRecord};
 
 use super::{Shard, last_seen};
 
-/// The most that one log entry may advance the shard's clock. A leader that was stalled does not
-/// make the sessions of everybody else old at once.
+/// The most that one log entry may advance the shard's clock. The cap keeps a leader that was stalled from ageing all
+/// sessions at once.
 pub const MAX_CLOCK_STEP_MS: u32 = 2_000;
 
 /// How long a shard with sessions may go without an entry before the leader advances its clock.
 const CLOCK_PERIOD_MS: u64 = 1_000;
 
-/// Most sessions looked at in one step.
+/// Maximum number of sessions examined in one step.
 const SCAN_BUDGET: usize = 4_096;
 
-/// How long (ms) it takes until the end of an owner is known here: it is declared down, or has started again.
+/// How long (ms) it takes to detect an owner's death: until it is declared down or has restarted.
 const NOTICED_MS: u64 = 2_000;
 
-/// How the owner of sessions stands, as far as the control group knows.
+/// The status of a session owner, as committed by the control group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Standing {
-    /// Its number of starts.
+    /// The director's boot count.
     pub incarnation: u64,
-    /// It is down, or no member any more.
+    /// The director is down, or no longer a member.
     pub down: bool,
 }
 
 impl Standing {
-    /// Whether it has carried this session in one life since it created it.
+    /// Whether the owner created this session and has not restarted since.
     fn carried_on(self, record: &SessionRecord) -> bool {
         let of = &record.incarnation;
-        // A creator counts from its number of starts on.
+        // The upper 32 bits of the counter hold the creator's boot count.
         of.creator == record.owner && of.counter >> 32 == self.incarnation & 0xffff_ffff
     }
 }
 
-/// A leader's place in its walk over a shard. A new leader begins anew.
+/// The state of a leader's walk over a shard. A new leader starts from scratch.
 #[derive(Default)]
 pub struct Expiry {
-    /// How directors stand, and since when on the shard's clock; a new leader cannot know of any time
-    /// before its own.
+    /// Each director's status, and since when it has held on the shard's clock. A new leader has no earlier history,
+    /// so these times are never before its own leadership.
     owners: BTreeMap<DirectorId, (Standing, u64)>,
     cursor: usize,
     /// The leader's monotonic time (ms) up to which the shard's clock has been advanced.
@@ -75,7 +76,7 @@ impl Expiry {
         waited && !shard.is_empty()
     }
 
-    /// A director stands like this now. Since when, on the shard's clock.
+    /// Records a director's current status. Returns since when it has held, on the shard's clock.
     fn meet(&mut self, director: DirectorId, now: Standing, clock_ms: u64) -> u64 {
         let known = self.owners.entry(director).or_insert((now, clock_ms));
         if known.0 != now {
@@ -84,7 +85,7 @@ impl Expiry {
         known.1
     }
 
-    /// Notes how all members stand now, whether they own anything or not.
+    /// Records the status of all members, including those that own no session.
     pub fn look_at(
         &mut self,
         shard: &Shard,
@@ -95,8 +96,8 @@ impl Expiry {
         }
     }
 
-    /// The expiries found in the next step of the walk. A walk over the whole shard is begun at most
-    /// once a second, so that what was proposed has been applied before it is met again.
+    /// Returns the expiries found in the next step of the walk. A walk over the whole shard begins at most once a
+    /// second, so that a proposed expiry is applied before its session is visited again.
     pub fn step(
         &mut self,
         shard: &Shard,
@@ -127,8 +128,8 @@ impl Expiry {
                 if record.mode.is_direct() && record.flags.established() {
                     idle_since = idle_since.max(changed);
                 }
-                // News of a packet may be under way, from the owner or from whoever took over. (That a
-                // half-open session became established is said at once.)
+                // Allow for a pending report of a packet, from the owner or from a director that took over. A half-open
+                // session that becomes established is reported at once.
                 limit += limit / 4 + NOTICED_MS;
             }
             if shard.clock_ms.saturating_sub(idle_since) > limit {

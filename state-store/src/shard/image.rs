@@ -1,4 +1,4 @@
-//! A shard as records: what checkpoints and snapshots hold.
+//! Converts a shard to and from the records that checkpoints and snapshots hold.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::codec::{self, CodecError};
 /// Key of the record that holds [`ShardMeta`]; sessions have longer keys.
 const META: &[u8] = b"m";
 
-/// First byte of the keys of [`disk::Tombs`]; the second follows, big endian.
+/// First byte of the keys of [`disk::Tombs`]. It is followed by the time in seconds, big endian.
 const TOMBS: u8 = b't';
 
 fn tombs_key(second: u64) -> Vec<u8> {
@@ -27,9 +27,9 @@ fn tombs_record(tombs: &[disk::Tomb]) -> Vec<u8> {
 /// What changed since the last checkpoint.
 #[derive(Default, Debug, PartialEq, Eq)]
 pub struct Dirty {
-    /// Everything that was stored before is void.
+    /// All previously stored records are obsolete.
     pub replaced: bool,
-    /// Records by key; none: the record is gone.
+    /// Changed records by key. `None` means that the record was deleted.
     pub records: Vec<(Vec<u8>, Option<Vec<u8>>)>,
 }
 
@@ -49,7 +49,7 @@ impl Shard {
         codec::encode(&ShardMeta { clock_ms: self.clock_ms })
     }
 
-    /// What changed since this was last asked.
+    /// Returns the records that changed since the last call.
     pub fn take_dirty(&mut self) -> Dirty {
         let replaced = std::mem::take(&mut self.replaced);
         let mut records: Vec<_> = std::mem::take(&mut self.dirty)
@@ -94,7 +94,7 @@ impl Shard {
         Ok(shard)
     }
 
-    /// Takes over another shard's content (a snapshot's); the next checkpoint replaces everything.
+    /// Replaces the contents with those of a shard loaded from a snapshot. The next checkpoint rewrites all records.
     pub fn replace_with(&mut self, other: Shard) {
         self.table.clear();
         *self = Shard {

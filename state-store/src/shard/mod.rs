@@ -1,8 +1,7 @@
 //! The state machine of a session group: deterministic, no I/O, no clock of its own.
 //!
-//! The shard's clock is part of the state: each log entry says how far the leader's monotonic
-//! clock had moved since the entry before (PROTOCOLS, time and expiry). "Last seen" times are kept
-//! on that clock, so no wall clock of any machine takes part.
+//! The shard's clock is part of the state: each log entry records how far the leader's monotonic clock has advanced
+//! since the previous entry. "Last seen" times are kept on that clock, so no machine's wall clock is involved.
 
 mod expiry;
 mod image;
@@ -28,9 +27,9 @@ pub use image::Dirty;
 use table::Table;
 use tombs::Tombs;
 
-/// Most sessions a shard keeps. The same number on every replica, because it decides what a create
-/// does. The largest `max-sessions` of a director, spread over 16 shards, is half of it: a director's
-/// own limit is reached first.
+/// Maximum number of sessions in a shard. It must be the same on every replica, because it affects the result of a
+/// create. The largest `max-sessions` of a director, spread over 16 shards, is half of it, so a director's own limit is
+/// reached first.
 pub const MAX_SESSIONS: usize = 1 << 23;
 
 /// The sessions of one shard.
@@ -78,14 +77,14 @@ impl Shard {
         }
     }
 
-    /// Takes news of any use of a key for news of the one it keeps, to prove that a simulation notices
-    /// what comes of it.
+    /// Disables the incarnation check, so that any change to a key applies to the stored session. This is a negative
+    /// control: it proves that the simulation detects the resulting errors.
     #[cfg(any(test, feature = "simulation"))]
     pub fn set_without_incarnations(&mut self) {
         self.without_incarnations = true;
     }
 
-    /// Whether news of one use of a key concerns the one that is kept.
+    /// Whether a change for the incarnation `said` applies to the stored incarnation `kept`.
     fn concerns(&self, said: &Incarnation, kept: &Incarnation) -> bool {
         #[cfg(any(test, feature = "simulation"))]
         if self.without_incarnations {
@@ -119,8 +118,8 @@ impl Shard {
         self.table.iter().map(|s| told(s, self.clock_ms)).collect()
     }
 
-    /// Applies one log entry and tells the sink. An entry that does not decode changes nothing: the
-    /// replica has to stop, because going on would make it differ from the others.
+    /// Applies one log entry and notifies the sink. An entry that does not decode changes nothing. The replica must
+    /// then stop, because continuing would make it differ from the others.
     pub fn apply(
         &mut self,
         entry: &[u8],
@@ -149,7 +148,8 @@ impl Shard {
         Ok(done)
     }
 
-    /// Idempotent; over an existing key, the one that prevails. False: the shard is full.
+    /// Creates a session, idempotently. If the key exists, the prevailing session stays. Returns false if the shard is
+    /// full.
     fn create(&mut self, record: SessionRecord, sink: Option<&dyn SessionSink>) -> bool {
         let (key, clock) = (record.key, self.clock_ms);
         let full = self.table.len() >= self.max_sessions;
@@ -199,8 +199,8 @@ impl Shard {
         self.dirty.insert(update.key);
         let Some(sink) = sink else { return };
         sink.updated(update);
-        // A director that was without a quorum, and short of room, may have freed its half-open record:
-        // from now on it has to have one.
+        // A director that had no quorum and was short of room may have freed its half-open record. It needs a record
+        // from now on, so send the whole session.
         let flags = kept.record.flags;
         if !was_established && flags.established() && !flags.closing() {
             sink.created(&told(kept, clock));
@@ -245,7 +245,7 @@ fn stored(record: SessionRecord, clock_ms: u64) -> StoredSession {
     }
 }
 
-/// The record as others are told it: ages count from `clock_ms`.
+/// Converts a stored session to a record whose ages are relative to `clock_ms`.
 fn told(session: &StoredSession, clock_ms: u64) -> SessionRecord {
     let age = |at: i64| (clock_ms as i64 - at).clamp(0, i64::from(u32::MAX)) as u32;
     let mut record = session.record.clone();
@@ -264,8 +264,8 @@ fn merge_record(kept: &mut StoredSession, new: &SessionRecord, clock_ms: u64) {
     merge_half(&mut kept.record.backend_seen, &mut kept.backend_ms, new.backend_seen, clock_ms);
 }
 
-/// Flags merge by OR. The linger of a session begins when its end is complete here: two directors may
-/// have seen a FIN each, and one of them may have been late to tell.
+/// Merges flags by OR. A session's linger begins when the shard knows that it is fully closed: two directors may each
+/// have seen one FIN, and one of them may have reported it late.
 fn merge_flags(kept: &mut StoredSession, new: SessionFlags, clock_ms: u64) {
     let was_closing = kept.record.flags.closing();
     kept.record.flags = kept.record.flags.with(new);
@@ -274,8 +274,8 @@ fn merge_flags(kept: &mut StoredSession, new: SessionFlags, clock_ms: u64) {
     }
 }
 
-/// (last seen, sequence, ack) merge by the later, as one unit: sequence numbers wrap. The clock moves in
-/// steps; of two that were seen within one, the one that was told later.
+/// Keeps the later of two (last seen, sequence, ack) tuples. They are merged as a unit, because sequence numbers wrap.
+/// The clock advances in steps, so on a tie the tuple that was reported later wins.
 fn merge_half(kept: &mut HalfSeen, kept_ms: &mut i64, new: HalfSeen, clock_ms: u64) -> bool {
     let new_ms = clock_ms as i64 - i64::from(new.age_ms);
     let later = new_ms >= *kept_ms;

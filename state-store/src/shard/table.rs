@@ -6,7 +6,7 @@ use holdfast_schema::flow::FlowKey;
 
 use crate::codec::disk::StoredSession;
 
-/// Sessions by key. Slots are reused; a walk by slot number sees every session that stays.
+/// Sessions by key. Slots are reused. A walk by slot number visits every session that exists throughout the walk.
 #[derive(Default)]
 pub struct Table {
     index: HashMap<FlowKey, u32, ahash::RandomState>,
@@ -30,7 +30,7 @@ impl Table {
         self.slots.get_mut(*self.index.get(key)? as usize)?.as_mut()
     }
 
-    /// Keeps a session in place of whatever had its key.
+    /// Inserts a session, replacing any session with the same key.
     pub fn insert(&mut self, session: StoredSession) {
         let key = session.record.key;
         if let Some(slot) = self.index.get(&key) {
@@ -62,8 +62,7 @@ impl Table {
         self.slots.iter().flatten()
     }
 
-    /// The sessions of the next `budget` slots from `cursor` on, and the cursor behind them
-    /// (0: the walk is over).
+    /// Returns the sessions in the `budget` slots from `cursor` on, and the next cursor (0 at the end of the walk).
     pub fn walk(
         &self,
         cursor: usize,

@@ -83,7 +83,7 @@ impl SessionSink for Seen {
 }
 
 #[test]
-fn the_newer_incarnation_wins_and_late_news_of_the_older_touch_nothing() {
+fn late_changes_to_older_incarnation_are_ignored() {
     let (mut shard, seen) = (shard(), Seen::default());
     let changes = vec![
         SessionChange::Create(record(1, 5, 0)),
@@ -103,9 +103,9 @@ fn the_newer_incarnation_wins_and_late_news_of_the_older_touch_nothing() {
     assert_eq!(*seen.0.lock().unwrap(), ["created 5", "created 9", "created 9"]);
 }
 
-/// A director without a quorum that is short of room frees half-open records, also those that the store has.
+/// A director that has no quorum and is short of room frees half-open records, even those that are in the store.
 #[test]
-fn what_becomes_established_is_told_as_a_whole_to_who_may_have_dropped_it() {
+fn newly_established_session_is_sent_to_sink_in_full() {
     let (mut shard, seen) = (shard(), Seen::default());
     let half_open = |n| {
         let mut record = record(n, 5, 0);
@@ -127,20 +127,20 @@ fn what_becomes_established_is_told_as_a_whole_to_who_may_have_dropped_it() {
 }
 
 #[test]
-fn a_simulation_can_make_it_take_late_news_for_news_of_the_newer_session() {
+fn negative_control_ignores_incarnations() {
     let mut shard = shard();
     shard.set_without_incarnations();
     let late = update(1, 5, 2, 0, SessionFlags::RESET);
     let changes = vec![SessionChange::Create(record(1, 9, 0)), SessionChange::Update(late)];
     shard.apply(&entry(0, changes), None).unwrap();
     assert!(shard.find(&key(1)).unwrap().flags.closing());
-    // And a newer session for the one it keeps.
+    // A newer session is also mistaken for the stored one.
     shard.apply(&entry(0, vec![SessionChange::Create(record(1, 11, 0))]), None).unwrap();
     assert_eq!(shard.find(&key(1)).unwrap().incarnation.stamp, 9);
 }
 
 #[test]
-fn a_half_open_twin_of_the_same_syn_does_not_end_an_established_session() {
+fn half_open_duplicate_does_not_replace_established_session() {
     // A SYN is repeated across a rehash: director 2 opens a session of its own, with a newer stamp.
     let mut twin = record(1, 9, 0);
     twin.incarnation.creator = DirectorId(2);
@@ -157,7 +157,7 @@ fn a_half_open_twin_of_the_same_syn_does_not_end_an_established_session() {
         shard.apply(&entry(0, vec![SessionChange::Create(next)]), None).unwrap();
         assert_eq!(shard.find(&key(1)).unwrap().incarnation.isn, 8);
     }
-    // So it is when it is over: the client agrees with nobody else any more.
+    // The same holds after the established session has closed: the client will not complete another handshake.
     let mut over = record(1, 5, 0);
     over.flags = over.flags.with(SessionFlags::RESET);
     let mut shard = shard();
@@ -166,7 +166,7 @@ fn a_half_open_twin_of_the_same_syn_does_not_end_an_established_session() {
 }
 
 #[test]
-fn of_two_half_open_twins_the_older_one_stays_in_whichever_order_they_come() {
+fn older_half_open_duplicate_wins_in_any_order() {
     let older = SessionRecord { flags: SessionFlags::CLIENT_OPENED, ..record(1, 5, 0) };
     let mut newer = SessionRecord { flags: SessionFlags::CLIENT_OPENED, ..record(1, 9, 0) };
     newer.incarnation.creator = DirectorId(2);
@@ -190,11 +190,11 @@ fn a_late_create_does_not_bring_a_closed_session_back() {
     };
     shard.apply(&entry(1_000, vec![late(), close, expire(), late()]), None).unwrap();
     assert!(shard.is_empty());
-    // Others that came from its image know as well.
+    // A replica that is loaded from an image has the tombstone too.
     let mut other = Shard::load(shard.image()).unwrap();
     other.apply(&entry(CLOSE_LINGER_MS, vec![late()]), None).unwrap();
     assert!(other.is_empty());
-    // Whoever still sees packets knows of the end, and may keep it.
+    // A director that still sees packets has the closing flags, and may cancel the expiry.
     let mut veto = record(1, 5, 0);
     veto.flags = veto.flags.with(SessionFlags::RESET);
     shard.apply(&entry(0, vec![SessionChange::Create(veto)]), None).unwrap();
@@ -203,14 +203,14 @@ fn a_late_create_does_not_bring_a_closed_session_back() {
     let next = SessionChange::Create(record(1, 9, 0));
     other.apply(&entry(0, vec![next, late()]), None).unwrap();
     assert_eq!(other.find(&key(1)).unwrap().incarnation.stamp, 9);
-    // What was only idle may come back: whoever is alive keeps it.
+    // A session that expired while idle has no tombstone, so a live director can re-create it.
     let mut idle = Shard::new();
     idle.apply(&entry(0, vec![late(), expire(), late()]), None).unwrap();
     assert_eq!(idle.len(), 1);
 }
 
 #[test]
-fn what_is_remembered_of_closed_sessions_goes_in_the_end() {
+fn tombstones_expire() {
     let mut shard = shard();
     let mut closed = record(1, 5, 0);
     closed.flags = closed.flags.with(SessionFlags::RESET);
@@ -230,7 +230,7 @@ fn what_is_remembered_of_closed_sessions_goes_in_the_end() {
 }
 
 #[test]
-fn halves_merge_by_the_later_as_one_unit() {
+fn later_report_of_a_direction_wins_as_a_unit() {
     let mut shard = shard();
     shard.apply(&entry(1_000, vec![SessionChange::Create(record(1, 5, 100))]), None).unwrap();
     let older = SessionChange::Update(update(1, 5, 1, 200, SessionFlags::CLIENT_FIN));
@@ -243,7 +243,7 @@ fn halves_merge_by_the_later_as_one_unit() {
     let kept = shard.find(&key(1)).unwrap();
     assert_eq!((kept.client.seq, kept.client.age_ms), (150, 50));
     assert_eq!(kept.owner, DirectorId(2), "who forwards the client owns");
-    // The clock moves in steps, and the end of a handshake comes within one.
+    // The clock advances in steps, and a handshake can complete within one step.
     let mut at_once = update(1, 5, 2, 50, SessionFlags::default());
     at_once.client.as_mut().unwrap().ack = 77;
     shard.apply(&entry(0, vec![SessionChange::Update(at_once)]), None).unwrap();
@@ -251,7 +251,7 @@ fn halves_merge_by_the_later_as_one_unit() {
 }
 
 #[test]
-fn an_expiry_does_nothing_if_something_newer_got_in_between() {
+fn refresh_cancels_a_proposed_expiry() {
     let (mut shard, seen) = (shard(), Seen::default());
     shard.apply(&entry(0, vec![SessionChange::Create(record(1, 5, 0))]), Some(&seen)).unwrap();
     let expire = SessionChange::Expire {
@@ -272,13 +272,13 @@ fn an_expiry_does_nothing_if_something_newer_got_in_between() {
     assert_eq!(seen.0.lock().unwrap().last().unwrap(), "expired 5");
 }
 
-/// How long an open session of [`record`]'s may be unheard of: its idle timeout, the quarter of it within which
-/// an owner tells of a packet, and the time in which the end of an owner is noticed.
+/// How long an open session from [`record`] may go without a report: its idle timeout, the quarter of it within which
+/// an owner reports a packet, and the time to detect an owner's death.
 const UNTOLD_MS: u32 = 60_000 + 15_000 + 2_000;
 
 const LIVES: Standing = Standing { incarnation: 0, down: false };
 
-/// What a leader finds that has led for long, or that has just begun.
+/// The number of expiries that the leader finds in one step.
 fn due(expiry: &mut Expiry, shard: &Shard, now_ms: u64, owner: Standing) -> usize {
     expiry.step(shard, now_ms, &|_| owner).len()
 }
@@ -301,7 +301,7 @@ fn idle_sessions_are_found() {
 }
 
 #[test]
-fn a_half_open_session_has_a_quarter_of_its_own_limit_more() {
+fn half_open_grace_is_a_quarter_of_its_linger() {
     let mut shard = shard();
     let mut half_open = record(1, 5, 0);
     half_open.flags = SessionFlags::CLIENT_OPENED;
@@ -314,10 +314,10 @@ fn a_half_open_session_has_a_quarter_of_its_own_limit_more() {
     assert_eq!(due(&mut Expiry::default(), &shard, 10_000, LIVES), 1);
 }
 
-/// Its owner saw a packet just before the idle timeout was over, and died before it told of it, which was
-/// seen two seconds later.
+/// The owner saw a packet just before the idle timeout ended, and died before reporting it. Its death is detected two
+/// seconds later.
 #[test]
-fn what_an_owner_took_along_does_not_expire_before_its_end_is_noticed() {
+fn session_does_not_expire_before_owner_death_is_detected() {
     for end in [Standing { down: true, ..LIVES }, Standing { incarnation: 1, ..LIVES }] {
         let (mut shard, mut expiry) = (shard(), Expiry::default());
         shard.apply(&entry(0, vec![SessionChange::Create(record(1, 5, 0))]), None).unwrap();
@@ -330,9 +330,9 @@ fn what_an_owner_took_along_does_not_expire_before_its_end_is_noticed() {
     }
 }
 
-/// Until its end it may have seen packets that it had not told of yet.
+/// The owner may have seen unreported packets until its death.
 #[test]
-fn what_a_dead_owner_had_is_idle_from_its_death_on() {
+fn dead_owners_sessions_are_idle_from_its_death() {
     let mut shard = shard();
     shard.apply(&entry(0, vec![SessionChange::Create(record(1, 5, 0))]), None).unwrap();
     let mut expiry = Expiry::default();
@@ -340,7 +340,7 @@ fn what_a_dead_owner_had_is_idle_from_its_death_on() {
     assert_eq!(due(&mut expiry, &shard, 10_000, LIVES), 0);
     let dead = Standing { down: true, ..LIVES };
     assert_eq!(due(&mut expiry, &shard, 20_000, dead), 0);
-    // A refresh period more: somebody may have taken over, and tells of it with the next refresh.
+    // Allow one more refresh period: another director may have taken over, and reports that with its next refresh.
     shard.apply(&entry(UNTOLD_MS, vec![]), None).unwrap();
     assert_eq!(due(&mut expiry, &shard, 30_000, dead), 0);
     shard.apply(&entry(1, vec![]), None).unwrap();
@@ -348,10 +348,10 @@ fn what_a_dead_owner_had_is_idle_from_its_death_on() {
     assert_eq!(due(&mut Expiry::default(), &shard, 40_000, dead), 0, "who leads anew cannot know");
 }
 
-/// Somebody had taken it over, heard its client, and ended before it told of that. Nobody can ask a backend that answers
-/// directly.
+/// Another director may have taken the session over, received the client's packets and died before reporting them. A
+/// backend that replies directly cannot be probed.
 #[test]
-fn what_a_backend_answers_directly_is_idle_from_the_last_end_of_anybody_on() {
+fn dsr_sessions_are_idle_from_any_directors_death() {
     for (mode, kept) in [(ForwardingMode::FullNat, 0), (ForwardingMode::DsrTunnel, 1)] {
         let (mut shard, mut expiry) = (shard(), Expiry::default());
         let session = SessionRecord { mode, ..record(1, 5, 0) };
@@ -371,9 +371,9 @@ fn what_a_backend_answers_directly_is_idle_from_the_last_end_of_anybody_on() {
     }
 }
 
-/// It may be back before anybody has missed it, and its memory is gone all the same.
+/// An owner may restart before it is declared down, and it has still lost its memory.
 #[test]
-fn what_an_owner_had_that_has_started_again_is_idle_from_then_on() {
+fn restarted_owners_sessions_are_idle_from_the_restart() {
     let mut shard = shard();
     shard.apply(&entry(0, vec![SessionChange::Create(record(1, 5, 0))]), None).unwrap();
     let mut expiry = Expiry::default();
@@ -391,9 +391,9 @@ fn what_an_owner_had_that_has_started_again_is_idle_from_then_on() {
     assert_eq!(due(anew, &shard, 40_000, again), 1, "its own word on that one is exact");
 }
 
-/// Each FIN was seen by another director, and the second one tells of it when the linger would be over.
+/// Two directors each saw one FIN. The second reports it after the linger would have ended.
 #[test]
-fn linger_begins_when_both_ends_are_known_here() {
+fn linger_begins_when_both_fins_are_applied() {
     let mut shard = shard();
     let fin = |from, age_ms, flags| SessionChange::Update(update(1, 5, from, age_ms, flags));
     let first = fin(1, 0, SessionFlags::CLIENT_FIN);
@@ -501,7 +501,7 @@ proptest! {
         prop_assert_eq!(state(&Shard::load(checkpoint).unwrap()), state(&one));
     }
 
-    /// Saying a create or an update twice is saying it once, but for the count of changes.
+    /// Applying a change twice has the same effect as applying it once, except for the session's `generation`.
     #[test]
     fn repetition_changes_nothing(change in any_change(), before in prop::collection::vec(any_change(), 0..8)) {
         let (mut once, mut twice) = (shard(), shard());

@@ -1,9 +1,7 @@
-//! Closed sessions that expired a moment ago, so that a create that comes late does not bring them
-//! back.
+//! Tombstones of closed sessions that expired recently. They keep a late create from bringing such a session back.
 //!
-//! Directors propose a create again until they see it applied; one of those may lie in a queue or in
-//! a log while the session closes and expires. Its record knows nothing of the end and would live for
-//! a whole idle timeout.
+//! Directors repeat a create until they see it applied. One copy may still be in a queue or a log while the session
+//! closes and expires. Its record lacks the closing flags, so it would live for a whole idle timeout.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -11,10 +9,10 @@ use holdfast_schema::session::{CLOSE_LINGER_MS, Incarnation, SessionFlags};
 
 use crate::codec::disk::Tomb;
 
-/// How long a closed session is remembered, on the shard's clock.
+/// How long a tombstone is kept, on the shard's clock.
 const KEPT_MS: u64 = 6 * CLOSE_LINGER_MS as u64;
 
-/// Most that are remembered. The same number on every replica.
+/// Maximum number of tombstones. It must be the same on every replica.
 const MOST: usize = 1 << 17;
 
 /// Closed sessions by the second of the shard's clock in which they expired.
@@ -26,7 +24,7 @@ pub struct Tombs {
 }
 
 impl Tombs {
-    /// A session that was over has expired. Returns the second whose record changed.
+    /// Adds a tombstone for an expired session, if it had closed. Returns the second whose record changed.
     pub fn bury(
         &mut self,
         incarnation: &Incarnation,
@@ -47,13 +45,13 @@ impl Tombs {
         self.count += 1;
     }
 
-    /// Whether a create of this session was made before the session ended: it lacks what was known
-    /// at the end. (A director that still sees packets knows of the end and may keep it.)
+    /// Whether a create predates the end of its session, which shows in missing flags. A director that still sees
+    /// packets has the closing flags, and may re-create the session.
     pub fn forbid(&self, incarnation: &Incarnation, flags: SessionFlags) -> bool {
         self.index.get(incarnation).is_some_and(|(_, known)| !flags.has(*known))
     }
 
-    /// Forgets what is old; returns the seconds that are gone.
+    /// Removes expired tombstones, and returns the seconds whose records were removed.
     pub fn forget(&mut self, clock_ms: u64) -> Vec<u64> {
         let oldest = clock_ms.saturating_sub(KEPT_MS) / 1_000;
         let mut gone = Vec::new();
@@ -71,17 +69,17 @@ impl Tombs {
         gone
     }
 
-    /// What is remembered of a second.
+    /// The tombstones of one second.
     pub fn second(&self, second: u64) -> Option<&Vec<Tomb>> {
         self.seconds.get(&second)
     }
 
-    /// Everything, by second.
+    /// All tombstones, by second.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &Vec<Tomb>)> {
         self.seconds.iter().map(|(second, tombs)| (*second, tombs))
     }
 
-    /// Takes a second's record; in ascending order.
+    /// Loads the tombstones of one second. Seconds must be loaded in ascending order.
     pub fn load(&mut self, second: u64, tombs: Vec<Tomb>) {
         tombs.into_iter().for_each(|tomb| self.put(second, tomb));
     }
@@ -98,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn the_room_is_limited_and_comes_back() {
+    fn tombstones_are_capped_and_expiry_frees_room() {
         let mut tombs = Tombs::default();
         for n in 0..MOST as u64 + 5 {
             tombs.bury(&incarnation(n), SessionFlags::RESET, 1_000);
@@ -110,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn the_later_of_two_ends_counts() {
+    fn later_tombstone_of_a_session_wins() {
         let mut tombs = Tombs::default();
         let both = SessionFlags::RESET.with(SessionFlags::CLIENT_FIN);
         assert_eq!(tombs.bury(&incarnation(1), SessionFlags::RESET, 1_000), Some(1));

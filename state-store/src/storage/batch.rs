@@ -1,4 +1,4 @@
-//! What is to be written as a whole.
+//! An atomic write batch.
 
 /// One step of a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -1,4 +1,4 @@
-//! Which format a data directory has, in a file that can be read before any database is opened.
+//! Records a data directory's format in a file that can be read before any database is opened.
 
 use std::io::Write;
 use std::path::Path;
@@ -10,7 +10,8 @@ use crate::store::error::StoreError;
 
 const FILE: &str = "format";
 
-/// Refuses what a newer release has written. A directory without the file is of the first format.
+/// Rejects a directory whose format is newer than this release supports. A directory without the file has the first
+/// format.
 pub fn check(data_dir: &Path) -> Result<(), StoreError> {
     let path = data_dir.join(FILE);
     let text = match std::fs::read_to_string(&path) {
@@ -28,13 +29,13 @@ pub fn check(data_dir: &Path) -> Result<(), StoreError> {
                 Format::NEWEST
             ),
         )),
-        // Should the file be damaged: each record says by itself what it is.
+        // A damaged file is tolerated, because each record carries its own type and version.
         _ => Ok(()),
     }
 }
 
-/// Notes the format that the cluster has. A newer one stays noted: of a director that died during the switch, some
-/// records may have it already.
+/// Records the cluster's format. The recorded format never decreases: if a director died during a format switch, some
+/// of its records may have the newer format already.
 pub fn note(data_dir: &Path, format: Format) -> Result<(), StoreError> {
     let (path, fresh) = (data_dir.join(FILE), data_dir.join("format.new"));
     let known = std::fs::read_to_string(&path).unwrap_or_default();
@@ -71,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_newer_release_wrote_is_refused_with_both_numbers() {
+    fn newer_format_is_rejected_naming_both_formats() {
         let folder = tempfile::tempdir().unwrap();
         check(folder.path()).unwrap();
         note(folder.path(), Format::NEWEST).unwrap();

@@ -4,7 +4,7 @@ use parking_lot::{Condvar, Mutex};
 
 use std::sync::Arc;
 
-/// What becomes of writes.
+/// How writes are treated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Gate {
     /// They pass.
@@ -12,7 +12,7 @@ pub enum Gate {
     Open,
     /// They wait.
     Stalled,
-    /// They fail, also those that wait.
+    /// They fail, including those that are waiting.
     Broken,
 }
 
@@ -23,7 +23,7 @@ pub struct Gated {
 }
 
 impl Gated {
-    /// From now on.
+    /// Sets how waiting and future writes are treated.
     pub fn set(&self, gate: Gate) {
         *self.inner.0.lock() = gate;
         self.inner.1.notify_all();

@@ -1,8 +1,8 @@
-//! Who this director is, and whether its disk can be trusted after the last end.
+//! This director's identity, and whether its disk can be trusted after the last shutdown.
 //!
-//! A process that crashes loses nothing: what it wrote is in the kernel. A machine that crashes may
-//! have lost what was not written through. The kernel's boot id, compared with the one noted at the
-//! last start, tells the two apart; a clean mark written at a proper end excuses a new boot id.
+//! A process crash loses nothing, because the kernel has all writes. A machine crash may lose writes that were not
+//! synced. Comparing the kernel's boot id with the one recorded at the last start distinguishes the two. A new boot id
+//! is harmless if the daemon recorded a clean shutdown.
 
 use super::{Batch, Database, spare};
 use crate::codec;
@@ -12,15 +12,15 @@ use crate::store::error::StoreError;
 /// Group numbers are two bytes, so this key never collides with one of theirs.
 const KEY: &[u8] = b"identity-of-this-director";
 
-/// What the last end of the daemon means for its disk.
+/// How the daemon last stopped, and what that means for its data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LastEnd {
-    /// It ended by itself.
+    /// The daemon shut down cleanly.
     Clean,
     /// The process died, the machine did not: nothing is lost.
     Crash,
-    /// The machine went down and session groups were not written through, or a write failed: what
-    /// the session groups remember cannot be trusted.
+    /// The machine went down while session groups were not being synced to disk, or a write failed. The stored state of
+    /// the session groups cannot be trusted.
     Amnesia,
 }
 
@@ -32,8 +32,8 @@ pub fn read(db: &Database) -> Result<Option<Identity>, StoreError> {
     }
 }
 
-/// Writes the identity through to the disk; then its spare copy, which is therefore never the newer one of
-/// the two unless the database has lost something.
+/// Writes and syncs the identity, and then its spare copy. The spare copy is therefore never the newer of the two,
+/// unless the database has lost data.
 pub fn write(db: &Database, identity: &Identity) -> Result<(), StoreError> {
     let mut batch = Batch::default();
     batch.put(KEY, codec::encode(identity));
@@ -44,7 +44,7 @@ pub fn write(db: &Database, identity: &Identity) -> Result<(), StoreError> {
     }
 }
 
-/// Judges the last end and notes the start that begins now.
+/// Classifies the last shutdown, and records the new start in `identity`.
 pub fn begin_run(identity: &mut Identity, boot_id: &str, fsync_always: bool) -> LastEnd {
     let end = if std::mem::take(&mut identity.damaged) {
         LastEnd::Amnesia
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_machine_crash_without_write_through_is_amnesia() {
+    fn only_unsynced_machine_crash_is_amnesia() {
         for (clean, durable, boot, end) in [
             (false, false, "boot-1", LastEnd::Crash),
             (false, false, "boot-2", LastEnd::Amnesia),
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_could_not_trust_its_disk_begins_anew_once() {
+    fn damaged_flag_causes_amnesia_once() {
         let mut identity = identity(true, true);
         identity.damaged = true;
         assert_eq!(begin_run(&mut identity, "boot-1", false), LastEnd::Amnesia);
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn it_survives_in_the_database() {
+    fn identity_survives_reopening_the_database() {
         let dir = tempfile::tempdir().unwrap();
         let db = Database::open(dir.path()).unwrap();
         assert_eq!(read(&db).unwrap(), None);

@@ -1,5 +1,5 @@
-//! The disk: two databases (RocksDB), one for the control group and this director's identity (always
-//! written through), one for the session groups.
+//! Persistent storage in two RocksDB databases. One holds the control group and this director's identity, and is always
+//! synced to disk. The other holds the session groups.
 
 mod batch;
 pub mod format;
@@ -27,7 +27,7 @@ pub enum Tag {
     Meta = b'm',
     /// Records of the state machine.
     Record = b'r',
-    /// Index and term up to which the log is gone.
+    /// Index and term of the last truncated entry.
     Truncated = b't',
 }
 
@@ -40,7 +40,7 @@ pub fn key(group: u16, tag: Tag, rest: &[u8]) -> Vec<u8> {
     key
 }
 
-/// The first key behind all keys of `tag`.
+/// The first key after all keys of `tag`.
 pub fn end(group: u16, tag: Tag) -> Vec<u8> {
     let mut key = key(group, tag, &[]);
     key[2] += 1;
@@ -50,26 +50,25 @@ pub fn end(group: u16, tag: Tag) -> Vec<u8> {
 /// Records by key, in order, or why they cannot be read.
 pub type Rows<'a> = Box<dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>), StoreError>> + 'a>;
 
-/// What keeps a database's records.
+/// The storage engine behind a database.
 pub trait Backend: Send + Sync {
-    /// Where it keeps them, for people.
+    /// The location of the records, for messages.
     fn place(&self) -> String;
     /// Reads one record.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError>;
-    /// Writes a batch as a whole; with `sync`, it and everything before it is on the disk when this
-    /// returns.
+    /// Writes a batch atomically. With `sync`, the batch and all earlier writes are on disk when this returns.
     fn write(&self, batch: &Batch, sync: bool) -> Result<(), StoreError>;
     /// The records from `from` up to (not including) `to`, in order.
     fn range(&self, from: &[u8], to: &[u8]) -> Rows<'_>;
 }
 
-/// A database. Clones are the same one.
+/// A handle to a database. Clones share the same database.
 #[derive(Clone)]
 pub struct Database {
     backend: Arc<dyn Backend>,
-    /// Where the identity is kept a second time.
+    /// The folder that holds the spare copy of the identity.
     spare: Option<Arc<PathBuf>>,
-    /// What becomes of writes.
+    /// Lets tests stall or fail writes.
     #[cfg(test)]
     pub gate: gate::Gated,
 }
@@ -80,7 +79,7 @@ impl Database {
         Ok(Database::over(Arc::new(rocks::Rocks::open(path)?)))
     }
 
-    /// A database whose records are kept there.
+    /// Creates a database on top of `backend`.
     pub fn over(backend: Arc<dyn Backend>) -> Database {
         Database {
             backend,
@@ -90,7 +89,7 @@ impl Database {
         }
     }
 
-    /// The identity is kept in this folder too.
+    /// Keeps a spare copy of the identity in this folder.
     pub fn with_spare(self, folder: &Path) -> Database {
         Database { spare: Some(Arc::new(folder.to_owned())), ..self }
     }
@@ -110,7 +109,7 @@ impl Database {
         self.backend.get(key)
     }
 
-    /// Writes a batch as a whole; with `sync`, it is on the disk when this returns.
+    /// Writes a batch atomically. With `sync`, it is on disk when this returns.
     pub fn write(&self, batch: &Batch, sync: bool) -> Result<(), StoreError> {
         #[cfg(test)]
         self.gate.pass().map_err(|e| storage_error(self.backend.place(), e))?;
@@ -122,13 +121,13 @@ impl Database {
         self.backend.range(from, to)
     }
 
-    /// An error about records of this database that make no sense.
+    /// Builds the error for corrupt records in this database.
     pub fn corrupt(&self, cause: impl std::fmt::Display) -> StoreError {
         damaged(self.backend.place(), cause)
     }
 }
 
-/// Deletes everything of a group.
+/// Deletes all records of a group.
 pub fn wipe_group(batch: &mut Batch, group: u16) {
     let from = group.to_be_bytes().to_vec();
     let mut to = from.clone();
@@ -152,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_serves_one_daemon() {
+    fn open_database_cannot_be_opened_again() {
         let dir = tempfile::tempdir().unwrap();
         let first = Database::open(dir.path()).unwrap();
         assert!(matches!(Database::open(dir.path()), Err(StoreError::Locked(_))));

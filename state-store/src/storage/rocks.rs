@@ -29,8 +29,8 @@ impl Rocks {
         options.set_max_total_wal_size(256 << 20);
         options.set_keep_log_file_num(2);
         options.set_max_open_files(256);
-        // A write that was cut off at the end was acknowledged to nobody. Damage before that is an error: by
-        // default everything behind it would be dropped in silence.
+        // A truncated write at the end of the log was never acknowledged, so it can be dropped. Earlier corruption must
+        // be an error. By default, RocksDB would silently drop everything after it.
         options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
         let db = DB::open(&options, path).map_err(|e| {
             if e.kind() == ErrorKind::IOError && e.as_ref().contains("/LOCK: ") {
@@ -47,7 +47,7 @@ impl Rocks {
     }
 }
 
-/// Whether records are lost, or the disk could not be asked: it is full, say, or files may not be opened.
+/// Distinguishes lost records from other failures, such as a full disk or a file that may not be opened.
 fn error(path: &Path, cause: rocksdb::Error) -> StoreError {
     let lost = |text: &str| {
         text.contains("Input/output error") || text.contains("No such file or directory")

@@ -1,5 +1,5 @@
-//! A second copy of the director's identity, as a file beside the databases: a damaged control database must not
-//! take the identity with it.
+//! A spare copy of the director's identity, in a file beside the databases, so that the identity survives a damaged
+//! control database.
 
 use std::path::Path;
 
@@ -9,10 +9,10 @@ use crate::codec::disk::Identity;
 use crate::pki::{files, sha256};
 use crate::store::error::StoreError;
 
-/// A SHA-256 sum, then the frame of the identity.
+/// The file holds a SHA-256 checksum, followed by the identity's frame.
 const FILE: &str = "identity";
 
-/// Writes it as a whole, for its owner only.
+/// Writes the copy atomically, readable only by the file's owner.
 pub fn write(data_dir: &Path, identity: &Identity) -> Result<(), StoreError> {
     let frame = codec::encode(identity);
     let path = data_dir.join(FILE);
@@ -20,7 +20,7 @@ pub fn write(data_dir: &Path, identity: &Identity) -> Result<(), StoreError> {
     files::write(&path, &contents, true).map_err(|e| storage_error(data_dir.display(), e))
 }
 
-/// Reads it. None: there is none, or it is damaged itself.
+/// Reads the copy. Returns `None` if it is missing or damaged.
 pub fn read(data_dir: &Path) -> Option<Identity> {
     let contents = std::fs::read(data_dir.join(FILE)).ok()?;
     let (sum, frame) = contents.split_first_chunk::<32>()?;

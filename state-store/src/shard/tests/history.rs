@@ -1,4 +1,4 @@
-//! The same entries do the same to a shard in every release.
+//! Checks that the same entries have the same effect on a shard in every release.
 
 use super::*;
 use crate::codec::frames::history::{Dice, Sum, compare};
@@ -6,7 +6,7 @@ use crate::codec::frames::history::{Dice, Sum, compare};
 /// How many entries a history has.
 const ENTRIES: usize = 3_000;
 
-/// Everything that a sink is told.
+/// Records every notification that a sink receives.
 #[derive(Default)]
 struct Told(Mutex<Vec<String>>);
 
@@ -92,14 +92,14 @@ fn change(dice: &mut Dice, clock_ms: u64) -> SessionChange {
 }
 
 #[test]
-fn the_same_changes_do_the_same_in_every_release() {
+fn shard_history_matches_earlier_releases() {
     let (mut dice, mut sum) = (Dice(11), Sum::default());
     let (mut shard, told) = (Shard::new(), Told::default());
     for _ in 0..ENTRIES {
         let clock_ms = shard.clock_ms();
         let mut changes: Vec<_> =
             (0..dice.below(12)).map(|_| change(&mut dice, clock_ms)).collect();
-        // What is kept is met more often than by chance.
+        // Target stored sessions more often than random changes would.
         let mut records = shard.records();
         records.sort_by_key(|record| record.key);
         for kept in records {
