@@ -1,4 +1,4 @@
-//! Replacing the configuration: compare and set, then numbers for what is new.
+//! Replaces the configuration by compare-and-set, and assigns IDs to new listeners, groups and backends.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use holdfast_schema::format::Format;
 
 use super::{Verdict, lips, refuse, validate};
 
-/// Applies a new configuration if `expected` still is the revision.
+/// Applies a new configuration if the current revision is still `expected`.
 pub(super) fn configure(cluster: &mut ClusterState, expected: u64, spec: &ClusterSpec) -> Verdict {
     if expected != cluster.revision {
         return refuse(
@@ -23,7 +23,7 @@ pub(super) fn configure(cluster: &mut ClusterState, expected: u64, spec: &Cluste
         );
     }
     if cluster.format == Format::FIRST {
-        // There, replicas judge it themselves.
+        // In the first format, replicas validate the configuration themselves.
         validate::check(cluster, spec)?;
     }
     let groups = spec.groups.iter().map(|g| (g.name.clone(), number_group(cluster, g))).collect();
@@ -36,7 +36,7 @@ pub(super) fn configure(cluster: &mut ClusterState, expected: u64, spec: &Cluste
     Ok(None)
 }
 
-/// A listener keeps its number as long as name, VIP, port and protocol stay.
+/// A listener keeps its ID as long as its name, VIP, port and protocol are unchanged.
 fn number_listeners(cluster: &mut ClusterState, spec: &ClusterSpec) -> BTreeMap<String, Listener> {
     let mut listeners = BTreeMap::new();
     for new in &spec.listeners {
@@ -53,7 +53,7 @@ fn number_listeners(cluster: &mut ClusterState, spec: &ClusterSpec) -> BTreeMap<
     listeners
 }
 
-/// A group keeps its number with its name; a backend with name and address.
+/// A group keeps its ID as long as its name is unchanged. A backend also needs an unchanged address.
 fn number_group(cluster: &mut ClusterState, spec: &GroupSpec) -> Group {
     let old = cluster.groups.get(&spec.name);
     let next = &mut cluster.next;

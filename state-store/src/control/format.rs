@@ -1,15 +1,15 @@
-//! When the cluster goes over to a newer format.
+//! Decides when the cluster switches to a newer format.
 
 use std::collections::BTreeMap;
 
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::format::Format;
 
-/// How long (ms) all members must have been able to read a newer format. Whoever puts the release before back on
-/// a director stops it first, and then it announces nothing.
+/// How long (ms) all members must have been able to read a newer format. To roll a director back to the previous
+/// release, the operator has to stop it first, and a stopped director announces no format.
 const RIPENS_MS: u64 = 60_000;
 
-/// What members announce, and since when.
+/// The newest format that each member announces it can read, and since when.
 pub struct Ripening {
     heard: BTreeMap<DirectorId, (Format, u64)>,
     ripens_ms: u64,
@@ -22,12 +22,12 @@ impl Default for Ripening {
 }
 
 impl Ripening {
-    /// One for a world that is in a greater hurry.
+    /// Uses a custom waiting time instead of the default minute.
     pub fn within(ripens_ms: u64) -> Ripening {
         Ripening { heard: BTreeMap::new(), ripens_ms }
     }
 
-    /// Takes what is heard of each member now (none: nothing), by a monotonic clock.
+    /// Records the format that each member announces now (`None` if it is silent). `now_ms` is from a monotonic clock.
     pub fn hear(
         &mut self,
         cluster: &ClusterState,
@@ -50,7 +50,7 @@ impl Ripening {
         }
     }
 
-    /// The format to go over to now, if all members have been able to read it for a while.
+    /// The format to switch to now, if all members have been able to read it for long enough.
     pub fn due(&self, cluster: &ClusterState, now_ms: u64) -> Option<Format> {
         let mut oldest = Format::NEWEST;
         for id in cluster.members.keys() {
@@ -70,7 +70,7 @@ mod tests {
     use crate::control::tests::Cluster;
 
     #[test]
-    fn the_cluster_goes_over_when_all_members_have_been_able_to_for_a_minute() {
+    fn format_switches_after_all_support_it_for_a_minute() {
         let mut cluster = Cluster::of(3).record.cluster;
         cluster.format = Format::FIRST;
         let all = |_| Some(Format::SECOND);
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_release_does_not_take_the_cluster_beyond_what_this_one_writes() {
+    fn switch_is_capped_at_this_releases_newest_format() {
         let mut cluster = Cluster::of(2).record.cluster;
         cluster.format = Format::FIRST;
         let mut ripening = Ripening::default();

@@ -1,4 +1,4 @@
-//! Who owns which LIP. Assignments are stable: nothing moves unless its owner goes or the pool changes.
+//! Assigns LIPs to directors. Assignments are stable: a LIP moves only if its owner is removed or the pool changes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,7 +9,7 @@ use holdfast_schema::format::Format;
 
 use super::{Verdict, refuse};
 
-/// Most addresses of the pool that are ever considered.
+/// Only this many addresses of the pool are ever considered.
 pub(super) const MAX_POOL: u64 = 65_536;
 
 /// The addresses of the pool, in order.
@@ -17,7 +17,7 @@ pub(super) fn pool(spec: &ClusterSpec) -> impl Iterator<Item = IpAddr> + '_ {
     spec.lip_pool.iter().flat_map(|p| p.addresses(MAX_POOL)).take(MAX_POOL as usize)
 }
 
-/// The kinds of address that a director has its share of. The first two formats know no difference.
+/// The address families that each director gets its own share of. The first two formats do not distinguish families.
 fn families(format: Format) -> &'static [fn(&IpAddr) -> bool] {
     match format < Format::THIRD {
         true => &[|_| true],
@@ -25,7 +25,7 @@ fn families(format: Format) -> &'static [fn(&IpAddr) -> bool] {
     }
 }
 
-/// Why the pool cannot serve this many directors; none: it can. Addresses in quarantine do not count.
+/// Why the pool cannot serve this many directors, or `None` if it can. Addresses in quarantine do not count.
 pub(super) fn shortage(
     format: Format,
     spec: &ClusterSpec,
@@ -55,7 +55,7 @@ pub(super) fn shortage(
 pub(super) fn assign(cluster: &mut ClusterState) {
     let ClusterState { lips, spec, members, format, .. } = cluster;
     let in_pool = |ip: &IpAddr| spec.lip_pool.iter().any(|p| p.contains(*ip));
-    // What left the pool may still have sessions; free addresses that left it are forgotten.
+    // An assigned address that left the pool may still have sessions. Free addresses that left it are dropped.
     lips.retain(|ip, a| in_pool(ip) || a.quarantined || a.owner.is_some());
     for (ip, assignment) in lips.iter_mut() {
         if assignment.owner.is_some() && !in_pool(ip) {
@@ -89,14 +89,14 @@ fn owned(
     lips.iter().filter(move |(_, a)| a.owner == Some(director)).map(|(ip, _)| *ip)
 }
 
-/// Puts the LIPs of a director that goes into quarantine.
+/// Quarantines the LIPs of a director that is being removed.
 pub(super) fn quarantine(cluster: &mut ClusterState, director: DirectorId) {
     for assignment in cluster.lips.values_mut().filter(|a| a.owner == Some(director)) {
         *assignment = LipAssignment { owner: None, quarantined: true };
     }
 }
 
-/// Gives a quarantined LIP back.
+/// Returns a quarantined LIP to the pool.
 pub(super) fn release(cluster: &mut ClusterState, lip: IpAddr) -> Verdict {
     match cluster.lips.get(&lip) {
         None => refuse(RefusalCode::NotFound, format!("{lip} is not a LIP"), ""),

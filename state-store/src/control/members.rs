@@ -10,7 +10,7 @@ use holdfast_schema::prefix::Prefix;
 
 use super::{Verdict, lips, refuse, validate};
 
-/// Most members of a cluster.
+/// Maximum number of members in a cluster.
 pub const MAX_MEMBERS: usize = 256;
 
 /// A director that joins.
@@ -30,7 +30,7 @@ pub(super) struct Start<'a> {
     pub connected: &'a [Prefix],
 }
 
-/// The member with this number.
+/// The member with this ID.
 pub(super) fn find(cluster: &ClusterState, director: DirectorId) -> Result<&Member, Refusal> {
     cluster.members.get(&director).ok_or_else(|| Refusal {
         code: RefusalCode::NotFound,
@@ -44,7 +44,7 @@ fn find_mut(cluster: &mut ClusterState, director: DirectorId) -> Result<&mut Mem
     Ok(cluster.members.get_mut(&director).expect("it was found a line ago"))
 }
 
-/// A director's name, or its number if it is unknown.
+/// A director's name, or its ID if it is unknown.
 pub(super) fn name(cluster: &ClusterState, director: DirectorId) -> String {
     find(cluster, director).map_or_else(|_| format!("director {director}"), |m| m.name.clone())
 }
@@ -70,7 +70,7 @@ fn new_replica(cluster: &mut ClusterState) -> ReplicaId {
     replica
 }
 
-/// Takes a new member in. Its slot has been judged and is consumed here.
+/// Adds a new member. Its join slot has been validated already and is consumed here.
 pub(super) fn join(cluster: &mut ClusterState, new: Newcomer<'_>) -> Verdict {
     if cluster.member_named(new.name).is_some() {
         return refuse(
@@ -88,7 +88,7 @@ pub(super) fn join(cluster: &mut ClusterState, new: Newcomer<'_>) -> Verdict {
         );
     }
     if cluster.format == Format::FIRST {
-        // There, replicas judge it themselves.
+        // In the first format, replicas validate the director themselves.
         validate::check_director(&cluster.spec, new.name, new.connected)?;
     }
     if cluster.members.len() >= MAX_MEMBERS {
@@ -161,8 +161,8 @@ pub(super) fn started(
     Ok(Some(replica.0))
 }
 
-/// Gives a member another replica in the control group: the one it had has lost its memory. Its seats grow with
-/// its starts, so a late word of an earlier start changes nothing.
+/// Gives a member a new replica (seat) in the control group, because its old one has lost its data. Seat numbers grow
+/// with the member's starts, so a late command from an earlier start changes nothing.
 pub(super) fn take_seat(cluster: &mut ClusterState, director: DirectorId, seat: u32) -> Verdict {
     find(cluster, director)?;
     let known = cluster.control.seats.entry(director).or_default();
@@ -173,8 +173,8 @@ pub(super) fn take_seat(cluster: &mut ClusterState, director: DirectorId, seat: 
     Ok(None)
 }
 
-/// Declares a member down or up. Its planned changes go on: what they have moved has to settle, and
-/// the leader's node ends them after that.
+/// Declares a member down or up. Its planned changes continue, because the traffic that they moved has to settle. The
+/// leader's node ends them after that.
 pub(super) fn set_down(
     cluster: &mut ClusterState,
     director: DirectorId,
@@ -190,7 +190,7 @@ pub(super) fn set_down(
     Ok(None)
 }
 
-/// Moves a member to another state; tells whether it needed force.
+/// Moves a member to another state. Returns whether that needed force.
 pub(super) fn set_state(
     cluster: &mut ClusterState,
     director: DirectorId,
@@ -228,7 +228,7 @@ pub(super) fn set_state(
     }
 }
 
-/// Moves a member on from one state to the next, if it still is in the one.
+/// Moves a member from the state `from` to the state `to`, unless it has meanwhile entered some other state.
 pub(super) fn proceed(
     cluster: &mut ClusterState,
     director: DirectorId,
@@ -253,7 +253,7 @@ pub(super) fn proceed(
     Ok(None)
 }
 
-/// Why this director cannot give its traffic away: nobody else would be left to take it.
+/// Refuses a drain if no other director would be left to take the traffic.
 fn last_holder(cluster: &ClusterState, director: DirectorId) -> Option<Refusal> {
     let serving = |m: &&Member| m.state == MemberState::Active && !m.down;
     let others: Vec<&str> = cluster
@@ -279,8 +279,8 @@ fn last_holder(cluster: &ClusterState, director: DirectorId) -> Option<Refusal> 
     })
 }
 
-/// Ends a membership; tells whether it needed force. That the Raft groups can do without it has been
-/// judged by the leader ([`super::removal`]).
+/// Removes a member, and returns whether that needed force. The leader has checked already that the Raft groups keep
+/// their quorums ([`super::removal`]).
 pub(super) fn remove(
     cluster: &mut ClusterState,
     director: DirectorId,

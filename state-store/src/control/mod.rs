@@ -1,12 +1,12 @@
 //! The control group's state machine: pure, deterministic, no I/O and no clock.
 //!
 //! Every replica applies the same commands in the same order and reaches the same state and the
-//! same outcomes; a refused command changes nothing but the list of known requests. What needs a
-//! clock or the network (a token's expiry, who is heard) is judged by the leader before it proposes.
+//! same outcomes. A refused command changes nothing but the list of known requests. Checks that need a clock or the
+//! network (a token's expiry, a director's reachability) are made by the leader before it proposes.
 //!
-//! Members of two releases apply the same entries. So what an entry does depends on the entry and the state
-//! alone, and may change only with the state's format: `tests/history.rs` holds what it does in each. Rules that
-//! a release may change (what a configuration may say) are the leader's business, too ([`objection`]).
+//! Members of two releases apply the same entries. An entry's effect therefore depends only on the entry and the state,
+//! and may change only with the state's format. `tests/history.rs` pins the effect for each format. Rules that a
+//! release may change, such as which configurations are valid, are also checked by the leader ([`objection`]).
 
 mod configure;
 pub mod format;
@@ -39,13 +39,13 @@ pub use validate::{check as check_spec, objection};
 const REQUESTS_KEPT: usize = 512;
 /// How many forced acts are remembered.
 const FORCED_KEPT: usize = 256;
-/// Most voters of a group.
+/// Maximum number of voters in a group.
 pub const MAX_VOTERS: usize = 5;
 
-/// What a command does to the state: the number it gave away, or why not.
+/// The result of a command: the ID that it allocated, if any, or the refusal.
 type Verdict = Result<Option<u64>, Refusal>;
 
-/// What a new cluster begins with.
+/// The parameters of a new cluster.
 pub struct Founding {
     /// The cluster's id.
     pub cluster_id: String,
@@ -67,7 +67,7 @@ pub struct Founding {
     pub connected: Vec<Prefix>,
 }
 
-/// The number of the director that founds a cluster, and of its replica.
+/// The ID of the director that founds a cluster, and of its replica.
 pub const FOUNDER: u32 = 1;
 
 /// The state of a new cluster: one director that serves.
@@ -108,7 +108,7 @@ pub fn found(f: Founding) -> ControlRecord {
     ControlRecord { cluster, shards: vec![form; usize::from(f.shards)], forced: Vec::new() }
 }
 
-/// A director that begins a cluster. Its replica has its number.
+/// The member record of a director that founds a cluster. Its replica ID equals its director ID.
 pub fn founder(
     id: DirectorId,
     name: String,
@@ -130,12 +130,12 @@ pub fn founder(
     }
 }
 
-/// What came of applying an entry.
+/// The result of applying an entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Applied {
-    /// Whose request it was.
+    /// The request that the entry belongs to, if any.
     pub request: Option<RequestId>,
-    /// What came of it.
+    /// The outcome of the entry.
     pub outcome: ControlOutcome,
     /// Whether it was applied before under the same request id.
     pub repeated: bool,
@@ -311,8 +311,8 @@ fn refuse<T>(
     Err(Refusal { code, message: message.into(), hint: hint.into() })
 }
 
-/// How many voters the members make up together: the largest odd number up to those that live; but a death alone
-/// does not take three voters down to one. With a single voter, what it acknowledged would be nowhere else for sure.
+/// How many voters a group should have: the largest odd number up to the number of live members. However, failures
+/// alone never reduce three voters to one, because an entry that a single voter acknowledged might exist nowhere else.
 pub fn voters_of(live: usize, members: usize) -> usize {
     voters_wanted(live).max(voters_wanted(members).min(3))
 }

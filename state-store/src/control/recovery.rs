@@ -1,5 +1,5 @@
-//! A control group that has lost its majority for good: whether it may be formed anew from what this director
-//! has, and the state it begins with.
+//! Recovery of a control group that has permanently lost its majority: whether this director may re-create the group
+//! from its own state, and the state that the new generation starts with.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -14,35 +14,35 @@ use super::{lips, members, note, refuse};
 use crate::codec::disk::{ControlRecord, ShardForm};
 use crate::codec::wire::ControlEntry;
 
-/// What nobody left remembers may have given numbers away: the next ones begin behind so many.
+/// Lost log entries may have allocated IDs. Skip this many to avoid reusing one.
 const FORGOTTEN_NUMBERS: u32 = 1_000;
 
-/// How long whoever wants to recover the group has its turn.
+/// How long a director holds the exclusive right to recover the group.
 const TURN: Duration = Duration::from_secs(30);
 
-/// Where a director stands when the control group has lost its majority.
+/// A director's report of its state when the control group has lost its majority.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Standing {
     /// Generation of its control replica, term and index of the last entry there: compared in this order.
     pub log: (u32, u64, u64),
     /// The leader it follows.
     pub leader: Option<DirectorId>,
-    /// Whom it hears.
+    /// The directors whose heartbeats it receives.
     pub hears: BTreeSet<DirectorId>,
     /// Its replica in the control group.
     pub replica: u64,
     /// The control group's voters as far as it knows: one half, or both of a joint configuration.
     pub voters: Vec<Vec<u64>>,
-    /// Whose turn it is to recover the group.
+    /// The director that holds the right to recover the group.
     pub turn: Option<DirectorId>,
 }
 
-/// Lets one director at a time recover the group: two would make two groups.
+/// Lets one director at a time recover the group, because two recoveries would create two groups.
 #[derive(Debug, Default)]
 pub struct Turn(Option<(DirectorId, Instant)>);
 
 impl Turn {
-    /// Somebody wants it. Tells who has it now.
+    /// Requests the right to recover for `who`. Returns the director that holds it now.
     pub fn ask(&mut self, who: DirectorId, now: Instant) -> DirectorId {
         match self.0 {
             Some((other, until)) if other != who && now < until => other,
@@ -54,15 +54,15 @@ impl Turn {
     }
 }
 
-/// Everybody's word on the state of things.
+/// The reports of all directors that respond.
 pub struct Survey<'a> {
     /// The cluster as it is known here.
     pub cluster: &'a ClusterState,
     /// This director.
     pub me: DirectorId,
-    /// What it says itself.
+    /// This director's own report.
     pub own: &'a Standing,
-    /// What the others say that answer.
+    /// The reports of the other directors that responded.
     pub others: &'a BTreeMap<DirectorId, Standing>,
 }
 
@@ -75,7 +75,8 @@ impl Survey<'_> {
         std::iter::once((self.me, self.own)).chain(self.others.iter().map(|(id, s)| (*id, s)))
     }
 
-    /// Who hears this director, if anybody does; itself if it answers.
+    /// A director that has evidence that `director` is alive: `director` itself if it responded, or else one that
+    /// receives its heartbeats.
     pub fn heard_by(&self, director: DirectorId) -> Option<DirectorId> {
         if self.all().any(|(id, _)| id == director) {
             return Some(director);
@@ -83,12 +84,12 @@ impl Survey<'_> {
         self.all().find(|(_, s)| s.hears.contains(&director)).map(|(id, _)| id)
     }
 
-    /// Who answers and has lost its control log.
+    /// The names of the responding directors that have lost their control log.
     pub fn empty_handed(&self) -> Vec<String> {
         self.all().filter(|(_, s)| s.voters.is_empty()).map(|(id, _)| self.name(id)).collect()
     }
 
-    /// Why there is nothing to recover; none: the group has lost its majority.
+    /// Why there is nothing to recover, or `None` if the group has lost its majority.
     pub fn works(&self) -> Option<Refusal> {
         if let Some((by, leader)) = self.all().find_map(|(id, s)| Some((id, s.leader?))) {
             return Some(Refusal {
@@ -120,7 +121,7 @@ impl Survey<'_> {
         })
     }
 
-    /// Whether this director may form the group anew without those named; gives their numbers.
+    /// Checks that this director may re-create the group without the directors named in `lost`. Returns their IDs.
     pub fn judge(&self, lost: &[String]) -> Result<Vec<DirectorId>, Refusal> {
         let ids = self.numbers(lost)?;
         if let Some(refusal) = self.works() {
@@ -212,8 +213,8 @@ impl Survey<'_> {
     }
 }
 
-/// The state that the next generation begins with, made of the last one: `me` is its only voter, the lost are
-/// no members any more. Entries that `me` had not applied count, for a majority may have committed them.
+/// Turns the last generation's state into the next one's initial state: `me` is the only voter, and the lost directors
+/// are removed. Entries that `me` had not applied are applied first, because a majority may have committed them.
 pub fn recover(
     record: &mut ControlRecord,
     entries: &[ControlEntry],
@@ -227,13 +228,13 @@ pub fn recover(
     members::find(&record.cluster, me)?;
     let names: Vec<String> = lost.iter().map(|id| members::name(&record.cluster, *id)).collect();
     for director in lost.iter().filter(|id| **id != me) {
-        // An entry of a moment ago may have removed it.
+        // One of the entries just applied may have removed it.
         if record.cluster.members.contains_key(director) {
             members::remove(&mut record.cluster, *director, true)?;
         }
     }
     let cluster = &mut record.cluster;
-    // Whoever answered reads it, and the generation is not kept in the first format.
+    // The first format cannot store the generation. Every director that responded can read the second.
     cluster.format = cluster.format.max(Format::SECOND);
     cluster.control.generation += 1;
     cluster.control.first = cluster.control.replica(me);
@@ -248,7 +249,7 @@ pub fn recover(
     Ok(())
 }
 
-/// Goes on with numbers that nobody has been given, whatever was forgotten.
+/// Advances the ID counters past any IDs that lost entries may have allocated.
 pub(super) fn skip_numbers(next: &mut NextIds) {
     next.director += FORGOTTEN_NUMBERS;
     next.replica += u64::from(FORGOTTEN_NUMBERS);
@@ -258,8 +259,8 @@ pub(super) fn skip_numbers(next: &mut NextIds) {
     next.planned += u64::from(FORGOTTEN_NUMBERS);
 }
 
-/// Takes away what ended with the directors of a backup, and gives their names. Nobody has sessions any more, so
-/// all LIPs are free.
+/// Removes a backup's directors and the state that depended on them, and returns their names. No sessions exist any
+/// more, so all LIPs are free.
 pub fn vacate(record: &mut ControlRecord) -> Vec<String> {
     let cluster = &mut record.cluster;
     let removed = cluster.members.values().map(|m| m.name.clone()).collect();
@@ -274,13 +275,13 @@ pub fn vacate(record: &mut ControlRecord) -> Vec<String> {
     removed
 }
 
-/// The number that the next director gets.
+/// The ID that the next director gets.
 pub fn next_number(record: &ControlRecord) -> DirectorId {
     DirectorId(record.cluster.next.director)
 }
 
-/// The cluster of a backup begins again with this director, which has [`next_number`]. Everything else of it is
-/// as [`super::found`] makes it.
+/// Restarts a backup's cluster with this director, whose ID is [`next_number`]. The director's other fields are as
+/// [`super::found`] sets them.
 pub fn begin_again(record: &mut ControlRecord, founder: Member) {
     let cluster = &mut record.cluster;
     let replica = ReplicaId(cluster.next.replica);

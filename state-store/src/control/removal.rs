@@ -1,35 +1,35 @@
-//! Whether a removal leaves every Raft group a quorum: judged by the groups' real configurations.
+//! Checks that a removal leaves every Raft group a quorum, using the groups' actual configurations.
 //!
-//! The state machine does not know them (a configuration belongs to Raft, not to what Raft
-//! replicates), so the control leader judges before it proposes.
+//! The state machine does not have these configurations, because they belong to Raft and not to the replicated state.
+//! The control leader therefore makes this check before it proposes.
 
 use holdfast_schema::cluster::{ClusterState, DirectorId, Refusal, RefusalCode};
 
 /// The voters of one group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GroupVoters {
-    /// The group in words.
+    /// The group's name, for messages.
     pub name: String,
     /// Whether it is the control group.
     pub control: bool,
-    /// Both halves of a joint configuration, or the one there is. None: nobody's replica any more.
+    /// The voters: two lists in a joint configuration, otherwise one. `None` is a replica that belongs to no member.
     pub halves: Vec<Vec<Option<DirectorId>>>,
 }
 
 /// Why a director must not be removed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Objection {
-    /// What the operator is told.
+    /// The refusal that the operator sees.
     pub refusal: Refusal,
-    /// Whether a reason overrides it.
+    /// Whether the operator can override it with force and a reason.
     pub forcible: bool,
 }
 
-/// Why the groups cannot do without this director; none: they can.
+/// Why the groups cannot do without this director, or `None` if they can.
 ///
-/// The change to other voters is committed by a majority of the old ones, and the removed director
-/// is not among those who answer. A session group that has lost its majority already is no worse off
-/// without one of the dead: with force it may go, and then the group is formed anew.
+/// A majority of the old voters must commit the change of voters, and the removed director does not take part. A
+/// session group that has lost its majority already is no worse off without one of its dead voters. That removal can be
+/// forced, and the group is then re-created.
 pub fn judge(
     cluster: &ClusterState,
     groups: &[GroupVoters],
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sole_voter_stays_and_the_remedy_is_a_drain() {
+    fn removing_sole_voter_is_refused_with_drain_hint() {
         let objection = ask(2, &[control(&[1])], 1, &[]).unwrap();
         assert_eq!(
             objection.refusal.message,
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_of_the_old_voters_must_live_without_the_one_that_goes() {
+    fn removal_needs_a_live_majority_of_old_voters() {
         let three = [control(&[1, 2, 3]), group("shard 0", &[1, 2, 3])];
         assert_eq!(ask(3, &three, 2, &[]), None);
         assert_eq!(ask(3, &three, 3, &[3]), None, "the dead one may go");
@@ -162,7 +162,7 @@ mod tests {
         );
         assert!(objection.refusal.hint.contains("remove d3 with --force"), "{objection:?}");
         assert!(!objection.forcible);
-        // A voter that was removed a moment ago, but votes still, is nobody to count on.
+        // A director that was just removed but is still a voter does not count as live.
         assert!(ask(3, &[control(&[1, 0, 3])], 3, &[]).is_some());
         // Both halves of a joint configuration count.
         let halves = [vec![Some(DirectorId(1))], vec![Some(DirectorId(2))]];
@@ -173,11 +173,11 @@ mod tests {
     }
 
     #[test]
-    fn a_session_group_that_is_lost_already_can_be_given_up_with_force() {
+    fn dead_voter_of_lost_shard_is_removable_by_force() {
         let groups = [control(&[1, 4, 5]), group("shard 0", &[1, 2, 3])];
         let objection = ask(5, &groups, 2, &[2, 3]).unwrap();
         assert!(objection.forcible && objection.refusal.hint.contains("formed anew"));
-        // But not by the removal of one that still has it.
+        // Removing a live voter, which still has the group's data, cannot be forced.
         assert!(!ask(5, &groups, 1, &[2, 3]).unwrap().forcible);
     }
 }

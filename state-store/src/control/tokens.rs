@@ -1,13 +1,13 @@
-//! Slots for directors to come. A token's secret is kept as a hash only, and used once.
+//! Join slots for future directors. A token's secret is stored only as a hash, and can be used once.
 
 use holdfast_schema::cluster::{ClusterState, DirectorId, JoinSlot, Refusal, RefusalCode};
 
 use super::{Verdict, refuse};
 
-/// Most slots open at a time.
+/// Maximum number of open slots.
 pub const MAX_SLOTS: usize = 256;
 
-/// Opens a slot, or opens it anew (an older token for it is void from now).
+/// Opens a slot. If one is open for this name already, its older token becomes invalid.
 pub(super) fn issue(
     cluster: &mut ClusterState,
     name: &str,
@@ -62,18 +62,18 @@ pub(super) fn judge(cluster: &ClusterState, name: &str, secret_hash: &[u8; 32]) 
     }
 }
 
-/// What the leader does about somebody who asks to join.
+/// How the leader handles an accepted join request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Admission {
-    /// It showed the secret of an open slot: its join is to be proposed.
+    /// The request has the secret of an open slot, so the join is to be proposed.
     Open,
-    /// It is this member already and has not started since: its answer was lost.
+    /// The requester is this member already and has not started since. The reply to its first request was lost.
     Again(DirectorId),
 }
 
-/// Judges somebody who asks to join, before anything is proposed for it: whoever has no open slot
-/// writes nothing into the log. `key` is the fingerprint of the key whose possession its signing
-/// request proves; it is only asked for when it decides.
+/// Validates a join request before anything is proposed, so that a requester without an open slot cannot write to the
+/// log. `key` returns the fingerprint of the key whose possession the signing request proves. It is called only when
+/// the result depends on it.
 pub fn admit(
     cluster: &ClusterState,
     name: &str,

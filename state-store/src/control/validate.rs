@@ -1,5 +1,5 @@
-//! Whether a configuration makes sense: in itself (the schema's rules, which readers of files use
-//! too), and on the directors' networks.
+//! Validates a configuration: on its own (by the schema's rules, which are also applied when a file is read), and
+//! against the directors' networks.
 
 use holdfast_schema::cluster::{ClusterState, ControlCommand, Refusal, RefusalCode};
 use holdfast_schema::config::{ClusterSpec, groups_of, validate_for};
@@ -9,17 +9,17 @@ use holdfast_schema::session::ForwardingMode;
 
 use super::lips;
 
-/// Checks a configuration against itself and the cluster's members. All problems are told at once.
+/// Checks a configuration against itself and the cluster's members. All problems are reported at once.
 pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> {
-    // Only the messages: a hint may depend on the order of a hash map, and what is refused here
-    // must be the same on every replica.
+    // Keep only the messages. A hint may depend on the order of a hash map, and the refusal must be the same on every
+    // replica.
     let (unsupported, invalid): (Vec<_>, Vec<_>) =
         validate_for(spec, cluster.format).into_iter().partition(|e| e.unsupported);
     let texts = |list: Vec<holdfast_schema::config::SpecError>| -> Vec<String> {
         list.into_iter().map(|e| e.message).collect()
     };
     let (mut invalid, unsupported) = (texts(invalid), texts(unsupported));
-    // With a pool or members beyond all limits the rest need not be known.
+    // Skip the remaining checks for an invalid configuration, whose pool or member counts may exceed all limits.
     if invalid.is_empty() {
         invalid.extend(lips::shortage(cluster.format, spec, &cluster.lips, cluster.members.len()));
         for member in cluster.members.values() {
@@ -32,8 +32,8 @@ pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> 
     verdict(invalid, unsupported)
 }
 
-/// Why the leader does not propose this command: a rule of this release, which replicas do not judge. What the
-/// state has moved on from is left to them.
+/// Why the leader refuses to propose this command. These are rules of this release, which replicas do not check. A
+/// command that is outdated is left for the replicas to refuse.
 pub fn objection(cluster: &ClusterState, command: &ControlCommand) -> Option<Refusal> {
     let needs = command.needs();
     if needs > cluster.format && !matches!(command, ControlCommand::RaiseFormat { .. }) {
@@ -95,7 +95,7 @@ fn verdict(mut invalid: Vec<String>, unsupported: Vec<String>) -> Result<(), Ref
     Err(Refusal { code, message: list.join("; "), hint: hint.to_owned() })
 }
 
-/// A changed MAC address leads to a backend in the director's own subnet only.
+/// `dsr-l2` only rewrites the MAC address, so it can reach only backends in the director's own subnet.
 fn check_neighbours(
     spec: &ClusterSpec,
     director: &str,
@@ -147,7 +147,7 @@ fn check_connected(
     connected: &[Prefix],
     invalid: &mut Vec<String>,
 ) {
-    // Nobody answers ARP for a VIP or LIP inside a connected subnet (DESIGN section 4).
+    // A VIP or LIP inside a connected subnet is unreachable, because no host answers ARP for it.
     for prefix in connected {
         for listener in spec.listeners.iter().filter(|l| prefix.contains(l.vip)) {
             invalid.push(format!(

@@ -1,4 +1,4 @@
-//! A disk in memory that writes when it is told to, and forgets like a real one.
+//! An in-memory disk that completes writes on command, and loses data in a crash like a real one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::store::error::StoreError;
 
 type Content = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// The disk of one database. Clones are the same one; it outlives processes and their machine.
+/// The disk of one database. Clones share the same disk. It survives crashes of the process and of the machine.
 #[derive(Clone, Default)]
 pub struct SimulatedDisk {
     inner: Arc<Mutex<Inner>>,
@@ -19,19 +19,19 @@ pub struct SimulatedDisk {
 
 #[derive(Default)]
 struct Inner {
-    /// What a process reads.
+    /// The content that a process reads.
     written: Content,
-    /// What is left when the machine goes down.
+    /// The content that survives a machine crash.
     synced: Content,
-    /// What lies between the two, in its order.
+    /// The batches that are written but not synced, in order.
     unsynced: VecDeque<Batch>,
     /// Why writes fail, if they do.
     fault: Option<String>,
-    /// Which process's driver is listened to.
+    /// Identifies the current process. Drivers of earlier processes are rejected.
     life: u64,
     queue: VecDeque<Job>,
     reports: VecDeque<Report>,
-    /// What an earlier job of this life failed with: nothing is written after it.
+    /// The error of an earlier job of this process. Nothing is written after it.
     failed: Option<String>,
     waits: u64,
 }
@@ -70,7 +70,7 @@ impl Inner {
         Ok(())
     }
 
-    /// The oldest batches are on the disk for good.
+    /// Makes the oldest unsynced batches durable.
     fn sync(&mut self, batches: usize) {
         let batches = batches.min(self.unsynced.len());
         for batch in self.unsynced.drain(..batches) {
@@ -104,12 +104,12 @@ impl SimulatedDisk {
         SimulatedDisk::default()
     }
 
-    /// The database on it, for [`super::Group::open`] and what founds one.
+    /// The database on this disk, for [`super::Group::open`] and the functions that create a group.
     pub fn database(&self) -> Database {
         Database::over(Arc::new(self.clone()))
     }
 
-    /// The disk as the driver of a process that starts now has it.
+    /// Starts a new process, and returns the disk queue for its driver.
     pub fn begin(&self) -> Disk {
         let life = {
             let mut inner = self.inner.lock();
@@ -129,28 +129,28 @@ impl SimulatedDisk {
         self.inner.lock().queue.front().map(|job| (job.batch.bytes(), job.sync))
     }
 
-    /// Writes the next job; false: there is none. The driver has to be polled then.
+    /// Writes the next job, or returns false if there is none. Poll the driver after a write.
     pub fn write_next(&self) -> bool {
         self.inner.lock().write_next()
     }
 
-    /// From now on writes fail, because the disk is full or broken; none: they pass again. (A driver
-    /// that has met an error has ended.)
+    /// Makes writes fail from now on, as on a full or broken disk. `None` clears the fault, but a driver that has seen
+    /// an error has stopped already.
     pub fn fail(&self, why: Option<&str>) {
         self.inner.lock().fault = why.map(str::to_owned);
     }
 
-    /// The process dies: what it had not written is gone.
+    /// Simulates a process crash. Jobs that were not written are lost.
     pub fn lose_process(&self) {
         self.inner.lock().begin_life();
     }
 
-    /// Batches that the kernel has and the disk has not.
+    /// The number of batches that are written but not synced.
     pub fn unsynced(&self) -> usize {
         self.inner.lock().unsynced.len()
     }
 
-    /// The machine goes down: of what was not synced, only the oldest batches are left, so many.
+    /// Simulates a machine crash. Of the unsynced batches, only the oldest `left` survive.
     pub fn lose_machine(&self, left: usize) {
         let mut inner = self.inner.lock();
         inner.begin_life();
@@ -159,7 +159,7 @@ impl SimulatedDisk {
         inner.written = inner.synced.clone();
     }
 
-    /// Another disk is put in its place.
+    /// Replaces the disk with an empty one.
     pub fn replace(&self) {
         let mut inner = self.inner.lock();
         inner.begin_life();
@@ -169,8 +169,8 @@ impl SimulatedDisk {
         inner.fault = None;
     }
 
-    /// How often its driver did not go on before everything was written (a snapshot, a change of the
-    /// configuration). It is written at once then: who simulates a stall holds the driver up himself.
+    /// How often the driver blocked until everything was written (for a snapshot or a configuration change). Such
+    /// writes complete at once, so a caller that simulates a stall must delay the driver itself.
     pub fn waits(&self) -> u64 {
         self.inner.lock().waits
     }
@@ -208,7 +208,7 @@ struct Queue {
 }
 
 impl Queue {
-    /// The disk, unless the process is gone.
+    /// Calls `use_it` with the disk, unless this queue's process has crashed.
     fn alive<T>(&self, use_it: impl FnOnce(&mut Inner) -> T) -> Result<T, Ended> {
         let mut inner = self.disk.inner.lock();
         if inner.life == self.life { Ok(use_it(&mut inner)) } else { Err(Ended) }
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_loses_what_is_outstanding_and_a_machine_what_is_not_synced() {
+    fn crashes_lose_outstanding_or_unsynced_writes() {
         let disk = SimulatedDisk::new();
         let mut driver = disk.begin();
         for (key, sync) in [(1, false), (2, true), (3, false), (4, false), (5, false)] {
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_has_everything_written_in_its_order() {
+    fn synced_write_completes_earlier_jobs_in_order() {
         let disk = SimulatedDisk::new();
         let mut driver = disk.begin();
         driver.submit(job(1, false)).unwrap();

@@ -1,5 +1,5 @@
-//! The newest layout in what directors send each other, frames within frames included: what a release that reads
-//! an older one only must never get.
+//! Finds the newest layout in the messages between directors, including nested frames. A release must never receive a
+//! layout that is newer than it can read.
 
 use holdfast_schema::format::Format;
 use protobuf::Message as _;
@@ -13,7 +13,7 @@ fn of(frame: &[u8]) -> Format {
     codec::layout(frame).map_or(Format::FIRST, Format)
 }
 
-/// Of a frame for the groups: raft's messages with their entries, or changes on their way to a leader.
+/// The newest layout in a frame for the groups: Raft messages with their entries, or changes forwarded to a leader.
 pub fn newest_in_message(frame: &[u8]) -> Format {
     let mut newest = of(frame);
     if let Ok(batch) = codec::decode::<RaftBatch>(frame) {
@@ -37,7 +37,7 @@ fn newest_in_entry(entry: &Entry) -> Format {
     batches.iter().map(|batch| of(batch)).fold(of(&entry.data), Format::max)
 }
 
-/// Of a snapshot's image: the records of a whole machine.
+/// The newest layout in a snapshot's image, which holds all records of a state machine.
 pub fn newest_in_image(image: &[u8]) -> Format {
     let records = codec::decode::<MachineImage>(image).map(|i| i.records).unwrap_or_default();
     records.iter().map(|(_, record)| of(record)).fold(of(image), Format::max)
@@ -53,7 +53,7 @@ mod tests {
     use crate::store::machines::control_records;
 
     #[test]
-    fn a_newer_frame_is_found_however_deep_it_lies() {
+    fn newer_layout_is_found_in_nested_frames() {
         let batch = |command| {
             let proposal = Proposal { request: RequestId(1), command, incarnation: 0 };
             let data = codec::encode(&ControlEntry::Command(Box::new(proposal)));

@@ -1,15 +1,15 @@
-//! What a deterministic simulation of a cluster needs of the store: its cores, and a disk in memory.
+//! The parts of the store that a deterministic cluster simulation needs: its cores, and an in-memory disk.
 //!
 //! A simulated director has a [`SimulatedDisk`] for the control group and one for the session groups,
 //! opens [`Group`]s from them, and steps a [`Driver`] for each. Nothing here has a thread, a clock or
 //! randomness of its own: with the same seed in [`DriverConfig`], the same inputs at the same times
 //! give the same messages.
 //!
-//! - [`Driver::take`] what arrives, then [`Driver::poll`], and again at [`Driver::next`];
-//! - what it sends goes to the given [`Peers`]; the other side sorts it with [`message`] and
-//!   [`snapshot`];
-//! - what it has written waits in the disk ([`SimulatedDisk::outstanding`]) until
-//!   [`SimulatedDisk::write_next`]; then it is polled.
+//! - Pass each input to [`Driver::take`], then call [`Driver::poll`]. Poll again at [`Driver::next`].
+//! - The driver sends its messages to the given [`Peers`]. The receiving side decodes them with [`message`] and
+//!   [`snapshot`].
+//! - The driver's writes wait in the disk ([`SimulatedDisk::outstanding`]) until [`SimulatedDisk::write_next`]. Poll
+//!   the driver after that.
 
 mod disk;
 mod layouts;

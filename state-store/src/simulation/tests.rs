@@ -1,4 +1,4 @@
-//! Replicas on simulated disks over a simulated network, stepped by hand.
+//! Replicas on simulated disks and a simulated network, stepped directly by the tests.
 
 mod switch;
 
@@ -38,7 +38,7 @@ enum Mail {
     Snapshot(DirectorId, Address, Bytes, Bytes),
 }
 
-/// What a director sends, until the world takes it.
+/// A director's outgoing messages, until the simulation collects them.
 #[derive(Default)]
 struct Out(Mutex<Vec<Mail>>);
 
@@ -51,10 +51,10 @@ impl Peers for Out {
     }
 }
 
-/// What is going to happen to a director, if it still lives that life.
+/// A scheduled event for a director. It is dropped if the director crashes first.
 enum Event {
     Input(Input),
-    /// A snapshot from there: header, image, and where its report goes.
+    /// A snapshot: its sender, the address for reporting the outcome, the header and the image.
     Snapshot(DirectorId, Address, Bytes, Bytes),
     Written,
     Start,
@@ -69,7 +69,7 @@ struct Director {
     applied: Applied,
     out: Arc<Out>,
     stalled_until: Duration,
-    /// Term and vote that its disk held last, of which replica.
+    /// The replica, term and vote that were last seen on its disk.
     hard: Option<(Place, u64, u64)>,
 }
 
@@ -175,7 +175,7 @@ impl World {
         director.driver = Some(Driver::new(config, vec![group], disk, out, routes, None, now));
     }
 
-    /// The process ends, and begins again in a second; its machine may go down with it.
+    /// Crashes the process, or with `machine` the whole machine, and restarts it a second later.
     fn crash(&mut self, at: usize, machine: bool, new_replica: bool) {
         let left = self.directors[at].disk.unsynced();
         let left = self.random.random_range(0..=left);
@@ -193,7 +193,7 @@ impl World {
         self.at(1_000_000, at, Event::Start);
     }
 
-    /// Everybody hears who the members are.
+    /// Sends the current membership to every director.
     fn tell_members(&mut self) {
         self.note_members();
         let routes = Arc::new(self.routes());
@@ -301,7 +301,7 @@ impl World {
 
     fn note_applied(&mut self, at: usize) {
         if self.form.lock().is_some() {
-            // Another generation counts its entries anew.
+            // A new generation restarts its entry indexes.
             return;
         }
         let director = &self.directors[at];
@@ -334,7 +334,7 @@ impl World {
         }
     }
 
-    /// Heals everything; then everybody has everything that anybody ever applied.
+    /// Heals all faults, and checks that every replica then has every entry that was ever applied.
     fn converges(&mut self) {
         self.loss = 0;
         self.cut.clear();
@@ -363,7 +363,7 @@ impl World {
         });
     }
 
-    /// Some seconds in which everything goes wrong.
+    /// Injects random faults for some seconds.
     fn faults(&mut self, rounds: u32) {
         self.loss = 30;
         for _ in 0..rounds {
@@ -394,7 +394,7 @@ impl World {
 }
 
 impl Director {
-    /// What a disk says of the vote never goes back.
+    /// Asserts that the term and vote on disk never regress.
     fn check_vote(&mut self) {
         let db = self.disk.database();
         let Some(place) = stored_place(&db, GROUP).unwrap() else { return };
@@ -417,7 +417,7 @@ impl Director {
     }
 }
 
-/// No message has a gap between the entry it names and those it brings.
+/// Asserts that no append message has a gap between its `index` and the entries that it carries.
 fn check_appends(bytes: &[u8]) {
     let batch: RaftBatch = codec::decode(bytes).unwrap();
     for envelope in batch.messages {
@@ -437,7 +437,7 @@ fn history(seed: u64, sync_entries: bool) -> (u64, u64, u64) {
 }
 
 #[test]
-fn replicas_on_simulated_disks_agree_whatever_happens() {
+fn simulated_replicas_agree_under_random_faults() {
     for seed in 0..20 {
         let (_, messages, entries) = history(seed, seed % 2 == 0);
         assert!(
@@ -448,12 +448,12 @@ fn replicas_on_simulated_disks_agree_whatever_happens() {
 }
 
 #[test]
-fn a_seed_gives_the_same_messages_again() {
+fn same_seed_gives_same_messages() {
     assert_eq!(history(7, true), history(7, true));
     assert_ne!(history(7, true).0, history(8, true).0);
 }
 
-/// A minority forgets everything, without a trace of it on its disk.
+/// Repeatedly wipes one replica, leaving no trace of its data on its disk.
 fn amnesia(seed: u64, new_replica: bool) {
     let mut world = World::new(seed, false);
     world.converges();
@@ -463,7 +463,7 @@ fn amnesia(seed: u64, new_replica: bool) {
         world.propose(entries);
         let cut = world.directors[(at + 1) % 3].id;
         for other in (1..=DIRECTORS).map(DirectorId).filter(|d| *d != cut) {
-            // It lags behind: what is acknowledged is on the two others.
+            // This director lags behind, so acknowledged entries are only on the other two.
             world.cut.extend([(cut, other), (other, cut)]);
         }
         world.run_for(Duration::from_millis(600));
@@ -480,12 +480,12 @@ fn amnesia(seed: u64, new_replica: bool) {
 }
 
 #[test]
-fn who_forgot_everything_comes_back_as_somebody_else() {
+fn wiped_replica_rejoins_with_new_id() {
     (0..5).for_each(|seed| amnesia(seed, true));
 }
 
 #[test]
-fn who_forgot_everything_and_comes_back_as_himself_is_noticed() {
+fn wiped_replica_reusing_its_id_is_detected() {
     let noticed = |seed: &u64| std::panic::catch_unwind(|| amnesia(*seed, false)).is_err();
     assert!(
         (0..5).any(|seed| noticed(&seed)),
@@ -494,7 +494,7 @@ fn who_forgot_everything_and_comes_back_as_himself_is_noticed() {
 }
 
 #[test]
-fn a_learner_that_hears_no_leader_says_so() {
+fn partitioned_learner_reports_no_leader() {
     let mut world = World::new(5, true);
     let member = |replica| MemberView { replica, live: true, serving: true };
     *world.members.lock() = vec![member(1), member(2)];
@@ -519,7 +519,7 @@ fn a_learner_that_hears_no_leader_says_so() {
 }
 
 #[test]
-fn a_group_that_lost_its_majority_begins_anew_from_what_is_left() {
+fn group_without_majority_is_recreated_from_survivor() {
     let mut world = World::new(3, true);
     world.converges();
     world.propose(5);

@@ -20,7 +20,7 @@ fn pool(text: &str) -> Vec<Prefix> {
 }
 
 #[test]
-fn a_configuration_is_compared_and_set() {
+fn configuration_against_stale_revision_is_refused() {
     let mut cluster = Cluster::of(2);
     assert_eq!(cluster.record.cluster.revision, 1);
     cluster.configure(spec()).unwrap();
@@ -31,7 +31,7 @@ fn a_configuration_is_compared_and_set() {
 }
 
 #[test]
-fn vips_and_lips_stay_out_of_each_other_and_of_connected_subnets() {
+fn overlapping_vips_lips_and_subnets_are_refused() {
     assert_eq!(
         invalid(|s| s.lip_pool = pool("203.0.113.0/24")),
         "VIP 203.0.113.10 of listener \"web\" lies in the LIP pool (203.0.113.0/24)"
@@ -53,7 +53,7 @@ fn vips_and_lips_stay_out_of_each_other_and_of_connected_subnets() {
 }
 
 #[test]
-fn names_and_places_are_unique_and_groups_exist() {
+fn duplicates_and_missing_groups_are_refused() {
     let text = invalid(|s| s.listeners.push(s.listeners[0].clone()));
     assert!(text.contains("two listeners are called \"web\""), "{text}");
     assert!(text.contains("are both tcp 203.0.113.10:80"), "all problems: {text}");
@@ -68,7 +68,7 @@ fn names_and_places_are_unique_and_groups_exist() {
 }
 
 #[test]
-fn values_make_sense() {
+fn invalid_values_are_refused() {
     let text = invalid(|s| s.listeners[0].port = 0);
     assert!(text.contains("the port of listener \"web\" is 0"), "{text}");
     let text = invalid(|s| s.listeners[0].idle_timeout_ms = 0);
@@ -85,10 +85,10 @@ fn values_make_sense() {
     assert!(text.contains("10.99.0.0/30 and 10.99.0.0/28, which overlap"), "{text}");
 }
 
-/// Members of the first two formats cannot forward like this. The leader does not propose it, and replicas of the
-/// first format refuse it as they always have.
+/// Members that support only the first two formats cannot forward these configurations. The leader does not propose
+/// them, and replicas in the first format refuse them as they always have.
 #[test]
-fn what_older_members_cannot_do_is_refused() {
+fn features_of_newer_format_are_refused() {
     type Change = fn(&mut ClusterSpec);
     let changes: [(&str, Change); 4] = [
         ("mode \"dsr-tunnel\" of listener \"web\" is not there yet", |s| {
@@ -124,7 +124,7 @@ fn what_older_members_cannot_do_is_refused() {
 }
 
 #[test]
-fn a_changed_mac_address_leads_to_the_directors_own_subnet_only() {
+fn dsr_l2_backend_must_be_in_directors_subnet() {
     let text = invalid(|s| s.listeners[0].mode = ForwardingMode::DsrL2);
     assert!(text.contains("is in no subnet of director d1: use dsr-tunnel"), "{text}");
 }
@@ -172,7 +172,7 @@ fn each_director_gets_lips_of_each_family_in_the_pool() {
 }
 
 #[test]
-fn a_pool_too_small_shows_the_arithmetic() {
+fn small_pool_refusal_shows_the_calculation() {
     assert_eq!(
         invalid(|s| s.lip_pool = pool("10.99.0.0/30")),
         "the LIP pool is too small: 3 directors x 2 LIPs = 6, but it has 4 addresses, 0 of them in \
@@ -214,12 +214,12 @@ fn lips_are_stable_and_leave_through_quarantine() {
     cluster.refused(RefusalCode::Precondition, ControlCommand::ReleaseLip { lip });
     let nowhere = "10.1.1.1".parse().unwrap();
     cluster.refused(RefusalCode::NotFound, ControlCommand::ReleaseLip { lip: nowhere });
-    // Another pool: the old addresses may still have sessions.
+    // After a change of pool, the old addresses are quarantined because they may still have sessions.
     cluster.configure(ClusterSpec { lip_pool: pool("10.98.0.0/28"), ..spec() }).unwrap();
     assert_eq!(lips(&cluster, 1), ["10.98.0.0", "10.98.0.1"]);
     let old = &cluster.record.cluster.lips[&"10.99.0.0".parse().unwrap()];
     assert_eq!((old.owner, old.quarantined), (None, true));
-    // Fewer for each: the surplus goes the same way.
+    // With fewer LIPs per director, the surplus is quarantined too.
     let fewer = ClusterSpec { lip_pool: pool("10.98.0.0/28"), lips_per_director: 1, ..spec() };
     cluster.configure(fewer).unwrap();
     assert_eq!(lips(&cluster, 1), ["10.98.0.0"]);
@@ -227,7 +227,7 @@ fn lips_are_stable_and_leave_through_quarantine() {
 }
 
 #[test]
-fn numbers_stay_with_what_stays_and_are_never_given_twice() {
+fn ids_are_stable_and_never_reused() {
     let mut cluster = Cluster::of(1);
     cluster.configure(spec()).unwrap();
     let backend = |c: &Cluster, n: &str| c.record.cluster.groups["web"].backends[n].id;
@@ -253,7 +253,7 @@ fn numbers_stay_with_what_stays_and_are_never_given_twice() {
 }
 
 #[test]
-fn replicas_judge_a_configuration_in_the_first_format_only() {
+fn replicas_validate_configuration_only_in_first_format() {
     let wrong = ClusterSpec { lip_pool: vec!["10.99.0.0/32".parse().unwrap()], ..spec() };
     let propose = |format| {
         let mut cluster = Cluster::of(3);
@@ -263,6 +263,6 @@ fn replicas_judge_a_configuration_in_the_first_format_only() {
         cluster.say_as(900, ControlCommand::Configure { expected, spec, force: None })
     };
     assert!(matches!(propose(Format::FIRST), ControlOutcome::Refused(_)));
-    // The leader has judged it, by the rules of its release; no replica may see it in another way.
+    // The leader has validated it by the rules of its release, and no replica may decide differently.
     assert!(matches!(propose(Format::SECOND), ControlOutcome::Done { .. }));
 }

@@ -1,4 +1,4 @@
-//! The leader's rules, which replicas do not judge.
+//! Tests of the rules that the leader checks and replicas do not.
 
 use holdfast_schema::format::Format;
 
@@ -6,7 +6,7 @@ use super::super::objection;
 use super::*;
 
 #[test]
-fn what_members_do_not_know_yet_is_not_proposed() {
+fn command_needing_newer_format_is_not_proposed() {
     let mut cluster = Cluster::of(2).record.cluster;
     let seat = ControlCommand::TakeSeat { director: DirectorId(1), seat: 1 };
     assert_eq!(objection(&cluster, &seat), None);
@@ -16,9 +16,9 @@ fn what_members_do_not_know_yet_is_not_proposed() {
     assert_eq!(objection(&cluster, &ControlCommand::EndPlanned { id: 1 }), None);
 }
 
-/// Nobody has heard yet what the newcomer reads.
+/// The new director has not yet announced which formats it can read.
 #[test]
-fn a_director_that_joins_meanwhile_keeps_the_cluster_at_its_format() {
+fn concurrent_join_blocks_format_switch() {
     let mut cluster = Cluster::of(2);
     cluster.record.cluster.format = Format::FIRST;
     let next_director = cluster.record.cluster.next.director;
@@ -30,7 +30,7 @@ fn a_director_that_joins_meanwhile_keeps_the_cluster_at_its_format() {
 }
 
 #[test]
-fn a_configuration_is_judged_unless_the_cluster_has_moved_on() {
+fn leader_validates_configuration_unless_revision_is_stale() {
     let cluster = Cluster::of(3).record.cluster;
     let configure = |expected| {
         let invalid = ClusterSpec { lip_pool: Vec::new(), ..spec() };

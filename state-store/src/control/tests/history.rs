@@ -1,4 +1,4 @@
-//! The same commands do the same in every release, as long as the cluster's format is the same.
+//! Checks that the same commands have the same effect in every release, for a given cluster format.
 
 use std::collections::BTreeSet;
 
@@ -40,7 +40,7 @@ const MODES: [ForwardingMode; 4] = [
     ForwardingMode::DsrTunnel,
 ];
 
-/// A configuration with this many changes to one that is valid; some of them break a rule.
+/// A valid configuration with a few random changes, some of which break a rule.
 fn configuration(dice: &mut Dice) -> ClusterSpec {
     let mut spec = spec();
     let names = ["web", "db", "mail", "b1", "", "no name", "a.b"];
@@ -123,7 +123,7 @@ fn configuration(dice: &mut Dice) -> ClusterSpec {
     spec
 }
 
-/// A command of this name. Whoever adds one to [`ControlCommand`] says here how it is drawn.
+/// Generates a random command with this name. Every new [`ControlCommand`] needs a case here.
 fn draw(name: &str, dice: &mut Dice, cluster: &ClusterState) -> ControlCommand {
     let n = dice.below(9) as u8 + 1;
     let states =
@@ -214,7 +214,7 @@ fn draw(name: &str, dice: &mut Dice, cluster: &ClusterState) -> ControlCommand {
     }
 }
 
-/// A release may refuse in other words than the one before: nothing depends on them.
+/// Removes the text of a refusal. Nothing depends on it, so it may change between releases.
 fn without_words(outcome: ControlOutcome) -> ControlOutcome {
     match outcome {
         ControlOutcome::Refused(Refusal { code, .. }) => {
@@ -235,7 +235,7 @@ fn the_same_commands_do_the_same_in_every_release() {
         for n in 0..ENTRIES {
             let name = dice.pick(&names);
             let command = draw(name, &mut dice, &record.cluster);
-            // Some come twice, and under one number two may be different.
+            // Some request IDs are repeated, possibly with a different command.
             let request = RequestId(n as u128 - u128::from(dice.once_in(20) && n > 0));
             let entry = match dice.once_in(40) {
                 true => ControlEntry::Reform {

@@ -13,7 +13,7 @@ fn started(n: u32, amnesiac: bool, at: SocketAddr) -> ControlCommand {
 }
 
 #[test]
-fn a_token_opens_its_slot_once() {
+fn join_token_works_only_once() {
     let mut cluster = Cluster::new();
     cluster.issue(2);
     let wrong = ControlCommand::Join {
@@ -58,7 +58,7 @@ fn slots_that_expired_make_room() {
 }
 
 #[test]
-fn who_has_no_open_slot_is_turned_away_before_anything_is_proposed() {
+fn join_without_open_slot_is_refused_before_proposal() {
     let mut cluster = Cluster::new();
     let judge = |cluster: &Cluster, secret: u8, now_s: u64, key: u8| {
         admit(&cluster.record.cluster, "d2", &[secret; 32], now_s, || Some([key; 32]))
@@ -74,7 +74,7 @@ fn who_has_no_open_slot_is_turned_away_before_anything_is_proposed() {
     assert_eq!(judge(&cluster, 2, 50, 2), Ok(Admission::Open));
     cluster.done(join(2));
     cluster.record.cluster.tokens.clear();
-    // Its answer was lost: it is known by its key, and by nothing else.
+    // The reply to its join was lost. The director is recognised by its key alone.
     assert_eq!(judge(&cluster, 9, 200, 2), Ok(Admission::Again(DirectorId(2))));
     assert_eq!(judge(&cluster, 2, 50, 3), never);
     cluster.say_with(started(2, false, address(2)), 2).unwrap();
@@ -82,7 +82,7 @@ fn who_has_no_open_slot_is_turned_away_before_anything_is_proposed() {
 }
 
 #[test]
-fn a_joiner_has_an_address_a_key_and_networks_of_its_own() {
+fn join_with_conflicting_address_key_or_subnet_is_refused() {
     let mut cluster = Cluster::of(2);
     cluster.configure(spec()).unwrap();
     cluster.issue(3);
@@ -110,7 +110,7 @@ fn a_joiner_has_an_address_a_key_and_networks_of_its_own() {
 }
 
 #[test]
-fn a_start_counts_and_amnesia_gets_a_new_replica_number() {
+fn restart_is_recorded_and_amnesia_gets_new_replica_id() {
     let mut cluster = Cluster::of(3);
     cluster.down(2);
     assert_eq!(cluster.say_with(started(2, false, address(9)), 2).unwrap(), Some(2));
@@ -140,7 +140,7 @@ fn a_copied_or_restored_disk_is_refused() {
 }
 
 #[test]
-fn down_concerns_one_incarnation_and_what_it_moved_settles() {
+fn set_down_checks_incarnation_and_keeps_planned_changes() {
     let mut cluster = Cluster::of(2);
     let director = DirectorId(2);
     let epoch = |c: &Cluster| c.record.cluster.membership_epoch;
@@ -168,7 +168,7 @@ fn down_concerns_one_incarnation_and_what_it_moved_settles() {
 }
 
 #[test]
-fn the_last_one_that_serves_cannot_drain() {
+fn last_serving_director_cannot_drain() {
     let mut cluster = Cluster::of(2);
     cluster.configure(spec()).unwrap();
     cluster.done(state(2, MemberState::Draining));
@@ -207,9 +207,9 @@ fn states_follow_their_order() {
     assert!(cluster.record.forced.is_empty(), "nothing needed force");
 }
 
-/// What it said before an operator's word came after it, repeated by a slow network.
+/// A slow network repeats a director's earlier command after the operator's command.
 #[test]
-fn a_late_word_of_a_director_does_not_undo_a_drain() {
+fn late_proceed_does_not_undo_a_drain() {
     let mut cluster = Cluster::of(3);
     let director = DirectorId(2);
     let proceed = |from, to| ControlCommand::Proceed { director, from, to };
@@ -231,7 +231,7 @@ fn a_late_word_of_a_director_does_not_undo_a_drain() {
 }
 
 #[test]
-fn the_last_member_stays_and_others_are_drained_before_they_go() {
+fn removal_needs_drain_and_spares_last_member() {
     let mut lone = Cluster::new();
     let text = lone.refused(RefusalCode::Precondition, remove(1));
     assert!(text.contains("1 voter - 1 = 0 left, a quorum of 1 needs 1"), "{text}");
@@ -240,7 +240,7 @@ fn the_last_member_stays_and_others_are_drained_before_they_go() {
 
     let mut cluster = Cluster::of(3);
     cluster.down(3);
-    // It can go, but it is not drained: that takes force.
+    // The director is not drained, so removing it needs force.
     let text = cluster.refused(RefusalCode::Precondition, remove(3));
     assert_eq!(text, "director d3 is active, not drained");
     let lost = ControlCommand::Remove { director: DirectorId(3), force: Some("burnt".into()) };

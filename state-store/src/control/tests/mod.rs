@@ -1,4 +1,4 @@
-//! A small cluster to say things to.
+//! A small cluster that tests apply commands to.
 
 mod config;
 mod format;
@@ -34,7 +34,7 @@ pub(super) fn connected(n: u8) -> Vec<Prefix> {
     vec![format!("10.0.{n}.0/24").parse().unwrap()]
 }
 
-/// A cluster that its founder `d1` says things to.
+/// A test cluster, founded by `d1`.
 pub(crate) struct Cluster {
     pub record: ControlRecord,
     next: u128,
@@ -56,7 +56,7 @@ impl Cluster {
         Cluster { record, next: 0 }
     }
 
-    /// So many serving members `d1`, `d2`, ... with numbers 1, 2, ...
+    /// A cluster with this many serving members, named `d1`, `d2`, ... and with IDs 1, 2, ...
     pub fn of(members: u8) -> Cluster {
         let mut cluster = Cluster::new();
         for n in 2..=members {
@@ -84,7 +84,7 @@ impl Cluster {
         self.say_with(command, 0)
     }
 
-    /// As through a leader, which judges before it proposes. Refusals must change nothing but the list of
+    /// Applies a command as a leader would, validating it first. Asserts that a refusal changes nothing but the list of
     /// requests.
     pub fn say_with(
         &mut self,

@@ -1,4 +1,4 @@
-//! Recovering a control group that has lost its majority, and beginning again from a backup.
+//! Tests of recovering a control group that has lost its majority, and of restoring a cluster from a backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use holdfast_schema::format::Format;
 use super::*;
 use crate::control::recovery::{Standing, Survey, Turn, begin_again, next_number, recover, vacate};
 
-/// The word of a director in a group of `voters`, whose log has so many entries.
+/// The report of a director in a group of `voters`, whose log ends at entry `last`.
 fn standing(id: u32, voters: &[u64], last: u64, hears: &[u32]) -> Standing {
     Standing {
         log: (1, 3, last),
@@ -22,7 +22,7 @@ fn standing(id: u32, voters: &[u64], last: u64, hears: &[u32]) -> Standing {
 
 const FIVE: [u64; 5] = [1, 2, 3, 4, 5];
 
-/// What director 4 of five is told, with this word of director 5.
+/// The result of the recovery check on director 4 of five, given this report from director 5.
 fn judge(own: Standing, fifth: Option<Standing>, lost: &[&str]) -> Result<Vec<DirectorId>, String> {
     let cluster = Cluster::of(5).record.cluster;
     let others: BTreeMap<_, _> = fifth.into_iter().map(|s| (DirectorId(5), s)).collect();
@@ -32,7 +32,7 @@ fn judge(own: Standing, fifth: Option<Standing>, lost: &[&str]) -> Result<Vec<Di
 }
 
 #[test]
-fn who_is_named_lost_has_to_be_and_everybody_else_answers() {
+fn recovery_needs_lost_silent_and_others_responding() {
     let own = || standing(4, &FIVE, 9, &[5]);
     let fifth = || Some(standing(5, &FIVE, 9, &[4]));
     let dead = ["d1", "d2", "d3"];
@@ -68,23 +68,23 @@ fn who_is_named_lost_has_to_be_and_everybody_else_answers() {
 }
 
 #[test]
-fn a_group_that_works_or_soon_will_is_left_alone() {
+fn recovery_is_refused_while_a_majority_responds() {
     let fifth = Standing { leader: Some(DirectorId(1)), ..standing(5, &FIVE, 9, &[]) };
     let said = judge(standing(4, &FIVE, 9, &[]), Some(fifth), &["d1", "d2", "d3"]).unwrap_err();
     assert!(said.contains("d5 follows its leader d1") && said.contains("node remove"), "{said}");
-    // Of these three voters two answer: they are about to elect.
+    // Two of these three voters respond, so they are about to elect a leader.
     let three = [3, 4, 5];
     let (own, fifth) = (standing(4, &three, 9, &[]), standing(5, &three, 9, &[]));
     let said = judge(own, Some(fifth), &["d1", "d2", "d3"]).unwrap_err();
     assert!(said.contains("a majority of the control group's 3 voters answers"), "{said}");
-    // Both halves of a joint configuration need theirs.
+    // Each half of a joint configuration needs its own majority.
     let joint =
         |id| Standing { voters: vec![three.to_vec(), FIVE.to_vec()], ..standing(id, &[], 9, &[]) };
     assert!(judge(joint(4), Some(joint(5)), &["d1", "d2", "d3"]).is_ok());
 }
 
 #[test]
-fn one_at_a_time_recovers() {
+fn only_one_director_may_recover_at_a_time() {
     let (mut turn, now) = (Turn::default(), Instant::now());
     let [first, second] = [1, 2].map(DirectorId);
     assert_eq!(turn.ask(first, now), first);
@@ -94,7 +94,7 @@ fn one_at_a_time_recovers() {
 }
 
 #[test]
-fn the_next_generation_has_what_the_last_one_may_have_committed() {
+fn recovery_applies_possibly_committed_entries() {
     let mut cluster = Cluster::of(3);
     cluster.configure(spec()).unwrap();
     cluster.record.cluster.format = Format::FIRST;
@@ -131,7 +131,7 @@ fn the_next_generation_has_what_the_last_one_may_have_committed() {
 }
 
 #[test]
-fn a_cluster_begins_again_with_new_numbers_and_free_lips() {
+fn restored_cluster_has_new_ids_and_free_lips() {
     let mut cluster = Cluster::of(3);
     cluster.configure(spec()).unwrap();
     cluster.issue(4);

@@ -3,7 +3,7 @@ use super::*;
 use crate::codec;
 
 #[test]
-fn a_repeated_request_gets_the_first_answer_and_does_nothing() {
+fn repeated_request_returns_first_outcome() {
     let mut cluster = Cluster::new();
     cluster.issue(2);
     let first = cluster.say_as(1 << 80, join(2));
@@ -25,7 +25,7 @@ fn the_list_of_requests_is_bounded() {
 }
 
 #[test]
-fn a_shard_is_formed_anew_once_per_generation() {
+fn shard_is_recreated_once_per_generation() {
     let mut cluster = Cluster::of(2);
     let reform = |ends| ControlEntry::Reform { shard: 3, ends, voter: DirectorId(2) };
     let outcome = apply(&mut cluster.record, &reform(1)).outcome;

@@ -92,7 +92,7 @@ fn change(dice: &mut Dice, clock_ms: u64) -> SessionChange {
 }
 
 #[test]
-fn shard_history_matches_earlier_releases() {
+fn the_same_changes_do_the_same_in_every_release() {
     let (mut dice, mut sum) = (Dice(11), Sum::default());
     let (mut shard, told) = (Shard::new(), Told::default());
     for _ in 0..ENTRIES {

@@ -1,4 +1,4 @@
-//! The machine goes down at every write around the cluster's switch to a newer format.
+//! Crashes the machine at every write around the cluster's switch to a newer format.
 
 use holdfast_schema::cluster::{ControlCommand, PlannedKind, RequestId};
 use holdfast_schema::format::Format;
@@ -18,7 +18,7 @@ struct Alone {
     now: Duration,
 }
 
-/// What is said to it, in order: something in the old format, the switch, something of the new one.
+/// The commands to apply, in order: one in the old format, the switch, and then commands in the new format.
 fn commands() -> [ControlCommand; 4] {
     let begin = |kind| ControlCommand::BeginPlanned { director: DirectorId(1), kind };
     [
@@ -36,7 +36,7 @@ impl Alone {
             name: "control",
             sync_entries: true,
             metrics: Arc::new(Metrics::default()),
-            // A checkpoint behind nearly every entry.
+            // Write a checkpoint after nearly every entry.
             limits: Limits { log_bytes: 1, ..Limits::default() },
             seed: 1,
         };
@@ -48,13 +48,14 @@ impl Alone {
         Alone { disk: disk.clone(), driver, published, now }
     }
 
-    /// Says it and waits for the outcome. False: so many writes were done before, and the machine is down.
+    /// Proposes a command and waits for the outcome. Returns false if the budget of `writes` runs out first, which is
+    /// where the machine crashes.
     fn say(&mut self, request: u128, command: ControlCommand, writes: &mut usize) -> bool {
         let mut outcome = self.published.wait_for(RequestId(request));
         let proposal = Proposal { request: RequestId(request), command, incarnation: 0 };
         let mut entry = Some(codec::encode(&ControlEntry::Command(Box::new(proposal))));
         let (begun, mut settled) = (self.now, None);
-        // And a second more, in which it may write a checkpoint.
+        // Run for one more second after the outcome, in which the driver may write a checkpoint.
         while settled.is_none_or(|at| self.now < at + Duration::from_secs(1)) {
             assert!(self.now < begun + Duration::from_secs(60), "there is no outcome");
             if settled.is_none() && outcome.try_recv().is_ok() {
@@ -83,11 +84,11 @@ impl Alone {
 }
 
 #[test]
-fn a_machine_that_goes_down_during_the_switch_comes_back_in_the_old_or_the_new_format() {
+fn crash_during_switch_leaves_old_or_new_format() {
     let (mut stops, mut old, mut new) = (0, 0, 0);
     let mut all = usize::MAX;
     for stop in 0.. {
-        // What of the unsynced writes is on the disk by chance.
+        // How many of the unsynced writes happen to survive.
         for left in 0.. {
             let mut record = Cluster::new().record;
             record.cluster.format = Format::FIRST;
@@ -131,7 +132,7 @@ fn a_machine_that_goes_down_during_the_switch_comes_back_in_the_old_or_the_new_f
             } else {
                 old += 1
             }
-            // And it goes on from there.
+            // The cluster continues from there.
             for (n, command) in commands().into_iter().enumerate().skip(kept) {
                 assert!(alone.say(n as u128, command, &mut all));
             }
