@@ -1,4 +1,4 @@
-//! Buckets: the small number that both directions of a session lead to.
+//! Buckets: a small number that can be derived from a packet in either direction of a session.
 //!
 //! `bucket = keyed_hash(protocol, client address, client port) & 63`. A FullNAT reply does not
 //! carry the client's address, therefore the local port is chosen so that
@@ -12,7 +12,7 @@ use siphasher::sip::SipHasher13;
 
 use crate::flow::{Addr, Protocol};
 
-/// How many buckets there are. Fixed for ever: local ports carry the bucket in their low bits.
+/// Number of buckets. It can never change, because local ports carry the bucket in their low bits.
 pub const BUCKETS: usize = 64;
 
 /// A bucket, `0..BUCKETS`.
@@ -22,7 +22,7 @@ pub const BUCKETS: usize = 64;
 pub struct Bucket(u8);
 
 impl Bucket {
-    /// The bucket a FullNAT reply leads to: the low bits of the local port it is sent to.
+    /// The bucket of a FullNAT reply: the low bits of the local port it is sent to.
     #[inline]
     pub fn of_local_port(port: u16) -> Bucket {
         Bucket((port & (BUCKETS as u16 - 1)) as u8)
@@ -40,7 +40,7 @@ impl Bucket {
     }
 }
 
-/// The cluster's key for bucket hashing. Made at `cluster init`; it can never rotate.
+/// The cluster's key for bucket hashing. It is generated at `cluster init` and can never be rotated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct BucketKey(pub [u8; 16]);
 
@@ -68,20 +68,20 @@ pub struct ShardSet(u64);
 impl ShardSet {
     /// No shard.
     pub const NONE: ShardSet = ShardSet(0);
-    /// Every shard there can be.
+    /// Every possible shard.
     pub const ALL: ShardSet = ShardSet(u64::MAX);
 
-    /// With this shard, too.
+    /// Returns the set with this shard added.
     pub fn with(self, shard: ShardId) -> ShardSet {
         ShardSet(self.0 | Self::bit(shard))
     }
 
-    /// Without this shard.
+    /// Returns the set with this shard removed.
     pub fn without(self, shard: ShardId) -> ShardSet {
         ShardSet(self.0 & !Self::bit(shard))
     }
 
-    /// Whether this shard is in it.
+    /// Whether the set contains this shard.
     #[inline]
     pub fn contains(self, shard: ShardId) -> bool {
         self.0 & Self::bit(shard) != 0
@@ -106,7 +106,7 @@ pub struct ShardTable {
 }
 
 impl ShardTable {
-    /// Spreads the buckets over `count` shards (1 to [`BUCKETS`]) in turn.
+    /// Distributes the buckets round-robin over `count` shards (1 to [`BUCKETS`]).
     pub fn spread(count: u16) -> ShardTable {
         let count = count.clamp(1, BUCKETS as u16);
         ShardTable { shards: (0..BUCKETS as u16).map(|b| b % count).collect() }
@@ -144,7 +144,7 @@ mod tests {
     const PINNED: (usize, usize) = (36, 39);
 
     #[test]
-    fn a_set_holds_any_shard_there_can_be() {
+    fn shard_set_holds_every_possible_shard() {
         let set: ShardSet = [ShardId(0), ShardId(63)].into_iter().collect();
         assert!(set.contains(ShardId(0)) && set.contains(ShardId(63)));
         assert!(!set.contains(ShardId(1)) && !ShardSet::NONE.contains(ShardId(63)));

@@ -1,7 +1,7 @@
-//! The cluster as the control group keeps it: members, listeners, groups, LIPs, planned changes.
+//! The cluster state stored by the control group: members, listeners, groups, LIPs, planned changes.
 //!
-//! [`ClusterState`] is what the control group replicates; [`ControlCommand`] is what may be said to
-//! it. Applying a command is the state-store's business (and is deterministic).
+//! The control group replicates [`ClusterState`], and a [`ControlCommand`] changes it. The state store applies the
+//! commands deterministically.
 
 mod layout;
 
@@ -35,31 +35,31 @@ macro_rules! id {
 }
 
 id!(
-    /// A director's number: given at `node add`, never given twice. Operators use names.
+    /// A director's ID. It is assigned at `node add` and never reused. Operators use names instead.
     DirectorId, u32
 );
 id!(
-    /// A replica's number in the session groups, the same in all of them. A director that lost its
-    /// memory of sessions gets a new one. In the control group a replica goes by [`ControlForm::replica`].
+    /// The ID of a director's replica in all session groups. A director that has lost its session data gets a new ID.
+    /// The control group identifies replicas by [`ControlForm::replica`] instead.
     ReplicaId, u64
 );
 id!(
-    /// A listener's number.
+    /// A listener's ID.
     ListenerId, u32
 );
 id!(
-    /// A server group's number.
+    /// A server group's ID.
     GroupId, u32
 );
 id!(
-    /// A backend's number. A backend that is removed and added again is a new one.
+    /// A backend's ID. A backend that is removed and added again gets a new ID.
     BackendId, u32
 );
 
-/// Everything the control group agrees on. Its bytes: `cluster/layout.rs`.
+/// The replicated state of the control group. Its encoding is in `cluster/layout.rs`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ClusterState {
-    /// Made at `init`: 32 hex digits.
+    /// The cluster ID: 32 hex digits, generated at `init`.
     pub cluster_id: String,
     /// Key of the bucket hash.
     pub bucket_key: BucketKey,
@@ -71,31 +71,31 @@ pub struct ClusterState {
     pub revision: u64,
     /// Counts changes of `members` and their states.
     pub membership_epoch: u64,
-    /// The members by number; removed ones are gone from here.
+    /// The current members by ID. Removed members are not listed.
     pub members: BTreeMap<DirectorId, Member>,
-    /// LIPs and who owns them.
+    /// LIPs and their owners.
     pub lips: BTreeMap<IpAddr, LipAssignment>,
     /// The configuration as operators wrote it.
     pub spec: ClusterSpec,
-    /// Listeners of `spec` with their numbers, by name.
+    /// Listeners of `spec` with their IDs, by name.
     pub listeners: BTreeMap<String, Listener>,
-    /// Groups of `spec` with their numbers, by name.
+    /// Groups of `spec` with their IDs, by name.
     pub groups: BTreeMap<String, Group>,
     /// Outstanding join tokens, by name of the slot.
     pub tokens: BTreeMap<String, JoinSlot>,
-    /// The planned changes under way.
+    /// The planned changes in progress.
     pub planned: Vec<PlannedChange>,
-    /// Next numbers to give away.
+    /// The next IDs to allocate.
     pub next: NextIds,
     /// PEM of the cluster's CA certificate.
     pub ca_certificate: String,
     /// PEM of the CA's key. Never leaves the replicas of the control group.
     #[serde(skip)]
     pub ca_key: String,
-    /// The latest request ids and what came of them, oldest first.
+    /// The most recent request IDs and their outcomes, oldest first.
     #[serde(skip)]
     pub requests: Vec<(RequestId, ControlOutcome)>,
-    /// What its members write. Never goes back.
+    /// The format that the members write. It never decreases.
     #[serde(default)]
     pub format: Format,
     /// The control group's own replicas.
@@ -103,14 +103,15 @@ pub struct ClusterState {
     pub control: ControlForm,
 }
 
-/// How the control group was last formed, and which of its replicas were renewed.
+/// How the control group was last formed, and which of its replicas have been replaced.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct ControlForm {
-    /// Its generation. A group that has lost its majority for good is formed anew, as the next one.
+    /// The group's generation. A group that permanently loses its majority is re-created as the next generation.
     pub generation: u32,
     /// The replica that began this generation.
     pub first: u64,
-    /// Directors whose control replica has lost its memory and was replaced: in which start of theirs.
+    /// The seats of directors whose control replica lost its data and was replaced. A seat is the director's boot count
+    /// at the time of the replacement.
     pub seats: BTreeMap<DirectorId, u32>,
 }
 
@@ -121,20 +122,20 @@ impl Default for ControlForm {
 }
 
 impl ControlForm {
-    /// The number of a director's replica in the control group. Its lower half is the director's own
-    /// number. Who replaced its replica has its seat in the upper half, so that nothing that the lost one
-    /// promised is taken for the new one's word.
+    /// The ID of a director's replica in the control group. The lower 32 bits are the director ID, and the upper 32
+    /// bits are its seat. A replacement thus has a new ID, so the votes and acknowledgements of the lost replica are
+    /// not attributed to it.
     pub fn replica(&self, director: DirectorId) -> u64 {
         let seat = self.seats.get(&director).copied().unwrap_or_default();
         ControlForm::seated(director, seat)
     }
 
-    /// The number of a director's replica on this seat.
+    /// The ID of a director's replica with this seat.
     pub fn seated(director: DirectorId, seat: u32) -> u64 {
         u64::from(seat) << 32 | u64::from(director.0)
     }
 
-    /// The seat of a replica of the control group; 0: it is its director's first.
+    /// The seat of a control replica; 0 for a director's first replica.
     pub fn seat(replica: u64) -> u32 {
         (replica >> 32) as u32
     }
@@ -145,7 +146,7 @@ impl ControlForm {
     }
 }
 
-/// The next numbers to give away; none is ever given twice.
+/// The next IDs to allocate. IDs are never reused.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode, Serialize, Deserialize)]
 pub struct NextIds {
     /// Next director.
@@ -165,21 +166,21 @@ pub struct NextIds {
 /// A director of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct Member {
-    /// Its number.
+    /// Director ID.
     pub id: DirectorId,
     /// The name operators use; `id` in its node file.
     pub name: String,
     /// Where peers reach it (QUIC over UDP).
     pub address: SocketAddr,
-    /// Its replica in the session groups; that in the control group: [`ControlForm::replica`].
+    /// Its replica ID in the session groups. For the control group, see [`ControlForm::replica`].
     pub replica: ReplicaId,
-    /// Counts its starts.
+    /// Its boot count.
     pub incarnation: u64,
-    /// What operators want of it.
+    /// Its administrative state.
     pub state: MemberState,
     /// Whether the control group has declared it down.
     pub down: bool,
-    /// Whether it ended without a clean mark before its current incarnation.
+    /// Whether the run before its current incarnation ended without a clean shutdown.
     pub unclean: bool,
     /// SHA-256 of its certificate's public key (SubjectPublicKeyInfo), pinned at join.
     pub key_fingerprint: [u8; 32],
@@ -187,15 +188,15 @@ pub struct Member {
     pub connected: Vec<Prefix>,
 }
 
-/// What operators want of a member.
+/// The administrative state of a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MemberState {
     /// It replicates, and does not attract traffic yet.
     Joining,
-    /// It serves.
+    /// It serves traffic.
     Active,
-    /// It is giving its traffic away.
+    /// It is moving its traffic to other directors.
     Draining,
     /// It is withdrawn but still a member.
     Drained,
@@ -204,58 +205,58 @@ pub enum MemberState {
 /// A local address of FullNAT.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct LipAssignment {
-    /// The director that opens sessions from it; none: free, or an orphan.
+    /// The director that opens sessions from this LIP; `None` if the LIP is free or orphaned.
     pub owner: Option<DirectorId>,
     /// A removed director's LIP that may still have sessions.
     pub quarantined: bool,
 }
 
-/// A listener with its number.
+/// A listener with its ID.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct Listener {
-    /// Its number.
+    /// Listener ID.
     pub id: ListenerId,
-    /// What operators wrote.
+    /// Its configuration.
     pub spec: ListenerSpec,
 }
 
-/// A group with its number and its backends.
+/// A group with its ID and its backends.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct Group {
-    /// Its number.
+    /// Group ID.
     pub id: GroupId,
-    /// What operators wrote (its `backends` are repeated in `backends` below, with numbers).
+    /// Its configuration. The `backends` field below repeats the configured backends with their IDs.
     pub spec: GroupSpec,
     /// The backends by name.
     pub backends: BTreeMap<String, Backend>,
 }
 
-/// A backend with its number.
+/// A backend with its ID.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct Backend {
-    /// Its number.
+    /// Backend ID.
     pub id: BackendId,
-    /// What operators wrote.
+    /// Its configuration.
     pub spec: BackendSpec,
 }
 
-/// A slot that a new machine may join with a token.
+/// An open slot through which a new machine can join with a token.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct JoinSlot {
     /// SHA-256 of the token's secret.
     pub secret_hash: [u8; 32],
-    /// Unix time (s) by the clock of the leader that issued it. Judged by the leader, never in apply.
+    /// Expiry in Unix time (s), by the clock of the issuing leader. The leader checks it; the state machine does not.
     pub expires_at_s: u64,
 }
 
-/// Why all directors replicate everything at once for a while (PROTOCOLS, planned changes).
+/// A join, drain or undrain. While it is in progress, all directors replicate every session immediately.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct PlannedChange {
-    /// Its number.
+    /// ID of the change.
     pub id: u64,
     /// The director that joins, drains, or comes back.
     pub director: DirectorId,
-    /// What is planned.
+    /// The kind of change.
     pub kind: PlannedKind,
 }
 
@@ -263,45 +264,45 @@ pub struct PlannedChange {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PlannedKind {
-    /// A new director, or one that comes back.
+    /// A director joins or rejoins.
     Join,
-    /// A director gives its traffic away.
+    /// A director moves its traffic to other directors.
     Drain,
     /// A drained director serves again.
     Undrain,
 }
 
-/// Makes a repeated command recognisable.
+/// Identifies a command, so that retries can be recognised.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct RequestId(pub u128);
 
-/// What may be said to the control group.
+/// A command for the control group.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub enum ControlCommand {
-    /// Replace the configuration if its revision still is `expected`.
+    /// Replace the configuration if its revision is still `expected`.
     Configure {
         /// The revision the change was made against.
         expected: u64,
         /// The whole new configuration.
         spec: Box<ClusterSpec>,
-        /// Drop live sessions of what goes; the reason is logged.
+        /// Drop the live sessions of removed listeners and backends. The reason is logged.
         force: Option<String>,
     },
     /// Open a slot for a new director.
     IssueToken {
-        /// The name of the director to come.
+        /// The name of the new director.
         name: String,
         /// The slot.
         slot: JoinSlot,
-        /// Unix time (s) by the clock of the leader that proposes it: slots that expired before are
-        /// dropped. Whatever the sender says is replaced.
+        /// Unix time (s) by the clock of the proposing leader, which overwrites the sender's value. Slots that expired
+        /// before this time are dropped.
         now_s: u64,
     },
-    /// A new director consumes its slot. (The leader has judged secret and expiry.)
+    /// A new director consumes its slot. The leader has already checked the secret and the expiry.
     Join {
         /// The name of the slot.
         name: String,
-        /// SHA-256 of the secret it showed.
+        /// SHA-256 of the secret that the director presented.
         secret_hash: [u8; 32],
         /// Where peers reach it.
         address: SocketAddr,
@@ -310,87 +311,87 @@ pub enum ControlCommand {
         /// Prefixes directly connected to it.
         connected: Vec<Prefix>,
     },
-    /// A member has started (again).
+    /// A member has started or restarted.
     Started {
-        /// Who.
+        /// The member.
         director: DirectorId,
         /// Where peers reach it now.
         address: SocketAddr,
-        /// Its last run ended without a clean mark.
+        /// Its last run ended without a clean shutdown.
         unclean: bool,
-        /// Its session groups lost their memory: it needs a new replica number.
+        /// It has lost the data of its session groups and needs a new replica ID.
         amnesiac: bool,
         /// Prefixes directly connected to it.
         connected: Vec<Prefix>,
     },
-    /// A member is (not) heard of by a majority of observers.
+    /// Declare a member down or up, based on whether a majority of observers receives its heartbeats.
     SetDown {
-        /// Who.
+        /// The member.
         director: DirectorId,
-        /// The incarnation that was observed; another one is left alone.
+        /// The incarnation that was observed. The command does not affect any other incarnation.
         incarnation: u64,
         /// Down or up.
         down: bool,
     },
     /// Move a member to another state.
     SetState {
-        /// Who.
+        /// The member.
         director: DirectorId,
-        /// Where to.
+        /// The new state.
         state: MemberState,
-        /// Do it although a precondition fails; the reason is logged.
+        /// Proceed even if a precondition fails. The reason is logged.
         force: Option<String>,
     },
     /// Begin a planned change.
     BeginPlanned {
-        /// Whom it concerns.
+        /// The affected director.
         director: DirectorId,
-        /// What it is.
+        /// The kind of change.
         kind: PlannedKind,
     },
     /// End a planned change.
     EndPlanned {
-        /// Its number.
+        /// ID of the change.
         id: u64,
     },
-    /// End a membership and revoke its key.
+    /// Remove a member and revoke its key.
     Remove {
-        /// Who.
+        /// The member.
         director: DirectorId,
-        /// Do it although a precondition fails; the reason is logged.
+        /// Proceed even if a precondition fails. The reason is logged.
         force: Option<String>,
     },
-    /// Give a quarantined LIP back to the pool.
+    /// Return a quarantined LIP to the pool.
     ReleaseLip {
-        /// Which.
+        /// The LIP.
         lip: IpAddr,
     },
-    /// A member has done what it had to do in one state and goes on to the next. Its word may come late: if it is in
-    /// another state by now (an operator drains it, say), nothing changes.
+    /// A member has finished the work of one state and advances to the next. The command may arrive late: it has no
+    /// effect if the member is no longer in `from`, for example because an operator has started a drain.
     Proceed {
-        /// Who.
+        /// The member.
         director: DirectorId,
         /// The state it was in.
         from: MemberState,
-        /// Where to.
+        /// The new state.
         to: MemberState,
     },
-    /// From now on members write this format: all of them read it. (Since format 2.)
+    /// Make members write this format from now on, because all of them can read it. (Since format 2.)
     RaiseFormat {
-        /// The new one.
+        /// The new format.
         to: Format,
-        /// The number of the next director to come, as it was when all members were found to read it: if
-        /// somebody has joined since, nobody knows yet what that one reads.
+        /// The next director ID at the time when all members were found to support the format. If a director has joined
+        /// since then, it is not yet known which formats that director supports.
         next_director: u32,
     },
-    /// A member's control replica has lost its memory and begins anew under another number. (Since format 2.)
+    /// A member's control replica has lost its data and is re-created with a new ID. (Since format 2.)
     TakeSeat {
-        /// Who.
+        /// The member.
         director: DirectorId,
-        /// The start in which it begins anew.
+        /// The member's boot count when the replica was re-created.
         seat: u32,
     },
-    /// Another authority signs from now on. Open join tokens name the old one and are void. (Since format 2.)
+    /// Replace the cluster's CA. Outstanding join tokens name the old CA and become invalid. (Since format 2.)
     ReplaceAuthority {
         /// PEM of its certificate.
         certificate: String,
@@ -400,7 +401,7 @@ pub enum ControlCommand {
 }
 
 impl ControlCommand {
-    /// The oldest format whose members know this command.
+    /// The oldest format that can encode this command.
     pub fn since(&self) -> Format {
         match self {
             ControlCommand::RaiseFormat { .. }
@@ -411,7 +412,7 @@ impl ControlCommand {
         }
     }
 
-    /// The oldest format whose members can do what it asks for.
+    /// The oldest format whose members can carry out this command.
     pub fn needs(&self) -> Format {
         match self {
             ControlCommand::Configure { spec, .. } => spec.needs(),
@@ -420,16 +421,16 @@ impl ControlCommand {
     }
 }
 
-/// What came of a command.
+/// The outcome of a command.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub enum ControlOutcome {
-    /// Done; the configuration revision and membership epoch after it.
+    /// The command succeeded. The fields hold the values after it was applied.
     Done {
         /// Configuration revision.
         revision: u64,
         /// Membership epoch.
         membership_epoch: u64,
-        /// The number the command gave away (director, planned change), if it gave one.
+        /// The ID that the command allocated (for a director or a planned change), if any.
         number: Option<u64>,
     },
     /// Refused, nothing changed.
@@ -441,7 +442,7 @@ pub enum ControlOutcome {
 pub struct Refusal {
     /// The kind of refusal.
     pub code: RefusalCode,
-    /// Place and cause, in a sentence, with the arithmetic if there is some.
+    /// One sentence with the location and the cause, including any calculation behind the refusal.
     pub message: String,
     /// The remedy.
     pub hint: String,
@@ -451,19 +452,19 @@ pub struct Refusal {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RefusalCode {
-    /// The named thing does not exist.
+    /// The named object does not exist.
     NotFound,
-    /// The name or number is taken.
+    /// The name or ID is already in use.
     Exists,
-    /// Somebody else changed the configuration first.
+    /// The configuration was changed concurrently.
     RevisionConflict,
-    /// It would break quorum, the last VIP holder, live sessions, or a rule of the design.
+    /// The command would lose the quorum, the last director serving a VIP or live sessions, or break a design rule.
     Precondition,
-    /// The configuration contradicts itself or the directors' networks.
+    /// The configuration is inconsistent, or conflicts with the directors' networks.
     Invalid,
     /// The token is wrong, used or expired; the key is not pinned.
     NotAllowed,
-    /// Not there yet.
+    /// Not supported yet.
     Unsupported,
 }
 
@@ -486,7 +487,7 @@ impl ClusterState {
         vips
     }
 
-    /// Whether every director replicates every session at once now.
+    /// Whether a planned change is in progress, so that every director replicates every session immediately.
     pub fn change_planned(&self) -> bool {
         !self.planned.is_empty()
     }

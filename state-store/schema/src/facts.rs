@@ -1,6 +1,6 @@
-//! What a cluster tells the machines behind it: `holdfast-backend` asks for it.
+//! The facts about a cluster that `holdfast-backend` fetches on each backend machine.
 //!
-//! Versioned by the names of its fields: who does not know one passes over it, and what is absent is empty.
+//! There is no version number: readers ignore unknown fields and treat absent fields as empty.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -11,20 +11,20 @@ use crate::flow::Protocol;
 use crate::prefix::Prefix;
 use crate::session::ForwardingMode;
 
-/// Whom backends believe, and what they answer for.
+/// The source addresses that backends trust, and the VIPs that they serve.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct BackendFacts {
-    /// Grows with every change.
+    /// Increases with every change.
     #[serde(default)]
     pub revision: u64,
-    /// Where LIPs are taken from: directors send from there. Prefixes, so that one that joins is believed at once.
+    /// The LIP pool, from which directors send. Whole prefixes are listed so that a new director is trusted at once.
     #[serde(default)]
     pub lips: Vec<Prefix>,
     /// The directors' own addresses.
     #[serde(default)]
     pub directors: Vec<IpAddr>,
-    /// What clients connect to.
+    /// The listeners that clients connect to.
     #[serde(default)]
     pub vips: Vec<VipFacts>,
     /// The backends of each group that a listener names.
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn absent_and_unknown_fields_do_no_harm() {
+    fn absent_and_unknown_fields_are_tolerated() {
         let text = r#"{ "lips": ["198.51.100.0/26"], "weather": "fine",
             "vips": [{ "address": "203.0.113.10", "protocol": "tcp", "port": 80, "mode": "dsr-tunnel", "x": 1 }] }"#;
         let facts: BackendFacts = serde_json::from_str(text).unwrap();

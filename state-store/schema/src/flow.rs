@@ -110,7 +110,7 @@ impl fmt::Debug for Addr {
 /// The first byte of multicast addresses (RFC 4291 section 2.7).
 const MULTICAST: u8 = 0xff;
 
-/// One direction of a session as its packets show it on the wire: source, destination, protocol.
+/// One direction of a session as it appears on the wire: source, destination, protocol.
 ///
 /// A FullNAT session has two: *client* (CIP:cport > VIP:vport) and *reply* (RIP:rport > LIP:lport).
 /// Ports are in host order.
@@ -153,9 +153,9 @@ impl FlowKey {
         }
     }
 
-    /// What all fragments of a packet have in common, as a key of its own: only the first one has ports. No flow has
-    /// such a key, because it leads to a multicast address. Over IPv6 the protocol is no part of it (RFC 8200
-    /// section 4.5).
+    /// A key shared by all fragments of a packet, needed because only the first fragment has ports. It cannot collide
+    /// with a flow's key, because its destination is a multicast address. For IPv6 the key does not include the
+    /// protocol (RFC 8200 section 4.5).
     #[must_use]
     pub fn of_fragment(src: Addr, dst: Addr, protocol: Protocol, identification: u32) -> FlowKey {
         let mut marked = dst;
@@ -170,13 +170,13 @@ impl FlowKey {
         }
     }
 
-    /// Whether this is what the fragments of a packet have in common ([`FlowKey::of_fragment`]).
+    /// Whether this is a fragment key ([`FlowKey::of_fragment`]).
     #[inline]
     pub fn is_fragment(&self) -> bool {
         self.dst.0[0] == MULTICAST
     }
 
-    /// The destination of fragments with this key, whose first byte is known.
+    /// Recovers the destination address from a fragment key, given the first byte of the address.
     #[must_use]
     pub fn fragment_dst(&self, first: u8) -> Addr {
         let mut dst = self.dst;
@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ipv4_is_mapped_and_comes_back() {
+    fn mapped_ipv4_address_round_trips() {
         let ip: IpAddr = "192.0.2.7".parse().unwrap();
         let addr = Addr::from(ip);
         assert!(addr.is_v4());
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fragments_destination_comes_back() {
+    fn fragment_key_preserves_destination() {
         let addr = |text: &str| Addr::from(text.parse::<IpAddr>().unwrap());
         for dst in ["203.0.113.10", "2001:db8::1", "fd12::9", "64:ff9b::1", "::2"] {
             let dst = addr(dst);

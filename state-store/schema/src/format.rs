@@ -1,14 +1,14 @@
-//! The cluster's format: what its members write, on disk and to each other.
+//! The cluster's format: the version of the data that members write to disk and send to each other.
 //!
-//! One number for the whole cluster ([`ClusterState::format`](crate::cluster::ClusterState)). Each release
-//! reads every format up to [`Format::NEWEST`], and each member tells the others which that is. The cluster
-//! goes over to a newer one when all of them can read it. Until then nothing is written that the oldest
-//! member does not know.
+//! The whole cluster has a single format ([`ClusterState::format`](crate::cluster::ClusterState)). A release reads
+//! every format up to [`Format::NEWEST`], and each member advertises that limit to the others. The cluster upgrades
+//! to a newer format once all members can read it. Until then, no member writes anything that the oldest member cannot
+//! read.
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-/// A format.
+/// A format version.
 #[derive(
     Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Encode, Decode, Serialize, Deserialize,
 )]
@@ -16,13 +16,13 @@ use serde::{Deserialize, Serialize};
 pub struct Format(pub u16);
 
 impl Format {
-    /// The first one. Who announces nothing reads this one only.
+    /// The first format. A member that advertises no format reads only this format.
     pub const FIRST: Format = Format(1);
-    /// Adds the format itself, the renewal of a control replica, and another authority for the cluster.
+    /// Adds the format field itself, the replacement of a control replica, and the replacement of the cluster's CA.
     pub const SECOND: Format = Format(2);
     /// Adds IPv6, the forwarding modes besides full NAT, and options of listeners.
     pub const THIRD: Format = Format(3);
-    /// The newest one that this release reads and writes.
+    /// The newest format that this release reads and writes.
     pub const NEWEST: Format = Format::THIRD;
 }
 

@@ -1,10 +1,10 @@
-//! The homes of a bucket: directors that keep its young sessions in memory for others to ask.
+//! The witnesses of a bucket: directors that hold its young sessions in memory and answer queries for them.
 //!
-//! They are found by rendezvous hashing (Thaler and Ravishankar, 1998) over the members that are not
-//! down: every director computes the same order, and a member that comes or goes moves only the
-//! buckets that it has a part in. The homes of a session are the first two of its bucket's order that
-//! are not its owner, for a home that is the owner is no copy. Whoever looks for a session does not
-//! know the owner, so he asks the first three: the two homes of any owner are among them.
+//! Witnesses are selected by rendezvous hashing (Thaler and Ravishankar, 1998) over the members that are not down.
+//! Every director computes the same ranking, and a member that joins or leaves affects only the buckets that it is
+//! selected for. A session's witnesses are the first two directors in its bucket's ranking other than its owner,
+//! because a copy on the owner would add no redundancy. A director that looks for a session does not know the owner,
+//! so it queries the first three, which always include both witnesses.
 
 use crate::bucket::Bucket;
 use crate::cluster::{ClusterState, DirectorId};
@@ -15,25 +15,25 @@ pub const HOMES: usize = 2;
 /// Directors to ask for a young session of unknown owner.
 pub const ASKED: usize = HOMES + 1;
 
-/// The homes-to-be of every bucket for one set of live members.
+/// The witness candidates of every bucket, for one set of live members.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HomeTable {
-    /// The first [`ASKED`] of each bucket's order, best first.
+    /// The first [`ASKED`] directors of each bucket's ranking, best first.
     order: Vec<Vec<DirectorId>>,
 }
 
 impl HomeTable {
-    /// The order over the members that are not down.
+    /// Ranks the members that are not down.
     pub fn of(cluster: &ClusterState) -> HomeTable {
         Self::over(cluster.members.values().filter(|m| !m.down).map(|m| m.id))
     }
 
-    /// The order over these directors.
+    /// Ranks these directors.
     pub fn over(live: impl Iterator<Item = DirectorId>) -> HomeTable {
         let live: Vec<DirectorId> = live.collect();
         let order = Bucket::all().map(|bucket| {
             let mut ranked = live.clone();
-            // Ties are as good as impossible, and broken alike by everybody.
+            // Ties are extremely unlikely, and every director breaks them in the same way.
             ranked.sort_by_key(|id| (std::cmp::Reverse(score(bucket, *id)), *id));
             ranked.truncate(ASKED);
             ranked
@@ -41,7 +41,7 @@ impl HomeTable {
         HomeTable { order: order.collect() }
     }
 
-    /// Who keeps a copy of this owner's young sessions of a bucket; fewer than two in small clusters.
+    /// The witnesses of this owner's young sessions in a bucket; fewer than two in small clusters.
     pub fn homes(
         &self,
         bucket: Bucket,
@@ -50,7 +50,7 @@ impl HomeTable {
         self.asked(bucket).iter().copied().filter(move |id| *id != owner).take(HOMES)
     }
 
-    /// Whom to ask for a young session of a bucket.
+    /// The directors to query for a young session in a bucket.
     pub fn asked(&self, bucket: Bucket) -> &[DirectorId] {
         self.order.get(bucket.index()).map_or(&[], Vec::as_slice)
     }
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lone_director_has_no_home_and_two_have_each_other() {
+    fn lone_director_has_no_witness_and_pair_has_one() {
         let (one, two) = (DirectorId(1), DirectorId(2));
         for bucket in Bucket::all() {
             assert_eq!(table(&[1]).homes(bucket, one).count(), 0);
@@ -109,9 +109,9 @@ mod tests {
     }
 
     proptest! {
-        /// Whoever asks the first three asks both homes, whoever the owner is.
+        /// The first three directors include both witnesses, regardless of the owner.
         #[test]
-        fn homes_are_among_the_asked(n in 1u32..12, owner in 1u32..14) {
+        fn queried_directors_include_both_witnesses(n in 1u32..12, owner in 1u32..14) {
             let ids: Vec<u32> = (1..=n).collect();
             let (table, owner) = (table(&ids), DirectorId(owner));
             for bucket in Bucket::all() {
@@ -123,9 +123,9 @@ mod tests {
             }
         }
 
-        /// A member that goes moves nothing but what it had.
+        /// When a member leaves, the remaining candidates of each bucket keep their order.
         #[test]
-        fn a_departure_moves_only_its_own(n in 4u32..12, gone in 1u32..12) {
+        fn departure_keeps_remaining_candidates(n in 4u32..12, gone in 1u32..12) {
             let before: Vec<u32> = (1..=n).collect();
             let after: Vec<u32> = before.iter().copied().filter(|id| *id != gone).collect();
             let (old, new) = (table(&before), table(&after));

@@ -1,8 +1,8 @@
-//! Types that stand inside many records and messages, and grow, say themselves how they are laid out.
+//! Layout versions for types that are embedded in many records and messages and gain fields over time.
 //!
-//! Their first layout begins with a text, that is with the text's length. A later one begins with a mark in that
-//! place, which is no possible length, and the text behind it. What holds nothing new is written in the first
-//! layout, which every release reads.
+//! The first layout of such a type begins with a string, and therefore with the string's length. Later layouts begin
+//! with a marker that cannot be a valid length, followed by the string. A value that uses no newer fields is written in
+//! the first layout, which every release can read.
 
 use bincode::de::Decoder;
 use bincode::de::read::Reader;
@@ -12,10 +12,10 @@ use bincode::{Decode, Encode};
 
 use crate::format::Format;
 
-/// Stands where the first layout has a length; the lowest 16 bits are the layout.
+/// Takes the place of the first layout's string length. The lowest 16 bits hold the layout version.
 const MARK: u64 = 0xffff_ffff_ffff_0000;
 
-/// Says how what follows is laid out, unless it is the first layout.
+/// Writes the layout marker, unless the layout is the first one.
 pub(crate) fn mark<E: Encoder>(layout: Format, to: &mut E) -> Result<(), EncodeError> {
     match layout > Format::FIRST {
         true => (MARK | u64::from(layout.0)).encode(to),
@@ -23,7 +23,7 @@ pub(crate) fn mark<E: Encoder>(layout: Format, to: &mut E) -> Result<(), EncodeE
     }
 }
 
-/// Reads the layout (up to `newest`), and the text that comes first.
+/// Reads the layout version (at most `newest`) and the leading string.
 pub(crate) fn begin<D: Decoder>(
     newest: Format,
     what: &str,
@@ -41,11 +41,11 @@ pub(crate) fn begin<D: Decoder>(
     Ok((layout, String::decode(from)?))
 }
 
-/// The text whose length has been read.
+/// Reads a string whose length has already been read.
 fn text<D: Decoder>(length: u64, from: &mut D) -> Result<String, DecodeError> {
     let length = usize::try_from(length).map_err(|_| DecodeError::LimitExceeded)?;
     from.claim_bytes_read(length)?;
-    // No more memory than there are bytes: the length may be anything.
+    // The length is untrusted, so allocate only as the bytes are actually read.
     let mut bytes = Vec::new();
     while bytes.len() < length {
         let mut piece = [0; 1_024];

@@ -1,9 +1,8 @@
-//! The vocabulary of Holdfast as types.
+//! Types shared by the parts of Holdfast.
 //!
-//! Everything that more than one part of Holdfast has to agree on lives here: what a flow is
-//! ([`flow`]), which bucket and shard it leads to ([`bucket`]), what is remembered of a session
-//! ([`session`]), what the cluster is ([`cluster`]), what operators write ([`config`]), and what
-//! the admin API says ([`admin`]). There is no I/O, no clock and no thread in this crate.
+//! This crate defines everything that more than one part has to agree on: flows ([`flow`]), their buckets and shards
+//! ([`bucket`]), session records ([`session`]), the cluster state ([`cluster`]), configuration files ([`config`]) and
+//! the admin API ([`admin`]). It uses no I/O, clocks or threads.
 #![forbid(unsafe_code)]
 
 pub mod admin;

@@ -1,4 +1,4 @@
-//! IP prefixes (RFC 4632): an address and how many of its leading bits count.
+//! IP prefixes (RFC 4632): an address and a prefix length.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -28,13 +28,13 @@ pub enum PrefixError {
     Length {
         /// The length that was given.
         length: u8,
-        /// The most that the address family allows.
+        /// The maximum length for the address family.
         most: u8,
     },
-    /// Bits behind the prefix length are set.
+    /// Host bits are set.
     #[error("`{given}` has bits behind its prefix length; did you mean `{meant}`?")]
     HostBits {
-        /// What was given.
+        /// The prefix as given.
         given: String,
         /// The prefix with the bits cleared.
         meant: String,
@@ -87,7 +87,7 @@ impl Prefix {
         self.address
     }
 
-    /// How many leading bits count.
+    /// The prefix length in bits.
     pub fn length(&self) -> u8 {
         self.length
     }
@@ -108,7 +108,7 @@ impl Prefix {
         1u64.checked_shl(bits).unwrap_or(u64::MAX)
     }
 
-    /// The addresses inside, in order, `limit` at the most.
+    /// The addresses in the prefix, in order, up to `limit` of them.
     pub fn addresses(&self, limit: u64) -> impl Iterator<Item = IpAddr> + use<> {
         let (first, n) = (self.address, self.size().min(limit));
         (0..n).map(move |i| match first {

@@ -1,11 +1,10 @@
-//! What is remembered of a session, and what may be said about one.
+//! Session records and the changes that apply to them.
 //!
-//! A [`SessionRecord`] is the form in which directors exchange sessions: in Raft entries, in
-//! answers to misses, in snapshots. It is not the form in which a director keeps them for its
-//! packet path (that is the director's slab).
+//! A [`SessionRecord`] is the form in which directors exchange sessions: in Raft entries, in replies to miss queries
+//! and in snapshots. The packet path uses a different representation, the director's slab.
 //!
-//! Time: no wall clock takes part. A record says how long ago (`age_ms`) each side was last seen,
-//! at the moment it was made; whoever stores it subtracts that from a clock of its own.
+//! No wall clock is involved. A record states how long ago (`age_ms`) each side was last seen, as of the moment the
+//! record was built. The receiver subtracts that age from its own clock.
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -17,23 +16,23 @@ use crate::flow::{FlowKey, Protocol};
 /// How long a closing session lingers when the client closed first or a reset was seen.
 pub const CLOSE_LINGER_MS: u32 = 5_000;
 
-/// How long a closing session (and with it its local port) rests when the backend closed first or
-/// it is unclear who did: the backend's TIME_WAIT (RFC 9293 section 3.6.1; Linux: 60 s).
+/// How long a closing session lingers, keeping its local port reserved, when the backend closed first or the order is
+/// unknown. It matches the backend's TIME_WAIT (RFC 9293 section 3.6.1; Linux: 60 s).
 pub const TIME_WAIT_LINGER_MS: u32 = 60_000;
 
 /// How long a session may stay half-open (no handshake, no answer).
 pub const HALF_OPEN_LINGER_MS: u32 = 30_000;
 
-/// Which of several uses of one flow key this is. Clients reuse 4-tuples, so a key is not an identity.
+/// Distinguishes successive uses of one flow key. Clients reuse 4-tuples, so a key alone does not identify a session.
 ///
-/// Newer means: greater `stamp`; among equal stamps greater `(creator, counter)`. The field order
-/// makes the derived order say just that.
+/// The newer incarnation has the greater `stamp` or, for equal stamps, the greater `(creator, counter)`. The fields are
+/// declared in this order so that the derived `Ord` implements the rule.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Encode, Decode, Serialize, Deserialize,
 )]
 pub struct Incarnation {
     /// Set at creation: the creator's Unix time in ms, or one more than the stamp of the record it
-    /// replaces if that is greater. It only orders uses of one key; nothing expires by it.
+    /// replaces if that is greater. It only orders the uses of one key and plays no part in expiry.
     pub stamp: u64,
     /// The director that created the session.
     pub creator: DirectorId,
@@ -44,15 +43,15 @@ pub struct Incarnation {
 }
 
 impl Incarnation {
-    /// Whether two directors have made these of one opening of a TCP client. (Datagrams have no number
-    /// that would tell.)
+    /// Whether two different directors created these incarnations from the same TCP SYN. UDP has no sequence number, so
+    /// UDP duplicates cannot be detected.
     #[inline]
     pub fn is_twin_of(&self, other: &Incarnation) -> bool {
         self.isn == other.isn && self.isn != 0 && self.creator != other.creator
     }
 }
 
-/// What has been seen of a session. Flags of two holders merge by OR.
+/// The events seen in a session. Flags from two directors are merged by OR.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Encode, Decode, Serialize, Deserialize)]
 pub struct SessionFlags(pub u16);
 
@@ -69,11 +68,11 @@ impl SessionFlags {
     pub const BACKEND_FIN: SessionFlags = SessionFlags(1 << 4);
     /// A RST of either side.
     pub const RESET: SessionFlags = SessionFlags(1 << 5);
-    /// The backend's FIN came before the client's: it keeps the TIME_WAIT, so the local port rests.
+    /// The backend's FIN came before the client's. The backend is then in TIME_WAIT, so the local port stays reserved.
     pub const BACKEND_CLOSED_FIRST: SessionFlags = SessionFlags(1 << 6);
-    /// The backend has denied that it agreed with the client on this connection. Nothing, once it is established.
+    /// The backend has rejected the client's handshake for this connection. Ignored once the session is established.
     pub const DENIED: SessionFlags = SessionFlags(1 << 7);
-    /// A PROXY protocol header goes before the client's data, so numbers differ between its ends. (Since format 3.)
+    /// A PROXY header precedes the client's data, so sequence numbers differ between the two ends. (Since format 3.)
     pub const PREFACED: SessionFlags = SessionFlags(1 << 8);
     /// The backend has acknowledged that header. (Since format 3.)
     pub const PREFACE_HEARD: SessionFlags = SessionFlags(1 << 9);
@@ -149,13 +148,13 @@ impl SessionFlags {
     }
 }
 
-/// What was last seen of one direction. The three fields belong together and merge as one unit,
-/// by the later `age_ms`; never by maximum, because sequence numbers wrap.
+/// The last packet seen in one direction. The three fields are merged as a unit, keeping the more recent observation
+/// according to `age_ms`. Taking the maximum would be wrong, because sequence numbers wrap.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct HalfSeen {
     /// Milliseconds since the last packet of this direction.
     pub age_ms: u32,
-    /// Sequence number just behind that packet (TCP).
+    /// Sequence number that follows that packet (TCP).
     pub seq: u32,
     /// Acknowledgement number in that packet (TCP).
     pub ack: u32,
@@ -183,7 +182,7 @@ impl ForwardingMode {
     }
 }
 
-/// Everything another director needs to carry a session on.
+/// Everything that another director needs to take over a session.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct SessionRecord {
     /// Client > VIP.
@@ -198,13 +197,13 @@ pub struct SessionRecord {
     pub generation: u32,
     /// The listener it came through.
     pub listener: ListenerId,
-    /// The backend it began with. It never changes (DESIGN rule 1).
+    /// The backend selected when the session was created. It never changes.
     pub backend: BackendId,
     /// How its packets are rewritten.
     pub mode: ForwardingMode,
     /// The director that forwards the client's side.
     pub owner: DirectorId,
-    /// What has been seen.
+    /// The events seen so far.
     pub flags: SessionFlags,
     /// Milliseconds since it was created.
     pub created_age_ms: u32,
@@ -226,16 +225,18 @@ impl SessionRecord {
         key.bucket(self.key.protocol, &self.key.src, self.key.src_port)
     }
 
-    /// Whether this record takes the place of another of the same key: the newer incarnation. But of two
-    /// that the same opening of the client made (a SYN that was repeated at another director): the
-    /// established one, for the client and a backend have agreed on it; before that the older one, so
-    /// that of two directors that hear of each other at the same time only one gives way.
+    /// Whether this record replaces another record with the same key. Normally the newer incarnation wins.
+    ///
+    /// A retransmitted SYN can open duplicate sessions on two directors. The established duplicate wins, because the
+    /// client and a backend have agreed on it. If neither is established, the older duplicate wins, so that only one
+    /// director yields when both learn of the conflict at the same time.
     pub fn prevails_over(&self, kept: &SessionRecord) -> bool {
         prevails((&self.incarnation, self.flags), (&kept.incarnation, kept.flags))
     }
 
-    /// Takes over what somebody else has seen later of this very incarnation. Ages count from the same moment;
-    /// the owner goes with the client's side. A side that was never seen is told with zeros for numbers.
+    /// Merges another director's more recent observations of the same incarnation. The ages in both records must be
+    /// relative to the same moment. The owner is taken from the record that saw the client last. A side that has never
+    /// been seen has zero sequence and acknowledgement numbers.
     pub fn merge(&mut self, other: &SessionRecord) {
         let seen = |half: &HalfSeen| (half.seq, half.ack) != (0, 0);
         let later = |new: &HalfSeen, kept: &HalfSeen| match (seen(new), seen(kept)) {
@@ -263,7 +264,7 @@ impl SessionRecord {
     }
 }
 
-/// [`SessionRecord::prevails_over`] for those who keep sessions in another form.
+/// [`SessionRecord::prevails_over`] for callers that store sessions in another form.
 pub fn prevails(new: (&Incarnation, SessionFlags), kept: (&Incarnation, SessionFlags)) -> bool {
     if new.0.is_twin_of(kept.0) {
         let (said, here) = (standing_of_twin(new.1), standing_of_twin(kept.1));
@@ -277,8 +278,8 @@ pub fn prevails(new: (&Incarnation, SessionFlags), kept: (&Incarnation, SessionF
     }
 }
 
-/// How far a session is that has a twin. What was established keeps its claim when it is over: the
-/// client will not agree with the other any more.
+/// Ranks a duplicate session by its progress. A session that was established still outranks a half-open duplicate
+/// after it has closed, because the client will never complete the other handshake.
 fn standing_of_twin(flags: SessionFlags) -> u8 {
     match (flags.established(), flags.closing()) {
         (true, false) => 3,
@@ -288,7 +289,7 @@ fn standing_of_twin(flags: SessionFlags) -> u8 {
     }
 }
 
-/// News about a session that the store already has: a refresh, a closing, an adoption.
+/// An update to a session that the store already has: a refresh, a close or an adoption.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct SessionUpdate {
     /// Client > VIP.
@@ -296,7 +297,7 @@ pub struct SessionUpdate {
     pub key: FlowKey,
     /// Which use of `key`.
     pub incarnation: Incarnation,
-    /// Who says so.
+    /// The director that sent the update.
     pub from: DirectorId,
     /// The director that forwards the client's side, according to `from`.
     pub owner: DirectorId,
@@ -309,8 +310,8 @@ pub struct SessionUpdate {
 }
 
 impl SessionUpdate {
-    /// To whom it moves the session: only the word of the one who forwards the client's side does. Others tell whom
-    /// they hold for the owner, and an adoption may be under way that they do not know of.
+    /// The owner that this update assigns, if any. Only an update from the director that forwards the client's side
+    /// changes the owner. Other directors report the owner they last knew, and may be unaware of an ongoing adoption.
     pub fn new_owner(&self) -> Option<DirectorId> {
         (self.owner == self.from).then_some(self.owner)
     }
@@ -319,34 +320,34 @@ impl SessionUpdate {
 /// One change to a shard's sessions, as directors propose them.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum SessionChange {
-    /// A session to keep. Idempotent; over an existing key [`SessionRecord::prevails_over`] decides.
+    /// Stores a session. Idempotent. If the key exists, [`SessionRecord::prevails_over`] selects the record to keep.
     Create(SessionRecord),
-    /// News about a kept session; ignored if that incarnation is not kept.
+    /// Updates a stored session. Ignored if that incarnation is not stored.
     Update(SessionUpdate),
-    /// Proposed by the shard's leader only: forget it, unless something newer got in between.
+    /// Removes a session, unless a newer change was applied in the meantime. Only the shard's leader proposes this.
     Expire {
         /// Client > VIP.
         key: FlowKey,
         /// Which use of `key`.
         incarnation: Incarnation,
-        /// The shard-clock time (ms) of the last packet that the leader judged by.
+        /// The shard-clock time (ms) of the last packet, as known to the leader when it proposed the expiry.
         last_seen_ms: u64,
     },
 }
 
-/// What a director knows of the session that a key belongs to.
+/// The result of looking up a key in a director's session table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Known {
-    /// This one.
+    /// The session was found.
     Session(Box<SessionRecord>),
-    /// It has none with that key.
+    /// There is no session with that key.
     Nobody,
-    /// It has one that it does not tell, or may have one that found no place: no ground to deny it.
+    /// The director has a session that it does not report, or may have lacked room for it. It must not deny the session.
     Unsure,
 }
 
 impl Known {
-    /// The session, if there is one to tell of.
+    /// The session, if one was found.
     pub fn session(self) -> Option<SessionRecord> {
         match self {
             Known::Session(record) => Some(*record),
@@ -355,36 +356,36 @@ impl Known {
     }
 }
 
-/// Where applied sessions go, and where peers' questions are answered from: a director's L2 table.
+/// A director's L2 table as the store sees it: it receives applied changes and answers peers' queries.
 ///
 /// Called from the store's apply threads and from its network tasks; implementations must not wait
 /// for the network or for the store.
 pub trait SessionSink: Send + Sync {
-    /// A create was applied, or one of another session with this key was refused. The record's ages count
-    /// from now.
+    /// A create was applied, or the create of another session with the same key was rejected in favour of `record`.
+    /// The record's ages are relative to now.
     fn created(&self, record: &SessionRecord);
-    /// A create was refused: this session has ended.
+    /// A create was rejected because the session has already ended.
     fn refused(&self, _key: &FlowKey, _incarnation: &Incarnation) {}
     /// An update was applied.
     fn updated(&self, update: &SessionUpdate);
-    /// An expiry was applied. The sink keeps what it saw alive itself and proposes it again (veto).
+    /// An expiry was applied. If the sink has seen recent traffic, it cancels the expiry by proposing the session again.
     fn expired(&self, key: &FlowKey, incarnation: &Incarnation);
     /// A snapshot of a whole shard was installed: sessions of that shard that `records` lacks are
     /// removed unless they are locally alive or were never acknowledged.
     fn installed(&self, shard: ShardId, records: &[SessionRecord]);
-    /// Another director has registered this session before (or with a better claim: client and backend
-    /// have agreed on it) than the sink's own director one of the same opening of the client. One of
-    /// the two has to give way.
+    /// Another director has registered `first`, a duplicate of a session that this director opened from the same SYN.
+    /// `first` was registered earlier, or has the better claim because its handshake is complete. One of the two
+    /// sessions has to yield.
     fn twin(&self, first: &SessionRecord);
-    /// This director was told, as a home, that these sessions exist: who has denied them may forget that.
+    /// These sessions were registered with this director as a witness. The sink may discard earlier denials of them.
     fn registered(&self, _records: &[SessionRecord]) {}
-    /// The record that a packet with this key (either direction) belongs to. `Nobody` promises that
-    /// no session the sink was told of (and not told the end of) has that key. Sessions whose listener
-    /// or backend was removed from the configuration have ended, whatever was told.
+    /// Finds the session for a packet with this key, in either direction. `Nobody` guarantees that the key matches no
+    /// session that was delivered to the sink and not yet reported as ended. Sessions whose listener or backend was
+    /// removed from the configuration always count as ended.
     fn find(&self, key: &FlowKey) -> Known;
 }
 
-/// How long an established session of this protocol may be idle when the listener does not say.
+/// The default idle timeout of an established session of this protocol.
 pub fn default_idle_timeout_ms(protocol: Protocol) -> u32 {
     match protocol {
         Protocol::Tcp => 900_000,
@@ -420,9 +421,9 @@ mod flow_text {
 mod tests {
     use super::*;
 
-    /// A SYN that was repeated elsewhere: whoever compares the two, in whichever order, keeps the same.
+    /// A SYN was retransmitted to another director. The same session must win in either order of comparison.
     #[test]
-    fn of_two_twins_everybody_keeps_the_same() {
+    fn same_duplicate_wins_in_either_order() {
         type F = SessionFlags;
         let made = |stamp, creator, isn| Incarnation {
             stamp,
@@ -449,7 +450,7 @@ mod tests {
             assert_eq!(prevails((&older, old), (&newer, new)), old_stays, "{old:?} {new:?}");
             assert_eq!(prevails((&newer, new), (&older, old)), !old_stays, "{new:?} {old:?}");
         }
-        // Another opening, a datagram, and what one director made after the other: the newer one.
+        // The newer session wins if the SYN differs, if the same director created both, or for UDP.
         for newer in [made(6, 1, 8), made(6, 2, 7)] {
             assert!(prevails((&newer, half), (&older, half)));
             assert!(!prevails((&older, half), (&newer, half)));
@@ -459,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn linger_depends_on_who_closed_first() {
+    fn linger_depends_on_which_side_closed_first() {
         type F = SessionFlags;
         let open = F::CLIENT_OPENED.with(F::BACKEND_ANSWERED).with(F::ESTABLISHED);
         assert_eq!(F::CLIENT_OPENED.idle_limit_ms(900_000), HALF_OPEN_LINGER_MS);

@@ -1,7 +1,7 @@
-//! What a release has promised by name is still there: commands, flags, keys, metrics, routes.
+//! Checks that every name promised by a release still exists: commands, flags, keys, metrics and routes.
 //!
-//! `promised/COMMIT.txt` lists what the reference pages (docs/cli.md, docs/configuration.md, docs/metrics.md) and the
-//! admin API of that commit named. The pages themselves are held against the program by tests of their own.
+//! `promised/COMMIT.txt` lists the names in the reference pages (docs/cli.md, docs/configuration.md, docs/metrics.md)
+//! and the admin API of that commit. Separate tests check the pages themselves against the program.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ fn read(path: impl AsRef<Path>) -> String {
     std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
 }
 
-/// The rows of a page's tables, each behind its heading: the first `columns` cells.
+/// The first `columns` cells of each table row in a page, prefixed with the heading of their section.
 fn rows(page: &str, columns: usize) -> BTreeSet<String> {
     let (mut rows, mut heading) = (BTreeSet::new(), String::new());
     for line in read(Path::new("docs").join(page)).lines() {
@@ -50,16 +50,16 @@ fn routes() -> BTreeSet<String> {
 }
 
 #[test]
-fn what_was_promised_by_name_is_still_there() {
+fn promised_names_still_exist() {
     let mut there = routes();
-    // A flag without its value's name, a metric with its kind and labels.
+    // Compare flags without their value names, and metrics with their types and labels.
     let bare = |row: String| match row.split_once(": --") {
         Some((command, flag)) => {
             format!("{command}: --{}", flag.split(' ').next().unwrap_or_default())
         }
         None => row,
     };
-    // A flag that got a short name has kept its long one.
+    // A flag that has gained a short name still counts under its long name.
     let long = |row: &String| {
         let (command, flags) = row.split_once(": -")?;
         let (_, long) = flags.split_once(", --")?;

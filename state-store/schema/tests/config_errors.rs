@@ -1,5 +1,5 @@
-//! What operators read when a configuration file is wrong: every error at once, each with its
-//! place, the cause and a hint. The texts are compared as a whole.
+//! Tests the messages for invalid configuration files. All errors are reported together, each with its location, its
+//! cause and a hint. The texts are compared in full.
 
 use holdfast_schema::config::{
     DEFAULT_ADMIN_SOCKET, FileKind, HealthSpec, check_cluster, kind_of, limits, parse_cluster,
@@ -26,7 +26,7 @@ fn listener_with(line: &str) -> String {
 }
 
 #[test]
-fn all_errors_come_at_once_with_line_and_hint() {
+fn all_errors_are_reported_with_line_and_hint() {
     let text = r#"kind = "cluster"
 lip-pool = ["198.51.100.1/28", "198.51.100.0/30"]
 lips_per_director = 2
@@ -106,7 +106,7 @@ c.toml:20:10: `weight` in [[group.backend]] "b 1" in [[group]] "web" must be a w
 }
 
 #[test]
-fn errors_between_keys_are_found_beside_errors_of_keys() {
+fn cross_key_errors_are_reported_with_value_errors() {
     let text = r#"kind = "cluster"
 lip-pool = ["198.51.100.0/28", "198.51.100.8/29"]
 [[listener]]
@@ -154,7 +154,7 @@ address = "198.51.100.3:80"
     assert_eq!(found[2].hint, "did you mean \"web\"?");
 }
 
-/// What a mode cannot do with its backends is said where it stands, with a way out.
+/// A backend that does not suit its listener's mode is reported at its location, with a remedy.
 #[test]
 fn modes_that_do_not_fit_their_backends_are_refused() {
     let six = |line: &str| listener_with(line).replace("203.0.113.10", "2001:db8::10");
@@ -186,7 +186,7 @@ fn modes_that_do_not_fit_their_backends_are_refused() {
 }
 
 #[test]
-fn what_others_call_otherwise_is_refused_by_name() {
+fn recognised_but_unsupported_names_are_rejected() {
     for (line, name, why) in [
         ("scheduler = \"least-connections\"", "least-connections", "is not supported yet"),
         ("toa = true", "toa", "is not a key"),
@@ -206,7 +206,7 @@ fn what_others_call_otherwise_is_refused_by_name() {
 }
 
 #[test]
-fn broken_toml_is_reported_with_its_line_and_without_echoes() {
+fn syntax_errors_are_reported_by_line() {
     let text = "kind = \"cluster\"\n[[listener]]\nname = \nvip = 1.2.3.4\nport = 80\ncolour = 1\n";
     let errors = parse_cluster(text, "c.toml").unwrap_err();
     let lines: Vec<usize> = errors.0.iter().map(|e| e.line).collect();
@@ -223,8 +223,8 @@ fn broken_toml_is_reported_with_its_line_and_without_echoes() {
 }
 
 #[test]
-fn an_error_has_no_echoes() {
-    // The group stands behind the break.
+fn error_causes_no_follow_up_errors() {
+    // The group's definition comes after the syntax error.
     let cut = listener_with("").replace("[[group]]\nname = \"web\"", "[[group]]\nname = \"we");
     let errors = parse_cluster(&cut, "c.toml").unwrap_err();
     assert!(errors.0.iter().all(|e| e.message.starts_with("TOML: ")), "{errors}");
@@ -235,7 +235,7 @@ fn an_error_has_no_echoes() {
 }
 
 #[test]
-fn characters_that_only_look_right_are_named() {
+fn lookalike_characters_are_reported() {
     for (wrong, name) in [
         ("port =\u{a0}80", "a no-break space (U+00A0)"),
         ("group = \u{201c}web\u{201d}", "a curly quote (U+201C)"),
@@ -249,7 +249,7 @@ fn characters_that_only_look_right_are_named() {
 }
 
 #[test]
-fn the_revision_of_a_file_is_no_part_of_what_it_serves() {
+fn revision_is_parsed_separately_from_spec() {
     let spec = parse_cluster(reference::EXAMPLE_CLUSTER, "").unwrap();
     let checked = check_cluster(&spec.to_toml_at(14), "").unwrap();
     assert_eq!((checked.spec, checked.revision), (spec.clone(), Some(14)));
@@ -258,7 +258,7 @@ fn the_revision_of_a_file_is_no_part_of_what_it_serves() {
 }
 
 #[test]
-fn the_kinds_are_told_apart() {
+fn node_and_cluster_files_are_distinguished() {
     assert_eq!(kind_of(reference::EXAMPLE_NODE), Some(FileKind::Node));
     assert_eq!(kind_of(reference::EXAMPLE_CLUSTER), Some(FileKind::Cluster));
     assert_eq!(kind_of("kind = \"cluster\"\nbroken ="), Some(FileKind::Cluster));
@@ -390,7 +390,7 @@ fn health_checks_that_cannot_work_are_refused() {
 }
 
 #[test]
-fn warnings_do_not_refuse() {
+fn file_with_warnings_is_accepted() {
     let text = listener_with("protocol = \"udp\"")
         .replace("name = \"b1\"", "name = \"b1\"\nweight = 0")
         + "[[group]]\nname = \"spare\"\n";
@@ -427,7 +427,7 @@ fn sizes_are_limited() {
 }
 
 #[test]
-fn a_large_file_is_read_in_a_moment() {
+fn file_with_maximum_backends_round_trips() {
     let mut text = listener_with("");
     for i in 2..=limits::BACKENDS {
         let (a, b) = (i / 250, 1 + i % 250);
@@ -478,7 +478,7 @@ fn files_full_of_errors_are_checked_about_as_fast_as_others() {
             i + 1
         )
     };
-    // The reference: a tenth of the entries, wrong only in their number.
+    // Baseline: a tenth of the entries, whose only error is that there are too many.
     let tenth = (0..COUNT / 10).map(|i| pair(i, &format!("g{i}"), "")).collect();
     let allowed = 40 * (check(tenth).1 + 2);
     for (what, body) in [

@@ -108,7 +108,7 @@ prop_compose! {
     }
 }
 
-/// Every key that exists, to make texts that come near to being right.
+/// All existing keys and some TOML tokens, for generating nearly valid files.
 fn words() -> Vec<&'static str> {
     let sections = [
         &keys::NODE,
@@ -137,7 +137,7 @@ fn words() -> Vec<&'static str> {
 
 proptest! {
     #[test]
-    fn what_is_written_is_read_back(spec in cluster()) {
+    fn cluster_file_round_trips(spec in cluster()) {
         prop_assert_eq!(validate(&spec), vec![]);
         let text = spec.to_toml();
         match parse_cluster(&text, "round.toml") {

@@ -1,4 +1,4 @@
-//! docs/configuration.md says what the key table says, and the examples of other pages are valid.
+//! Checks that docs/configuration.md matches the key table, and that the examples on other pages are valid.
 
 use std::path::Path;
 
@@ -19,7 +19,7 @@ fn the_reference_has_not_drifted() {
     );
 }
 
-/// What people copy from the pages has to work.
+/// Examples that users copy from the documentation must work.
 #[test]
 fn the_examples_are_valid() {
     for page in ["README.md", "docs/operations.md"] {

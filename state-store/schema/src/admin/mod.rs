@@ -1,6 +1,6 @@
-//! What the admin API says: JSON over HTTP/1.1 on a unix socket.
+//! Request and response types of the admin API: JSON over HTTP/1.1 on a unix socket.
 //!
-//! | method and path | body | answer |
+//! | method and path | body | response |
 //! |---|---|---|
 //! | `GET /v1/status` | | [`Status`] |
 //! | `POST /v1/cluster/init` | [`InitRequest`] | [`Done`] |
@@ -11,20 +11,21 @@
 //! | `POST /v1/cluster/restore` | [`RestoreRequest`] | [`Restored`] |
 //! | `POST /v1/cluster/backend-certificates` | [`CertificateRequest`] | [`BackendCertificate`] |
 //! | `POST /v1/nodes` | [`NodeAddRequest`] | [`NodeAdded`] |
-//! | `POST /v1/nodes/NAME/drain` | [`ForceRequest`] | [`DrainStatus`] (202: it goes on by itself) |
+//! | `POST /v1/nodes/NAME/drain` | [`ForceRequest`] | [`DrainStatus`] (202: the drain continues in the background) |
 //! | `GET /v1/nodes/NAME/drain` | | [`DrainStatus`] |
 //! | `POST /v1/nodes/NAME/undrain` | | [`Done`] |
 //! | `DELETE /v1/nodes/NAME` | [`ForceRequest`] | [`Done`] |
 //! | `GET /v1/config` | | [`ConfigDocument`] |
 //! | `PUT /v1/config` | [`ConfigChange`] | [`Done`] |
-//! | `POST /v1/config/check` | [`ConfigChange`] | [`Done`], or the error that `PUT` would give; changes nothing |
+//! | `POST /v1/config/check` | [`ConfigChange`] | [`Done`], or the error that `PUT` would return; changes nothing |
 //! | `GET /v1/sessions?client=&vip=&backend=&state=&limit=` ([`SessionQuery`]) | | [`SessionList`], of all live directors |
 //! | `GET /v1/sessions/count?client=&vip=&backend=&state=` ([`SessionQuery`]) | | [`SessionCount`] |
 //!
-//! A listener's keys that came after 0.1.0 ([`ListenerOptions`](crate::config::ListenerOptions)) may be absent in a
-//! [`ConfigChange`]: an existing listener of the same name keeps them, a new one gets their defaults. `null` is a value.
+//! Listener keys added after 0.1.0 ([`ListenerOptions`](crate::config::ListenerOptions)) may be absent from a
+//! [`ConfigChange`]. An existing listener of the same name then keeps its values, and a new listener gets the defaults.
+//! `null` counts as a value, not as absent.
 //!
-//! Every error is an [`ErrorBody`] with an HTTP status that tells its class.
+//! Every error is an [`ErrorBody`], with an HTTP status that indicates its class.
 
 mod outage;
 mod query;
@@ -50,9 +51,9 @@ use crate::session::SessionRecord;
 /// An error of the API.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ErrorBody {
-    /// Its class.
+    /// The error class.
     pub code: ErrorCode,
-    /// Place and cause.
+    /// Where the error occurred and why.
     pub message: String,
     /// The remedy; may be empty.
     #[serde(default)]
@@ -63,21 +64,21 @@ pub struct ErrorBody {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ErrorCode {
-    /// 400: the request makes no sense (exit 2).
+    /// 400: the request is malformed (exit 2).
     BadRequest,
     /// 403 (exit 4).
     NotAllowed,
     /// 404 (exit 1).
     NotFound,
-    /// 409: the configuration changed meanwhile (exit 6).
+    /// 409: the configuration was changed concurrently (exit 6).
     RevisionConflict,
-    /// 412: a precondition fails; may be forced where the hint says so (exit 6).
+    /// 412: a precondition failed. The hint states whether the operation can be forced (exit 6).
     Precondition,
-    /// 422: the configuration contradicts itself (exit 1).
+    /// 422: the configuration is inconsistent (exit 1).
     Invalid,
-    /// 501: not there yet (exit 1).
+    /// 501: not supported yet (exit 1).
     Unsupported,
-    /// 503: no cluster yet, no leader, or not in time (exit 5).
+    /// 503: no cluster yet, no leader, or a timeout (exit 5).
     Unavailable,
     /// 500 (exit 1).
     Internal,
@@ -114,73 +115,73 @@ impl ErrorCode {
     }
 }
 
-/// A change was made.
+/// Response to a successful change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Done {
-    /// Configuration revision after it.
+    /// Configuration revision after the change.
     pub revision: u64,
     /// What was done, in a sentence.
     pub message: String,
 }
 
-/// Begin a cluster on this director.
+/// Request to create a cluster on this director.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct InitRequest {
-    /// How many session groups; fixed for ever.
+    /// Number of session groups. It cannot be changed later.
     pub shards: u16,
 }
 
-/// Hold the cluster at its format, or let it go over to a newer one.
+/// Request to hold the cluster at its current format, or to allow the upgrade to a newer format.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HoldRequest {
-    /// Whether the director that is asked holds it back.
+    /// Whether the director that receives the request blocks the upgrade.
     pub hold: bool,
 }
 
-/// Certify a backend, so that it may ask directors what the cluster is.
+/// Request for a certificate with which a backend can fetch the cluster's facts from directors.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CertificateRequest {
-    /// Its name, for people.
+    /// Human-readable name of the backend.
     pub name: String,
 }
 
-/// A certificate with which a backend may ask, and nothing else. All three are PEM.
+/// A certificate that only allows a backend to fetch the cluster's facts. All three fields are PEM.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendCertificate {
     /// The certificate.
     pub certificate: String,
-    /// Its private key. Nobody else has it.
+    /// The private key. The cluster keeps no copy.
     pub key: String,
     /// The certificate of the cluster's CA.
     pub ca: String,
 }
 
-/// Open a slot for a new director.
+/// Request to open a join slot for a new director.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NodeAddRequest {
-    /// Its name: `id` in its node file.
+    /// The director's name: `id` in its node file.
     pub name: String,
-    /// How long the token lives (s).
+    /// Lifetime of the token (s).
     pub expires_in_s: u64,
 }
 
-/// A slot was opened.
+/// Response after a join slot was opened.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NodeAdded {
-    /// The director to come.
+    /// Name of the new director.
     pub name: String,
     /// The one-time token.
     pub token: String,
-    /// What to run on the new machine.
+    /// The command to run on the new machine.
     pub command: String,
-    /// How long the token lives (s).
+    /// Lifetime of the token (s).
     pub expires_in_s: u64,
 }
 
-/// Do it although a precondition fails.
+/// Request body that can force an operation despite a failed precondition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ForceRequest {
-    /// The reason; recorded. Absent: do not force.
+    /// The operator's reason, which is recorded. If absent, the operation is not forced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub force: Option<String>,
 }
@@ -194,22 +195,22 @@ pub struct ConfigDocument {
     pub spec: ClusterSpec,
 }
 
-/// Replace the configuration.
+/// Request to replace the configuration.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ConfigChange {
     /// The revision the change was made against.
     pub expected_revision: u64,
     /// The whole new configuration.
     pub spec: ClusterSpec,
-    /// Do it although sessions are live on what goes; the reason is recorded.
+    /// Applies the change even if it removes listeners or backends with live sessions. The reason is recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub force: Option<String>,
 }
 
-/// What a director knows of the cluster and of itself.
+/// A director's view of the cluster and of itself.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Status {
-    /// The director that answers.
+    /// The responding director.
     pub director: String,
     /// Version of `holdfastd`.
     pub version: String,
@@ -218,43 +219,43 @@ pub struct Status {
     /// The cluster, once there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterStatus>,
-    /// What keeps this director from being ready; empty: ready.
+    /// Reasons why this director is not ready; empty if it is ready.
     pub not_ready: Vec<String>,
-    /// The tables that it forwards by, once it has some.
+    /// The forwarding tables in use, once the director has any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tables: Option<TablesStatus>,
     /// How the XDP program is attached: `native`, `skb`.
     pub xdp_mode: String,
-    /// What the XDP program forwards by itself; the first releases do not say.
+    /// Fast lane statistics. The first releases do not report them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fast_lane: Option<FastLaneStatus>,
     /// Its leading drop reason, if it has recently dropped packets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leading_drop: Option<LeadingDrop>,
-    /// What deserves attention. It repeats [`ClusterStatus::outages`] for clients that do not know that field.
+    /// Warnings for the operator. They repeat [`ClusterStatus::outages`] for clients that predate that field.
     pub warnings: Vec<String>,
 }
 
-/// What the XDP program of a director forwards by itself.
+/// Statistics of a director's fast lane, in which the XDP program forwards packets without a worker.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct FastLaneStatus {
-    /// Packets that it has forwarded since the start.
+    /// Packets forwarded by the fast lane since the director started.
     pub packets: u64,
-    /// Packets of established sessions that were forwarded by it or by a worker. (Those that open or end a session
-    /// need a worker.)
+    /// Packets of established sessions forwarded by the fast lane or by a worker. (Packets that open or close a session
+    /// always need a worker.)
     pub of_packets: u64,
-    /// Why it forwards none, if it does not.
+    /// Why the fast lane is disabled, if it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub closed: Option<String>,
 }
 
-/// The tables that a director forwards by. Those of the same revision and health version have the same
-/// hash on every director.
+/// A director's forwarding tables. Tables with the same revision and health version have the same hash on every
+/// director.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TablesStatus {
-    /// Configuration revision they were made from.
+    /// Configuration revision they were built from.
     pub revision: u64,
-    /// Health version they were made from.
+    /// Health version they were built from.
     pub health_version: u64,
     /// Their hash (48 bits).
     pub hash: u64,
@@ -265,10 +266,10 @@ pub struct TablesStatus {
 pub struct ClusterStatus {
     /// The cluster's id.
     pub id: String,
-    /// What its members write; the first release does not say.
+    /// The format that the members write. The first release does not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format: Option<FormatStatus>,
-    /// The certificates: the authority's, then those of the directors that say when theirs ends.
+    /// Certificate lifetimes: first the CA's, then those of the directors that report an expiry time.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub certificates: Vec<CertificateStatus>,
     /// Configuration revision.
@@ -281,58 +282,58 @@ pub struct ClusterStatus {
     pub nodes: Vec<NodeStatus>,
     /// The groups: control first, then the shards.
     pub groups: Vec<RaftGroupStatus>,
-    /// Planned changes under way.
+    /// Planned changes in progress.
     pub planned: Vec<PlannedStatus>,
-    /// Backends and what the cluster thinks of their health.
+    /// Backends and their cluster-wide health state.
     pub backends: Vec<BackendStatus>,
-    /// Listeners and whether they take new connections; earlier releases do not say.
+    /// Listeners and whether they accept new connections. Earlier releases do not report this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listeners: Option<Vec<ListenerStatus>>,
-    /// Outages found by any director, causes first. They do not affect `settled`. None: an earlier release answers.
+    /// Outages found by any director, causes first. They do not affect `settled`. Earlier releases report `None`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outages: Option<Vec<Outage>>,
-    /// Everything up, caught up and announced; no planned change under way; all voters in place.
+    /// Whether all members are up, caught up and announced, all voters are in place, and no planned change is running.
     pub settled: bool,
-    /// Why not, if not.
+    /// Reasons why the cluster is not settled.
     pub unsettled: Vec<String>,
 }
 
 /// The cluster's format.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FormatStatus {
-    /// The one in use.
+    /// The format in use.
     pub in_use: Format,
-    /// The newest that the director that answers knows.
+    /// The newest format that the responding director supports.
     pub newest: Format,
     /// Why the newest is not in use yet.
     pub waits_for: Vec<String>,
 }
 
-/// How long a certificate is still good.
+/// Remaining lifetime of a certificate.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CertificateStatus {
-    /// The director that it names; none: it is the authority's.
+    /// The director that the certificate names; `None` for the CA certificate.
     pub director: Option<String>,
-    /// Seconds until it ends, by the clock of the director that answers; negative: it has ended.
+    /// Seconds until expiry, by the responding director's clock; negative if the certificate has expired.
     pub ends_in_s: i64,
 }
 
 /// One member as the cluster sees it.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// Its number.
+    /// Director ID.
     pub id: u32,
     /// Its name.
     pub name: String,
     /// Where peers reach it.
     pub address: SocketAddr,
-    /// What operators want of it.
+    /// Its administrative state.
     pub state: MemberState,
-    /// Whether it answers now.
+    /// Whether it is currently responding.
     pub up: bool,
-    /// Whether it is ready (by its own word); none: unknown.
+    /// Whether it reports itself as ready; `None` if unknown.
     pub ready: Option<bool>,
-    /// `announced`, `worse`, `withdrawn`; none: unknown.
+    /// `announced`, `worse` or `withdrawn`; `None` if unknown.
     pub announcement: Option<String>,
     /// Its incarnation.
     pub incarnation: u64,
@@ -361,18 +362,18 @@ pub struct RaftGroupStatus {
     pub voters: Vec<String>,
     /// Learners, by name.
     pub learners: Vec<String>,
-    /// Sessions in it here (0 for control).
+    /// Number of sessions in the local replica (0 for the control group).
     pub sessions: u64,
 }
 
-/// A planned change under way.
+/// A planned change in progress.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct PlannedStatus {
-    /// Its number.
+    /// ID of the change.
     pub id: u64,
-    /// What it is.
+    /// The kind of change.
     pub kind: PlannedKind,
-    /// Whom it concerns.
+    /// The affected director.
     pub director: String,
 }
 
@@ -387,15 +388,15 @@ pub struct BackendStatus {
     pub address: SocketAddr,
     /// Its weight.
     pub weight: u16,
-    /// Whether it gets no new sessions by the operator's wish.
+    /// Whether an operator has excluded it from new sessions.
     pub draining: bool,
-    /// Healthy in the cluster's judgement; none: not judged yet.
+    /// The cluster-wide health state; `None` if it has not been determined yet.
     pub healthy: Option<bool>,
     /// Why it is unhealthy, as this director saw it.
     pub reason: Option<String>,
 }
 
-/// Whether a listener can take new connections.
+/// Whether a listener can accept new connections.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListenerStatus {
     /// Its name.
@@ -406,23 +407,23 @@ pub struct ListenerStatus {
     pub protocol: Protocol,
     /// Its group.
     pub group: String,
-    /// How many backends take new connections.
+    /// Number of backends that accept new connections.
     pub backends: u32,
-    /// Why none does, if none does.
+    /// The reason, if no backend accepts new connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
 
-/// How far a drain is.
+/// Progress of a drain.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct DrainStatus {
     /// The director.
     pub name: String,
     /// Its state.
     pub state: MemberState,
-    /// The step it is at: `flushing`, `moving-votes`, `vips-worse`, `lips-worse`, `quiet`, `drained`.
+    /// The current step: `flushing`, `moving-votes`, `vips-worse`, `lips-worse`, `quiet`, `drained`.
     pub step: String,
-    /// Sessions that only it knows.
+    /// Sessions that exist only on this director.
     pub unreplicated: u64,
     /// Sessions it still owns.
     pub owned: u64,
@@ -430,27 +431,27 @@ pub struct DrainStatus {
     pub votes: u32,
     /// Milliseconds since the last packet of a client.
     pub quiet_ms: u64,
-    /// What it waits for, or what an operator should know.
+    /// What the drain is waiting for, and other notes for the operator.
     pub notes: Vec<String>,
 }
 
-/// Sessions, of all live directors.
+/// Sessions of all live directors.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct SessionList {
-    /// The sessions, each once.
+    /// The sessions, without duplicates.
     pub sessions: Vec<SessionEntry>,
-    /// Whether `limit` cut the list.
+    /// Whether `limit` truncated the list.
     pub truncated: bool,
     /// Directors that did not answer.
     pub missing: Vec<String>,
 }
 
-/// A session and who forwards it.
+/// A session and the director that forwards it.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct SessionEntry {
-    /// What is known of it.
+    /// The session record.
     pub record: SessionRecord,
-    /// Its state, in a word.
+    /// The name of its state.
     pub state: String,
     /// Name of its listener.
     pub listener: String,
@@ -464,7 +465,7 @@ pub struct SessionEntry {
     pub holders: Vec<String>,
 }
 
-/// How many sessions there are.
+/// Session counts.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct SessionCount {
     /// Distinct sessions.

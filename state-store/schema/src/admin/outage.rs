@@ -62,7 +62,7 @@ impl OutageKind {
 pub struct Outage {
     /// An [`OutageKind`]'s label. Later releases may add kinds.
     pub kind: String,
-    /// The directors that it concerns.
+    /// The affected directors.
     pub directors: Vec<String>,
     /// The cause.
     pub message: String,
@@ -81,10 +81,10 @@ impl fmt::Display for Outage {
 pub struct LeadingDrop {
     /// The reason, as in `holdfast_dropped_packets_total`.
     pub reason: String,
-    /// Packets dropped for it.
+    /// Packets dropped for this reason.
     pub packets: u64,
-    /// All packets for VIPs and LIPs in the same time.
+    /// All packets for VIPs and LIPs in the same period.
     pub of_packets: u64,
-    /// The length of that time.
+    /// The length of that period.
     pub seconds: u32,
 }

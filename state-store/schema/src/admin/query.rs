@@ -1,4 +1,4 @@
-//! Which sessions a question is about: the query of `GET /v1/sessions` and `/v1/sessions/count`.
+//! Session filters: the query string of `GET /v1/sessions` and `/v1/sessions/count`.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -6,16 +6,16 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Sessions a list has when the query does not say.
+/// Number of sessions listed when the query sets no limit.
 pub const DEFAULT_SESSION_LIMIT: usize = 1_000;
-/// Most sessions a list can have.
+/// Maximum number of sessions in a list.
 pub const MAX_SESSION_LIMIT: usize = 10_000;
 
-/// The states a session can be in, as [`crate::session::SessionFlags::state_name`] says them.
+/// The session states, as named by [`crate::session::SessionFlags::state_name`].
 pub const SESSION_STATES: [&str; 6] =
     ["half-open", "answered", "established", "half-closed", "closed", "reset"];
 
-/// Which sessions are meant: those that fit everything that is given.
+/// A session filter. A session matches if it matches every field that is set.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SessionQuery {
@@ -31,14 +31,14 @@ pub struct SessionQuery {
     /// One of [`SESSION_STATES`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<String>,
-    /// How many sessions to list; [`DEFAULT_SESSION_LIMIT`] if absent, [`MAX_SESSION_LIMIT`] at
-    /// the most. Counting ignores it.
+    /// Number of sessions to list: [`DEFAULT_SESSION_LIMIT`] if absent, and at most [`MAX_SESSION_LIMIT`].
+    /// Counting ignores it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<usize>,
 }
 
 impl SessionQuery {
-    /// What goes behind the `?` of the path; empty if everything is meant.
+    /// The query string that follows the `?` in the URL; empty if no field is set.
     pub fn to_query_string(&self) -> String {
         let text = |endpoint: &Option<Endpoint>| endpoint.map(|e| e.to_string());
         [
@@ -66,12 +66,12 @@ impl SessionQuery {
 pub struct Endpoint {
     /// The address.
     pub address: IpAddr,
-    /// The port; none: any.
+    /// The port; `None` matches any port.
     pub port: Option<u16>,
 }
 
 impl Endpoint {
-    /// Whether this is meant.
+    /// Whether `other` matches this endpoint.
     pub fn matches(&self, other: SocketAddr) -> bool {
         self.address == other.ip() && self.port.is_none_or(|port| port == other.port())
     }
@@ -116,7 +116,7 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// A text as it may stand in a query (RFC 3986 section 3.4; everything not unreserved is encoded).
+/// Percent-encodes every character that is not unreserved, for use in a query (RFC 3986 section 3.4).
 fn percent_encoded(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn the_states_are_those_of_sessions() {
+    fn every_session_state_name_is_listed() {
         let all = (0..=SessionFlags::BACKEND_CLOSED_FIRST.0 * 2 - 1).map(SessionFlags);
         for flags in all {
             assert!(SESSION_STATES.contains(&flags.state_name()), "{}", flags.state_name());

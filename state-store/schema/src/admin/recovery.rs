@@ -1,35 +1,35 @@
-//! What is said about lost directors, backups, and beginning again from one.
+//! Admin API types for recovery from lost directors, for backups and for restores.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Form the control group anew without directors that are lost.
+/// Request to re-create the control group without the lost directors.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RecoverRequest {
-    /// Their names.
+    /// Names of the lost directors.
     pub lost: Vec<String>,
     /// The operator's reason; recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub force: Option<String>,
 }
 
-/// Who answers, and whether the control group has to be recovered.
+/// Which directors respond, and whether the control group needs recovery.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RecoveryPlan {
-    /// Directors that answer, or that one of these hears.
+    /// Directors that respond, or whose heartbeats a responding director receives.
     pub answering: Vec<String>,
-    /// Directors that do not.
+    /// All other directors.
     pub silent: Vec<String>,
-    /// The director that knows most; none: there is nothing to recover.
+    /// The director with the most up-to-date log; `None` if there is nothing to recover.
     pub run_on: Option<String>,
-    /// What to run there if the silent ones never come back.
+    /// The command to run on that director if the silent directors are permanently lost.
     pub command: Option<String>,
-    /// How the control group is, in a sentence.
+    /// The state of the control group, in one sentence.
     pub message: String,
 }
 
-/// A text that is shown nowhere.
+/// A string that is hidden from debug output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Secret(pub String);
@@ -63,10 +63,10 @@ impl<'de> Deserialize<'de> for Blob {
     }
 }
 
-/// Seal the cluster in a file.
+/// Request to create an encrypted backup of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BackupRequest {
-    /// What opens it.
+    /// The passphrase that protects the backup.
     pub passphrase: Secret,
 }
 
@@ -75,31 +75,31 @@ pub struct BackupRequest {
 pub struct BackupMade {
     /// The cluster's id.
     pub cluster_id: String,
-    /// The configuration revision in it.
+    /// The configuration revision in the backup.
     pub revision: u64,
-    /// The directors in it, by name.
+    /// Names of the directors in the backup.
     pub directors: Vec<String>,
-    /// What goes into the file.
+    /// The contents of the backup file.
     pub file: Blob,
 }
 
-/// Begin the cluster of a backup again, on this director.
+/// Request to restore a cluster from a backup on this director.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RestoreRequest {
     /// The backup.
     pub file: Blob,
-    /// What opens it.
+    /// The passphrase of the backup.
     pub passphrase: Secret,
 }
 
-/// A cluster that began again.
+/// Response after a cluster was restored.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Restored {
     /// The cluster's id.
     pub cluster_id: String,
     /// Its configuration revision.
     pub revision: u64,
-    /// The director that it begins with.
+    /// The first director of the restored cluster.
     pub director: String,
     /// The directors of the backup. None of them is a member any more.
     pub removed: Vec<String>,

@@ -1,6 +1,6 @@
-//! How [`ClusterState`] is laid out in bytes, in each format.
+//! The binary encoding of [`ClusterState`] in each format.
 //!
-//! It stands inside many records and messages, so it says itself how it is laid out ([`crate::layout`]).
+//! The state is embedded in many records and messages, so it carries its own layout version ([`crate::layout`]).
 
 use bincode::de::Decoder;
 use bincode::enc::Encoder;

@@ -18,25 +18,25 @@ use crate::session::{ForwardingMode, default_idle_timeout_ms};
 /// A cluster file without errors.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CheckedCluster {
-    /// What it says.
+    /// The configuration in the file.
     pub spec: ClusterSpec,
-    /// The revision that it was made from, if it says so.
+    /// The revision that the file is based on, if it names one.
     pub revision: Option<u64>,
-    /// What is allowed but probably not meant.
+    /// Settings that are valid but probably unintended.
     pub warnings: Vec<ConfigError>,
 }
 
-/// Reads a cluster file (`kind = "cluster"`). `file` is how errors name it.
+/// Reads a cluster file (`kind = "cluster"`). `file` is the name used in error messages.
 pub fn parse_cluster(text: &str, file: &str) -> Result<ClusterSpec, ConfigErrors> {
     check_cluster(text, file).map(|checked| checked.spec)
 }
 
-/// Reads a cluster file and says what is questionable about it.
+/// Reads a cluster file and also returns warnings about it.
 pub fn check_cluster(text: &str, file: &str) -> Result<CheckedCluster, ConfigErrors> {
     read_file(text, file, FileKind::Cluster, |top| {
         let mut reader = Reader::default();
         reader.cluster(top);
-        // Where the text itself is broken, what is missing may stand behind the break.
+        // Skip validation after a syntax error: items that seem to be missing may follow the error.
         let rules = if top.report.is_broken() { Vec::new() } else { validate(&reader.spec) };
         for error in rules.into_iter().filter(|error| !reader.is_echo(error)) {
             top.report.wrong(&reader.span(&error), error.text(), error.hint);
@@ -49,8 +49,8 @@ pub fn check_cluster(text: &str, file: &str) -> Result<CheckedCluster, ConfigErr
     })
 }
 
-/// What was read so far: listeners and backends that could be read, groups that at least have a
-/// name, so that the rules between them are checked even while other errors are open.
+/// The partial result: valid listeners and backends, and groups that at least have a name. Keeping it allows the rules
+/// between them to be checked even when the file has other errors.
 #[derive(Default)]
 struct Reader {
     spec: ClusterSpec,
@@ -65,7 +65,7 @@ impl Reader {
         self.spans.get(&error.place).cloned().unwrap_or(0..0)
     }
 
-    /// Whether a rule is broken only because of something that could not be read, and was reported.
+    /// Whether a rule is violated only because of a parse error that has already been reported.
     fn is_echo(&self, error: &SpecError) -> bool {
         match error.place {
             Place::Listener(_, "group") => self.unnamed_group,
@@ -150,7 +150,7 @@ impl Reader {
     }
 }
 
-/// What `read` makes of the table, unless it reported an error.
+/// Runs `read` on the table. Returns `None` if it reported an error.
 fn complete<T>(table: &Table<'_, '_>, read: impl FnOnce(&Table<'_, '_>) -> Option<T>) -> Option<T> {
     let before = table.report.count();
     let read = read(table);

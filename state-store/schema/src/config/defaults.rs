@@ -1,4 +1,4 @@
-//! Listeners, groups and backends with everything at its default.
+//! Constructors for listeners, groups and backends with default settings.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,7 +10,7 @@ use crate::flow::Protocol;
 use crate::session::{ForwardingMode, default_idle_timeout_ms};
 
 impl ListenerSpec {
-    /// A listener of which only the necessary is said.
+    /// A listener with defaults for all optional settings.
     pub fn new(
         name: impl Into<String>,
         vip: IpAddr,
@@ -48,7 +48,7 @@ impl BackendSpec {
     }
 }
 
-/// What packets of unknown sessions get when the listener does not say.
+/// The default policy for packets of unknown sessions.
 pub(super) fn default_unknown_session(protocol: Protocol) -> UnknownSession {
     match protocol {
         Protocol::Tcp => UnknownSession::Reset,
@@ -62,7 +62,7 @@ mod tests {
     use crate::config::{ClusterSpec, parse_cluster};
 
     #[test]
-    fn they_are_the_defaults_of_the_key_table() {
+    fn constructors_match_key_table_defaults() {
         let text = r#"
             kind = "cluster"
             lip-pool = ["198.51.100.0/28"]

@@ -1,4 +1,4 @@
-//! Durations as people write them: `"500ms"`, `"3s"`, `"15m"`, `"1h"`, `"2d"`, `"1m30s"`, `0`.
+//! Human-readable durations: `"500ms"`, `"3s"`, `"15m"`, `"1h"`, `"2d"`, `"1m30s"`, `0`.
 
 /// Why a text is not a duration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -16,7 +16,7 @@ pub enum DurationError {
     TooLong,
 }
 
-/// The units, longest first: milliseconds in one, and its name.
+/// Each unit's length in milliseconds and its name, longest first.
 const UNITS: [(u32, &str); 5] =
     [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms")];
 
@@ -42,7 +42,7 @@ pub fn parse_millis(text: &str) -> Result<u32, DurationError> {
             return Err(DurationError::Unit(number.to_owned()));
         }
         let millis = UNITS.iter().find(|(_, name)| *name == unit).map(|(millis, _)| *millis);
-        // Units go down (`1m30s`), so that nobody has to guess what `30s1m` was meant to be.
+        // Units must be in descending order (`1m30s`), because the intent of `30s1m` is unclear.
         let millis = millis.filter(|m| *m < last_unit).ok_or(DurationError::Syntax)?;
         let number: u64 = number.parse().map_err(|_| DurationError::TooLong)?;
         total = number
@@ -54,7 +54,7 @@ pub fn parse_millis(text: &str) -> Result<u32, DurationError> {
     u32::try_from(total).map_err(|_| DurationError::TooLong)
 }
 
-/// Writes milliseconds in the largest unit that keeps them whole.
+/// Formats milliseconds in the largest unit that yields a whole number.
 pub fn format_millis(millis: u32) -> String {
     match UNITS.iter().find(|(unit, _)| millis != 0 && millis.is_multiple_of(*unit)) {
         Some((unit, name)) => format!("{}{name}", millis / unit),
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_people_write() {
+    fn parses_common_durations() {
         for (text, millis) in [
             ("0", 0),
             ("500ms", 500),
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_ambiguous() {
+    fn rejects_ambiguous_durations() {
         assert_eq!(parse_millis("30"), Err(DurationError::Unit("30".into())));
         for text in ["", "s", "3 s", "-3s", "1.5s", "3x", "30s1m", "1s1s", "3s4", "3S"] {
             assert_eq!(parse_millis(text), Err(DurationError::Syntax), "{text}");
@@ -97,7 +97,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_back(millis: u32) {
+        fn formatted_durations_round_trip(millis: u32) {
             prop_assert_eq!(parse_millis(&format_millis(millis)), Ok(millis));
         }
 

@@ -1,11 +1,11 @@
-//! What is wrong with a configuration file: where, why, and what to do.
+//! Errors in configuration files, each with its location, cause and remedy.
 
 use std::fmt;
 use std::ops::Range;
 
 use serde::Serialize;
 
-/// One thing that is wrong (or, as a warning, questionable) in a file.
+/// One error or warning in a file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct ConfigError {
     /// The file, as the operator named it.
@@ -18,9 +18,9 @@ pub struct ConfigError {
     pub message: String,
     /// What to do about it; may be empty.
     pub hint: String,
-    /// The line of the file; empty if it would not help.
+    /// The source line; empty if quoting it would not help.
     pub source: String,
-    /// How many characters from `column` on are meant.
+    /// Number of characters that the error covers, starting at `column`.
     pub width: usize,
 }
 
@@ -40,12 +40,12 @@ impl fmt::Display for ConfigError {
     }
 }
 
-/// Everything that is wrong in a file, in the order of its lines.
+/// All errors in a file, in line order.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, thiserror::Error)]
 #[serde(transparent)]
 pub struct ConfigErrors(pub Vec<ConfigError>);
 
-/// More errors than this are only counted.
+/// Errors beyond this number are counted but not shown.
 const MOST_SHOWN: usize = 100;
 
 impl fmt::Display for ConfigErrors {

@@ -8,14 +8,14 @@ use super::spec::{BackendSpec, GroupSpec, ListenerSpec};
 use super::validate::{Place, Rules};
 use crate::session::ForwardingMode;
 
-/// Whether an address can be anybody's.
+/// Whether an address is a usable unicast address.
 pub(super) fn unicast(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(a) => {
             // 0.0.0.0/8 and 240.0.0.0/4: RFC 6890 section 2.2.2.
             a.octets()[0] != 0 && a.octets()[0] < 224 && !a.is_loopback()
         }
-        // A mapped address would be taken for the IPv4 address in it.
+        // An IPv4-mapped address would be confused with the IPv4 address that it contains.
         IpAddr::V6(a) => {
             !(a.is_unspecified() || a.is_multicast() || a.is_loopback())
                 && a.to_ipv4_mapped().is_none()
@@ -108,7 +108,7 @@ impl Rules<'_> {
     }
 }
 
-/// The groups that some listener of this mode sends to.
+/// Each listener in this mode, paired with its group.
 pub fn groups_of<'s>(
     listeners: &'s [ListenerSpec],
     groups: &'s [GroupSpec],

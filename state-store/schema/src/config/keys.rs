@@ -1,7 +1,7 @@
-//! The table of every key of both kinds of file.
+//! The key table: every key of node files and cluster files.
 //!
-//! The readers look up here what a key may be and what it is when it is absent, and the reference
-//! (docs/configuration.md) is printed from here; so neither can say something else than the other.
+//! The parsers take each key's allowed values and default from this table, and the reference (docs/configuration.md) is
+//! generated from it, so the two cannot disagree.
 
 use std::ops::RangeInclusive;
 
@@ -10,13 +10,13 @@ use super::limits;
 /// One TOML table of a file.
 #[derive(Debug)]
 pub struct Section {
-    /// How it is written in the file, `[[listener]]`; empty for the top of the file.
+    /// The header as written in the file, such as `[[listener]]`; empty for the top level.
     pub title: &'static str,
-    /// What it describes.
+    /// Introduction for the reference.
     pub intro: &'static str,
     /// Its keys.
     pub keys: &'static [Key],
-    /// Keys that are known but not there yet.
+    /// Keys that are recognised but not supported.
     pub refused: &'static [Refused],
 }
 
@@ -25,15 +25,15 @@ pub struct Section {
 pub struct Key {
     /// Its name.
     pub name: &'static str,
-    /// What its value may be.
+    /// The type and range of its value.
     pub kind: Kind,
-    /// What holds when it is absent.
+    /// The behaviour when the key is absent.
     pub presence: Presence,
-    /// What it means.
+    /// Description for the reference.
     pub meaning: &'static str,
 }
 
-/// What a value may be.
+/// The type and range of a value.
 #[derive(Debug)]
 pub enum Kind {
     /// Letters, digits, `.`, `_`, `-`.
@@ -48,7 +48,7 @@ pub enum Kind {
     Millis(RangeInclusive<u32>),
     /// A duration (ms) or `"never"`.
     MillisOrNever(RangeInclusive<u32>),
-    /// One of these words; and words that are known but not there yet.
+    /// One of the words in the first list. The second list has words that are recognised but not supported yet.
     OneOf(&'static [&'static str], &'static [Refused]),
     /// An IP address.
     Address,
@@ -66,23 +66,23 @@ pub enum Kind {
     Tables(&'static Section),
 }
 
-/// What holds when a key is absent.
+/// The behaviour when a key is absent.
 #[derive(Debug)]
 pub enum Presence {
-    /// That is an error.
+    /// The absence is an error.
     Required,
-    /// This value (TOML).
+    /// This default value (TOML) applies.
     Default(&'static str),
-    /// What these words say.
+    /// There is no fixed default. The text describes the behaviour.
     Absent(&'static str),
 }
 
-/// Something known that is not there yet.
+/// A key or value that is recognised but not supported.
 #[derive(Debug)]
 pub struct Refused {
     /// The key or value.
     pub name: &'static str,
-    /// What to do without it, as a sentence.
+    /// A sentence that suggests an alternative.
     pub instead: &'static str,
 }
 
@@ -90,7 +90,7 @@ const NOT_YET_DEFAULT_GROUP: &str = "only `default` groups are supported";
 const NOT_YET_MAGLEV: &str = "only `maglev` is supported";
 const CLIENT_ADDRESS: &str = "write `client-address` at the listener";
 
-/// A node file: what one machine is.
+/// A node file: the settings of one machine.
 pub static NODE: Section = Section {
     title: "",
     intro: "What one machine is. Read by `holdfastd --config FILE` when it starts.",

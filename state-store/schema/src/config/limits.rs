@@ -1,32 +1,32 @@
-//! How large, how many, how long: the limits of the configuration.
+//! Limits on the sizes, counts and durations in the configuration.
 //!
-//! The key table, the readers and [`mod@super::validate`] share them, so that a value is refused in
-//! the same way whether it comes in a file or over the admin API.
+//! The key table, the parsers and [`mod@super::validate`] share these limits, so that a value is rejected in the same
+//! way whether it comes from a file or from the admin API.
 
 use std::ops::RangeInclusive;
 
-/// Most bytes a configuration file may have.
+/// Maximum size of a configuration file (bytes).
 pub const FILE_BYTES: usize = 8 << 20;
-/// Most listeners of a cluster.
+/// Maximum number of listeners in a cluster.
 pub const LISTENERS: usize = 1_000;
-/// Most server groups of a cluster.
+/// Maximum number of server groups in a cluster.
 pub const GROUPS: usize = 1_000;
-/// Most backends of a cluster, all groups together.
+/// Maximum number of backends in a cluster, over all groups.
 pub const BACKENDS: usize = 10_000;
-/// Most prefixes in the LIP pool.
+/// Maximum number of prefixes in the LIP pool.
 pub const POOL_PREFIXES: usize = 64;
-/// Most addresses in the LIP pool.
+/// Maximum number of addresses in the LIP pool.
 pub const POOL_ADDRESSES: u64 = 65_536;
-/// Most characters of a name (a DNS label's limit, RFC 1035 section 2.3.4).
+/// Maximum length of a name in characters (the limit of a DNS label, RFC 1035 section 2.3.4).
 pub const NAME_CHARS: usize = 63;
-/// Most bytes of the path of a unix socket (`sun_path` of unix(7) without its NUL).
+/// Maximum length of a unix socket path in bytes (`sun_path` of unix(7) without its NUL).
 pub const SOCKET_PATH_BYTES: usize = 107;
-/// Most characters of an interface's name (`IFNAMSIZ` without its NUL).
+/// Maximum length of an interface name in characters (`IFNAMSIZ` without its NUL).
 pub const INTERFACE_CHARS: usize = 15;
 
 /// Revisions that a cluster file can name.
 pub const REVISION: RangeInclusive<u32> = 1..=4_294_967_295;
-/// LIPs a director.
+/// LIPs per director.
 pub const LIPS_PER_DIRECTOR: RangeInclusive<u32> = 1..=64;
 /// Ports.
 pub const PORT: RangeInclusive<u32> = 1..=65_535;
@@ -36,7 +36,7 @@ pub const REPLICATE_AFTER_MS: RangeInclusive<u32> = 0..=3_600_000;
 pub const IDLE_TIMEOUT_MS: RangeInclusive<u32> = 100..=604_800_000;
 /// `reset-dead-after` (ms).
 pub const RESET_DEAD_MS: RangeInclusive<u32> = 0..=604_800_000;
-/// `mss`: from what every host must take (RFC 9293 section 3.7.1) to that of jumbo frames.
+/// `mss`: from the size that every host must accept (RFC 9293 section 3.7.1) to the MSS of jumbo frames.
 pub const MSS: RangeInclusive<u32> = 536..=8_960;
 /// Weight of a backend.
 pub const WEIGHT: RangeInclusive<u32> = 0..=1_000;
@@ -52,9 +52,9 @@ pub const HTTP_STATUS: RangeInclusive<u32> = 100..=599;
 pub const WORKERS: RangeInclusive<u32> = 1..=64;
 /// Sessions of a director.
 pub const MAX_SESSIONS: RangeInclusive<u32> = 1_024..=64_000_000;
-/// Questions a second about unknown sessions.
+/// Queries per second for unknown sessions.
 pub const ASKS_PER_SECOND: RangeInclusive<u32> = 1..=10_000_000;
-/// Young sessions of others that a director keeps.
+/// Young sessions that a director stores as a witness for other directors.
 pub const MAX_YOUNG_SESSIONS: RangeInclusive<u32> = 256..=64_000_000;
 /// `guard-timeout` (ms).
 pub const GUARD_TIMEOUT_MS: RangeInclusive<u32> = 10..=5_000;

@@ -1,9 +1,9 @@
-//! The two kinds of file that operators write, told apart by their first key `kind`:
-//! `node` (what one machine is) and `cluster` (what the cluster serves).
+//! The two kinds of configuration file, distinguished by their first key `kind`: `node` (the settings of one machine)
+//! and `cluster` (what the cluster serves).
 //!
-//! [`spec`] holds the types, [`keys`] the one table of every key (the readers, the defaults and
-//! the reference in docs/configuration.md all come from it), [`mod@validate`] the rules that no single
-//! key can break. Reading reports every error with its line and a hint, not just the first.
+//! [`spec`] holds the types. [`keys`] is the table of all keys, from which the parsers, the defaults and the reference
+//! in docs/configuration.md are derived. [`mod@validate`] checks the rules that involve more than one key. The parsers
+//! report every error with its line and a hint, not just the first.
 
 mod cluster_file;
 mod defaults;

@@ -7,7 +7,7 @@ use super::limits;
 use super::read::{FileKind, Table, read_file};
 use super::spec::{AnnounceSpec, NodeSpec, XdpMode};
 
-/// Reads a node file (`kind = "node"`). `file` is how errors name it.
+/// Reads a node file (`kind = "node"`). `file` is the name used in error messages.
 pub fn parse_node(text: &str, file: &str) -> Result<NodeSpec, ConfigErrors> {
     read_file(text, file, FileKind::Node, node)
 }

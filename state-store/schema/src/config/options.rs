@@ -1,4 +1,4 @@
-//! What a listener can be told since format 3, and how [`ListenerSpec`] is laid out in bytes.
+//! The listener options added in format 3, and the binary encoding of [`ListenerSpec`].
 
 use bincode::de::Decoder;
 use bincode::enc::Encoder;
@@ -10,19 +10,19 @@ use super::spec::ListenerSpec;
 use crate::format::Format;
 use crate::layout;
 
-/// Options of a listener that the first two formats have no place for.
+/// Listener options that formats 1 and 2 cannot encode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(default, rename_all = "snake_case")]
 pub struct ListenerOptions {
     /// Whether the XDP program may forward its established sessions by itself.
     pub fast_lane: bool,
-    /// How long (ms) after its backend was found dead an established TCP connection is reset; none: it is left alone.
+    /// Delay (ms) from finding a backend dead to resetting its established TCP connections; `None` never resets them.
     pub reset_dead_after_ms: Option<u32>,
     /// The tunnel to the backends (`dsr-tunnel`).
     pub tunnel: Tunnel,
     /// How backends learn the client's address.
     pub client_address: ClientAddress,
-    /// Largest TCP segment that either side may announce; none: what they say stays.
+    /// Largest MSS that either side may announce; `None` leaves the announced values unchanged.
     pub mss: Option<u16>,
 }
 
@@ -38,7 +38,7 @@ impl Default for ListenerOptions {
     }
 }
 
-/// Ways to wrap a packet for its backend.
+/// The encapsulation of packets sent to a backend.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Tunnel {
@@ -46,7 +46,7 @@ pub enum Tunnel {
     Ipip,
     /// GRE without key and checksum (RFC 2784).
     Gre,
-    /// Generic UDP Encapsulation, variant 1: IP directly behind UDP.
+    /// Generic UDP Encapsulation, variant 1: the IP packet directly follows the UDP header.
     Gue,
 }
 
@@ -54,7 +54,7 @@ pub enum Tunnel {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ClientAddress {
-    /// They do not; with full NAT they see a LIP.
+    /// The address is not passed on. With full NAT, backends see a LIP.
     None,
     /// By a TCP option (254) on the first packets.
     Toa,
@@ -63,7 +63,7 @@ pub enum ClientAddress {
 }
 
 impl ListenerSpec {
-    /// The oldest format whose members can read its bytes.
+    /// The oldest format that can encode this listener.
     pub fn layout(&self) -> Format {
         match self.options == ListenerOptions::default() {
             true => Format::FIRST,

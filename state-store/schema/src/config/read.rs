@@ -1,4 +1,4 @@
-//! Reads one TOML table after another by the key table, collecting every error.
+//! Parses TOML tables according to the key table, collecting every error.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Ordering;
@@ -23,7 +23,7 @@ use crate::prefix::Prefix;
 /// The kinds of file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FileKind {
-    /// What one machine is.
+    /// The settings of one machine.
     Node,
     /// What the cluster serves.
     Cluster,
@@ -75,7 +75,7 @@ fn kind_in(document: &DeTable<'_>) -> Option<FileKind> {
     }
 }
 
-/// Reads a file of this kind with `body`. `body` returns none if it reported an error.
+/// Reads a file of this kind with `body`. `body` returns `None` if it reported an error.
 pub(super) fn read_file<T>(
     text: &str,
     file: &str,
@@ -99,7 +99,7 @@ pub(super) fn read_file<T>(
     }
     let wrong_kind = kind_in(document.get_ref()).filter(|found| *found != kind);
     if let Some(found) = wrong_kind {
-        // One sentence instead of an "unknown key" for every line.
+        // Report a single error instead of an "unknown key" for every line.
         let span = document.get_ref().get("kind").map_or(0..0, Spanned::span);
         let message =
             format!("this is a {} file, a {} file is wanted here", found.word(), kind.word());
@@ -117,7 +117,7 @@ pub(super) fn read_file<T>(
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Class {
-    /// The text is no TOML.
+    /// The text is not valid TOML.
     Syntax,
     /// A key is missing.
     Missing,
@@ -125,14 +125,14 @@ enum Class {
     Value,
 }
 
-/// Collects what is wrong with one file.
+/// Collects the errors of one file.
 pub(super) struct Report<'t> {
     source: Source<'t>,
     found: RefCell<Vec<(usize, Class, ConfigError)>>,
 }
 
 impl Report<'_> {
-    /// The text is no TOML. A character that only looks right is named instead of what the parser made of it.
+    /// Reports a TOML syntax error. If the line has a lookalike character, that replaces the parser's message.
     /// `lookalikes` records, by the offset of each line searched so far, whether the line has such a character.
     fn syntax(&self, span: &Range<usize>, message: &str, lookalikes: &mut HashMap<usize, bool>) {
         let (start, line) = self.source.line_at(span.start);
@@ -150,7 +150,7 @@ impl Report<'_> {
         }
     }
 
-    /// Whether the text is no TOML, so that parts of it may be missing.
+    /// Whether there was a syntax error, in which case parts of the file may not have been parsed.
     pub(super) fn is_broken(&self) -> bool {
         self.found.borrow().iter().any(|(_, class, _)| *class == Class::Syntax)
     }
@@ -165,12 +165,12 @@ impl Report<'_> {
         self.found.borrow().len()
     }
 
-    /// A value is wrong.
+    /// Reports an invalid value.
     pub(super) fn wrong(&self, span: &Range<usize>, message: String, hint: impl Into<String>) {
         self.add(span, Class::Value, message, hint);
     }
 
-    /// A note about a place that is not an error of this file.
+    /// Builds a warning for a location without recording it as an error.
     pub(super) fn note(&self, span: &Range<usize>, message: String, hint: String) -> ConfigError {
         self.source.error(span, message, hint)
     }
@@ -180,7 +180,7 @@ impl Report<'_> {
         let broken: HashSet<usize> =
             found.iter().filter(|(_, c, _)| *c == Class::Syntax).map(|(_, _, e)| e.line).collect();
         if !broken.is_empty() {
-            // What a broken line should have said is not missing, and is not wrong twice.
+            // A syntax error can hide keys, so drop "missing key" errors, and value errors on the same line.
             found.retain(|(_, class, error)| match class {
                 Class::Syntax => true,
                 Class::Missing => false,
@@ -192,15 +192,15 @@ impl Report<'_> {
     }
 }
 
-/// A TOML table that is being read by its section of the key table.
+/// A TOML table that is being parsed according to its section of the key table.
 pub(super) struct Table<'r, 'd> {
     pub(super) report: &'r Report<'r>,
     table: &'d DeTable<'d>,
     span: Range<usize>,
     section: &'static keys::Section,
-    /// How errors name it: ` in [[listener]] "web"`.
+    /// The table's description in error messages: ` in [[listener]] "web"`.
     place: String,
-    /// Which keys were asked for, by position; in debug builds all have to be.
+    /// Bitmap of the keys that have been read, by position. Debug builds assert that all keys are read.
     asked: Cell<u64>,
 }
 
@@ -245,7 +245,7 @@ impl<'r, 'd> Table<'r, 'd> {
         }
     }
 
-    /// Ends the reading. A key of the table that no reader asks for would be ignored silently.
+    /// Asserts that every key of the section was read, because an unread key would be ignored silently.
     pub(super) fn finish(&self) {
         debug_assert_eq!(
             self.asked.get(),
@@ -262,17 +262,17 @@ impl<'r, 'd> Table<'r, 'd> {
         &self.section.keys[at]
     }
 
-    /// Where the value of a key stands; the table's header if the key is absent.
+    /// The span of a key's value, or of the table's header if the key is absent.
     pub(super) fn span_of(&self, name: &str) -> Range<usize> {
         self.table.get(name).map_or(self.span.clone(), Spanned::span)
     }
 
-    /// Whether the key is written.
+    /// Whether the key is present.
     pub(super) fn has(&self, name: &str) -> bool {
         self.table.contains_key(name)
     }
 
-    /// The value of a key does not fit the others.
+    /// Reports that the value of a key conflicts with other keys.
     pub(super) fn wrong(&self, name: &str, message: &str, hint: impl Into<String>) {
         let message = format!("`{name}`{} {message}", self.place);
         self.report.wrong(&self.span_of(name), message, hint);
@@ -365,7 +365,7 @@ impl<'r, 'd> Table<'r, 'd> {
         })
     }
 
-    /// A duration, or none for `"never"`.
+    /// A duration; the inner `None` stands for `"never"`.
     pub(super) fn millis_or_never(&self, name: &str) -> Option<Option<u32>> {
         self.value(name, |value, key| {
             let Kind::MillisOrNever(range) = &key.kind else {
@@ -426,7 +426,7 @@ impl<'r, 'd> Table<'r, 'd> {
         })
     }
 
-    /// A list of prefixes, each with its place. Wrong ones are reported and left out.
+    /// A list of prefixes, each with its span. Invalid prefixes are reported and omitted.
     pub(super) fn prefixes(&self, name: &str) -> Option<Vec<(Prefix, Range<usize>)>> {
         self.key(name);
         let Some(value) = self.table.get(name) else { return Some(Vec::new()) };
@@ -457,7 +457,7 @@ impl<'r, 'd> Table<'r, 'd> {
         Some(prefixes)
     }
 
-    /// The table under a key, if it is written.
+    /// The table under a key, if present.
     pub(super) fn table(&self, name: &str) -> Option<Table<'r, 'd>> {
         let Kind::Table(section) = self.key(name).kind else { unreachable!("{name} is no table") };
         let value = self.table.get(name)?;

@@ -1,4 +1,4 @@
-//! Prints the reference of both files (docs/configuration.md) from the key table.
+//! Generates the reference for both kinds of file (docs/configuration.md) from the key table.
 
 use std::fmt::Write;
 

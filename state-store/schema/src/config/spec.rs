@@ -26,12 +26,12 @@ pub struct ClusterSpec {
 }
 
 impl ClusterSpec {
-    /// The oldest format whose members can read its bytes.
+    /// The oldest format that can encode this configuration.
     pub fn layout(&self) -> Format {
         self.listeners.iter().map(ListenerSpec::layout).max().unwrap_or(Format::FIRST)
     }
 
-    /// The oldest format whose members can do what it asks for.
+    /// The oldest format whose members support every feature that this configuration uses.
     pub fn needs(&self) -> Format {
         let six = |ip: &IpAddr| ip.is_ipv6();
         let backends = self.groups.iter().flat_map(|g| &g.backends);
@@ -43,7 +43,7 @@ impl ClusterSpec {
 }
 
 impl Default for ClusterSpec {
-    /// What a new cluster serves: nothing.
+    /// The empty configuration of a new cluster.
     fn default() -> ClusterSpec {
         ClusterSpec {
             lip_pool: Vec::new(),
@@ -54,7 +54,7 @@ impl Default for ClusterSpec {
     }
 }
 
-/// VIP + port + protocol, and how its traffic is treated. Its bytes: `options.rs`.
+/// A VIP, port and protocol, and how their traffic is handled. Its encoding is in `options.rs`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListenerSpec {
     /// Unique name.
@@ -77,7 +77,7 @@ pub struct ListenerSpec {
     pub unknown_session: UnknownSession,
     /// What happens to the first datagram of an unknown UDP flow.
     pub new_udp: NewUdp,
-    /// What came with format 3.
+    /// Options added in format 3.
     #[serde(flatten, default)]
     pub options: ListenerOptions,
 }
@@ -86,19 +86,19 @@ pub struct ListenerSpec {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ReplicateAfter {
-    /// When it is established and this old (ms); 0: at once.
+    /// When it is established and has reached this age (ms); 0 means immediately.
     Millis(u32),
-    /// Never: its sessions live and die with their director.
+    /// Never: the session is lost with its director.
     Never,
 }
 
-/// Policy for packets of TCP sessions that every authority denies.
+/// Policy for packets of TCP sessions that the cluster authoritatively reports as unknown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum UnknownSession {
     /// Answer with a RST.
     Reset,
-    /// Say nothing.
+    /// Drop the packet silently.
     Drop,
 }
 
@@ -106,9 +106,9 @@ pub enum UnknownSession {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NewUdp {
-    /// Schedule it here.
+    /// Select a backend immediately.
     Schedule,
-    /// Ask the others first.
+    /// Query the other directors first.
     Ask,
 }
 
@@ -130,9 +130,9 @@ pub struct BackendSpec {
     pub name: String,
     /// Where it listens.
     pub address: SocketAddr,
-    /// Its share of new sessions, relative to the others'; 0: none.
+    /// Its share of new sessions, relative to the other backends. With 0 it gets no new sessions.
     pub weight: u16,
-    /// It gets no new sessions; existing ones go on.
+    /// It gets no new sessions; existing sessions continue.
     pub draining: bool,
 }
 
@@ -171,14 +171,14 @@ pub enum HealthCheck {
     None,
     /// A TCP connection can be opened.
     Tcp {
-        /// Another port than the backend's.
+        /// The port to check; the backend's port if absent.
         port: Option<u16>,
     },
     /// `GET path` answers with the expected status.
     Http {
-        /// Another port than the backend's.
+        /// The port to check; the backend's port if absent.
         port: Option<u16>,
-        /// What to ask for.
+        /// The request path.
         path: String,
         /// The `Host` header; the backend's address if absent.
         host: Option<String>,
@@ -187,10 +187,10 @@ pub enum HealthCheck {
     },
 }
 
-/// Where the admin API's socket is when the node file does not say; `holdfast` looks there too.
+/// Default path of the admin API's socket, for both the node file and `holdfast`.
 pub const DEFAULT_ADMIN_SOCKET: &str = "/run/holdfast/admin.sock";
 
-/// What one machine is (`kind = "node"`).
+/// The settings of one machine (`kind = "node"`).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NodeSpec {
     /// The director's name.
@@ -201,7 +201,7 @@ pub struct NodeSpec {
     pub data_dir: PathBuf,
     /// The interface that carries VIP and LIP traffic.
     pub interface: String,
-    /// A second one, such as that towards the backends.
+    /// An optional second interface, for example towards the backends.
     #[serde(default)]
     pub second_interface: Option<String>,
     /// How many of its queues have a worker (one thread and one AF_XDP socket each).
@@ -214,21 +214,21 @@ pub struct NodeSpec {
     pub admin_socket: PathBuf,
     /// Where `/metrics` is served, if anywhere.
     pub metrics_address: Option<SocketAddr>,
-    /// Where backends ask what the cluster is, if anywhere.
+    /// Where backends fetch the cluster's facts, if anywhere.
     pub backends_address: Option<SocketAddr>,
-    /// Most sessions this director can hold.
+    /// Maximum number of sessions that this director can hold.
     pub max_sessions: u32,
-    /// Most young sessions of others that it keeps as their home.
+    /// Maximum number of young sessions that it stores as a witness for other directors.
     pub max_young_sessions: u32,
-    /// Questions a second about unknown sessions.
+    /// Maximum queries per second for unknown sessions.
     pub asks_per_second: u32,
-    /// Of them about clients of one /24.
+    /// Maximum number of these queries for the clients of one /24.
     pub asks_per_second_and_prefix: u32,
-    /// The announcement of routes; none: nothing is announced (tests, a first look).
+    /// Route announcement settings. With `None` nothing is announced, which suits tests and trials.
     pub announce: Option<AnnounceSpec>,
-    /// Time (ms) without a beat after which the guard lets go of the routes.
+    /// Time (ms) without a heartbeat after which the guard withdraws the routes.
     pub guard_timeout_ms: u32,
-    /// Time (ms) for which UDP misses ask the others after a membership or announcement change.
+    /// Time (ms) after a membership or announcement change during which UDP misses query the other directors.
     pub udp_ask_ms: u32,
 }
 
@@ -258,7 +258,7 @@ pub struct AnnounceSpec {
 pub enum XdpMode {
     /// Native; SKB where native fails.
     Auto,
-    /// Native or nothing.
+    /// Native only; fail if it is unavailable.
     Native,
     /// SKB mode.
     Skb,

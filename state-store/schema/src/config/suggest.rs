@@ -1,10 +1,9 @@
-//! "Did you mean": the closest of the words that would have been right.
+//! "Did you mean" suggestions: finds the valid word closest to a mistyped one.
 
-/// The candidate that is most like `given`, if one is like it at all.
+/// The candidate most similar to `given`, if any is similar enough.
 ///
-/// Likeness is the optimal string alignment distance (insertions, deletions, substitutions and
-/// swaps of neighbours), a third of the longer word at the most; `_` and `-`, upper and lower
-/// case count as equal.
+/// Similarity is measured by the optimal string alignment distance (insertions, deletions, substitutions and swaps of
+/// adjacent characters), which may be at most a third of the longer word's length. Case is ignored, and `_` equals `-`.
 pub fn closest<'c>(given: &str, candidates: impl IntoIterator<Item = &'c str>) -> Option<&'c str> {
     let given = plain(given);
     candidates
@@ -17,14 +16,14 @@ pub fn closest<'c>(given: &str, candidates: impl IntoIterator<Item = &'c str>) -
         .map(|(_, candidate)| candidate)
 }
 
-/// Which ones there are, for a hint: `there is only d1`, `there are d1, d2`.
+/// Lists names for a hint: `there is only d1`, `there are d1, d2`.
 pub fn there_are(names: &[&str]) -> String {
     let verb = if names.len() == 1 { "is only" } else { "are" };
     format!("there {verb} {}", names.join(", "))
 }
 
 fn plain(word: &str) -> Vec<char> {
-    // Longer words than any key of ours are not worth the quadratic effort.
+    // Truncate, because the comparison is quadratic and no key is this long.
     word.chars().take(64).map(|c| if c == '_' { '-' } else { c.to_ascii_lowercase() }).collect()
 }
 
@@ -54,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slips_are_recognised() {
+    fn typos_suggest_the_closest_key() {
         let keys = ["replicate-after", "idle-timeout", "port", "vip", "group"];
         assert_eq!(closest("replicate_after", keys), Some("replicate-after"));
         assert_eq!(closest("idle-tiemout", keys), Some("idle-timeout"));

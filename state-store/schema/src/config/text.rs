@@ -1,9 +1,9 @@
-//! From the bytes of a file to text, and characters that look like others.
+//! Decodes the bytes of a file as text, and detects lookalike characters.
 
 /// Why bytes are not the text of a configuration file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TextError {
-    /// The line (from 1) where it shows; none: the whole file is meant.
+    /// The line of the error (from 1); `None` if the error concerns the whole file.
     line: Option<usize>,
     message: &'static str,
 }
@@ -12,7 +12,7 @@ impl TextError {
     /// What to do about it.
     pub const HINT: &str = "save it as UTF-8";
 
-    /// What is wrong with the file of this name.
+    /// Formats the error for the file with this name.
     pub fn in_file(&self, name: &str) -> String {
         match self.line {
             None => format!("{name}: {}", self.message),
@@ -39,10 +39,10 @@ pub fn decode(bytes: Vec<u8>) -> Result<String, TextError> {
     })
 }
 
-/// A character that looks like one of TOML's, or like nothing at all.
+/// A character that resembles TOML syntax or is invisible.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Lookalike {
-    /// Where it is in the line (bytes).
+    /// Byte offset within the line.
     pub at: usize,
     /// The character.
     pub found: char,
@@ -52,8 +52,8 @@ pub(super) struct Lookalike {
     pub instead: &'static str,
 }
 
-/// The first such character of a line outside of its (straight) quotes and comment. They come from web pages and
-/// word processors.
+/// The first lookalike character in a line, outside straight quotes and comments. Such characters come from web pages
+/// and word processors.
 pub(super) fn lookalike(line: &str) -> Option<Lookalike> {
     let mut quote = None;
     for (at, found) in line.char_indices() {
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_encodings_are_named() {
+    fn other_encodings_are_reported() {
         let wide = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
         for bytes in [wide("\u{feff}kind"), wide("kind"), vec![0xfe, 0xff, 0, b'k'], vec![0, b'k']]
         {
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn lookalikes_count_outside_of_quotes_and_comments_only() {
+    fn lookalikes_in_quotes_and_comments_are_ignored() {
         let found = |line| lookalike(line).map(|l| (l.at, l.name));
         assert_eq!(found("name =\u{a0}\"web\""), Some((6, "a no-break space")));
         assert_eq!(found("name = \u{201c}web\u{201d}"), Some((7, "a curly quote")));

@@ -1,7 +1,7 @@
-//! The rules of a cluster's configuration that need no cluster to be judged.
+//! Validation rules for a cluster configuration that do not depend on the state of a running cluster.
 //!
-//! Readers use them for files, the control group for whatever comes over the admin API, so the
-//! rules cannot be passed by. They are deterministic and linear (but for the few pool prefixes).
+//! The parsers apply them to files, and the control group applies them to changes from the admin API, so they cannot be
+//! bypassed. They are deterministic and take linear time, except for the checks of the few pool prefixes.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -26,19 +26,19 @@ const MOST_SUGGESTIONS: usize = 100;
 /// A rule that the configuration breaks.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SpecError {
-    /// Where.
+    /// The location of the error.
     pub place: Place,
-    /// What is wrong, with the names of all that is concerned.
+    /// What is wrong, naming every object involved.
     pub message: String,
     /// What to do about it; may be empty.
     pub hint: String,
-    /// It is wrong only because Holdfast cannot do it yet.
+    /// The only problem is that Holdfast does not support the feature yet.
     pub unsupported: bool,
 }
 
 impl SpecError {
-    /// The message for people. `message` itself keeps its words: in clusters of the first format, replicas
-    /// remember it, and those of all releases must remember the same.
+    /// The message to display. The wording of `message` itself must not change: in clusters at format 1 it is part of
+    /// the replicated state, which must be identical on all releases.
     pub fn text(&self) -> String {
         let plain = [("not there yet", "not supported yet"), (" at the most", " at most")];
         plain.iter().fold(self.message.clone(), |text, (old, new)| text.replace(old, new))
@@ -51,10 +51,10 @@ impl fmt::Display for SpecError {
     }
 }
 
-/// A place in a [`ClusterSpec`], by position; the last part is the key's name in the file.
+/// A location in a [`ClusterSpec`], by index. The string is the key's name in the file.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Place {
-    /// A key at the top.
+    /// A top-level key.
     Cluster(&'static str),
     /// A prefix of the LIP pool.
     LipPool(usize),
@@ -66,7 +66,7 @@ pub enum Place {
     Backend(usize, usize, &'static str),
 }
 
-/// Every rule that the configuration breaks; empty: it is fine.
+/// Every rule that the configuration breaks; empty if it is valid.
 pub fn validate(spec: &ClusterSpec) -> Vec<SpecError> {
     validate_for(spec, Format::NEWEST)
 }
@@ -82,7 +82,7 @@ pub fn validate_for(spec: &ClusterSpec, format: Format) -> Vec<SpecError> {
     rules.errors
 }
 
-/// What is allowed but probably not meant.
+/// Settings that are valid but probably unintended.
 pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
     let mut rules = Rules { spec, format: Format::NEWEST, errors: Vec::new() };
     let only_udp = only_udp(spec);
@@ -135,7 +135,7 @@ pub(super) struct Rules<'s> {
 }
 
 impl Rules<'_> {
-    /// Whether members of an older format, who cannot do this, are to be spared.
+    /// Whether the cluster's format is older than 3, so that its members may not support the features of format 3.
     fn is_before_third(&self) -> bool {
         self.format < Format::THIRD
     }
@@ -227,7 +227,7 @@ impl Rules<'_> {
         }
     }
 
-    /// The listeners that send with LIPs: as the client's address, or as a tunnel's.
+    /// The listeners that use a LIP as source address, either in place of the client's address or for a tunnel.
     fn needs_lips(&self) -> impl Iterator<Item = &ListenerSpec> {
         let before = self.is_before_third();
         let needs = |mode| matches!(mode, ForwardingMode::FullNat | ForwardingMode::DsrTunnel);
@@ -412,7 +412,7 @@ impl Rules<'_> {
             self.add(place("port"), format!("{} is 0", what("port")), "use 1 to 65535");
         }
         let HealthCheck::Http { port, path, host, status } = &health.check else { return };
-        // What goes into a request line or header must not be able to end it (RFC 9112 section 11).
+        // A value must not be able to terminate the request line or a header (RFC 9112 section 11).
         let bad = |c: char| c.is_control() || c.is_whitespace() || !c.is_ascii();
         if !path.starts_with('/') || path.contains(bad) {
             let message = format!("{} is \"{}\"", what("path"), path.escape_debug());

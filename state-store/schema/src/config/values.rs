@@ -1,4 +1,4 @@
-//! Single values: what they may be, and how errors speak of them.
+//! Parsing and error messages for individual values.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -8,7 +8,7 @@ use toml::de::{DeInteger, DeValue};
 use super::keys::{Key, Kind, Refused};
 use super::{DurationError, closest, format_millis, limits, parse_millis};
 
-/// Why a value is wrong, to be read after its key: `port` ... is 0; it must be 1 to 65535.
+/// Why a value is invalid. The message follows the key's name: `port` ... is 0; it must be 1 to 65535.
 pub(super) struct Problem {
     pub(super) message: String,
     pub(super) hint: String,
@@ -24,7 +24,7 @@ pub(super) fn problem(message: impl Into<String>, hint: impl Into<String>) -> Pr
     Problem { message: message.into(), hint: hint.into() }
 }
 
-/// What is wrong with a name, if anything.
+/// Checks that a name is valid.
 pub fn check_name(name: &str) -> Result<(), String> {
     let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     let begins = name.chars().next().is_some_and(|c| c.is_ascii_alphanumeric());
@@ -91,7 +91,7 @@ fn from_to(range: &RangeInclusive<u32>) -> String {
     format!("it must be from {from} to {to}")
 }
 
-/// Reads an IP address; why not, and what to write.
+/// Parses an IP address. The error includes a hint.
 pub fn parse_address(text: &str) -> Result<IpAddr, WordError> {
     text.parse().map_err(|_| {
         let hint = match text.split_once('/') {
@@ -105,7 +105,7 @@ pub fn parse_address(text: &str) -> Result<IpAddr, WordError> {
     })
 }
 
-/// How to write this IPv6 address with its port. Its last part may be meant as that.
+/// A hint on how to write this IPv6 address with a port. Its last group may have been intended as the port.
 fn bracketed(text: &str) -> String {
     let parted = text.rsplit_once(':').and_then(|(ip, port)| {
         let (ip, port) = (ip.parse::<Ipv6Addr>().ok()?, port.parse::<u16>().ok()?);
@@ -117,7 +117,7 @@ fn bracketed(text: &str) -> String {
     )
 }
 
-/// Reads `ADDRESS:PORT`; why not, and what to write.
+/// Parses `ADDRESS:PORT`. The error includes a hint.
 pub fn parse_socket(text: &str) -> Result<SocketAddr, WordError> {
     let read: SocketAddr = text.parse().map_err(|_| {
         let hint = match text.parse::<IpAddr>() {
@@ -141,17 +141,17 @@ pub(super) fn list<'w>(words: impl Iterator<Item = &'w str>) -> String {
     words.map(|word| format!("`{word}`")).collect::<Vec<_>>().join(", ")
 }
 
-/// Why a word is not among those a key can be.
+/// Why a word is not a valid value for a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WordError {
-    /// To be read after the key: `cannot be "tpc"`.
+    /// The text that follows the key's name: `cannot be "tpc"`.
     pub message: String,
     /// What to write instead.
     pub hint: String,
 }
 
 impl Key {
-    /// This word, if the key can be it ([`Kind::OneOf`]).
+    /// Returns the word if it is a valid value for this key ([`Kind::OneOf`]).
     pub fn word(&self, text: &str) -> Result<&'static str, WordError> {
         let Kind::OneOf(words, refused) = &self.kind else {
             let message = "takes no words".to_owned();
@@ -172,7 +172,7 @@ impl Key {
         Err(WordError { message: format!("cannot be \"{}\"", text.escape_debug()), hint })
     }
 
-    /// A duration that this key can be, in milliseconds; none is `never`.
+    /// Parses a duration for this key, in milliseconds. `None` stands for `never`.
     pub fn millis(&self, text: &str) -> Result<Option<u32>, String> {
         let range = match &self.kind {
             Kind::MillisOrNever(_) if text == "never" => return Ok(None),
@@ -186,7 +186,7 @@ impl Key {
         }
     }
 
-    /// A number that this key can be.
+    /// Parses a number within this key's range.
     pub fn number(&self, text: &str) -> Result<u32, String> {
         let Kind::Integer(range) = &self.kind else { return Err("takes no number".to_owned()) };
         let number = text.parse().ok().filter(|number| range.contains(number));

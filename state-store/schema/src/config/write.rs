@@ -1,4 +1,4 @@
-//! Writes a cluster's configuration as the file that would make it.
+//! Writes a cluster configuration as a cluster file.
 
 use std::fmt::Write;
 
@@ -14,13 +14,12 @@ fn quoted(text: &str) -> String {
 }
 
 impl ClusterSpec {
-    /// The same file, made from this revision: `holdfast apply` notices when the configuration has changed since.
+    /// Like `to_toml`, but includes the revision, so that `holdfast apply` can detect later configuration changes.
     pub fn to_toml_at(&self, revision: u64) -> String {
         self.to_toml().replacen('\n', &format!("\nrevision = {revision}\n"), 1)
     }
 
-    /// The cluster file that says the same: `parse_cluster(&spec.to_toml(), "")` gives `spec` back
-    /// if it is valid.
+    /// The equivalent cluster file. For a valid `spec`, `parse_cluster(&spec.to_toml(), "")` returns `spec`.
     pub fn to_toml(&self) -> String {
         let pool: Vec<String> = self.lip_pool.iter().map(|p| quoted(&p.to_string())).collect();
         let mut out = String::from("kind = \"cluster\"\n");
@@ -69,7 +68,7 @@ impl ListenerSpec {
         self.write_options(out);
     }
 
-    /// Only what differs from the defaults: such a file can go to older releases, too.
+    /// Writes only options that differ from the defaults, so that older releases can read the file too.
     fn write_options(&self, out: &mut String) {
         let ListenerOptions { fast_lane, reset_dead_after_ms, tunnel, client_address, mss } =
             self.options;
