@@ -1,4 +1,4 @@
-//! What a message of a peer means to the groups here.
+//! Converts messages from peers into inputs for the local Raft drivers.
 
 use bytes::Bytes;
 use holdfast_schema::cluster::DirectorId;
@@ -9,16 +9,16 @@ use crate::codec::wire::{Address, Forward, RaftBatch, SnapshotHeader};
 use crate::codec::{self, CodecError};
 use crate::raft::Input;
 
-/// What a message has for the drivers.
+/// The driver inputs contained in one message.
 #[derive(Default)]
 pub struct Arrived {
-    /// For the control group's.
+    /// Input for the control group's driver.
     pub control: Option<Input>,
-    /// For that of the session groups.
+    /// Input for the session groups' driver.
     pub sessions: Option<Input>,
 }
 
-/// Sorts a message; none: it is not for the groups.
+/// Splits a message into driver inputs. Returns `None` if the message is not for a Raft group.
 pub fn message(from: DirectorId, message: &[u8]) -> Result<Option<Arrived>, CodecError> {
     if codec::is::<RaftBatch>(message) {
         let batch: RaftBatch = codec::decode(message)?;
@@ -35,7 +35,7 @@ pub fn message(from: DirectorId, message: &[u8]) -> Result<Option<Arrived>, Code
     }
 }
 
-/// Reads a snapshot: the group it is for, and what its driver is to be told.
+/// Decodes a snapshot. Returns its group and the input for that group's driver.
 pub fn snapshot(from: DirectorId, header: &[u8], image: Bytes) -> Result<(u16, Input), String> {
     let header: SnapshotHeader = codec::decode(header).map_err(|e| e.to_string())?;
     if header.length != image.len() as u64 {

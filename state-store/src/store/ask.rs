@@ -1,5 +1,5 @@
-//! Misses: asking the others for a session. What is asked and what it amounts to is decided by
-//! [`Asking`]; here is the network and the clock.
+//! Miss queries: looking up a session on other directors. [`Asking`] decides which queries to send and evaluates the
+//! replies. This module supplies the network and the clock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,10 +21,10 @@ use crate::homes::{AckTag, Answer, Asking, Whom, bucket_of, known};
 use crate::metrics::count;
 use crate::raft::Input;
 
-/// A change of membership this recent makes a no uncertain.
+/// For this long after a membership change, a "no such session" answer is not authoritative.
 const SETTLED: Duration = Duration::from_secs(10);
 
-/// What a peer's answer says.
+/// Converts a peer's response into an answer.
 fn understood(response: Response) -> Answer {
     match response {
         Response::Found(record) => Answer::Found(record),
@@ -33,7 +33,7 @@ fn understood(response: Response) -> Answer {
     }
 }
 
-/// What a peer is told.
+/// Converts an answer into the response for a peer.
 fn said(answer: Answer) -> Response {
     match answer {
         Answer::Found(record) => Response::Found(record),
@@ -43,9 +43,9 @@ fn said(answer: Answer) -> Response {
 }
 
 impl Store {
-    /// Asks the homes of this key's bucket and the shard's leader for the session it belongs to. This
-    /// director's own table is taken to have been asked already (but what it is as a home or a leader
-    /// counts); `known` is what it holds and doubts.
+    /// Queries the witnesses of the key's bucket and the shard's leader for the key's session. The caller must already
+    /// have searched the local table, but this director still answers in its role as witness or leader. `known` is the
+    /// incarnation of a possibly stale local record that is being revalidated.
     pub async fn ask(
         &self,
         key: FlowKey,
@@ -152,7 +152,7 @@ impl Store {
         let leads = member.shard_state(shard).is_some_and(|s| s.progress().leads);
         let confirmed = match member.sessions.get() {
             Some(sessions) if leads => confirm(sessions, shard).await,
-            // The no of a leader that was deposed is worth as much as anybody's.
+            // A deposed leader's "no" carries no more authority than that of any other director.
             _ => false,
         };
         if !member.shard_state(shard).is_some_and(|s| s.sink_knows_all()) {
@@ -165,7 +165,7 @@ impl Store {
         }
     }
 
-    /// What is known here, as a home and in the table.
+    /// Looks up a key in the local witness store and session table.
     fn look(&self, member: &Member, key: &FlowKey) -> Answer {
         let Some(view) = self.shared.published.view() else { return Answer::DontKnow };
         let kept = member.young.find(bucket_of(&view.cluster, key), key);
@@ -178,8 +178,8 @@ impl Store {
     }
 }
 
-/// Whether a quorum says after now that this director leads the group; what was committed before has
-/// been applied then.
+/// Asks a quorum to confirm that this director still leads the group. On success, every entry committed before the call
+/// has been applied locally.
 pub(super) async fn confirm(groups: &Groups, group: u16) -> bool {
     let (reply, confirmed) = oneshot::channel();
     groups.handle.say(Input::Confirm(group, reply)) && confirmed.await.is_ok()

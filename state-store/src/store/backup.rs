@@ -1,4 +1,4 @@
-//! A backup of the cluster, and beginning again from one.
+//! Backing up the cluster and restoring it from a backup.
 
 use std::time::SystemTime;
 
@@ -14,7 +14,7 @@ use crate::peer::PeerInfo;
 use crate::pki::{Authority, DirectorKey, PkiError};
 
 impl Store {
-    /// Everything that a new director needs to begin this cluster again, as it is known here.
+    /// The local copy of everything that a new director needs to restore this cluster.
     pub fn to_back_up(&self) -> Result<ControlRecord, StoreError> {
         self.member()?;
         let view = self.shared.published.view().ok_or(StoreError::NotMember)?;
@@ -32,7 +32,7 @@ impl Store {
         Ok(ControlRecord { cluster, shards: view.shards.clone(), forced: Vec::new() })
     }
 
-    /// Begins the cluster of a backup again, with this director alone. Gives the names of those that were in it.
+    /// Restores a cluster from a backup with this director as its only member. Returns the former members' names.
     pub async fn restore_cluster(
         &self,
         mut record: ControlRecord,
@@ -66,7 +66,7 @@ impl Store {
         Ok(removed)
     }
 
-    /// Directors that meet the one that begins again believe that they were removed: none may be left.
+    /// Fails if a former member is still running: on contact with the restored cluster it would consider itself removed.
     async fn nobody_lives(&self, record: &ControlRecord) -> Result<(), StoreError> {
         let asks = record.cluster.members.values().map(async |member| {
             let lives = self.shared.connector.lives(PeerInfo::from(member)).await;

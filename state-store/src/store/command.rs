@@ -1,4 +1,4 @@
-//! Saying something to the control group: find the leader, forward, repeat under one request id.
+//! Proposing commands to the control group: find the leader, forward the command, and retry under the same request ID.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,13 +20,13 @@ use crate::control;
 use crate::pki::{JoinToken, PkiError, inspect_pem};
 use crate::raft::Input;
 
-/// One attempt at a leader.
+/// Timeout of one attempt to reach a leader.
 const ATTEMPT: Duration = Duration::from_secs(2);
 /// Pause between attempts.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long whoever opened a slot waits to see it here.
+/// How long `issue_token` waits for the new slot to be applied locally.
 const SLOT: Duration = Duration::from_secs(10);
-/// A director heard within this time is running.
+/// A director counts as running if its last heartbeat arrived within this time.
 const RUNNING_MS: u64 = 1_000;
 
 /// A new request id.
@@ -38,7 +38,7 @@ fn unix_time() -> Duration {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }
 
-/// Whether a director (this start of it) was heard a moment ago.
+/// Whether a heartbeat recently arrived from a director, optionally from one specific incarnation.
 pub(super) fn heard(member: &Member, director: DirectorId, incarnation: Option<u64>) -> bool {
     member.transport.liveness().into_iter().any(|p| {
         p.id == director
@@ -47,18 +47,18 @@ pub(super) fn heard(member: &Member, director: DirectorId, incarnation: Option<u
     })
 }
 
-/// What an attempt to propose came to.
+/// The result of one attempt to propose a command.
 pub(super) enum Attempt {
     Settled(ControlOutcome),
-    /// Not the leader; perhaps this one is.
+    /// This director is not the leader. The value is the probable leader, if known.
     NotLeader(Option<DirectorId>),
-    /// No outcome in time; it may still come.
+    /// The outcome is unknown; the command may still be committed.
     Unclear(String),
 }
 
 impl Store {
-    /// Says something to the control group: finds the leader, forwards, retries with the same
-    /// request id. A refusal is an `Ok(ControlOutcome::Refused)`.
+    /// Proposes a command to the control group: finds the leader, forwards the command, and retries with the same
+    /// request ID. A refusal is returned as `Ok(ControlOutcome::Refused)`.
     pub async fn control(
         &self,
         command: ControlCommand,
@@ -88,7 +88,7 @@ impl Store {
                 return Err(StoreError::Deadline { what, deadline_ms, cause });
             }
             let attempt = left.min(ATTEMPT);
-            // Whoever hears no leader (it just started, or its address is not known yet) asks around.
+            // Try the peers in turn if no leader is known: this director just started, or its address is still unknown.
             let leader = hint.take().or_else(|| member.control_leader()).or_else(|| {
                 let peers = self.live_peers(&member);
                 round += 1;
@@ -116,13 +116,13 @@ impl Store {
         }
     }
 
-    /// Waits until this director has applied what another one did for it, so that whoever was told
-    /// of a success reads it here too. A replica that lags for longer than that is not waited for.
+    /// Waits until the local replica has applied a command that was committed through another director, so that the
+    /// caller can read its own write. Gives up after `ATTEMPT` if the replica lags.
     async fn see(&self, outcome: &ControlOutcome) {
         let ControlOutcome::Done { revision, membership_epoch, .. } = outcome else { return };
         let empty = |member: Arc<Member>| member.control.states[0].progress().applied == 0;
         if self.shared.member().is_some_and(empty) {
-            // Its leader has to find this replica first.
+            // The replica is still empty, and the leader has to discover it first.
             return;
         }
         let mut cluster = self.cluster();
@@ -141,8 +141,8 @@ impl Store {
         proposal: &Proposal,
         patience: Duration,
     ) -> Attempt {
-        // One at a time: two removals at once could each be judged by voters that the other takes, and a
-        // configuration by members that are just changing.
+        // Serialise these commands. Otherwise each of two concurrent removals could count on a voter that the other
+        // removes, and a configuration could be validated against a membership that is changing.
         let alone = match &proposal.command {
             ControlCommand::Remove { .. }
             | ControlCommand::Configure { .. }
@@ -151,7 +151,7 @@ impl Store {
             | ControlCommand::RaiseFormat { .. } => Some(self.shared.judging.lock().await),
             _ => None,
         };
-        // A new leader may not have applied yet what was committed before it.
+        // A new leader may not yet have applied the entries committed before its election.
         if alone.is_some() {
             let confirmed = confirm(&member.control, Address::CONTROL);
             if !tokio::time::timeout(patience, confirmed).await.unwrap_or_default() {
@@ -163,7 +163,7 @@ impl Store {
         if let Some(refusal) = self.leaders_objection(member, proposal).await {
             return Attempt::Settled(ControlOutcome::Refused(refusal));
         }
-        // It may be the thief for whose sake the authority is replaced.
+        // A removed director must not receive the new CA key: its theft may be the reason for replacing the CA.
         if matches!(proposal.command, ControlCommand::ReplaceAuthority { .. })
             && self.has_guests(member)
         {
@@ -194,7 +194,7 @@ impl Store {
         }
     }
 
-    /// Whether entries of the control group still go to somebody who is no member any more.
+    /// Whether the control log is still replicated to a director that is no longer a member.
     fn has_guests(&self, member: &Member) -> bool {
         let Some(view) = self.shared.published.view() else { return true };
         let conf = member.control.states[0].conf();
@@ -204,7 +204,7 @@ impl Store {
         replicas.any(|replica| view.control_director(replica).is_none())
     }
 
-    /// What only somebody with a clock and ears can judge, and the rules of this release.
+    /// Checks made before proposing: those that need a clock or liveness data, and the rules specific to this release.
     async fn leaders_objection(&self, member: &Member, proposal: &Proposal) -> Option<Refusal> {
         let view = self.shared.published.view()?;
         if let Some(refusal) = control::objection(&view.cluster, &proposal.command) {
@@ -266,7 +266,7 @@ impl Store {
             ControlOutcome::Done { .. } => {}
             ControlOutcome::Refused(refusal) => return Err(StoreError::Refused(refusal)),
         }
-        // The cluster may have got another authority a moment ago. Whoever has applied the slot knows.
+        // The CA may just have been replaced. Wait until the slot is applied locally, so that the CA is up to date.
         let mut news = self.cluster();
         let open = |cluster: &Option<Arc<ClusterState>>| {
             let slot = cluster.as_ref().and_then(|cluster| cluster.tokens.get(name));

@@ -1,9 +1,9 @@
-//! Damage to a director's control database, and its way back.
+//! Recovery from damage to a director's control database.
 //!
-//! Whoever has lost a part of the control log may have forgotten votes and acknowledgements: it must not go on as
-//! the replica that it was. It sets the database aside, and begins anew as another replica of the same director
-//! (its seat is the start in which it did so). The others drop the old one from the voters and take in the new
-//! one as if it joined.
+//! A director that has lost part of the control log may have forgotten votes and acknowledgements, so it must not
+//! continue as the same replica. It moves the database aside and creates an empty replica with a new ID, whose seat is
+//! the director's current boot count. The other members remove the old replica from the voters and add the new replica
+//! as if it were joining.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,38 +24,38 @@ use crate::pki::files;
 use crate::raft::{self, DriverConfig, Place};
 use crate::storage::{Database, damaged, identity, spare, storage_error};
 
-/// Where the control group and the identity are kept, below the data directory.
+/// Subdirectory of the data directory that holds the control group and the identity.
 const CONTROL: &str = "control";
-/// Where a damaged one is kept.
+/// Where the first damaged database is moved.
 const ASIDE: &str = "control.damaged";
-/// Where the latest one is kept, if the first is still there.
+/// Where the most recent damaged database is moved if the first is still there.
 const ASIDE_LATER: &str = "control.damaged.2";
-/// In the control database's folder: why it must not be used any more.
+/// Marker file in the control database's directory. It states why the database must no longer be used.
 const MARK: &str = "DAMAGED";
 
-/// What a director says that goes its way back.
+/// Message for a director that is recovering its control replica.
 const GIVEN_UP: &str = "the control log of this director is damaged: it gave up its vote and fetches everything \
                         anew; check the disk";
 
-/// What it says while nobody can take it in.
+/// Message while no leader is available to add the new replica.
 const WAITING: &str = "the control log of this director is damaged: it gave up its vote and waits for a majority of \
                        the others; if they have none, stop this daemon and run `holdfast cluster recover` on one of \
                        them";
 
-/// One attempt to take a seat.
+/// Timeout of one attempt to commit `TakeSeat`.
 const ATTEMPT: Duration = Duration::from_secs(5);
 
 /// The control database, ready for a start.
 pub struct Opened {
     /// The database.
     pub db: Database,
-    /// Who this director is; none: it is in no cluster yet.
+    /// This director's identity; `None` if it is not in a cluster yet.
     pub identity: Option<Identity>,
-    /// The control log is lost: this director has to begin anew.
+    /// The control log is lost, so this director has to re-create its replica.
     pub lost: bool,
 }
 
-/// Opens the control database. A damaged one is set aside if there is a way back.
+/// Opens the control database. A damaged database is moved aside if the director can recover.
 pub fn open(data_dir: &Path, name: &str) -> Result<Opened, StoreError> {
     let path = data_dir.join(CONTROL);
     let spare = spare::read(data_dir);
@@ -71,7 +71,7 @@ pub fn open(data_dir: &Path, name: &str) -> Result<Opened, StoreError> {
     let cause = damage.as_deref().unwrap_or("it is gone");
     let identity = way_back(spare, data_dir, name, cause)?;
     if damage.is_some() {
-        // The first one may hold more than all that came after it.
+        // Keep the first damaged database, because it may hold more data than any later one.
         let aside = match data_dir.join(ASIDE) {
             first if first.exists() => data_dir.join(ASIDE_LATER),
             first => first,
@@ -84,7 +84,7 @@ pub fn open(data_dir: &Path, name: &str) -> Result<Opened, StoreError> {
     Ok(Opened { db, identity: Some(identity), lost: true })
 }
 
-/// Reads all that a start needs of the control database.
+/// Reads everything that startup needs from the control database, in order to detect damage.
 fn look(
     data_dir: &Path,
     path: &Path,
@@ -118,7 +118,7 @@ fn look(
     Ok((db, Some(known)))
 }
 
-/// With whose identity a director begins anew; an error that says what to do if it cannot.
+/// Returns the identity with which the director can re-create its replica, or an error with the remedy if it cannot.
 fn way_back(
     spare: Option<Identity>,
     data_dir: &Path,
@@ -154,14 +154,14 @@ fn way_back(
     Err(StoreError::Lost { cause, remedy })
 }
 
-/// Writes an empty control replica whose seat is the start that begins now: no earlier one had it.
+/// Writes an empty control replica. Its seat is the current boot count, which no earlier replica can have used.
 pub fn begin_anew(db: &Database, identity: &Identity) -> Result<(), StoreError> {
     let replica = ControlForm::seated(identity.director, identity.incarnation as u32);
     let generation = identity.cluster.as_ref().map_or(1, |cluster| cluster.control.generation);
     raft::found_empty(db, Place { group: Address::CONTROL, generation, replica })
 }
 
-/// Notes for the next start that the control log lacks something.
+/// Records for the next start that the control log is incomplete.
 pub fn mark(data_dir: &Path, why: &str) {
     if let Err(e) = files::write(&data_dir.join(CONTROL).join(MARK), why.as_bytes(), true) {
         tracing::error!(%e, "it cannot be noted that this director's control log is damaged");
@@ -169,7 +169,7 @@ pub fn mark(data_dir: &Path, why: &str) {
 }
 
 impl Store {
-    /// Has the others take in this director's control replica, if it began anew, instead of the one before.
+    /// If this director's control replica was re-created, asks the control group to replace the old replica with it.
     pub(super) async fn take_seat(&self, member: &Member) -> Result<(), StoreError> {
         let (director, replica) = (member.me, member.control.states[0].replica());
         let known = || {
@@ -197,7 +197,7 @@ impl Store {
         Ok(())
     }
 
-    /// What an operator should know of this director's disk.
+    /// A warning for the operator about damage to this director's disk, if there is any.
     pub fn damage(&self) -> Option<String> {
         let member = self.shared.member()?;
         let (state, view) = (&member.control.states[0], self.shared.published.view()?);
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn who_cannot_begin_anew_is_told_why_and_what_to_do() {
+    fn unrecoverable_damage_reports_cause_and_remedy() {
         let asked = |spare| way_back(spare, Path::new("/data"), "d2", "checksum mismatch");
         assert!(asked(identity(3, Format::SECOND)).is_ok());
         for (spare, why, remedy) in [

@@ -1,23 +1,23 @@
-//! What can go wrong in the store, in words for operators: place, cause, remedy.
+//! Store errors, worded for operators: location, cause and remedy.
 
 use std::path::PathBuf;
 
 use holdfast_schema::cluster::Refusal;
 
-/// What to do with the machine of a director that was removed.
+/// The remedy for a machine whose director was removed.
 pub(super) const COME_BACK: &str = "to bring this machine back, empty its data directory and start it \
                                     with a join token from `holdfast node add`";
 
-/// Why the store could not do it.
+/// Why a store operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// There is no cluster here yet.
+    /// This director is not in a cluster yet.
     #[error(
         "this director is not in a cluster yet; run `holdfast cluster init` here, or start it with a \
          join token from `holdfast node add`"
     )]
     NotMember,
-    /// There is one already.
+    /// This director is already in a cluster.
     #[error(
         "data directory {data_dir} already belongs to cluster {cluster_id}; use an empty data directory"
     )]
@@ -32,15 +32,15 @@ pub enum StoreError {
         "data directory {0} is in use by another holdfastd; stop that one or use another directory"
     )]
     Locked(PathBuf),
-    /// The disk failed, or holds what this version cannot read.
+    /// The disk failed, or holds data that this version cannot read.
     #[error("{place}: {cause}")]
     Storage {
         /// The file or database.
         place: String,
-        /// What it said.
+        /// The underlying error.
         cause: String,
     },
-    /// What the disk holds cannot be read (any more).
+    /// The data on disk is corrupt.
     #[error("{place}: {cause}")]
     Damaged {
         /// The file or database.
@@ -48,10 +48,10 @@ pub enum StoreError {
         /// What is wrong with it.
         cause: String,
     },
-    /// Damage that this director cannot repair by itself: to start it again does not help.
+    /// Damage that this director cannot repair by itself. Restarting it does not help.
     #[error("{cause}; {remedy}")]
     Lost {
-        /// What is lost, and why it does not come back by itself.
+        /// What is lost, and why it cannot be recovered automatically.
         cause: String,
         /// What an operator has to do.
         remedy: String,
@@ -61,34 +61,34 @@ pub enum StoreError {
     Identity {
         /// The director's name.
         name: String,
-        /// What contradicts it.
+        /// Why the identity was rejected.
         cause: String,
         /// What to do.
         remedy: String,
     },
-    /// It was a member, and is not the one that the cluster knows (any more).
+    /// This director was a member, but was removed or superseded by another machine with its identity.
     #[error("{0}; {COME_BACK}")]
     Disowned(String),
-    /// The join token, or who may join with it.
+    /// The join failed, for example because the token is invalid or is for another director.
     #[error("join refused: {0}")]
     Join(String),
-    /// The cluster said no.
+    /// The control group refused the command.
     #[error("{}{}", .0.message, if .0.hint.is_empty() { String::new() } else { format!(" ({})", .0.hint) })]
     Refused(Refusal),
-    /// Not in time.
+    /// The operation timed out.
     #[error("{what} took longer than {deadline_ms} ms: {cause}")]
     Deadline {
-        /// What was tried.
+        /// The operation.
         what: String,
         /// The deadline.
         deadline_ms: u64,
-        /// The last reason it did not work.
+        /// The cause of the last failed attempt.
         cause: String,
     },
-    /// A peer could not be reached or did not answer sensibly.
+    /// A peer was unreachable or sent an invalid response.
     #[error("peer {peer}: {cause}")]
     Peer {
-        /// Its number.
+        /// The peer's director ID.
         peer: u32,
         /// What happened.
         cause: String,
@@ -101,7 +101,7 @@ pub enum StoreError {
         /// What happened.
         cause: String,
     },
-    /// A backup that cannot be made or read.
+    /// A backup could not be created or read.
     #[error("{0}")]
     Backup(#[from] crate::backup::BackupError),
     /// The store is shutting down.
@@ -109,7 +109,7 @@ pub enum StoreError {
     Closed,
 }
 
-/// The queue of proposals is full: nothing was taken, propose again later.
+/// The proposal queue is full. No change was accepted; the caller should retry later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the queue of proposals is full")]
 pub struct Busy;

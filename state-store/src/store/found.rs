@@ -1,4 +1,4 @@
-//! `cluster init`: a cluster of one begins.
+//! `cluster init`: creates a cluster with a single member.
 
 use std::time::SystemTime;
 
@@ -19,7 +19,7 @@ use crate::raft::{self, Place};
 use crate::storage::{self, Database};
 
 impl Store {
-    /// Begins a cluster of one, this director, with so many session groups (1 to 64).
+    /// Creates a cluster with this director as its only member and `shards` session groups (1 to 64).
     pub async fn init_cluster(&self, shards: u16) -> Result<(), StoreError> {
         let _alone = self.shared.becoming.lock().await;
         self.must_be_waiting()?;
@@ -31,7 +31,7 @@ impl Store {
         Ok(())
     }
 
-    /// Writes a cluster of one to the disk, and who this director is in it.
+    /// Generates a new single-member cluster and writes it to disk, together with this director's identity.
     pub(super) fn found(&self, shards: u16) -> Result<Identity, StoreError> {
         let config = &self.shared.config;
         if shards == 0 || usize::from(shards) > BUCKETS {
@@ -64,7 +64,7 @@ impl Store {
         self.write_first(&record, me, &key, issued.chain_pem)
     }
 
-    /// Writes a cluster whose only member is this director, and who it is in it.
+    /// Writes a cluster whose only member is this director, together with this director's identity.
     pub(super) fn write_first(
         &self,
         record: &ControlRecord,
@@ -114,7 +114,7 @@ impl Store {
         }
     }
 
-    /// The sessions' database without anything in it (an earlier attempt may have left something).
+    /// Opens an empty session database, deleting anything that an earlier attempt left behind.
     pub(super) fn empty_sessions(&self) -> Result<Database, StoreError> {
         let path = Member::sessions_path(&self.shared.config.data_dir);
         Database::destroy(&path)?;

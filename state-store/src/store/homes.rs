@@ -1,4 +1,4 @@
-//! Young sessions: telling their homes, and being one.
+//! Young sessions: registering them with their witnesses, and acting as a witness for other directors.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::homes::{AckTag, Answer, Keeper, KeeperStats, Kept, Part, Saying, Sayi
 use crate::metrics::count;
 use crate::peer::Lane;
 
-/// A director's part in this, and its clock.
+/// This director's young-session state, as owner and as witness, and the clock that drives it.
 pub struct Young {
     part: Part,
     started: Instant,
@@ -42,17 +42,17 @@ impl Young {
         self.now_us() / 1_000
     }
 
-    /// What it keeps as a home.
+    /// The witness store.
     pub(super) fn keeping(&self) -> Arc<Mutex<Keeper>> {
         self.part.keeping().clone()
     }
 
-    /// The members as last committed.
+    /// Updates the membership to the last committed state.
     pub(super) fn membership(&self, cluster: &ClusterState) {
         self.part.membership(self.now_ms(), cluster);
     }
 
-    /// Whom to ask for a session.
+    /// The directors to query for a session.
     pub(super) fn whom(
         &self,
         cluster: &ClusterState,
@@ -63,7 +63,7 @@ impl Young {
         self.part.whom(self.now_ms(), cluster, key, leader, unchanged)
     }
 
-    /// What this director knows as a home.
+    /// Looks up a key in the witness store.
     pub(super) fn find(&self, bucket: Bucket, key: &FlowKey) -> Kept {
         self.part.find(self.now_ms(), bucket, key)
     }
@@ -79,7 +79,7 @@ impl Young {
     }
 }
 
-/// What is done with the young sessions of this director. For one thread of the node.
+/// Registers this director's young sessions with their witnesses. Meant to be used by a single thread of the node.
 pub struct Registrar {
     store: Store,
     member: Arc<Member>,
@@ -92,41 +92,41 @@ impl Registrar {
         (&young.part, young.now_ms())
     }
 
-    /// Tells these new sessions to their homes, with the next batch.
+    /// Queues new sessions for registration with their witnesses in the next batch.
     pub fn opened(&self, records: &[SessionRecord]) {
         let (part, now_ms) = self.young();
         part.opened(now_ms, records, self.sink.as_deref());
     }
 
-    /// New sessions were lost on their way here: all will have to be looked through.
+    /// Reports that some new sessions were lost before reaching the registrar, so all sessions must be scanned.
     pub fn missed(&self) {
         let (part, now_ms) = self.young();
         part.saying().lock().missed(now_ms);
     }
 
-    /// Whether a walk over all young sessions has to begin now; it has begun, then.
+    /// Whether a scan of all young sessions must start now. If so, the scan counts as started.
     pub fn begins_walk(&self) -> bool {
         let (part, now_ms) = self.young();
         part.begins_walk(now_ms)
     }
 
-    /// How many records the walk may bring now; none: the walk is not wanted any more.
+    /// How many records the scan may deliver now; `None` if the scan is no longer needed.
     pub fn room(&self) -> Option<usize> {
         self.young().0.room()
     }
 
-    /// Sessions that the walk has met; the last ones?
+    /// Delivers sessions found by the scan. `complete` marks the end of the scan.
     pub fn walked(&self, records: &[SessionRecord], complete: bool) {
         let (part, now_ms) = self.young();
         part.walked(now_ms, records, complete);
     }
 
-    /// Sends what is due. To be called every millisecond or two. `behind`: there may be new sessions that
-    /// have not been told to [`Registrar::opened`] yet. Returns whether it has handed over sessions of a director that
-    /// is gone: there may be more of them.
+    /// Sends the batches that are due. Call it every one or two milliseconds. `behind` indicates that there may be new
+    /// sessions that have not been passed to [`Registrar::opened`] yet. Returns whether it proposed sessions of a
+    /// departed director, in which case more may be pending.
     pub fn send(&self, behind: bool) -> bool {
         let (part, now_ms) = self.young();
-        // Registrations can wait; what they would push out of a full queue (Raft's heartbeats) cannot.
+        // Registrations can wait, but the Raft heartbeats that they would evict from a full queue cannot.
         let crowded = |home| self.member.transport.crowded(home, Lane::Control);
         for (home, batch) in part.batches(now_ms, behind, crowded) {
             let message = Bytes::from(codec::encode(&batch));
@@ -135,7 +135,7 @@ impl Registrar {
         self.hand_over()
     }
 
-    /// Has those sessions replicated whose owners are gone. Returns whether there were any.
+    /// Proposes the sessions of departed owners to their shards. Returns whether there were any.
     fn hand_over(&self) -> bool {
         let (part, now_ms) = self.young();
         let orphans = part.orphans(now_ms, self.sink.as_deref());
@@ -149,7 +149,7 @@ impl Registrar {
             changes.entry(shard).or_default().push(SessionChange::Create(record));
         }
         for (shard, changes) in changes {
-            // Without room, or lost on the way, they come again.
+            // If the queue is full or the proposal is lost, the witness store returns these sessions again later.
             let _ = self.store.propose(shard, changes);
         }
         true
@@ -157,19 +157,19 @@ impl Registrar {
 }
 
 impl Store {
-    /// The way to tell homes of new sessions, once this director is a member.
+    /// The handle for registering new sessions with witnesses, once this director is a member.
     pub fn registrar(&self) -> Option<Registrar> {
         let (store, sink) = (self.clone(), self.shared.sink.read().clone());
         Some(Registrar { store, member: self.shared.member()?, sink })
     }
 
-    /// How registration is doing, as an owner and as a home.
+    /// Registration statistics of this director as an owner and as a witness.
     pub fn young_stats(&self) -> Option<(SayingStats, KeeperStats)> {
         let member = self.shared.member()?;
         Some(member.young.part.stats(member.young.now_ms()))
     }
 
-    /// Others' young sessions have come.
+    /// Handles a batch of young sessions from another director.
     pub(super) fn take_registrations(&self, member: &Member, from: DirectorId, batch: Register) {
         let sink = self.shared.sink.read().clone();
         let young = &member.young;
@@ -183,17 +183,17 @@ impl Store {
         }
     }
 
-    /// A home has something to say about what it was told.
+    /// Handles a witness's reply to a registration.
     pub(super) fn take_answer(&self, member: &Member, from: DirectorId, answer: &Registration) {
         let sink = self.shared.sink.read().clone();
         member.young.part.answered(member.young.now_ms(), from, answer, sink.as_deref());
     }
 }
 
-/// How many sessions of a shard are forgotten at a time when it was installed.
+/// After a snapshot is installed, this many sessions are removed from the witness store per lock acquisition.
 const FORGOTTEN: usize = 256;
 
-/// Tells the attached table what is applied, and then the homes, which need not keep it any longer.
+/// Passes applied changes to the attached table, and then to the witness store, which can drop those sessions.
 pub(super) struct Applied {
     pub(super) sink: Arc<dyn SessionSink>,
     pub(super) keeping: Arc<Mutex<Keeper>>,
@@ -207,7 +207,7 @@ impl Applied {
 
 impl SessionSink for Applied {
     fn created(&self, record: &SessionRecord) {
-        // In this order: whoever asks meanwhile finds it in one place or the other.
+        // This order ensures that a concurrent query finds the session in at least one of the two places.
         self.sink.created(record);
         self.keeping.lock().replicated(record);
     }
@@ -231,7 +231,7 @@ impl SessionSink for Applied {
         let mut keeping = self.keeping.lock();
         for some in records.chunks(FORGOTTEN) {
             some.iter().for_each(|record| keeping.replicated(record));
-            // A shard has many: whoever waits has its turn in between.
+            // A shard can have many sessions, so let waiting threads take the lock between chunks.
             MutexGuard::bump(&mut keeping);
         }
     }
@@ -259,7 +259,7 @@ mod tests {
     use crate::shard::tests::{entry, record};
     use crate::store::tests::nowhere;
 
-    /// A home that was told of sessions 1 to 3, stamp 5, whose owner has died.
+    /// A witness that holds sessions 1 to 3, with stamp 5, whose owner has died.
     fn home() -> Applied {
         let cluster = Cluster::of(3).record.cluster;
         let mut keeper = Keeper::new(DirectorId(1), 100);
@@ -280,9 +280,9 @@ mod tests {
     }
 
     #[test]
-    fn what_its_shard_refuses_is_not_handed_over_again() {
+    fn rejected_orphans_are_not_proposed_again() {
         let (home, mut shard) = (home(), Shard::new());
-        // The client has used the port of the first one again meanwhile, and the second one has ended.
+        // Meanwhile the client has reused the port of the first session, and the second session has ended.
         let newer = SessionChange::Create(record(1, 9, 0));
         let mut ended = record(2, 5, 0);
         ended.flags = ended.flags.with(SessionFlags::RESET);
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_shard_that_is_installed_everything_is_forgotten() {
+    fn witness_drops_sessions_of_installed_snapshot() {
         let (home, many) = (home(), 3 * FORGOTTEN as u16 / 2);
         let records = (0..many).map(|n| record(n, 5, 0)).collect();
         let more = Register { epoch: 1, incarnation: 77, number: 1, told: None, records };
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn what_prevails_over_its_shards_is_handed_over() {
+    fn newer_orphans_replace_stored_sessions() {
         let (home, mut shard) = (home(), Shard::new());
         let older = (1..=3).map(|n| SessionChange::Create(record(n, 3, 0))).collect();
         shard.apply(&entry(0, older), Some(&home)).unwrap();

@@ -1,4 +1,4 @@
-//! What peers send, on its way to whoever it is for.
+//! Dispatches messages and requests from peers to their handlers.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -89,7 +89,7 @@ impl Receiver for Inbox {
             let answer = match (store, codec::decode::<JoinAsk>(&request)) {
                 (_, Err(e)) => JoinAnswer::Refused(format!("the join request cannot be read: {e}")),
                 (None, _) => JoinAnswer::Again("the director is stopping".to_owned()),
-                // Only members pass requests on, and they do it over their own connections.
+                // Reset `hops`: only members forward join requests, and they use their peer connections for that.
                 (Some(store), Ok(ask)) => store.serve_join(JoinAsk { hops: 0, ..ask }).await,
             };
             Bytes::from(codec::encode(&answer))

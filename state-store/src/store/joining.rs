@@ -1,4 +1,4 @@
-//! Joining a cluster: the newcomer's side, and the members'.
+//! Joining a cluster, on both the joining director and the existing members.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
@@ -18,9 +18,9 @@ use crate::pki::{Authority, ClusterId, DirectorKey, JoinToken, PkiError, sha256}
 use crate::raft::{self, Place};
 use crate::{codec, control, pki, storage};
 
-/// How long a newcomer tries.
+/// How long a joining director keeps trying.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// One attempt.
+/// Timeout of one attempt.
 const ATTEMPT: Duration = Duration::from_secs(10);
 /// Pause between attempts.
 const PAUSE: Duration = Duration::from_millis(300);
@@ -32,8 +32,8 @@ fn key_folder(data_dir: &Path) -> PathBuf {
     data_dir.join("joining")
 }
 
-/// The key of an earlier attempt, or a new one. It is on the disk before anybody is shown it: should
-/// this director die after it was taken in, it is known by this key when it asks again.
+/// Loads the key of an earlier attempt, or generates a new key. The key is saved before it is presented to the cluster,
+/// so that a director that crashes after being admitted is recognised when it retries.
 fn joiners_key(folder: &Path) -> Result<DirectorKey, PkiError> {
     if let Some(key) = DirectorKey::load(folder)? {
         return Ok(key);
@@ -102,7 +102,7 @@ impl Store {
             cluster: Some(cluster),
         };
         storage::identity::write(&self.shared.control_db, &identity)?;
-        // The identity has the key now. A leftover is of no use to anybody.
+        // The identity now contains the key. If the removal fails, the leftover copy is harmless.
         let _ = std::fs::remove_dir_all(&folder);
         let member = self.begin(identity).await?;
         member.set_announced();
@@ -135,7 +135,7 @@ impl Store {
         }
     }
 
-    /// A member's answer to a stranger: the leader's, if there is one.
+    /// Answers a join request from an unauthenticated peer, forwarding it to the leader if necessary.
     pub(super) async fn serve_join(&self, ask: JoinAsk) -> JoinAnswer {
         let Ok(member) = self.member() else {
             return JoinAnswer::Again("this director is not in a cluster".to_owned());
@@ -155,8 +155,8 @@ impl Store {
         }
     }
 
-    /// The leader judges secret and expiry, proposes, and signs. Nothing is written or signed for
-    /// somebody without an open slot.
+    /// On the leader: validates the secret and expiry, proposes the join, and signs the certificate. Nothing is written
+    /// or signed for a requester without an open slot.
     async fn decide_join(&self, member: &super::Member, ask: &JoinAsk) -> JoinAnswer {
         let secret_hash = sha256(&ask.secret);
         let now = SystemTime::now();
@@ -169,7 +169,7 @@ impl Store {
         };
         let mut judged = judge();
         if matches!(judged, Some((_, Err(_)))) {
-            // A new leader may not have applied yet what was committed before: a slot, for example.
+            // A new leader may not yet have applied earlier entries, such as the entry that opened the slot.
             if !confirm(&member.control, Address::CONTROL).await {
                 return JoinAnswer::Again("the leader changed".to_owned());
             }
@@ -191,7 +191,7 @@ impl Store {
         let sign = |director| authority.sign(&ask.signing_request, director, now);
         let director = match admission {
             Admission::Again(director) if heard(member, director, None) => {
-                // Or it died a moment ago.
+                // The director may also have died a moment ago, so let the joiner retry.
                 return JoinAnswer::Again(format!(
                     "director {} is running elsewhere with this key (do not copy a data directory; \
                      begin with an empty one)",
@@ -200,7 +200,7 @@ impl Store {
             }
             Admission::Again(director) => director,
             Admission::Open => {
-                // The number is not known yet; this only checks the request and names the key.
+                // The director ID is not known yet. Signing only validates the request and yields the key fingerprint.
                 let key_fingerprint = match sign(DirectorId::default()) {
                     Ok(issued) => issued.key_fingerprint,
                     Err(e) => return JoinAnswer::Refused(e.to_string()),
@@ -225,7 +225,7 @@ impl Store {
         }
     }
 
-    /// Proposes the join of somebody who showed the secret of an open slot.
+    /// Proposes the join of a director that presented the secret of an open slot.
     async fn propose_join(
         &self,
         member: &super::Member,

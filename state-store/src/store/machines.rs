@@ -28,14 +28,13 @@ use crate::storage::{Database, Tag, key};
 /// Key of the control group's only record.
 const CONTROL_KEY: &[u8] = b"cluster";
 
-/// Changes in one batch of a leader's own.
+/// Maximum number of changes in a batch that a leader generates itself.
 const OWN_BATCH: usize = 512;
 
-/// Batches of an old generation's sessions that are proposed with one tick: a leader has room for some
-/// of them from every replica.
+/// Batches of an old generation's sessions proposed per tick. The leader has room for a few from every replica.
 const CARRIED_AT_ONCE: usize = 8;
 
-/// The control group's machine. Without a record: its leader's snapshot has not come yet.
+/// The control group's state machine. It has no record until the leader's snapshot arrives.
 pub struct ControlMachine {
     record: Option<ControlRecord>,
     dirty: bool,
@@ -49,20 +48,20 @@ pub fn control_records(record: &ControlRecord) -> Records {
     vec![(CONTROL_KEY.to_vec(), codec::encode(record))]
 }
 
-/// The record among them.
+/// Decodes the control record from `records`.
 pub fn control_record(records: &Records) -> Result<ControlRecord, String> {
     let value = records.iter().find(|(key, _)| key == CONTROL_KEY).map(|(_, value)| value);
     codec::decode(value.ok_or("the cluster's record is missing")?).map_err(|e| e.to_string())
 }
 
-/// The control group's state as this director's disk has it: a moment old, or as old as its last end.
+/// The control group's state on this director's disk. It may lag slightly, or date from the end of the last run.
 pub fn stored_record(db: &Database) -> Result<Option<ControlRecord>, StoreError> {
     let stored = db.get(&key(Address::CONTROL, Tag::Record, CONTROL_KEY))?;
     stored.map(|bytes| codec::decode(&bytes).map_err(|e| db.corrupt(e))).transpose()
 }
 
 impl ControlMachine {
-    /// The machine from its records; shows what it has.
+    /// Loads the state machine from its records and publishes its state.
     pub fn load(records: Records, published: Arc<Published>) -> Result<ControlMachine, String> {
         let mut machine = ControlMachine {
             record: None,
@@ -78,8 +77,8 @@ impl ControlMachine {
         Ok(machine)
     }
 
-    /// Lets replicas that lost their memory keep their ids (on all directors), to prove that a
-    /// simulation notices what comes of it.
+    /// Lets replicas that lost their data keep their IDs (on all directors), to prove that a simulation detects the
+    /// consequences.
     #[cfg(any(test, feature = "simulation"))]
     pub fn set_without_replica_ids(&mut self) {
         self.without_replica_ids = true;
@@ -142,7 +141,7 @@ impl Machine for ControlMachine {
     }
 
     fn wrap(&mut self, _now_ms: u64, _batches: Vec<Vec<u8>>) -> Vec<u8> {
-        // Nobody forwards batches to the control group; a no-op is an empty entry.
+        // Batches are never forwarded to the control group, and a no-op is an empty entry.
         Vec::new()
     }
 
@@ -152,14 +151,14 @@ impl Machine for ControlMachine {
 
     fn role_changed(&mut self) {}
 
-    /// Its generations begin with [`Input::Recover`](crate::raft::Input::Recover) and spread by messages: no
-    /// entry can bring one, for the group that would have to commit it has lost its majority.
+    /// Control group generations start with [`Input::Recover`](crate::raft::Input::Recover) and spread through
+    /// messages. A log entry cannot start one, because the group that would have to commit it has lost its majority.
     fn form(&self) -> Option<(u32, u64)> {
         None
     }
 
     fn carry_over(&mut self) {
-        // What is shown stays until the snapshot comes.
+        // The published view remains until the snapshot arrives.
         self.record = None;
         self.dirty = false;
     }
@@ -177,9 +176,9 @@ pub type SinkSlot = Arc<RwLock<Option<Arc<dyn SessionSink>>>>;
 pub struct ShardContext {
     /// The cluster.
     pub published: Arc<Published>,
-    /// Whom to tell.
+    /// The sink that receives applied changes.
     pub sink: SinkSlot,
-    /// What this director keeps as a home.
+    /// This director's witness store.
     pub keeping: Arc<Mutex<Keeper>>,
     /// Where changes are proposed.
     pub feed: Arc<Feed>,
@@ -199,7 +198,7 @@ pub struct ShardMachine {
 }
 
 impl ShardMachine {
-    /// The machine from its records. The sink is told when it is attached.
+    /// Loads the state machine from its records. The sink receives the sessions once it is attached.
     pub fn load(id: u16, records: Records, context: ShardContext) -> Result<ShardMachine, String> {
         let id = ShardId(id);
         let shard = Shard::load(records).map_err(|e| e.to_string())?;
@@ -270,7 +269,7 @@ impl Machine for ShardMachine {
         let of = |m: &Member| Standing { incarnation: m.incarnation, down: m.down };
         let standing = |d: DirectorId| {
             let member = view.as_ref().and_then(|v| v.cluster.members.get(&d));
-            // Whoever is no member any more refreshes nothing either.
+            // A director that is no longer a member sends no refreshes, so treat it as down.
             member.map_or(Standing { incarnation: 0, down: view.is_some() }, of)
         };
         self.expiry.look_at(&self.shard, members().map(|m| (m.id, of(m))));
@@ -293,7 +292,7 @@ impl Machine for ShardMachine {
     }
 
     fn acceptable(&self, batch: &[u8]) -> bool {
-        // What does not decode would stop every replica; expiries are the leader's business.
+        // An undecodable batch would halt every replica, and only the leader may propose expiries.
         codec::decode::<ChangeBatch>(batch)
             .is_ok_and(|b| !b.changes.iter().any(|c| matches!(c, SessionChange::Expire { .. })))
     }
@@ -317,7 +316,7 @@ impl Machine for ShardMachine {
             let from = self.carried.len().saturating_sub(OWN_BATCH);
             let creates: Vec<_> =
                 self.carried[from..].iter().cloned().map(SessionChange::Create).collect();
-            // Without room, with the next tick.
+            // If the queue is full, retry on the next tick.
             if creates.is_empty() || self.context.feed.push(self.id.0, creates).is_err() {
                 return;
             }
@@ -345,7 +344,7 @@ mod tests {
     use crate::shard::tests::{entry, record};
     use crate::store::types::Limits;
 
-    /// The replica number after a start without memory.
+    /// The replica ID after a restart that lost the session data.
     fn replica_after_amnesia(without_replica_ids: bool) -> u64 {
         let records = control_records(&Cluster::of(2).record);
         let mut machine = ControlMachine::load(records, Arc::default()).unwrap();
@@ -366,12 +365,12 @@ mod tests {
     }
 
     #[test]
-    fn a_simulation_can_let_replicas_without_memory_keep_their_ids() {
+    fn simulation_can_keep_ids_of_wiped_replicas() {
         assert_eq!((replica_after_amnesia(false), replica_after_amnesia(true)), (3, 2));
     }
 
     #[test]
-    fn all_sessions_of_an_old_generation_are_proposed_to_the_new_one() {
+    fn old_generation_sessions_are_proposed_again() {
         const SESSIONS: u16 = 20_000;
         let limits = Limits { proposals_per_shard: 3_000, ..Limits::default() };
         let feed = Arc::new(Feed::new(1, &limits));

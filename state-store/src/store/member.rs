@@ -23,14 +23,14 @@ use crate::raft::{self, DriverConfig, Feed, GroupState, Place, Routes, Running, 
 use crate::storage::{self, Database, identity};
 use crate::transport::Transport;
 
-/// Where the session groups are kept, below the data directory.
+/// Subdirectory of the data directory that holds the session groups.
 const SESSIONS: &str = "sessions";
 
 /// A driver that may have been stopped.
 pub struct Groups {
     /// Its inputs.
     pub handle: raft::Handle,
-    /// What its groups show.
+    /// The published state of its groups.
     pub states: Vec<Arc<GroupState>>,
     running: Mutex<Option<Running>>,
 }
@@ -44,7 +44,7 @@ impl Groups {
         }
     }
 
-    /// Ends the driver; waits for the disk, so not on an async thread.
+    /// Stops the driver. This blocks on disk I/O, so do not call it on an async thread.
     pub fn stop(&self) {
         if let Some(mut running) = self.running.lock().take() {
             running.stop();
@@ -56,45 +56,45 @@ impl Groups {
 pub struct Member {
     /// This director.
     pub me: DirectorId,
-    /// Counts its starts.
+    /// Its boot count.
     pub incarnation: u64,
     /// The network.
     pub transport: Arc<dyn Transport>,
     /// The control group.
     pub control: Groups,
-    /// The session groups; later than the rest when they wait for a new replica number.
+    /// The session groups. They start later than the rest if they have to wait for a new replica ID.
     pub sessions: OnceLock<Groups>,
     /// Changes that wait to be proposed.
     pub feed: Arc<Feed>,
-    /// Its part in the keeping of young sessions.
+    /// Its young-session state, as owner and as witness.
     pub young: Arc<Young>,
     /// How many shards there are.
     pub shards: u16,
-    /// Why this director must not go on, if it must not.
+    /// The fatal error, if this director must not continue.
     pub fatal: Mutex<Option<String>>,
-    /// It is not the director that the cluster knows (any more).
+    /// This director was removed, or superseded by another machine with its identity.
     disowned: Mutex<bool>,
-    /// The start has been recorded in the control group.
+    /// The incarnation whose start has been recorded in the control group, or 0.
     pub announced: AtomicU64,
     /// When membership or a planned change last changed, as seen here.
     pub changed: Mutex<Instant>,
     /// Tasks that live as long as the member.
     pub tasks: Mutex<Vec<JoinHandle<()>>>,
     identity: Mutex<Identity>,
-    /// 0: unknown.
+    /// Expiry of the certificate (Unix time, s); 0 if unknown.
     certificate_ends_s: AtomicI64,
     control_db: Database,
     parts: Parts,
 }
 
-/// What a member is made with.
+/// The dependencies from which a member is built.
 #[derive(Clone)]
 pub struct Parts {
     /// The settings.
     pub config: StoreConfig,
-    /// What is shown of the cluster.
+    /// The published view of the cluster.
     pub published: Arc<Published>,
-    /// Whom the sessions are told to.
+    /// The sink that receives applied sessions.
     pub sink: SinkSlot,
     /// Counters.
     pub metrics: Arc<Metrics>,
@@ -125,7 +125,7 @@ impl Member {
             .filter(|place| ControlForm::director(place.replica) == me)
             .ok_or_else(|| control_db.corrupt("the control group's replica is missing"))?;
         let published = parts.published.clone();
-        // Before the log speaks, peers are known from the last time.
+        // Until the log has been replayed, use the peers recorded in the previous run.
         if let Some(cluster) = &identity.cluster {
             let first = ReplicaId(0);
             let form =
@@ -167,7 +167,7 @@ impl Member {
         })
     }
 
-    /// Starts the session groups with the replica number of the identity.
+    /// Starts the session groups with the replica ID stored in the identity.
     pub fn start_sessions(&self) -> Result<(), StoreError> {
         if self.sessions.get().is_none() {
             self.show_sessions(self.open_sessions()?);
@@ -175,8 +175,8 @@ impl Member {
         Ok(())
     }
 
-    /// Lets go of sessions that cannot be read. The control group gives out another replica number, under which
-    /// they are fetched anew.
+    /// Discards an unreadable session database. The control group then assigns a new replica ID, under which the
+    /// sessions are fetched again.
     pub fn forget_sessions(&self) -> Result<(), StoreError> {
         let mut identity = self.identity.lock();
         identity.replica = ReplicaId(0);
@@ -184,7 +184,7 @@ impl Member {
         Database::destroy(&Member::sessions_path(&self.parts.config.data_dir))
     }
 
-    /// Opens the session groups. Nobody finds them yet.
+    /// Opens the session groups without making them visible to other tasks.
     pub fn open_sessions(&self) -> Result<Groups, StoreError> {
         let (replica, generations) = {
             let identity = self.identity.lock();
@@ -216,7 +216,7 @@ impl Member {
         Ok(Groups::new(running))
     }
 
-    /// Lets everybody find the session groups.
+    /// Makes the session groups visible to other tasks.
     pub fn show_sessions(&self, groups: Groups) {
         if self.sessions.set(groups).is_err() {
             tracing::warn!("the session groups were started twice");
@@ -228,16 +228,17 @@ impl Member {
         self.sink_attached();
     }
 
-    /// Lets the session groups, where they can be found, look for the sink and tell it everything. Said after
-    /// each step that may be the last one on the way from a sink to them: it was attached, they were shown,
-    /// their member was. So it does not matter in which order these come; to be told twice does no harm.
+    /// Asks the session groups, if they are visible, to pick up the sink and deliver all sessions to it.
+    ///
+    /// Three steps connect a sink to the groups: attaching the sink, publishing the groups and publishing the member.
+    /// Each step calls this function, so their order does not matter. Delivering the sessions twice is harmless.
     pub fn sink_attached(&self) {
         if let Some(sessions) = self.sessions.get() {
             sessions.handle.attached();
         }
     }
 
-    /// The replica on the disk, if it is ours; else a new empty one.
+    /// Returns the stored replica if it has this replica ID, and otherwise creates an empty replica.
     fn place(
         &self,
         db: &Database,
@@ -256,7 +257,7 @@ impl Member {
         }
     }
 
-    /// Takes a new replica number (after amnesia) and starts the session groups anew under it.
+    /// Adopts a new replica ID after the session data was lost, and starts the session groups under it.
     pub fn adopt_replica(&self, replica: ReplicaId) -> Result<(), StoreError> {
         let changed = {
             let mut identity = self.identity.lock();
@@ -273,7 +274,7 @@ impl Member {
         self.start_sessions()
     }
 
-    /// Takes a new certificate if `judge` has one for it: on the disk first, then for all new connections.
+    /// Installs the certificate that `judge` returns, if any: first on disk, then for all new connections.
     pub fn renew(
         &self,
         judge: impl FnOnce(&Identity) -> Result<Option<String>, PkiError>,
@@ -281,7 +282,7 @@ impl Member {
         let mut identity = self.identity.lock();
         let chain = judge(&identity).map_err(|e| self.control_db.corrupt(e))?;
         let Some(chain_pem) = chain else { return Ok(false) };
-        // What fails is tried again: until then it is not known as done.
+        // Update the in-memory identity only after every step has succeeded, so that a failure is retried.
         let renewed = Identity { chain_pem, ..identity.clone() };
         identity::write(&self.control_db, &renewed)?;
         let listen = self.parts.config.listen;
@@ -292,7 +293,7 @@ impl Member {
         Ok(true)
     }
 
-    /// When its certificate ends (Unix time, s).
+    /// When its certificate expires (Unix time, s).
     pub fn certificate_ends_s(&self) -> Option<i64> {
         Some(self.certificate_ends_s.load(Ordering::Relaxed)).filter(|s| *s != 0)
     }
@@ -302,7 +303,7 @@ impl Member {
         data_dir.join(SESSIONS)
     }
 
-    /// Notes the cluster for the next start.
+    /// Saves the cluster state for the next start.
     pub fn remember(&self, view: &View) -> Result<(), StoreError> {
         let mut identity = self.identity.lock();
         let generations: Vec<u32> = view.shards.iter().map(|f| f.generation).collect();
@@ -322,7 +323,7 @@ impl Member {
         Ok(())
     }
 
-    /// Tells network and drivers who the members are; those who leave are heard a little longer.
+    /// Passes the member list to the transport and the drivers. `leaving` members stay connected a little longer.
     pub fn follow(&self, view: &View, leaving: impl Iterator<Item = PeerInfo>) {
         let members = view.cluster.members.values().map(PeerInfo::from);
         let members: Vec<PeerInfo> = members.chain(leaving).collect();
@@ -330,7 +331,7 @@ impl Member {
         if *disowned {
             return;
         }
-        // In this order: who has a number that was given and is not in the list is told that it was removed.
+        // The order matters: a peer with an allocated ID that is not in the list is notified that it was removed.
         self.transport.set_members(&members);
         self.transport.set_numbers_given(DirectorId(view.cluster.next.director));
         drop(disowned);
@@ -341,7 +342,7 @@ impl Member {
         }
     }
 
-    /// Takes no part any more: says why, once, and lets go of all peers.
+    /// Stops participating in the cluster: logs the reason once and disconnects all peers.
     pub fn disown(&self, why: String) {
         let mut disowned = self.disowned.lock();
         if std::mem::replace(&mut *disowned, true) {
@@ -354,12 +355,12 @@ impl Member {
         );
         self.fatal.lock().get_or_insert(why);
         self.transport.set_incarnation(0);
-        // It is we who go: nobody must hear from us that he was removed.
+        // This director is the one leaving, so it must not notify any peer that the peer was removed.
         self.transport.set_numbers_given(DirectorId(0));
         self.transport.set_members(&[]);
     }
 
-    /// Why it takes no part any more, if so.
+    /// Why this director no longer participates in the cluster, if that is the case.
     pub fn disowned(&self) -> Option<String> {
         let disowned = *self.disowned.lock();
         self.fatal.lock().clone().filter(|_| disowned)
@@ -387,13 +388,13 @@ impl Member {
         self.control.states[0].progress().leads
     }
 
-    /// What a shard's replica here shows.
+    /// The published state of a shard's local replica.
     pub fn shard_state(&self, shard: u16) -> Option<&Arc<GroupState>> {
         self.sessions.get()?.states.get(usize::from(shard))
     }
 
-    /// Why a replica here has stopped, if one has. One that holds sessions is noted as damaged: at
-    /// the next start it begins anew, for its disk may lack what it has acknowledged.
+    /// Why a local replica has halted, if any has. A halted session replica is marked as damaged and re-created at the
+    /// next start, because its disk may lack entries that it acknowledged.
     pub fn failure(&self) -> Option<String> {
         let halted = |groups: &Groups| groups.states.iter().find_map(|s| s.halted());
         if let Some(why) = self.sessions.get().and_then(halted) {
@@ -425,7 +426,7 @@ impl Member {
         }
     }
 
-    /// Gives leadership away and stops; writes the clean mark if all went well.
+    /// Transfers leadership and stops. Records a clean shutdown if no replica has failed.
     pub async fn stop(self: Arc<Self>) {
         self.tasks.lock().drain(..).for_each(|t| t.abort());
         let all = || {
@@ -476,14 +477,14 @@ fn thread_error(e: std::io::Error) -> StoreError {
     StoreError::Storage { place: "threads".to_owned(), cause: e.to_string() }
 }
 
-/// Where the control group's replicas live.
+/// Maps the control group's replicas to their directors.
 pub fn control_routes(published: &Published) -> Routes {
     let Some(view) = published.view() else { return Routes::default() };
     let control = &view.cluster.control;
     view.cluster.members.keys().map(|id| (control.replica(*id), *id)).collect()
 }
 
-/// Where the session groups' replicas live.
+/// Maps the session groups' replicas to their directors.
 pub fn session_routes(published: &Published) -> Routes {
     let view = published.view();
     let members = view.iter().flat_map(|v| v.cluster.members.values());

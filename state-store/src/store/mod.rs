@@ -68,9 +68,9 @@ struct Shared {
     member: RwLock<Option<Arc<Member>>>,
     /// Held while this director becomes a member.
     becoming: tokio::sync::Mutex<()>,
-    /// Held while the leader judges and commits a change that others at the same time would invalidate.
+    /// Held while the leader validates and commits a change that concurrent changes could invalidate.
     judging: tokio::sync::Mutex<()>,
-    /// Who may form the control group anew.
+    /// Which director currently has the right to re-create the control group.
     turn: parking_lot::Mutex<Turn>,
 }
 
@@ -98,13 +98,13 @@ impl Store {
         }
     }
 
-    /// Why this director takes no part in the cluster any more, if so: it was removed, or another
-    /// machine runs with its identity.
+    /// Why this director no longer participates in the cluster, if that is the case: it was removed, or another machine
+    /// is running with its identity.
     pub fn disowned(&self) -> Option<String> {
         self.shared.member()?.disowned()
     }
 
-    /// Counters of the network between the directors, once this one is a member.
+    /// Counters of the peer transport, once this director is a member.
     pub fn net_metrics(&self) -> Option<Arc<NetMetrics>> {
         self.shared.member()?.transport.metrics()
     }
@@ -117,12 +117,12 @@ impl Store {
         }
     }
 
-    /// This director's number, once it is a member.
+    /// This director's ID, once it is a member.
     pub fn me(&self) -> Option<DirectorId> {
         self.shared.member().map(|m| m.me)
     }
 
-    /// Counts this director's starts; 0 while waiting.
+    /// This director's boot count; 0 while it is not in a cluster.
     pub fn incarnation(&self) -> u64 {
         self.shared.member().map_or(0, |m| m.incarnation)
     }
@@ -132,8 +132,8 @@ impl Store {
         &self.shared.config.name
     }
 
-    /// Attaches the table that sessions are applied to and asked from. It gets `installed` for each
-    /// shard with what is known so far, then every change.
+    /// Attaches the table that receives applied sessions and answers queries. It first gets an `installed` call with
+    /// the current contents of each shard, and then every change.
     pub fn attach_sink(&self, sink: Arc<dyn SessionSink>) {
         *self.shared.sink.write() = Some(sink);
         if let Some(member) = self.shared.member() {
@@ -146,8 +146,8 @@ impl Store {
         self.shared.published.subscribe()
     }
 
-    /// Queues changes of one shard; they travel to its leader in batches. Never waits. A change that
-    /// is lost on the way (its leader died) shows by not being applied: propose it again.
+    /// Queues changes for one shard, to be sent to its leader in batches. Never blocks. A change can be lost if the
+    /// leader dies. The caller detects this because the change is not applied, and must propose it again.
     pub fn propose(&self, shard: ShardId, changes: Vec<SessionChange>) -> Result<(), Busy> {
         let metrics = &self.shared.metrics;
         let Some(member) = self.shared.member() else { return Err(Busy) };
@@ -167,7 +167,7 @@ impl Store {
         }
     }
 
-    /// Asks another director's node ([`types::PeerCalls::call`] on the other side).
+    /// Sends a request to another director's node layer, where [`types::PeerCalls::call`] handles it.
     pub async fn call(
         &self,
         to: DirectorId,
@@ -198,7 +198,7 @@ impl Store {
         &self.shared.metrics
     }
 
-    /// Moves leadership away, writes the clean mark and stops.
+    /// Transfers leadership, records a clean shutdown and stops.
     pub async fn shutdown(self) {
         let member = self.shared.member.write().take();
         if let Some(member) = member {

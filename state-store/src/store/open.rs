@@ -1,4 +1,4 @@
-//! Opening the data directory, and starting as the member it says.
+//! Opens the data directory and starts as the member that is stored in it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -21,18 +21,18 @@ use crate::storage::identity::{self, LastEnd};
 use crate::storage::{self, Database};
 use crate::transport::Connector;
 
-/// How long opening waits for the cluster's word on this start before it goes on without.
+/// How long `open` waits for the cluster to accept or refuse this start before it continues anyway.
 const FIRST_WORD: Duration = Duration::from_secs(2);
 
-/// One attempt to record a start.
+/// Timeout of one attempt to record a start.
 const ATTEMPT: Duration = Duration::from_secs(5);
 
 impl Store {
     /// Opens the data directory. Must be called within a tokio runtime. With an empty directory the
     /// store waits for [`Store::init_cluster`] or [`Store::join`].
     ///
-    /// When other members answer within two seconds and refuse this director (its disk is a copy,
-    /// or it was removed), that is the error. Without them it goes on with what is on the disk.
+    /// Fails if the other members refuse this director within two seconds, because its disk is a copy or it was
+    /// removed. If they do not answer in that time, the store continues with the state on disk.
     pub async fn open(config: StoreConfig) -> Result<Store, StoreError> {
         let quic = Quic { on_thread: config.on_peer_thread };
         Store::open_with(config, Arc::new(quic)).await
@@ -66,7 +66,7 @@ impl Store {
         Ok(store)
     }
 
-    /// A member's start with what is on its disk, or with its identity alone if the control log is lost.
+    /// Restarts a member from the state on its disk, or from its identity alone if the control log is lost.
     async fn start_again(&self, mut identity: Identity, lost: bool) -> Result<(), StoreError> {
         let shared = &self.shared;
         if identity.name != shared.config.name {
@@ -82,7 +82,7 @@ impl Store {
         }
         let boot_id = storage::identity::boot_id()?;
         let durable = shared.config.fsync == super::types::Fsync::Always;
-        // What the same disk holds of sessions is not trusted either.
+        // If the control log is lost, the sessions on the same disk are not trusted either.
         identity.damaged |= lost;
         let mut end = identity::begin_run(&mut identity, &boot_id, durable);
         if lost {
@@ -90,7 +90,7 @@ impl Store {
         }
         let sessions = Member::sessions_path(&shared.config.data_dir);
         if !sessions.exists() {
-            // Whatever took it, the memory is gone.
+            // The session data is lost, whatever the cause.
             end = LastEnd::Amnesia;
         }
         if end == LastEnd::Amnesia {
@@ -99,7 +99,7 @@ impl Store {
                  fetched anew"
             );
             identity.replica = ReplicaId(0);
-            // Noted before the data goes: should we die here, it is amnesia still.
+            // Record the loss before deleting the data, so that it is still known after a crash at this point.
             identity::write(&shared.control_db, &identity)?;
             Database::destroy(&sessions)?;
         } else {
@@ -111,14 +111,14 @@ impl Store {
         let announcing = tokio::spawn(async move { store.announce(member, unclean).await });
         match tokio::time::timeout(FIRST_WORD, announcing).await {
             Ok(Ok(Err(e @ StoreError::Identity { .. }))) => {
-                // Refused for good: nothing keeps running under this identity.
+                // The refusal is permanent, so stop everything that runs under this identity.
                 let member = shared.member.write().take();
                 if let Some(member) = member {
                     member.stop().await;
                 }
                 Err(e)
             }
-            // Recorded, or still being tried: the task goes on by itself.
+            // The start is recorded, or the task keeps trying in the background.
             _ => Ok(()),
         }
     }
@@ -148,7 +148,7 @@ impl Store {
             false => member.start_sessions(),
         };
         let sessions = match sessions {
-            // A new member has nothing yet that could be fetched anew.
+            // Only a restarted member recovers in this way: a new member has no sessions to fetch again.
             Err(StoreError::Damaged { cause, .. }) if member.incarnation > 1 => {
                 tracing::warn!(
                     cause,
@@ -167,7 +167,7 @@ impl Store {
         Ok(member)
     }
 
-    /// Lets everybody find the member, and tells it what was said before.
+    /// Makes the member visible to other tasks, and passes it the view and the sink that were set earlier.
     pub(super) fn show(&self, member: &Arc<Member>) {
         *self.shared.member.write() = Some(member.clone());
         if let Some(view) = self.shared.published.view() {
@@ -235,7 +235,7 @@ impl Store {
     }
 }
 
-/// The directory holds a private key: nobody else may look inside.
+/// Creates the directory with access for its owner only, because it holds a private key.
 fn make_private(dir: &Path) -> Result<(), StoreError> {
     use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
     let failed = |e: std::io::Error| StoreError::Storage {

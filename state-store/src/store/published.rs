@@ -1,4 +1,4 @@
-//! The cluster as last applied here, for everybody who needs to look at it.
+//! Publishes the most recently applied cluster state to the rest of the daemon.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,12 +18,12 @@ pub struct View {
     pub cluster: Arc<ClusterState>,
     /// How each shard's group was last formed.
     pub shards: Vec<ShardForm>,
-    /// PEM of the CA's key; empty where the control log has not spoken yet.
+    /// PEM of the CA's key; empty until the state has been loaded from the control log.
     pub ca_key: String,
 }
 
 impl View {
-    /// What is shown of a record.
+    /// Builds the view of a record.
     pub fn of(record: &ControlRecord) -> View {
         let mut cluster = record.cluster.clone();
         cluster.requests.clear();
@@ -42,7 +42,7 @@ impl View {
         self.cluster.members.values().map(|m| member_view(m, replica(m))).collect()
     }
 
-    /// The director that a replica of the control group belongs to; none: nobody's any more.
+    /// The director that a control replica belongs to; `None` if the replica was removed or replaced.
     pub fn control_director(&self, replica: u64) -> Option<DirectorId> {
         let director = ControlForm::director(replica);
         let known = self.cluster.members.contains_key(&director);
@@ -60,10 +60,10 @@ fn member_view(member: &Member, replica: u64) -> MemberView {
     MemberView { replica, live: !member.down, serving }
 }
 
-/// Who waits for the outcomes of requests that this director proposed.
+/// Tasks that wait for the outcomes of requests proposed by this director.
 type Waiters = HashMap<RequestId, Vec<oneshot::Sender<ControlOutcome>>>;
 
-/// The latest view and who waits for news.
+/// The latest view, and the tasks that wait for updates.
 pub struct Published {
     view: RwLock<Option<Arc<View>>>,
     cluster: watch::Sender<Option<Arc<ClusterState>>>,
@@ -86,14 +86,14 @@ impl Published {
         self.view.read().clone()
     }
 
-    /// Follows the cluster.
+    /// Subscribes to changes of the cluster state.
     pub fn subscribe(&self) -> watch::Receiver<Option<Arc<ClusterState>>> {
         self.cluster.subscribe()
     }
 
-    /// Shows a new view. One that is older than what is shown already is not: after a restart the
-    /// members noted last are shown first, and the log is replayed from before that. (Neither number
-    /// ever goes back.)
+    /// Publishes a new view, unless it is older than the current view. Older views occur after a restart: the last
+    /// saved membership is published first, and the log is then replayed from an earlier point. Neither the membership
+    /// epoch nor the revision ever decreases.
     pub fn publish(&self, view: View) {
         let mut shown = self.view.write();
         let cluster = view.cluster.clone();
@@ -113,7 +113,7 @@ impl Published {
     pub fn wait_for(&self, request: RequestId) -> oneshot::Receiver<ControlOutcome> {
         let (tell, told) = oneshot::channel();
         let mut waiters = self.waiters.lock();
-        // Those who gave up make room.
+        // Remove waiters that have given up.
         waiters.retain(|_, list| {
             list.retain(|w| !w.is_closed());
             !list.is_empty()
@@ -122,10 +122,10 @@ impl Published {
         told
     }
 
-    /// The outcome of a request.
+    /// Delivers the outcome of a request to its waiters.
     pub fn settle(&self, request: RequestId, outcome: &ControlOutcome) {
         for waiter in self.waiters.lock().remove(&request).into_iter().flatten() {
-            // Whoever waited may have given up.
+            // The waiter may have given up.
             let _ = waiter.send(outcome.clone());
         }
     }
@@ -145,7 +145,7 @@ mod tests {
         let checkpoint = cluster.record.clone();
         let lost = ControlCommand::Remove { director: DirectorId(3), force: Some("lost".into()) };
         cluster.done(lost);
-        // What the identity noted comes first, then the checkpoint, then the log.
+        // The state saved in the identity is published first, then the checkpoint, then the log.
         let mut noted = view(&cluster.record);
         noted.ca_key.clear();
         published.publish(noted);

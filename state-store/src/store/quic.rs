@@ -165,7 +165,7 @@ impl Inbound for Adapter {
             if length > codec::MAX_BODY {
                 return Err(format!("a snapshot of {length} bytes is too large"));
             }
-            // Grows with what really comes, not with what the header claims.
+            // Grow the buffer as data arrives instead of trusting the length in the header.
             let mut image = BytesMut::new();
             while let Some(chunk) = reader.next().await.map_err(|e| e.to_string())? {
                 if image.len() + chunk.len() > length {
@@ -186,6 +186,6 @@ impl Inbound for Adapter {
     }
 
     fn heartbeat(&self, _from: DirectorId, _incarnation: u64, _payload: Bytes) {
-        // What heartbeats say of others is kept by the network itself.
+        // The transport itself tracks the liveness reports in heartbeats.
     }
 }

@@ -1,4 +1,4 @@
-//! Forming the control group anew on a survivor, when its majority is lost for good.
+//! Re-creates the control group on a surviving director after its majority is permanently lost.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -26,8 +26,8 @@ fn unclear(cause: &str) -> StoreError {
 }
 
 impl Store {
-    /// Where this director stands, for whoever wants to know whether the control group is lost. `recovers`: it
-    /// wants to form the group anew, and nobody else may for a while.
+    /// Reports the state of this director's control replica, so that the caller can determine whether the group is
+    /// lost. `recovers` names a director that intends to re-create the group, which locks out all others for a while.
     pub async fn standing(&self, recovers: Option<DirectorId>) -> Result<Standing, StoreError> {
         let member = self.member()?;
         let control = &member.control.states[0];
@@ -52,8 +52,8 @@ impl Store {
         })
     }
 
-    /// Whether this director may form the control group anew without those named, by what all others say that
-    /// answer; gives the numbers of the lost.
+    /// Checks whether this director may re-create the control group without the `lost` directors, based on the reports
+    /// of all others that responded. Returns the IDs of the lost directors.
     pub async fn may_recover(
         &self,
         lost: &[String],
@@ -67,7 +67,7 @@ impl Store {
         survey.judge(lost).map_err(StoreError::Refused)
     }
 
-    /// Forms the control group anew from what this director has, without those named, if it may.
+    /// Re-creates the control group from this director's state, without the `lost` directors, if that is permitted.
     pub async fn recover(
         &self,
         lost: &[String],

@@ -1,4 +1,4 @@
-//! Removing directors: what the leader asks the Raft groups before, and moving votes away.
+//! Removing directors: the leader's quorum checks before a removal, and moving votes to other directors.
 
 use std::time::{Duration, Instant};
 
@@ -13,12 +13,12 @@ use crate::codec::wire::Form;
 use crate::control::removal::{self, GroupVoters, Objection};
 use crate::membership;
 
-/// Pause between looks whether the votes have moved.
+/// Interval between checks of whether the votes have moved.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long bringing a director back into service may take that could not be removed.
+/// Timeout for returning a director to service after its removal failed.
 const RESTORE: Duration = Duration::from_secs(2);
 
-/// Whether a drain of this director would move its votes: enough others live to make up the voters.
+/// Whether draining this director would move its votes, which requires enough other live members to serve as voters.
 fn votes_movable(view: &View, director: DirectorId) -> bool {
     let number = view.cluster.control.replica(director);
     let members = view.control_members();
@@ -28,20 +28,20 @@ fn votes_movable(view: &View, director: DirectorId) -> bool {
         && others >= membership::wanted(&members)
 }
 
-/// Whoever has applied most of a shard, in its latest generation, knows its voters best. (A shard that
-/// is formed anew counts from the beginning.)
+/// Selects the most up-to-date configuration of a shard: the highest applied index within the latest generation.
+/// Indexes restart when a shard is re-created, so the generation is compared first.
 fn best_informed<'a>(forms: impl Iterator<Item = &'a Form>) -> Option<&'a Form> {
     forms.max_by_key(|f| (f.generation, f.applied, f.voters.len()))
 }
 
 impl Store {
-    /// Why a Raft group cannot do without this director, by the configurations there are.
+    /// Checks the current Raft configurations, and returns an objection if a group needs this director for its quorum.
     pub(super) async fn quorum_needs(
         &self,
         member: &Member,
         director: DirectorId,
     ) -> Option<Objection> {
-        // The last one is refused by the state machine, in better words.
+        // The state machine itself refuses to remove the last member, with a clearer message.
         let view = self.shared.published.view().filter(|v| v.cluster.members.len() > 1)?;
         let conf = member.control.states[0].conf();
         let numbers = |half: &[u64]| half.iter().map(|r| view.control_director(*r)).collect();
@@ -69,8 +69,8 @@ impl Store {
         removal::judge(&view.cluster, &groups, director, &lives)
     }
 
-    /// Ends a membership. With force, a director that still serves first gives its votes away if
-    /// the groups need them; if nobody can take them, that is the refusal, and it serves on.
+    /// Removes a member. With `force`, a serving director first transfers its votes if the groups need them. If no
+    /// other director can take the votes, the removal is refused and the director keeps serving.
     pub async fn remove(
         &self,
         director: DirectorId,
@@ -110,7 +110,8 @@ impl Store {
         }
     }
 
-    /// Whoever has itself removed may hear of it before it hears the answer, and then hears nobody.
+    /// Treats `Disowned` as success when a director removes itself. It may learn of its removal before the response
+    /// arrives, and then receives no further messages.
     fn said_goodbye(
         &self,
         director: DirectorId,
@@ -134,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_latest_generation_knows_the_voters() {
+    fn voters_are_taken_from_latest_generation() {
         let old = Form { generation: 1, applied: 900, voters: vec![9], ..Form::default() };
         let behind = Form { generation: 2, applied: 3, voters: vec![1], ..Form::default() };
         let new = Form { generation: 2, applied: 4, voters: vec![1, 2, 3], ..Form::default() };

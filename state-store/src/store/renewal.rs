@@ -1,5 +1,5 @@
-//! Certificates. Every director's replica of the control group has the authority's key, so each signs its own
-//! certificate anew and needs nobody for it: not a leader, not a quorum, not an operator.
+//! Certificate renewal. Every control replica has the CA's key, so each director signs its own new certificate without
+//! needing a leader, a quorum or an operator.
 
 use std::sync::Weak;
 use std::time::{Duration, SystemTime};
@@ -17,11 +17,11 @@ use crate::control;
 use crate::pki::{self, Authority, ClusterId, DirectorKey, PkiError, inspect_pem};
 use crate::storage::{Database, identity};
 
-/// How often a director looks at its certificate. Its clock may be set at any time.
+/// How often a director checks its certificate. It polls because the system clock can be changed at any time.
 const LOOK: Duration = Duration::from_secs(10);
 
-/// The chain that a director shall have from now on, if its own is due or of another authority. Without the
-/// authority's key (the control log has not spoken yet) there is none.
+/// Returns a new certificate chain if the current chain is due for renewal or was signed by another CA. Returns `None`
+/// while the CA's key has not been loaded from the control log.
 fn renewed(
     identity: &Identity,
     cluster: &ClusterState,
@@ -41,8 +41,8 @@ fn renewed(
     Ok(Some(authority.sign(&key.request()?, identity.director, now)?.chain_pem))
 }
 
-/// Renews the certificate before anybody is shown it, with the authority that is on the disk. A director that was
-/// away for a year comes back like this.
+/// Renews the certificate before the first connection, using the CA stored on disk. This lets a director rejoin even
+/// after a year offline.
 pub(super) fn at_start(db: &Database, identity: &mut Identity) -> Result<(), StoreError> {
     let Some(record) = stored_record(db)? else { return Ok(()) };
     let (cluster, now) = (&record.cluster, SystemTime::now());
@@ -55,7 +55,7 @@ pub(super) fn at_start(db: &Database, identity: &mut Identity) -> Result<(), Sto
     Ok(())
 }
 
-/// Looks at the certificate now and then, and whenever the cluster has another authority.
+/// Checks the certificate periodically, and whenever the cluster's CA changes.
 pub(super) async fn run(shared: Weak<Shared>, member: Weak<Member>) {
     let Some(mut news) = shared.upgrade().map(|shared| shared.published.subscribe()) else {
         return;
@@ -89,12 +89,12 @@ pub(super) async fn run(shared: Weak<Shared>, member: Weak<Member>) {
 }
 
 impl Store {
-    /// When this director's certificate ends (Unix time, s).
+    /// When this director's certificate expires (Unix time, s).
     pub fn certificate_ends_s(&self) -> Option<i64> {
         self.shared.member().and_then(|member| member.certificate_ends_s())
     }
 
-    /// The cluster's authority, as the control log has it: what certifies backends.
+    /// The cluster's CA from the control log, used to issue certificates for backends.
     pub fn authority(&self) -> Result<Authority, StoreError> {
         let view = self.shared.published.view().ok_or(StoreError::NotMember)?;
         if view.ca_key.is_empty() {
@@ -109,8 +109,8 @@ impl Store {
         loaded.map_err(|e: PkiError| self.shared.control_db.corrupt(e))
     }
 
-    /// Gives the cluster another authority. All directors have themselves certified by it as soon as they hear of
-    /// it. Open join tokens name the old one: these, by name, are void.
+    /// Replaces the cluster's CA. Each director renews its certificate as soon as it applies the change. Returns the
+    /// names of the outstanding join tokens, which become invalid because they name the old CA.
     pub async fn replace_authority(&self, deadline: Duration) -> Result<Vec<String>, StoreError> {
         let view = self.shared.published.view().ok_or(StoreError::NotMember)?;
         let made = |e: PkiError| self.shared.control_db.corrupt(e);
@@ -120,7 +120,7 @@ impl Store {
             certificate: authority.certificate_pem().to_owned(),
             key: authority.key_pem(),
         };
-        // The leader may be of a release that cannot even read the question.
+        // Check locally first: the leader may run a release that cannot decode this command.
         if let Some(refusal) = control::objection(&view.cluster, &command) {
             return Err(StoreError::Refused(refusal));
         }
@@ -131,7 +131,7 @@ impl Store {
     }
 }
 
-/// When the authority of a cluster ends (Unix time, s).
+/// When the cluster's CA certificate expires (Unix time, s).
 pub fn authority_ends_s(cluster: &ClusterState) -> Option<i64> {
     inspect_pem(&cluster.ca_certificate).ok().map(|facts| facts.not_after_s)
 }
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_renewed_for_the_same_key_after_a_third_of_its_time_or_a_year() {
+    fn due_or_expired_certificate_is_renewed_with_same_key() {
         let then = SystemTime::now();
         let (identity, cluster, ca_key) = certified(then);
         let at = |now| renewed(&identity, &cluster, &ca_key, now).unwrap();
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn another_authority_is_a_reason_at_once() {
+    fn new_ca_triggers_immediate_renewal() {
         let now = SystemTime::now();
         let (identity, mut cluster, _) = certified(now);
         let other = Authority::create(identity.cluster_id.parse().unwrap(), now).unwrap();

@@ -1,4 +1,4 @@
-//! What the store tells about itself.
+//! Status reporting for the store.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::published::View;
 use super::types::{GroupStatus, PeerStatus};
 use crate::raft::GroupState;
 
-/// A peer that was not heard for this long is shown as not up, declared down or not.
+/// A peer without a heartbeat for this long is reported as not up, even if it has not been declared down.
 const SILENT_MS: u64 = 1_000;
 
 fn group_status(
@@ -74,7 +74,7 @@ impl Store {
         let mine = member.control.states[0].replica();
         let of_control = |replica: u64| {
             let other = view.as_ref().and_then(|v| v.control_director(replica));
-            // This one may know its own seat before it knows the cluster that gave it.
+            // This director may know its own new seat before its view of the cluster includes it.
             if replica == mine { Some(member.me) } else { other.filter(|d| *d != member.me) }
         };
         let of_sessions =
@@ -96,20 +96,20 @@ impl Store {
         led.map(|(shard, _)| ShardId(shard)).collect()
     }
 
-    /// Why a replica here has stopped for good, if one has. The others count on this director while
-    /// it seems alive, so its process should end and start again.
+    /// Why a local replica has halted permanently, if any has. The process should then restart, because the other
+    /// members rely on this director for as long as it appears to be alive.
     pub fn failure(&self) -> Option<String> {
         self.shared.member().and_then(|m| m.failure())
     }
 
-    /// Whether every group has a leader that this director hears.
+    /// Whether this director is in contact with a leader in every group.
     pub fn has_quorum(&self) -> bool {
         let Ok(member) = self.member() else { return false };
         let Some(sessions) = member.sessions.get() else { return false };
         member.control.states.iter().chain(&sessions.states).all(|s| s.led())
     }
 
-    /// The shards that have a leader that this director hears.
+    /// The shards in which this director is in contact with a leader.
     pub fn shards_with_quorum(&self) -> ShardSet {
         let Ok(member) = self.member() else { return ShardSet::NONE };
         let states = member.sessions.get().map(|s| s.states.as_slice()).unwrap_or_default();
@@ -117,7 +117,7 @@ impl Store {
         led.map(|(shard, _)| ShardId(shard)).collect()
     }
 
-    /// Whether this director has caught up with every group since it started; why not, if not.
+    /// Checks that this director has caught up with every group since it started. The error gives the reason if not.
     pub fn caught_up(&self) -> Result<(), String> {
         let Some(member) = self.shared.member() else {
             return Err("not in a cluster yet".to_owned());

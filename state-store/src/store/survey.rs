@@ -1,6 +1,6 @@
-//! Which shards have lost the majority of their voters for good, and who begins the next generation
-//! (DESIGN section 5). The control leader goes by it; whoever drives it asks all directors how their
-//! replicas are configured.
+//! Detects shards that have permanently lost a majority of their voters, and selects the first voter of each such
+//! shard's next generation. The control leader runs this check. The caller supplies the input by asking all directors
+//! for the configurations of their replicas.
 
 use std::time::Duration;
 
@@ -13,25 +13,25 @@ use crate::codec::wire::{ControlEntry, Form};
 /// How often the control leader looks for shards without a majority.
 pub const SURVEY: Duration = Duration::from_secs(1);
 
-/// A shard without known voters this long, with everybody up, has nobody left that remembers.
+/// A shard counts as lost if all members respond for this long and none of them knows its voters.
 const FORGOTTEN: Duration = Duration::from_secs(3);
 
-/// So long a shard that was formed anew is left alone: its replicas have to begin, and to elect.
+/// Grace period after a shard was re-created, during which its replicas start and elect a leader.
 const REFORMED: Duration = Duration::from_secs(5);
 
-/// A shard that is to be formed anew.
+/// A shard that has to be re-created.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Lost {
     /// The shard.
     pub shard: u16,
     /// The generation that ends.
     pub ends: u32,
-    /// Whose replica is the first voter of the next one.
+    /// The director whose replica is the first voter of the next generation.
     pub voter: DirectorId,
 }
 
 impl Lost {
-    /// What the control group has to commit.
+    /// The log entry that the control group has to commit.
     pub fn entry(self) -> Vec<u8> {
         let Lost { shard, ends, voter } = self;
         codec::encode(&ControlEntry::Reform { shard, ends, voter })
@@ -41,33 +41,33 @@ impl Lost {
 /// What the control leader has seen of one shard.
 #[derive(Clone, Default)]
 struct Seen {
-    /// Since when nobody has remembered its voters.
+    /// Since when no member has known its voters.
     forgotten: Option<Duration>,
-    /// When it was last formed anew.
+    /// When it was last re-created.
     reformed: Option<Duration>,
 }
 
-/// What the control leader has seen of all shards. Times are counted from any moment, the same for all
-/// calls.
+/// The control leader's observations of all shards. Times are relative to an arbitrary origin, which must be the same
+/// for all calls.
 #[derive(Default)]
 pub struct Survey {
     shards: Vec<Seen>,
 }
 
 impl Survey {
-    /// Every shard has a leader, or this director is not the one to ask.
+    /// Resets the observations, because every shard has a leader or this director is not the control leader.
     pub fn all_is_well(&mut self) {
         self.shards.iter_mut().for_each(|seen| seen.forgotten = None);
     }
 
-    /// A shard was formed anew.
+    /// Records that a shard was re-created.
     pub fn formed_anew(&mut self, now: Duration, shard: u16) {
         if let Some(seen) = self.shards.get_mut(usize::from(shard)) {
             seen.reformed = Some(now);
         }
     }
 
-    /// The shards to be formed anew, by what those directors have said that answered.
+    /// Returns the shards to re-create, based on the reports of the directors that responded.
     pub fn judge(
         &mut self,
         now: Duration,
@@ -94,8 +94,8 @@ impl Survey {
     }
 }
 
-/// Who should begin the generation after `ends`; none: the voters of `ends` may come back. A replica
-/// that is still in an older generation knows nothing of them.
+/// The director that should start the generation after `ends`; `None` if the voters of `ends` may still return.
+/// Replicas in an older generation are ignored, because they do not know these voters.
 fn first_voter<'a>(
     cluster: &ClusterState,
     ends: u32,
@@ -114,7 +114,7 @@ fn first_voter<'a>(
             seen.forgotten = None;
             has_lost_majority(cluster, form, &known).then_some(director)
         }
-        // Nobody remembers. Only if everybody was asked, and for a while.
+        // No replica knows the voters. Act only if all members have responded, and only after a delay.
         None if answered == cluster.members.len() => {
             let since = *seen.forgotten.get_or_insert(now);
             (now > since + FORGOTTEN).then(|| cluster.members.keys().next().copied()).flatten()
@@ -126,9 +126,9 @@ fn first_voter<'a>(
     }
 }
 
-/// Whether the voters of this configuration can decide nothing any more, not even to leave it. Of a joint
-/// one each half needs its majority; but some of the other half may have left it already: all that are left
-/// of both must have been asked.
+/// Whether this configuration can no longer commit anything, not even a configuration change. A joint configuration
+/// needs a majority in each half. However, some voters may already have left the joint configuration, so all remaining
+/// voters of both halves must have responded.
 fn has_lost_majority(cluster: &ClusterState, form: &Form, asked: &[(DirectorId, &Form)]) -> bool {
     let member = |r: u64| cluster.members.values().find(|m| m.replica.0 == r);
     let lost = |half: &[u64]| {
@@ -173,9 +173,9 @@ mod tests {
     }
 
     #[test]
-    fn only_the_generation_that_ends_says_who_voted() {
+    fn only_ending_generation_determines_voters() {
         let cluster = cluster();
-        // Replica 9 was lost, and with it generation 1; a log of it is longer than the new one.
+        // Replica 9 was lost, and generation 1 with it. A log of generation 1 is longer than the new log.
         let old = Form { generation: 1, applied: 900, voters: vec![9], ..Form::default() };
         let new = Form { generation: 2, applied: 3, voters: vec![1], ..Form::default() };
         let me = DirectorId(1);
@@ -188,7 +188,7 @@ mod tests {
         assert_eq!(judge(2, &[&old]), None, "it has not begun yet");
     }
 
-    /// Of a joint configuration each half decides: 4 and 5 come back without memory, as 6 and 7.
+    /// A joint configuration needs both halves. Replicas 4 and 5 lose their data and return as 6 and 7.
     #[test]
     fn a_joint_configuration_is_lost_with_either_half() {
         let members = |replicas: [u64; 5]| {
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_that_nobody_remembers_waits_a_moment_and_one_formed_anew_is_left_alone() {
+    fn shard_is_recreated_only_after_grace_periods() {
         let form = ShardForm { generation: 4, first: ReplicaId(1) };
         let cluster = Arc::new(cluster());
         let view = View { cluster, shards: vec![form], ca_key: String::new() };

@@ -1,4 +1,4 @@
-//! Barriers: knowing that everybody has applied what was said before.
+//! Barriers: waiting until every member has applied all earlier proposals.
 
 use std::time::{Duration, Instant};
 
@@ -12,9 +12,9 @@ use super::{Store, unexpected};
 use crate::codec::wire::{Request, Response};
 use crate::raft::Input;
 
-/// One attempt at a leader.
+/// Timeout of one attempt to reach a leader.
 const ATTEMPT: Duration = Duration::from_secs(1);
-/// Pause between attempts and looks.
+/// Pause between attempts and between polls.
 const PAUSE: Duration = Duration::from_millis(20);
 
 impl Store {
@@ -84,7 +84,7 @@ impl Store {
         }
     }
 
-    /// Commits no-ops through shards led here; 0 for the others.
+    /// Commits a no-op in each shard that this director leads. Returns the indexes, with 0 for the other shards.
     pub(super) async fn barrier_here(&self, member: &Member, shards: &[u16]) -> Vec<u64> {
         let Some(sessions) = member.sessions.get() else { return vec![0; shards.len()] };
         join_all(shards.iter().map(|shard| async move {
@@ -115,7 +115,7 @@ impl Store {
 
     /// Waits until all live members, learners included, have applied all that was committed before.
     ///
-    /// With two directors one votes alone: what it has applied may be nowhere else until then.
+    /// A cluster of two has a single voter, so until then an applied entry may exist only on that voter.
     pub async fn applied_everywhere(&self, deadline: Duration) -> Result<(), StoreError> {
         let until = Instant::now() + deadline;
         let indexes = self.barrier(deadline).await?;

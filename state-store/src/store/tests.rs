@@ -1,4 +1,4 @@
-//! The store of a cluster of one, step by step.
+//! Step-by-step tests of the store in a single-member cluster.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -21,11 +21,11 @@ use crate::shard::tests::key;
 
 const SHARDS: u16 = 4;
 
-/// Has nothing and keeps nothing. When a shard is installed it says so, and goes on once somebody has heard
-/// it, or nobody listens.
+/// A sink that stores nothing. It reports each installed shard on a channel, and blocks until the report is received or
+/// the receiver is dropped.
 pub struct Nowhere(mpsc::SyncSender<ShardId>);
 
-/// One, and where it is heard.
+/// Creates the sink and the receiver for its reports.
 pub fn nowhere() -> (Arc<Nowhere>, mpsc::Receiver<ShardId>) {
     let (says, heard) = mpsc::sync_channel(0);
     (Arc::new(Nowhere(says)), heard)
@@ -44,7 +44,7 @@ impl SessionSink for Nowhere {
     }
 }
 
-/// A node that is alone has nobody to answer.
+/// A stub for the node layer, since a lone director receives no calls.
 struct Silent;
 
 impl PeerCalls for Silent {
@@ -54,7 +54,7 @@ impl PeerCalls for Silent {
     fn message(&self, _: DirectorId, _: Vec<u8>) {}
 }
 
-/// A store that is in no cluster yet. The directory lives as long as the first of the two.
+/// A store that is not in a cluster yet, and the guard that keeps its directory alive.
 async fn waiting() -> (tempfile::TempDir, Store) {
     let dir = tempfile::tempdir().unwrap();
     let (data, listen) = (dir.path().join("data"), SocketAddr::from(([127, 0, 0, 1], 20_001)));
@@ -63,7 +63,7 @@ async fn waiting() -> (tempfile::TempDir, Store) {
     (dir, store)
 }
 
-/// A member that is being started: nobody finds it yet, nor its session groups.
+/// A member in mid-startup: neither it nor its session groups have been published yet.
 fn starting(store: &Store) -> (Arc<Member>, Groups) {
     let shared = &store.shared;
     let identity = store.found(SHARDS).unwrap();
@@ -82,9 +82,9 @@ enum Step {
     ShowMember,
 }
 
-/// A member shows its groups first when it starts with what it has, and last after amnesia.
+/// A normal start publishes the groups before the member. After data loss, the groups are published last.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sink_is_told_everything_whenever_it_is_attached() {
+async fn sink_receives_all_shards_in_any_startup_order() {
     use Step::{Attach, ShowGroups, ShowMember};
 
     let orders = [
@@ -120,7 +120,7 @@ async fn a_sink_is_told_everything_whenever_it_is_attached() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_not_told_its_sink_everything_denies_nothing() {
+async fn miss_is_not_denied_until_sink_is_loaded() {
     let (_dir, store) = waiting().await;
     store.init_cluster(SHARDS).await.unwrap();
     until("caught up", || store.caught_up().is_ok()).await;
@@ -128,8 +128,8 @@ async fn who_has_not_told_its_sink_everything_denies_nothing() {
     let (sink, told) = nowhere();
     store.attach_sink(sink);
     let ask = || store.answer_miss(&member, &key, last);
-    // In this order: the leader is asked to confirm itself before the first shard is through, and does so
-    // between two of them.
+    // The order matters: the leadership confirmation is requested before the first shard has been delivered, and
+    // completes between two shards.
     let all_but_the_last = async {
         for _ in 0..last {
             told.recv_timeout(PATIENCE).unwrap();

@@ -1,4 +1,4 @@
-//! What the store is given and what it tells.
+//! Configuration and status types of the store.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -20,18 +20,18 @@ pub struct StoreConfig {
     pub listen: SocketAddr,
     /// Prefixes directly connected to this machine.
     pub connected: Vec<Prefix>,
-    /// Who answers the calls and messages of other directors' nodes.
+    /// Handles calls and messages from the node layers of other directors.
     pub on_call: Arc<dyn PeerCalls>,
-    /// When session groups write through to the disk.
+    /// When session groups sync their writes to disk.
     pub fsync: Fsync,
     /// Limits of memory and queues.
     pub limits: Limits,
-    /// Runs first on the thread that sends heartbeats, questions and young sessions: to give it a priority.
+    /// Called first on the thread that sends heartbeats, queries and young sessions, so that it can set the priority.
     pub on_peer_thread: fn(),
 }
 
 impl StoreConfig {
-    /// The usual settings.
+    /// The default settings.
     pub fn new(
         data_dir: PathBuf,
         name: String,
@@ -51,13 +51,13 @@ impl StoreConfig {
     }
 }
 
-/// When session groups write through to the disk. Votes and terms, and the control group, always do.
+/// When session groups sync their writes to disk. Votes, terms and the control group are always synced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fsync {
     /// Before every acknowledgement.
     Always,
-    /// Left to the operating system: a crash of the process loses nothing, one of the machine makes
-    /// the director join its session groups anew.
+    /// Left to the operating system. A process crash loses nothing. After a machine crash, the director rejoins its
+    /// session groups as a new replica.
     Never,
 }
 
@@ -66,11 +66,11 @@ pub enum Fsync {
 pub struct Limits {
     /// Session changes that may wait for a leader, per shard.
     pub proposals_per_shard: usize,
-    /// Most changes in one batch.
+    /// Maximum number of changes in one batch.
     pub batch_changes: usize,
-    /// Young sessions of others that this director keeps as their home.
+    /// Young sessions that this director stores as a witness for other directors.
     pub young_sessions: usize,
-    /// New sessions of this director that may wait to be told to one home.
+    /// New sessions of this director that may wait for registration, per witness.
     pub registrations_per_home: usize,
     /// Bytes of Raft log a session group keeps before it writes a checkpoint and compacts.
     pub log_bytes: u64,
@@ -88,11 +88,11 @@ impl Default for Limits {
     }
 }
 
-/// What the node layer answers to other directors. Called from network tasks: must not block.
+/// The node layer's handlers for other directors. They are called from network tasks and must not block.
 pub trait PeerCalls: Send + Sync {
-    /// A question of another director's node ([`crate::Store::call`]).
+    /// Handles a request from another director's node ([`crate::Store::call`]).
     fn call(&self, from: DirectorId, request: Vec<u8>) -> BoxFuture<'static, Vec<u8>>;
-    /// A best-effort message of another director's node ([`crate::Store::broadcast`]).
+    /// Handles a best-effort message from another director's node ([`crate::Store::broadcast`]).
     fn message(&self, from: DirectorId, message: Vec<u8>);
 }
 
@@ -105,30 +105,30 @@ pub enum Phase {
     Member,
 }
 
-/// What came of asking the cluster for a session.
+/// The result of querying the cluster for a session.
 #[derive(Clone, PartialEq, Debug)]
 pub enum MissVerdict {
-    /// Somebody has it; of several answers the newest incarnation.
+    /// A director has the session. If several answered, this is the newest incarnation.
     Found(Box<SessionRecord>),
-    /// Every authority denies it.
+    /// The session does not exist, according to every authoritative source.
     NoWithAuthority,
-    /// Every live director denies it, but something moved lately, somebody is down, or the leader
-    /// could not speak for its shard: enough to begin a new flow, not to end an old one.
+    /// No live director has the session, but the cluster changed recently, a member is down, or the leader could not
+    /// answer for its shard. This is enough to start a new flow, but not to terminate an existing one.
     Nobody,
-    /// Somebody did not answer, or could not be sure.
+    /// A director did not answer, or was unsure.
     DontKnow,
 }
 
 /// One peer as this director sees it.
 #[derive(Clone, PartialEq, Debug)]
 pub struct PeerStatus {
-    /// Its number.
+    /// Director ID.
     pub id: DirectorId,
     /// Its name.
     pub name: String,
-    /// Whether it is heard of (and not declared down).
+    /// Whether its heartbeats are arriving and it is not declared down.
     pub up: bool,
-    /// Milliseconds since it was last heard; none: never.
+    /// Milliseconds since its last heartbeat; `None` if none has arrived.
     pub heard_ms: Option<u64>,
     /// Round trip time (us) of the control connection, once measured.
     pub rtt_us: Option<u64>,
@@ -153,7 +153,7 @@ pub struct GroupStatus {
     pub learners: Vec<DirectorId>,
     /// Whether a joint change is under way.
     pub joint: bool,
-    /// Sessions in it here (0 for control).
+    /// Number of sessions in the local replica (0 for the control group).
     pub sessions: u64,
     /// Why this replica stopped working, if it did.
     pub halted: Option<String>,

@@ -1,4 +1,4 @@
-//! Tasks of a member: following the cluster, judging who is down, forming lost shards anew.
+//! Background tasks of a member: tracking the cluster state, detecting failed members and re-creating lost shards.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -16,14 +16,14 @@ use crate::liveness::Verdict;
 use crate::peer::PeerInfo;
 use crate::raft::Input;
 
-/// How often the control leader judges who is down.
+/// How often the control leader evaluates the liveness of members.
 const JUDGE: Duration = Duration::from_millis(100);
-/// How long the commit of a judgement may take.
+/// Timeout for committing a liveness decision.
 const COMMIT: Duration = Duration::from_millis(500);
-/// A removed member is cut off after this: time to learn from the log that it was removed.
+/// Delay before a removed member is disconnected, so that it can learn of its removal from the log.
 const FAREWELL: Duration = Duration::from_secs(1);
 
-/// Starts them.
+/// Spawns the background tasks.
 pub(super) fn start(store: &Store, member: &Arc<Member>) {
     let shared = Arc::downgrade(&store.shared);
     let mut tasks = member.tasks.lock();
@@ -37,7 +37,7 @@ fn both(shared: &Weak<Shared>, member: &Weak<Member>) -> Option<(Store, Arc<Memb
     Some((Store { shared: shared.upgrade()? }, member.upgrade()?))
 }
 
-/// Tells network and drivers about every new state of the cluster.
+/// Passes every new cluster state to the transport and the drivers.
 async fn follow(shared: Weak<Shared>, member: Weak<Member>) {
     let Some((store, _)) = both(&shared, &member) else { return };
     let mut news = store.shared.published.subscribe();
@@ -78,10 +78,10 @@ async fn follow(shared: Weak<Shared>, member: Weak<Member>) {
     }
 }
 
-/// Why this director is not the one that the cluster knows (any more).
+/// Returns the reason if this director was removed, or superseded by another machine with its identity.
 fn disowned(me: &Member, cluster: &ClusterState) -> Option<String> {
     match cluster.members.get(&me.me) {
-        // Before our own control replica has caught up, an old state may not know us yet.
+        // Until the local control replica has caught up, its state may predate this director's join.
         None if me.control.states[0].caught_up() => {
             Some("this director was removed from the cluster".to_owned())
         }
@@ -109,7 +109,7 @@ async fn judge(shared: Weak<Shared>, member: Weak<Member>) {
             };
             tracing::info!(director = %judgement.director, verdict = ?judgement.verdict, "judged");
             let store = store.clone();
-            // Not waited for: the next judgement must not be late. An uncommitted one is repeated.
+            // Commit in the background, so that the next check is not delayed. An uncommitted decision is repeated.
             tokio::spawn(async move {
                 if let Err(e) = store.control(command, COMMIT).await {
                     tracing::debug!(%e, "judgement not committed");
@@ -119,7 +119,7 @@ async fn judge(shared: Weak<Shared>, member: Weak<Member>) {
     }
 }
 
-/// The control leader forms shards anew whose voters are lost for good.
+/// The control leader re-creates shards whose voters are permanently lost.
 async fn survey(shared: Weak<Shared>, member: Weak<Member>) {
     let begun = Instant::now();
     let mut survey = Survey::default();
@@ -146,7 +146,7 @@ async fn survey(shared: Weak<Shared>, member: Weak<Member>) {
 }
 
 impl Store {
-    /// How everybody's replicas are configured; only of those who answer.
+    /// Collects the replica configurations of all directors that respond.
     pub(super) async fn ask_forms(&self, member: &Member) -> Vec<(DirectorId, Vec<Form>)> {
         let mut all = Vec::new();
         if member.sessions.get().is_some() {
@@ -173,7 +173,7 @@ impl Store {
         let entry = Lost { shard, ends, voter }.entry();
         let (reply, taken) = oneshot::channel();
         let said = member.control.handle.say(Input::Propose(Address::CONTROL, entry, reply));
-        // A repetition finds the generation ended and changes nothing.
+        // A repeated entry has no effect, because its generation has already ended.
         match taken.await {
             Ok(Ok(())) if said => Ok(()),
             _ => Err(StoreError::Closed),
