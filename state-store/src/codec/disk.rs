@@ -1,4 +1,4 @@
-//! What the store keeps on disk, and what snapshots hold (the same records).
+//! The records that the store keeps on disk. Snapshots contain the same records.
 
 use bincode::{Decode, Encode};
 use holdfast_schema::cluster::{ClusterState, DirectorId, ReplicaId};
@@ -30,7 +30,7 @@ impl Framed for Identity {
     }
 }
 
-/// A session as a shard keeps it: times are on the shard's clock, ages in `record` mean nothing.
+/// A session as stored by a shard. Times are on the shard's clock, and the ages in `record` are meaningless.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct StoredSession {
     /// The session.
@@ -43,26 +43,26 @@ pub struct StoredSession {
     pub backend_ms: i64,
 }
 
-/// What a shard knows besides its sessions.
+/// A shard's state other than its sessions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct ShardMeta {
     /// The shard's clock (ms).
     pub clock_ms: u64,
 }
 
-/// A closed session that has expired: a create that was made before its end comes too late.
+/// A tombstone for a closed session that has expired. It rejects late creates that predate the session's end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Tomb {
     /// The session.
     pub incarnation: Incarnation,
-    /// What had been seen of it at the end.
+    /// The session's final flags.
     pub flags: SessionFlags,
 }
 
 /// The closed sessions that expired in one second of a shard's clock.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct Tombs {
-    /// In the order of their expiries.
+    /// The tombstones, in order of expiry.
     pub tombs: Vec<Tomb>,
 }
 
@@ -73,11 +73,11 @@ pub struct ControlRecord {
     pub cluster: ClusterState,
     /// Generation and first voter of each shard's group.
     pub shards: Vec<ShardForm>,
-    /// What was forced, newest last; the oldest are forgotten.
+    /// Forced operations, newest last. The oldest entries are discarded.
     pub forced: Vec<ForcedAct>,
 }
 
-/// Something an operator forced although a precondition failed.
+/// An operation that an operator forced despite a failed precondition.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct ForcedAct {
     /// Configuration revision when it was done.
@@ -99,7 +99,7 @@ pub struct ShardForm {
     pub first: ReplicaId,
 }
 
-/// What a group's replica must know before it reads its log.
+/// The metadata that a replica needs before it can read its log.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct GroupMeta {
     /// Its generation.
@@ -114,38 +114,38 @@ pub struct GroupMeta {
     pub conf_state: Vec<u8>,
 }
 
-/// Who this director is.
+/// This director's persistent identity.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct Identity {
     /// The cluster.
     pub cluster_id: String,
     /// The director's name.
     pub name: String,
-    /// Its number.
+    /// Director ID.
     pub director: DirectorId,
-    /// Its replica in the session groups; 0: it waits for a new one.
+    /// Its replica ID in the session groups; 0 while it waits for a new ID.
     pub replica: ReplicaId,
-    /// Counts its starts.
+    /// Its boot count.
     pub incarnation: u64,
     /// The kernel's boot id when it last started.
     pub boot_id: String,
-    /// It ended by itself and had written everything through.
+    /// The last run shut down cleanly, with all writes synced to disk.
     pub clean: bool,
     /// A replica of the session groups stopped because its disk or its state could not be trusted.
     pub damaged: bool,
-    /// Session groups were written through in its last run.
+    /// The session groups synced their writes to disk in the last run.
     pub durable: bool,
-    /// Its certificate and the authority's (PEM).
+    /// Its certificate and the CA certificate (PEM).
     pub chain_pem: String,
     /// Its private key (PEM).
     pub key_pem: String,
-    /// Generation of each shard's group when it joined (for groups it has nothing of yet).
+    /// Generation of each shard's group when it joined, for groups that have no local data yet.
     pub generations: Vec<u32>,
-    /// The cluster as known at init or join, so that peers are known before the log speaks.
+    /// A saved copy of the cluster state, so that the peers are known before the control log has been replayed.
     pub cluster: Option<Box<ClusterState>>,
 }
 
-/// A whole state machine: what a snapshot holds.
+/// A complete state machine: the contents of a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct MachineImage {
     /// Key and frame of each record.

@@ -1,16 +1,16 @@
-//! The one module that knows the byte format of everything on the wire and on disk.
+//! The byte format of all messages and on-disk records. No other module depends on its details.
 //!
 //! Every message and record is a frame: `type u16, layout u16, length u32` (little endian), then
-//! `length` bytes of bincode (legacy configuration: fixed-width integers). A reader that meets an
-//! unknown type or a newer layout says so; it never guesses and never skips.
+//! `length` bytes of bincode (legacy configuration: fixed-width integers). An unknown type or a newer
+//! layout is an error; the reader never guesses and never skips a frame.
 //!
-//! Frames outlive releases, on disks and between members of two releases. So:
+//! Frames are read by other releases, from disk and in clusters of mixed versions. Therefore:
 //!
-//! - The layout of a frame is the [`Format`](holdfast_schema::format::Format) that brought it, and never
-//!   changes. `tests/frames` has one frame of each kind, in each layout; a test compares.
-//! - A value is written in the oldest layout that holds it. What only a newer one holds is written once the
-//!   whole cluster reads that.
-//! - What stands inside several kinds and grows says itself how it is laid out
+//! - A frame's layout is the [`Format`](holdfast_schema::format::Format) that introduced it, and never changes.
+//!   `tests/frames` has one frame of each kind in each layout, and a test compares them with the encoder's output.
+//! - A value is written in the oldest layout that can represent it. A value that needs a newer layout is written only
+//!   once the whole cluster can read that layout.
+//! - A type that is embedded in several kinds of frame and gains fields carries its own layout version
 //!   (`schema/src/cluster/layout.rs`).
 
 pub mod disk;
@@ -23,7 +23,7 @@ use bincode::config::{Configuration, Fixint, Limit, LittleEndian};
 /// The largest frame body that is read or written.
 pub const MAX_BODY: usize = 512 << 20;
 
-/// The largest body that is read of a frame that anybody may send ([`Framed::STRANGERS`]).
+/// The largest body accepted in a frame from an unauthenticated peer ([`Framed::STRANGERS`]).
 pub const MAX_STRANGERS_BODY: usize = 64 << 10;
 
 const HEADER: usize = 8;
@@ -31,8 +31,8 @@ const HEADER: usize = 8;
 type Config = Configuration<LittleEndian, Fixint, Limit<MAX_BODY>>;
 const CONFIG: Config = bincode::config::legacy().with_limit::<MAX_BODY>();
 
-/// bincode allocates what a length claims as long as it is within the limit: somebody without a
-/// certificate must not make it claim much.
+/// bincode allocates as much as a length field claims, up to the limit. The limit must therefore be small for peers
+/// without a certificate.
 const STRANGERS_CONFIG: Configuration<LittleEndian, Fixint, Limit<MAX_STRANGERS_BODY>> =
     bincode::config::legacy().with_limit::<MAX_STRANGERS_BODY>();
 
@@ -88,12 +88,12 @@ pub enum CodecError {
     /// Fewer bytes than the header announces.
     #[error("frame is cut short: {have} bytes of {want}")]
     Short {
-        /// Bytes there.
+        /// Bytes present.
         have: usize,
         /// Bytes announced.
         want: usize,
     },
-    /// Bytes behind the frame.
+    /// Extra bytes after the frame.
     #[error("{0} bytes behind the frame")]
     Trailing(usize),
     /// Another type of frame.
@@ -111,7 +111,7 @@ pub enum CodecError {
         kind: Kind,
         /// The layout found.
         found: u16,
-        /// The newest known one.
+        /// The newest layout that this release reads.
         known: u16,
     },
     /// The body does not decode.
@@ -119,7 +119,7 @@ pub enum CodecError {
     Body {
         /// The type.
         kind: Kind,
-        /// What bincode said.
+        /// The bincode error.
         cause: String,
     },
 }
@@ -130,18 +130,18 @@ pub trait Framed: bincode::Encode + bincode::Decode<()> {
     const KIND: Kind;
     /// The newest layout that this release reads.
     const NEWEST: u16 = 1;
-    /// Whether it comes from somebody who has shown no certificate.
+    /// Whether peers without a certificate can send it.
     const STRANGERS: bool = false;
 
-    /// The layout that this value is written in: the oldest one that holds it.
+    /// The layout in which this value is written: the oldest layout that can represent it.
     fn layout(&self) -> u16 {
         1
     }
 }
 
-/// The frame of a value.
+/// Encodes a value as a frame.
 ///
-/// Values are made by this program and fit; should one ever pass [`MAX_BODY`], its readers say so.
+/// The size is not checked, because this program creates the values. Readers reject a body above [`MAX_BODY`].
 pub fn encode<T: Framed>(value: &T) -> Vec<u8> {
     let mut out = vec![0; HEADER];
     bincode::encode_into_std_write(value, &mut out, CONFIG)
@@ -153,7 +153,7 @@ pub fn encode<T: Framed>(value: &T) -> Vec<u8> {
     out
 }
 
-/// The value of a frame.
+/// Decodes a frame.
 pub fn decode<T: Framed>(bytes: &[u8]) -> Result<T, CodecError> {
     let (kind, layout, body) = split(bytes)?;
     if kind != T::KIND as u16 {
@@ -174,7 +174,7 @@ pub fn decode<T: Framed>(bytes: &[u8]) -> Result<T, CodecError> {
     Ok(value)
 }
 
-/// The layout of a frame, if it is one.
+/// The layout of a frame; `None` if the bytes are not a frame.
 pub fn layout(bytes: &[u8]) -> Option<u16> {
     split(bytes).ok().map(|(_, layout, _)| layout)
 }
@@ -207,14 +207,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_comes_back() {
+    fn frame_round_trips() {
         let frame = encode(&NodeMessage { body: vec![1, 2, 3] });
         assert!(is::<NodeMessage>(&frame));
         assert_eq!(decode::<NodeMessage>(&frame).unwrap().body, [1, 2, 3]);
     }
 
     #[test]
-    fn foreign_frames_are_named() {
+    fn wrong_type_or_layout_is_reported() {
         let mut frame = encode(&NodeMessage { body: vec![] });
         assert!(matches!(decode::<Forward>(&frame), Err(CodecError::Type { found: 0x4803, .. })));
         frame[2] = 7;
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stranger_cannot_claim_much_memory() {
+    fn unauthenticated_frame_cannot_force_large_allocation() {
         let ask = |signing_request| JoinAsk {
             request: RequestId(1),
             name: "d2".to_owned(),
@@ -253,7 +253,7 @@ mod tests {
         };
         let frame = encode(&ask(vec![5; 1_000]));
         assert_eq!(decode::<JoinAsk>(&frame).unwrap().signing_request.len(), 1_000);
-        // The request that claims 100 MB in a frame of a kilobyte.
+        // A frame of one kilobyte whose signing request claims to be 100 MB long.
         let mut liar = frame;
         let at = liar.windows(8).position(|w| w == 1_000u64.to_le_bytes()).unwrap();
         liar[at..at + 8].copy_from_slice(&(100u64 << 20).to_le_bytes());

@@ -1,4 +1,4 @@
-//! What directors say to each other, and what Raft log entries hold.
+//! The messages that directors exchange, and the contents of Raft log entries.
 
 use std::net::SocketAddr;
 
@@ -78,7 +78,7 @@ pub struct RaftBatch {
     pub messages: Vec<RaftEnvelope>,
 }
 
-/// Whom a Raft message is for.
+/// The group, sender and recipient of a Raft message.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Encode, Decode)]
 pub struct Address {
     /// The group: a shard number, or [`Address::CONTROL`].
@@ -99,7 +99,7 @@ impl Address {
 /// A Raft message and its address.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct RaftEnvelope {
-    /// Whom it is for. Dropped when group generation or replica do not match.
+    /// The message's address. The message is dropped if the group's generation or the replica does not match.
     pub address: Address,
     /// The message in raft-rs' protobuf form.
     pub message: Vec<u8>,
@@ -117,38 +117,38 @@ pub struct Forward {
 /// A best-effort message between node layers.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct NodeMessage {
-    /// Whatever the node layer says.
+    /// Opaque payload of the node layer.
     pub body: Vec<u8>,
 }
 
-/// Young sessions of the sender, for one of their homes ([`crate::homes`]).
+/// Registers young sessions of the sender with one of their witnesses ([`crate::homes`]).
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Register {
-    /// The membership epoch that the sender goes by.
+    /// The sender's membership epoch.
     pub epoch: u64,
-    /// The sender's life.
+    /// The sender's boot count.
     pub incarnation: u64,
-    /// Counts these messages to this home, from 0.
+    /// Sequence number among the sender's messages to this witness, from 0.
     pub number: u64,
-    /// Whoever has every message from this number on has been told everything.
+    /// A witness that has received every message from this sequence number on is fully in sync with the sender.
     pub told: Option<u64>,
     /// The sessions.
     pub records: Vec<SessionRecord>,
 }
 
-/// A home's answer to a [`Register`], where there is something to answer.
+/// A witness's reply to a [`Register`], sent only if there is something to report.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Registration {
-    /// Sessions that somebody else had registered before, from the same opening of the client.
+    /// Duplicate sessions from the same SYN that another director had registered earlier.
     pub twins: Vec<SessionRecord>,
-    /// Messages before this number were missed: everything has to be said again.
+    /// Messages before this sequence number were missed, so the witness needs a full resync.
     pub resync: Option<u64>,
 }
 
 /// Announces a snapshot; its chunks follow.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct SnapshotHeader {
-    /// Whom it is for.
+    /// The snapshot's address.
     pub address: Address,
     /// The Raft message (MsgSnapshot) with empty data, in protobuf form.
     pub message: Vec<u8>,
@@ -156,33 +156,33 @@ pub struct SnapshotHeader {
     pub length: u64,
 }
 
-/// A question to a peer.
+/// A request to a peer.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Request {
-    /// Whether you have the session this packet belongs to.
+    /// Look up the session that a packet belongs to.
     Miss {
-        /// Either direction of it.
+        /// The key of either direction of the session.
         key: FlowKey,
-        /// Its shard: answer for the shard if you lead it. With the top bit set it is an
+        /// The session's shard. If the receiver leads it, it answers as the leader. With the top bit set, this is an
         /// [`AckTag`](crate::homes::AckTag) instead.
         shard: u16,
     },
-    /// Propose this; you lead the control group.
+    /// Propose this command. Sent to the control leader.
     Control(Box<Proposal>),
-    /// Commit a no-op through these shards that you lead.
+    /// Commit a no-op in each of these shards. Sent to their leader.
     Barrier {
         /// The shards.
         shards: Vec<u16>,
     },
-    /// How far you have applied the shards.
+    /// Report the applied index of each shard.
     Applied,
-    /// How your replicas of the shards' groups are configured.
+    /// Report the configuration of each local shard replica.
     Forms,
-    /// Let this director join; you lead the control group.
+    /// Admit a joining director. Sent to the control leader.
     Join(Box<JoinAsk>),
-    /// A question to the node layer.
+    /// A request to the node layer.
     Node {
-        /// Whatever the node layer says.
+        /// Opaque payload of the node layer.
         body: Vec<u8>,
     },
 }
@@ -190,35 +190,35 @@ pub enum Request {
 /// An answer to a [`Request`].
 #[derive(Clone, PartialEq, Debug, Encode, Decode)]
 pub enum Response {
-    /// I have it.
+    /// The responder has the session.
     Found(Box<SessionRecord>),
-    /// I know that I do not have it.
+    /// The responder is sure that it does not have the session.
     No {
-        /// And I led its shard, confirmed by a quorum after the question came.
+        /// The responder leads the session's shard, as confirmed by a quorum after the query arrived.
         as_leader: bool,
-        /// And every live director has told me all its young sessions that I am a home of.
+        /// As a witness, the responder has received all relevant young sessions from every live director.
         as_home: bool,
     },
-    /// I cannot be sure.
+    /// The responder cannot be sure.
     DontKnow,
-    /// What came of a control command.
+    /// The outcome of a control command.
     Outcome(ControlOutcome),
-    /// I do not lead; this one does, as far as I know.
+    /// The responder is not the leader. The value is the leader that it knows of, if any.
     NotLeader(Option<DirectorId>),
-    /// The index of each no-op, 0 for shards that I do not lead.
+    /// The index of each no-op, or 0 for shards that the responder does not lead.
     Barrier(Vec<u64>),
     /// Index applied per shard.
     Applied(Vec<u64>),
-    /// One per shard.
+    /// The replica configuration of each shard.
     Forms(Vec<Form>),
-    /// What the joining director is to be told.
+    /// The answer for the joining director.
     Join(Box<JoinAnswer>),
     /// The node layer's answer.
     Node {
-        /// Whatever the node layer says.
+        /// Opaque payload of the node layer.
         body: Vec<u8>,
     },
-    /// It went wrong.
+    /// The request failed.
     Failed(String),
 }
 
@@ -229,14 +229,14 @@ pub struct Form {
     pub generation: u32,
     /// Index applied by this replica.
     pub applied: u64,
-    /// The voters at that index; in a joint configuration those to come.
+    /// The voters at that index; in a joint configuration, the incoming voters.
     pub voters: Vec<u64>,
-    /// The other half of a joint configuration: the voters before.
+    /// The other half of a joint configuration: the outgoing voters.
     pub outgoing: Vec<u64>,
 }
 
 impl Form {
-    /// The halves of a joint configuration, or the one there is. Each has to have a majority.
+    /// The voter sets: two in a joint configuration, otherwise one. Each set needs its own majority.
     pub fn halves(&self) -> impl Iterator<Item = &[u64]> {
         [&self.voters[..], &self.outgoing].into_iter().filter(|half| !half.is_empty())
     }
@@ -245,18 +245,18 @@ impl Form {
 /// A control command on its way into the log.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Proposal {
-    /// Makes repetitions recognisable.
+    /// Identifies retries of the same command.
     pub request: RequestId,
     /// The command.
     pub command: ControlCommand,
-    /// `Started` only: the incarnation that the sender's disk counts.
+    /// `Started` only: the boot count stored on the sender's disk.
     pub incarnation: u64,
 }
 
-/// A joining director's request, sealed in TLS to a member whose CA it has checked.
+/// A joining director's request. It is sent over TLS to a member whose CA the joiner has verified.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct JoinAsk {
-    /// Repeats of one attempt are one attempt.
+    /// Identifies retries of the same attempt.
     pub request: RequestId,
     /// The slot's name; also the director's.
     pub name: String,
@@ -264,31 +264,31 @@ pub struct JoinAsk {
     pub secret: [u8; 32],
     /// Where peers reach the joiner.
     pub address: SocketAddr,
-    /// Its signing request (DER): public key and proof of the private one.
+    /// Its signing request (DER): the public key and proof of possession of the private key.
     pub signing_request: Vec<u8>,
     /// Prefixes directly connected to it.
     pub connected: Vec<Prefix>,
-    /// How often members have passed this on already.
+    /// How many times members have already forwarded this request.
     pub hops: u8,
 }
 
-/// What a joining director is told.
+/// The response to a joining director.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum JoinAnswer {
-    /// Welcome.
+    /// The director was admitted.
     Welcome {
-        /// Its number.
+        /// Its director ID.
         director: DirectorId,
-        /// Its certificate and the authority's (PEM).
+        /// Its certificate and the CA certificate (PEM).
         chain_pem: String,
         /// The cluster as the leader has it, without the CA's key.
         cluster: Box<ClusterState>,
         /// Generation of each shard.
         generations: Vec<u32>,
     },
-    /// No.
+    /// The director was refused.
     Refused(String),
-    /// Try again shortly: no leader, or not in time.
+    /// Retry shortly: there is no leader, or the request timed out.
     Again(String),
 }
 
@@ -304,20 +304,20 @@ pub struct ShardEntry {
 /// Session changes of one director.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct ChangeBatch {
-    /// In order.
+    /// The changes, in order.
     pub changes: Vec<SessionChange>,
 }
 
 /// An entry of the control group's log.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum ControlEntry {
-    /// A command of somebody.
+    /// A proposed command.
     Command(Box<Proposal>),
     /// Begins a new generation of a shard whose voters are lost.
     Reform {
         /// The shard.
         shard: u16,
-        /// The generation it ends; another one: nothing happens.
+        /// The generation that ends. The entry has no effect if the shard is in another generation.
         ends: u32,
         /// The director whose replica is the first voter of the new generation.
         voter: DirectorId,

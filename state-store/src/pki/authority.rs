@@ -21,13 +21,13 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Certificates are backdated by this, for machines whose clock is behind.
 const BACKDATED: Duration = DAY;
 
-/// How long a director's certificate is valid; it is renewed at a third.
+/// How long a director's certificate is valid. It is renewed after a third of this time.
 pub(super) const VALID: Duration = Duration::from_secs(90 * DAY.as_secs());
 
 /// How long the authority itself is valid.
 const AUTHORITY_VALID: Duration = Duration::from_secs(20 * 365 * DAY.as_secs());
 
-/// Who signs the directors' certificates. Its key lives with the control group only.
+/// The CA that signs the directors' certificates. Only the control group stores its key.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     certificate_pem: String,
@@ -64,7 +64,7 @@ fn named(name: String) -> DistinguishedName {
     distinguished
 }
 
-/// A signing request whose signature is right.
+/// Parses a signing request and verifies its signature.
 fn parse_request(request: &[u8]) -> Result<CertificateSigningRequestParams, PkiError> {
     CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request))
         .map_err(|e| parse_error("signing request", e))
@@ -126,7 +126,7 @@ impl Authority {
         self.issuer.key().serialize_pem()
     }
 
-    /// Its public key: what tokens carry.
+    /// The fingerprint of its public key, which join tokens carry.
     pub fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
     }
@@ -143,8 +143,8 @@ impl Authority {
 
     /// Certifies the key of a signing request (DER, RFC 2986) for `director`.
     ///
-    /// The request proves that its sender has the private key. Nothing else in it counts: what the
-    /// certificate says is decided here. Valid from a day before `now` to 90 days after.
+    /// The request proves that its sender has the private key. All its other fields are ignored, and this function sets
+    /// the certificate's contents. The certificate is valid from one day before `now` until 90 days after.
     pub fn sign(
         &self,
         request: &[u8],
@@ -175,7 +175,7 @@ impl Authority {
 }
 
 impl Authority {
-    /// Makes a key and certifies it for somebody who is no director.
+    /// Generates a key and a certificate for an entity other than a director.
     pub(super) fn issue(
         &self,
         name: &str,
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_comes_back_from_its_pem_and_signs_for_the_same_chain() {
+    fn reloaded_ca_signs_valid_chains() {
         let now = SystemTime::now();
         let cluster = ClusterId::random();
         let first = Authority::create(cluster, now).unwrap();

@@ -1,7 +1,7 @@
-//! Certificates for the endpoint that backends ask, and for the backends.
+//! Certificates for backends, and for the endpoint from which they fetch the cluster's facts.
 //!
-//! Any member can issue them: it has the authority's key with the rest of the cluster's state. Peers believe none of
-//! them, for they go by the keys of members.
+//! Any member can issue them, because the CA's key is part of the cluster state. They grant no access to the peer
+//! transport, which accepts only the pinned keys of members.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -13,10 +13,10 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::{Authority, PkiError, make_error, parse_error};
 
-/// How long a backend's certificate is valid. Nobody renews it by himself.
+/// How long a backend's certificate is valid. It is not renewed automatically.
 const BACKENDS_VALID: Duration = Duration::from_secs(2 * 365 * 24 * 60 * 60);
 
-/// How long the endpoint's is. It is made anew at every start, and once a month.
+/// How long the endpoint's certificate is valid. It is reissued at every start and once a month.
 const SERVERS_VALID: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 
 /// A certificate with its key.
@@ -30,21 +30,21 @@ pub struct Issue {
     pub authority: String,
 }
 
-/// What a certificate is good for.
+/// The permitted use of a certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Purpose {
-    /// To answer backends.
+    /// Serving requests from backends.
     Server,
-    /// To ask directors.
+    /// Sending requests to directors.
     Client,
 }
 
-/// A certificate with which this backend may ask directors what the cluster is, and do nothing else.
+/// Issues a certificate that only allows this backend to fetch the cluster's facts from directors.
 pub fn for_backend(authority: &Authority, name: &str, now: SystemTime) -> Result<Issue, PkiError> {
     authority.issue(&format!("{name}.backend"), Purpose::Client, BACKENDS_VALID, now)
 }
 
-/// How directors answer backends over TLS: to those only that the cluster's authority has certified.
+/// The TLS configuration of the endpoint for backends. It accepts only clients certified by the cluster's CA.
 pub fn server(
     authority: &Authority,
     now: SystemTime,

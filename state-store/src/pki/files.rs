@@ -1,4 +1,4 @@
-//! Files of keys and certificates: written whole or not at all, private ones for their owner only.
+//! Key and certificate files. Writes are atomic, and private files are accessible only to their owner.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -11,11 +11,11 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> PkiError + '_ {
     move |cause| PkiError::File { path: path.display().to_string(), cause }
 }
 
-/// Replaces a file with these contents; after a crash it has the old ones or the new ones.
+/// Replaces a file atomically: after a crash it has either the old or the new contents.
 pub(crate) fn write(path: &Path, contents: &[u8], private: bool) -> Result<(), PkiError> {
     let fresh = path.with_extension("new");
     let mode = if private { 0o600 } else { 0o644 };
-    // A leftover of an earlier crash might have another mode, and `mode` only counts at creation.
+    // Remove any leftover from an earlier crash: it may have another mode, and `mode` applies only at creation.
     match fs::remove_file(&fresh) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(failed(&fresh)(e)),
         _ => {}
@@ -32,7 +32,7 @@ pub(crate) fn write(path: &Path, contents: &[u8], private: bool) -> Result<(), P
     File::open(folder).and_then(|f| f.sync_all()).map_err(failed(folder))
 }
 
-/// The contents of a file, none if there is none.
+/// The contents of a file; `None` if it does not exist.
 pub(super) fn read(path: &Path) -> Result<Option<String>, PkiError> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
@@ -51,7 +51,7 @@ pub(super) fn read_private(path: &Path) -> Result<Option<String>, PkiError> {
     Ok(Some(text))
 }
 
-/// Makes a folder for private files, if it is not there.
+/// Creates a directory for private files, if it does not exist.
 pub(super) fn make_folder(path: &Path) -> Result<(), PkiError> {
     use std::os::unix::fs::DirBuilderExt;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed(path))

@@ -29,30 +29,30 @@ impl std::fmt::Debug for DirectorKey {
 }
 
 impl DirectorKey {
-    /// Makes a new one.
+    /// Generates a key pair.
     pub fn generate() -> Result<DirectorKey, PkiError> {
         let pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
             .map_err(|e| make_error("a key pair", e))?;
         Ok(DirectorKey { pair })
     }
 
-    /// Reads one from PEM (PKCS #8).
+    /// Reads a key pair from PEM (PKCS #8).
     pub fn from_pem(pem: &str) -> Result<DirectorKey, PkiError> {
         let pair = KeyPair::from_pem(pem).map_err(|e| parse_error("the private key", e))?;
         Ok(DirectorKey { pair })
     }
 
-    /// Its PEM. A secret.
+    /// The private key as PEM. It must be kept secret.
     pub fn pem(&self) -> String {
         self.pair.serialize_pem()
     }
 
-    /// Fingerprint of its public half.
+    /// Fingerprint of the public key.
     pub fn fingerprint(&self) -> Fingerprint {
         sha256(&self.pair.subject_public_key_info())
     }
 
-    /// A signing request (DER, RFC 2986): the public key, and the proof that we have the other half.
+    /// A signing request (DER, RFC 2986): the public key and proof of possession of the private key.
     pub fn request(&self) -> Result<Vec<u8>, PkiError> {
         let params = CertificateParams::default();
         let request =
@@ -60,23 +60,23 @@ impl DirectorKey {
         Ok(request.der().to_vec())
     }
 
-    /// Keeps the key in `folder`, readable by its owner only.
+    /// Saves the key in `folder`, readable by its owner only.
     ///
-    /// A joiner does this before it shows its request: should it die between the answer and
-    /// [`Identity::save`], it can join again with the key that has been pinned.
+    /// A joiner does this before it sends its request. If it crashes between the answer and [`Identity::save`], it can
+    /// join again with the key that has been pinned.
     pub fn save(&self, folder: &Path) -> Result<(), PkiError> {
         files::make_folder(folder)?;
         files::write(&folder.join(KEY_FILE), self.pem().as_bytes(), true)
     }
 
-    /// The key kept in `folder`, none if there is none.
+    /// Loads the key from `folder`; `None` if there is no key.
     pub fn load(folder: &Path) -> Result<Option<DirectorKey>, PkiError> {
         let pem = files::read_private(&folder.join(KEY_FILE))?;
         pem.map(|pem| DirectorKey::from_pem(&pem)).transpose()
     }
 }
 
-/// Who a director is: its key pair and the certificate chain that names it.
+/// A director's key pair and the certificate chain that names it.
 pub struct Identity {
     director: DirectorId,
     cluster: ClusterId,
@@ -99,8 +99,8 @@ impl std::fmt::Debug for Identity {
 }
 
 impl Identity {
-    /// Joins a key with the chain (PEM: the director's certificate, then the authority's) that was
-    /// issued for it. The chain's signatures and dates are judged by [`Identity::verify`].
+    /// Combines a key with the chain that was issued for it (PEM: the director's certificate, then the CA's). The
+    /// chain's signatures and dates are not checked here, but by [`Identity::verify`].
     pub fn new(key: &DirectorKey, chain_pem: &str) -> Result<Identity, PkiError> {
         let what = "the certificate chain";
         let chain: Vec<CertificateDer<'static>> =
@@ -144,12 +144,12 @@ impl Identity {
         self.cluster
     }
 
-    /// Fingerprint of its own key: the one pinned in the member list.
+    /// Fingerprint of the director's key, as pinned in the member list.
     pub fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
     }
 
-    /// Fingerprint of the authority's key: the one in tokens.
+    /// Fingerprint of the CA's key, as carried in join tokens.
     pub fn authority_fingerprint(&self) -> Fingerprint {
         self.authority_fingerprint
     }
@@ -159,19 +159,19 @@ impl Identity {
         &self.chain_pem
     }
 
-    /// When the certificate ends (Unix time, s).
+    /// When the certificate expires (Unix time, s).
     pub fn not_after_s(&self) -> i64 {
         self.not_after_s
     }
 
-    /// Whether a third of the certificate's time is over, so that it should be renewed; or it has not begun: the
-    /// clock was ahead when it was signed.
+    /// Whether the certificate should be renewed: a third of its lifetime has passed, or it is not valid yet because
+    /// the clock was ahead when it was signed.
     pub fn renewal_due(&self, now: SystemTime) -> bool {
         let at = |s: i64| UNIX_EPOCH + Duration::from_secs(s.try_into().unwrap_or(0));
         now + VALID * 2 / 3 > at(self.not_after_s) || now < at(self.not_before_s)
     }
 
-    /// Judges signature and dates of the chain at `now`.
+    /// Verifies the chain's signature and its validity at `now`.
     pub fn verify(&self, now: SystemTime) -> Result<(), PkiError> {
         let invalid = |e: rustls::Error| PkiError::Invalid(e.to_string());
         let now = UnixTime::since_unix_epoch(now.duration_since(UNIX_EPOCH).unwrap_or_default());
@@ -202,7 +202,7 @@ impl Identity {
         PrivateKeyDer::Pkcs8(self.key_der.clone().into())
     }
 
-    /// A secret that only this director has, the same after each restart, different by `purpose`.
+    /// Derives a secret from the director's private key and `purpose`. It stays the same across restarts.
     pub(crate) fn derived_secret(&self, purpose: &str) -> [u8; 32] {
         let mut input = purpose.as_bytes().to_vec();
         input.push(0);
@@ -210,7 +210,7 @@ impl Identity {
         sha256(&input)
     }
 
-    /// Keeps key and chain in `folder`; the key readable by its owner only.
+    /// Saves the key and the chain in `folder`. The key is readable by its owner only.
     pub fn save(&self, folder: &Path) -> Result<(), PkiError> {
         let pair = KeyPair::try_from(self.key_der.as_slice())
             .map_err(|e| parse_error("the private key", e))?;
@@ -218,7 +218,7 @@ impl Identity {
         files::write(&folder.join(CHAIN_FILE), self.chain_pem.as_bytes(), false)
     }
 
-    /// The identity kept in `folder`; none unless both key and chain are there.
+    /// Loads the identity from `folder`; `None` unless both the key and the chain exist.
     pub fn load(folder: &Path) -> Result<Option<Identity>, PkiError> {
         let Some(chain_pem) = files::read(&folder.join(CHAIN_FILE))? else { return Ok(None) };
         let Some(key) = DirectorKey::load(folder)? else { return Ok(None) };
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_survives_its_folder_and_the_key_is_private() {
+    fn saved_identity_reloads_and_key_is_private() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("pki");
         assert!(Identity::load(&path).unwrap().is_none());

@@ -1,15 +1,15 @@
 //! Keys and certificates of a cluster.
 //!
 //! `cluster init` makes the cluster's certificate authority ([`Authority`], EC P-256). A director
-//! makes its own key pair ([`DirectorKey`]), which never leaves its machine, and shows a signing
+//! generates its own key pair ([`DirectorKey`]), which never leaves its machine, and sends a signing
 //! request; the authority answers with a certificate that names the director and the cluster
 //! (`d7.<cluster id>.holdfast`). Key and certificate chain together are an [`Identity`].
 //!
-//! A certificate opens no door: peers compare the SHA-256 of its public key ([`Fingerprint`]) with the one
-//! pinned in the member list, so that a removed director's certificate is worth nothing although it has not
-//! expired, and a member's is good although it has. Who joins knows no pins yet, and goes by the authority.
+//! A certificate alone does not authenticate a peer. Peers compare the SHA-256 of its public key ([`Fingerprint`]) with
+//! the fingerprint pinned in the member list. A removed director is thus rejected even with an unexpired certificate,
+//! and a member is accepted even with an expired one. A joining director has no pins yet, so it relies on the CA.
 //!
-//! A [`JoinToken`] is what an operator carries to a new machine.
+//! An operator copies a [`JoinToken`] to a new machine to let it join.
 
 mod authority;
 pub mod backends;
@@ -33,23 +33,23 @@ use holdfast_schema::cluster::DirectorId;
 /// SHA-256 of a public key (SubjectPublicKeyInfo in DER, RFC 5280 section 4.1.2.7).
 pub type Fingerprint = [u8; 32];
 
-/// Why something with keys, certificates or their files failed.
+/// Why an operation on keys, certificates or their files failed.
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
     /// A key pair or certificate could not be made.
     #[error("cannot make {what}: {cause}")]
     Make {
-        /// What was to be made.
+        /// The object being created.
         what: &'static str,
-        /// Why not.
+        /// The underlying error.
         cause: String,
     },
-    /// Bytes that are not what they should be.
+    /// The input is malformed.
     #[error("{what} cannot be read: {cause}")]
     Parse {
-        /// What was to be read.
+        /// The object being parsed.
         what: &'static str,
-        /// Why not.
+        /// The underlying error.
         cause: String,
     },
     /// Certificate and key do not belong together.
@@ -57,7 +57,7 @@ pub enum PkiError {
         "the private key does not belong to the certificate; restore both from one backup or join again"
     )]
     KeyMismatch,
-    /// The certificate is not good (any more).
+    /// The certificate is invalid or has expired.
     #[error("the certificate is not valid: {0}")]
     Invalid(String),
     /// A file operation failed.
@@ -91,7 +91,7 @@ pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     Sha256::digest(bytes).into()
 }
 
-/// What a certificate says about its holder.
+/// The fields of a certificate that Holdfast uses.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CertificateFacts {
     /// The director and the cluster it names, if it names any.
@@ -106,7 +106,7 @@ pub struct CertificateFacts {
     pub authority: bool,
 }
 
-/// Reads a certificate in DER. Its signature is not judged here.
+/// Parses a DER certificate without verifying its signature.
 pub fn inspect(certificate: &CertificateDer<'_>) -> Result<CertificateFacts, PkiError> {
     let (rest, x509) = X509Certificate::from_der(certificate.as_ref())
         .map_err(|e| parse_error("certificate", e))?;
@@ -114,7 +114,7 @@ pub fn inspect(certificate: &CertificateDer<'_>) -> Result<CertificateFacts, Pki
         return Err(parse_error("certificate", "bytes behind its end"));
     }
     let names = x509.subject_alternative_name().map_err(|e| parse_error("certificate", e))?;
-    // Exactly one name: a certificate for two directors would have two answers to "who are you".
+    // Require exactly one name, because a certificate for two directors would make the identity ambiguous.
     let director = names.and_then(|names| match names.value.general_names.as_slice() {
         [GeneralName::DNSName(name)] => parse_director_name(name),
         _ => None,
@@ -128,13 +128,13 @@ pub fn inspect(certificate: &CertificateDer<'_>) -> Result<CertificateFacts, Pki
     })
 }
 
-/// Reads the first certificate of a PEM text. Its signature is not judged here.
+/// Parses the first certificate of a PEM text without verifying its signature.
 pub fn inspect_pem(pem: &str) -> Result<CertificateFacts, PkiError> {
     let certificate = CertificateDer::from_pem_slice(pem.as_bytes());
     inspect(&certificate.map_err(|e| parse_error("certificate", e))?)
 }
 
-/// A fingerprint as people compare it: 64 hex digits.
+/// Formats bytes as hex digits, 64 for a fingerprint.
 pub fn hex(bytes: &[u8]) -> String {
     use std::fmt::Write;
     bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {

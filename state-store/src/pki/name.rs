@@ -12,7 +12,7 @@ use super::{PkiError, hex, parse_error};
 pub struct ClusterId(pub [u8; 16]);
 
 impl ClusterId {
-    /// A new one.
+    /// Generates a random cluster ID.
     pub fn random() -> ClusterId {
         ClusterId(rand::random())
     }
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_come_back_and_nothing_else_does() {
+    fn only_exact_director_names_parse() {
         let cluster = ClusterId([0xab; 16]);
         let name = director_name(DirectorId(7), cluster);
         assert_eq!(name, format!("d7.{}.holdfast", "ab".repeat(16)));

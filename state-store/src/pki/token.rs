@@ -1,8 +1,8 @@
-//! Join tokens: what an operator carries to a new machine.
+//! Join tokens, which an operator copies to a new machine.
 //!
-//! `hfj1-` and base64url (RFC 4648 section 5, no padding) of
+//! A token is `hfj1-` followed by the base64url encoding (RFC 4648 section 5, no padding) of:
 //!
-//! | bytes | what |
+//! | bytes | field |
 //! |---|---|
 //! | 1 | version of the contents, 1 |
 //! | 16 | cluster id |
@@ -10,10 +10,10 @@
 //! | 32 | secret |
 //! | 1 + n | name of the slot |
 //! | 1, then 1 + 4 or 16 + 2 each | up to four members: address family (4 or 6), address, port |
-//! | 4 | the first bytes of the SHA-256 of all that |
+//! | 4 | checksum: the first bytes of the SHA-256 of the preceding fields |
 //!
-//! The secret shows that the bearer may join; the fingerprint shows the bearer that it talks to the
-//! right cluster. The cluster keeps only the secret's hash.
+//! The secret proves that the bearer may join. The fingerprint lets the bearer verify that it has reached the right
+//! cluster. The cluster stores only the secret's hash.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -35,7 +35,7 @@ pub const MAX_ADDRESSES: usize = 4;
 /// The longest slot name (bytes).
 pub const MAX_NAME: usize = 63;
 
-/// The longest text that can be a token.
+/// The maximum length of a token's text.
 const MAX_TEXT: usize = 400;
 
 /// A one-time permission to join a cluster. Its text form is a secret.
@@ -43,11 +43,11 @@ const MAX_TEXT: usize = 400;
 pub struct JoinToken {
     /// The cluster.
     pub cluster: ClusterId,
-    /// The key of its authority.
+    /// The fingerprint of its CA's key.
     pub authority: Fingerprint,
-    /// What proves the permission.
+    /// The secret that proves the permission.
     pub secret: [u8; 32],
-    /// The slot: the name of the director to come, 1 to 63 bytes.
+    /// The slot's name, which is also the new director's name: 1 to 63 bytes.
     pub name: String,
     /// Where members may be reached, 1 to 4.
     pub addresses: Vec<SocketAddr>,
@@ -67,7 +67,7 @@ impl fmt::Debug for JoinToken {
 /// Why a text is not a join token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// Another kind of text.
+    /// The text does not start with the token prefix.
     #[error(
         "this is not a join token: it does not begin with `{PREFIX}`; `holdfast node add` prints one"
     )]
@@ -80,10 +80,10 @@ pub enum TokenError {
     /// The end is missing.
     #[error("the join token is cut off; copy all of it")]
     Truncated,
-    /// Not what was printed.
+    /// The token was altered.
     #[error("the join token was damaged ({0}); copy it again")]
     Damaged(&'static str),
-    /// It cannot be made like this.
+    /// The name or the addresses are invalid for a new token.
     #[error(
         "a join token needs a name of 1 to {MAX_NAME} bytes and 1 to {MAX_ADDRESSES} addresses: {0}"
     )]
@@ -114,12 +114,12 @@ impl JoinToken {
         Ok(token)
     }
 
-    /// SHA-256 of the secret: what the cluster keeps.
+    /// SHA-256 of the secret, which the cluster stores.
     pub fn secret_hash(&self) -> [u8; 32] {
         sha256(&self.secret)
     }
 
-    /// The text that operators carry.
+    /// Encodes the token in its text form.
     pub fn encode(&self) -> String {
         let mut bytes = Vec::with_capacity(256);
         bytes.put_u8(VERSION);
@@ -178,13 +178,13 @@ impl FromStr for JoinToken {
             base64::DecodeError::InvalidByte(..) => {
                 TokenError::Damaged("it has a character that does not belong there")
             }
-            // A length or a last character that cannot be: text is missing at the end.
+            // An invalid length or last character means that the end of the text is missing.
             _ => TokenError::Truncated,
         })?;
         let mut rest = bytes.as_slice();
         match byte(&mut rest)? {
             VERSION => {}
-            // All versions end with a checksum, which tells a later one from nonsense.
+            // Every version ends with a checksum, which distinguishes a later version from garbage.
             other if is_whole(&bytes) => return Err(TokenError::Version(other)),
             _ => return Err(TokenError::Damaged("its checksum is wrong")),
         }
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_is_recognised() {
+    fn every_truncation_is_detected() {
         let text = example().encode();
         assert!(text.len() <= MAX_TEXT);
         for end in PREFIX.len()..text.len() {
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_explain() {
+    fn invalid_tokens_give_specific_errors() {
         let text = example().encode();
         let parse = |t: &str| t.parse::<JoinToken>().unwrap_err();
         assert_eq!(parse("hello"), TokenError::Prefix);
@@ -312,7 +312,7 @@ mod tests {
         }
 
         #[test]
-        fn any_text_is_survived(text in ".{0,200}", tail in "[A-Za-z0-9_-]{0,300}") {
+        fn arbitrary_text_does_not_panic(text in ".{0,200}", tail in "[A-Za-z0-9_-]{0,300}") {
             let _ = text.parse::<JoinToken>();
             let _ = format!("{PREFIX}{tail}").parse::<JoinToken>();
         }

@@ -1,4 +1,4 @@
-//! What applying a long, drawn history comes to, against `tests/frames/FORMAT/history`.
+//! Checks the result of applying a long pseudo-random history against the checksums in `tests/frames/FORMAT`.
 //!
 //! Members of two releases apply the same entries and must reach the same state. The first format's values are
 //! those of release 9c75bef.
@@ -10,7 +10,7 @@ use holdfast_schema::format::Format;
 
 use crate::pki::sha256;
 
-/// Numbers that are the same in every run and every release (splitmix64).
+/// A random number generator that yields the same sequence in every run and every release (splitmix64).
 pub(crate) struct Dice(pub u64);
 
 impl Dice {
@@ -21,35 +21,35 @@ impl Dice {
         z ^ (z >> 31)
     }
 
-    /// A number below this one.
+    /// A number below `most`.
     pub fn below(&mut self, most: u64) -> u64 {
         self.next() % most
     }
 
-    /// True once in so many times.
+    /// True with a probability of one in `times`.
     pub fn once_in(&mut self, times: u64) -> bool {
         self.below(times) == 0
     }
 
-    /// One of these.
+    /// A random element of `list`.
     pub fn pick<T: Clone>(&mut self, list: &[T]) -> T {
         list[self.below(list.len() as u64) as usize].clone()
     }
 }
 
-/// A sum over all that happened, in order.
+/// A running checksum over a sequence of events.
 #[derive(Default)]
 pub(crate) struct Sum([u8; 32]);
 
 impl Sum {
-    /// Adds what happened next.
+    /// Adds the next event.
     pub fn add(&mut self, bytes: &[u8]) {
         self.0 = sha256(&[&self.0[..], bytes].concat());
     }
 }
 
-/// Compares a history's sum with the stored one. With `HOLDFAST_WRITE_FRAMES` it is written, if its format is the
-/// newest.
+/// Compares a history's checksum with the stored checksum. If `HOLDFAST_WRITE_FRAMES` is set and the format is the
+/// newest, the stored checksum is overwritten first.
 pub(crate) fn compare(format: u16, name: &str, sum: &Sum) {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/frames");
     let file = folder.join(format!("{format}/{name}.sum"));

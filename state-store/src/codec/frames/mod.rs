@@ -1,7 +1,7 @@
-//! Frames of every kind, in every layout, against those in `tests/frames`.
+//! Compares frames of every kind, in every layout, with the fixtures in `tests/frames`.
 //!
-//! `tests/frames/1` was written by the code of release 9c75bef and never changes. `HOLDFAST_WRITE_FRAMES=1` writes
-//! the files of the newest format anew; do that only while no release writes it.
+//! `tests/frames/1` was written by release 9c75bef and never changes. `HOLDFAST_WRITE_FRAMES=1` regenerates the files
+//! of the newest format. Do that only as long as no release writes that format.
 
 pub(crate) mod history;
 pub(crate) mod values;
@@ -18,7 +18,7 @@ use values::At;
 trait Value: Framed + PartialEq + Debug + 'static {}
 impl<T: Framed + PartialEq + Debug + 'static> Value for T {}
 
-/// What is wrong with the value that these bytes decode to.
+/// Decodes bytes and describes how the result differs from the expected value, if it does.
 type Judge = dyn Fn(&[u8]) -> Option<String>;
 
 /// The frame of one value.
@@ -83,7 +83,7 @@ fn write(format: u16, kind: Kind, frames: &Stored) {
 }
 
 #[test]
-fn frames_are_those_of_every_release() {
+fn frames_match_fixtures_of_every_format() {
     let mut wrong = Vec::new();
     for format in 1..=Format::NEWEST.0 {
         for kind in At(format).kinds() {
@@ -107,7 +107,7 @@ fn frames_are_those_of_every_release() {
                     problem.map(|p| format!("format {format}, {kind:?} {}: {p}", frame.name)),
                 );
             }
-            // What says that members of an older release can read it must be what they wrote.
+            // A frame that claims an older layout must match the bytes that the older release wrote.
             for frame in older {
                 let said = layout(&frame.bytes).unwrap_or_default();
                 if read(said, kind).get(frame.name) != Some(&frame.bytes) {
@@ -131,9 +131,9 @@ fn frames_are_those_of_every_release() {
     );
 }
 
-/// Somebody has damaged what was stored or sent, or made it up.
+/// Corrupted or forged frames must decode to an error or to some value, without a panic.
 #[test]
-fn damaged_frames_are_errors_or_other_values() {
+fn corrupted_frames_do_not_panic() {
     use proptest::prelude::*;
     use proptest::sample::Index;
     use proptest::test_runner::{Config, TestRunner};
@@ -153,7 +153,7 @@ fn damaged_frames_are_errors_or_other_values() {
         }
         if let Some(cut) = cut {
             bytes.truncate(cut.index(bytes.len()));
-            // What is cut inside, and not by the connection.
+            // Adjust the length in the header, so that the truncation is only detected inside the body.
             if let Some(length) = bytes.len().checked_sub(8) {
                 bytes[4..8].copy_from_slice(&(length as u32).to_le_bytes());
             }

@@ -1,5 +1,5 @@
-//! What the stored frames hold: every variant there is, and in every field a value that shows when it is swapped
-//! with its neighbour.
+//! The values in the stored frames. They cover every enum variant, and neighbouring fields have different values so
+//! that swapping two fields is detected.
 //!
 //! Structs are written out whole and enums go through [`each!`], so a new field or variant does not compile
 //! until it has a value here.
@@ -16,8 +16,8 @@ use crate::codec::Kind;
 use crate::codec::disk::*;
 use crate::codec::wire::*;
 
-/// Values of an enum by name, all that this format knows. Each variant stands behind the format that brought it;
-/// one without a value does not compile.
+/// Lists a named value for each variant of an enum that exists in this format. Each variant is preceded by the format
+/// that introduced it. Omitting a variant is a compile error.
 macro_rules! each {
     ($format:expr, $enum:ident { $($since:literal $pattern:pat => $value:expr,)+ }) => {{
         let known = |value: &$enum| match value { $($pattern => $since <= $format,)+ };
@@ -31,7 +31,7 @@ macro_rules! each {
     }};
 }
 
-/// `Miss` of `Request::Miss { .. }`.
+/// Extracts the variant name from a pattern: `Miss` from `Request::Miss { .. }`.
 fn name(pattern: &'static str) -> &'static str {
     let behind = pattern.rsplit("::").next().unwrap_or(pattern);
     behind.split(|c: char| !c.is_alphanumeric()).next().unwrap_or(behind)
@@ -41,7 +41,7 @@ fn values<T>(named: Vec<(&'static str, T)>) -> Vec<T> {
     named.into_iter().map(|(_, value)| value).collect()
 }
 
-/// As many as the longest of several lists has, so that each of its values gets its turn.
+/// A range as long as the longest of several lists, so that every value of every list is used.
 fn turns<const N: usize>(lengths: [usize; N]) -> std::ops::Range<usize> {
     0..lengths.into_iter().max().unwrap_or_default()
 }
@@ -59,11 +59,11 @@ fn socket(n: u8) -> SocketAddr {
 
 mod cluster;
 
-/// Values as a cluster at this format can have them.
+/// Generates the values that a cluster at this format can have.
 pub struct At(pub u16);
 
 impl At {
-    /// The kinds there are.
+    /// All frame kinds in this format.
     pub fn kinds(&self) -> Vec<Kind> {
         values(each!(self.0, Kind {
             1 Kind::RaftBatch => Kind::RaftBatch,
@@ -196,7 +196,7 @@ impl At {
     }
 
     fn requests(&self) -> Vec<(&'static str, Request)> {
-        // The latest one: it needs the newest layout.
+        // Use the last command, because it needs the newest layout.
         let command = values(self.commands()).pop().expect("there are commands");
         each!(self.0, Request {
             1 Request::Miss { .. } => Request::Miss { key: self.key(1), shard: 2 },
@@ -256,7 +256,7 @@ impl At {
         Proposal { request: RequestId(3 << 90 | 4), command, incarnation: 5 }
     }
 
-    /// What is no command: those have a frame each.
+    /// The entries other than commands. Each command has its own frame.
     fn entries(&self) -> Vec<(&'static str, ControlEntry)> {
         let command = turn(&values(self.commands()), 0);
         let mut entries = each!(self.0, ControlEntry {
@@ -354,7 +354,7 @@ impl At {
         Incarnation { stamp: u64::from(n), creator, counter, isn: n + 3 }
     }
 
-    /// One at least with each protocol and mode.
+    /// At least one session for each protocol and each mode.
     fn sessions(&self) -> Vec<SessionRecord> {
         let modes = self.modes();
         let session = |n: usize| {

@@ -49,7 +49,7 @@ impl At {
             group: format!("g{n}"),
             replicate_after: turn(&replicate, n),
             idle_timeout_ms: 900_000 + n as u32,
-            // Neighbours: where one has its first value, the other has its second.
+            // These fields are adjacent, so offset their variants to make a swap detectable.
             unknown_session: turn(&unknown, n),
             new_udp: turn(&new_udp, n + 1),
             options: turn(&options, n),
