@@ -1,4 +1,4 @@
-//! The accepting side: who is let in, and where its streams go.
+//! The accepting side: authenticates incoming connections and dispatches their streams.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,7 +19,7 @@ use super::wire::{ALPN_JOIN, ALPN_PEER, HELLO_LEN, Hello, Purpose, kind, take_fr
 use super::{Lane, heartbeat, join, request, snapshot, tls};
 use crate::pki::{Fingerprint, inspect};
 
-/// Handshakes at once. Above half of it, dialers first have to prove their address.
+/// Maximum number of concurrent handshakes. Above half of it, dialers must first validate their address.
 const HANDSHAKES: usize = 64;
 
 /// How long a handshake, and then the hello, may take.
@@ -66,7 +66,7 @@ pub(super) async fn run(shared: Arc<Shared>, endpoint: Endpoint) {
     }
 }
 
-/// Lets somebody from outside fill the log with one line a second at the most.
+/// Limits the log lines that remote hosts can cause to one per second.
 #[derive(Default)]
 struct Throttle {
     next_ms: AtomicU64,
@@ -88,8 +88,8 @@ enum Admitted {
     Joiner(Connection),
 }
 
-/// Refuses somebody who is not in the member list: for good if it was removed. A number that has not
-/// been given out as far as is known here belongs to somebody whom others may know already.
+/// Refuses a director that is not in the member list. The refusal is permanent only if the director was removed. An ID
+/// that is not known here to be allocated may belong to a new member that other directors already know.
 fn refuse_unlisted(shared: &Shared, connection: &Connection, peer: DirectorId) -> Failure {
     let (code, text) = match shared.was_removed(peer) {
         true => (close::GONE, format!("director {peer} was removed from the cluster")),
@@ -102,7 +102,7 @@ fn refuse_unlisted(shared: &Shared, connection: &Connection, peer: DirectorId) -
     Failure { reason: HandshakeFailure::NotAMember, text }
 }
 
-/// Closes a connection with its reason and says so.
+/// Closes a connection with a reason, and returns the corresponding failure.
 fn refuse(connection: &Connection, reason: HandshakeFailure, text: &str) -> Failure {
     let code = match reason {
         HandshakeFailure::Protocol => close::PROTOCOL,
@@ -123,7 +123,7 @@ async fn admit(shared: &Shared, incoming: Incoming) -> Result<Admitted, Failure>
     match tls::alpn(&connection).as_deref() {
         Some(ALPN_JOIN) => return Ok(Admitted::Joiner(connection)),
         Some(ALPN_PEER) => {}
-        // TLS agrees on one of the two or fails; to be safe against a change there.
+        // TLS negotiates one of the two protocols or fails. This arm guards against a change in that behaviour.
         _ => {
             let text = "no protocol was agreed on";
             return Err(refuse(&connection, HandshakeFailure::Protocol, text));
@@ -143,7 +143,7 @@ async fn admit(shared: &Shared, incoming: Incoming) -> Result<Admitted, Failure>
     Ok(Admitted::Peer(entry))
 }
 
-/// Finds out who it is by its certificate, and whether the key it proved to have is the one pinned for it.
+/// Identifies the peer by its certificate, and checks that its key is the key pinned for that director.
 fn identify(
     shared: &Shared,
     connection: &Connection,
@@ -196,13 +196,13 @@ async fn greet(
         }
     };
     let welcome = Hello { director: shared.me, purpose }.encode();
-    // If this cannot be written, the connection has ended, and whoever reads next will see it.
+    // A failed write means that the connection has ended, which the next read will report.
     let _ = send.write_all(&welcome).await;
     let _ = send.finish();
     Ok(purpose)
 }
 
-/// Takes the streams of an admitted peer until its connection ends.
+/// Accepts the streams of an admitted peer until its connection ends.
 async fn serve(shared: Arc<Shared>, entry: Entry) {
     let (peer, purpose, connection) = (entry.peer, entry.purpose, &entry.connection);
     add(&shared.metrics.accepted, 1);
@@ -238,7 +238,7 @@ async fn serve(shared: Arc<Shared>, entry: Entry) {
     tracing::debug!(%peer, lane = purpose.name(), reason = describe(&ended), "a peer's connection ended");
 }
 
-/// Ends a connection that talks nonsense.
+/// Closes a connection after a protocol violation.
 fn nonsense(shared: &Shared, entry: &Entry, what: &str) {
     add(&shared.metrics.protocol_violations, 1);
     tracing::warn!(peer = %entry.peer, lane = entry.purpose.name(), what, "a peer broke the protocol");
@@ -258,7 +258,7 @@ async fn one_way(shared: Arc<Shared>, entry: Entry, mut stream: RecvStream) {
     match (first[0], lane) {
         (kind::HEARTBEAT, Some(Lane::Control)) => heartbeat::receive(&shared, &entry, stream).await,
         (kind::MESSAGES, Some(lane)) => {
-            // From here on the handler is called, so this goes on where the handler lives.
+            // This task calls the handler, so it must run on the handler's runtime.
             let task = messages(shared.clone(), entry, lane, stream);
             shared.spawn(&shared.main, task);
         }

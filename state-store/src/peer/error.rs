@@ -8,27 +8,27 @@ use quinn::{ConnectionError, VarInt};
 
 use crate::pki::PkiError;
 
-/// Why something over the network failed.
+/// Why a network operation failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum NetError {
-    /// The socket could not be made.
+    /// The socket could not be created.
     #[error("cannot listen for peers on {listen}: {cause}")]
     Bind {
-        /// Where.
+        /// The listen address.
         listen: SocketAddr,
-        /// Why not.
+        /// The underlying error.
         cause: String,
     },
     /// Our own identity cannot be used.
     #[error("the director's certificate cannot be used: {0}")]
     Identity(String),
-    /// Not a member, or ourselves.
+    /// The director is not a member, or is this director itself.
     #[error("director {0} is no peer")]
     UnknownPeer(DirectorId),
     /// There is no connection.
     #[error("director {peer} is not connected: {cause}")]
     NotConnected {
-        /// Whom.
+        /// The peer.
         peer: DirectorId,
         /// The latest failure.
         cause: String,
@@ -36,48 +36,48 @@ pub enum NetError {
     /// The connection broke.
     #[error("the connection to director {peer} broke: {cause}")]
     Broken {
-        /// Whom to.
+        /// The peer.
         peer: DirectorId,
-        /// Why.
+        /// The underlying error.
         cause: String,
     },
-    /// Not in time.
+    /// The operation timed out.
     #[error("director {peer} did not finish {what} within {after:.0?}")]
     Timeout {
-        /// Who.
+        /// The peer.
         peer: DirectorId,
-        /// What.
+        /// The operation.
         what: &'static str,
-        /// How long.
+        /// The timeout.
         after: Duration,
     },
-    /// More bytes than the limit.
+    /// A size limit was exceeded.
     #[error("{what} of {bytes} bytes is above the limit of {limit}")]
     TooLarge {
-        /// What.
+        /// The kind of data.
         what: &'static str,
-        /// How many.
+        /// Its size.
         bytes: usize,
         /// The limit.
         limit: usize,
     },
-    /// The other side could not or would not.
+    /// The peer replied with an error.
     #[error("director {peer} refused: {cause}")]
     Refused {
-        /// Who.
+        /// The peer.
         peer: DirectorId,
-        /// Why.
+        /// The peer's reason.
         cause: String,
     },
-    /// The other side said something that makes no sense.
+    /// The peer violated the protocol.
     #[error("director {peer} broke the protocol: {cause}")]
     Protocol {
-        /// Who.
+        /// The peer.
         peer: DirectorId,
-        /// How.
+        /// The violation.
         cause: String,
     },
-    /// Where the chunks of a snapshot come from failed.
+    /// The source of a snapshot's chunks failed.
     #[error("the snapshot could not be read: {0}")]
     Source(String),
 }
@@ -88,7 +88,7 @@ impl From<PkiError> for NetError {
     }
 }
 
-/// Why no member could be asked to let us join.
+/// Why a join request could not be delivered to any member.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum JoinError {
     /// Every address failed.
@@ -109,17 +109,17 @@ fn each(failures: &[(SocketAddr, String)]) -> String {
     lines.join("; ")
 }
 
-/// Application codes of closed connections. The reason travels as text beside it.
+/// Application error codes for closing a connection. A textual reason accompanies the code.
 pub(super) mod close {
     use quinn::VarInt;
 
-    /// The director stops.
+    /// The director is shutting down.
     pub(in crate::peer) const SHUTDOWN: VarInt = VarInt::from_u32(1);
-    /// The address or key changed, or the list is one that does not know the peer yet.
+    /// The peer's address or key changed, or the member list does not include the peer yet.
     pub(in crate::peer) const REMOVED: VarInt = VarInt::from_u32(2);
-    /// The certificate is missing, not pinned, or of somebody else.
+    /// The certificate is missing, is not pinned, or belongs to another director.
     pub(in crate::peer) const NOT_ALLOWED: VarInt = VarInt::from_u32(3);
-    /// The peer said something that makes no sense.
+    /// The peer violated the protocol.
     pub(in crate::peer) const PROTOCOL: VarInt = VarInt::from_u32(4);
     /// Over a limit; try later.
     pub(in crate::peer) const BUSY: VarInt = VarInt::from_u32(5);
@@ -127,11 +127,11 @@ pub(super) mod close {
     pub(in crate::peer) const REPLACED: VarInt = VarInt::from_u32(6);
     /// All done.
     pub(in crate::peer) const DONE: VarInt = VarInt::from_u32(7);
-    /// The peer was a member and was removed; it need not come again.
+    /// The peer was removed from the cluster and should not reconnect.
     pub(in crate::peer) const GONE: VarInt = VarInt::from_u32(8);
 }
 
-/// Says in words why a connection ended.
+/// Describes why a connection ended.
 pub(super) fn describe(error: &ConnectionError) -> String {
     match error {
         ConnectionError::ApplicationClosed(closed) => {

@@ -1,4 +1,4 @@
-//! Heartbeats: ten a second to each peer, from a thread that does nothing that could wait.
+//! Heartbeats: ten per second to each peer, sent from a thread that never blocks.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,7 +18,7 @@ use super::wire::{Heartbeat, MAX_HEARTBEAT};
 /// Time between two heartbeats.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Sends heartbeats, and lets the liveness core notice when we have slept.
+/// Sends heartbeats, and advances the liveness core so that it can detect a local stall.
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -53,22 +53,22 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Sends without waiting, or not at all.
+/// Sends a heartbeat if that is possible without waiting. Returns whether it was sent.
 fn send(connection: &Connection, beat: Bytes) -> bool {
     let Some(Ok(mut stream)) = connection.open_uni().now_or_never() else { return false };
-    // Before the messages that wait on the same connection.
+    // Send it ahead of the messages that are queued on the same connection.
     let _ = stream.set_priority(1);
     match stream.write_chunk(beat).now_or_never() {
         Some(Ok(())) => stream.finish().is_ok(),
         _ => {
-            // Half a heartbeat must not look like a whole one.
+            // Reset the stream so that a partial heartbeat is not mistaken for a complete one.
             let _ = stream.reset(VarInt::from_u32(0));
             false
         }
     }
 }
 
-/// Takes a heartbeat (its kind byte has been read).
+/// Receives a heartbeat whose kind byte has already been read.
 pub(super) async fn receive(shared: &Shared, entry: &Entry, mut stream: RecvStream) {
     let Ok(bytes) = stream.read_to_end(MAX_HEARTBEAT).await else { return };
     let beat = match Heartbeat::decode(bytes.into()) {
@@ -86,7 +86,7 @@ pub(super) async fn receive(shared: &Shared, entry: &Entry, mut stream: RecvStre
     };
     if known {
         add(&shared.metrics.heartbeats_in, 1);
-        // When the handler lags behind, it does without this one: the next comes in 100 ms.
+        // If the handler is lagging, skip this heartbeat: the next arrives in 100 ms.
         if shared.heard.try_send((entry.peer, beat.incarnation, beat.payload)).is_err() {
             add(&shared.metrics.heartbeats_unhandled, 1);
         }

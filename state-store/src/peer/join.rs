@@ -1,7 +1,7 @@
-//! Joining: the only thing that somebody without a certificate may ask.
+//! Joining: the only request that a peer without a certificate may send.
 //!
 //! A connection with the protocol `hf-join/1` carries one two-way stream: the request, and the
-//! answer. The transport judges neither; it limits size, rate and number.
+//! answer. The transport interprets neither; it only limits their size, rate and concurrency.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -33,7 +33,7 @@ const ANSWER: Duration = Duration::from_secs(30);
 /// How long one address may take to be connected.
 const CONNECT: Duration = Duration::from_secs(3);
 
-/// Lets the farewell leave before the socket goes.
+/// How long to wait for the close frame to be sent before dropping the socket.
 const FAREWELL: Duration = Duration::from_millis(200);
 
 /// Serves one joiner.
@@ -58,7 +58,7 @@ pub(super) async fn serve(shared: Arc<Shared>, connection: Connection) {
         return;
     };
     tracing::info!(%from, "somebody asks to join");
-    // The handler may take locks and wait for the cluster: not on this thread.
+    // The handler may take locks and wait for the cluster, so it must not run on this thread.
     let handler = shared.handler.clone();
     let answer = shared.main.spawn(async move { handler.join(from, request.into()).await });
     let Ok(Ok(answer)) = timeout(ANSWER, answer).await else {
@@ -73,9 +73,8 @@ pub(super) async fn serve(shared: Arc<Shared>, connection: Connection) {
     connection.close(close::DONE, b"");
 }
 
-/// Asks the members that `token` names, one after the other, until one answers; returns its answer.
-/// A member counts only if it shows the authority that the token names. To be called on a tokio
-/// runtime.
+/// Sends the request to each member named in `token` until one answers, and returns that answer. A member is accepted
+/// only if it presents the CA that the token names. Must be called within a tokio runtime.
 pub async fn join(
     token: &JoinToken,
     request: Bytes,
@@ -99,12 +98,12 @@ pub async fn join(
     Err(JoinError::Unreachable(failures))
 }
 
-/// Whether somebody at the member's address has its key.
+/// Whether a server with the member's key is running at the member's address.
 pub async fn lives(member: &PeerInfo) -> bool {
     let dial = async {
         let endpoint = socket(member.address).ok()?;
         let config = tls::stranger(Arc::new(Pinned::new(member.key_fingerprint))).ok()?;
-        // The key says who it is.
+        // The server name is irrelevant, because the pinned key identifies the member.
         let connection =
             endpoint.connect_with(config, member.address, "director").ok()?.await.ok()?;
         connection.close(close::DONE, b"");

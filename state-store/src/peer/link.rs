@@ -1,4 +1,4 @@
-//! The sending side: per peer and lane a queue, and a task that dials and keeps dialling.
+//! The sending side: for each peer and connection class, a queue and a task that keeps the connection up.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,15 +26,15 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// How long one attempt to connect may take.
 const ATTEMPT: Duration = Duration::from_millis(1_500);
-/// An attempt this young is not given up when the peer shows signs of life.
+/// An attempt younger than this is not restarted when the peer connects to us.
 const ATTEMPT_MIN: Duration = Duration::from_millis(200);
-/// A connection that lived this long was a good one: the next attempt comes soon.
+/// A connection that lasted this long resets the backoff.
 const GOOD: Duration = Duration::from_secs(1);
-/// Messages that waited longer for a connection are of no use any more.
+/// Messages that have waited longer than this for a connection are dropped.
 const STALE: Duration = Duration::from_secs(2);
 /// How much is handed to a stream at once (bytes).
 const BATCH: usize = 256 << 10;
-/// Messages up to this are copied together instead of being handed over one by one (bytes).
+/// Messages up to this size are copied into one buffer instead of being written one by one (bytes).
 const SMALL: usize = 8 << 10;
 
 impl From<Lane> for Purpose {
@@ -46,7 +46,7 @@ impl From<Lane> for Purpose {
     }
 }
 
-/// A member and our two standing connections to it.
+/// A member and our two persistent connections to it.
 pub(super) struct Peer {
     pub(super) info: PeerInfo,
     links: [Arc<Link>; 2],
@@ -54,7 +54,7 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// Begins to dial.
+    /// Starts dialling the peer.
     pub(super) fn start(shared: &Arc<Shared>, info: PeerInfo) -> Arc<Peer> {
         let start = |lane: Lane| {
             let (limits, on) = match lane {
@@ -85,7 +85,7 @@ impl Peer {
         self.links.iter().for_each(|link| link.sign_of_life.notify_one());
     }
 
-    /// Closes both connections and dials no more.
+    /// Closes both connections and stops dialling.
     pub(super) fn stop(&self, code: VarInt, reason: &str) {
         self.tasks.iter().for_each(AbortHandle::abort);
         for link in &self.links {
@@ -97,7 +97,7 @@ impl Peer {
     }
 }
 
-/// One standing connection to a peer and the messages that wait for it.
+/// One persistent connection to a peer, and the messages queued for it.
 pub(super) struct Link {
     pub(super) lane: Lane,
     pub(super) queue: SendQueue,
@@ -108,12 +108,12 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// The connection, if it stands.
+    /// The connection, if it is established.
     pub(super) fn connection(&self) -> Option<Connection> {
         self.connection.borrow().clone()
     }
 
-    /// The latest failure, if it does not stand.
+    /// The latest failure, if the connection is down.
     pub(super) fn error(&self) -> Option<String> {
         self.error.lock().clone()
     }
@@ -141,7 +141,7 @@ impl Link {
     }
 }
 
-/// Why an attempt failed: the counted reason and the words.
+/// Why an attempt failed: the reason for metrics, and a description.
 pub(super) struct Failure {
     pub(super) reason: HandshakeFailure,
     pub(super) text: String,
@@ -173,7 +173,7 @@ impl Failure {
     }
 }
 
-/// Dials a peer for `purpose`: TLS, its pinned key, our hello, its welcome.
+/// Dials a peer for `purpose`: completes TLS, checks the pinned key, sends our hello and reads the welcome.
 pub(super) async fn dial(
     shared: &Shared,
     info: &PeerInfo,
@@ -195,7 +195,7 @@ pub(super) async fn dial(
             ),
             false => Failure::of(&e),
         })?;
-        // A stream's error may come before the connection knows why it ended: ask the connection.
+        // A stream can fail before the connection's close reason is known, so wait for that reason.
         let ended = async || Failure::of(&connection.closed().await);
         let exchange = async {
             let (mut send, mut recv) = connection.open_bi().await.ok()?;
@@ -242,7 +242,7 @@ async fn run(shared: Arc<Shared>, link: Arc<Link>, info: PeerInfo) {
                 {
                     shared.told_gone(successor);
                 }
-                // Say it once, not at every attempt.
+                // Log each new failure once, not on every attempt.
                 if link.error().as_ref() != Some(&failure.text) {
                     tracing::warn!(peer, lane, address = %info.address, reason = failure.text,
                         "cannot connect to peer");
@@ -275,8 +275,8 @@ async fn run(shared: Arc<Shared>, link: Arc<Link>, info: PeerInfo) {
     }
 }
 
-/// One attempt; none if it was given up because the peer showed signs of life meanwhile. (Our first
-/// packets may have been lost while it was away, and the next ones are sent at growing intervals.)
+/// Makes one connection attempt. Returns `None` if the peer connected to us meanwhile, so that the caller retries at
+/// once. Our first packets may have been lost while the peer was down, and retransmissions come at growing intervals.
 async fn attempt(
     shared: &Shared,
     link: &Link,
@@ -292,7 +292,7 @@ async fn attempt(
     }
 }
 
-/// Writes messages until the connection ends; says why it did.
+/// Writes messages until the connection ends, and returns the reason.
 async fn serve(shared: &Shared, link: &Link, connection: &Connection) -> String {
     let counters = shared.metrics.lane(link.lane.into());
     let write = async {
@@ -315,14 +315,14 @@ async fn serve(shared: &Shared, link: &Link, connection: &Connection) -> String 
     match connection.close_reason() {
         Some(reason) => describe(&reason),
         None => {
-            // The peer refuses the stream but not the connection: that is no peer of ours.
+            // The peer stopped the stream but kept the connection open, which a conforming peer never does.
             connection.close(close::PROTOCOL, b"the message stream was stopped");
             "the peer stopped the message stream".to_owned()
         }
     }
 }
 
-/// Puts its length before each message; small ones are copied together.
+/// Prefixes each message with its length. Small messages are copied into a shared buffer.
 fn frames(messages: Vec<Bytes>, bytes: &mut u64) -> Vec<Bytes> {
     let mut chunks = Vec::new();
     let mut small = BytesMut::new();
@@ -342,7 +342,7 @@ fn frames(messages: Vec<Bytes>, bytes: &mut u64) -> Vec<Bytes> {
     chunks
 }
 
-/// A connection for one purpose of its own (a snapshot), closed when the peer is removed.
+/// Opens a dedicated connection (for a snapshot). It is closed if the peer is removed.
 pub(super) async fn dial_once(
     shared: &Shared,
     info: &PeerInfo,
@@ -373,7 +373,7 @@ mod tests {
     use crate::peer::wire::take_frame;
 
     #[test]
-    fn frames_of_all_sizes_come_back_in_order() {
+    fn frames_of_all_sizes_round_trip_in_order() {
         let sizes = [0, 1, SMALL, SMALL + 1, 5, 100_000, 2];
         let messages: Vec<Bytes> =
             sizes.iter().enumerate().map(|(i, &n)| vec![i as u8; n].into()).collect();

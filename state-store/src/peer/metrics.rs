@@ -1,4 +1,4 @@
-//! Counters of the transport: plain atomics, read by whoever exports them.
+//! Counters of the transport: plain atomics that the metrics exporter reads.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,7 +7,7 @@ use super::wire::Purpose;
 /// Why a connection was not established.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum HandshakeFailure {
-    /// Nobody answered in time.
+    /// The handshake timed out.
     Timeout,
     /// TLS refused a certificate: another authority, expired, or a broken signature.
     Certificate,
@@ -17,13 +17,13 @@ pub enum HandshakeFailure {
     WrongName,
     /// The director is not in the member list.
     NotAMember,
-    /// The key is not the pinned one.
+    /// The key does not match the pinned key.
     KeyNotPinned,
-    /// The other side broke the protocol or speaks another version.
+    /// The other side violated the protocol or uses another version.
     Protocol,
     /// The other side refused us.
     Refused,
-    /// The other side says that we were removed from the cluster.
+    /// The other side reports that we were removed from the cluster.
     Removed,
     /// Over a limit.
     Busy,
@@ -32,7 +32,7 @@ pub enum HandshakeFailure {
 }
 
 impl HandshakeFailure {
-    /// All of them.
+    /// All failure reasons.
     pub const ALL: [HandshakeFailure; 11] = [
         HandshakeFailure::Timeout,
         HandshakeFailure::Certificate,
@@ -97,31 +97,31 @@ counters! {
         dropped_full,
         /// Messages dropped because they had waited too long for a connection.
         dropped_stale,
-        /// Messages dropped because they were above the size limit or for nobody.
+        /// Messages dropped because they exceeded the size limit or the peer was unknown.
         dropped_unsendable,
     }
 }
 
 counters! {
-    /// Counters without a lane.
+    /// Counters that are not specific to a kind of connection.
     PlainMetrics {
         /// Heartbeats sent.
         heartbeats_out,
         /// Heartbeats received.
         heartbeats_in,
-        /// Heartbeats not sent because the connection did not take them at once.
+        /// Heartbeats not sent because the connection could not accept them immediately.
         heartbeats_skipped,
-        /// Heartbeats received that made no sense.
+        /// Malformed heartbeats received.
         heartbeats_malformed,
         /// Payloads of heartbeats dropped because the handler lagged behind.
         heartbeats_unhandled,
         /// Connections closed because the peer broke the protocol.
         protocol_violations,
-        /// Times the heartbeat thread found that it had slept.
+        /// Times the heartbeat thread detected that it had stalled.
         stalls,
         /// Connections established by us.
         connects,
-        /// Those of them that replaced one that had broken.
+        /// The subset of `connects` that replaced a broken connection.
         reconnects,
         /// Connections accepted from peers.
         accepted,
@@ -156,7 +156,7 @@ impl std::ops::Deref for NetMetrics {
 }
 
 impl NetMetrics {
-    /// Every lane with the value of its label.
+    /// The counters of each kind of connection, with the value of its `lane` label.
     pub fn lanes(&self) -> impl Iterator<Item = (&'static str, &LaneMetrics)> {
         ["control", "log", "snapshot"].into_iter().zip(&self.lanes)
     }

@@ -1,42 +1,47 @@
-//! The transport between directors: QUIC with mutual TLS. It knows bytes and identities, not Raft.
+//! The transport between directors: QUIC with mutual TLS. It handles bytes and identities, and is independent of Raft.
 //!
 //! # Connections
 //!
-//! Each director dials every other one for what it wants to send, and accepts their connections for
-//! what they send. So there is no question of who dials, a half-open pair cannot wait for itself,
-//! and silence in one direction shows as silence in one direction. Per peer there are three
-//! connections, because streams of one connection share its send window, and a snapshot must not
-//! hold up a heartbeat: *control* (heartbeats, misses, calls), *log* (Raft messages, proposals),
-//! both kept up all the time, and *snapshot* (one for each transfer, rate-limited).
+//! Each director dials every other director for its outgoing traffic, and accepts their connections for incoming
+//! traffic. This needs no rule for which side dials, a half-open pair cannot deadlock, and a failure in one direction
+//! is visible as such.
+//!
+//! There are three connections per peer, because the streams of one connection share its send window and a snapshot
+//! must not delay a heartbeat. *Control* (heartbeats, misses, calls) and *log* (Raft messages, proposals) are
+//! persistent. A *snapshot* connection is opened for each transfer and is rate-limited.
 //!
 //! # Threads
 //!
-//! The socket, all accepted connections, the control connections and the heartbeats live on a
-//! thread of their own (`hf-peers`), where nothing ever waits for a disk or for the rest of the
-//! daemon. The handler ([`Inbound`]) is always called on the runtime that [`Network::bind`] was
-//! called on. So a stall there never looks like death.
+//! The socket, all accepted connections, the control connections and the heartbeats run on a dedicated thread
+//! (`hf-peers`), which never waits for a disk or for the rest of the daemon. The handler ([`Inbound`]) is always called
+//! on the runtime that [`Network::bind`] was called on. A stall of that runtime therefore never makes the director
+//! appear dead.
 //!
-//! # Who may talk
+//! # Authentication
 //!
-//! `hf-peer/1` (ALPN): both sides show certificates, and each compares the other's public key with the one
-//! pinned in the member list for the director that the certificate names. That is the proof; who signed it and
-//! when it ends does not matter (joiners, and directors of the first release, do look at that). The dialer
-//! counts itself connected only after the acceptor's welcome (with TLS 1.3 a refused client certificate looks
-//! like success until the first answer). `hf-join/1`: no
-//! client certificate, and nothing but one small join request a connection, limited in rate and
-//! number. A mismatch closes the connection with its reason, is logged, and counted by reason.
+//! With ALPN `hf-peer/1`, both sides present certificates. Each side compares the other's public key with the key
+//! pinned in the member list for the director that the certificate names. This alone authenticates the peer: the
+//! certificate's issuer and expiry are ignored, except by joiners and by directors of the first release. The dialer
+//! considers itself connected only after the acceptor's welcome, because with TLS 1.3 a rejected client certificate
+//! looks like success until the first response.
+//!
+//! With ALPN `hf-join/1`, the client has no certificate and may send only one small join request per connection. Such
+//! requests are limited in rate and concurrency.
+//!
+//! A failed check closes the connection with a reason. It is logged, and counted by reason.
 //!
 //! # Delivery
 //!
-//! Messages ([`Network::send`]) of one lane arrive in order or not at all; queues are bounded, and a
-//! full one drops its oldest. Requests have a deadline. QUIC keep-alives and idle timeouts only tear
-//! down dead connections; who is alive is judged by [`crate::liveness`] alone.
+//! Messages ([`Network::send`]) on one connection arrive in order or not at all. Queues are bounded, and a full queue
+//! drops its oldest message. Requests have a deadline. QUIC keep-alives and idle timeouts only tear down dead
+//! connections; [`crate::liveness`] alone decides which directors are alive.
 //!
 //! # Wire
 //!
-//! A stream begins with a byte that tells its kind ([`wire`]). Unidirectional: messages (one long
-//! stream a connection, each message behind its length), heartbeat (one stream each, so that no lost
-//! packet delays the next). Bidirectional: hello (first of each connection), request, snapshot.
+//! The first byte of a stream identifies its kind ([`wire`]). Unidirectional streams carry messages (one long-lived
+//! stream per connection, each message prefixed with its length) or a heartbeat (one stream each, so that a lost packet
+//! cannot delay the next heartbeat). Bidirectional streams carry the hello (first on each connection), a request or a
+//! snapshot.
 
 mod accept;
 mod error;
@@ -77,7 +82,7 @@ pub use snapshot::SnapshotReader;
 /// A member as the transport needs it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PeerInfo {
-    /// Its number.
+    /// Director ID.
     pub id: DirectorId,
     /// Its name, for messages.
     pub name: String,
@@ -110,7 +115,7 @@ impl From<&PeerInfo> for Committed {
     }
 }
 
-/// Which of the standing connections to a peer.
+/// Selects one of the persistent connections to a peer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Lane {
     /// Small and urgent: misses, calls.
@@ -124,13 +129,13 @@ pub enum Lane {
 pub struct NetworkConfig {
     /// Where to listen (UDP).
     pub listen: SocketAddr,
-    /// Who we are.
+    /// This director's key and certificate.
     pub identity: Identity,
-    /// Our incarnation; 0: not known yet, heartbeats begin with [`Network::set_incarnation`].
+    /// Our incarnation. With 0 (not known yet), no heartbeats are sent until [`Network::set_incarnation`] is called.
     pub incarnation: u64,
     /// The limits.
     pub limits: Limits,
-    /// The times that liveness is judged by.
+    /// The timing parameters of failure detection.
     pub timing: Timing,
     /// Runs first on the thread `hf-peers`.
     pub on_thread: fn(),
@@ -153,15 +158,15 @@ pub struct Limits {
     pub log_queue: QueueLimits,
     /// The largest message, request or answer (bytes).
     pub max_message: usize,
-    /// Snapshots leave at this rate, all together (bytes/s).
+    /// Combined send rate of all snapshots (bytes/s).
     pub snapshot_bytes_per_s: u64,
-    /// Snapshots leaving at once; others wait.
+    /// Maximum number of concurrent outgoing snapshots; others wait.
     pub snapshots_out: usize,
-    /// Snapshots arriving at once; others wait.
+    /// Maximum number of concurrent incoming snapshots; others wait.
     pub snapshots_in: usize,
-    /// Join requests a second, from everybody together.
+    /// Maximum join requests per second, over all sources.
     pub joins_per_s: u32,
-    /// Join requests at once.
+    /// Maximum number of concurrent join requests.
     pub joins_at_once: usize,
 }
 
@@ -183,41 +188,41 @@ impl Default for Limits {
 /// A peer as the transport sees it now.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PeerLiveness {
-    /// Its number.
+    /// Director ID.
     pub id: DirectorId,
     /// Its name.
     pub name: String,
-    /// The incarnation of its last heartbeat (0: none came yet).
+    /// The incarnation in its last heartbeat; 0 if none has arrived yet.
     pub incarnation: u64,
-    /// Time since its last heartbeat (ms), none: none came yet. Our own sleep is not counted.
+    /// Time since its last heartbeat (ms), excluding local stalls; `None` if none has arrived yet.
     pub heard_ms_ago: Option<u64>,
     /// Round-trip time (us) of the control connection.
     pub rtt_us: Option<u64>,
-    /// Whether our control connection to it stands.
+    /// Whether our control connection to it is established.
     pub connected: bool,
-    /// Why not, if not.
+    /// The latest failure, if it is not connected.
     pub error: Option<String>,
 }
 
-/// Who gets what arrives. All methods are called on the runtime of [`Network::bind`].
+/// The handler for incoming traffic. All methods are called on the runtime of [`Network::bind`].
 pub trait Inbound: Send + Sync + 'static {
-    /// A message came. Must not wait: it holds up the messages behind it.
+    /// Handles a message. Must not block, because that would delay the following messages.
     fn message(&self, from: DirectorId, lane: Lane, message: Bytes);
-    /// A request came; the result is the answer. Dropped at the asker's deadline.
+    /// Handles a request and returns the response. The future is dropped at the requester's deadline.
     fn request(&self, from: DirectorId, request: Bytes) -> BoxFuture<'static, Bytes>;
-    /// A snapshot is coming; what this returns is what the sender's call returns.
+    /// Receives a snapshot. The result is returned to the sender's caller.
     fn snapshot(
         &self,
         from: DirectorId,
         header: Bytes,
         reader: SnapshotReader,
     ) -> BoxFuture<'static, Result<(), String>>;
-    /// Somebody without a certificate wants to join; the result is the answer.
+    /// Handles a join request from a peer without a certificate, and returns the response.
     fn join(&self, from: SocketAddr, request: Bytes) -> BoxFuture<'static, Bytes>;
-    /// A heartbeat came with this payload. Must not wait. May be skipped when it would queue up.
+    /// Handles a heartbeat's payload. Must not block. Calls may be skipped if the handler lags.
     fn heartbeat(&self, from: DirectorId, incarnation: u64, payload: Bytes);
 
-    /// A peer says that this director was removed from the cluster. Called once.
+    /// A peer reports that this director was removed from the cluster. Called once.
     fn removed(&self, by: DirectorId) {
         let _ = by;
     }

@@ -1,4 +1,4 @@
-//! The handle to the transport, and what its tasks share.
+//! The handle to the transport, and the state that its tasks share.
 
 use std::collections::HashMap;
 use std::net::{SocketAddr, UdpSocket};
@@ -32,33 +32,33 @@ use crate::pki::{ClusterId, Fingerprint, Identity};
 /// How long a stop waits for the last packets to leave.
 const LINGER: Duration = Duration::from_millis(300);
 
-/// Buffers asked for the socket (bytes).
+/// Requested size of the socket's buffers (bytes).
 const SOCKET_BUFFER: usize = 4 << 20;
 
 /// How long a shutdown waits for the socket to be closed.
 const CLOSED: Duration = Duration::from_secs(2);
 
-/// Heartbeats that wait for the handler.
+/// Maximum number of heartbeats queued for the handler.
 const HEARTBEAT_BACKLOG: usize = 1_024;
 
-/// What all tasks of one transport share.
+/// The state shared by all tasks of one transport.
 pub(super) struct Shared {
     pub(super) me: DirectorId,
     pub(super) cluster: ClusterId,
     pub(super) limits: Limits,
-    /// Gone after a stop: as long as it lives, so does its socket.
+    /// `None` after a stop, because the endpoint would keep its socket open.
     endpoint: RwLock<Option<Endpoint>>,
     pub(super) tls: RwLock<Arc<Tls>>,
     pub(super) handler: Arc<dyn Inbound>,
     pub(super) metrics: Arc<NetMetrics>,
-    /// The members but us, with their pinned keys and the tasks that send to them.
+    /// The other members, with their pinned keys and the tasks that send to them.
     pub(super) peers: RwLock<HashMap<DirectorId, Arc<Peer>>>,
     pub(super) registry: Registry,
     pub(super) liveness: Mutex<Liveness>,
     pub(super) incarnation: AtomicU64,
-    /// Director numbers below this have been given out.
+    /// Director IDs below this value have been allocated.
     numbers_given: AtomicU32,
-    /// A peer has said that we were removed.
+    /// A peer has reported that we were removed.
     gone: AtomicBool,
     pub(super) payload: Mutex<Bytes>,
     /// Heartbeats on their way to the handler.
@@ -104,18 +104,18 @@ impl Shared {
         id.0 < self.numbers_given.load(Ordering::Acquire)
     }
 
-    /// Whether this number was given out after we last heard of the cluster.
+    /// Whether this ID was allocated after the last cluster state that we know.
     pub(super) fn given_later(&self, id: DirectorId) -> bool {
         let below = self.numbers_given.load(Ordering::Acquire);
         below > 0 && id.0 >= below
     }
 
-    /// Whether this director was a member and is none any more.
+    /// Whether this director was once a member and has been removed.
     pub(super) fn was_removed(&self, id: DirectorId) -> bool {
         self.given(id) && self.pinned(id).is_none()
     }
 
-    /// A peer says that we were removed from the cluster. The handler hears it once.
+    /// Handles a peer's report that we were removed from the cluster. The handler is notified only once.
     pub(super) fn told_gone(&self, by: DirectorId) {
         if !self.gone.swap(true, Ordering::Relaxed) {
             let handler = self.handler.clone();
@@ -141,7 +141,7 @@ impl Shared {
     }
 }
 
-/// The transport of one director. Clones are handles to the same; it stops with the last one, or by
+/// The transport of one director. Clones share the same transport. It stops when the last clone is dropped, or on
 /// [`Network::shutdown`].
 #[derive(Clone)]
 pub struct Network {
@@ -155,7 +155,7 @@ impl std::fmt::Debug for Network {
     }
 }
 
-/// Stops the thread `hf-peers` when the last handle goes.
+/// Stops the thread `hf-peers` when the last handle is dropped.
 struct StopOnDrop {
     shared: Arc<Shared>,
     address: Option<SocketAddr>,
@@ -182,8 +182,8 @@ impl Drop for StopOnDrop {
 }
 
 impl Network {
-    /// Opens the socket and begins to accept. To be called on a tokio runtime: that is where
-    /// `handler` is called. Peers come with [`Network::set_members`].
+    /// Opens the socket and starts accepting connections. Must be called within a tokio runtime, on which `handler`
+    /// will be called. Add peers with [`Network::set_members`].
     pub fn bind(config: NetworkConfig, handler: Arc<dyn Inbound>) -> Result<Network, NetError> {
         let listen = config.listen;
         let failed =
@@ -191,8 +191,8 @@ impl Network {
         let main = Handle::try_current().map_err(|e| failed(&e))?;
         let tls = Tls::new(&config.identity)?;
         let socket = UdpSocket::bind(listen).map_err(|e| failed(&e))?;
-        // More is better while a snapshot comes in; the kernel gives what it allows
-        // (net.core.rmem_max), and that is not a reason to fail.
+        // Larger buffers help while a snapshot arrives. The kernel caps their size (net.core.rmem_max), which is not a
+        // reason to fail.
         if let Ok(state) = UdpSocketState::new((&socket).into()) {
             let _ = state.set_recv_buffer_size((&socket).into(), SOCKET_BUFFER);
             let _ = state.set_send_buffer_size((&socket).into(), SOCKET_BUFFER);
@@ -203,7 +203,7 @@ impl Network {
             .map_err(|e| failed(&e))?;
         let watched;
         let endpoint = {
-            // Where the endpoint is made is where the socket is read.
+            // The socket is read on the runtime in which the endpoint is created.
             let _inside = runtime.enter();
             let server = Some(tls.server.clone());
             let settings = tls::endpoint(&config.identity);
@@ -266,7 +266,7 @@ impl Network {
                 (config.on_thread)();
                 runtime.block_on(async {
                     let _ = stop.wait_for(|stop| *stop).await;
-                    // Lets the farewell of each connection leave.
+                    // Allow time for each connection's close frame to be sent.
                     let _ = tokio::time::timeout(LINGER, endpoint.wait_idle()).await;
                 });
             })
@@ -275,13 +275,13 @@ impl Network {
         Ok(Network { shared, stop })
     }
 
-    /// Where it listens (the port, if it was asked to choose one).
+    /// The bound address, including the port that the kernel chose if port 0 was requested.
     pub fn local_addr(&self) -> Option<SocketAddr> {
         self.stop.address
     }
 
-    /// Takes over the member list (our own entry may be in it). New members are dialled; removed
-    /// ones, and those whose key changed, are cut off before this returns.
+    /// Replaces the member list, which may include this director. New members are dialled. Members that were removed
+    /// or whose key changed are disconnected before this returns.
     pub fn set_members(&self, members: &[PeerInfo]) {
         let shared = &self.shared;
         let now_ms = shared.now_ms();
@@ -324,21 +324,20 @@ impl Network {
         add(&shared.metrics.revoked, removed + changed);
     }
 
-    /// Director numbers below this one have been given out: whoever has one and is not in the member
-    /// list was removed, and is told so. 0: we are in no position to say that of anybody. To be set after the
-    /// member list of the same view: before it, a new member would be told that it was removed.
+    /// Declares that director IDs below `below` have been allocated. A peer that has such an ID but is not in the
+    /// member list was removed, and is notified of that. With 0, no peer is notified. Call this after setting the
+    /// member list of the same view; otherwise a new member would be notified that it was removed.
     pub fn set_numbers_given(&self, below: DirectorId) {
-        // Whoever sees this number sees the member list that was set before it.
+        // Release: a thread that sees this value also sees the member list that was set before it.
         self.shared.numbers_given.store(below.0, Ordering::Release);
     }
 
-    /// Our incarnation, once it is committed. Heartbeats begin with the first one above 0.
+    /// Sets our incarnation once it is committed. Heartbeats start with the first value above 0.
     pub fn set_incarnation(&self, incarnation: u64) {
         self.shared.incarnation.store(incarnation, Ordering::Relaxed);
     }
 
-    /// What the heartbeats from now on carry (47 kB at the most; more is refused and the previous
-    /// payload stays).
+    /// Sets the payload of future heartbeats. A payload above 47 kB is refused, and the previous payload is kept.
     pub fn set_heartbeat_payload(&self, payload: Bytes) -> Result<(), NetError> {
         let (bytes, limit) = (payload.len(), MAX_HEARTBEAT_PAYLOAD);
         if bytes > limit {
@@ -348,8 +347,8 @@ impl Network {
         Ok(())
     }
 
-    /// Takes a renewed certificate (same director, cluster and key). Connections that stand go on with the
-    /// old one.
+    /// Installs a renewed certificate (same director, cluster and key). Established connections keep using the old
+    /// certificate.
     pub fn set_identity(&self, identity: &Identity) -> Result<(), NetError> {
         if (identity.director(), identity.cluster()) != (self.shared.me, self.shared.cluster) {
             return Err(NetError::Identity("it is of another director or cluster".to_owned()));
@@ -362,9 +361,8 @@ impl Network {
         Ok(())
     }
 
-    /// Puts a message into the queue of a peer. Never waits. When the queue is full its oldest
-    /// message is dropped; a message above [`Limits::max_message`] or to nobody is dropped itself.
-    /// All is counted.
+    /// Queues a message for a peer. Never blocks. A full queue drops its oldest message. A message that exceeds
+    /// [`Limits::max_message`] or is for an unknown peer is itself dropped. All drops are counted.
     pub fn send(&self, to: DirectorId, lane: Lane, message: Bytes) {
         let counters = self.shared.metrics.lane(lane.into());
         let peer = self.shared.peers.read().get(&to).cloned();
@@ -376,12 +374,12 @@ impl Network {
         add(&counters.dropped_full, peer.link(lane).queue.push(message));
     }
 
-    /// Whether so much waits for a peer that what is not urgent should be held back.
+    /// Whether a peer's queue is so long that non-urgent messages should be held back.
     pub fn crowded(&self, to: DirectorId, lane: Lane) -> bool {
         self.shared.peers.read().get(&to).is_some_and(|peer| peer.link(lane).queue.crowded())
     }
 
-    /// Asks a peer. Waits a moment for a connection if there is none.
+    /// Sends a request to a peer and returns the response. Waits briefly for a connection if there is none.
     pub async fn request(
         &self,
         to: DirectorId,
@@ -392,7 +390,7 @@ impl Network {
         request::ask(&self.shared, to, lane, body, deadline).await
     }
 
-    /// Sends a snapshot on a connection of its own and returns what the receiver made of it. Chunks
+    /// Sends a snapshot on a dedicated connection and returns the receiver's result. Chunks
     /// may have any size. Rate and number of snapshots are limited, so this may take long; it fails
     /// when there is no progress for 30 s.
     pub async fn send_snapshot<S>(
@@ -410,13 +408,13 @@ impl Network {
         result
     }
 
-    /// Whom we have not heard for a moment.
+    /// The peers from which no heartbeat has arrived recently.
     pub fn silent(&self) -> Vec<DirectorId> {
         let liveness = self.shared.liveness.lock();
         liveness.silent(self.shared.now_ms())
     }
 
-    /// Every peer as we see it now, by number.
+    /// The current state of every peer, ordered by ID.
     pub fn liveness(&self) -> Vec<PeerLiveness> {
         let mut all: Vec<PeerLiveness> = {
             let peers = self.shared.peers.read();
@@ -441,9 +439,8 @@ impl Network {
         all
     }
 
-    /// Who should be declared down or up, by what the live observers say. For the control leader,
-    /// every 100 ms or so; a judgement is repeated while it is not committed (see
-    /// [`Network::set_members`]).
+    /// The members that should be declared down or up, according to the live observers. The control leader calls this
+    /// about every 100 ms. A decision is repeated until it is committed (see [`Network::set_members`]).
     pub fn judge(&self) -> Vec<Judgement> {
         // Time is read under the lock: it must not run backwards between two callers.
         let mut liveness = self.shared.liveness.lock();
@@ -455,7 +452,7 @@ impl Network {
         self.shared.metrics.clone()
     }
 
-    /// Says farewell to the peers and stops. The port is free when this returns (unless some call
+    /// Closes all connections and stops. The port is free when this returns (unless some call
     /// still holds a connection after two seconds, which is logged).
     pub async fn shutdown(&self) {
         self.stop.stop();

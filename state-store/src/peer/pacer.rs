@@ -1,13 +1,13 @@
-//! A token bucket: how long to wait so that a rate is kept. Pure; time comes in.
+//! A token bucket that computes the delay needed to keep to a rate. It has no clock; the caller passes in the time.
 
 use std::time::Duration;
 
-/// Keeps a rate, with bursts up to a limit.
+/// Limits a rate, allowing bursts up to a maximum size.
 #[derive(Debug)]
 pub(super) struct Pacer {
     per_s: f64,
     burst: f64,
-    /// What may go now; below zero: somebody went ahead and everybody behind has to wait.
+    /// Available tokens. A negative value means that tokens were booked in advance, so later callers have to wait.
     room: f64,
     at: Duration,
 }
@@ -24,14 +24,14 @@ impl Pacer {
         self.room = (self.room + passed * self.per_s).min(self.burst);
     }
 
-    /// Books `amount` and says how long to wait before using it. `now` is any monotonic time.
+    /// Reserves `amount` and returns how long to wait before using it. `now` is any monotonic time.
     pub(super) fn book(&mut self, now: Duration, amount: u64) -> Duration {
         self.refill(now);
         self.room -= amount as f64;
         Duration::from_secs_f64((-self.room / self.per_s).max(0.0))
     }
 
-    /// Takes `amount` if it may go now.
+    /// Takes `amount` if it is available now.
     pub(super) fn try_take(&mut self, now: Duration, amount: u64) -> bool {
         self.refill(now);
         let fits = self.room >= amount as f64;
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn rest_earns_no_more_than_the_burst() {
+    fn idle_time_accumulates_at_most_one_burst() {
         let mut pacer = Pacer::new(20, 2);
         let later = Duration::from_secs(3_600);
         let taken = (0..10).filter(|_| pacer.try_take(later, 1)).count();

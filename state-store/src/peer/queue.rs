@@ -1,4 +1,4 @@
-//! The queue of messages to one peer: bounded in number and bytes; a full one drops its oldest.
+//! The send queue for one peer. It is bounded in messages and bytes, and drops its oldest message when full.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ pub struct QueueLimits {
     pub bytes: usize,
 }
 
-/// A queue is crowded when it is this part full.
+/// A queue is crowded when it holds more than its limit divided by this value.
 const CROWDED: usize = 8;
 
 #[derive(Debug)]
@@ -45,7 +45,7 @@ impl SendQueue {
         SendQueue { limits, state: Mutex::default(), filled: Notify::new() }
     }
 
-    /// Puts a message at the end. Returns how many older ones had to go.
+    /// Appends a message. Returns the number of older messages dropped to make room.
     pub(super) fn push(&self, message: Bytes) -> u64 {
         let mut dropped = 0;
         let mut state = self.state.lock();
@@ -63,16 +63,15 @@ impl SendQueue {
         dropped
     }
 
-    /// Whether more waits than a moment's worth. Whoever can wait with what he has, should: what is full
-    /// drops its oldest, whatever that is.
+    /// Whether a backlog is building up. Senders of non-urgent messages should then wait, because a full queue drops
+    /// its oldest message regardless of importance.
     pub(super) fn crowded(&self) -> bool {
         let state = self.state.lock();
         state.messages.len() > self.limits.messages / CROWDED
             || state.bytes > self.limits.bytes / CROWDED
     }
 
-    /// Waits until there is something, then takes messages from the front until they make up about
-    /// `bytes`. Dropping the future loses nothing.
+    /// Waits until the queue is not empty, then takes about `bytes` of messages from the front. Cancellation safe.
     pub(super) async fn take(&self, bytes: usize) -> Vec<Bytes> {
         loop {
             let taken = self.take_now(bytes);
@@ -96,7 +95,7 @@ impl SendQueue {
         taken
     }
 
-    /// Drops what has waited longer than `age`. Returns how many went.
+    /// Drops messages that have waited longer than `age`. Returns their number.
     pub(super) fn drop_stale(&self, age: Duration) -> u64 {
         let mut state = self.state.lock();
         let mut dropped = 0;
@@ -127,7 +126,7 @@ mod tests {
         assert_eq!(queue.push(message(4, 1)), 1);
         assert_eq!(queue.push(message(5, 99)), 2);
         assert_eq!(firsts(&queue.take_now(1_000)), [4, 5]);
-        // Above the limit all by itself, and nothing to drop for it: it goes alone.
+        // A message that exceeds the limit by itself is still accepted, and is alone in the queue.
         assert_eq!(queue.push(message(6, 500)), 0);
         assert_eq!(queue.push(message(7, 1)), 1);
         assert_eq!(firsts(&queue.take_now(1_000)), [7]);
@@ -135,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn who_holds_back_while_it_is_crowded_pushes_nobody_out() {
+    fn holding_back_while_crowded_prevents_drops() {
         let queue = SendQueue::new(QueueLimits { messages: 4_096, bytes: 8 << 20 });
         // The peer reads nothing for six seconds: batches of registrations each 2 ms, some heartbeats.
         let (mut dropped, mut batches) = (0, 0);
@@ -155,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_take_is_limited_but_never_empty_handed() {
+    fn take_respects_limit_but_returns_at_least_one() {
         let queue = SendQueue::new(QueueLimits { messages: 10, bytes: 1_000 });
         (1..=4).for_each(|n| assert_eq!(queue.push(message(n, 10)), 0));
         assert_eq!(firsts(&queue.take_now(15)), [1, 2]);
@@ -163,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_messages_go() {
+    fn stale_messages_are_dropped() {
         let queue = SendQueue::new(QueueLimits { messages: 10, bytes: 1_000 });
         queue.push(message(1, 10));
         assert_eq!(queue.drop_stale(Duration::from_secs(60)), 0);
@@ -172,7 +171,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_waits_is_woken() {
+    async fn push_wakes_waiting_taker() {
         let queue = std::sync::Arc::new(SendQueue::new(QueueLimits { messages: 10, bytes: 1_000 }));
         let taker = tokio::spawn({
             let queue = queue.clone();

@@ -1,4 +1,4 @@
-//! The connections that stand, so that those of a removed peer can be closed at once.
+//! Tracks open connections, so that those of a removed peer can be closed immediately.
 
 use parking_lot::Mutex;
 use quinn::{Connection, VarInt};
@@ -25,15 +25,15 @@ pub(super) struct Registry {
 }
 
 impl Registry {
-    /// Adds a connection, unless `pinned` says no. Both happen under the lock that
-    /// [`Registry::close_where`] takes, so no connection slips in beside a removal.
+    /// Adds a connection if `pinned` returns true. The check and the insertion happen under the lock that
+    /// [`Registry::close_where`] takes, so a connection cannot race with a removal.
     pub(super) fn add(&self, entry: Entry, pinned: impl FnOnce() -> bool) -> bool {
         let mut entries = self.entries.lock();
         if !pinned() {
             return false;
         }
         if entry.accepted && entry.purpose != Purpose::Snapshot {
-            // The peer has dialled anew: it does not use the old connection any more.
+            // The peer has reconnected, so it no longer uses the old connection.
             let same = |e: &Entry| e.accepted && e.peer == entry.peer && e.purpose == entry.purpose;
             for old in entries.extract_if(.., |e| same(e)) {
                 old.connection.close(close::REPLACED, b"replaced by a newer connection");
@@ -44,11 +44,11 @@ impl Registry {
     }
 
     pub(super) fn remove(&self, connection: &Connection) {
-        // Identifiers are unique among living connections, and those in the list are alive.
+        // Stable IDs are unique among live connections, and the list keeps its connections alive.
         self.entries.lock().retain(|e| e.connection.stable_id() != connection.stable_id());
     }
 
-    /// Closes all that `which` picks; returns how many.
+    /// Closes the connections for which `which` returns true, and returns their number.
     pub(super) fn close_where(
         &self,
         which: impl Fn(&Entry) -> bool,

@@ -1,4 +1,4 @@
-//! Requests: one two-way stream each, with a deadline that travels along.
+//! Requests: each uses one two-way stream and carries its deadline.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use super::network::Shared;
 use super::registry::Entry;
 use super::wire::{REQUEST_HEADER_LEN, request_header, status};
 
-/// How long a request waits for a connection that does not stand.
+/// How long a request waits for the connection to be established.
 const GRACE: Duration = Duration::from_millis(250);
 
-/// No handler works longer than this on one request, whatever the asker says.
+/// Maximum time for handling one request, regardless of the requester's deadline.
 const LONGEST: Duration = Duration::from_secs(120);
 
 pub(super) async fn ask(
@@ -105,7 +105,7 @@ pub(super) async fn answer(
         Ok(answer) => [Bytes::from_static(&[status::OK]), answer],
         Err(cause) => [Bytes::from_static(&[status::ERROR]), cause.into_bytes().into()],
     };
-    // An asker that has gone away needs no answer.
+    // Ignore errors: a requester that has gone away needs no response.
     if send.write_all_chunks(&mut chunks).await.is_ok() {
         let _ = send.finish();
     }

@@ -1,7 +1,7 @@
-//! Snapshots: each on a connection of its own, paced, with an answer at the end.
+//! Snapshot transfers: each uses its own connection, is rate-limited, and ends with a response.
 //!
 //! A two-way stream: kind, length and bytes of the header, then chunks (length, bytes), then
-//! [`SNAPSHOT_END`] in the place of a length. The answer is a status, and behind an error its words.
+//! [`SNAPSHOT_END`] in place of a length. The response is a status byte, followed by a message if it is an error.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -20,16 +20,16 @@ use super::network::Shared;
 use super::registry::Entry;
 use super::wire::{Purpose, SNAPSHOT_END, kind, status};
 
-/// The largest piece that travels as one chunk; larger ones are cut (bytes).
+/// The maximum chunk size on the wire (bytes). Larger chunks are split.
 const MAX_CHUNK: usize = 1 << 20;
 
-/// A transfer fails when nothing moves for this long.
+/// A transfer fails when it makes no progress for this long.
 const PROGRESS: Duration = Duration::from_secs(30);
 
 /// How long the receiver may take to answer after the last chunk.
 const ANSWER: Duration = Duration::from_secs(120);
 
-/// Most bytes of an answer.
+/// The maximum size of the response (bytes).
 const MAX_ANSWER: usize = 4 << 10;
 
 pub(super) async fn send<S>(
@@ -47,7 +47,7 @@ where
         return Err(NetError::TooLarge { what: "a snapshot's header", bytes, limit });
     }
     let info = shared.peer(to)?.info.clone();
-    // Never closed, so this only waits.
+    // The semaphore is never closed, so this cannot fail.
     let _turn = shared.snapshots_out.acquire().await;
     let connection = dial_once(shared, &info, Purpose::Snapshot).await?;
     let result = transfer(shared, to, &connection, header, chunks).await;
@@ -74,10 +74,10 @@ where
     let written = write(shared, to, &mut send, header, chunks).await;
     match written {
         Ok(()) => {}
-        // The receiver has had enough; its answer says why.
+        // The receiver stopped the stream. Its response gives the reason.
         Err(Stopped::ByReceiver) => {}
         Err(Stopped::By(error)) => {
-            // So that what has arrived is not taken for the whole.
+            // Reset the stream so that a partial snapshot is not mistaken for a complete one.
             let _ = send.reset(VarInt::from_u32(0));
             return Err(error);
         }
@@ -134,7 +134,7 @@ where
     }
     let end = Bytes::copy_from_slice(&SNAPSHOT_END.to_be_bytes());
     put(to, send, &mut [end]).await?;
-    // Fails only if the stream was stopped, and then the answer says why.
+    // This fails only if the stream was stopped, in which case the response gives the reason.
     let _ = send.finish();
     Ok(())
 }
@@ -162,8 +162,8 @@ pub struct SnapshotReader {
 }
 
 impl SnapshotReader {
-    /// The next chunk (not empty), none behind the last one. A snapshot that breaks off is an error,
-    /// never an end. Chunks need not be cut where the sender cut them.
+    /// The next chunk, which is never empty; `None` after the last chunk. A truncated snapshot is reported as an error,
+    /// never as the end. Chunk boundaries may differ from the sender's.
     pub async fn next(&mut self) -> Result<Option<Bytes>, NetError> {
         if self.complete {
             return Ok(None);

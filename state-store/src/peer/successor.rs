@@ -1,5 +1,5 @@
-//! Another director of our cluster answers at a peer's address. The cluster may have begun again without us,
-//! from a backup: then that director knows that we are no member any more, and tells us when we ask.
+//! Handles the case that a different director of our cluster answers at a peer's address. The cluster may have been
+//! restored from a backup without us. That director then knows that we were removed, and reports it when we connect.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use super::network::Shared;
 use super::tls;
 use crate::pki::{director_name, inspect};
 
-/// How long asking may take.
+/// Timeout of the query.
 const ASK: Duration = Duration::from_secs(2);
 
-/// The director at the peer's address, if it says that we were removed. Only one counts whose number was given
-/// when we were away: those that we know have no business at this address.
+/// Returns the director at the peer's address if it reports that we were removed. Only a director whose ID is newer
+/// than our view of the cluster is trusted, because the directors that we know do not belong at this address.
 pub(super) async fn says_gone(shared: &Shared, info: &PeerInfo) -> Option<DirectorId> {
     let asked = async {
         let config = shared.tls.read().anybody.clone();
@@ -30,7 +30,7 @@ pub(super) async fn says_gone(shared: &Shared, info: &PeerInfo) -> Option<Direct
             connection.close(error::close::DONE, b"");
             return None;
         }
-        // It closes the connection of somebody who is no member, and says why.
+        // The director closes a non-member's connection with a code that gives the reason.
         error::says_gone(&connection.closed().await).then_some(director)
     };
     timeout(ASK, asked).await.ok().flatten()

@@ -19,10 +19,10 @@ use super::verify::{Anybody, OfToken, Pinned};
 use super::wire::{ALPN_JOIN, ALPN_PEER, Purpose};
 use crate::pki::Identity;
 
-/// Probes while nothing else is said. Heartbeats have their own clock; this finds dead connections.
+/// Keep-alive interval of an idle connection. It detects dead connections, independently of heartbeats.
 const KEEP_ALIVE_CONTROL: Duration = Duration::from_millis(50);
 const KEEP_ALIVE_OTHER: Duration = Duration::from_millis(250);
-/// A connection without any sign of the other side ends after this. It says nothing about the peer.
+/// A connection that receives nothing for this long is closed. This does not imply that the peer is down.
 const IDLE_CONTROL: Duration = Duration::from_millis(1_500);
 const IDLE_OTHER: Duration = Duration::from_millis(3_000);
 /// Directors are near each other; the default of 333 ms would cost a second for one lost packet.
@@ -32,17 +32,17 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// The settings made from an identity.
+/// The TLS and QUIC settings derived from an identity.
 pub(super) struct Tls {
     pub(super) server: ServerConfig,
     client: rustls::ClientConfig,
     dialers: [Arc<TransportConfig>; 3],
-    /// For whichever director of the cluster answers ([`super::successor`]).
+    /// Client settings that accept any director of the cluster ([`super::successor`]).
     pub(super) anybody: ClientConfig,
 }
 
 impl Tls {
-    /// For a connection to the member that `pinned` accepts.
+    /// Client settings for a connection to the member that `pinned` accepts.
     pub(super) fn client(
         &self,
         purpose: Purpose,
@@ -64,10 +64,10 @@ impl Tls {
             .with_single_cert(identity.chain(), identity.key())
             .map_err(|e| unusable(&e))?;
         server.alpn_protocols = vec![ALPN_PEER.to_vec(), ALPN_JOIN.to_vec()];
-        // Every connection proves its certificate anew.
+        // Disable resumption, so that every connection authenticates with its certificate.
         server.send_tls13_tickets = 0;
 
-        // Nobody but ourselves, until somebody is to be dialled.
+        // A placeholder that accepts only our own key. `Tls::client` replaces it for each peer.
         let nobody = Arc::new(Pinned::new(identity.fingerprint()));
         let mut client = rustls::ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -109,8 +109,8 @@ fn idle(after: Duration) -> Option<quinn::IdleTimeout> {
 fn dialer(purpose: Purpose) -> TransportConfig {
     let mut config = TransportConfig::default();
     let (keep_alive, idle_after, window) = match purpose {
-        // More than the receiver's window of one stream: the messages of a peer that does not read must
-        // not use up what its heartbeats need, or a director that lives is declared down.
+        // The send window exceeds the receiver's window for one stream. Otherwise messages to a peer that is not
+        // reading could use up the window and block heartbeats, and a live director would be declared down.
         Purpose::Control => (KEEP_ALIVE_CONTROL, IDLE_CONTROL, 16 << 20),
         Purpose::Log => (KEEP_ALIVE_OTHER, IDLE_OTHER, 16 << 20),
         Purpose::Snapshot => (KEEP_ALIVE_OTHER, IDLE_OTHER, 8 << 20),
@@ -143,9 +143,8 @@ fn acceptor() -> TransportConfig {
     config
 }
 
-/// Settings of the socket. The reset key comes from the director's own key, so that after a restart
-/// it still can tell peers that their old connections are gone (RFC 9000 section 10.3) instead of
-/// leaving them to their idle timeout.
+/// Endpoint settings. The stateless reset key is derived from the director's own key. After a restart, the director can
+/// therefore still reset its old connections (RFC 9000 section 10.3), and peers need not wait for the idle timeout.
 pub(super) fn endpoint(identity: &Identity) -> EndpointConfig {
     let mut config =
         EndpointConfig::new(Arc::new(ResetKey(identity.derived_secret("stateless reset"))));
@@ -153,8 +152,8 @@ pub(super) fn endpoint(identity: &Identity) -> EndpointConfig {
     config
 }
 
-/// Connection ids of eight random bytes. The generator that quinn has by default signs them with a
-/// key of its own start, and then ignores (instead of resetting) those of an earlier one.
+/// Generates connection IDs of eight random bytes. Quinn's default generator signs IDs with a key that changes at every
+/// start, so it would ignore the connections of an earlier run instead of resetting them.
 struct RandomIds;
 
 impl ConnectionIdGenerator for RandomIds {
@@ -178,7 +177,7 @@ impl ResetKey {
     fn tag(&self, data: &[u8]) -> rustls::crypto::hmac::Tag {
         let suite = rustls::crypto::ring::cipher_suite::TLS13_AES_128_GCM_SHA256;
         let hkdf = suite.tls13().map(|suite| suite.hkdf_provider);
-        // That suite is one of TLS 1.3, so there always is one.
+        // This is a TLS 1.3 suite, so it always has an HKDF provider.
         let Some(hkdf) = hkdf else { return rustls::crypto::hmac::Tag::new(&self.0) };
         hkdf.hmac_sign(&OkmBlock::new(&self.0), data)
     }
@@ -213,7 +212,7 @@ pub(super) fn certificate(connection: &Connection) -> Option<CertificateDer<'sta
     chain.into_iter().next()
 }
 
-/// Settings of somebody who has no certificate, and knows how to tell whom it wants to meet.
+/// Client settings for a dialer without a certificate. `verifier` decides which servers it accepts.
 pub(super) fn stranger(verifier: Arc<dyn ServerCertVerifier>) -> Result<ClientConfig, TlsError> {
     let mut client = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?

@@ -1,4 +1,4 @@
-//! Which certificates are taken in a handshake. TLS itself proves that who shows one has its key.
+//! Certificate verifiers for the handshake. TLS itself proves that the presenter of a certificate holds its key.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -15,7 +15,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use super::tls::provider;
 use crate::pki::{ClusterId, Fingerprint, inspect};
 
-/// The proof of the key, the same for everybody.
+/// The handshake signature checks, which all verifiers share.
 macro_rules! proof_of_possession {
     () => {
         fn verify_tls12_signature(
@@ -44,8 +44,8 @@ macro_rules! proof_of_possession {
     };
 }
 
-/// Accepts the member that has this key. The member list vouches for it, so neither the dates of its certificate
-/// nor who signed it matter: a director whose certificate has ended while it was away is still that director.
+/// Accepts the member that has this key. The key is pinned in the member list, so the certificate's dates and issuer
+/// are ignored: a director whose certificate expired while it was offline is still accepted.
 #[derive(Debug)]
 pub(super) struct Pinned {
     key: Fingerprint,
@@ -57,7 +57,7 @@ impl Pinned {
         Pinned { key, refused: AtomicBool::new(false) }
     }
 
-    /// Whether somebody with another key answered.
+    /// Whether the server presented a different key.
     pub(super) fn refused(&self) -> bool {
         self.refused.load(Ordering::Relaxed)
     }
@@ -82,8 +82,8 @@ impl ServerCertVerifier for Pinned {
     proof_of_possession!();
 }
 
-/// Takes any certificate, or none. Who may stay is judged behind the handshake, by the pinned keys, where the
-/// other side can be told why not.
+/// Accepts any client certificate, or none. The pinned keys are checked after the handshake, when the reason for a
+/// refusal can be sent to the client.
 #[derive(Debug)]
 pub(super) struct Anybody;
 
@@ -109,8 +109,8 @@ impl ClientCertVerifier for Anybody {
     proof_of_possession!();
 }
 
-/// Accepts a director of one cluster, whichever: the chain must hold the authority whose key the
-/// token names, and the certificate must be signed by it.
+/// Accepts any director of one cluster. The chain must contain the CA whose key the token names, and that CA must have
+/// signed the certificate.
 #[derive(Debug)]
 pub(super) struct OfToken {
     pub(super) cluster: ClusterId,

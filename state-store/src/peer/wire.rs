@@ -1,4 +1,4 @@
-//! The bytes on the wire. Numbers are big-endian. Hostile bytes are data, not bugs.
+//! The wire format of the transport. Integers are big-endian. Malformed input must cause an error, never a panic.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use holdfast_schema::cluster::DirectorId;
@@ -7,10 +7,10 @@ use crate::liveness::{Seen, View};
 
 /// ALPN of connections between members.
 pub const ALPN_PEER: &[u8] = b"hf-peer/1";
-/// ALPN of those who want to become one.
+/// ALPN of connections from joining directors.
 pub const ALPN_JOIN: &[u8] = b"hf-join/1";
 
-/// Version of everything behind the ALPN.
+/// Version of the protocol that follows the ALPN negotiation.
 pub const VERSION: u16 = 1;
 
 /// Kinds of stream: the first byte of each.
@@ -49,7 +49,7 @@ impl Purpose {
         }
     }
 
-    /// The word for it in messages and labels.
+    /// The name used in messages and metric labels.
     pub fn name(self) -> &'static str {
         match self {
             Purpose::Control => "control",
@@ -59,19 +59,19 @@ impl Purpose {
     }
 }
 
-/// Why bytes make no sense.
+/// Why input could not be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Malformed {
-    /// They end too early.
+    /// The input is truncated.
     #[error("it is cut off")]
     Short,
-    /// They go on behind their end.
+    /// The input has trailing bytes.
     #[error("it goes on behind its end")]
     Long,
     /// Another version.
     #[error("it has version {0}, we speak {VERSION}")]
     Version(u16),
-    /// A value that is none.
+    /// A field has an invalid value.
     #[error("its {0} has an impossible value")]
     Value(&'static str),
     /// Too large.
@@ -89,7 +89,7 @@ fn expect_end(rest: &[u8]) -> Result<(), Malformed> {
     if rest.is_empty() { Ok(()) } else { Err(Malformed::Long) }
 }
 
-/// What each side says first. The dialer's stands behind [`kind::HELLO`].
+/// The first message of each side. The dialer's hello is preceded by [`kind::HELLO`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Hello {
     pub(super) director: DirectorId,
@@ -133,7 +133,7 @@ pub(super) struct Heartbeat {
 /// The largest heartbeat (bytes).
 pub(super) const MAX_HEARTBEAT: usize = 64 << 10;
 
-/// The most views in a heartbeat.
+/// The maximum number of views in a heartbeat.
 const MAX_VIEWS: usize = 1_024;
 
 /// The largest payload of a heartbeat (bytes): leaves room for the views.
@@ -165,7 +165,7 @@ impl Heartbeat {
         to.freeze()
     }
 
-    /// Reads what stands behind the kind byte.
+    /// Decodes the bytes that follow the kind byte.
     pub(super) fn decode(mut bytes: Bytes) -> Result<Heartbeat, Malformed> {
         let version = bytes.try_get_u16()?;
         if version != VERSION {
@@ -194,7 +194,7 @@ impl Heartbeat {
     }
 }
 
-/// Takes the next whole frame (length, bytes) from the front of `buffer`; none: more has to come.
+/// Takes the next complete frame (length, bytes) from the front of `buffer`; `None` if more data is needed.
 pub(super) fn take_frame(buffer: &mut BytesMut, limit: usize) -> Result<Option<Bytes>, Malformed> {
     let Some(length) = buffer.first_chunk::<4>() else { return Ok(None) };
     let length = u32::from_be_bytes(*length) as usize;
@@ -208,8 +208,8 @@ pub(super) fn take_frame(buffer: &mut BytesMut, limit: usize) -> Result<Option<B
     Ok(Some(buffer.split_to(length).freeze()))
 }
 
-/// Header of a request, behind its kind: deadline (ms) and length. The length tells a request that
-/// was cut off from a whole one (a stream that is dropped halfway looks finished).
+/// Encodes a request's kind byte and header: deadline (ms) and length. The length distinguishes a truncated request
+/// from a complete one, because a stream that is dropped halfway looks finished.
 pub(super) fn request_header(deadline_ms: u32, length: usize) -> Bytes {
     let mut to = BytesMut::with_capacity(9);
     to.put_u8(kind::REQUEST);
@@ -218,10 +218,10 @@ pub(super) fn request_header(deadline_ms: u32, length: usize) -> Bytes {
     to.freeze()
 }
 
-/// Length of what stands between a request's kind and its body.
+/// Length of the header between a request's kind byte and its body.
 pub(super) const REQUEST_HEADER_LEN: usize = 8;
 
-/// Stands in the place of a chunk's length behind the last chunk of a snapshot.
+/// Sent in place of a chunk length after the last chunk of a snapshot.
 pub(super) const SNAPSHOT_END: u32 = u32::MAX;
 
 #[cfg(test)]
@@ -246,7 +246,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn heartbeats_come_back(
+        fn heartbeats_round_trip(
             incarnation: u64, sequence: u64, views in views(), payload: Vec<u8>,
         ) {
             let beat = Heartbeat { incarnation, sequence, views, payload: payload.into() };
@@ -256,7 +256,7 @@ mod tests {
         }
 
         #[test]
-        fn frames_come_back_however_they_are_cut(
+        fn frames_round_trip_across_any_split(
             frames in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..50), 0..10),
             cut in 1usize..30,
         ) {
@@ -277,7 +277,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_survived(bytes: Vec<u8>) {
+        fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>) {
             let _ = Hello::decode(&bytes);
             let _ = Heartbeat::decode(bytes.clone().into());
             let _ = take_frame(&mut BytesMut::from(bytes.as_slice()), 100);
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn hello_comes_back_and_another_version_is_named() {
+    fn hello_round_trips_and_rejects_other_versions() {
         let hello = Hello { director: DirectorId(9), purpose: Purpose::Snapshot };
         let mut bytes = hello.encode();
         assert_eq!(Hello::decode(&bytes), Ok(hello));
@@ -294,10 +294,10 @@ mod tests {
         assert_eq!(Hello::decode(&bytes), Err(Malformed::Version(2)));
     }
 
-    /// Directors of two releases say hello to each other, and hear each other's heartbeats. These are the bytes of
+    /// Directors of different releases must understand each other's hellos and heartbeats. These are the bytes of
     /// release 9c75bef.
     #[test]
-    fn the_first_words_are_those_of_every_release() {
+    fn wire_bytes_match_first_release() {
         assert_eq!((ALPN_PEER, ALPN_JOIN), (&b"hf-peer/1"[..], &b"hf-join/1"[..]));
         assert_eq!(
             [kind::HELLO, kind::MESSAGES, kind::HEARTBEAT, kind::REQUEST, kind::SNAPSHOT],
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_above_the_limit_is_an_error_before_it_arrives() {
+    fn oversized_frame_is_rejected_by_its_length() {
         let mut buffer = BytesMut::from(&101u32.to_be_bytes()[..]);
         assert_eq!(take_frame(&mut buffer, 100), Err(Malformed::TooLarge(101)));
     }

@@ -1,4 +1,4 @@
-//! Who is let in and who is not, and that everybody is told why.
+//! Tests which peers are admitted, and that a refused peer receives the reason.
 
 use std::sync::atomic::Ordering;
 
@@ -7,15 +7,15 @@ use crate::peer::tls;
 use crate::peer::wire::{ALPN_PEER, kind};
 use crate::pki::director_name;
 
-/// Two nodes that know `first` and `second` as members 1 and 2; the second is whoever it is.
+/// Starts a node for each of the two identities.
 fn pair(first: Identity, second: Identity) -> (Node, Node) {
     (Node::start(first), Node::start(second))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pinned_key_is_proof_enough_whatever_its_certificate_says() {
+async fn pinned_key_is_accepted_despite_expiry_or_issuer() {
     let (paper, before) = (Paper::new(), Paper::new());
-    // One that has ended, one of the authority that the cluster had before.
+    // One certificate has expired, and another is from the cluster's previous CA.
     let year = Duration::from_secs(365 * 24 * 60 * 60);
     let ended = paper.identity_of(1, SystemTime::now() - year);
     let former = Paper::of(paper.authority.cluster()).identity(2);
@@ -24,26 +24,26 @@ async fn a_pinned_key_is_proof_enough_whatever_its_certificate_says() {
     introduce(&all);
     all_connected(&all).await;
 
-    // One of another cluster is refused, pinned or not.
+    // A certificate of another cluster is refused even if its key is pinned.
     let foreign = Node::start(before.identity(4));
     introduce(&[&nodes[2], &foreign]);
     until("the words", || foreign.error_to(3).contains("is of cluster")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_forged_certificate_is_worth_nothing() {
+async fn forged_certificate_is_refused() {
     let paper = Paper::new();
     let (honest, member) = (Node::start(paper.identity(1)), paper.identity(2));
     let mut info = honest.info.clone();
     (info.id, info.key_fingerprint) = (id(2), member.fingerprint());
     honest.network.set_members(&[honest.info.clone(), info]);
-    // The right name, and even signed by the cluster's authority: whoever stole its key can do that.
+    // The right name, in one case even signed by the cluster's CA, as an attacker with the CA's key could do.
     for forger in [Paper::of(paper.authority.cluster()).identity(2), paper.identity(2)] {
         let connection = dial(&careless(Some(&forger), &paper), &honest, &paper).await;
         let reason = connection.closed().await.to_string();
         assert!(reason.contains("not the one pinned for director 2"), "{reason}");
     }
-    // The right certificate, but another's key behind it.
+    // The right certificate, but a different private key.
     let key = rustls::crypto::ring::sign::any_ecdsa_type(&paper.identity(2).key()).unwrap();
     let shown = rustls::sign::CertifiedKey::new(member.chain(), key);
     let mut client = careless_client(None, &paper);
@@ -63,19 +63,19 @@ async fn a_key_that_is_not_pinned_is_refused_by_both_sides() {
     listed.key_fingerprint = paper.identity(2).fingerprint();
     honest.network.set_members(&[honest.info.clone(), listed]);
     other.network.set_members(&[honest.info.clone(), other.info.clone()]);
-    // Counted twice over: as dialer (its certificate) and as acceptor (the one it shows).
+    // The failure is counted on both the outgoing and the incoming connections.
     until("refusals", || honest.failures(HandshakeFailure::KeyNotPinned) >= 4).await;
     until("the refused to know", || other.error_to(1).contains("pinned")).await;
     until("the words", || honest.error_to(2).contains("not the one pinned for d2")).await;
     until("the count", || other.failures(HandshakeFailure::Refused) > 0).await;
     assert!(!honest.connected_to(2) && !other.connected_to(1));
-    // Corrected, it works.
+    // With a corrected member list, they connect.
     introduce(&[&honest, &other]);
     all_connected(&[&honest, &other]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_no_member_is_refused_until_it_is_one() {
+async fn non_member_is_refused_until_added() {
     let paper = Paper::new();
     let (first, second) = pair(paper.identity(1), paper.identity(2));
     second.network.set_members(&[first.info.clone(), second.info.clone()]);
@@ -93,7 +93,7 @@ async fn a_certificate_for_another_cluster_or_director_is_refused() {
     let mut info = node.info.clone();
     (info.id, info.key_fingerprint) = (id(2), member.fingerprint());
     node.network.set_members(&[node.info.clone(), info]);
-    // Signed by the same authority, for a cluster that it is not the authority of.
+    // Signed by the same CA, but for a different cluster ID.
     let ca = (paper.authority.certificate_pem(), paper.authority.key_pem());
     let foreign = Authority::load(ca.0, &ca.1, ClusterId::random()).unwrap();
     let foreign = careless(Some(&Paper { authority: foreign }.identity(2)), &paper);
@@ -101,7 +101,7 @@ async fn a_certificate_for_another_cluster_or_director_is_refused() {
     let reason = connection.closed().await.to_string();
     assert!(reason.contains("cluster"), "{reason}");
     until("the count", || node.failures(HandshakeFailure::WrongName) == 1).await;
-    // A member that says hello as somebody else.
+    // A member whose hello names another director.
     let liar = careless(Some(&member), &paper);
     let connection = dial(&liar, &node, &paper).await;
     let hello = wire::Hello { director: id(3), purpose: wire::Purpose::Control };
@@ -114,7 +114,7 @@ async fn a_certificate_for_another_cluster_or_director_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_certificate_there_is_nothing_but_joining() {
+async fn peer_connection_without_certificate_is_refused() {
     let paper = Paper::new();
     let node = Node::start(paper.identity(1));
     let endpoint = careless(None, &paper);
@@ -126,7 +126,7 @@ async fn without_a_certificate_there_is_nothing_but_joining() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_talks_nonsense_is_cut_off() {
+async fn protocol_violation_closes_the_connection() {
     let paper = Paper::new();
     let node = Node::start(paper.identity(1));
     let member = paper.identity(2);
@@ -143,7 +143,7 @@ async fn a_member_that_talks_nonsense_is_cut_off() {
         recv.read_to_end(100).await.unwrap();
         connection
     };
-    // A message above the limit, a stream of an unknown kind, a heartbeat on the wrong lane.
+    // An oversized message, a stream of an unknown kind, and a heartbeat on the log connection.
     for bytes in [
         [&[kind::MESSAGES], u32::MAX.to_be_bytes().as_slice()].concat(),
         vec![77],
@@ -155,7 +155,7 @@ async fn a_member_that_talks_nonsense_is_cut_off() {
         let reason = connection.closed().await.to_string();
         assert!(reason.contains("closed by peer"), "{bytes:?}: {reason}");
     }
-    // A request that was cut off is not handed on.
+    // A truncated request is not passed to the handler.
     let connection = say_hello().await;
     let (mut send, mut recv) = connection.open_bi().await.unwrap();
     send.write_all(&[kind::REQUEST, 0, 0, 99, 0, 0, 0, 0, 9, b'x']).await.unwrap();
@@ -175,7 +175,7 @@ async fn a_removed_member_is_cut_off_at_once() {
     nodes[0].network.set_members(&left);
     assert!(nodes[0].network.metrics().revoked.load(Ordering::Relaxed) >= 2);
     assert!(!nodes[0].connected_to(3));
-    // The removed one is told, and stays out.
+    // The removed member is notified and cannot reconnect.
     until("the removed to know", || !nodes[2].connected_to(1)).await;
     until("it to be refused", || nodes[2].error_to(1).contains("member list")).await;
     let before = nodes[0].recorder.messages.lock().len();
@@ -183,11 +183,11 @@ async fn a_removed_member_is_cut_off_at_once() {
     nodes[1].network.send(id(1), Lane::Control, "I am".into());
     until("the other's message", || nodes[0].recorder.messages.lock().len() > before).await;
     assert!(nodes[0].recorder.messages.lock().iter().all(|(from, ..)| *from != id(3)));
-    // Between the others nothing has changed.
+    // The other connections are unaffected.
     assert!(nodes[0].connected_to(2) && nodes[1].connected_to(3));
 }
 
-/// An endpoint that shows this certificate, or none, and trusts the cluster of `trusted`.
+/// An endpoint that presents this certificate, or none, and trusts the cluster of `trusted`.
 fn careless(identity: Option<&Identity>, trusted: &Paper) -> quinn::Endpoint {
     endpoint(careless_client(identity, trusted))
 }
@@ -219,17 +219,17 @@ async fn dial(endpoint: &quinn::Endpoint, to: &Node, paper: &Paper) -> quinn::Co
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_meets_a_newer_director_at_a_peers_address_learns_that_it_was_removed() {
+async fn successor_at_peer_address_reports_removal() {
     let paper = Paper::new();
     let (successor, old) = pair(paper.identity(9), paper.identity(2));
     successor.network.set_members(std::slice::from_ref(&successor.info));
     successor.network.set_numbers_given(id(10));
-    // It looks for director 1, and the cluster has begun again there with director 9.
+    // The old director dials director 1, but the cluster has been restored at that address with director 9.
     let key_fingerprint = paper.identity(1).fingerprint();
     let first = PeerInfo { id: id(1), key_fingerprint, ..successor.info.clone() };
     let known = [first, old.info.clone()];
     old.network.set_members(&known);
-    // Before it knows which numbers are old, and of one that is, it takes nobody's word.
+    // It ignores the report while it does not know which IDs are allocated, and if the reporter's ID is not new.
     until("refusals", || old.failures(HandshakeFailure::KeyNotPinned) > 1).await;
     old.network.set_numbers_given(id(10));
     let refused = old.failures(HandshakeFailure::KeyNotPinned);

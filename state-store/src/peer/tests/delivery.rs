@@ -5,11 +5,11 @@ use std::sync::atomic::Ordering;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_arrive_in_order_on_both_lanes() {
+async fn messages_arrive_in_order_on_both_connections() {
     let (_paper, nodes) = connected(3).await;
     for n in 0..1_000u32 {
         let lane = if n % 3 == 0 { Lane::Control } else { Lane::Log };
-        // Now and then one that does not fit into a packet.
+        // Some messages are larger than a packet.
         let mut message = n.to_be_bytes().to_vec();
         message.resize(if n % 100 == 0 { 100_000 } else { 20 }, 7);
         nodes[0].network.send(id(2), lane, message.into());
@@ -35,7 +35,7 @@ async fn messages_arrive_in_order_on_both_lanes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_are_answered_and_know_who_asks() {
+async fn requests_are_answered_and_identify_the_sender() {
     let (_paper, nodes) = connected(2).await;
     let ask = |node: usize, to: u32, lane, text: &'static str| {
         nodes[node].network.request(id(to), lane, Bytes::from_static(text.as_bytes()), PATIENCE)
@@ -52,7 +52,7 @@ async fn requests_are_answered_and_know_who_asks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_ends_at_its_deadline_or_says_why_not_at_all() {
+async fn failed_requests_report_their_cause() {
     let (paper, nodes) = connected(2).await;
     let network = &nodes[0].network;
     let deadline = Duration::from_millis(100);
@@ -70,14 +70,14 @@ async fn a_request_ends_at_its_deadline_or_says_why_not_at_all() {
     let log = metrics.lanes().find(|(name, _)| *name == "log").unwrap().1;
     assert_eq!(log.dropped_unsendable.load(Ordering::Relaxed), 2);
 
-    // A member that is not there.
+    // A member that is unreachable.
     let mut away = nodes[1].info.clone();
     (away.id, away.address) = (id(3), (Ipv4Addr::LOCALHOST, 9).into());
     away.key_fingerprint = paper.identity(3).fingerprint();
     network.set_members(&[nodes[1].info.clone(), away]);
     let error = network.request(id(3), Lane::Control, "x".into(), PATIENCE).await.unwrap_err();
     assert!(matches!(error, NetError::NotConnected { .. }), "{error}");
-    // The other one was not disturbed by that.
+    // The connection to the other member is unaffected.
     assert!(nodes[0].connected_to(2));
 }
 
@@ -110,11 +110,11 @@ async fn a_full_queue_drops_its_oldest_and_counts() {
     let other = Node::start_with(identity, address, Recorder::new(), |_| {});
     introduce(&[&node, &other]);
     all_connected(&[&node, &other]).await;
-    // What has waited too long meanwhile went as well; the rest is the end of it, in order.
+    // Stale messages were dropped as well. The remaining messages are the newest, and arrive in order.
     node.network.send(id(2), Lane::Log, vec![15].into());
     let got = &other.recorder.messages;
     until("the last", || got.lock().iter().any(|(_, _, m)| m[0] == 15)).await;
-    // (And one more for the 16th, if the log connection came later than the control connection.)
+    // The 16th message causes one more drop if the log connection came up later than the control connection.
     let full = log.dropped_full.load(Ordering::Relaxed);
     let stale = log.dropped_stale.load(Ordering::Relaxed);
     let firsts: Vec<u8> = got.lock().iter().map(|(_, _, m)| m[0]).collect();

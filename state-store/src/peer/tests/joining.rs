@@ -1,4 +1,4 @@
-//! The door for those who have a token and no certificate yet.
+//! Tests the join endpoint, for directors that have a token but no certificate yet.
 
 use std::sync::atomic::Ordering;
 
@@ -24,7 +24,7 @@ async fn a_joiner_is_answered_by_the_right_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_token_decides_which_cluster_is_believed() {
+async fn joiner_trusts_only_the_cluster_in_its_token() {
     let paper = Paper::new();
     let node = Node::start(paper.identity(1));
     let good = token(&paper, &[node.info.address]);
@@ -41,7 +41,7 @@ async fn the_token_decides_which_cluster_is_believed() {
     wrong.cluster = ClusterId::random();
     let error = try_token(&wrong).await;
     assert!(error.contains("certificate"), "{error}");
-    // Somebody who presents the right authority's certificate without being certified by it.
+    // A server that presents the right CA certificate, although that CA did not sign its own certificate.
     let forged = Paper::of(paper.authority.cluster());
     let key = DirectorKey::generate().unwrap();
     let issued = forged.authority.sign(&key.request().unwrap(), id(1), SystemTime::now()).unwrap();
@@ -52,15 +52,15 @@ async fn the_token_decides_which_cluster_is_believed() {
     wrong.addresses = vec![impostor.info.address];
     let error = try_token(&wrong).await;
     assert!(error.contains("certificate"), "{error}");
-    // The secret was never shown to any of them.
+    // The secret was never sent to any of them.
     assert!(node.recorder.joins.lock().is_empty() && impostor.recorder.joins.lock().is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_next_address_is_tried_and_all_failures_are_told() {
+async fn each_address_is_tried_and_failures_are_reported() {
     let paper = Paper::new();
     let node = Node::start(paper.identity(1));
-    // Bound, but nobody answers.
+    // A bound socket that never answers.
     let silent = std::net::UdpSocket::bind(LOOPBACK).unwrap();
     let silent = silent.local_addr().map(|address| (silent, address)).unwrap();
     let strange = Node::start(Paper::new().identity(1));
@@ -86,7 +86,7 @@ async fn joiners_are_limited_in_rate() {
     let error = join(&token, "r".into(), PATIENCE).await.unwrap_err().to_string();
     assert!(error.contains("try again"), "{error}");
     assert!(node.failures(HandshakeFailure::Busy) > 0);
-    // And again a moment later.
+    // A request succeeds again a moment later.
     let since = Instant::now();
     while join(&token, "r".into(), PATIENCE).await.is_err() {
         assert!(since.elapsed() < PATIENCE);
@@ -105,14 +105,14 @@ async fn a_joiner_can_do_nothing_else() {
     endpoint.set_default_client_config(config);
     let name = crate::pki::director_name(id(1), authority.cluster());
     let connection = endpoint.connect(node.info.address, &name).unwrap().await.unwrap();
-    // A hello of a member is nothing but a join request here; the handler judges it.
+    // On a join connection, a member's hello is just passed to the handler as a join request.
     let hello = wire::Hello { director: id(1), purpose: wire::Purpose::Log };
     let (mut send, mut recv) = connection.open_bi().await.unwrap();
     send.write_all(&[&[wire::kind::HELLO], hello.encode().as_slice()].concat()).await.unwrap();
     send.finish().unwrap();
     assert!(recv.read_to_end(1_000).await.unwrap().starts_with(b"welcome"));
     assert_eq!(node.network.metrics().accepted.load(Ordering::Relaxed), 0);
-    // A request above the limit is refused before it is taken in.
+    // An oversized request is refused before it reaches the handler.
     let connection = endpoint.connect(node.info.address, &name).unwrap().await.unwrap();
     let (mut send, _recv) = connection.open_bi().await.unwrap();
     let _ = send.write_all(&vec![0; 200_000]).await;

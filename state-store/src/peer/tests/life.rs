@@ -1,4 +1,4 @@
-//! Coming, going and coming back.
+//! Tests of starting, stopping and restarting peers.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -32,8 +32,8 @@ async fn peers_reconnect_after_a_restart_on_the_same_port() {
     assert!(first.network.metrics().reconnects.load(Ordering::Relaxed) > 0);
 }
 
-/// A peer that vanishes without a farewell and is back at once: its first packet to us, or the
-/// reset that it answers ours with, ends the old connection, not the idle timeout.
+/// A peer crashes without closing its connections and restarts immediately. The old connection must end through the
+/// peer's first packet or its stateless reset, not through the idle timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_crash_and_a_quick_return_are_noticed_by_reset() {
     let paper = Paper::new();
@@ -115,7 +115,7 @@ impl BlockOnInside for tokio::runtime::Runtime {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopped_director_is_judged_down_by_the_others_and_up_when_it_returns() {
+async fn stopped_director_is_declared_down_then_up_on_return() {
     let paper = Paper::new();
     let first = Node::start(paper.identity(1));
     let second = Node::start(paper.identity(2));
@@ -158,7 +158,7 @@ async fn a_stopped_director_is_judged_down_by_the_others_and_up_when_it_returns(
     assert_eq!((judgements[0].director, judgements[0].verdict), (id(3), Verdict::Up));
 }
 
-/// Blocks its whole runtime when it is told to.
+/// A handler that blocks its whole runtime when it receives a message.
 struct Blocker {
     blocked: AtomicBool,
     released: Mutex<bool>,
@@ -195,7 +195,7 @@ impl Inbound for Arc<Blocker> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_director_whose_daemon_hangs_in_a_call_still_lives() {
+async fn heartbeats_continue_while_the_handler_blocks() {
     let paper = Paper::new();
     let first = Node::start(paper.identity(1));
     let identity = paper.identity(2);
@@ -228,7 +228,7 @@ async fn a_director_whose_daemon_hangs_in_a_call_still_lives() {
     first.network.send(id(2), Lane::Log, "hang".into());
     until("the hang", || blocker.blocked.load(Ordering::SeqCst)).await;
     let before = first.heard_from(2);
-    // Fifteen more heartbeats are more than it takes to be declared down.
+    // Fifteen heartbeat intervals are longer than it takes to be declared down.
     until("heartbeats", || first.heard_from(2) >= before + 15).await;
     assert_eq!(first.network.judge(), []);
     *blocker.released.lock() = true;
@@ -250,7 +250,7 @@ async fn the_port_is_free_after_a_shutdown_and_after_a_drop() {
 }
 
 #[tokio::test]
-async fn a_taken_port_is_named() {
+async fn bind_error_names_the_address_in_use() {
     let taken = std::net::UdpSocket::bind(LOOPBACK).unwrap();
     let config = NetworkConfig::new(taken.local_addr().unwrap(), Paper::new().identity(1));
     let error = Network::bind(config, Arc::new(Ears(Recorder::new()))).unwrap_err().to_string();
@@ -258,7 +258,7 @@ async fn a_taken_port_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_renewed_certificate_is_shown_to_who_comes_next() {
+async fn renewed_certificate_is_used_for_new_connections() {
     let paper = Paper::new();
     let key = DirectorKey::generate().unwrap();
     let sign = |now| paper.authority.sign(&key.request().unwrap(), id(1), now).unwrap();

@@ -21,10 +21,10 @@ use crate::pki::{Authority, ClusterId, DirectorKey};
 
 const LOOPBACK: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
-/// Far above what anything here takes, for a machine that is busy with other things.
+/// A generous timeout that allows for a heavily loaded machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Waits until `done` says yes.
+/// Waits until `done` returns true.
 pub(crate) async fn until(what: &str, mut done: impl FnMut() -> bool) {
     let since = Instant::now();
     while !done() {
@@ -37,7 +37,7 @@ fn id(n: u32) -> DirectorId {
     DirectorId(n)
 }
 
-/// A cluster on paper: an authority and who has which key.
+/// A cluster's CA, for issuing test identities.
 struct Paper {
     authority: Authority,
 }
@@ -55,7 +55,7 @@ impl Paper {
         self.identity_of(director, SystemTime::now())
     }
 
-    /// Certified at `then`.
+    /// An identity whose certificate was issued at `then`.
     fn identity_of(&self, director: u32, then: SystemTime) -> Identity {
         let key = DirectorKey::generate().unwrap();
         let request = key.request().unwrap();
@@ -71,16 +71,16 @@ enum OnSnapshot {
     Refuse,
 }
 
-/// Sender, header, and the bytes or why they did not all come.
+/// The sender, the header, and the data or the reason why it is incomplete.
 type Snapshot = (DirectorId, Bytes, Result<Vec<u8>, String>);
 
-/// Remembers everything.
+/// Records everything that arrives.
 struct Recorder {
     messages: Mutex<Vec<(DirectorId, Lane, Bytes)>>,
     heartbeats: Mutex<Vec<(DirectorId, u64, Bytes)>>,
     snapshots: Mutex<Vec<Snapshot>>,
     joins: Mutex<Vec<Bytes>>,
-    /// Who said that we were removed.
+    /// The peers that reported our removal.
     removed: Mutex<Vec<DirectorId>>,
     on_snapshot: OnSnapshot,
 }
@@ -102,7 +102,7 @@ impl Recorder {
     }
 }
 
-/// The inbound side of a recorder: a request is answered with `re: ` before it, `never` never.
+/// A recorder's handler. It echoes each request with a `re` prefix, except `never`, which it leaves unanswered.
 struct Ears(Arc<Recorder>);
 
 impl Inbound for Ears {
@@ -162,7 +162,7 @@ impl Inbound for Ears {
     }
 }
 
-/// A network, its recorder, and how others know it.
+/// A network, its recorder, and its entry for the member lists of others.
 struct Node {
     network: Network,
     recorder: Arc<Recorder>,

@@ -1,4 +1,4 @@
-//! Snapshots: whole or an error, on both sides; and at their rate.
+//! Tests that snapshots arrive complete or fail on both sides, and that they keep to the rate limit.
 
 use std::sync::atomic::Ordering;
 
@@ -23,7 +23,7 @@ fn cut(
 async fn snapshots_arrive_whole() {
     let (_paper, nodes) = connected(2).await;
     let bytes = pattern(5 << 20);
-    // Small chunks, and one that has to be cut.
+    // Small chunks, and one chunk that has to be split.
     for size in [10_000, 5 << 20] {
         let sent = nodes[0].network.send_snapshot(id(2), "shard 7".into(), cut(&bytes, size));
         sent.await.unwrap();
@@ -39,7 +39,7 @@ async fn snapshots_arrive_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_snapshots_at_once_take_turns() {
+async fn many_concurrent_snapshots_all_arrive() {
     let (_paper, nodes) = connected(2).await;
     let send = |n: usize| {
         let header = Bytes::from(vec![n as u8]);
@@ -60,9 +60,9 @@ async fn many_snapshots_at_once_take_turns() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_source_that_fails_is_never_taken_for_the_end() {
+async fn source_failure_is_an_error_on_both_sides() {
     let (_paper, nodes) = connected(2).await;
-    // It fails when the receiver is in the middle of it.
+    // The source fails in the middle of the transfer.
     let metrics = nodes[1].network.metrics();
     let failure = stream::once(async move {
         let lane = metrics.lanes().find(|(name, _)| *name == "snapshot").unwrap().1;
@@ -79,7 +79,7 @@ async fn a_source_that_fails_is_never_taken_for_the_end() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refusal_comes_back_in_words() {
+async fn refusal_reason_reaches_the_sender() {
     let paper = Paper::new();
     let sender = Node::start(paper.identity(1));
     let refuser = Recorder::with(OnSnapshot::Refuse);
@@ -120,7 +120,7 @@ async fn a_removal_ends_a_snapshot_on_both_sides() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_rate_is_kept() {
+async fn snapshot_rate_is_limited() {
     let paper = Paper::new();
     let sender = Node::start_with(paper.identity(1), LOOPBACK, Recorder::new(), |config| {
         config.limits.snapshot_bytes_per_s = 4_000_000;
