@@ -1,4 +1,4 @@
-//! Session changes a second through three replicas in one process.
+//! Measures session changes per second through three replicas in one process.
 //!
 //! Three real stores: raft-rs, RocksDB in temporary directories, the byte formats of the wire; only
 //! the network is in memory. Changes are proposed at one director, a given number at a time, and
@@ -50,7 +50,7 @@ impl PeerCalls for Silent {
 
 const DIRECTORS: usize = 3;
 const SHARDS: u16 = 16;
-/// Most changes under way at a time.
+/// Maximum number of changes in flight.
 const UNDER_WAY: u64 = 50_000;
 /// Distinct sessions; creates beyond them are refreshes of known ones.
 const SESSIONS: u32 = 200_000;
@@ -97,7 +97,7 @@ fn refresh(n: u32) -> SessionChange {
     })
 }
 
-/// Makes the change number so and so.
+/// Builds the change with a given number.
 type Make = fn(u32) -> SessionChange;
 
 struct Row {
@@ -129,8 +129,8 @@ fn applied(counts: &[Arc<Count>]) -> u64 {
     counts.iter().map(|c| c.0.load(Ordering::Relaxed)).min().unwrap_or(0)
 }
 
-/// Waits until all but `most` of `expected` changes have been applied everywhere. Changes can be lost
-/// when a leader changes (directors propose again): what has not moved for two seconds is lost.
+/// Waits until all but `most` of `expected` changes have been applied everywhere. Changes can be lost when the leader
+/// changes (a director would propose them again). After two seconds without progress, returns the number lost.
 async fn settle(counts: &[Arc<Count>], expected: u64, most: u64) -> u64 {
     let (mut seen, mut since) = (applied(counts), Instant::now());
     while expected.saturating_sub(seen) > most {
@@ -188,7 +188,7 @@ async fn measure(
             } else {
                 tokio::time::sleep(Duration::from_micros(500)).await;
             }
-            // A closed loop: what is under way stays below what the queues can hold.
+            // Closed loop: keep the changes in flight below the capacity of the queues.
             lost += settle(counts, start + proposed - lost, UNDER_WAY).await;
             if begun.elapsed() >= time {
                 break 'time;

@@ -30,14 +30,14 @@ async fn a_cluster_of_one_works_and_survives_restarts() {
     lab.nodes.push(node);
     lab.until("everything back", || lab.nodes[0].sessions() == 100).await;
     lab.settled().await;
-    // It certifies backends, and can answer them.
+    // It can issue backend certificates and configure the endpoint for backends.
     let (authority, now) = (lab.nodes[0].store.authority().unwrap(), SystemTime::now());
     backends::for_backend(&authority, "b1", now).unwrap();
     backends::server(&authority, now).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sessions_reach_every_director_whoever_proposes() {
+async fn sessions_proposed_anywhere_reach_every_director() {
     let lab = Lab::new(3).await;
     for n in 0..300 {
         lab.create(usize::from(n) % 3, n);
@@ -67,7 +67,7 @@ async fn calls_and_broadcasts_reach_the_other_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_leader_is_followed_and_its_vote_goes_to_a_learner() {
+async fn dead_leader_is_replaced_and_learner_promoted() {
     let mut lab = Lab::new(4).await;
     (0..50).for_each(|n| lab.create(0, n));
     lab.until("everywhere", || lab.nodes.iter().all(|n| n.sessions() == 50)).await;
@@ -81,7 +81,7 @@ async fn a_dead_leader_is_followed_and_its_vote_goes_to_a_learner() {
     // Elections take 0.5 to 1.5 s; the rest is for busy machines.
     assert!(begun.elapsed() < Duration::from_secs(15), "took {:?}", begun.elapsed());
     lab.create_all(1, 50..100, 100).await;
-    // Declared down, and its votes are somebody else's now.
+    // It is declared down, and its votes have moved to another director.
     let id = dead.id();
     lab.until("replaced", || {
         lab.nodes.iter().all(|n| {
@@ -114,7 +114,7 @@ async fn a_restarted_director_catches_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_joiner_behind_the_log_gets_snapshots_and_becomes_a_voter() {
+async fn late_joiner_gets_snapshots_and_becomes_voter() {
     // A log so short that it is compacted all the time.
     let short = |c: &mut holdfast_state_store::StoreConfig| c.limits.log_bytes = 2_000;
     let mut lab = Lab::with(2, short).await;
@@ -137,7 +137,7 @@ async fn a_joiner_behind_the_log_gets_snapshots_and_becomes_a_voter() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_director_that_lost_its_memory_comes_back_under_a_new_replica_number() {
+async fn wiped_director_rejoins_with_new_replica_id() {
     let mut lab = Lab::new(3).await;
     (0..50).for_each(|n| lab.create(0, n));
     lab.until("everywhere", || lab.nodes.iter().all(|n| n.sessions() == 50)).await;
@@ -156,7 +156,7 @@ async fn a_director_that_lost_its_memory_comes_back_under_a_new_replica_number()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lone_director_that_lost_its_memory_forms_its_shards_anew() {
+async fn wiped_lone_director_recreates_its_shards() {
     let mut lab = Lab::new(1).await;
     let node = lab.nodes.pop().unwrap();
     node.store.shutdown().await;
@@ -199,7 +199,7 @@ async fn a_draining_director_gives_its_votes_away_and_is_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_director_that_quorum_needs_is_not_removed_and_the_cluster_goes_on() {
+async fn sole_voter_is_removed_only_after_its_vote_moves() {
     let mut lab = Lab::new(2).await;
     let director = lab.nodes[0].id();
     assert!(lab.nodes[1].store.groups().iter().all(|g| g.voters == [director]), "the sole voter");
@@ -208,13 +208,13 @@ async fn the_director_that_quorum_needs_is_not_removed_and_the_cluster_goes_on()
         ControlOutcome::Refused(refusal) => refusal,
         done => panic!("{done:?}"),
     };
-    // Asked anywhere, it is refused and says what to do.
+    // The removal is refused with a remedy, whichever director receives the request.
     let outcome = lab.nodes[1].store.remove(director, None, PATIENCE).await.unwrap();
     let refusal = refused(outcome);
     assert!(refusal.message.contains("there is no quorum in the control group"), "{refusal:?}");
     assert!(refusal.hint.contains("holdfast node drain d1"), "{refusal:?}");
     assert_eq!(lab.nodes[0].store.cluster().borrow().clone().unwrap(), before);
-    // Not by force either while nobody can take the vote.
+    // A forced removal is refused too while no other director can take the vote.
     lab.network.isolate(lab.nodes[1].id());
     lab.until("not heard", || !lab.nodes[0].store.peers()[0].up).await;
     let force = Some("the rack burns".to_owned());
@@ -226,7 +226,7 @@ async fn the_director_that_quorum_needs_is_not_removed_and_the_cluster_goes_on()
     assert_eq!(state, MemberState::Active, "it serves on");
     lab.create(0, 1);
     lab.until("it works", || lab.nodes[0].sessions() == 1).await;
-    // With somebody there the vote moves first, and the other one carries on alone.
+    // Once the other director is reachable, the vote moves first, and that director continues alone.
     lab.network.heal();
     lab.settled().await;
     lab.until("back", || {
@@ -244,7 +244,7 @@ async fn the_director_that_quorum_needs_is_not_removed_and_the_cluster_goes_on()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_a_voter_dead_no_other_can_be_removed_but_the_dead_one_can() {
+async fn only_the_dead_voter_can_be_removed() {
     let mut lab = Lab::new(3).await;
     let dead = lab.kill(2).await;
     let (other, lost) = (lab.nodes[1].id(), dead.id());
@@ -263,7 +263,7 @@ async fn with_a_voter_dead_no_other_can_be_removed_but_the_dead_one_can() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_director_removed_behind_its_back_is_told_and_stops_taking_part() {
+async fn director_removed_while_partitioned_stops_on_return() {
     let mut lab = Lab::new(3).await;
     let gone = lab.kill(2).await;
     let director = gone.id();
@@ -282,7 +282,7 @@ async fn a_director_removed_behind_its_back_is_told_and_stops_taking_part() {
     assert!(!gone.store.has_quorum());
     let refused = gone.store.control(ControlCommand::EndPlanned { id: 1 }, PATIENCE).await;
     assert!(matches!(refused, Err(StoreError::Disowned(_))), "{refused:?}");
-    // Nor does it come back by a start.
+    // Restarting it does not bring it back either.
     gone.store.shutdown().await;
     let again = lab.start(gone.dir, gone.config, gone.echo).await.err().expect("refused");
     assert!(again.to_string().contains("removed from the cluster"), "{again}");
@@ -291,7 +291,7 @@ async fn a_director_removed_behind_its_back_is_told_and_stops_taking_part() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_joiner_that_died_after_it_was_taken_in_finishes_with_the_same_token() {
+async fn crashed_joiner_completes_with_same_token() {
     use holdfast_state_store::codec::wire::{JoinAnswer, JoinAsk};
     use holdfast_state_store::pki::{DirectorKey, JoinToken};
     use holdfast_state_store::transport::Connector;
@@ -299,7 +299,7 @@ async fn a_joiner_that_died_after_it_was_taken_in_finishes_with_the_same_token()
     let mut lab = Lab::new(1).await;
     let token = lab.nodes[0].store.issue_token("d2", PATIENCE).await.unwrap();
     let node = lab.fresh(2, |_| {}).await;
-    // Its first attempt: the key is on the disk, the cluster has said yes, and there it died.
+    // Simulate a first attempt: the key is saved and the cluster admits the joiner, which then crashes.
     let key = DirectorKey::generate().unwrap();
     key.save(&node.config.data_dir.join("joining")).unwrap();
     let parsed: JoinToken = token.parse().unwrap();
@@ -327,7 +327,7 @@ async fn a_joiner_that_died_after_it_was_taken_in_finishes_with_the_same_token()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_directors_the_learner_must_have_it_too() {
+async fn applied_everywhere_waits_for_the_learner() {
     let lab = Lab::new(2).await;
     let (voter, learner) = (&lab.nodes[0], &lab.nodes[1]);
     voter.store.applied_everywhere(PATIENCE).await.unwrap();
@@ -340,11 +340,11 @@ async fn of_two_directors_the_learner_must_have_it_too() {
     assert_eq!(learner.sessions(), 0);
     lab.network.heal();
     voter.store.applied_everywhere(PATIENCE).await.unwrap();
-    // The answer may be that of a learner that is declared down still: wait for it in any case.
+    // The call skips a learner that is still declared down, so wait for the learner explicitly.
     lab.until("the learner has it", || learner.sessions() == 1).await;
 }
 
-/// A table that waits before it takes what a shard has.
+/// A table that blocks in `installed` until it is released.
 struct Hesitant {
     waits: Mutex<mpsc::Receiver<()>>,
 }
@@ -363,7 +363,7 @@ impl SessionSink for Hesitant {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_director_has_not_caught_up_before_its_forwarder_was_told_everything() {
+async fn director_is_not_caught_up_until_sink_is_loaded() {
     let dir = Arc::new(tempfile::tempdir().unwrap());
     let (echo, network) = (Arc::default(), MemoryNetwork::new());
     let config = lab::config(&dir, 1, &echo);
@@ -387,27 +387,27 @@ async fn a_director_has_not_caught_up_before_its_forwarder_was_told_everything()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn misses_are_answered_by_whoever_knows_and_denied_only_by_all() {
+async fn miss_is_found_on_any_director_and_denied_only_by_all() {
     let mut lab = Lab::new(3).await;
     let _owners = Owner::all(&lab);
     let brief = Duration::from_millis(500);
     lab.create(0, 1);
     lab.until("everywhere", || lab.nodes.iter().all(|n| n.sessions() == 1)).await;
-    // One director has lost it; the others know.
+    // One director has lost the session, but the others still have it.
     lab.nodes[2].table.sessions.lock().clear();
     let verdict = lab.nodes[2].store.ask(key(1), None, brief).await;
     assert!(matches!(verdict, MissVerdict::Found(r) if r.key == key(1)));
     let verdict = lab.nodes[2].store.ask(key(1).reversed(), None, brief).await;
     assert!(matches!(verdict, MissVerdict::Found(_)), "the other direction: {verdict:?}");
-    // Of two uses of a key the newer counts. (Two records of the same opening would be twins.)
+    // The newer of two uses of a key wins. (Two records with the same ISN would be duplicate sessions.)
     let mut newer = record(1, lab.nodes[1].id());
     newer.incarnation.stamp = 5;
     newer.incarnation.isn += 1;
     lab.nodes[1].table.sessions.lock().insert(newer.key, newer);
     let verdict = lab.nodes[2].store.ask(key(1), None, brief).await;
     assert!(matches!(verdict, MissVerdict::Found(r) if r.incarnation.stamp == 5));
-    // A no right after a change of membership is not sure; later it is.
-    // (On a slow machine, later has come.)
+    // A denial is not authoritative right after a membership change, but becomes so later.
+    // On a slow machine, that time may already have passed.
     let first = lab.nodes[0].store.ask(key(2), None, brief).await;
     assert!(matches!(first, MissVerdict::Nobody | MissVerdict::NoWithAuthority), "{first:?}");
     let begun = std::time::Instant::now();
@@ -415,7 +415,7 @@ async fn misses_are_answered_by_whoever_knows_and_denied_only_by_all() {
         assert!(begun.elapsed() < PATIENCE, "never sure");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    // Never when somebody cannot be asked.
+    // A denial is never authoritative while a director is unreachable.
     let dead = lab.kill(2).await;
     assert_eq!(lab.nodes[0].store.ask(key(2), None, brief).await, MissVerdict::DontKnow);
     drop(dead);
@@ -439,7 +439,7 @@ async fn without_a_majority_nothing_is_committed_and_nothing_breaks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tokens_are_good_once_for_one_name_and_a_while() {
+async fn tokens_are_single_use_named_and_expiring() {
     let mut lab = Lab::new(1).await;
     let leader = lab.nodes[0].store.clone();
     let minute = Duration::from_secs(60);
@@ -498,7 +498,7 @@ async fn a_copied_data_directory_is_refused() {
     let node = lab.start(dir, config.clone(), echo.clone()).await.unwrap();
     lab.nodes.push(node);
     lab.settled().await;
-    // The copy counts one start less than the cluster.
+    // The copy's boot count is one lower than the count that the cluster has recorded.
     config.data_dir = target;
     config.listen.set_port(29_999);
     let refused = lab.start(std::sync::Arc::new(copy), config, echo).await;
@@ -510,7 +510,7 @@ async fn a_copied_data_directory_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refusals_explain_themselves() {
+async fn refusals_state_their_reason() {
     let lab = Lab::new(1).await;
     let director = lab.nodes[0].id();
     let remove = ControlCommand::Remove { director, force: None };
@@ -524,7 +524,7 @@ async fn refusals_explain_themselves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lost_messages_cost_time_not_sessions() {
+async fn sessions_replicate_despite_message_loss() {
     let lab = Lab::new(3).await;
     lab.network.lose(20);
     lab.create_all(1, 0..300, 300).await;
@@ -533,7 +533,7 @@ async fn lost_messages_cost_time_not_sessions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_cut_off_from_the_majority_takes_nothing_and_rejoins() {
+async fn partitioned_leader_steps_down_and_rejoins() {
     let lab = Lab::new(3).await;
     lab.create_all(0, 0..20, 20).await;
     let alone = lab.leader();
@@ -554,8 +554,8 @@ async fn a_leader_cut_off_from_the_majority_takes_nothing_and_rejoins() {
     lab.settled().await;
 }
 
-/// A removed director hears of the removal like everybody else, and is taken out of the group a moment later: it may be
-/// a thief's.
+/// A removed director receives its removal through the log like any member, and leaves the Raft group only a moment
+/// later. It must not receive the new CA in between, because it may be in an attacker's hands.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_director_does_not_get_the_next_authority() {
     for _ in 0..5 {
@@ -569,7 +569,7 @@ async fn a_removed_director_does_not_get_the_next_authority() {
         let authority =
             |store: &Store| store.cluster().borrow().clone().unwrap().ca_certificate.clone();
         let new = authority(leader);
-        // Another entry, so that whoever got the one before learns that it counts.
+        // Commit another entry, so that any replica that received the previous entry learns that it is committed.
         leader.issue_token("later", PATIENCE).await.unwrap();
         tokio::time::timeout(Duration::from_millis(300), async {
             while authority(&lab.nodes[at].store) != new {

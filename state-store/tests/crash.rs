@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use lab::{Echo, Lab, SHARDS, Table};
 
-/// The variable that makes `victim` one.
+/// The environment variable that activates `victim`.
 const DIRECTORY: &str = "HOLDFAST_TEST_CRASH_DIRECTORY";
 const SESSIONS: u16 = 500;
 
@@ -24,7 +24,7 @@ async fn victim() {
     lab.settled().await;
     lab.create_all(0, 0..SESSIONS, usize::from(SESSIONS)).await;
     println!("ready");
-    // In the middle of work when the end comes.
+    // Keep proposing, so that the process is killed in the middle of work.
     for n in SESSIONS..u16::MAX {
         lab.create(0, n % 4_000);
         tokio::time::sleep(Duration::from_micros(200)).await;
@@ -35,7 +35,7 @@ struct Child(std::process::Child);
 
 impl Drop for Child {
     fn drop(&mut self) {
-        // Gone already in the good case.
+        // Normally the child has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

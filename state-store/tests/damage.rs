@@ -1,4 +1,4 @@
-//! Disks that forget: a director whose data directory is damaged comes back by itself, or says what to do.
+//! Tests that a director with a damaged data directory recovers by itself, or reports the remedy.
 
 mod lab;
 
@@ -19,7 +19,7 @@ fn log(database: &Path) -> PathBuf {
     files.filter(|path| path.extension().is_some_and(|e| e == "log")).max().expect("a log")
 }
 
-/// Changes one byte, so many percent into the log.
+/// Corrupts one byte at `percent` of the log's length.
 fn flip(database: &Path, percent: u64) {
     let file = OpenOptions::new().read(true).write(true).open(log(database)).unwrap();
     let at = file.metadata().unwrap().len() * percent / 100;
@@ -28,7 +28,7 @@ fn flip(database: &Path, percent: u64) {
     file.write_all_at(&[byte[0] ^ 0x55], at).unwrap();
 }
 
-/// Takes away the log from the first mention of this on, as a disk does that lies about what it has written.
+/// Truncates the log at the first occurrence of `mention`, like a disk that loses acknowledged writes.
 fn cut(database: &Path, mention: &str) {
     let path = log(database);
     let bytes = std::fs::read(&path).unwrap();
@@ -36,7 +36,7 @@ fn cut(database: &Path, mention: &str) {
     std::fs::write(&path, &bytes[..at]).unwrap();
 }
 
-/// Gives the control log something to hold.
+/// Commits some entries to the control log.
 async fn acknowledge_changes(lab: &Lab, about: u8) {
     for n in 0..8 {
         let slot = JoinSlot { secret_hash: [n; 32], expires_at_s: u64::MAX };
@@ -45,14 +45,14 @@ async fn acknowledge_changes(lab: &Lab, about: u8) {
     }
 }
 
-/// What is left of a director that has ended.
+/// The state that remains of a stopped director.
 struct Ended {
     dir: Arc<tempfile::TempDir>,
     config: StoreConfig,
     echo: Arc<Echo>,
 }
 
-/// Ends a director and waits until its databases are closed: that writes to their files once more.
+/// Stops a director and waits until its databases are closed, because closing writes to their files.
 async fn end(lab: &Lab, node: Node) -> Ended {
     let Node { store, table, echo, config, dir } = node;
     store.shutdown().await;
@@ -66,7 +66,7 @@ async fn end(lab: &Lab, node: Node) -> Ended {
     Ended { dir, config, echo }
 }
 
-/// A settled cluster of three that has sessions, without one that does not lead: that one has ended.
+/// A settled cluster of three with sessions, in which one follower has been stopped.
 async fn three_without_one() -> (Lab, Ended) {
     let mut lab = Lab::new(3).await;
     lab.create_all(0, 0..SESSIONS, usize::from(SESSIONS)).await;
@@ -77,7 +77,7 @@ async fn three_without_one() -> (Lab, Ended) {
     (lab, ended)
 }
 
-/// Starts it again.
+/// Restarts a stopped director.
 async fn again(lab: &Lab, ended: Ended) -> Result<Node, StoreError> {
     lab.start(ended.dir, ended.config, ended.echo).await
 }
@@ -87,7 +87,7 @@ fn seat(lab: &Lab, node: &Node) -> u32 {
     ControlForm::seat(cluster.control.replica(node.id()))
 }
 
-/// Damages a director's disk and sees it vote again in all groups, with all sessions.
+/// Damages a director's disk, and checks that it votes in all groups again and has all sessions.
 async fn comes_back(what: &str, damage: impl Fn(&Path), gives_up_its_vote: bool) {
     let (mut lab, node) = three_without_one().await;
     damage(&node.config.data_dir);
@@ -103,20 +103,20 @@ async fn comes_back(what: &str, damage: impl Fn(&Path), gives_up_its_vote: bool)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_byte_in_the_control_log() {
+async fn director_recovers_from_corrupt_control_log() {
     for percent in [5, 75, 95] {
         comes_back("a byte", |data| flip(&data.join("control"), percent), true).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_control_database_that_does_not_open() {
+async fn director_recovers_from_unopenable_control_database() {
     let empty = |data: &Path| std::fs::write(data.join("control/CURRENT"), "").unwrap();
     comes_back("an empty CURRENT", empty, true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sessions_that_cannot_be_read_are_fetched_anew() {
+async fn unreadable_sessions_are_fetched_again() {
     let sessions = |data: &Path| data.join("sessions");
     comes_back("a byte", |data| flip(&sessions(data), 50), false).await;
     comes_back(
@@ -129,7 +129,7 @@ async fn sessions_that_cannot_be_read_are_fetched_anew() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_lied_about_what_it_wrote() {
+async fn director_recovers_from_lost_acknowledged_writes() {
     let (mut lab, node) = three_without_one().await;
     cut(&node.config.data_dir.join("control"), "spare-1-4");
     let node = again(&lab, node).await.unwrap();
@@ -137,7 +137,7 @@ async fn a_disk_that_lied_about_what_it_wrote() {
     let why = node.store.failure().unwrap();
     assert!(why.contains("has acknowledged entry"), "{why}");
     let node = end(&lab, node).await;
-    // Now it knows, and so would every later start.
+    // The damage is now recorded on disk, so every later start detects it.
     let node = again(&lab, node).await.unwrap();
     lab.nodes.push(node);
     lab.settled().await;
@@ -145,7 +145,7 @@ async fn a_disk_that_lied_about_what_it_wrote() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_vote_comes_back_when_the_others_have_a_majority() {
+async fn vote_is_restored_once_others_have_a_majority() {
     let (mut lab, node) = three_without_one().await;
     flip(&node.config.data_dir.join("control"), 50);
     let other = lab.nodes.iter().position(|n| !n.leads_control()).unwrap();
@@ -156,7 +156,7 @@ async fn a_vote_comes_back_when_the_others_have_a_majority() {
     let told = node.store.damage().expect("it says so");
     assert!(told.contains("it gave up its vote"), "{told}");
     assert!(node.store.groups()[0].voters.is_empty() && node.store.caught_up().is_err());
-    // Once more before anybody could hear of it.
+    // Restart it again before the others can learn of the damage.
     let node = end(&lab, node).await;
     let node = again(&lab, node).await.unwrap();
     assert_eq!(seat(&lab, &node), 0, "one of three decides nothing");
@@ -168,7 +168,7 @@ async fn a_vote_comes_back_when_the_others_have_a_majority() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_way_back_it_says_what_to_do() {
+async fn unrecoverable_damage_reports_the_remedy() {
     let mut lab = Lab::new(1).await;
     let alone = lab.nodes.remove(0);
     let alone = end(&lab, alone).await;
@@ -189,7 +189,7 @@ async fn without_a_way_back_it_says_what_to_do() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_first_damaged_log_is_kept_when_there_is_a_second_one() {
+async fn first_damaged_log_survives_second_damage() {
     let (mut lab, mut node) = three_without_one().await;
     let data = node.config.data_dir.clone();
     let aside = |name: &str| std::fs::read(log(&data.join(name)));

@@ -1,7 +1,7 @@
-//! The data directories of a cluster, as each release that brought a format has left them.
+//! Tests against the data directories written by each release that introduced a format.
 //!
-//! `tests/data/1.tar.gz` was written by this program with the store of release 9c75bef. A release that brings a format
-//! adds its own with `HOLDFAST_WRITE_DATA=1`; files that are there are never written anew.
+//! `tests/data/1.tar.gz` was written by this program with the store of release 9c75bef. A release that introduces a
+//! format adds its own archive with `HOLDFAST_WRITE_DATA=1`. Existing archives are never overwritten.
 
 mod lab;
 
@@ -26,12 +26,12 @@ use lab::{Echo, Lab, Node, config, record};
 const DIRECTORS: u16 = 3;
 const OPEN: SessionFlags = SessionFlags(7);
 
-/// The cluster as a director shows it, and the sessions that it knows, by key.
+/// The cluster state that a director publishes, and its sessions sorted by key.
 type Shown = (ClusterState, Vec<SessionRecord>);
 
 fn shown(node: &Node) -> Option<Shown> {
     let mut cluster = node.store.cluster().borrow().as_deref()?.clone();
-    // What JSON leaves out.
+    // Clear the fields that JSON omits.
     cluster.ca_key.clear();
     cluster.requests.clear();
     let mut sessions: Vec<_> = node.table.sessions.lock().values().cloned().collect();
@@ -49,7 +49,7 @@ fn tar(arguments: &[&str], folder: &Path) {
     assert!(status.success(), "tar {arguments:?}: {status}");
 }
 
-/// The directories of a format, unpacked, and what their directors showed when they were written.
+/// Unpacks the directories of a format, together with the state that their directors published when they were written.
 fn unpack(format: u16) -> (Arc<tempfile::TempDir>, Shown) {
     let dir = tempfile::tempdir().unwrap();
     tar(&["-xzf", &folder().join(format!("{format}.tar.gz")).display().to_string()], dir.path());
@@ -61,7 +61,7 @@ fn nobody() -> Lab {
     Lab { network: Default::default(), nodes: Vec::new() }
 }
 
-/// Opens the directory of one of them.
+/// Starts one director from its unpacked directory.
 async fn open(lab: &mut Lab, dir: &Arc<tempfile::TempDir>, number: u16) {
     let echo = Arc::<Echo>::default();
     let mut config = config(dir, number, &echo);
@@ -70,14 +70,14 @@ async fn open(lab: &mut Lab, dir: &Arc<tempfile::TempDir>, number: u16) {
     lab.nodes.push(node);
 }
 
-/// All of them end by themselves.
+/// Shuts all directors down cleanly.
 async fn end(lab: Lab) {
     for node in lab.nodes {
         node.store.shutdown().await;
     }
 }
 
-/// Opens one alone, which hears nobody, and waits until it shows this.
+/// Starts one director without its peers, and checks that it publishes the expected state.
 async fn shows_alone(dir: &Arc<tempfile::TempDir>, expected: &Shown) {
     let mut lab = nobody();
     open(&mut lab, dir, 1).await;
@@ -89,7 +89,7 @@ async fn shows_alone(dir: &Arc<tempfile::TempDir>, expected: &Shown) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_an_earlier_release_has_stored_is_all_there() {
+async fn data_of_earlier_releases_loads_completely() {
     for format in 1..=Format::NEWEST.0 {
         if !folder().join(format!("{format}.tar.gz")).exists() {
             assert_eq!(
@@ -105,15 +105,15 @@ async fn what_an_earlier_release_has_stored_is_all_there() {
         assert!(cluster.tokens.len() == 1 && cluster.lips.values().any(|lip| lip.quarantined));
         assert_eq!(cluster.members[&DirectorId(3)].state, MemberState::Drained);
         shows_alone(&dir, &expected).await;
-        // Written by this release now, and still in the old format.
+        // This release has now written to the directory, but must have kept the old format.
         shows_alone(&dir, &expected).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_of_an_earlier_release_goes_on_and_who_lost_its_memory_gets_it_back() {
+async fn old_cluster_restarts_and_restores_wiped_replica() {
     let (dir, (before, sessions)) = unpack(1);
-    // The machine of the second one went down instead.
+    // Pretend that the second director's machine crashed instead of shutting down cleanly.
     let lost = DirectorId(2);
     {
         let db = Database::open(&dir.path().join("d2/control")).unwrap();
@@ -140,7 +140,7 @@ async fn a_cluster_of_an_earlier_release_goes_on_and_who_lost_its_memory_gets_it
     assert_ne!(replica(&state(&lab), lost), replica(&before, lost), "it begins anew");
     assert_eq!(replica(&state(&lab), DirectorId(1)), replica(&before, DirectorId(1)));
 
-    // All of them are of this release: they may go over to its format.
+    // All members run this release, so they can upgrade to its format.
     assert_eq!(state(&lab).format, Format::FIRST);
     let next_director = state(&lab).next.director;
     lab.control(ControlCommand::RaiseFormat { to: Format::NEWEST, next_director }).await;
@@ -225,11 +225,11 @@ async fn write() {
     };
     let nodes = &lab.nodes;
     let all = |count| lab.until("everywhere", move || nodes.iter().all(|n| n.sessions() == count));
-    // Closed ones, which expire and leave a tomb each.
+    // Closed sessions, each of which expires and leaves a tombstone.
     (0..8).for_each(|n| create(n, SessionFlags(7 | 8 | 16)));
     all(8).await;
     all(0).await;
-    // Enough for a checkpoint of each group; then some for the log behind it, one in each state.
+    // Enough sessions for a checkpoint in each group, then one in each state for the log after the checkpoint.
     (100..350).for_each(|n| create(n, OPEN));
     all(250).await;
     for (n, flags) in (400..).zip([1, 3, 7, 7 | 8, 7 | 16 | 64, 7 | 8 | 16 | 64, 7 | 8, 7, 7, 7]) {
@@ -244,7 +244,7 @@ async fn write() {
         let copied = Command::new("cp").arg("-r").arg(from).arg(dir.path().join(name)).status();
         assert!(copied.unwrap().success());
     }
-    // What the same release shows of it.
+    // Record the state that this release loads from the directory.
     let kept = Arc::new(tempfile::tempdir().unwrap());
     let copied = Command::new("cp").arg("-r").arg(dir.path().join("d1")).arg(kept.path()).status();
     assert!(copied.unwrap().success());
@@ -254,7 +254,7 @@ async fn write() {
     let text = serde_json::to_vec(&shown(&lab.nodes[0])).unwrap();
     std::fs::write(dir.path().join("shown.json"), text).unwrap();
     std::fs::create_dir_all(folder()).unwrap();
-    // Neither RocksDB's notes about the machine, nor what it writes anew at each start.
+    // Exclude RocksDB's logs about the machine, and the files that it rewrites at each start.
     let file = file.display().to_string();
     let arguments =
         ["--exclude=LOG*", "--exclude=LOCK", "--exclude=OPTIONS-*", "--sort=name", "--owner=0"];

@@ -12,7 +12,7 @@ use holdfast_state_store::pki::JoinToken;
 use holdfast_state_store::{Store, StoreConfig, StoreError};
 use lab::{Echo, Node, PATIENCE, Table, record};
 
-/// A place on loopback that nobody else takes: an address of this process and this call.
+/// A loopback address that is unique to this process and this call.
 fn listen() -> SocketAddr {
     static CALLS: AtomicU8 = AtomicU8::new(1);
     let [_, _, high, low] = std::process::id().to_be_bytes();
@@ -85,7 +85,7 @@ async fn three_directors_over_quic() {
     let to = nodes[1].id();
     assert_eq!(nodes[0].store.call(to, vec![1], PATIENCE).await.unwrap(), [1, 1]);
 
-    // One goes and comes back; meanwhile the others go on.
+    // One director stops and restarts, while the others continue.
     let Node { store, dir, config, echo, .. } = nodes.pop().unwrap();
     store.shutdown().await;
     for n in 200..260 {
@@ -107,7 +107,7 @@ async fn three_directors_over_quic() {
         let outcome = node.store.control(command, PATIENCE).await.unwrap();
         assert!(matches!(outcome, ControlOutcome::Refused(_)));
     }
-    // One is removed while it is away, and told when it comes back; another while it runs.
+    // One director is removed while it is stopped and is notified on restart. Another is removed while it runs.
     let Node { store, dir, config, echo, .. } = nodes.pop().unwrap();
     store.shutdown().await;
     until("declared down", || down(&nodes)).await;
@@ -131,7 +131,7 @@ async fn three_directors_over_quic() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_and_second_daemons_are_refused() {
+async fn second_daemon_and_conflicting_identities_are_refused() {
     let first = open("a").await;
     first.store.init_cluster(4).await.unwrap();
     // A second daemon on the same directory.
@@ -154,7 +154,7 @@ async fn strangers_and_second_daemons_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn under_a_new_authority_old_tokens_are_void_and_new_ones_admit() {
+async fn tokens_issued_after_ca_change_use_new_ca() {
     let first = open("a").await;
     first.store.init_cluster(4).await.unwrap();
     let second = open("b").await;
@@ -164,7 +164,7 @@ async fn under_a_new_authority_old_tokens_are_void_and_new_ones_admit() {
     let hears =
         || second.store.cluster().borrow().as_ref().is_some_and(|c| c.tokens.contains_key("c"));
     until("the other has heard of the token", hears).await;
-    // By one of them, and the next token at once by the other: it may not have heard of it yet.
+    // One director replaces the CA. The other issues a token at once, possibly before it has applied the change.
     assert_eq!(second.store.replace_authority(PATIENCE).await.unwrap(), ["c"]);
     let new = first.store.issue_token("c", Duration::from_secs(60)).await.unwrap();
     let authority = |token: &str| token.parse::<JoinToken>().unwrap().authority;
@@ -178,14 +178,14 @@ async fn under_a_new_authority_old_tokens_are_void_and_new_ones_admit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_that_lives_does_not_begin_again() {
+async fn restore_is_refused_while_cluster_is_running() {
     let first = open("a").await;
     first.store.init_cluster(4).await.unwrap();
     let second = open("b").await;
     let record = first.store.to_back_up().unwrap();
     let refused = second.store.restore_cluster(record.clone()).await.unwrap_err().to_string();
     assert!(refused.contains("this cluster lives: a ("), "{refused}");
-    // Another key at the same address is somebody else.
+    // A different key at the same address is not the old director.
     let Node { store, config, .. } = first;
     store.shutdown().await;
     let other = open_at("c", config.listen).await;
@@ -203,7 +203,7 @@ async fn a_certificate_that_could_not_be_written_is_renewed_later() {
     let second = open("b").await;
     let token = first.store.issue_token("b", Duration::from_secs(60)).await.unwrap();
     second.store.join(&token).await.unwrap();
-    // A folder in the place of the file: nothing can be written there.
+    // A directory in place of the file makes the write fail.
     let identity = second.config.data_dir.join("identity");
     std::fs::remove_file(&identity).unwrap();
     std::fs::create_dir_all(identity.join("in the way")).unwrap();
@@ -212,7 +212,7 @@ async fn a_certificate_that_could_not_be_written_is_renewed_later() {
     let mut token: JoinToken = token.parse().unwrap();
     token.addresses = vec![second.config.listen];
     let third = open("c").await;
-    // It still shows the old authority, which the token does not name.
+    // The second director still presents the old CA, which the token does not name.
     let token = token.encode();
     let early = tokio::time::timeout(Duration::from_secs(1), third.store.join(&token)).await;
     assert!(early.is_err(), "{early:?}");

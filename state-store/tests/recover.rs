@@ -1,4 +1,5 @@
-//! A control group that has lost its majority for good, and the directors that come back from the dead.
+//! Tests recovery of a control group that has permanently lost its majority, and the return of directors given up as
+//! lost.
 
 mod lab;
 
@@ -9,7 +10,7 @@ use holdfast_state_store::control::recovery::Standing;
 use holdfast_state_store::{Store, StoreError, backup};
 use lab::{Lab, Node, PATIENCE};
 
-/// What the others say to `store`, which wants to recover the group.
+/// The reports of the other directors to `store`, which wants to recover the group.
 async fn word_of(others: &[Node], store: &Store) -> BTreeMap<DirectorId, Standing> {
     let mut all = BTreeMap::new();
     for node in others.iter().filter(|n| Some(n.id()) != store.me()) {
@@ -27,13 +28,13 @@ async fn lose(lab: &mut Lab, at: &[usize]) -> Vec<Node> {
     for at in at.iter().rev() {
         lost.push(lab.kill(*at).await);
     }
-    // They still see each other; but here they stay dead.
+    // The killed directors can still reach each other, but count as dead in this test.
     let leaderless = |n: &Node| n.store.groups()[0].leader.is_none();
     lab.until("no leader", || lab.nodes.iter().all(leaderless)).await;
     lost
 }
 
-/// Recovers at the survivor that knows most.
+/// Recovers the group on the survivor with the most up-to-date log.
 async fn recover(lab: &Lab, lost: &[Node]) {
     let mut refused = None;
     lab.until("silent", || lab.nodes.iter().all(|n| !hears_any(n, lost))).await;
@@ -53,7 +54,7 @@ fn hears_any(node: &Node, lost: &[Node]) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_of_three_goes_on_and_turns_the_dead_away() {
+async fn sole_survivor_recovers_and_rejects_lost_directors() {
     let mut lab = Lab::new(3).await;
     lab.create_all(0, 0..50, 50).await;
     let survivor = &lab.nodes[0].store;
@@ -70,7 +71,7 @@ async fn one_of_three_goes_on_and_turns_the_dead_away() {
     assert_eq!(lab.nodes[0].sessions(), 50);
     lab.create_all(0, 50..60, 60).await;
 
-    // The dead come back, reach each other and the survivor, and are told.
+    // The lost directors return, reach each other and the survivor, and are notified of their removal.
     lab.network.heal();
     for gone in lost {
         lab.until("it is told", || gone.store.disowned().is_some()).await;
@@ -79,7 +80,7 @@ async fn one_of_three_goes_on_and_turns_the_dead_away() {
         assert!(again.to_string().contains("empty its data directory"), "{again}");
     }
 
-    // It restarts as what it became, and others join it.
+    // The survivor restarts in the recovered cluster, and another director joins it.
     let node = lab.nodes.pop().unwrap();
     node.store.shutdown().await;
     let node = lab.start(node.dir, node.config, node.echo).await.unwrap();
@@ -92,12 +93,12 @@ async fn one_of_three_goes_on_and_turns_the_dead_away() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_five_the_other_survivor_follows_also_when_it_was_away() {
+async fn absent_survivor_follows_the_recovered_group() {
     let mut lab = Lab::new(5).await;
     lab.create_all(0, 0..50, 50).await;
     let lost = lose(&mut lab, &[0, 1, 2]).await;
     lab.until("silent", || lab.nodes.iter().all(|n| !hears_any(n, &lost))).await;
-    // The one that knows less is away while the group is formed anew.
+    // The survivor with the older log is offline while the group is re-created.
     let mut best = 0;
     let words = [
         lab.nodes[0].store.standing(None).await.unwrap(),
@@ -123,7 +124,7 @@ async fn of_five_the_other_survivor_follows_also_when_it_was_away() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_whose_directors_are_all_lost_begins_again_from_its_backup() {
+async fn lost_cluster_is_restored_from_backup() {
     let mut lab = Lab::new(3).await;
     let before = lab.nodes[0].store.cluster().borrow().clone().unwrap();
     let file = backup::seal(&lab.nodes[1].store.to_back_up().unwrap(), "correct horse").unwrap();
@@ -150,7 +151,7 @@ async fn a_cluster_whose_directors_are_all_lost_begins_again_from_its_backup() {
     lab.add(3, |_| {}).await;
     lab.settled().await;
 
-    // What it is now is on its disk.
+    // The restored state survives a restart.
     let node = lab.nodes.remove(0);
     node.store.shutdown().await;
     let node = lab.start(node.dir, node.config, node.echo).await.unwrap();

@@ -13,7 +13,7 @@ use lab::{Lab, Owner, PATIENCE, key, record};
 
 const BRIEF: Duration = Duration::from_millis(500);
 
-/// A session that this director has just begun.
+/// A session that this director has just opened.
 fn opened(n: u16, owner: &Owner) -> SessionRecord {
     let mut record = record(n, owner.store.me().unwrap());
     record.flags = SessionFlags::CLIENT_OPENED;
@@ -52,7 +52,7 @@ async fn a_young_session_outlives_its_director() {
     let kept = || -> u64 { owners.iter().map(|o| o.store.young_stats().unwrap().1.kept).sum() };
     lab.until("registered", || kept() >= 400).await;
     let dead = lab.kill(0).await;
-    // At once, long before anybody has declared it down.
+    // Query immediately, long before the director is declared down.
     for n in 0..200 {
         assert!(found(&owners[1 + usize::from(n) % 3].store, key(n)).await, "{n}");
     }
@@ -60,7 +60,7 @@ async fn a_young_session_outlives_its_director() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn established_sessions_of_a_dead_director_are_replicated_by_their_homes() {
+async fn witnesses_replicate_established_sessions_of_dead_director() {
     let mut lab = Lab::new(4).await;
     let owners = Owner::all(&lab);
     lab.until("everything is told", || owners.iter().all(has_authority)).await;
@@ -77,7 +77,7 @@ async fn established_sessions_of_a_dead_director_are_replicated_by_their_homes()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_registers_a_connection_second_is_told_of_the_first() {
+async fn duplicate_registration_adopts_the_first_session() {
     let lab = Lab::new(3).await;
     let owners = Owner::all(&lab);
     lab.until("everything is told", || owners.iter().all(has_authority)).await;
@@ -121,7 +121,7 @@ async fn third_director_finds_the_duplicate_that_the_client_acknowledges() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn joiners_become_homes_and_are_told_what_is_young() {
+async fn joiners_become_witnesses_and_receive_young_sessions() {
     let mut lab = Lab::new(3).await;
     let mut owners = Owner::all(&lab);
     for n in 0..100 {
@@ -139,7 +139,7 @@ async fn joiners_become_homes_and_are_told_what_is_young() {
         homes.contains(&four) && homes.contains(&five)
     });
     let n = moved.expect("a session with two new homes");
-    // Its director and all who were its homes before are gone.
+    // Kill the session's owner and all its former witnesses.
     for _ in 0..3 {
         drop(lab.kill(0).await);
     }
@@ -147,7 +147,7 @@ async fn joiners_become_homes_and_are_told_what_is_young() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_home_denies_only_what_everybody_has_told_it_of() {
+async fn witness_denies_only_when_fully_synced() {
     let lab = Lab::new(3).await;
     let owners = Owner::all(&lab);
     lab.until("everything is told", || owners.iter().all(has_authority)).await;
@@ -156,13 +156,13 @@ async fn a_home_denies_only_what_everybody_has_told_it_of() {
         assert!(begun.elapsed() < PATIENCE, "never sure");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    // One that says nothing may have sessions that nobody was told of.
+    // A silent director may have sessions that no witness has received.
     owners[2].silence();
     lab.until("withheld", || !owners[..2].iter().any(has_authority)).await;
     assert_eq!(owners[0].store.ask(key(1), None, BRIEF).await, MissVerdict::Nobody);
     let speaks = Owner::of(&lab.nodes[2]);
     lab.until("told again", || owners[..2].iter().all(has_authority)).await;
-    // After a change of membership everything has to be said again.
+    // A membership change requires a full resync.
     speaks.silence();
     let director = lab.nodes[1].id();
     let draining = ControlCommand::SetState { director, state: MemberState::Draining, force: None };
@@ -173,7 +173,7 @@ async fn a_home_denies_only_what_everybody_has_told_it_of() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn registrations_that_are_lost_are_made_up_for() {
+async fn lost_registrations_are_resent() {
     let lab = Lab::new(3).await;
     let owners = Owner::all(&lab);
     lab.until("everything is told", || owners.iter().all(has_authority)).await;
@@ -195,12 +195,12 @@ async fn registrations_that_are_lost_are_made_up_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_home_that_is_full_says_that_it_cannot_be_sure() {
+async fn full_witness_does_not_deny_sessions() {
     let small = |c: &mut holdfast_state_store::StoreConfig| c.limits.young_sessions = 10;
     let lab = Lab::with(2, small).await;
     let owners = Owner::all(&lab);
     lab.until("everything is told", || owners.iter().all(has_authority)).await;
-    // Their own director has forgotten them.
+    // Register sessions that are not in their owner's table.
     for n in 0..200 {
         owners[0].store.registrar().unwrap().opened(&[record(n, lab.nodes[0].id())]);
     }
@@ -218,13 +218,13 @@ async fn a_home_that_is_full_says_that_it_cannot_be_sure() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_store_has_applied_homes_need_not_keep() {
+async fn witnesses_drop_replicated_sessions() {
     let lab = Lab::new(3).await;
     let owners = Owner::all(&lab);
     lab.until("everything is told", || owners.iter().all(has_authority)).await;
     let kept = || -> u64 { owners.iter().map(|o| o.store.young_stats().unwrap().1.kept).sum() };
     for n in 0..50 {
-        // As old as they get: the record that is proposed is the one that was registered.
+        // The record that is proposed below is identical to the record that is registered here.
         owners[0].store.registrar().unwrap().opened(&[record(n, lab.nodes[0].id())]);
     }
     lab.until("registered", || kept() >= 100).await;

@@ -342,7 +342,7 @@ pub enum Known {
     Session(Box<SessionRecord>),
     /// There is no session with that key.
     Nobody,
-    /// The director has a session that it does not report, or may have lacked room for it. It must not deny the session.
+    /// The director has a session that it does not report, or may have lacked room for it, so it must not deny it.
     Unsure,
 }
 
@@ -368,7 +368,7 @@ pub trait SessionSink: Send + Sync {
     fn refused(&self, _key: &FlowKey, _incarnation: &Incarnation) {}
     /// An update was applied.
     fn updated(&self, update: &SessionUpdate);
-    /// An expiry was applied. If the sink has seen recent traffic, it cancels the expiry by proposing the session again.
+    /// An expiry was applied. A sink that has seen recent traffic cancels it by proposing the session again.
     fn expired(&self, key: &FlowKey, incarnation: &Incarnation);
     /// A snapshot of a whole shard was installed: sessions of that shard that `records` lacks are
     /// removed unless they are locally alive or were never acknowledged.

@@ -66,7 +66,7 @@ impl Store {
         Ok(removed)
     }
 
-    /// Fails if a former member is still running: on contact with the restored cluster it would consider itself removed.
+    /// Fails if a former member still runs: on contact with the restored cluster it would consider itself removed.
     async fn nobody_lives(&self, record: &ControlRecord) -> Result<(), StoreError> {
         let asks = record.cluster.members.values().map(async |member| {
             let lives = self.shared.connector.lives(PeerInfo::from(member)).await;

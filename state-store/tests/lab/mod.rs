@@ -24,7 +24,7 @@ use tokio::sync::watch;
 pub const SHARDS: u16 = 4;
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A table that remembers what it was told.
+/// A session table that stores everything that the store delivers.
 #[derive(Default)]
 pub struct Table {
     pub sessions: Mutex<HashMap<FlowKey, SessionRecord>>,
@@ -36,7 +36,7 @@ impl Table {
     /// A table for this store, attached.
     pub fn attach(store: &Store) -> Arc<Table> {
         let table = Arc::new(Table::default());
-        // Not the store itself: it would keep itself alive.
+        // Do not hold the store itself, because that would be a reference cycle.
         table.cluster.set(store.cluster()).expect("a new table");
         store.attach_sink(table.clone());
         table
@@ -91,7 +91,7 @@ impl SessionSink for Table {
     }
 }
 
-/// Answers calls with who asked and what.
+/// Answers each call with the request followed by the caller's ID.
 #[derive(Default)]
 pub struct Echo {
     pub messages: Mutex<Vec<(DirectorId, Vec<u8>)>>,
@@ -138,13 +138,13 @@ pub fn config(dir: &tempfile::TempDir, number: u16, echo: &Arc<Echo>) -> StoreCo
 }
 
 impl Lab {
-    /// A cluster of so many directors, settled.
+    /// A settled cluster with this number of directors.
     pub async fn new(directors: u16) -> Lab {
         Lab::with(directors, |_| {}).await
     }
 
     pub async fn with(directors: u16, adjust: impl Fn(&mut StoreConfig)) -> Lab {
-        // `RUST_LOG`-like output would need another crate; failing conditions say what they saw.
+        // `RUST_LOG`-like output would need another crate. Instead, a failed wait prints the state of every node.
         let mut lab = Lab { network: MemoryNetwork::new(), nodes: Vec::new() };
         let first = lab.fresh(1, &adjust).await;
         first.store.init_cluster(SHARDS).await.unwrap();
@@ -173,7 +173,7 @@ impl Lab {
         let until = Instant::now() + PATIENCE;
         let store = loop {
             match Store::open_with(config.clone(), Arc::new(self.network.clone())).await {
-                // What the last run had asked others holds the database until it is answered, or given up.
+                // Pending requests of the previous run keep the database open until they complete or time out.
                 Err(StoreError::Locked(_)) if Instant::now() < until => {
                     tokio::time::sleep(Duration::from_millis(20)).await
                 }
@@ -201,7 +201,7 @@ impl Lab {
         outcome
     }
 
-    /// All have caught up, and there are as many voters as there should be.
+    /// Waits until all directors have caught up and every group has the expected number of voters.
     pub async fn settled(&self) {
         let directors = self.nodes.len().min(5);
         let voters = directors - (directors + 1) % 2;
@@ -242,8 +242,8 @@ impl Lab {
         }
     }
 
-    /// Proposes sessions again and again until all have them, as a sweep does: a proposal may be lost
-    /// on its way to a leader that dies.
+    /// Proposes sessions repeatedly until all directors have them, as the sweep does, because a proposal is lost if its
+    /// leader dies.
     pub async fn create_all(&self, at: usize, numbers: std::ops::Range<u16>, total: usize) {
         let last = Mutex::new(None::<Instant>);
         self.until("created", || {
@@ -274,7 +274,7 @@ impl Lab {
         self.nodes[at].store.propose(shard, vec![SessionChange::Create(record)]).unwrap();
     }
 
-    /// Ends a node as a crash of its machine would: nobody hears it any more.
+    /// Simulates a machine crash by isolating the node from the network.
     pub async fn kill(&mut self, at: usize) -> Node {
         let node = self.nodes.remove(at);
         self.network.isolate(node.id());
@@ -311,7 +311,7 @@ pub fn record(n: u16, owner: DirectorId) -> SessionRecord {
     }
 }
 
-/// Tells the homes of this node's young sessions, as the daemon's thread does.
+/// Registers a node's young sessions with their witnesses, as the daemon's thread does.
 pub struct Owner {
     pub store: Store,
     table: Arc<Table>,
@@ -341,14 +341,14 @@ impl Owner {
         lab.nodes.iter().map(Owner::of).collect()
     }
 
-    /// A session begins here.
+    /// Opens a session on this node.
     pub fn open(&self, record: SessionRecord) {
         self.young.lock().push(record.clone());
         self.table.sessions.lock().insert(record.key, record.clone());
         self.store.registrar().expect("a member").opened(&[record]);
     }
 
-    /// It says nothing any more.
+    /// Stops sending registrations.
     pub fn silence(&self) {
         self.task.abort();
     }
