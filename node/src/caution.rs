@@ -1,5 +1,5 @@
-//! What is handled more carefully for a while: unknown UDP flows after a change, local ports after
-//! an unclean start.
+//! Temporary precautions: unknown UDP flows are queried after a cluster change, and local ports are confined to
+//! one half after an unclean start.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,11 +11,11 @@ use holdfast_schema::session::TIME_WAIT_LINGER_MS;
 use crate::clock::mono_ms;
 use crate::node::Node;
 
-/// How often it is looked.
+/// Polling interval.
 const TICK: Duration = Duration::from_millis(100);
 
-/// How long (ms) after an unclean start ports stay confined: no session that the store does not
-/// know can be alive or at rest on the other half after that.
+/// How long (ms) local ports stay confined after an unclean start. After that time, no unreplicated session can
+/// still be open or lingering on a port of the other half.
 pub fn confinement_ms(cluster: &ClusterState) -> u64 {
     let after = cluster.listeners.values().map(|l| match l.spec.replicate_after {
         ReplicateAfter::Millis(ms) => u64::from(ms),
@@ -25,14 +25,15 @@ pub fn confinement_ms(cluster: &ClusterState) -> u64 {
 }
 
 /// Whether a director that started as `incarnation`, `up_ms` ago, is confined to its half of the ports.
-/// Until its start is committed the cluster knows of an earlier one, and nothing of how that ended.
+/// Until this start is committed, the cluster state describes an earlier incarnation and does not show whether
+/// that incarnation shut down cleanly.
 pub fn confines(cluster: &ClusterState, me: DirectorId, incarnation: u64, up_ms: u64) -> bool {
     let member = cluster.members.get(&me);
     let unclean = member.is_none_or(|m| m.unclean || m.incarnation < incarnation);
     unclean && up_ms < confinement_ms(cluster)
 }
 
-/// Follows the cluster for ever. The forwarder must have started.
+/// Follows the cluster state and updates the forwarder's precautions. The forwarder must have started.
 pub async fn run(node: Arc<Node>) {
     let Some(forwarder) = node.forwarder.get() else { return };
     let started_ms = mono_ms();
@@ -73,7 +74,7 @@ mod tests {
     use crate::planned::tests::member;
 
     #[test]
-    fn ports_are_confined_for_a_while_unless_the_end_before_is_known_to_be_clean() {
+    fn ports_are_confined_unless_last_shutdown_was_clean() {
         let of = |known: Option<(u64, bool)>, up_ms: u64| {
             let mut cluster = cluster();
             if let Some((incarnation, unclean)) = known {

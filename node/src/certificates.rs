@@ -1,5 +1,5 @@
-//! When certificates end. Directors renew theirs by themselves, long before; whoever sees one of the last days
-//! sees a fault.
+//! Certificate expiry. Directors renew their certificates automatically and well in advance, so a certificate
+//! that is close to expiry indicates a fault.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,21 +14,21 @@ use crate::peers::Summary;
 
 const DAY_S: i64 = 86_400;
 
-/// What is left of a certificate (s) when it deserves attention.
+/// Remaining validity (s) below which a certificate causes a warning.
 const ATTENTION_S: i64 = 30 * DAY_S;
 
 fn left(ends_s: i64) -> i64 {
     ends_s - (unix_ms() / 1_000) as i64
 }
 
-/// How long this director's certificate and the authority's are still good (s).
+/// Remaining validity (s) of this director's certificate and of the CA certificate.
 pub fn own(node: &Node) -> Vec<(&'static str, i64)> {
     let authority = node.cluster().and_then(|cluster| authority_ends_s(&cluster));
     let known = [("director", node.store.certificate_ends_s()), ("authority", authority)];
     known.into_iter().filter_map(|(of, ends)| Some((of, left(ends?)))).collect()
 }
 
-/// The certificates of the authority and of all directors that say when theirs ends.
+/// The status of the CA certificate and of the certificates of all directors that report their expiry time.
 pub fn status(
     cluster: &ClusterState,
     summaries: &BTreeMap<DirectorId, Arc<Summary>>,
@@ -41,7 +41,7 @@ pub fn status(
     all.map(|(director, ends)| CertificateStatus { director, ends_in_s: left(ends) }).collect()
 }
 
-/// What an operator should know of them.
+/// Warnings for the certificates that have expired or will expire soon.
 pub fn warnings(certificates: &[CertificateStatus]) -> Vec<String> {
     let short = certificates.iter().filter(|c| c.ends_in_s < ATTENTION_S);
     short.map(warning).collect()
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_thirty_days_are_a_warning() {
+    fn certificate_warns_in_last_thirty_days() {
         let of = |director: Option<&str>, days: i64| CertificateStatus {
             director: director.map(str::to_owned),
             ends_in_s: days * DAY_S,

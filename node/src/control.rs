@@ -1,4 +1,4 @@
-//! The control loop's heartbeat: a thread of its own that beats, and notices when it could not.
+//! The control loop's heartbeat: a dedicated thread that updates the heartbeat and detects stalls.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,34 +13,33 @@ use crate::shm::SharedPage;
 /// Time between two beats.
 const BEAT: Duration = Duration::from_millis(5);
 
-/// A gap this long (ms) means that others have carried on without this director.
+/// After a gap this long (ms), the other directors have carried on without this one.
 const STALL_MS: u64 = 300;
 
-/// Its real-time priority: below the guard's. It does next to nothing, so it starves nobody.
+/// Real-time priority of the heartbeat thread, below the guard's. The thread does too little work to starve others.
 const PRIORITY: i32 = 2;
 
-/// The runtime that runs everything else must have turned within this time, or the service manager
-/// is no longer told that all is well.
+/// If the async runtime makes no progress for this long, watchdog notifications to the service manager stop.
 const RUNTIME_SILENT_NS: u64 = 10_000_000_000;
 
-/// The thread that beats.
+/// Handle of the heartbeat thread.
 pub struct Heartbeat {
     thread: JoinHandle<()>,
     over: Arc<AtomicBool>,
 }
 
 impl Heartbeat {
-    /// Beats no more. The guard must have been told to let go: it takes silence for a fault. Blocks
-    /// for the rest of one beat.
+    /// Stops the heartbeat, blocking for the rest of one beat. The guard must already have been commanded to release
+    /// the routes, because it treats a missing heartbeat as a fault.
     pub fn end(self) {
         self.over.store(true, Ordering::Release);
-        // A panic has been reported where it happened.
+        // If the thread panicked, the panic has already been reported.
         let _ = self.thread.join();
     }
 }
 
-/// Beats until it is ended: a daemon that is stopping withdraws, and its guard has to hold the
-/// routes while it does. `stalled` is told how long (ms) nothing ran here, if that was too long.
+/// Starts the heartbeat thread. It runs until it is explicitly ended, because the guard has to hold the routes
+/// while a stopping daemon withdraws them. After a stall, `stalled` is called with its duration (ms).
 pub fn start(
     page: Option<&'static SharedPage>,
     runtime_beat: Arc<AtomicU64>,
@@ -75,7 +74,7 @@ pub fn start(
                 && runtime_alive
             {
                 watchdog_ns = now_ns;
-                // Nobody to tell it to is no reason to stop.
+                // A failed notification is no reason to stop the heartbeat.
                 let _ = sd_notify::notify(&[sd_notify::NotifyState::Watchdog]);
             }
         }
@@ -83,7 +82,8 @@ pub fn start(
     Ok(Heartbeat { thread, over })
 }
 
-/// What waits in the rings belongs to connections that others carry by now, if there are others.
+/// Handles a stall. Unless this is the only director, the packets queued in the rings are discarded, because
+/// other directors have taken over their connections.
 pub fn stalled(node: &Node, gap_ms: u64) {
     if node.guard.as_ref().is_some_and(|guard| guard.is_alone()) {
         node.counters.stalls.fetch_add(1, Ordering::Relaxed);
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn it_beats_until_it_is_ended_and_not_longer() {
+    fn heartbeat_runs_until_ended() {
         let (page, _fd) = SharedPage::create().unwrap();
         let heart = start(Some(page), Arc::default(), |_| {}).unwrap();
         for _ in 0..3 {

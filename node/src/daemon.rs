@@ -1,4 +1,4 @@
-//! Puts the parts together, runs them, and takes them down in order.
+//! Assembles the daemon's components, runs them and shuts them down in order.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -33,19 +33,20 @@ use crate::{
     remembered, summary, tables,
 };
 
-/// How long packets on the way are still forwarded after the withdrawal.
+/// How long in-flight packets are still forwarded after the routes are withdrawn.
 const LINGER: Duration = Duration::from_millis(300);
 
-/// How long replicating the rest may go on without progress.
+/// How long the final replication may continue without progress.
 const REPLICATION: Duration = Duration::from_secs(1);
 
-/// How long it may take in all. Twice that must leave time for the rest of the unit's `TimeoutStopSec`.
+/// Total time limit of the final replication. It runs twice, and both runs must leave time for the rest of the
+/// shutdown within the unit's `TimeoutStopSec`.
 const LONGEST_REPLICATION: Duration = Duration::from_secs(5);
 
 /// How long the withdrawal may take to reach BIRD.
 const WITHDRAWAL: Duration = Duration::from_secs(2);
 
-/// Runs the daemon until it is told to stop.
+/// Runs the daemon until it receives a stop signal or fails.
 pub async fn run(spec: NodeSpec, token: Option<String>, kept: Kept) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -53,8 +54,8 @@ pub async fn run(spec: NodeSpec, token: Option<String>, kept: Kept) -> anyhow::R
     let node = prepare(spec, kept).await?;
     let (fail, mut failures) = mpsc::channel::<anyhow::Error>(4);
     let mut running = Running::default();
-    // Whatever ends it, also while it still starts or joins: from here on it stops in order, or the
-    // next start would find an unclean end.
+    // From here on every exit goes through the orderly shutdown, even during startup or a join. Otherwise the
+    // next start would be unclean.
     let ended = tokio::select! {
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
@@ -65,8 +66,8 @@ pub async fn run(spec: NodeSpec, token: Option<String>, kept: Kept) -> anyhow::R
     ended
 }
 
-/// Many daemons read their files again at SIGHUP, so people and log rotation send it. Here there is nothing to
-/// read again, and by default the signal would end the process like a crash.
+/// Ignores SIGHUP. Operators and log rotation send it because many daemons reload their files on it. This daemon
+/// has nothing to reload, and the default action would terminate the process like a crash.
 fn outlive_hangups() -> anyhow::Result<()> {
     let mut hangups = signal(SignalKind::hangup())?;
     tokio::spawn(async move {
@@ -79,16 +80,16 @@ fn outlive_hangups() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What has been started and has to be ended in order.
+/// Started components that need an orderly shutdown.
 #[derive(Default)]
 struct Running {
     heart: Option<Heartbeat>,
-    /// Whether the admin socket is ours to remove.
+    /// Whether this process bound the admin socket and must remove it.
     admin: bool,
     announcer: Option<tokio::task::JoinHandle<()>>,
 }
 
-/// Starts everything and joins if told to; then all runs by itself, and this never ends.
+/// Starts all services and joins the cluster if a token is given. Returns only on an error.
 async fn serve(
     node: &Arc<Node>,
     token: Option<String>,
@@ -105,7 +106,7 @@ async fn serve(
             Phase::Member => tracing::info!("a member already: the join token is not used"),
         }
     }
-    // Not under a service manager: nobody to tell.
+    // Without a service manager there is nothing to notify.
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
     tracing::info!(director = node.spec.id, phase = ?node.store.phase(), "holdfastd runs");
     let announcing = essential(node, "the announcing", &fail);
@@ -117,7 +118,7 @@ async fn serve(
     std::future::pending().await
 }
 
-/// Opens everything that can fail, before anything runs.
+/// Opens all resources that can fail, before any service starts.
 async fn prepare(spec: NodeSpec, kept: Kept) -> anyhow::Result<Arc<Node>> {
     let netlink = Netlink::open()?;
     let interfaces = spec.interfaces().map(str::to_owned).collect();
@@ -192,7 +193,7 @@ async fn prepare(spec: NodeSpec, kept: Kept) -> anyhow::Result<Arc<Node>> {
     Ok(node)
 }
 
-/// What runs whether or not there is a cluster.
+/// Starts the services that run whether or not this director belongs to a cluster.
 async fn start_services(
     node: &Arc<Node>,
     fail: &mpsc::Sender<anyhow::Error>,
@@ -240,7 +241,7 @@ async fn start_services(
     Ok(())
 }
 
-/// For work that the daemon cannot do without, until it stops.
+/// Marks work whose termination is fatal unless the daemon is already stopping.
 fn essential(
     node: &Arc<Node>,
     what: &'static str,
@@ -250,8 +251,8 @@ fn essential(
     Essential::new(what, move || node.withdrawing.load(Ordering::Relaxed), fail.clone())
 }
 
-/// A worker or a replica that ended by itself does not come back, and the others would wait for it
-/// as long as this daemon seems alive: better a clean start of the whole daemon.
+/// Fails the daemon when a worker or a replica terminates. Neither is restarted on its own, and the other directors
+/// would wait for it as long as this daemon appears alive, so a clean restart of the whole daemon is better.
 async fn watch(node: Arc<Node>, fail: mpsc::Sender<anyhow::Error>) {
     loop {
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -268,7 +269,7 @@ async fn watch(node: Arc<Node>, fail: mpsc::Sender<anyhow::Error>) {
     }
 }
 
-/// Waits for membership, starts the forwarder, announces.
+/// Waits for membership, starts the forwarder and runs the announcer.
 async fn serve_when_member(node: Arc<Node>, fail: mpsc::Sender<anyhow::Error>) {
     if let Err(error) = start_forwarder(&node, &fail).await {
         let _ = fail.send(error).await;
@@ -304,7 +305,7 @@ async fn start_forwarder(
         sessions.set_cluster(&cluster.bucket_key, &cluster.shards);
         let hops = node.network.borrow().hops.clone();
         let first = tables::build(&cluster, me, &node.health.view(true), &hops, None);
-        // The cluster may know of an earlier start only.
+        // The cluster state may still show an earlier incarnation.
         first.ports().set_incarnation(incarnation);
         sessions.configure(first.configured());
         node.kept.pass_on(&sessions, incarnation > 1);
@@ -315,7 +316,7 @@ async fn start_forwarder(
         let (who, former) = ((me, incarnation), node.kept.take(Item::Program));
         let forwarder =
             Forwarder::start(spec, who, sessions.clone(), Arc::new(first), beats, former)
-                // It did not fall over its sessions: nothing has used them yet.
+                // The sessions did not cause this failure, because nothing has used them yet.
                 .inspect_err(|_| sessions.end_in_order())
                 .with_context(|| {
                     let interfaces: Vec<&str> = spec.interfaces().collect();
@@ -352,8 +353,9 @@ async fn start_forwarder(
     Ok(())
 }
 
-/// Gives the store what only this director knows: for the others, or for the next daemon of one that is alone. A quorum
-/// that is missing may come while others live: when directors are restarted one after the other, shards elect leaders.
+/// Replicates the sessions that only this director has, for the other directors or, in a single-director cluster,
+/// for the next daemon. A missing quorum is worth waiting for while other directors are up: during a rolling
+/// restart, shards may still be electing leaders.
 async fn replicate_all(node: &Node, longest: Duration) {
     node.leaving.store(true, Ordering::Release);
     let Some(forwarder) = node.forwarder.get() else { return };
@@ -364,7 +366,7 @@ async fn replicate_all(node: &Node, longest: Duration) {
     let latest = Instant::now() + longest;
     let (mut deadline, mut fewest) = (Instant::now() + REPLICATION, u64::MAX);
     loop {
-        // Each look is a walk over the whole table.
+        // Each check scans the whole table.
         let table = forwarder.sessions().clone();
         let look = tokio::task::spawn_blocking(move || table.unreplicated_before(since_ms));
         match look.await {
@@ -388,25 +390,25 @@ async fn replicate_all(node: &Node, longest: Duration) {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    // Of two directors one votes alone: what it has committed is nowhere else until the other one
-    // has applied it.
+    // In a two-director cluster only one director votes, so its committed entries exist nowhere else until the
+    // other director has applied them.
     if let Err(error) = node.store.applied_everywhere(REPLICATION).await {
         tracing::warn!(%error, "the others may not have all that this director knew");
     }
 }
 
-/// Withdraws, lets packets on the way pass, leaves a clean mark, lets go of the guard.
+/// Withdraws the routes, forwards in-flight packets, records a clean shutdown and releases the guard.
 ///
-/// The others are told all before the traffic moves to them, and once more when it has: connections begin
-/// here until the router has noticed.
+/// All sessions are replicated before the traffic moves to the other directors, and again afterwards, because
+/// new connections keep arriving here until the router has processed the withdrawal.
 async fn stop(node: &Arc<Node>, running: Running, well: bool) {
     tracing::info!("stopping");
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
-    // One that has failed may be dropping the traffic that it still attracts.
+    // A failed daemon gets less time, because it may be dropping the traffic that it still attracts.
     let longest = if well { LONGEST_REPLICATION } else { REPLICATION };
     replicate_all(node, longest).await;
     node.withdrawing.store(true, Ordering::Release);
-    // The announcer's last act is the withdrawal. It must not hold up the end for ever.
+    // The announcer withdraws the routes before it returns. It must not block the shutdown indefinitely.
     if let Some(announcer) = running.announcer {
         let _ = tokio::time::timeout(WITHDRAWAL, announcer).await;
     }
@@ -414,24 +416,24 @@ async fn stop(node: &Arc<Node>, running: Running, well: bool) {
         guard.command_release();
     }
     if let Some(forwarder) = node.forwarder.get() {
-        // Routes that stay bring packets until the end.
+        // A sole director keeps its routes, so packets arrive until it exits and lingering is pointless.
         if !node.guard.as_ref().is_some_and(|guard| guard.is_alone()) {
             tokio::time::sleep(LINGER).await;
         }
         replicate_all(node, longest).await;
-        // What made it fail may be in the memory that the next process gets.
+        // After a failure, the cause may be in the session memory that the next process inherits.
         if well {
             forwarder.sessions().end_in_order();
         }
     }
     node.stopping.store(true, Ordering::Release);
-    // The XDP program goes with the process, the last thing of all.
+    // The XDP program is detached last, when the process exits.
     node.store.clone().shutdown().await;
     if let Some(heart) = running.heart {
         let _ = tokio::task::spawn_blocking(move || heart.end()).await;
     }
     if running.admin {
-        // The socket of a daemon that is gone would only confuse.
+        // A stale socket file would only confuse.
         let _ = std::fs::remove_file(&node.spec.admin_socket);
     }
     tracing::info!("stopped");

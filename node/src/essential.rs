@@ -1,11 +1,11 @@
-//! Work that the daemon cannot do without: when it ends by itself, the daemon ends.
+//! Essential work: if it terminates unexpectedly, the daemon exits.
 
 use std::future::Future;
 
 use tokio::sync::mpsc;
 
-/// Held by a thread or task for as long as it works. Its end, a panic included, ends the daemon,
-/// unless that is stopping anyway: a director that silently replicates nothing is worse than none.
+/// Held by a thread or task while it runs. Dropping it, including by a panic, fails the daemon unless the daemon
+/// is already stopping. A director that silently stops replicating is worse than no director.
 pub struct Essential {
     what: &'static str,
     stopping: Box<dyn Fn() -> bool + Send>,
@@ -13,7 +13,8 @@ pub struct Essential {
 }
 
 impl Essential {
-    /// For the work called `what`. Its end is reported to `fail` unless `stopping` says so.
+    /// Creates the marker for the work named `what`. Its termination is reported to `fail` unless `stopping` returns
+    /// true.
     pub fn new(
         what: &'static str,
         stopping: impl Fn() -> bool + Send + 'static,
@@ -22,7 +23,7 @@ impl Essential {
         Essential { what, stopping: Box::new(stopping), fail }
     }
 
-    /// Runs a task under it.
+    /// Spawns `work` as an essential task.
     pub fn spawn(self, work: impl Future<Output = ()> + Send + 'static) {
         tokio::spawn(async move {
             let essential = self;
@@ -35,7 +36,7 @@ impl Essential {
 impl Drop for Essential {
     fn drop(&mut self) {
         if !(self.stopping)() {
-            // Full: another failure ends the daemon already.
+            // If the channel is full, another failure is already stopping the daemon.
             let _ = self.fail.try_send(anyhow::anyhow!("{} has ended by itself", self.what));
         }
     }
@@ -46,7 +47,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_end_is_told_also_a_panic_but_not_while_stopping() {
+    async fn panic_is_reported_but_exit_while_stopping_is_not() {
         let (fail, mut failures) = mpsc::channel(4);
         Essential::new("one", || true, fail.clone()).spawn(async {});
         Essential::new("two", || false, fail.clone()).spawn(async { panic!("provoked") });

@@ -1,5 +1,5 @@
-//! Tells backends what the cluster is: `GET /v1/backend-facts` over HTTPS, read-only, for those that the cluster's
-//! authority has certified.
+//! Serves cluster information to backends: `GET /v1/backend-facts` over HTTPS. The endpoint is read-only and
+//! requires a client certificate issued by the cluster's CA.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -27,13 +27,13 @@ use crate::node::Node;
 /// How long a handshake may take.
 const HANDSHAKE: Duration = Duration::from_secs(5);
 
-/// Handshakes that may be under way; more wait.
+/// Maximum number of concurrent handshakes. Further connections wait.
 const HANDSHAKES: usize = 64;
 
 /// How long the endpoint's certificate is used.
 const MONTH: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// What backends have to know.
+/// Extracts the information that backends need from the cluster state.
 pub fn of(cluster: &ClusterState) -> BackendFacts {
     let vip = |spec: &holdfast_schema::config::ListenerSpec| VipFacts {
         address: spec.vip,
@@ -65,7 +65,7 @@ pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::bind(address).await
 }
 
-/// Serves for ever.
+/// Serves the endpoint indefinitely.
 pub async fn run(listener: TcpListener, node: Arc<Node>) {
     let Ok(address) = listener.local_addr() else { return };
     let router = Router::new().route("/v1/backend-facts", get(answer)).with_state(node.clone());
@@ -80,13 +80,13 @@ async fn answer(State(node): State<Arc<Node>>) -> Result<Json<BackendFacts>, Sta
     node.cluster().map(|cluster| Json(of(&cluster))).ok_or(StatusCode::SERVICE_UNAVAILABLE)
 }
 
-/// How backends are answered: with a certificate of the authority that the cluster has now.
+/// Builds the TLS configuration, with a certificate issued by the cluster's current CA.
 fn config(node: &Node) -> Result<Arc<ServerConfig>, String> {
     let authority = node.store.authority().map_err(|e| e.to_string())?;
     backends::server(&authority, SystemTime::now()).map_err(|e| e.to_string())
 }
 
-/// Shakes hands with whoever comes, several at a time: a slow one holds up nobody.
+/// Accepts connections and runs their TLS handshakes concurrently, so that a slow client does not block others.
 async fn greet(listener: TcpListener, node: Arc<Node>, ready: mpsc::Sender<Greeted>) {
     let permits = Arc::new(Semaphore::new(HANDSHAKES));
     let mut made: Option<(String, Instant, Arc<ServerConfig>)> = None;
@@ -117,7 +117,7 @@ async fn greet(listener: TcpListener, node: Arc<Node>, ready: mpsc::Sender<Greet
         let (acceptor, ready) = (TlsAcceptor::from(config.clone()), ready.clone());
         tokio::spawn(async move {
             match timeout(HANDSHAKE, acceptor.accept(stream)).await {
-                // Nobody takes it when the server has ended.
+                // Sending fails only if the server has stopped.
                 Ok(Ok(stream)) => drop(ready.send((stream, from)).await),
                 Ok(Err(error)) => tracing::debug!(%from, %error, "not a backend of this cluster"),
                 Err(_) => tracing::debug!(%from, "too slow"),
@@ -129,7 +129,7 @@ async fn greet(listener: TcpListener, node: Arc<Node>, ready: mpsc::Sender<Greet
 
 type Greeted = (TlsStream<TcpStream>, SocketAddr);
 
-/// Connections that are ready to ask.
+/// Connections that have completed the TLS handshake.
 struct Streams {
     address: SocketAddr,
     streams: mpsc::Receiver<Greeted>,
@@ -161,7 +161,7 @@ mod tests {
     use crate::announce::wish::tests::cluster;
 
     #[test]
-    fn backends_learn_whom_to_believe() {
+    fn facts_list_lips_directors_and_vips() {
         let mut cluster = cluster();
         cluster.spec.lip_pool = vec!["198.51.100.0/28".parse().unwrap()];
         for listener in cluster.listeners.values_mut() {

@@ -1,5 +1,5 @@
-//! The cluster's format: what this director announces that it reads, whether an operator holds the cluster back,
-//! and, on the control leader, the switch to a newer one.
+//! The cluster's format version: the newest format that this director can read, an operator's hold on the current
+//! format, and the switch to a newer format by the control leader.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,29 +15,29 @@ use holdfast_state_store::control::format::Ripening;
 use crate::clock::mono_ms;
 use crate::node::Node;
 
-/// How often the leader looks.
+/// Interval between the leader's checks.
 const TICK: Duration = Duration::from_secs(1);
 
-/// An operator's wish, kept in the data directory: the cluster stays at its format.
+/// An operator's request to keep the cluster at its current format. It is stored in the data directory.
 pub struct Hold {
     file: PathBuf,
     held: AtomicBool,
 }
 
 impl Hold {
-    /// As the data directory has it.
+    /// Reads the hold from the data directory.
     pub fn read(data_dir: &Path) -> Hold {
         let file = data_dir.join("hold-format");
         let held = file.exists().into();
         Hold { file, held }
     }
 
-    /// Whether this director holds the cluster back.
+    /// Whether this director holds the cluster at its current format.
     pub fn is_held(&self) -> bool {
         self.held.load(Ordering::Relaxed)
     }
 
-    /// Holds it back from now on, or no longer. It is on the disk when this returns.
+    /// Sets or clears the hold. The change is on disk when this returns.
     pub fn set(&self, held: bool) -> io::Result<()> {
         match held {
             true => std::fs::File::create(&self.file)?.sync_all()?,
@@ -54,7 +54,7 @@ impl Hold {
     }
 }
 
-/// What each member announces that it reads; none: nothing is heard of it.
+/// The newest format that a member can read, or `None` if there is no recent summary from it.
 fn reads(node: &Node, director: DirectorId) -> Option<Format> {
     match node.me() == Some(director) {
         true => Some(Format::NEWEST),
@@ -62,7 +62,7 @@ fn reads(node: &Node, director: DirectorId) -> Option<Format> {
     }
 }
 
-/// Who holds the cluster back by an operator's wish.
+/// The names of the directors on which an operator has set a hold.
 pub fn holders(node: &Node, cluster: &ClusterState) -> Vec<String> {
     let holds = |director: &DirectorId| match node.me() == Some(*director) {
         true => node.hold.is_held(),
@@ -72,7 +72,7 @@ pub fn holders(node: &Node, cluster: &ClusterState) -> Vec<String> {
     held.map(|m| m.name.clone()).collect()
 }
 
-/// What `holdfast status` says of it.
+/// The format information for `holdfast status`.
 pub fn status(node: &Node, cluster: &ClusterState) -> FormatStatus {
     let mut waits_for = Vec::new();
     if cluster.format < Format::NEWEST {
@@ -90,13 +90,13 @@ pub fn status(node: &Node, cluster: &ClusterState) -> FormatStatus {
     FormatStatus { in_use: cluster.format, newest: Format::NEWEST, waits_for }
 }
 
-/// Looks for ever.
+/// Tracks the formats that members can read. On the control leader, raises the cluster's format when it is due.
 pub async fn run(node: Arc<Node>) {
     let mut ripening = Ripening::default();
     loop {
         tokio::time::sleep(TICK).await;
         let Some(cluster) = node.cluster() else { continue };
-        // Followers listen too, so that a new leader knows since when.
+        // Followers track this too, so that a new leader knows how long each member has supported its format.
         ripening.hear(&cluster, mono_ms(), |director| reads(&node, director));
         if node.control_term().is_none() || !holders(&node, &cluster).is_empty() {
             continue;
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hold_outlives_the_daemon() {
+    fn hold_survives_restart() {
         let folder = tempfile::tempdir().unwrap();
         let hold = Hold::read(folder.path());
         assert!(!hold.is_held());

@@ -1,4 +1,4 @@
-//! The packet forwarder as the daemon uses it: a director and the sessions it shares with the store.
+//! The daemon's interface to the packet forwarder, and the session table that the forwarder shares with the store.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -22,10 +22,10 @@ use crate::announce::view::Passed;
 /// Workers run before ordinary processes.
 const WORKER_NICE: i32 = -10;
 
-/// Gives the calling thread the workers' priority. On a busy machine they would otherwise open sessions long before the
-/// homes are told of them, and a director that dies then takes those along.
+/// Gives the calling thread the workers' priority. Otherwise, on a busy machine, workers would open sessions long
+/// before they are registered with their witnesses, and those sessions would be lost if the director died.
 pub fn keep_up_with_workers() {
-    // Without the capability the workers have no priority either.
+    // Without the capability, the workers do not get the higher priority either.
     let _ = crate::os::nice_thread(WORKER_NICE);
 }
 
@@ -34,13 +34,13 @@ pub struct Forwarder {
     director: Director,
 }
 
-/// The table of a director that is about to start. The store applies to it from now on.
+/// Creates the session table of a starting director. The store applies its changes to this table.
 pub fn session_table(spec: &NodeSpec, me: DirectorId, incarnation: u64) -> Arc<SessionTable> {
     let half_open = (spec.max_sessions / 4).max(1);
     Arc::new(SessionTable::new(spec.max_sessions, half_open, me, incarnation))
 }
 
-/// How often it asks others about unknown sessions.
+/// The rate limits on queries to other directors about unknown sessions.
 pub fn asks(spec: &NodeSpec) -> AskLimits {
     AskLimits {
         per_second: spec.asks_per_second,
@@ -72,98 +72,99 @@ impl Forwarder {
         Ok(Forwarder { director: Director::start(config, tables)? })
     }
 
-    /// Goes over to new tables.
+    /// Switches to new forwarding tables.
     pub fn install(&self, tables: Arc<ForwardingTables>) -> Result<(), DirectorError> {
         self.director.install(tables)
     }
 
-    /// The tables it forwards by.
+    /// The current forwarding tables.
     pub fn tables(&self) -> Arc<ForwardingTables> {
         self.director.tables()
     }
 
-    /// Its sessions.
+    /// The session table.
     pub fn sessions(&self) -> &Arc<SessionTable> {
         self.director.sessions()
     }
 
-    /// Waits until a worker puts down a question, so long at the most. Always the same thread.
+    /// Blocks until a worker queues a query, for at most `most`. Must always be called from the same thread.
     pub fn wait_for_questions(&self, most: Duration) {
         self.director.wait_for_questions(most);
     }
 
-    /// Takes the workers' questions, at most so many. Returns whether there may be more.
+    /// Takes up to `most` of the workers' queries. Returns whether more may be queued.
     pub fn take_questions(&self, most: usize, take: impl FnMut(WorkerId, MissQuestion)) -> bool {
         self.director.take_questions(most, take)
     }
 
-    /// Takes the sessions whose homes are to be told of them, at most so many. Returns whether there may be
-    /// more.
+    /// Takes up to `most` sessions that have to be registered with their witnesses. Returns whether more may be
+    /// queued.
     pub fn take_young(&self, most: usize, take: impl FnMut(Slot)) -> bool {
         self.director.take_young(most, take)
     }
 
-    /// One of the packet cores' counts.
+    /// Reads one counter of the packet cores.
     pub fn count(&self, count: Count) -> u64 {
         self.director.count(count)
     }
 
-    /// Answers a worker's question.
+    /// Answers a worker's query.
     pub fn answer(&self, worker: WorkerId, answer: MissAnswer) {
         self.director.answer(worker, answer);
     }
 
-    /// Has the ends of an expired session probed.
+    /// Requests a probe of the endpoints of an expired session.
     pub fn probe(&self, probe: Probe) {
         self.director.probe(probe);
     }
 
-    /// Has a backend that answers clients directly checked as they reach it; see [`SessionTable::reach`].
+    /// Requests a check of a direct-return backend along the clients' path; see [`SessionTable::reach`].
     pub fn check_reach(&self, check: ReachCheck) {
         self.director.check_reach(check);
     }
 
-    /// Throws away what waits in the rings.
+    /// Discards the packets queued in the rings.
     pub fn discard_rings(&self) {
         self.director.discard_rings();
     }
 
-    /// Whether unknown UDP flows are asked for before they are scheduled.
+    /// Sets whether other directors are queried about unknown UDP flows before the flows are scheduled.
     pub fn set_udp_ask(&self, ask: bool) {
         self.director.set_udp_ask(ask);
     }
 
-    /// Whether new sessions are confined to this incarnation's half of the local ports.
+    /// Sets whether new sessions are confined to this incarnation's half of the local ports.
     pub fn set_confined_ports(&self, confined: bool) {
         self.director.set_confined_ports(confined);
     }
 
-    /// Everything it has counted.
+    /// A snapshot of all counters.
     pub fn counters(&self) -> Result<CounterSnapshot, DirectorError> {
         self.director.counters()
     }
 
-    /// What has passed since the start.
+    /// The traffic forwarded since the start.
     pub fn passed(&self) -> Passed {
         Passed::of(&self.director.packets())
     }
 
-    /// A copy of what keeps the XDP program attached.
+    /// A duplicate of the link descriptor that keeps the XDP program attached.
     pub fn link(&self) -> Option<OwnedFd> {
         self.director.link()
     }
 
-    /// The same, if the driver runs the program.
+    /// Like `link`, but only if the program runs in native (driver) mode.
     pub fn native_link(&self) -> Option<OwnedFd> {
         self.link().filter(|_| self.director.mode() == &AttachedMode::Native)
     }
 
-    /// For how long the XDP program goes on without this process; none: until the routers have noticed.
+    /// Sets how long the XDP program keeps forwarding without this process. `None` means until the routers have
+    /// detected the failure.
     pub fn outlive(&self, patience: Option<Duration>) {
         self.director.outlive(patience);
     }
 
-    /// `native` or `skb`, and why not native.
+    /// The XDP mode, `native` or `skb`. For `skb`, also the reason why native mode is not used.
     pub fn mode(&self) -> (&'static str, Option<String>) {
         match self.director.mode() {
             AttachedMode::Native => ("native", None),
@@ -171,7 +172,7 @@ impl Forwarder {
         }
     }
 
-    /// What the XDP program forwards by itself.
+    /// How much traffic the fast lane forwards, and the reason if it is closed.
     pub fn fast_lane(&self) -> FastLaneStatus {
         let (lane, closed) = self.director.fast_lane();
         let packets = lane.to_backend_packets + lane.to_client_packets;
@@ -182,12 +183,12 @@ impl Forwarder {
         }
     }
 
-    /// Why a worker has ended by itself, if one has.
+    /// The reason why a worker terminated unexpectedly, if any did.
     pub fn failure(&self) -> Option<String> {
         self.director.failure()
     }
 
-    /// What keeps it from forwarding everything; empty: nothing.
+    /// The problems that prevent the forwarder from handling all traffic, if any.
     pub fn problems(&self) -> Vec<String> {
         let mut problems = Vec::from_iter(self.director.failure());
         match self.director.unserved_queues() {

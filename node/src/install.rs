@@ -1,4 +1,5 @@
-//! `holdfastd --install-rules`: what must be there before the daemon, and stay when it is gone.
+//! `holdfastd --install-rules`: installs the routing state that must exist before the daemon starts and remain
+//! after it exits.
 
 use anyhow::Context;
 use holdfast_schema::config::NodeSpec;
@@ -7,8 +8,8 @@ use crate::netlink::Netlink;
 use crate::netlink::rules::{Rules, wanted};
 use crate::remembered;
 
-/// Installs the rule, and blackholes for the VIPs and LIPs of the last known configuration. Doing
-/// it again changes nothing.
+/// Installs the routing rule, and blackhole routes for the VIPs and LIPs of the last known configuration.
+/// Idempotent.
 pub async fn rules(spec: &NodeSpec) -> anyhow::Result<()> {
     let Some(announce) = &spec.announce else {
         println!("the node file has no [announce]: no rules are needed");

@@ -1,9 +1,9 @@
-//! What the service manager keeps for the next process.
+//! File descriptors that the service manager keeps for the next process.
 //!
-//! systemd holds on to descriptors that a service hands over (`FileDescriptorStoreMax=`), through a crash and through
-//! a restart, and gives them to the next process; when the service is stopped for good it closes them. So sessions that
-//! only this director knows outlive its daemon. Of a director that is [alone](crate::announce::alone) so do the routes
-//! and the XDP program.
+//! systemd stores the descriptors that a service hands over (`FileDescriptorStoreMax=`) across crashes and restarts,
+//! and passes them to the next process. It closes them when the service is stopped. This lets unreplicated sessions
+//! outlive the daemon. If the director is [alone](crate::announce::alone), its routes and XDP program outlive the
+//! daemon too.
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
@@ -15,21 +15,21 @@ use sd_notify::NotifyState::{Custom, FdName, FdStore, FdStoreRemove};
 use crate::clock::mono_ms;
 use crate::os;
 
-/// What is kept.
+/// A descriptor that can be kept.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Item {
     /// The memory of the session table.
     Sessions,
     /// The device with the announced routes.
     Routes,
-    /// The XDP program's attachment by the driver.
+    /// The link that attaches the XDP program in native mode.
     Program,
 }
 
 impl Item {
     const ALL: [Item; 3] = [Item::Sessions, Item::Routes, Item::Program];
 
-    /// What it is called at the service manager.
+    /// The descriptor's name in the service manager's store.
     fn name(self) -> &'static str {
         match self {
             Item::Sessions => "sessions",
@@ -39,7 +39,7 @@ impl Item {
     }
 }
 
-/// What this process was given, and where it hands over what the next one gets.
+/// The descriptors that this process inherited, and the interface for storing descriptors for the next process.
 #[derive(Default)]
 pub struct Kept {
     given: Mutex<BTreeMap<Item, OwnedFd>>,
@@ -47,8 +47,8 @@ pub struct Kept {
 }
 
 impl Kept {
-    /// Takes what the service manager has for this process. To be called first of all, and once: other descriptors
-    /// may get the numbers of those that were not there.
+    /// Receives the descriptors from the service manager. Call this once, before opening anything else: a new
+    /// descriptor could otherwise get the number of one that was announced but is not open.
     pub fn receive() -> Kept {
         let managed = std::env::var_os("NOTIFY_SOCKET").is_some();
         let given = match sd_notify::listen_fds_with_names() {
@@ -59,7 +59,7 @@ impl Kept {
             }
         };
         let adopted = given.filter_map(|(fd, name)| Some((os::adopt_fd(fd).ok()?, name)));
-        // All are taken, so that those of other names are closed.
+        // Adopt all descriptors, so that those with unknown names are closed.
         let all: Vec<_> = adopted.collect();
         let known = |name: &str| Item::ALL.into_iter().find(|item| item.name() == name);
         let given = all.into_iter().filter_map(|(fd, name)| Some((known(&name)?, fd)));
@@ -71,29 +71,29 @@ impl Kept {
         self.managed
     }
 
-    /// Takes what a former process left. The service manager keeps it no longer: if it makes this process fall, the
-    /// next one must not find it.
+    /// Takes a descriptor left by the previous process and removes it from the service manager's store. If it makes
+    /// this process crash, the next process must not inherit it.
     pub fn take(&self, item: Item) -> Option<OwnedFd> {
         self.forget(item);
         self.given.lock().remove(&item)
     }
 
-    /// Has the service manager keep a descriptor from now on.
+    /// Stores a descriptor with the service manager.
     pub fn keep(&self, item: Item, fd: impl AsFd) {
-        // It cannot be polled, and there is nothing to be told of it.
+        // Turn polling off: the descriptor cannot be polled and has no events of interest.
         let message = [FdStore, FdName(item.name()), Custom("FDPOLL=0")];
         if let Err(error) = sd_notify::notify_with_fds(&message, &[fd.as_fd()]) {
             tracing::warn!(%error, "{} will not outlive this process", item.name());
         }
     }
 
-    /// Has the service manager keep it no longer.
+    /// Removes a descriptor from the service manager's store.
     pub fn forget(&self, item: Item) {
         let _ = sd_notify::notify(&[FdStoreRemove, FdName(item.name())]);
     }
 
-    /// Takes over what the former process knew, and has the table's own memory kept from now on. `restarted`: this
-    /// director has run before.
+    /// Imports the previous process's sessions into `table`, and stores the table's memory with the service manager.
+    /// `restarted` is true if this director has run before.
     pub fn pass_on(&self, table: &SessionTable, restarted: bool) {
         let former = self.take(Item::Sessions).map(Former::open);
         let taken = former.map(|former| table.take_over(&former?, mono_ms()));

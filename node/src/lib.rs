@@ -1,6 +1,6 @@
 //! The daemon `holdfastd` and its guard.
 //!
-//! [`daemon`] puts the parts together around [`node::Node`]. Cores decide, shells do I/O: the cores
+//! [`daemon`] assembles the components around [`node::Node`]. Cores make decisions and shells do I/O. The cores
 //! here are [`guard::watch`], [`announce::machine`] with [`announce::steps`] and
 //! [`announce::wish`], [`health::aggregate`] with [`health::judge`], and [`netlink::hops`].
 #![deny(unsafe_code)]

@@ -1,4 +1,4 @@
-//! What the parts of the daemon share.
+//! State shared by the daemon's components.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -24,46 +24,46 @@ use crate::outages::watch::Reports;
 use crate::peers::{Request, Response, Summaries};
 use crate::sessions::flushes::Flushes;
 
-/// After a change of membership or announcements nobody is denied with authority for this long (ms).
+/// For this long (ms) after a change of membership or announcements, no denial of a session is authoritative.
 pub const NO_DENIAL_MS: u64 = 10_000;
 
-/// What the announcer last published.
+/// The status that the announcer last published.
 #[derive(Clone, Debug, Default)]
 pub struct Announced {
     /// Whether this director is ready.
     pub ready: bool,
-    /// Why not.
+    /// The reasons why it is not ready.
     pub not_ready: Vec<String>,
-    /// What is wrong on this machine now. Once in service that is no reason to withdraw.
+    /// Current problems on this machine. They do not cause a withdrawal once the director is serving.
     pub local: Vec<String>,
-    /// The stage, in a word.
+    /// The name of the current stage.
     pub stage: String,
-    /// `announced`, `worse`, `withdrawn`; none: unknown.
+    /// `announced`, `worse` or `withdrawn`; `None` if unknown.
     pub announcement: Option<String>,
     /// The step of a drain and its notes.
     pub drain: Option<(&'static str, Vec<String>)>,
     /// Milliseconds since the last packet of a client.
     pub quiet_ms: u64,
-    /// Routes on the device.
+    /// Number of routes on the TUN device.
     pub routes: usize,
 }
 
-/// Things counted by the node itself.
+/// Counters maintained by the node itself.
 #[derive(Debug, Default)]
 pub struct NodeCounters {
     /// Times the control loop found that it had been stalled.
     pub stalls: AtomicU64,
-    /// Questions of the packet path that found no room.
+    /// Queries from the packet path that were dropped for lack of capacity.
     pub misses_overflow: AtomicU64,
-    /// Questions under way.
+    /// Queries in progress.
     pub misses_pending: AtomicU64,
-    /// Session changes that the store had no room for.
+    /// Session changes that the store refused for lack of capacity.
     pub proposals_refused: AtomicU64,
-    /// Admin requests, and those refused because too many were under way.
+    /// Admin requests received.
     pub admin_requests: AtomicU64,
-    /// See `admin_requests`.
+    /// Admin requests refused because too many were in progress.
     pub admin_busy: AtomicU64,
-    /// Admin requests under way.
+    /// Admin requests in progress.
     pub admin_under_way: AtomicU64,
     /// Forwarding tables installed.
     pub tables_installed: AtomicU64,
@@ -77,13 +77,13 @@ pub struct Node {
     pub spec: NodeSpec,
     /// This director's share of the store.
     pub store: Store,
-    /// What was kept of the process before this one.
+    /// Descriptors inherited from the previous process.
     pub kept: Kept,
     /// The packet forwarder, once this director is a member.
     pub forwarder: OnceLock<Forwarder>,
     /// The guard, if routes are announced.
     pub guard: Option<Arc<Guard>>,
-    /// The kernel.
+    /// The netlink connection to the kernel.
     pub netlink: Netlink,
     /// Next hops and gateways.
     pub network: watch::Receiver<Arc<Network>>,
@@ -91,79 +91,79 @@ pub struct Node {
     pub bird: Option<BirdWatch>,
     /// Health of backends.
     pub health: Health,
-    /// Whether the cluster is held back at its format.
+    /// An operator's hold on the cluster's format.
     pub hold: Hold,
-    /// What the others say of themselves.
+    /// The latest summaries from the other directors.
     pub summaries: Summaries,
-    /// What the announcer last said.
+    /// The status that the announcer last published.
     pub announced: Mutex<Arc<Announced>>,
-    /// Planned changes and how far this director's flush is.
+    /// The progress of this director's flush for each planned change.
     pub flushes: Mutex<Flushes>,
-    /// What is missing among rules and blackholes.
+    /// Missing routing rules and blackhole routes.
     pub rule_problems: Mutex<Vec<String>>,
     /// The outage reports of all directors.
     pub outages: Reports,
     /// Counters.
     pub counters: NodeCounters,
-    /// When membership, planned changes or own announcements last changed (ms).
+    /// When membership, planned changes or this director's announcements last changed (ms).
     pub changed_ms: AtomicU64,
-    /// The control loop found a stall: the announcer must start over.
+    /// Set when the control loop detects a stall. The announcer must then start over.
     pub stalled: AtomicBool,
-    /// The daemon is about to stop: everything is replicated at once.
+    /// Set when the daemon is about to stop. All sessions are then replicated immediately.
     pub leaving: AtomicBool,
-    /// The daemon is shutting down: nothing is announced any more.
+    /// Set when the daemon is shutting down. Its routes are then withdrawn.
     pub withdrawing: AtomicBool,
-    /// Nothing comes any more, and all that is known here was told: what worked for that ends.
+    /// Set when no more traffic arrives and the final replication is over. The threads that served it then exit.
     pub stopping: AtomicBool,
     /// The last configuration from disk, while the store has none yet.
     pub remembered: Option<Arc<ClusterState>>,
 }
 
 impl Node {
-    /// The cluster as last applied here, or as remembered from the last run.
+    /// The cluster state as last applied locally, or else as saved by the previous run.
     pub fn cluster(&self) -> Option<Arc<ClusterState>> {
         self.store.cluster().borrow().clone().or_else(|| self.remembered.clone())
     }
 
-    /// This director's number.
+    /// This director's ID.
     pub fn me(&self) -> Option<DirectorId> {
         self.store.me()
     }
 
-    /// Whether this director leads the control group, and its term.
+    /// The current term if this director leads the control group, otherwise `None`.
     pub fn control_term(&self) -> Option<u64> {
         let control = self.store.groups().into_iter().next()?;
         (control.leader.is_some() && control.leader == self.me()).then_some(control.term)
     }
 
-    /// Something happened that moves flows or owners.
+    /// Records a change that can move flows or session ownership between directors.
     pub fn note_change(&self) {
         self.changed_ms.store(mono_ms(), Ordering::Relaxed);
     }
 
-    /// Milliseconds since something moved flows or owners.
+    /// Milliseconds since the last change that could move flows or session ownership; 0 during a planned change.
     pub fn calm_for_ms(&self) -> u64 {
         let planned = self.cluster().is_some_and(|c| c.change_planned());
         let since = self.changed_ms.load(Ordering::Relaxed);
         if planned { 0 } else { mono_ms().saturating_sub(since) }
     }
 
-    /// Whether a denial by all may be believed (PROTOCOLS: not within ten seconds of a change).
+    /// Whether a unanimous denial is authoritative. It is not within ten seconds of a change.
     pub fn denial_counts(&self) -> bool {
         self.calm_for_ms() >= NO_DENIAL_MS
     }
 
-    /// How far this director's flush for a planned change is: done, and what is unreplicated now.
+    /// Whether this director has flushed for a planned change, and how many sessions are currently unreplicated.
     pub fn flush_status(&self, planned: u64) -> (bool, u64) {
         let Some(forwarder) = self.forwarder.get() else {
-            // It forwards nothing yet, so it knows nothing that others do not.
+            // The forwarder has not started, so there are no unreplicated sessions.
             return (true, 0);
         };
         let done = self.flushes.lock().done(planned);
         (done, forwarder.sessions().unreplicated())
     }
 
-    /// How far this director's drain is.
+    /// The progress of this director's drain.
     pub fn drain_status(&self) -> DrainStatus {
         let cluster = self.cluster();
         let me = self.me();
@@ -191,13 +191,13 @@ impl Node {
         }
     }
 
-    /// In how many groups a director votes.
+    /// The number of Raft groups in which a director votes.
     pub fn votes(&self, director: Option<DirectorId>) -> u32 {
         let groups = self.store.groups();
         groups.iter().filter(|g| director.is_some_and(|d| g.voters.contains(&d))).count() as u32
     }
 
-    /// Asks another director's node.
+    /// Sends a request to another director's node and waits for the response.
     pub async fn ask(
         &self,
         to: DirectorId,

@@ -13,7 +13,7 @@ pub fn pidfd_open(pid: u32) -> io::Result<OwnedFd> {
     if fd < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the kernel has just made this descriptor for us, and nobody else knows its number.
+    // SAFETY: the kernel has just created this descriptor, and no other code has its number.
     Ok(unsafe { OwnedFd::from_raw_fd(fd as i32) })
 }
 
@@ -30,8 +30,8 @@ pub fn adopt_fd(number: i32) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(number) })
 }
 
-/// Closes every descriptor above 2 except the two that are named. For a child that must not keep
-/// its parent's sockets alive. Only for the very start of a program that owns no others yet.
+/// Closes every descriptor above 2 except those in `keep`, so that a child does not keep its parent's sockets
+/// alive. Call it only at the very start of a program, before the program owns any other descriptor.
 pub fn close_all_but<const N: usize>(mut keep: [i32; N]) {
     keep.sort_unstable();
     let close = |from: i32, to: i32| {
@@ -76,13 +76,13 @@ pub fn nice_thread(nice: i32) -> io::Result<()> {
     }
 }
 
-/// Puts the session's scheduling group before those of ordinary sessions. With autogroups (Linux's
-/// default outside of cgroups) a nice value only counts within its own group.
+/// Raises the priority of the session's scheduling group above that of ordinary sessions. With autogroups
+/// (Linux's default outside of cgroups), a nice value only has an effect within its own group.
 pub fn raise_autogroup() -> io::Result<()> {
     std::fs::write("/proc/self/autogroup", "-10")
 }
 
-/// No core dumps of this process: writing one would keep its descriptors open for seconds.
+/// Disables core dumps, because writing one would keep this process's descriptors open for seconds.
 pub fn forbid_core_dumps() -> io::Result<()> {
     let none = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: `none` is a valid rlimit that lives across the call.
@@ -114,7 +114,7 @@ pub fn file_limit() -> usize {
     // SAFETY: `limit` is a valid rlimit that the call fills in.
     match unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit) } {
         0 => usize::try_from(limit.rlim_cur).unwrap_or(usize::MAX),
-        // What every process has at least, unless somebody has lowered it.
+        // The usual default limit.
         _ => 1_024,
     }
 }
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pidfd_tells_the_death_of_a_child() {
+    fn pidfd_becomes_readable_when_child_dies() {
         use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
         let mut child =
             std::process::Command::new("/bin/sleep").arg("1000").spawn().expect("sleep exists");
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_are_not_open_are_not_adopted() {
+    fn closed_and_standard_descriptors_are_not_adopted() {
         assert!(adopt_fd(0).is_err());
         assert!(adopt_fd(100_000).is_err());
     }

@@ -1,5 +1,5 @@
-//! What directors' nodes say to each other, over the store's connections. JSON: these messages are
-//! few, and a new field must not break an old peer.
+//! Messages between the directors' nodes, sent over the store's connections. They are JSON, because they are
+//! infrequent and a new field must not break an old peer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,34 +21,34 @@ use crate::node::Node;
 use crate::outages::report::Report;
 use crate::recovery;
 
-/// A summary older than this no longer speaks for its director (ms).
+/// A summary older than this (ms) is stale and ignored.
 pub const SUMMARY_LIFETIME_MS: u64 = 3_000;
 
-/// Best-effort messages to all.
+/// Best-effort broadcast messages.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Message {
-    /// What the sender's checks say.
+    /// The results of the sender's health checks.
     HealthReport(HealthReport),
-    /// What the control leader judges.
+    /// The control leader's decision on backend health.
     HealthVersion(HealthVersion),
-    /// How the sender is.
+    /// The sender's status.
     Summary(Box<Summary>),
     /// The outages that the sender has found. Older releases ignore it.
     Outages(Box<Report>),
 }
 
-/// How a director is, in its own words.
+/// A director's self-reported status.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Summary {
     /// Its incarnation.
     pub incarnation: u64,
     /// Whether it is ready.
     pub ready: bool,
-    /// Why not.
+    /// The reasons why it is not ready.
     #[serde(default)]
     pub not_ready: Vec<String>,
-    /// What BIRD shows of its VIPs: `announced`, `worse`, `withdrawn`; none: unknown or not configured.
+    /// The state of its VIPs in BIRD: `announced`, `worse` or `withdrawn`; `None` if unknown or not configured.
     pub announcement: Option<String>,
     /// Whether it is configured to announce at all.
     pub announces: bool,
@@ -65,19 +65,19 @@ pub struct Summary {
     pub table_hash: u64,
     /// Whether its replicas have caught up.
     pub caught_up: bool,
-    /// The newest format it reads. The first release does not say.
+    /// The newest format that it can read. The first release does not send this field.
     #[serde(default)]
     pub reads: Format,
-    /// Whether an operator has told it to hold the cluster back at its format.
+    /// Whether an operator has set a hold on the cluster's format on this director.
     #[serde(default)]
     pub holds_format: bool,
-    /// When its certificate ends (Unix time, s).
+    /// When its certificate expires (Unix time, s).
     #[serde(default)]
     pub certificate_ends_s: Option<i64>,
 }
 
 impl Summary {
-    /// Why this director cannot take traffic; none: it is ready, and BIRD really announces it.
+    /// Why this director cannot take traffic, or `None` if it is ready and BIRD announces its VIPs.
     pub fn obstacle(&self) -> Option<String> {
         if !self.ready {
             return Some(format!("not ready ({})", self.not_ready.join(", ")));
@@ -103,31 +103,31 @@ pub fn announcement_problem(announcement: Option<&str>) -> &'static str {
     }
 }
 
-/// A question to one director.
+/// A request to one director.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Request {
-    /// Have you replicated everything for this planned change?
+    /// Asks whether the director has replicated all its sessions for a planned change.
     Flush {
-        /// Its number.
+        /// The ID of the planned change.
         planned: u64,
     },
-    /// The sessions you hold.
+    /// Lists the matching sessions that the director holds.
     Sessions(SessionQuery),
-    /// How many sessions you hold.
+    /// Counts the matching sessions that the director holds.
     Count(SessionQuery),
-    /// How many open sessions use any of these?
+    /// Counts the open sessions that use any of these resources.
     Live(Uses),
-    /// How far is your drain?
+    /// Asks for the progress of the director's drain.
     Drain,
-    /// Where do you stand in the control group? It may have lost its majority.
+    /// Asks for the director's state in the control group, which may have lost its majority.
     Standing {
-        /// Whoever asks wants to form it anew: nobody else may for a while.
+        /// Set if the sender intends to re-create the group. No other director may do so for a while.
         recovers: Option<DirectorId>,
     },
 }
 
-/// Things that sessions use.
+/// Resources that sessions use.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Uses {
     /// Listeners.
@@ -142,7 +142,7 @@ pub struct Uses {
 }
 
 impl Uses {
-    /// Whether there is nothing to use.
+    /// Whether no resource is listed.
     pub fn is_empty(&self) -> bool {
         self.listeners.is_empty() && self.backends.is_empty() && self.lips.is_empty()
     }
@@ -155,26 +155,26 @@ impl Uses {
     }
 }
 
-/// Its answer.
+/// The response to a request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Response {
-    /// Whether everything that was here when the planned change began is replicated.
+    /// The progress of the flush for a planned change.
     Flush {
-        /// It is.
+        /// Whether all sessions that existed here when the planned change began are replicated.
         flushed: bool,
-        /// Sessions that only this director knows now.
+        /// The number of sessions that are currently unreplicated.
         unreplicated: u64,
     },
     /// The sessions.
     Sessions(HeldSessions),
-    /// Their number.
+    /// The session counts.
     Count(HeldCount),
-    /// The drain.
+    /// The progress of the drain.
     Drain(DrainStatus),
-    /// Where it stands.
+    /// The director's state in the control group.
     Standing(Standing),
-    /// It does not work.
+    /// The request failed.
     Error(String),
 }
 
@@ -183,22 +183,22 @@ pub enum Response {
 pub struct HeldSessions {
     /// The sessions, and whether the store has acknowledged each.
     pub sessions: Vec<(SessionRecord, bool)>,
-    /// For each of them, how long ago (ms) the client's packets last came to this very director; none: never.
-    /// The first releases do not say.
+    /// For each session, how long ago (ms) this director last received a packet from the client; `None` if never.
+    /// The first releases do not send this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_seen_ms: Option<Vec<Option<u32>>>,
-    /// Whether the limit cut them.
+    /// Whether the list was truncated at the limit.
     pub truncated: bool,
 }
 
 /// How many sessions one director holds, by owner and state.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct HeldCount {
-    /// Owner, then state, then how many.
+    /// Session counts by owner, then by state.
     pub by_owner: BTreeMap<DirectorId, BTreeMap<String, u64>>,
 }
 
-/// The summaries of the others.
+/// The latest summaries from the other directors.
 #[derive(Default)]
 pub struct Summaries {
     heard: Mutex<BTreeMap<DirectorId, (Arc<Summary>, u64)>>,
@@ -209,14 +209,14 @@ impl Summaries {
         self.heard.lock().insert(from, (Arc::new(summary), mono_ms()));
     }
 
-    /// A director's latest words, if they are fresh.
+    /// A director's latest summary, unless it is stale.
     pub fn get(&self, director: DirectorId) -> Option<Arc<Summary>> {
         let heard = self.heard.lock();
         let (summary, at_ms) = heard.get(&director)?;
         (mono_ms() < at_ms + SUMMARY_LIFETIME_MS).then(|| summary.clone())
     }
 
-    /// Whether a director that is really announced finds healthy backends for this VIP.
+    /// Whether another director that is ready and announced has healthy backends for this VIP.
     pub fn somebody_serves(&self, vip: IpAddr) -> bool {
         let now_ms = mono_ms();
         let heard = self.heard.lock();
@@ -225,14 +225,15 @@ impl Summaries {
     }
 }
 
-/// Takes what other directors say. Exists before the node does: the store needs it to open.
+/// Receives messages and requests from other directors. It is created before the node, because opening the store
+/// requires it.
 #[derive(Default)]
 pub struct Inbox {
     node: OnceLock<Arc<Node>>,
 }
 
 impl Inbox {
-    /// From now on there is somebody to answer.
+    /// Connects the inbox to the node that handles messages and requests from now on.
     pub fn connect(&self, node: Arc<Node>) {
         // A second call would be a defect; the first node stays.
         let _ = self.node.set(node);
@@ -261,14 +262,14 @@ impl PeerCalls for Inbox {
             Ok(Message::HealthVersion(version)) => node.health.apply(version),
             Ok(Message::Summary(summary)) => node.summaries.put(from, *summary),
             Ok(Message::Outages(report)) => node.outages.put(from, *report),
-            // A newer version's message: not for us.
+            // Probably a message from a newer release. Ignore it.
             Err(error) => tracing::debug!(%from, %error, "message not understood"),
         }
     }
 }
 
 async fn answer(node: Arc<Node>, request: Request) -> Response {
-    // Walks over the session table take milliseconds: not on a network task.
+    // Scanning the session table takes milliseconds, so it must not run on a network task.
     let heavy = tokio::task::spawn_blocking(move || match request {
         Request::Flush { planned } => {
             let (flushed, unreplicated) = node.flush_status(planned);
@@ -309,10 +310,10 @@ mod tests {
     }
 
     #[test]
-    fn a_vip_is_served_by_those_that_really_announce() {
+    fn only_ready_announced_director_serves_vip() {
         assert!(serves(true, Some("announced")));
         assert!(!serves(false, Some("announced")));
-        // It drains, its BGP sessions are down, its BIRD does not answer.
+        // In order: the director is draining, its BGP sessions are down, its BIRD does not respond.
         for announcement in [Some("worse"), Some("withdrawn"), None] {
             assert!(!serves(true, announcement), "{announcement:?}");
         }

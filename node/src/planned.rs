@@ -1,4 +1,4 @@
-//! Ends planned changes whose beginner cannot end them any more: what the control leader does.
+//! On the control leader, ends planned changes that the initiating director can no longer end.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,17 +9,18 @@ use holdfast_schema::cluster::{ClusterState, ControlCommand};
 use crate::clock::mono_ms;
 use crate::node::Node;
 
-/// How often the leader looks.
+/// Interval between the leader's checks.
 const TICK: Duration = Duration::from_secs(1);
 
-/// A planned change lasts this long (ms) at the most. Its own director ends it, and one that is gone
-/// is dealt with below, so this is for a live one that is stuck; a flush of millions of sessions is not.
+/// Maximum duration (ms) of a planned change. The initiating director normally ends it, and `DOWN_MS` covers a
+/// director that is down, so this limit is for one that is up but stuck. It must not cut short a flush of millions
+/// of sessions.
 const MOST_MS: u64 = 600_000;
 
-/// How long (ms) after its director went down a planned change ends: what it has moved settles.
+/// How long (ms) after its director went down a planned change is ended. The delay lets moved traffic settle.
 const DOWN_MS: u64 = 10_000;
 
-/// What the leader remembers of planned changes.
+/// When each planned change was first seen, and since when its director has been down.
 #[derive(Default)]
 pub struct Watch {
     seen_ms: BTreeMap<u64, u64>,
@@ -49,7 +50,7 @@ impl Watch {
     }
 }
 
-/// Looks for ever.
+/// Tracks planned changes and, on the control leader, ends the overdue ones.
 pub async fn run(node: Arc<Node>) {
     let mut watch = Watch::default();
     loop {
@@ -103,7 +104,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn old_ones_and_those_of_the_dead_end() {
+    fn change_ends_on_timeout_or_director_down() {
         let mut watch = Watch::default();
         let (up, down) = (with_member(false), with_member(true));
         assert!(watch.overdue(&up, 1_000).is_empty());

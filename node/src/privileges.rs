@@ -1,19 +1,19 @@
-//! What the daemon may do, checked before it tries.
+//! Checks the daemon's capabilities before they are needed.
 
 use caps::{CapSet, Capability};
 
-/// Needed, and what for.
+/// The required capabilities and their purposes.
 const NEEDED: [(Capability, &str); 3] = [
     (Capability::CAP_NET_ADMIN, "routes, the TUN device and attaching XDP"),
     (Capability::CAP_NET_RAW, "AF_XDP sockets"),
     (Capability::CAP_BPF, "loading the XDP program"),
 ];
 
-/// One sentence on what is missing; none: nothing is.
+/// A message that names the missing capabilities, or `None` if none is missing.
 pub fn missing() -> Option<String> {
     let has = |cap| {
         let held = |c| caps::has_cap(None, CapSet::Effective, c).unwrap_or(false);
-        // Before Linux 5.8 CAP_SYS_ADMIN held what CAP_BPF holds now, and it still implies it.
+        // Before Linux 5.8, CAP_SYS_ADMIN granted what CAP_BPF grants now, and it still implies CAP_BPF.
         held(cap) || (cap == Capability::CAP_BPF && held(Capability::CAP_SYS_ADMIN))
     };
     let lacking: Vec<String> = NEEDED

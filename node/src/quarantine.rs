@@ -1,5 +1,4 @@
-//! Gives the LIPs of removed directors back when nothing uses them any more: what the control
-//! leader does.
+//! On the control leader, returns the LIPs of removed directors to the pool once no session uses them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,10 +12,10 @@ use crate::node::Node;
 use crate::peers::Uses;
 use crate::sessions::gather;
 
-/// How often the leader looks.
+/// Interval between the leader's checks.
 const TICK: Duration = Duration::from_secs(5);
 
-/// How long (ms) a LIP must have been without sessions: longer than a port rests.
+/// How long (ms) a LIP must have had no sessions. This is longer than a closed session's port stays reserved.
 const REST_MS: u64 = 90_000;
 
 /// Since when each LIP has been seen without sessions.
@@ -24,7 +23,7 @@ const REST_MS: u64 = 90_000;
 struct Idle(BTreeMap<IpAddr, u64>);
 
 impl Idle {
-    /// Takes what was counted; tells whether the LIP may be given back.
+    /// Records a LIP's session count. Returns whether the LIP may be released.
     fn note(&mut self, lip: IpAddr, sessions: u64, now_ms: u64) -> bool {
         if sessions > 0 {
             self.0.remove(&lip);
@@ -34,7 +33,7 @@ impl Idle {
     }
 }
 
-/// Looks for ever.
+/// Periodically releases idle quarantined LIPs while this director leads the control group.
 pub async fn run(node: Arc<Node>) {
     let mut idle = Idle::default();
     loop {
@@ -50,7 +49,7 @@ pub async fn run(node: Arc<Node>) {
         for lip in quarantined {
             let uses = Uses { lips: [lip].into(), ..Uses::default() };
             let count = gather::live(&node, uses).await;
-            // A director that does not answer may have sessions that nobody else knows.
+            // A director that does not respond may have unreplicated sessions.
             let sessions = if count.missing.is_empty() { count.total } else { u64::MAX };
             if idle.note(lip, sessions, mono_ms()) {
                 tracing::info!(%lip, "nothing uses this LIP any more: it goes back to the pool");
@@ -68,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lip_rests_after_its_last_session() {
+    fn lip_is_released_after_idle_period() {
         let lip = "198.51.100.1".parse().unwrap();
         let mut idle = Idle::default();
         assert!(!idle.note(lip, 0, 1_000));

@@ -1,4 +1,4 @@
-//! The local conditions of attracting traffic.
+//! The local conditions that must hold before this director attracts traffic.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::netlink::rules::{Rules, wanted};
 use crate::node::Node;
 
-/// How often rules and blackholes are looked at although nothing changed here.
+/// How often rules and blackhole routes are checked when the configuration has not changed.
 const RULES_REFRESH: Duration = Duration::from_secs(1);
 
 /// The rules of this node, if it announces anything.
@@ -15,7 +15,7 @@ pub fn rules(node: &Node) -> Option<Rules> {
     Some(Rules::of(&node.spec, announce))
 }
 
-/// What speaks against announcing on this machine; empty: nothing.
+/// The local problems that prevent this director from announcing, if any.
 pub fn local_problems(node: &Node) -> Vec<String> {
     let mut problems = Vec::new();
     let Some(cluster) = node.cluster() else {
@@ -40,7 +40,7 @@ pub fn local_problems(node: &Node) -> Vec<String> {
     problems
 }
 
-/// Keeps the blackholes as the configuration wants them, and looks whether the rule is there.
+/// Keeps the blackhole routes in line with the configuration, and checks that the routing rule exists.
 pub async fn watch_rules(node: Arc<Node>) {
     let Some(rules) = rules(&node) else {
         node.rule_problems.lock().clear();

@@ -1,4 +1,4 @@
-//! Recovering the control group: asking every member where it stands.
+//! Recovery of the control group, based on the state that each member reports.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::peers::{Request, Response};
 /// How long a director may take to answer.
 const ANSWER: Duration = Duration::from_secs(2);
 
-/// The answer to a director that asks.
+/// Answers another director's request for this director's state in the control group.
 pub async fn answer(node: &Node, recovers: Option<DirectorId>) -> Response {
     match node.store.standing(recovers).await {
         Ok(standing) => Response::Standing(standing),
@@ -23,11 +23,11 @@ pub async fn answer(node: &Node, recovers: Option<DirectorId>) -> Response {
     }
 }
 
-/// What the members say that answer; also those that are declared down.
+/// The responses of the members, including members that are declared down.
 #[derive(Default)]
 struct Said {
     standings: BTreeMap<DirectorId, Standing>,
-    /// Who answers, but cannot say where it stands, and why.
+    /// The members that responded but could not report their state, each with the cause.
     unable: Vec<(DirectorId, String)>,
 }
 
@@ -54,7 +54,7 @@ async fn ask_all(node: &Node, recovers: Option<DirectorId>) -> Said {
 }
 
 impl Said {
-    /// Nobody may be left out who lives.
+    /// Returns the reported states. Fails if a member responded without one, because no live member may be left out.
     fn complete(
         self,
         cluster: &ClusterState,
@@ -69,7 +69,7 @@ impl Said {
     }
 }
 
-/// Who answers, and what to run if the control group is lost.
+/// Reports which members respond, and which command to run if the control group has lost its majority.
 pub async fn plan(node: &Arc<Node>) -> Result<RecoveryPlan, StoreError> {
     let own = node.store.standing(None).await?;
     let (cluster, me) = node.cluster().zip(node.me()).ok_or(StoreError::NotMember)?;
@@ -109,12 +109,13 @@ pub async fn plan(node: &Arc<Node>) -> Result<RecoveryPlan, StoreError> {
     })
 }
 
-/// Forms the control group anew from what this director has, without those that are lost.
+/// Re-creates the control group from this director's state, without the lost members.
 pub async fn recover(node: &Arc<Node>, lost: &[String], reason: &str) -> Result<(), StoreError> {
     let cluster = node.cluster().ok_or(StoreError::NotMember)?;
     let others = ask_all(node, None).await.complete(&cluster)?;
     node.store.may_recover(lost, &others, None).await?;
-    // Now it is its turn, for itself first: of two that begin at once, one at the least sees the other.
+    // Claim the recovery locally before claiming it on the others. If two directors start at the same time, at
+    // least one of them then sees the other's claim.
     node.store.standing(node.me()).await?;
     let others = ask_all(node, node.me()).await.complete(&cluster)?;
     node.store.recover(lost, reason, &others).await

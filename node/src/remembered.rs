@@ -1,5 +1,5 @@
-//! The last cluster state, kept beside the store: for `--install-rules`, and for a cold start in
-//! which the store has nothing yet. It holds no secrets (the CA's key is never written here).
+//! A copy of the last cluster state, saved next to the store. It is used by `--install-rules` and during a cold
+//! start, while the store has no state yet. It holds no secrets (the CA's key is never written here).
 
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -18,7 +18,7 @@ fn file(data_dir: &Path) -> PathBuf {
     data_dir.join("last-cluster.json")
 }
 
-/// The last state; none: there is none, or it cannot be read by this version.
+/// Reads the saved state. Returns `None` if there is none or this version cannot read it.
 pub fn read(data_dir: &Path) -> Option<ClusterState> {
     let path = file(data_dir);
     let text = std::fs::read(&path).ok()?;
@@ -31,7 +31,7 @@ pub fn read(data_dir: &Path) -> Option<ClusterState> {
     }
 }
 
-/// Writes it so that either the old or the new one is there whatever happens.
+/// Replaces the saved state atomically.
 pub fn write(data_dir: &Path, cluster: &ClusterState) -> std::io::Result<()> {
     let (path, fresh) = (file(data_dir), data_dir.join("last-cluster.json.new"));
     let mut options = std::fs::OpenOptions::new();
@@ -41,7 +41,7 @@ pub fn write(data_dir: &Path, cluster: &ClusterState) -> std::io::Result<()> {
     std::fs::rename(fresh, path)
 }
 
-/// Keeps the file up to date for ever.
+/// Rewrites the file whenever the cluster state changes.
 pub async fn run(node: Arc<Node>) {
     let mut changed = node.store.cluster();
     loop {
@@ -66,7 +66,7 @@ mod tests {
     use crate::announce::wish::tests::cluster;
 
     #[test]
-    fn what_is_written_is_read_and_garbage_is_nothing() {
+    fn state_round_trips_and_corrupt_file_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         assert!(read(dir.path()).is_none());
         let mut state = cluster();

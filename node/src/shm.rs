@@ -1,5 +1,4 @@
-//! The memory that the daemon and its guard share: heartbeats, one command word, and what the
-//! guard has to say.
+//! The memory that the daemon and its guard share: heartbeats, one command word and the guard's status.
 //!
 //! It is a memfd, mapped for the rest of the process's life, so references into it are `'static`
 //! and may be given to worker threads. All words are atomics: either side may die between any two
@@ -32,7 +31,7 @@ struct Slot {
 #[repr(C)]
 pub struct SharedPage {
     magic: AtomicU64,
-    /// What the daemon wants of the guard: a [`Command`].
+    /// The daemon's [`Command`] to the guard.
     pub command: AtomicU64,
     /// A [`GuardState`].
     pub state: AtomicU64,
@@ -44,7 +43,7 @@ pub struct SharedPage {
     pub released_ns: AtomicU64,
     /// Index of the TUN device.
     pub ifindex: AtomicU64,
-    /// Not 0: nobody could take over, so silence is no reason to let go.
+    /// Nonzero if no other director could take over. A missing heartbeat then does not release the routes.
     pub alone: AtomicU64,
     /// The guard's own heartbeat (monotonic ns).
     pub guard_beat_ns: AtomicU64,
@@ -57,9 +56,9 @@ pub struct SharedPage {
 pub enum Command {
     /// Hold the routes.
     Hold = 0,
-    /// Let go and end.
+    /// Release the routes and exit.
     Release = 1,
-    /// Let go and end, because the daemon found that it had been stalled.
+    /// Release the routes and exit, because the daemon detected that it had stalled.
     Stalled = 2,
 }
 
@@ -77,11 +76,11 @@ impl Command {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u64)]
 pub enum GuardState {
-    /// Not there yet.
+    /// The guard does not hold the TUN device yet.
     Starting = 0,
     /// It holds the TUN device.
     Holding = 1,
-    /// It has let go.
+    /// It has released the TUN device.
     Released = 2,
 }
 
@@ -105,7 +104,7 @@ impl SharedPage {
         Ok((page, fd))
     }
 
-    /// Maps a page that somebody else made.
+    /// Maps a page that another process created.
     pub fn open(fd: &OwnedFd) -> io::Result<&'static SharedPage> {
         let size = nix::sys::stat::fstat(fd)?.st_size;
         if size != size_of::<SharedPage>() as i64 {
@@ -143,7 +142,7 @@ impl SharedPage {
         &self.slots[index.min(SLOTS - 1)].beat_ns
     }
 
-    /// What the daemon wants of the guard.
+    /// The daemon's current command to the guard.
     pub fn wanted(&self) -> Command {
         Command::of(self.command.load(Ordering::Acquire))
     }

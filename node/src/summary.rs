@@ -1,4 +1,4 @@
-//! What this director tells the others of itself, twice a second.
+//! Broadcasts this director's status summary to the other directors twice a second.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,13 +10,13 @@ use crate::health::service::say;
 use crate::node::Node;
 use crate::peers::{Message, Summary};
 
-/// How often it is told although nothing changed.
+/// Interval at which an unchanged summary is repeated.
 const REPEAT: Duration = Duration::from_millis(500);
 
-/// How often it is looked whether something changed.
+/// Interval between checks for a change.
 const TICK: Duration = Duration::from_millis(100);
 
-/// This director in its own words.
+/// Builds this director's summary.
 pub fn own(node: &Node) -> Summary {
     let announced = node.announced.lock().clone();
     let cluster = node.cluster();
@@ -40,7 +40,7 @@ pub fn own(node: &Node) -> Summary {
     }
 }
 
-/// Tells it for ever.
+/// Broadcasts the summary periodically and whenever it changes.
 pub async fn run(node: Arc<Node>) {
     let mut last = Summary::default();
     let mut ticks = 0u32;

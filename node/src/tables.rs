@@ -1,4 +1,4 @@
-//! Keeps the forwarding tables as configuration, health and next hops want them.
+//! Keeps the forwarding tables in line with the configuration, backend health and next hops.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,16 +11,16 @@ use crate::clock::mono_ms;
 use crate::netlink::hops::Hops;
 use crate::node::Node;
 
-/// Changes come in bursts.
+/// Delay before a rebuild, because changes come in bursts.
 const SETTLE: Duration = Duration::from_millis(2);
 
-/// How often it looks although nothing was reported: whether there is a leader is not.
+/// Polling interval. Polling is needed because there is no notification when a leader is lost or elected.
 const REFRESH: Duration = Duration::from_millis(500);
 
-/// How long (in refreshes) the cluster must be without a leader before local judgements fill gaps.
+/// How long (in refreshes) the cluster must be without a leader before local health results fill the gaps.
 const LEADERLESS_REFRESHES: u32 = 6;
 
-/// What tables were built from.
+/// The inputs from which tables were built.
 #[derive(Clone, PartialEq)]
 struct Inputs {
     hops: Arc<Hops>,
@@ -38,7 +38,7 @@ pub fn build(
     build_with(cluster, me, health, NextHops::from_routes(hops.table.clone(), None), previous)
 }
 
-/// Builds tables. Takes milliseconds with many listeners: not for an async task.
+/// Builds tables. This takes milliseconds with many listeners, so it must not run on an async task.
 fn build_with(
     cluster: &ClusterState,
     me: DirectorId,

@@ -1,5 +1,5 @@
-//! Sealing the cluster in a file, and beginning again from one. Keys and passphrases stay in memory here and in
-//! what the command sends.
+//! Backs up the cluster to a sealed file and restores it from one. Keys and passphrases exist only in memory here
+//! and in the command's request.
 
 use axum::Json;
 use axum::extract::State;
@@ -14,10 +14,10 @@ use super::cluster::body;
 use super::error::ApiError;
 use super::server::Api;
 
-/// The largest request to restore: a backup of the largest configuration fits easily.
+/// Maximum size of a restore request. A backup of the largest configuration fits easily.
 pub const RESTORE_BYTES: usize = 64 << 20;
 
-/// Runs what takes a moment of computing.
+/// Runs CPU-heavy work on a blocking thread.
 async fn compute<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
 ) -> Result<T, ApiError> {

@@ -1,4 +1,4 @@
-//! Beginning a cluster; adding, draining and removing directors.
+//! Creating a cluster; adding, draining and removing directors.
 
 use std::time::{Duration, SystemTime};
 
@@ -25,13 +25,13 @@ use crate::peers::{Request, Response};
 /// How long a command to the cluster may take.
 pub const COMMAND: Duration = Duration::from_secs(10);
 
-/// How long another director may take to tell how far its drain is.
+/// How long another director may take to report the progress of its drain.
 const ANSWER: Duration = Duration::from_secs(2);
 
-/// The longest a join token may live (s): a month.
+/// Maximum lifetime (s) of a join token: one month.
 pub const MOST_TOKEN_LIFE_S: u64 = 31 * 86_400;
 
-/// The body of a request, or what is wrong with it.
+/// Extracts the JSON body of a request, or returns a bad-request error.
 pub fn body<T>(body: Result<Json<T>, JsonRejection>) -> Result<T, ApiError> {
     match body {
         Ok(Json(value)) => Ok(value),
@@ -76,7 +76,7 @@ pub async fn hold_format(
     Ok(Json(Done { revision: cluster.revision, message }))
 }
 
-/// What is left of a hold that this director gives up.
+/// The message for a released hold. It names the other directors that still hold the format.
 fn released(director: &str, format: Format, others: &[String]) -> String {
     let released = format!("director {director} no longer holds the cluster at format {format}");
     match others {
@@ -113,7 +113,7 @@ pub async fn certify_backend(
     Ok(Json(BackendCertificate { certificate, key, ca: authority }))
 }
 
-/// What came of it for those whose join tokens were open.
+/// The message for a CA rotation. It names the directors whose unused join tokens became invalid.
 fn rotated(void: &[String]) -> String {
     let new = "the cluster has a new CA, and every director renews its certificate by itself; make a new backup and \
                destroy the old ones, which bring the old CA back";
@@ -167,16 +167,16 @@ async fn set_state(
     done(api.node.store.control(command, COMMAND).await?)
 }
 
-/// Refuses a drain that would leave nobody to serve. The cluster's own refusal knows what operators
-/// want of each director; here it counts what each really announces.
+/// Refuses a drain that would leave no director serving. The control group's own check only sees each director's
+/// configured state; this check uses what each director actually announces.
 fn others_serve(api: &Api, member: &Member, force: Option<&str>) -> Result<(), ApiError> {
     let Some(cluster) = api.node.cluster() else { return Ok(()) };
     let by_wish = cluster
         .members
         .values()
         .any(|m| m.id != member.id && m.state == MemberState::Active && !m.down);
-    // Without one the cluster refuses, with the arithmetic. And who announces nothing takes nothing
-    // away.
+    // If no other director is active, the control group refuses the drain itself and reports the counts.
+    // Draining a director that announces nothing removes no capacity.
     if !by_wish || announces_nothing(api, member) {
         return Ok(());
     }
@@ -230,8 +230,8 @@ pub async fn drain_status(
     Ok(Json(progress(&api, &name).await?))
 }
 
-/// A director's state as this director knows it and as the director itself does. The two apply the
-/// same changes at different times, and a drain goes one way: the one that is further on is right.
+/// Merges the local view of a director's state with that director's own view. The two apply the same changes at
+/// different times, and a drain only moves forward, so the more advanced state is correct.
 fn later(here: MemberState, there: MemberState) -> MemberState {
     match (here, there) {
         (MemberState::Drained, _) | (_, MemberState::Drained) => MemberState::Drained,
@@ -282,7 +282,7 @@ pub async fn undrain(
     Ok(Json(Done { revision, message: undrained(&name, member.state) }))
 }
 
-/// What an `undrain` of a director in this state does.
+/// The message that describes the effect of an `undrain` on a director in this state.
 fn undrained(name: &str, state: MemberState) -> String {
     match state {
         MemberState::Drained => format!("director {name} will serve again"),
@@ -318,7 +318,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_drain_that_leaves_nobody_is_refused_with_the_reasons() {
+    fn draining_last_serving_director_is_refused() {
         assert!(unless_served("d1", Ok(())).is_ok());
         let refused = unless_served("d1", Err("d2 is down; d3: not ready (no rule)".to_owned()));
         let error = refused.unwrap_err().0;
@@ -331,20 +331,20 @@ mod tests {
     }
 
     #[test]
-    fn a_new_authority_says_which_tokens_are_void() {
+    fn ca_rotation_lists_invalidated_tokens() {
         assert!(!rotated(&[]).contains("token"));
         assert!(rotated(&["d4".to_owned(), "d5".to_owned()]).ends_with("for: d4, d5"));
     }
 
     #[test]
-    fn whoever_else_holds_the_format_is_named() {
+    fn releasing_hold_names_remaining_holders() {
         assert!(!released("d1", Format::FIRST, &[]).contains("but"));
         let held = released("d1", Format::FIRST, &["d2".to_owned(), "d3".to_owned()]);
         assert!(held.contains("still held by d2, d3"), "{held}");
     }
 
     #[test]
-    fn an_undrain_says_what_it_does() {
+    fn undrain_message_depends_on_state() {
         assert_eq!(undrained("d2", MemberState::Drained), "director d2 will serve again");
         for state in [MemberState::Active, MemberState::Joining] {
             assert!(undrained("d2", state).contains("nothing changes"));
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_that_one_side_has_not_heard_of_is_no_undrain() {
+    fn more_advanced_drain_state_wins() {
         use MemberState::{Active, Drained, Draining};
         assert_eq!(later(Draining, Active), Draining);
         assert_eq!(later(Active, Draining), Draining);

@@ -46,7 +46,7 @@ pub async fn change(
     Ok(Json(Done { revision, message }))
 }
 
-/// `POST /v1/config/check`: the answer to this change, which is not made.
+/// `POST /v1/config/check`: a dry run that validates a change without applying it.
 pub async fn check(
     State(api): State<Api>,
     request: Result<Bytes, BytesRejection>,
@@ -56,7 +56,7 @@ pub async fn check(
     Ok(Json(Done { revision, message: "the cluster would take this change".to_owned() }))
 }
 
-/// Tunnels that leave too little room on the way from this director to their backends.
+/// Describes the tunnels for which the MTU from this director to a backend is too small.
 pub fn too_narrow(node: &Node, spec: &ClusterSpec) -> Vec<String> {
     let Some(forwarder) = node.forwarder.get() else { return Vec::new() };
     let tables = forwarder.tables();
@@ -68,7 +68,7 @@ fn command(change: ConfigChange) -> ControlCommand {
     ControlCommand::Configure { expected: expected_revision, spec: Box::new(spec), force }
 }
 
-/// What is judged before a change is proposed; the state that it was judged by, and the whole change.
+/// Validates a change before it is proposed. Returns the state it was validated against and the completed change.
 async fn may_change(
     api: &Api,
     written: Written,
@@ -80,7 +80,7 @@ async fn may_change(
         let text: Vec<String> = errors.iter().map(ToString::to_string).collect();
         return Err(ApiError::new(ErrorCode::Invalid, text.join("\n"), ""));
     }
-    // What has become too narrow since must not be in the way of other changes.
+    // A tunnel whose MTU is already too small must not block unrelated changes.
     let mut narrow = too_narrow(&api.node, &change.spec);
     let before = too_narrow(&api.node, &cluster.spec);
     narrow.retain(|tunnel| !before.contains(tunnel));
@@ -100,7 +100,7 @@ async fn may_change(
     Ok((cluster, change))
 }
 
-/// Some members cannot do what a configuration asks for.
+/// The error for a configuration that needs a newer format than the cluster uses.
 fn too_old(needs: Format, has: Format, waits_for: &[String]) -> ApiError {
     let message = format!(
         "IPv6, modes other than full-nat and the newer options of listeners need format {needs}, and the cluster is \
@@ -113,7 +113,7 @@ fn too_old(needs: Format, has: Format, waits_for: &[String]) -> ApiError {
     ApiError::new(ErrorCode::Precondition, message, hint)
 }
 
-/// What the cluster would answer: the leader's rules and the replicas', on a copy of the state.
+/// Predicts the cluster's response by running the leader's checks and the state machine on a copy of the state.
 fn try_out(cluster: &ClusterState, command: ControlCommand) -> Result<u64, ApiError> {
     if let Some(refusal) = control::objection(cluster, &command) {
         return Err(refusal.into());
@@ -125,7 +125,7 @@ fn try_out(cluster: &ClusterState, command: ControlCommand) -> Result<u64, ApiEr
     done(control::apply(&mut copy, &ControlEntry::Command(Box::new(proposal))).outcome)
 }
 
-/// Why the open sessions of a listener would break if it were changed in place; none: they continue.
+/// Why the open sessions of a listener would break if it were changed in place, or `None` if they would continue.
 ///
 /// A session keeps its mode and its backend, and `holdfast-backend` keeps a VIP for its remaining sessions. So only
 /// what directors read from the current listener matters here.
@@ -148,8 +148,8 @@ fn breaks_sessions(old: &ListenerSpec, new: &ListenerSpec) -> Option<&'static st
     }
 }
 
-/// Listeners and backends that the new configuration lacks. What gets another number is gone too:
-/// the sessions of the old number are left without.
+/// The listeners and backends that the new configuration removes. An item that would get a new ID counts as
+/// removed, because existing sessions refer to the old ID.
 fn removed(cluster: &ClusterState, spec: &ClusterSpec) -> Uses {
     let mut gone = Uses::default();
     for (name, listener) in &cluster.listeners {
@@ -176,7 +176,7 @@ fn removed(cluster: &ClusterState, spec: &ClusterSpec) -> Uses {
     gone
 }
 
-/// Refuses to take away what live sessions use (DESIGN rule 9).
+/// Refuses to remove a listener or backend that live sessions use.
 async fn refuse_live(
     api: &Api,
     cluster: &ClusterState,
@@ -201,8 +201,8 @@ fn explanations(cluster: &ClusterState, spec: &ClusterSpec) -> Vec<String> {
     spec.listeners.iter().filter_map(explain).collect()
 }
 
-/// Nobody may use it, and everybody must have said so: a director that does not answer may have
-/// sessions that nobody else knows.
+/// Succeeds only if every director reported zero sessions. A director that does not respond may have
+/// unreplicated sessions.
 fn judge(live: &SessionCount) -> Result<(), ApiError> {
     let refuse = |message, hint| Err(ApiError::new(ErrorCode::Precondition, message, hint));
     let silent = live.missing.join(", ");
@@ -243,7 +243,7 @@ mod tests {
     use holdfast_schema::config::{BackendSpec, GroupSpec, ListenerSpec, Tunnel};
     use holdfast_schema::flow::Protocol;
 
-    /// One listener (number 1) and one backend (number 7), and the configuration that says so.
+    /// A cluster with one listener (ID 1) and one backend (ID 7), and the matching configuration.
     fn configured() -> (ClusterState, ClusterSpec) {
         let mut cluster = cluster();
         let backend = BackendSpec {
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listener_that_answers_elsewhere_is_gone_although_its_name_stays() {
+    fn listener_with_new_address_or_name_counts_as_removed() {
         let (cluster, same) = configured();
         assert!(removed(&cluster, &same).is_empty());
         type Change = fn(&mut ListenerSpec);
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backend_at_another_address_is_gone() {
+    fn backend_with_new_address_counts_as_removed() {
         let (cluster, same) = configured();
         let mut spec = same.clone();
         spec.groups[0].backends[0].address = "10.0.0.1:81".parse().unwrap();
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_judged_on_a_copy_as_the_cluster_judges_it() {
+    fn dry_run_validates_without_changing_state() {
         let (mut cluster, mut spec) = configured();
         spec.lip_pool = vec!["198.51.100.0/28".parse().unwrap()];
         let member = control::founder(
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_not_zero_sessions() {
+    fn unresponsive_director_blocks_removal() {
         let count = |total, missing: &[&str]| SessionCount {
             total,
             by_director: vec![("d1".to_owned(), total)],

@@ -8,12 +8,12 @@ use holdfast_schema::cluster::{ControlOutcome, Refusal, RefusalCode};
 use holdfast_state_store::StoreError;
 use holdfast_state_store::backup::BackupError;
 
-/// An error with everything a client is told.
+/// An error as it is returned to the client.
 #[derive(Debug)]
 pub struct ApiError(pub ErrorBody);
 
 impl ApiError {
-    /// An error with place and cause, and a remedy.
+    /// Creates an error. `message` gives the place and the cause, and `hint` gives a remedy.
     pub fn new(code: ErrorCode, message: impl Into<String>, hint: impl Into<String>) -> ApiError {
         ApiError(ErrorBody { code, message: message.into(), hint: hint.into() })
     }
@@ -66,7 +66,7 @@ impl From<StoreError> for ApiError {
     }
 }
 
-/// What came of a command: the revision, or the refusal.
+/// Converts a command's outcome into the resulting revision, or into an error if it was refused.
 pub fn done(outcome: ControlOutcome) -> Result<u64, ApiError> {
     match outcome {
         ControlOutcome::Done { revision, .. } => Ok(revision),

@@ -1,4 +1,4 @@
-//! The admin API on a unix socket: who may open the socket may administer.
+//! The admin API on a Unix socket. Any process that can open the socket has full administrative access.
 
 mod backup;
 mod cluster;

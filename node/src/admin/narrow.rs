@@ -1,4 +1,4 @@
-//! Whether tunnels to backends leave room for what they carry.
+//! Checks that the MTU of tunnels to backends is large enough for the clients' packets.
 
 use std::net::IpAddr;
 
@@ -6,12 +6,13 @@ use holdfast_director::core::tunnel_bytes;
 use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::session::ForwardingMode;
 
-/// The longest packet that every host takes, so that nobody has to send shorter ones: RFC 791, RFC 8200.
+/// The packet size that every host must accept, so no sender has to go below it (RFC 791, RFC 8200).
 fn least(vip: IpAddr) -> u32 {
     if vip.is_ipv6() { 1_280 } else { 576 }
 }
 
-/// The tunnels that are too narrow for their clients' packets, by the MTU of the way to an address.
+/// Describes the tunnels that are too small for their clients' packets. `mtu` returns the MTU of the route to an
+/// address.
 pub fn tunnels(spec: &ClusterSpec, mtu: impl Fn(IpAddr) -> Option<u16>) -> Vec<String> {
     let mut narrow = Vec::new();
     for listener in spec.listeners.iter().filter(|l| l.mode == ForwardingMode::DsrTunnel) {
@@ -41,7 +42,7 @@ mod tests {
     use crate::announce::wish::tests::cluster;
 
     #[test]
-    fn a_tunnel_has_to_leave_what_every_client_may_send() {
+    fn tunnel_must_fit_minimum_client_packet() {
         let plain = cluster().listeners.values().next().unwrap().spec.clone();
         let of = |vip: &str, tunnel, mtu| {
             let mut listener = plain.clone();

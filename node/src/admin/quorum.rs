@@ -1,5 +1,5 @@
-//! Whether the cluster can change anything now. What `holdfast status` knows, other commands say at once,
-//! too, and not after a deadline.
+//! Checks whether the control group can commit changes. If `holdfast status` would show that the majority is
+//! missing, other commands report that immediately instead of timing out.
 
 use std::time::Duration;
 
@@ -11,13 +11,13 @@ use super::error::ApiError;
 use super::settled::majority;
 use crate::node::Node;
 
-/// How long voters may be silent before a command is refused: one may just be starting again.
+/// How long voters may be unreachable before a command is refused. A voter may just be restarting.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// How often it is looked again.
+/// Interval between checks.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Refuses what needs a majority of the control group's voters while there is none.
+/// Fails if no majority of the control group's voters is up.
 pub async fn needed(node: &Node) -> Result<(), ApiError> {
     let until = Instant::now() + PATIENCE;
     loop {
@@ -38,12 +38,12 @@ fn refusal(why: &str) -> ApiError {
 }
 
 fn there(node: &Node) -> Result<(), String> {
-    // The others do not talk to a director that was removed. It says why by itself.
+    // Peers do not talk to a removed director. Its store reports that error itself.
     let Some(cluster) = node.cluster().filter(|_| node.store.disowned().is_none()) else {
         return Ok(());
     };
     let groups = node.store.groups();
-    // While voters change, two majorities are needed, and nobody but the leader knows them.
+    // While the voters change, two majorities are needed, and only the leader knows both voter sets.
     let Some(control) = groups.first().filter(|control| !control.joint) else { return Ok(()) };
     let peers = node.store.peers();
     let up = |id: &DirectorId| peers.iter().find(|p| p.id == *id).is_none_or(|p| p.up);
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_arithmetic_is_in_the_refusal() {
+    fn refusal_reports_voter_counts() {
         assert!(majority([("d1", true), ("d2", true), ("d3", false)].into_iter()).is_ok());
         assert!(majority([("d1", true)].into_iter()).is_ok());
         let why = majority([("d1", true), ("d2", false), ("d3", false)].into_iter()).unwrap_err();

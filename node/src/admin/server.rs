@@ -20,7 +20,7 @@ use super::error::ApiError;
 use super::{backup, cluster, config, recovery, sessions, status};
 use crate::node::Node;
 
-/// Requests that may be under way; more are refused with 503.
+/// Maximum number of concurrent requests. Further requests are refused with 503.
 pub const CONCURRENT: usize = 32;
 
 /// The largest body: a configuration of ten thousand backends fits easily.
@@ -29,7 +29,7 @@ const BODY_BYTES: usize = 8 << 20;
 /// How long a request may take.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
-/// What handlers get.
+/// The state passed to handlers.
 #[derive(Clone)]
 pub struct Api {
     /// The node.
@@ -80,7 +80,7 @@ async fn wrong_method(method: http::Method, uri: http::Uri) -> ApiError {
     ApiError::new(ErrorCode::BadRequest, message, "")
 }
 
-/// Bounds how many requests are under way and how long each may take.
+/// Limits the number of concurrent requests and the duration of each.
 async fn bounded(State(api): State<Api>, request: Request, next: Next) -> Response {
     api.node.counters.admin_requests.fetch_add(1, Ordering::Relaxed);
     let Ok(_permit) = api.permits.try_acquire() else {
@@ -101,8 +101,8 @@ async fn bounded(State(api): State<Api>, request: Request, next: Next) -> Respon
     }
 }
 
-/// Binds the socket: readable and writable for owner and group, nobody else. A socket that a dead
-/// daemon left behind is replaced; one that answers is not.
+/// Binds the socket, with read and write access for owner and group only. A stale socket left by a dead daemon
+/// is replaced; a socket that accepts connections is not.
 pub fn bind(path: &Path) -> io::Result<UnixListener> {
     if let Some(parent) = path.parent() {
         std::fs::create_dir_all(parent)?;
@@ -128,7 +128,7 @@ pub fn bind(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// Serves for ever.
+/// Serves the API indefinitely.
 pub async fn run(listener: UnixListener, node: Arc<Node>) {
     if let Err(error) = axum::serve(listener, router(node)).await {
         tracing::error!(%error, "the admin API has ended");

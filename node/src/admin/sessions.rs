@@ -13,7 +13,7 @@ use super::server::Api;
 use crate::sessions::gather;
 use crate::sessions::query::backends;
 
-/// The most names that an error lists.
+/// Maximum number of names listed in an error.
 const MOST_NAMES: usize = 20;
 
 fn checked(
@@ -35,8 +35,7 @@ fn checked(
     Ok(query)
 }
 
-/// A backend that does not exist has no sessions; whoever mistypes a name must not read that as
-/// "it is empty".
+/// Fails if the backend does not exist. Otherwise a mistyped name would look like a backend without sessions.
 fn known(cluster: &ClusterState, wanted: &str) -> Result<(), ApiError> {
     let all: Vec<(&str, String)> = backends(cluster).map(|(g, name, _)| (g, name)).collect();
     if all.iter().any(|(_, name)| name == wanted) {
@@ -110,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backend_that_is_not_there_is_no_empty_backend() {
+    fn unknown_backend_is_an_error_with_suggestions() {
         let cluster = with_backends(&[("api", 1), ("web", 2)]);
         assert!(known(&cluster, "web/b1").is_ok());
         assert_eq!(refused(&cluster, "web/b2"), "there are web/b0, web/b1");

@@ -1,4 +1,4 @@
-//! Whether the cluster has come to rest: pure.
+//! Determines whether the cluster has settled. No I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,8 +9,8 @@ use holdfast_state_store::control::voters_wanted;
 
 use crate::peers::{Summary, announcement_problem};
 
-/// What has not come to rest, causes before their consequences; empty: all has. `said` is what a director says
-/// of itself.
+/// The reasons why the cluster has not settled, with causes before their consequences; empty if it has settled.
+/// `said` returns a director's summary.
 pub fn unsettled(
     nodes: &[NodeStatus],
     said: impl Fn(&NodeStatus) -> Option<Arc<Summary>>,
@@ -31,7 +31,7 @@ pub fn unsettled(
     why
 }
 
-/// Planned changes of each director. Those of one that is down end soon by themselves.
+/// Describes each director's planned changes. Directors that are down are skipped, because their changes expire soon.
 fn changes(nodes: &[NodeStatus], planned: &[PlannedStatus]) -> Vec<String> {
     let mut of: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     let is_down = |name: &str| nodes.iter().any(|n| n.name == name && !n.up);
@@ -49,7 +49,7 @@ fn changes(nodes: &[NodeStatus], planned: &[PlannedStatus]) -> Vec<String> {
     of.into_iter().map(say).collect()
 }
 
-/// What a director that is up still has to do, in one sentence.
+/// One sentence on why a director that is up has not settled, or `None` if it has.
 fn restless(node: &NodeStatus, said: Option<&Summary>) -> Option<String> {
     let name = &node.name;
     match node.state {
@@ -73,7 +73,7 @@ fn restless(node: &NodeStatus, said: Option<&Summary>) -> Option<String> {
     behind.then(|| format!("{name} has not caught up"))
 }
 
-/// What is wrong with Raft groups. Most of it concerns many of them alike, and is said once.
+/// Describes the problems of the Raft groups. A problem usually affects many groups and is reported only once.
 fn complaints(nodes: &[NodeStatus], groups: &[RaftGroupStatus]) -> Vec<String> {
     let mut found: Vec<(String, Vec<&str>)> = Vec::new();
     for group in groups {
@@ -102,7 +102,7 @@ fn complaints_of(nodes: &[NodeStatus], group: &RaftGroupStatus) -> Vec<String> {
         Ok(()) if group.leader.is_none() => found.push("no leader".to_owned()),
         Ok(()) => {}
     }
-    // A drained director is a voter as the last resort only.
+    // A drained director votes only as a last resort.
     let serving = nodes.iter().filter(|n| n.up && n.state != MemberState::Drained).count();
     let (least, most) = (voters_wanted(serving), voters_wanted(nodes.len()));
     if voters < least || voters > most || voters.is_multiple_of(2) {
@@ -118,7 +118,7 @@ fn complaints_of(nodes: &[NodeStatus], group: &RaftGroupStatus) -> Vec<String> {
     found
 }
 
-/// Whether a majority of these voters (name, up) is up; why not, if not.
+/// Checks that a majority of these voters (name, up) is up. The error gives the counts and names those that are down.
 pub fn majority<'n>(voters: impl Iterator<Item = (&'n str, bool)>) -> Result<(), String> {
     let (up, down): (Vec<_>, Vec<_>) = voters.partition(|(_, up)| *up);
     let all = up.len() + down.len();
@@ -169,13 +169,13 @@ mod tests {
     }
 
     #[test]
-    fn the_usual_sizes() {
+    fn voter_count_follows_cluster_size() {
         let wanted: Vec<usize> = (0..8).map(voters_wanted).collect();
         assert_eq!(wanted, [0, 1, 1, 3, 3, 5, 5, 5]);
     }
 
     #[test]
-    fn all_well() {
+    fn healthy_cluster_is_settled() {
         let three = [node("a"), node("b"), node("c")];
         assert_eq!(check(&three, &[group(&["a", "b", "c"], &[])]), Vec::<String>::new());
         assert_eq!(check(&three[..2], &[group(&["a"], &["b"])]), Vec::<String>::new());
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn each_trouble_is_named() {
+    fn each_problem_is_reported() {
         let mut nodes = [node("a"), node("b"), node("c")];
         let whole = [group(&["a", "b", "c"], &[])];
         nodes[1].announcement = Some("worse".to_owned());
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cause_is_named_first_and_once() {
+    fn causes_are_reported_first_and_once() {
         let mut nodes = [node("a"), node("b"), node("c")];
         let mut groups: Vec<RaftGroupStatus> = (0..17)
             .map(|n| RaftGroupStatus { name: format!("shard-{n}"), ..group(&["a", "b", "c"], &[]) })

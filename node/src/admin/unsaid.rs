@@ -1,7 +1,7 @@
-//! A configuration from a program that does not know every key.
+//! Completes a configuration written by a client that does not support every key.
 //!
-//! An older release reads the configuration, changes something and writes back what it knows. What it leaves out of a
-//! listener is not its will, so the listener keeps it.
+//! An older release reads the configuration, changes something and writes back only the keys that it supports. Such
+//! omissions are unintentional, so a listener keeps its current values for the omitted keys.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ use serde_json::{Map, Value};
 use super::cluster::body;
 use super::error::ApiError;
 
-/// A change as it was written.
+/// A configuration change as the client sent it.
 pub struct Written {
     change: ConfigChange,
     /// The keys of each listener, in the order of the configuration.
@@ -46,7 +46,7 @@ impl Written {
         Ok(Written { change, said: said.map(Iterator::collect).collect() })
     }
 
-    /// The change, with what it does not speak of as it is in `cluster`.
+    /// Returns the change, with omitted listener options filled in from `cluster`.
     pub fn complete(self, cluster: &ClusterState) -> Result<ConfigChange, ApiError> {
         let Written { mut change, said } = self;
         let mut unsaid = false;
@@ -61,7 +61,7 @@ impl Written {
             }
             listener.options = serde_json::from_value(Value::Object(options)).map_err(unable)?;
         }
-        // What is kept has to be of the revision that the change was made against.
+        // Filled-in values must come from the revision that the change was made against.
         if unsaid && change.expected_revision != cluster.revision {
             let message = format!(
                 "the configuration is at revision {} here, the change was made against {}",
@@ -89,7 +89,7 @@ mod tests {
     use holdfast_schema::config::{ClientAddress, ListenerSpec};
     use serde_json::json;
 
-    /// Keys that `9c75bef` (0.1.0) knows.
+    /// The listener keys that `9c75bef` (0.1.0) supports.
     const FIRST: [&str; 10] = [
         "name",
         "vip",
@@ -103,7 +103,7 @@ mod tests {
         "new_udp",
     ];
 
-    /// A cluster whose listener has nothing at its default.
+    /// A cluster whose listener has non-default options.
     fn told() -> ClusterState {
         let mut cluster = cluster();
         let listener = &mut cluster.listeners.get_mut("web").unwrap().spec;
@@ -118,7 +118,7 @@ mod tests {
         cluster
     }
 
-    /// What comes of a change whose listener is written like this.
+    /// The listener that results from a change containing this JSON listener.
     fn changed(
         cluster: &ClusterState,
         revision: u64,
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_release_changes_only_what_it_knows() {
+    fn omitted_options_keep_their_values() {
         let cluster = told();
         let mut listener = by_the_first(&cluster);
         listener["idle_timeout_ms"] = json!(60_000);
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_counts_although_it_is_the_default() {
+    fn explicit_default_overrides_current_value() {
         let cluster = told();
         let mut listener = by_the_first(&cluster);
         listener["mss"] = Value::Null;
@@ -167,12 +167,12 @@ mod tests {
         all.options = ListenerOptions::default();
         let written = serde_json::to_value(&all).unwrap();
         assert_eq!(changed(&cluster, 1, written.clone()).unwrap(), all);
-        // With nothing to add, the cluster judges the revision.
+        // If nothing is filled in, the revision check is left to the control group.
         assert_eq!(changed(&cluster, 9, written).unwrap(), all);
     }
 
     #[test]
-    fn nothing_is_kept_of_another_revision() {
+    fn omitted_options_require_current_revision() {
         let cluster = told();
         for revision in [0, 2] {
             let refused = changed(&cluster, revision, by_the_first(&cluster)).unwrap_err().0;
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_named_with_its_place() {
+    fn parse_error_names_the_field_path() {
         let cluster = told();
         let mut listener = by_the_first(&cluster);
         listener["port"] = json!("http");

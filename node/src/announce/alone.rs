@@ -1,8 +1,8 @@
 //! A director that is its cluster's only member.
 //!
-//! Nobody can take over from it, so nothing is won by letting go of the routes when its daemon ends: the service manager
-//! keeps them and the XDP program ([`kept`](crate::kept)), which forwards established sessions until the next daemon
-//! is there. When the service is stopped for good, both go.
+//! No other director can take over, so withdrawing the routes when the daemon exits gains nothing. The service manager
+//! keeps the routes and the XDP program ([`kept`](crate::kept)), and the program forwards established sessions until
+//! the next daemon runs. Both are removed when the service is stopped.
 
 use std::time::Duration;
 
@@ -13,13 +13,13 @@ use super::wish::{Level, Wish};
 use crate::kept::Item;
 use crate::node::Node;
 
-/// For how long the XDP program goes on without a daemon: a few attempts to start one.
+/// How long the XDP program keeps forwarding without a daemon. This allows for a few start attempts.
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// How long a daemon may take to want the routes that it has inherited.
+/// How long inherited routes are kept while the new daemon is not yet ready to announce them.
 const INHERITANCE: Duration = Duration::from_secs(30);
 
-/// Whether this director is alone, and what follows from that.
+/// Tracks whether the routes are kept for the next daemon or were inherited from the previous one.
 #[derive(Default)]
 pub struct Alone {
     kept: bool,
@@ -27,13 +27,13 @@ pub struct Alone {
 }
 
 impl Alone {
-    /// For a node that may have inherited its routes.
+    /// Creates the state for a node that may have inherited its routes.
     pub fn new(node: &Node) -> Alone {
         let inherited = node.guard.as_ref().is_some_and(|guard| guard.has_device());
         Alone { kept: false, inherited_until: inherited.then(|| Instant::now() + INHERITANCE) }
     }
 
-    /// Looks whether it is so, and does what follows.
+    /// Checks whether this director is the only member, and updates the guard and the kept descriptors accordingly.
     pub fn turn(&mut self, node: &Node, cluster: Option<&ClusterState>) {
         if let Some(guard) = &node.guard
             && self.inherited_until.is_some_and(|until| Instant::now() > until)
@@ -46,7 +46,7 @@ impl Alone {
         let (Some(guard), Some(cluster)) = (&node.guard, cluster) else { return };
         let only =
             cluster.members.len() == 1 && cluster.members.keys().next() == node.me().as_ref();
-        // A device that the guard alone holds goes with it.
+        // A device that only the guard holds cannot be kept: it disappears when the guard exits.
         let alone = only && node.kept.managed() && (guard.has_device() || !guard.holding());
         if alone != guard.is_alone() || !alone && guard.has_device() {
             match alone {
@@ -79,12 +79,12 @@ impl Alone {
         }
     }
 
-    /// Whether the routes stay when this daemon ends.
+    /// Whether the routes remain when this daemon exits.
     pub fn kept(&self) -> bool {
         self.kept
     }
 
-    /// Whether the routes stay as they were inherited, because this daemon is about to want them.
+    /// Whether the inherited routes must be left unchanged, because this daemon is about to announce them itself.
     pub fn inherits(&mut self, node: &Node, wish: Wish) -> bool {
         let alone = node.guard.as_ref().is_some_and(|guard| guard.is_alone());
         let over =

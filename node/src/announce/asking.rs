@@ -1,4 +1,4 @@
-//! Asks the other directors what a [`Flush`] wants to know, in tasks whose answers the next turn takes.
+//! Sends the queries of a [`Flush`] to the other directors. Tasks collect the answers for the next turn.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::peers::{Request, Response};
 enum Answer {
     Flushed(DirectorId, u64, bool),
     Applied(DirectorId, Vec<u64>),
-    /// Of which attempt, and where the shards were then. An earlier one says nothing of what was flushed since.
+    /// The attempt number and the shards' log positions. An earlier attempt's barrier does not cover later flushes.
     Barrier(u64, Vec<u64>),
 }
 
@@ -33,7 +33,7 @@ impl FlushJob {
         self.flush.done()
     }
 
-    /// Goes on with the flush for this planned change, if there is one.
+    /// Advances the flush for this planned change, if there is one.
     pub fn turn(&mut self, node: &Arc<Node>, planned: Option<u64>) {
         self.flush.want(planned);
         for answer in std::mem::take(&mut *self.answers.lock()) {

@@ -1,26 +1,26 @@
-//! Waiting until all directors have replicated what only they know, and have applied it: pure. The daemon asks the
-//! others in tasks ([`super::asking`]), the simulation by its messages.
+//! Waits until all directors have replicated their unreplicated sessions and have applied the result. No I/O: the
+//! daemon queries the other directors in tasks ([`super::asking`]), and the simulation uses its own messages.
 
 use std::collections::BTreeSet;
 
 use holdfast_schema::cluster::DirectorId;
 
-/// How long (ms) the directors may take to answer. One that is dead is declared down after a second and then no
-/// longer asked.
+/// How long (ms) the directors may take to answer. A dead director is declared down after a second and is then no
+/// longer queried.
 pub const ANSWER_MS: u64 = 300;
 
-/// How long (ms) nobody is asked again.
+/// Pause (ms) before a query is repeated.
 const PAUSE_MS: u64 = 20;
 
-/// How long (ms) the groups may take to apply everywhere.
+/// How long (ms) all directors may take to apply the shards' logs.
 pub const APPLY_MS: u64 = 3_000;
 
-/// What is asked of another director.
+/// A query to another director.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Question {
-    /// Have you replicated everything for this planned change?
+    /// Asks whether the director has replicated all its sessions for this planned change.
     Flushed(u64),
-    /// How far have you applied the shards?
+    /// Asks for the director's applied index in each shard.
     Applied,
 }
 
@@ -32,21 +32,21 @@ enum Step {
     Applying { at_least: Vec<u64>, waits_for: BTreeSet<DirectorId>, asked_ms: u64, until_ms: u64 },
 }
 
-/// What the job needs to know of its director.
+/// The director's state as input to the flush.
 pub struct Around<'a> {
-    /// Now.
+    /// The current time.
     pub now_ms: u64,
     /// The other members that are not down.
     pub others: &'a [DirectorId],
     /// Whether this director has flushed for the planned change.
     pub flushed_here: bool,
-    /// How far this director has applied the shards.
+    /// This director's applied index in each shard.
     pub applied: &'a [u64],
-    /// The ends of all shards, once committed.
+    /// The log position of each shard, once the barrier is committed.
     pub barrier: Option<Vec<u64>>,
 }
 
-/// The flush that is waited for, if any: one at a time.
+/// The flush in progress, if any. Only one runs at a time.
 #[derive(Debug)]
 pub struct Flush {
     wanted: Option<u64>,
@@ -70,7 +70,7 @@ impl Flush {
         self.done
     }
 
-    /// Says what is waited for.
+    /// Sets the planned change to flush for.
     pub fn want(&mut self, planned: Option<u64>) {
         if planned.is_some() && self.done != planned {
             self.done = None;
@@ -81,7 +81,7 @@ impl Flush {
         }
     }
 
-    /// Another director says whether it has flushed.
+    /// Handles another director's report of whether it has flushed.
     pub fn flushed(&mut self, from: DirectorId, planned: u64, yes: bool) {
         if let Step::Asking { waits_for, .. } = &mut self.step
             && self.wanted == Some(planned)
@@ -91,7 +91,7 @@ impl Flush {
         }
     }
 
-    /// Another director says how far it has applied the shards.
+    /// Handles another director's report of its applied indexes.
     pub fn applied(&mut self, from: DirectorId, applied: &[u64]) {
         if let Step::Applying { at_least, waits_for, .. } = &mut self.step
             && reached(applied, at_least)
@@ -100,7 +100,8 @@ impl Flush {
         }
     }
 
-    /// Goes on. True: commit a no-op through every shard, and say where they are.
+    /// Advances the flush. If this returns true, the caller must commit a no-op in every shard and pass the
+    /// resulting log positions as `barrier`.
     pub fn turn(&mut self, around: &Around<'_>, mut ask: impl FnMut(DirectorId, Question)) -> bool {
         let Some(planned) = self.wanted.filter(|planned| self.done != Some(*planned)) else {
             return false;
@@ -141,7 +142,7 @@ impl Flush {
                     self.step = rest;
                 } else if now_ms >= *asked_ms + PAUSE_MS {
                     *asked_ms = now_ms;
-                    // Whoever went down meanwhile is waited for no longer.
+                    // Stop waiting for directors that have gone down in the meantime.
                     waits_for.retain(|id| around.others.contains(id));
                     waits_for.iter().for_each(|to| ask(*to, Question::Applied));
                 }
@@ -172,7 +173,7 @@ mod tests {
             World { flush, now_ms: 1_000, others, flushed_here: true, applied: 9, barrier: None }
         }
 
-        /// What is asked in the next turn, and whether the shards are to commit a no-op.
+        /// Runs one turn. Returns the queries sent and whether the shards must commit a no-op.
         fn turn(&mut self) -> (Vec<Question>, bool) {
             self.now_ms += PAUSE_MS;
             let mut asked = Vec::new();
@@ -215,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn who_goes_down_is_waited_for_no_longer() {
+    fn flush_stops_waiting_for_down_director() {
         let mut world = World::new();
         world.flush.want(Some(7));
         world.turn();

@@ -1,56 +1,55 @@
-//! The life of a director as its routers see it: pure.
+//! The state machine that decides what a director announces to its routers. No I/O.
 //!
-//! [`Machine::step`] is called many times a second with everything that matters ([`Inputs`]) and
-//! answers with what shall be announced and what shall be said to the cluster ([`Outputs`]). It
-//! keeps no clock; times are monotonic milliseconds.
+//! [`Machine::step`] is called many times a second with the current [`Inputs`]. It returns [`Outputs`]: what to
+//! announce and which commands to propose to the cluster. It reads no clock; times are monotonic milliseconds.
 
 use holdfast_schema::cluster::{MemberState, PlannedChange, PlannedKind};
 
 use super::steps::{Drain, DrainStep};
 use super::wish::{Level, Wish};
 
-/// How long after the last change of an announcement a planned change ends (PROTOCOLS).
+/// How long after the last change of an announcement a planned change ends.
 pub const SETTLE_MS: u64 = 10_000;
 
-/// How long a director waits for a leader before it announces *worse* with what it has.
+/// How long a director waits for a leader before it announces at the *worse* level with its last configuration.
 const LEADERLESS_MS: u64 = 10_000;
 
-/// How long the cluster must be out of sight before this director counts as cut off. An election
-/// takes 1.5 s; it must not move traffic.
+/// How long the quorum must be lost before this director counts as cut off. An election takes 1.5 s and must not
+/// move traffic.
 const CUT_OFF_MS: u64 = 4_000;
 
-/// How long the cluster must be back in sight.
+/// How long the quorum must be back before this director no longer counts as cut off.
 const BACK_MS: u64 = 1_000;
 
 /// How long a command to the cluster may stay without effect before it is repeated.
 const REPEAT_MS: u64 = 1_000;
 
-/// Everything that matters.
+/// The inputs of one step.
 #[derive(Clone, Debug)]
 pub struct Inputs {
-    /// Now.
+    /// The current time.
     pub now_ms: u64,
-    /// What operators want of this director; none: no member (yet, or any more).
+    /// This director's state in the membership; `None` if it is not a member (yet, or any more).
     pub state: Option<MemberState>,
     /// The planned changes under way that concern this director.
     pub planned: Vec<PlannedChange>,
     /// Whether an earlier planned drain of another director is under way.
     pub others_drain_first: bool,
-    /// Whether every group has a leader that this director hears.
+    /// Whether this director is in contact with a leader of every group.
     pub quorum: bool,
-    /// Whether the replicas have caught up; why not, if not.
+    /// Whether the replicas have caught up, with the reason if they have not.
     pub caught_up: Result<(), String>,
-    /// Local reasons against announcing (except the guard); empty: none.
+    /// Local problems that prevent announcing, apart from the guard.
     pub local: Vec<String>,
     /// Whether the guard holds the device (or none is needed).
     pub guard: bool,
     /// The planned change for which all directors have flushed and applied.
     pub flushed: Option<u64>,
-    /// What BIRD shows of the VIPs and of the LIPs; none: unknown.
+    /// The levels at which BIRD announces the VIPs and the LIPs; `None` if unknown.
     pub shown: Option<Wish>,
-    /// Groups this director votes in.
+    /// The number of groups in which this director votes.
     pub votes: u32,
-    /// Whether there are others to take its votes.
+    /// Whether other directors can replace it as a voter.
     pub votes_movable: bool,
     /// Milliseconds since the last packet of a client.
     pub quiet_clients_ms: u64,
@@ -58,44 +57,44 @@ pub struct Inputs {
     pub quiet_all_ms: u64,
     /// Milliseconds since the last new session.
     pub quiet_new_ms: u64,
-    /// Sessions that only this director knows.
+    /// The number of unreplicated sessions.
     pub unreplicated: u64,
-    /// Whether another director could take all traffic; why none can, if none can.
+    /// Whether another director could take all traffic, with the reason if none can.
     pub others_serve: Result<(), String>,
 }
 
-/// What is to be said to the cluster.
+/// A command to propose to the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ask {
     /// Begin a planned change of this director.
     Begin(PlannedKind),
     /// End a planned change.
     End(u64),
-    /// This director serves.
+    /// Mark this director as active.
     Active,
-    /// This director is drained.
+    /// Mark this director as drained.
     Drained,
 }
 
-/// What shall be.
+/// The result of one step.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Outputs {
-    /// What is announced.
+    /// The desired announcement levels.
     pub wish: Wish,
     /// Whether the guard is needed.
     pub guard: bool,
-    /// The planned change for which everybody must flush.
+    /// The planned change for which all directors must flush.
     pub flush: Option<u64>,
-    /// What to say to the cluster.
+    /// The commands to propose to the cluster.
     pub asks: Vec<Ask>,
-    /// Whether BIRD should be watched closely.
+    /// Whether BIRD should be polled frequently.
     pub awaiting_bird: bool,
 }
 
-/// Where a director is.
+/// The stage of a director's announcement.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Stage {
-    /// Not announced: something is missing.
+    /// Not announced, because a precondition is not met.
     Down,
     /// Waiting for the cluster to commit the planned change.
     Planning,
@@ -107,14 +106,14 @@ pub enum Stage {
     Vips(u64),
     /// In service.
     Serving,
-    /// Giving its traffic away.
+    /// Handing its traffic over to the other directors.
     Draining(Drain),
     /// Withdrawn, still a member.
     Drained,
 }
 
 impl Stage {
-    /// The stage in a word, for logs and `status`.
+    /// The stage's name, for logs and `status`.
     pub fn word(&self) -> &'static str {
         match self {
             Stage::Down => "down",
@@ -129,12 +128,12 @@ impl Stage {
     }
 }
 
-/// The decision maker.
+/// The announcement state machine.
 #[derive(Debug)]
 pub struct Machine {
     stage: Stage,
     since_ms: u64,
-    /// What is announced while a new approach is prepared.
+    /// The levels announced while a join or undrain is being prepared.
     base: Wish,
     kind: PlannedKind,
     /// When an announcement last changed.
@@ -144,14 +143,14 @@ pub struct Machine {
     cut_off: bool,
     last_wish: Wish,
     last_ask: Vec<(Ask, u64)>,
-    /// The latest planned change that was there before this approach began. What was flushed for it
-    /// was flushed then.
+    /// The latest planned change that existed before this join or undrain began. Its flush is out of date, so it
+    /// must not be reused.
     stale: Option<u64>,
     waits: Vec<String>,
 }
 
 impl Machine {
-    /// A director that has just started.
+    /// Creates the machine of a director that has just started.
     pub fn new(now_ms: u64) -> Machine {
         Machine {
             stage: Stage::Down,
@@ -169,18 +168,18 @@ impl Machine {
         }
     }
 
-    /// Where it is.
+    /// The current stage.
     pub fn stage(&self) -> &Stage {
         &self.stage
     }
 
-    /// Whether it attracts traffic by right: everything was in order when it announced.
+    /// Whether the director is ready, meaning that all preconditions held when it announced.
     pub fn ready(&self) -> bool {
         matches!(self.stage, Stage::Serving | Stage::Vips(_) | Stage::Draining(_))
             && self.waits.is_empty()
     }
 
-    /// What keeps it from being ready; empty: nothing.
+    /// The reasons why the director is not ready, if any.
     pub fn not_ready(&self) -> &[String] {
         &self.waits
     }
@@ -190,7 +189,7 @@ impl Machine {
         now_ms < self.changed_ms + ms
     }
 
-    /// The routes are gone (guard released, stall): it comes back like a joiner.
+    /// Handles the loss of the routes (guard release or stall). The director goes through the join steps again.
     pub fn fell(&mut self, now_ms: u64, why: &str) {
         if matches!(self.stage, Stage::Drained) {
             return;
@@ -201,7 +200,7 @@ impl Machine {
         self.kind = PlannedKind::Join;
         self.waits = vec![why.to_owned()];
         self.enter(Stage::Down, now_ms);
-        // A leader is needed to come back; the wait for one begins now.
+        // Rejoining needs a leader, so the wait for one restarts now.
         if self.quorum_lost_ms.is_some() {
             self.quorum_lost_ms = Some(now_ms);
         }
@@ -215,7 +214,7 @@ impl Machine {
         self.since_ms = now_ms;
     }
 
-    /// One step.
+    /// Advances the machine by one step.
     pub fn step(&mut self, inputs: &Inputs) -> Outputs {
         self.note_quorum(inputs);
         let mut out = Outputs::default();
@@ -257,7 +256,7 @@ impl Machine {
         }
     }
 
-    /// The operator's wish against the stage.
+    /// Adjusts the stage to the member state that the operator has set.
     fn follow_state(&mut self, inputs: &Inputs, state: MemberState) {
         let now = inputs.now_ms;
         match (state, &self.stage) {
@@ -267,8 +266,8 @@ impl Machine {
                 self.enter(Stage::Drained, now);
             }
             (MemberState::Draining, Stage::Draining(_)) => {}
-            // It gives away what it has, which may be nothing (it was restarted in the middle of
-            // the drain), or the little of a director that has not caught up.
+            // The drain starts from the current announcement. That may be nothing (after a restart in the middle
+            // of the drain), or the reduced announcement of a director that has not caught up.
             (MemberState::Draining, _) => {
                 let drain = Drain::new(self.last_wish, now);
                 self.enter(Stage::Draining(drain), now);
@@ -299,13 +298,13 @@ impl Machine {
             && inputs.local.is_empty()
             && inputs.now_ms >= lost.max(self.since_ms) + LEADERLESS_MS
         {
-            // Everybody may be waiting for everybody: then the last configuration serves.
+            // All directors may be waiting for each other, so serve with the last configuration.
             self.base = Wish { vips: Level::Worse, lips: Level::Worse };
         }
         self.base
     }
 
-    /// Back to waiting when the ground is lost on the way.
+    /// Returns to `Stage::Down` if a local problem appears or the director is cut off. Returns whether it did.
     fn lost_ground(&mut self, inputs: &Inputs) -> bool {
         let lost = !inputs.local.is_empty() || self.cut_off;
         if lost {
@@ -337,7 +336,7 @@ impl Machine {
             return self.base;
         }
         if self.planned(inputs, self.kind) != Some(id) {
-            // Somebody ended it (it took too long): begin anew.
+            // The planned change was ended because it took too long. Begin a new one.
             self.enter(Stage::Planning, inputs.now_ms);
             return self.base;
         }
@@ -393,7 +392,7 @@ impl Machine {
                 out.asks.push(Ask::End(change.id));
             }
         }
-        // Cut off from its peers it still forwards; the others, if there are any, are preferred.
+        // A director that is cut off still forwards, but routers should prefer any other director.
         let vips = if self.cut_off { Level::Worse } else { Level::Normal };
         Wish { vips, lips: Level::Normal }
     }
@@ -421,7 +420,7 @@ impl Machine {
         }
         out.wish = wish;
         out.guard |= wish.any();
-        // Each thing is said once and then repeated now and then until it shows effect.
+        // Propose each command once, then repeat it periodically until it takes effect.
         self.last_ask.retain(|(_, at)| now < at + REPEAT_MS);
         out.asks.retain(|ask| !self.last_ask.iter().any(|(said, _)| said == ask));
         self.last_ask.extend(out.asks.iter().map(|ask| (*ask, now)));

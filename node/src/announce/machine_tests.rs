@@ -3,11 +3,11 @@ use holdfast_schema::cluster::DirectorId;
 
 const FULL: Wish = Wish { vips: Level::Normal, lips: Level::Normal };
 
-/// The world around a machine: cluster, BIRD and guard do at once what they are asked to.
+/// A machine's simulated environment. The cluster, BIRD and the guard carry out requests immediately.
 struct World {
     machine: Machine,
     inputs: Inputs,
-    /// The routers stop sending as soon as VIPs are worse.
+    /// Whether the routers stop sending as soon as the VIPs are announced as the last resort.
     obedient_routers: bool,
     asked: Vec<Ask>,
     wishes: Vec<Wish>,
@@ -123,7 +123,7 @@ fn nothing_is_announced_before_everything_is_in_place() {
 }
 
 #[test]
-fn it_waits_for_the_flush_of_all() {
+fn join_waits_for_all_directors_to_flush() {
     let mut world = World::new(MemberState::Active);
     for _ in 0..200 {
         world.tick();
@@ -134,9 +134,9 @@ fn it_waits_for_the_flush_of_all() {
 }
 
 #[test]
-fn what_was_flushed_for_an_earlier_approach_does_not_count() {
+fn flush_of_earlier_join_is_not_reused() {
     let mut world = World::new(MemberState::Active);
-    // Its last life began a planned change, and ended before that did. All have flushed for it, then.
+    // The previous incarnation began a planned change and exited before ending it. All directors flushed back then.
     let (director, kind) = (DirectorId(1), PlannedKind::Join);
     world.inputs.planned.push(PlannedChange { id: 3, director, kind });
     world.run(2_000);
@@ -145,7 +145,7 @@ fn what_was_flushed_for_an_earlier_approach_does_not_count() {
 }
 
 #[test]
-fn a_cold_start_without_a_leader_announces_worse_and_then_joins_without_a_gap() {
+fn leaderless_start_announces_worse_then_joins_without_gap() {
     let mut world = World::new(MemberState::Active);
     world.inputs.quorum = false;
     world.run(9_000);
@@ -162,7 +162,7 @@ fn a_cold_start_without_a_leader_announces_worse_and_then_joins_without_a_gap() 
 }
 
 #[test]
-fn an_election_moves_nothing_but_being_cut_off_announces_worse() {
+fn partition_announces_worse_but_election_does_not() {
     let mut world = World::serving();
     world.inputs.quorum = false;
     world.run(3_000);
@@ -186,7 +186,7 @@ fn a_local_fault_while_serving_does_not_withdraw() {
 }
 
 #[test]
-fn after_a_release_it_comes_back_like_a_joiner() {
+fn director_rejoins_after_guard_release() {
     let mut world = World::serving();
     world.asked.clear();
     world.inputs.planned.clear();
@@ -199,7 +199,7 @@ fn after_a_release_it_comes_back_like_a_joiner() {
 }
 
 #[test]
-fn a_drain_goes_through_its_steps_and_an_undrain_comes_back() {
+fn drain_withdraws_in_steps_and_undrain_restores() {
     let mut world = World::serving();
     world.run(12_000);
     world.asked.clear();
@@ -219,7 +219,7 @@ fn a_drain_goes_through_its_steps_and_an_undrain_comes_back() {
 }
 
 #[test]
-fn routers_that_ignore_the_signal_are_overruled_by_withdrawal() {
+fn drain_withdraws_vips_if_routers_ignore_signal() {
     let mut world = World::serving();
     world.obedient_routers = false;
     world.inputs.state = Some(MemberState::Draining);
@@ -251,7 +251,7 @@ fn a_drain_waits_for_an_earlier_one_and_for_unreplicated_sessions() {
 }
 
 #[test]
-fn a_drain_waits_for_its_votes_to_move_but_not_in_vain() {
+fn drain_waits_for_votes_only_if_movable() {
     let mut world = World::serving();
     world.inputs.votes = 17;
     world.inputs.state = Some(MemberState::Draining);
@@ -271,7 +271,7 @@ fn a_drain_interrupted_by_a_restart_ends_without_announcing() {
 }
 
 #[test]
-fn a_release_in_the_middle_of_a_drain_announces_nothing_again() {
+fn guard_release_during_drain_does_not_reannounce() {
     let mut world = World::serving();
     world.inputs.state = Some(MemberState::Draining);
     world.run(500);
@@ -295,7 +295,7 @@ fn an_undrain_in_the_middle_of_a_drain_never_withdraws() {
     assert!(world.wishes.iter().all(Wish::any), "{:?}", world.wishes);
 }
 
-/// The step of a drain, and what it says.
+/// The current drain step and its notes.
 fn drain_of(world: &World) -> (DrainStep, String) {
     match world.machine.stage() {
         Stage::Draining(drain) => (drain.step_now(), drain.notes().join("; ")),
@@ -306,12 +306,12 @@ fn drain_of(world: &World) -> (DrainStep, String) {
 const LAST_RESORT: Wish = Wish { vips: Level::Draining, lips: Level::Normal };
 
 #[test]
-fn a_drain_stays_the_last_resort_while_nobody_else_serves() {
+fn drain_stays_last_resort_while_no_other_serves() {
     let mut world = World::serving();
     world.inputs.state = Some(MemberState::Draining);
     world.run(200);
     assert_eq!(drain_of(&world).0, DrainStep::VipsWorse);
-    // The only other one dies: of course the router uses this one then.
+    // The only other director dies, so the router sends its traffic here.
     world.inputs.others_serve = Err("d2 is down".to_owned());
     world.obedient_routers = false;
     world.run(60_000);
@@ -326,7 +326,7 @@ fn a_drain_stays_the_last_resort_while_nobody_else_serves() {
 }
 
 #[test]
-fn a_drain_that_withdrew_comes_back_as_the_last_resort_when_the_others_die() {
+fn withdrawn_drain_reannounces_when_other_directors_die() {
     let at_the_end = Wish { vips: Level::Draining, lips: Level::Draining };
     for withdrawn in [false, true] {
         let mut world = World::serving();
@@ -353,7 +353,7 @@ fn a_drain_that_withdrew_comes_back_as_the_last_resort_when_the_others_die() {
 }
 
 #[test]
-fn a_held_up_drain_flushes_anew_if_its_planned_change_was_ended_meanwhile() {
+fn blocked_drain_flushes_again_after_change_expires() {
     let mut world = World::serving();
     world.inputs.state = Some(MemberState::Draining);
     world.run(200);
@@ -374,7 +374,7 @@ fn a_held_up_drain_flushes_anew_if_its_planned_change_was_ended_meanwhile() {
 }
 
 #[test]
-fn a_drain_never_goes_on_with_sessions_that_only_it_knows() {
+fn drain_blocks_on_unreplicated_sessions() {
     let mut world = World::serving();
     world.inputs.state = Some(MemberState::Draining);
     world.run(200);
@@ -394,7 +394,7 @@ fn a_drain_never_goes_on_with_sessions_that_only_it_knows() {
 }
 
 #[test]
-fn clients_that_keep_coming_are_no_reason_to_drain_for_ever() {
+fn drain_finishes_despite_continuous_new_sessions() {
     let mut world = World::serving();
     world.obedient_routers = false;
     world.inputs.state = Some(MemberState::Draining);
@@ -404,7 +404,7 @@ fn clients_that_keep_coming_are_no_reason_to_drain_for_ever() {
 }
 
 #[test]
-fn a_director_that_is_announced_as_worse_is_drained_from_there() {
+fn drain_from_worse_level_never_raises_it() {
     let mut world = World::new(MemberState::Active);
     world.inputs.quorum = false;
     world.run(12_000);
@@ -451,8 +451,8 @@ mod any_order {
         ]
     }
 
-    /// A tick. A drain raises no level, but for the last resort when nobody else serves; and it
-    /// withdraws nothing then.
+    /// Runs one tick and checks that a drain never raises a level, except to the last resort when no other
+    /// director serves. In that case the drain must not withdraw anything either.
     fn drains_only_lower(world: &mut World) -> Result<Outputs, TestCaseError> {
         let before = world.machine.last_wish;
         let out = world.tick();
@@ -470,10 +470,10 @@ mod any_order {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-        /// Whatever happens, VIPs reach the normal level only after a flush for a planned change,
-        /// and when everything is well again the director ends up where its operator wants it.
+        /// For any sequence of events, VIPs reach the normal level only after a flush for a planned change. Once
+        /// all faults are cleared, the director reaches the state that its operator has set.
         #[test]
-        fn it_ends_where_the_operator_wants_it(events in proptest::collection::vec(event(), 0..40)) {
+        fn director_converges_to_requested_state(events in proptest::collection::vec(event(), 0..40)) {
             let mut world = World::new(MemberState::Active);
             for event in events {
                 match event {

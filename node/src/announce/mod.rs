@@ -1,9 +1,9 @@
-//! When this director attracts traffic, and how much.
+//! Decides when this director attracts traffic, and at which preference.
 //!
-//! [`machine`] decides (pure): joining, serving, draining ([`steps`]), being cut off. [`view`] is what it
-//! sees, and [`wish`] says which routes its answers mean (pure). [`shell`] carries it out: guard, routes,
-//! commands to the cluster, with [`flush`] waiting for the other directors (which [`asking`] asks) and
-//! [`others`] judging whether they serve. What an only member leaves to its next daemon is in [`alone`].
+//! [`machine`] is the pure state machine for joining, serving, draining ([`steps`]) and being cut off. [`view`] builds
+//! its inputs, and [`wish`] translates its outputs into routes; both are pure too. [`shell`] does the I/O: it manages
+//! the guard, the routes and the commands to the cluster. [`flush`] waits for the other directors, [`asking`] queries
+//! them, and [`others`] checks whether they serve. [`alone`] handles what a sole member leaves to its next daemon.
 
 pub mod alone;
 pub mod asking;

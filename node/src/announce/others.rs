@@ -1,7 +1,7 @@
-//! Whether the other directors could take the traffic of one that gives it away.
+//! Checks whether the other directors could take over the traffic of a draining director.
 //!
-//! The control log knows what operators want; whether a director really announces is known to itself
-//! only, and it tells so in its summaries.
+//! The control log only records the state that operators have set. Whether a director actually announces is known
+//! only from its summaries.
 
 use std::sync::Arc;
 
@@ -10,21 +10,21 @@ use holdfast_schema::cluster::{ClusterState, DirectorId, MemberState};
 use crate::node::Node;
 use crate::peers::Summary;
 
-/// Another director, as this one knows it.
+/// The local view of another director.
 #[derive(Clone, Debug)]
 pub struct Other {
     /// Its name.
     pub name: String,
-    /// What operators want of it.
+    /// Its state in the membership.
     pub state: MemberState,
-    /// Whether it is heard of, and not declared down.
+    /// Whether it is reachable and not declared down.
     pub up: bool,
-    /// Its own latest words, if they are fresh.
+    /// Its latest summary, unless that is stale.
     pub summary: Option<Arc<Summary>>,
 }
 
 impl Other {
-    /// Why it cannot serve; none: it can.
+    /// Why it cannot serve, or `None` if it can.
     fn obstacle(&self) -> Option<String> {
         let name = &self.name;
         if !self.up {
@@ -43,7 +43,7 @@ impl Other {
     }
 }
 
-/// All directors but one.
+/// All directors except `one`.
 pub fn all_but(node: &Node, cluster: &ClusterState, one: DirectorId) -> Vec<Other> {
     let peers = node.store.peers();
     let others = cluster.members.values().filter(|m| m.id != one);
@@ -60,7 +60,7 @@ pub fn all_but(node: &Node, cluster: &ClusterState, one: DirectorId) -> Vec<Othe
         .collect()
 }
 
-/// Whether one of them could serve at least; why none can, if none can.
+/// Checks that at least one of the directors can serve. The error explains why each of them cannot.
 pub fn serve(others: &[Other]) -> Result<(), String> {
     let obstacles: Vec<Option<String>> = others.iter().map(Other::obstacle).collect();
     if obstacles.iter().any(Option::is_none) {
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_serves_is_enough() {
+    fn one_serving_director_is_enough() {
         let down = Other { up: false, ..other("d2") };
         assert_eq!(serve(&[down.clone(), other("d3")]), Ok(()));
         assert_eq!(serve(&[]), Err("there are no others".to_owned()));
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn being_active_is_not_enough() {
+    fn director_must_be_active_ready_and_announced() {
         let not_ready = saying(|s| {
             s.ready = false;
             s.not_ready = vec!["the rule is missing".to_owned()];

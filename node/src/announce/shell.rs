@@ -23,17 +23,17 @@ use crate::netlink::routes::{Announcements, Wanted};
 use crate::node::{Announced, Node};
 use crate::readiness;
 
-/// How often it looks while something is under way, and while nothing is.
+/// Polling intervals: `BUSY` during a transition, `CALM` otherwise.
 const BUSY: Duration = Duration::from_millis(20);
 const CALM: Duration = Duration::from_millis(50);
 
-/// How often routes are compared with the kernel although nothing changed here.
+/// How often routes are compared with the kernel's when the desired routes have not changed.
 const RECONCILE: Duration = Duration::from_secs(1);
 
 /// How long a command may take.
 const COMMAND: Duration = Duration::from_secs(5);
 
-/// A guard that has not looked for this long is no guard.
+/// A guard whose heartbeat is older than this counts as frozen.
 const GUARD_FROZEN: Duration = Duration::from_secs(2);
 
 /// A guard that could not be started is tried again after this time (ms).
@@ -54,7 +54,7 @@ pub struct Announcer {
     guard_retry_ms: u64,
 }
 
-/// What BIRD shows, in terms of a wish. Addresses that are wanted nowhere do not matter.
+/// Converts BIRD's exported routes into announcement levels. Addresses that should not be announced are ignored.
 fn shown(
     exported: &Exported,
     cluster: &ClusterState,
@@ -86,9 +86,9 @@ fn shown(
 }
 
 impl Announcer {
-    /// For this node.
+    /// Creates the announcer for this node.
     pub fn new(node: Arc<Node>) -> Announcer {
-        // A socket of its own: a change of routes must not wait behind somebody's dump.
+        // Use a separate socket, so that a route change does not wait behind another task's dump.
         let own = || Netlink::open().unwrap_or_else(|_| node.netlink.clone());
         let announcements = node.spec.announce.as_ref().map(|a| Announcements::new(own(), a.table));
         Announcer {
@@ -117,7 +117,7 @@ impl Announcer {
         }
     }
 
-    /// One turn; tells whether something is under way.
+    /// Runs one turn. Returns whether a transition is in progress.
     async fn turn(&mut self) -> bool {
         let now_ms = mono_ms();
         self.notice_falls(now_ms);
@@ -129,7 +129,8 @@ impl Announcer {
         self.alone.turn(&self.node, cluster.as_deref());
         let inputs = self.inputs(now_ms, cluster.as_deref(), &withheld);
         let out = self.machine.step(&inputs);
-        // The machine asks for no guard while it waits for this error to go, nor where routes outlive their guard.
+        // The machine does not request a guard while it waits for a guard error to clear, or when the routes
+        // outlive their guard, so both cases are handled here.
         if out.guard || self.guard_error.is_some() || self.alone.kept() {
             self.ensure_guard(now_ms).await;
         }
@@ -154,7 +155,7 @@ impl Announcer {
         out.awaiting_bird || !matches!(self.machine.stage(), Stage::Serving | Stage::Drained)
     }
 
-    /// The guard let go, or the control loop found a stall.
+    /// Notifies the machine if the guard released the routes or the control loop detected a stall.
     fn notice_falls(&mut self, now_ms: u64) {
         if let Some(guard) = &self.node.guard
             && guard.end_if_frozen(GUARD_FROZEN)
@@ -191,7 +192,7 @@ impl Announcer {
         withheld: &BTreeSet<IpAddr>,
     ) -> Inputs {
         let node = &self.node;
-        // A machine that was started later with the same identity is the member, not this one.
+        // If another host started later with the same identity, that host is the member and this one is not.
         let is_it = |id: &DirectorId| {
             let member = cluster.and_then(|c| c.members.get(id));
             member.is_some_and(|m| m.incarnation <= node.store.incarnation())
@@ -205,7 +206,7 @@ impl Announcer {
                 Ok(exported) => Some(shown(exported, cluster, me, self.last_wish, withheld)),
                 Err(_) => None,
             },
-            // Nothing is announced by this director: every wish is fulfilled at once.
+            // This director is not configured to announce, so the desired levels count as reached immediately.
             (None, ..) => Some(self.last_wish),
             _ => None,
         };
@@ -243,7 +244,7 @@ impl Announcer {
                 tracing::info!(ifindex, "the guard holds the TUN device");
                 self.guard_error = None;
             }
-            // It let go after this turn looked: the next turn falls before it stands up again.
+            // The guard released after this turn polled it. The next turn handles the release before restarting it.
             Ok(Err(GuardError::Unnoticed)) => {}
             Ok(Err(error)) => {
                 tracing::error!(%error, "no guard, so nothing is announced");
@@ -283,7 +284,7 @@ impl Announcer {
             }
             Err(error) => {
                 self.applied = None;
-                // The device may just have gone with its guard; the next look will tell.
+                // The device may just have disappeared with its guard. The next turn detects that.
                 if guard.holding() {
                     tracing::error!(%error, "routes cannot be changed");
                 }
@@ -308,7 +309,8 @@ impl Announcer {
         });
     }
 
-    /// An address that BIRD was given and does not announce. If all of one family are, its channel is missing.
+    /// Names an address that BIRD was given but does not announce. If that applies to a whole address family, BIRD
+    /// has no channel for the family.
     fn awaited(&self) -> Option<String> {
         let seen = self.node.bird.as_ref()?.latest();
         let (_, wanted) = self.applied.as_ref()?;

@@ -1,10 +1,10 @@
-//! The steps of a drain (PROTOCOLS, "Draining"): pure.
+//! The steps of a drain. No I/O.
 
 use super::machine::{Ask, Inputs, Outputs};
 use super::wish::{Level, Wish};
 use holdfast_schema::cluster::PlannedKind;
 
-/// How long a drain waits for its votes to move before it goes on with them.
+/// How long a drain waits for its votes to move to other directors before it continues as a voter.
 const VOTES_MS: u64 = 5_000;
 
 /// How long the routers have to move the clients before the VIPs are simply withdrawn.
@@ -13,24 +13,24 @@ const SIGNAL_MS: u64 = 2_000;
 /// No new session and nothing unreplicated for this long ends the VIP step.
 const NO_NEW_MS: u64 = 1_000;
 
-/// "No packet for a moment."
+/// How long no packet must arrive for traffic to count as stopped.
 const QUIET_MS: u64 = 300;
 
-/// The longest the VIP step, the LIP step, and the quiet step take each.
+/// Time limit for each of the VIP step, the LIP step and the `Quiet` step.
 const STEP_MS: u64 = 8_000;
 
-/// Where a drain is. The names are part of the admin API.
+/// The current step of a drain. The names are part of the admin API.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DrainStep {
     /// Another drain is under way and goes first, or the cluster has not begun this one.
     Waiting,
-    /// Every director replicates what only it knows.
+    /// Every director replicates its unreplicated sessions.
     Flushing,
     /// The groups choose other voters.
     MovingVotes,
     /// VIPs are announced as the last resort.
     VipsWorse,
-    /// LIPs too.
+    /// LIPs are announced as the last resort too.
     LipsWorse,
     /// Everything is withdrawn; the last packets pass.
     Quiet,
@@ -39,7 +39,7 @@ pub enum DrainStep {
 }
 
 impl DrainStep {
-    /// The word of the admin API.
+    /// The step's name in the admin API.
     pub fn word(self) -> &'static str {
         match self {
             DrainStep::Waiting => "waiting",
@@ -53,27 +53,27 @@ impl DrainStep {
     }
 }
 
-/// A drain under way. It never announces more than was announced when it began, and it takes
-/// nothing away while nobody else could serve, or while it knows sessions that nobody else does.
+/// A drain in progress. It never announces more than was announced when it began. It withdraws nothing while no
+/// other director could serve, or while this director has unreplicated sessions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Drain {
     step: DrainStep,
     since_ms: u64,
-    /// What was announced when it began.
+    /// The levels announced when the drain began.
     full: Wish,
-    /// When BIRD showed what this step wants.
+    /// When BIRD first showed the levels that this step requires.
     shown_ms: Option<u64>,
-    /// The routers did not heed the signal: VIPs are withdrawn while forwarding goes on.
+    /// Set if the routers ignored the lower preference. The VIPs are then withdrawn while forwarding continues.
     withdrawn: bool,
-    /// The planned change for which all have flushed.
+    /// The planned change for which all directors have flushed.
     flushed: Option<u64>,
-    /// What it waits for now.
+    /// What the drain is currently waiting for.
     held: Option<String>,
     notes: Vec<String>,
 }
 
 impl Drain {
-    /// A drain that begins now, with this announced.
+    /// Begins a drain from the currently announced levels, `full`.
     pub fn new(full: Wish, now_ms: u64) -> Drain {
         Drain {
             step: DrainStep::Waiting,
@@ -87,12 +87,12 @@ impl Drain {
         }
     }
 
-    /// Where it is.
+    /// The current step.
     pub fn step_now(&self) -> DrainStep {
         self.step
     }
 
-    /// What it waits for, and what an operator should know.
+    /// What the drain is waiting for, followed by notes for the operator.
     pub fn notes(&self) -> Vec<String> {
         self.held.iter().chain(&self.notes).cloned().collect()
     }
@@ -103,7 +103,7 @@ impl Drain {
         self.restart(now_ms);
     }
 
-    /// The time of this step begins now.
+    /// Restarts the current step's timers.
     fn restart(&mut self, now_ms: u64) {
         self.since_ms = now_ms;
         self.shown_ms = None;
@@ -154,7 +154,7 @@ impl Drain {
         }
     }
 
-    /// The steps that take something away.
+    /// Runs the steps that lower or withdraw announcements.
     fn give_away(&mut self, inputs: &Inputs, planned: Option<u64>, out: &mut Outputs) -> Wish {
         let now = inputs.now_ms;
         if self.full.any() {
@@ -198,7 +198,7 @@ impl Drain {
         wish
     }
 
-    /// What this step announces.
+    /// The levels that the current step announces.
     fn wish(&self) -> Wish {
         let worse = |level: Level| level.min(Level::Draining);
         let vips = if self.withdrawn { Level::Nothing } else { worse(self.full.vips) };
@@ -210,7 +210,7 @@ impl Drain {
         }
     }
 
-    /// Nobody else could serve: then this director stays the last resort, or becomes it again.
+    /// Returns true if no other director could serve. This director then remains, or again becomes, the last resort.
     fn alone(&mut self, inputs: &Inputs) -> bool {
         let Err(why) = &inputs.others_serve else { return false };
         if matches!(self.step, DrainStep::Quiet | DrainStep::Drained) {
@@ -221,8 +221,8 @@ impl Drain {
         true
     }
 
-    /// Whether all have flushed for the planned change. If it was ended while the drain was held up
-    /// (it took too long), another one is needed: sessions may have come that only one director knows.
+    /// Whether all directors have flushed for the planned change. If the change timed out while the drain was
+    /// blocked, a new one is requested, because unreplicated sessions may have appeared since.
     fn all_flushed(&mut self, inputs: &Inputs, planned: Option<u64>, out: &mut Outputs) -> bool {
         match planned {
             None => out.asks.push(Ask::Begin(PlannedKind::Drain)),
@@ -237,8 +237,8 @@ impl Drain {
         planned.is_some() && self.flushed == planned
     }
 
-    /// Whether others know every session. While new ones keep arriving there is always one on its
-    /// way; with a leader in every group it arrives.
+    /// Whether all sessions count as replicated. While new sessions keep arriving, some are always being
+    /// replicated; that is accepted if every group has a leader, because their replication will then complete.
     fn replicated(&mut self, inputs: &Inputs) -> bool {
         let on_its_way = inputs.quorum && inputs.quiet_new_ms < NO_NEW_MS;
         let replicated = inputs.unreplicated == 0 || on_its_way;

@@ -1,5 +1,5 @@
-//! A director's surroundings as the [`machine`](super::machine) wants them, and what its answers say to the cluster:
-//! pure, so that daemon and simulation look with the same eyes.
+//! Builds the inputs of the [`machine`](super::machine) and translates its outputs into cluster commands. There is
+//! no I/O here, so the daemon and the simulation share this code.
 
 use holdfast_director::core::{Count, Counters};
 use holdfast_schema::cluster::{
@@ -23,7 +23,7 @@ pub struct Passed {
 }
 
 impl Passed {
-    /// What the packet cores have counted.
+    /// Extracts the totals from the packet cores' counters.
     pub fn of(counters: &Counters) -> Passed {
         let opened = [Count::SessionsOpenedTcp, Count::SessionsOpenedUdp];
         Passed {
@@ -58,31 +58,31 @@ impl Traffic {
     }
 }
 
-/// What only the surroundings know.
+/// The state that the caller (the daemon or the simulation) supplies.
 pub struct Around<'a> {
-    /// Now.
+    /// The current time.
     pub now_ms: u64,
-    /// This director, if it is the member of this number that the cluster knows.
+    /// This director's ID, if the cluster recognises this process as the member with that ID.
     pub me: Option<DirectorId>,
-    /// The cluster as applied here.
+    /// The cluster state as applied locally.
     pub cluster: Option<&'a ClusterState>,
-    /// Whether every group has a leader that this director hears.
+    /// Whether this director is in contact with a leader of every group.
     pub quorum: bool,
-    /// Whether the replicas have caught up; why not, if not.
+    /// Whether the replicas have caught up, with the reason if they have not.
     pub caught_up: Result<(), String>,
-    /// Local reasons against announcing (except the guard).
+    /// Local problems that prevent announcing, apart from the guard.
     pub local: Vec<String>,
     /// Whether the guard holds the device (or none is needed).
     pub guard: bool,
     /// The planned change for which all directors have flushed and applied.
     pub flushed: Option<u64>,
-    /// What BIRD shows; none: unknown.
+    /// The levels that BIRD announces; `None` if unknown.
     pub shown: Option<Wish>,
-    /// Groups this director votes in.
+    /// The number of groups in which this director votes.
     pub votes: u32,
-    /// What has passed; none: nothing forwards yet.
+    /// The traffic forwarded so far; `None` if the forwarder has not started.
     pub passed: Option<Passed>,
-    /// Sessions that only this director knows.
+    /// The number of unreplicated sessions.
     pub unreplicated: u64,
     /// Whether this director announces anything at all.
     pub announces: bool,
@@ -90,14 +90,14 @@ pub struct Around<'a> {
     pub others: &'a dyn Fn() -> Vec<Other>,
 }
 
-/// Looks around.
+/// Builds the machine's inputs, tracking when traffic was last seen.
 #[derive(Debug, Default)]
 pub struct View {
     traffic: Traffic,
 }
 
 impl View {
-    /// Everything that matters to the machine.
+    /// Builds the inputs for one step of the machine.
     pub fn inputs(&mut self, around: Around<'_>) -> Inputs {
         let Around { now_ms, me, cluster, .. } = around;
         if let Some(passed) = around.passed {
@@ -107,7 +107,7 @@ impl View {
         let planned = cluster.map(|c| c.planned.as_slice()).unwrap_or_default();
         let mine: Vec<_> = planned.iter().filter(|p| Some(p.director) == me).cloned().collect();
         let my_drain = mine.iter().filter(|p| p.kind == PlannedKind::Drain).map(|p| p.id).max();
-        // A drain that is over but for its ten quiet seconds holds nobody up.
+        // A finished drain that is only waiting out its ten seconds of settling time does not block other drains.
         let draining = |id: DirectorId| {
             cluster.is_some_and(|c| {
                 c.members.get(&id).is_some_and(|m| m.state == MemberState::Draining && !m.down)
@@ -119,7 +119,7 @@ impl View {
                 && draining(p.director)
                 && my_drain.is_some_and(|id| p.id < id)
         });
-        // It matters to a director that gives something away only.
+        // Only a draining director that announces routes needs this check.
         let others_serve = match state {
             Some(MemberState::Draining) if around.announces => others::serve(&(around.others)()),
             _ => Ok(()),
@@ -154,7 +154,7 @@ fn votes_movable(cluster: &ClusterState, me: Option<DirectorId>) -> bool {
     live.filter(|m| Some(m.id) != me && m.state == MemberState::Active).count() >= wanted
 }
 
-/// What an ask says to the cluster.
+/// Converts an `Ask` into the control command to propose.
 pub fn command(me: DirectorId, ask: Ask) -> ControlCommand {
     let proceed = |from, to| ControlCommand::Proceed { director: me, from, to };
     match ask {
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn quiet_is_the_time_since_a_counter_moved() {
+    fn quiet_time_resets_when_counter_changes() {
         let (mut view, cluster) = (View::default(), three());
         assert_eq!(looks(&mut view, &cluster, 1_000, 5).quiet_clients_ms, 0);
         assert_eq!(looks(&mut view, &cluster, 1_300, 5).quiet_clients_ms, 300);
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn drains_take_turns_by_their_numbers() {
+    fn drains_run_in_order_of_id() {
         let (mut view, mut cluster) = (View::default(), three());
         let drain = |id, director| PlannedChange {
             id,

@@ -1,4 +1,4 @@
-//! Which routes shall be announced, and with which metric.
+//! The desired routes and their metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,29 +9,29 @@ use crate::netlink::routes::Wanted;
 
 /// Metric of VIPs and own LIPs in normal service.
 pub const METRIC_BEST: u32 = 100;
-/// Metric of others' LIPs: the owner's path is better while it lives.
+/// Metric of other directors' LIPs. The owner's route is preferred while the owner is up.
 pub const METRIC_OTHERS: u32 = 200;
-/// Metric of VIPs on a director that is cut off: used only if nobody announces better.
+/// Metric of VIPs on a director that is cut off. The route is used only if no director announces a better one.
 pub const METRIC_WORSE: u32 = 300;
 /// Metric of a draining director.
 pub const METRIC_DRAINING: u32 = 900;
 
-/// How strongly a kind of address is announced.
+/// The preference with which VIPs or LIPs are announced.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum Level {
-    /// Not at all.
+    /// Not announced.
     #[default]
     Nothing,
     /// As the last resort, with GRACEFUL_SHUTDOWN.
     Draining,
-    /// Only if nobody announces better.
+    /// Used only if no director announces a better route.
     Worse,
-    /// As usual.
+    /// Normal preference.
     Normal,
 }
 
 impl Level {
-    /// The word of `status`.
+    /// The level's name in `status`.
     pub fn word(self) -> &'static str {
         match self {
             Level::Nothing => "withdrawn",
@@ -41,22 +41,22 @@ impl Level {
     }
 }
 
-/// What shall be announced.
+/// The desired announcement levels.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Wish {
     /// VIPs.
     pub vips: Level,
-    /// LIPs, own and others'.
+    /// LIPs, both this director's and those of other directors.
     pub lips: Level,
 }
 
 impl Wish {
-    /// Whether anything shall be announced.
+    /// Whether anything is to be announced.
     pub fn any(&self) -> bool {
         self.vips != Level::Nothing || self.lips != Level::Nothing
     }
 
-    /// The routes that say this. VIPs in `withheld` are left out.
+    /// The routes for these levels. VIPs in `withheld` are left out.
     pub fn routes(
         &self,
         cluster: &ClusterState,

@@ -1,4 +1,4 @@
-//! `holdfast-guard`: holds the announced routes and lets go when holdfastd no longer works.
+//! `holdfast-guard`: holds the announced routes and releases them when holdfastd stops working.
 //! Started by holdfastd, never by hand.
 
 use std::process::ExitCode;

@@ -1,4 +1,4 @@
-//! Asks BIRD, and keeps asking.
+//! A client for BIRD's control socket, and a task that polls it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,19 +12,19 @@ use tokio::sync::{Notify, watch};
 use super::reply::{MOST_BYTES, Malformed, Parser, Reply};
 use super::view::{DownSession, Exported, bfd_protocols, bfd_sessions, bgp_sessions, hosts};
 
-/// How long one question may take.
+/// How long one poll of BIRD may take.
 const DEADLINE: Duration = Duration::from_secs(2);
 
-/// How often it is asked while nothing is expected to change.
+/// Polling interval while no change is expected.
 const CALM: Duration = Duration::from_secs(1);
 
-/// How often it is asked while a change is awaited.
+/// Polling interval while a change is expected.
 const EAGER: Duration = Duration::from_millis(20);
 
 /// Why BIRD's state is unknown.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum BirdError {
-    /// No socket, or it broke.
+    /// The socket is missing or the connection failed.
     #[error(
         "BIRD's control socket {path}: {cause} (is bird running, and may this user open the socket?)"
     )]
@@ -34,7 +34,7 @@ pub enum BirdError {
         /// The cause.
         cause: String,
     },
-    /// Not what BIRD says.
+    /// The reply does not follow BIRD's protocol.
     #[error("BIRD's control socket {path} does not speak BIRD's protocol: {cause}")]
     Malformed {
         /// The socket.
@@ -45,14 +45,14 @@ pub enum BirdError {
     /// BIRD refused.
     #[error("BIRD refused `{request}`: {answer}")]
     Refused {
-        /// What was asked.
+        /// The request.
         request: String,
-        /// What it said.
+        /// BIRD's reply.
         answer: String,
     },
 }
 
-/// A conversation with BIRD.
+/// A connection to BIRD.
 pub struct Client {
     path: PathBuf,
     lines: tokio::io::Take<BufReader<UnixStream>>,
@@ -69,7 +69,7 @@ impl Client {
         Ok(client)
     }
 
-    /// Asks one question.
+    /// Sends one request and reads its reply.
     pub async fn ask(&mut self, request: &str) -> Result<Reply, BirdError> {
         let stream = self.lines.get_mut().get_mut();
         let line = format!("{request}\n");
@@ -130,13 +130,13 @@ pub async fn exported(path: &Path) -> Result<Exported, BirdError> {
         let mut exported = Exported { sessions: sessions.len(), ..Exported::default() };
         for (name, established) in sessions {
             if established {
-                // The one says with which metric routes leave by today's filters, the other which have left. A
-                // session may vanish between the questions: then it exports nothing.
+                // `export` shows the metrics that the current filters assign, and `exported` shows which routes were
+                // actually sent. A session that disappears between the requests exports nothing.
                 let announced = client.ask(&format!("show route export {name} all")).await;
                 let sent = client.ask(&format!("show route exported {name}")).await;
                 let (announced, sent) = match (announced, sent) {
                     (Ok(announced), Ok(sent)) => (announced, hosts(&sent)),
-                    // Before 2.0.8 it does not know.
+                    // BIRD before 2.0.8 does not support `show route exported`.
                     (Ok(announced), Err(BirdError::Refused { .. })) => {
                         let sent = hosts(&announced);
                         (announced, sent)
@@ -172,7 +172,7 @@ pub struct BirdWatch {
 }
 
 impl BirdWatch {
-    /// Starts asking.
+    /// Starts the polling task.
     pub fn start(path: PathBuf) -> BirdWatch {
         let unknown = socket(&path, &"not asked yet");
         let (sender, view) = watch::channel(Arc::new(Err(unknown)));
@@ -199,12 +199,12 @@ impl BirdWatch {
         bird
     }
 
-    /// What was last seen.
+    /// The result of the latest poll.
     pub fn latest(&self) -> Arc<Result<Exported, BirdError>> {
         self.view.borrow().clone()
     }
 
-    /// Whether a change is awaited, so that BIRD is asked often.
+    /// Sets whether a change is expected. If so, BIRD is polled more often.
     pub fn expect_change(&self, awaited: bool) {
         if self.eager.swap(awaited, Ordering::Relaxed) != awaited && awaited {
             self.wake.notify_one();
@@ -217,7 +217,7 @@ mod tests {
     use super::*;
     use tokio::net::UnixListener;
 
-    /// A BIRD that knows three questions.
+    /// A fake BIRD that supports three requests.
     fn fake_bird(listener: UnixListener, routes: &'static str) {
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_that_is_not_there_or_breaks_off_is_an_error_that_names_it() {
+    async fn missing_or_closed_socket_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("bird.ctl");
         let error = exported(&path).await.unwrap_err();

@@ -1,6 +1,6 @@
-//! What BIRD really announces, read from its control socket.
+//! The routes that BIRD actually announces, read from its control socket.
 //!
-//! [`reply`] parses the protocol, [`view`] reads meaning out of replies, [`client`] asks.
+//! [`reply`] parses the protocol, [`view`] interprets the replies, and [`client`] sends the requests.
 
 pub mod client;
 pub mod reply;

@@ -1,10 +1,10 @@
 //! BIRD's control protocol: lines with four-digit codes.
 //!
-//! `dddd-text` goes on, `dddd text` is the last line of a reply, ` text` goes on with the code of
-//! the line before, `+text` is an asynchronous message. Codes: 0 success, 1 and 2 data, 8 the
-//! request failed, 9 the request was not understood (bird doc/reply_codes).
+//! `dddd-text` is followed by more lines, and `dddd text` is the last line of a reply. ` text` continues with the
+//! code of the previous line, and `+text` is an asynchronous message. The first digit of a code means: 0 success,
+//! 1 and 2 data, 8 the request failed, 9 the request was not understood (bird doc/reply_codes).
 
-/// The most bytes of one reply that are taken.
+/// Maximum size of one reply.
 pub const MOST_BYTES: usize = 16 << 20;
 
 /// A complete reply.
@@ -17,7 +17,7 @@ pub struct Reply {
 }
 
 impl Reply {
-    /// Whether BIRD did what was asked.
+    /// Whether the request succeeded.
     pub fn ok(&self) -> bool {
         self.code < 8000
     }
@@ -28,13 +28,13 @@ impl Reply {
     }
 }
 
-/// Why the peer is not BIRD, or not sane.
+/// A violation of BIRD's control protocol.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Malformed {
     /// A line without a code.
     #[error("a line begins neither with a code nor with a space: `{0}`")]
     Line(String),
-    /// Too much.
+    /// The reply exceeds the size limit.
     #[error("a reply is longer than {MOST_BYTES} bytes")]
     TooLong,
 }
@@ -47,7 +47,7 @@ pub struct Parser {
 }
 
 impl Parser {
-    /// Takes one line (without its newline); tells the reply that it completes.
+    /// Parses one line (without its newline). Returns the reply if this line completes it.
     pub fn line(&mut self, line: &str) -> Result<Option<Reply>, Malformed> {
         self.bytes += line.len() + 1;
         if self.bytes > MOST_BYTES {
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_bird_is_refused() {
+    fn malformed_lines_are_rejected() {
         for text in ["HTTP/1.1 200 OK", " begins with a continuation", "12", "12ab-x", "1007xy"] {
             assert!(parse(text).is_err(), "{text}");
         }
@@ -120,7 +120,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_makes_it_panic(text in "[ -~\\n+é0-9]{0,200}") {
+        fn parser_never_panics(text in "[ -~\\n+é0-9]{0,200}") {
             let _ = parse(&text);
         }
     }

@@ -1,4 +1,4 @@
-//! Meaning out of BIRD's replies: which sessions stand, and what is exported over them.
+//! Interprets BIRD's replies: which sessions are established, and which routes are exported over them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -107,7 +107,7 @@ impl Exported {
         addresses.into_iter().find(|a| !self.routes.contains_key(a)).copied()
     }
 
-    /// Adds what one session exports: of the routes that it would announce now, those that it has announced.
+    /// Adds one session's exports: the routes in `reply` (those that pass its filters now) that are also in `sent`.
     pub fn add(&mut self, reply: &Reply, sent: &BTreeSet<IpAddr>) {
         let mut current: Option<IpAddr> = None;
         let (mut med, mut metric) = (None, None);
@@ -136,7 +136,7 @@ impl Exported {
     }
 }
 
-/// The prefix that a line of routes begins with.
+/// Parses the prefix at the start of a route line.
 fn prefix(word: &str) -> Option<Prefix> {
     word.parse().ok().filter(|_| word.contains('/'))
 }
@@ -211,13 +211,13 @@ mod tests {
         assert_eq!(bfd.iter().map(BfdSession::is_up).collect::<Vec<_>>(), [true, false]);
     }
 
-    /// All of it has left.
+    /// Adds the routes of `reply` as if all of them had been sent.
     fn announce(exported: &mut Exported, reply: &Reply) {
         exported.add(reply, &hosts(reply));
     }
 
     #[test]
-    fn exported_routes_have_the_med_they_leave_with() {
+    fn exported_routes_use_their_outgoing_med() {
         let mut exported = Exported::default();
         announce(
             &mut exported,

@@ -1,4 +1,4 @@
-//! The daemon's side of the guard: starting it, telling it to let go, noticing that it did.
+//! The daemon's side of the guard: starts it, commands it to release the routes and detects a release.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,15 +34,15 @@ pub enum GuardError {
         /// The cause.
         source: io::Error,
     },
-    /// It ended before it held its device.
+    /// The guard exited before it held its device.
     #[error(
         "the guard ended at once ({0}); its message is in the log above (CAP_NET_ADMIN and /dev/net/tun are needed)"
     )]
     Ended(std::process::ExitStatus),
-    /// The guard before it let go, and nobody has been told yet.
+    /// The previous guard released the routes, and `poll` has not reported that yet.
     #[error("the guard let go a moment ago, which has to be noticed first")]
     Unnoticed,
-    /// It does not get anywhere.
+    /// The guard did not hold its device within the deadline.
     #[error("the guard did not hold its device within {} s", START_DEADLINE.as_secs())]
     Slow,
     /// An operating system call failed.
@@ -59,27 +59,28 @@ pub struct Guard {
     timeout_ms: u64,
     pid: AtomicU32,
     link: OnceLock<OwnedFd>,
-    /// The daemon's own hold of the device: none while others could take over, because a dying process lets go late.
+    /// The daemon's own descriptor of the device. It is `None` while other directors could take over, because a
+    /// dying process closes its descriptors late.
     device: Mutex<Option<Tun>>,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// The guard whose end has not been told yet.
+    /// The current guard, until `poll` reports its release or exit.
     child: Option<Child>,
-    /// The one before it: its release has been told, its process may be about to end.
+    /// The previous guard. Its release has been reported, but its process may not have exited yet.
     ending: Option<Child>,
-    /// How often guards let go, by reason. Counted when the daemon notices it.
+    /// The number of releases by reason, counted when the daemon detects them.
     releases: BTreeMap<Reason, u64>,
 }
 
-/// Whether a process has ended; it is reaped then.
+/// Whether a process has exited. Reaps it if so.
 fn has_ended(child: &mut Child) -> bool {
     !matches!(child.try_wait(), Ok(None))
 }
 
-/// Where the guard's program is: `HOLDFAST_GUARD`, or beside this one.
+/// The path of the guard's executable: `HOLDFAST_GUARD` if set, otherwise next to this executable.
 pub fn default_program() -> PathBuf {
     if let Some(path) = std::env::var_os("HOLDFAST_GUARD") {
         return path.into();
@@ -112,7 +113,7 @@ impl Guard {
         let _ = self.link.set(link);
     }
 
-    /// Takes the device of a former process; one that is of no use goes.
+    /// Adopts the TUN device of the previous process. An unusable device is closed.
     pub fn inherit(&self, device: OwnedFd) {
         match Tun::adopt(device, &self.device_name) {
             Ok(tun) => {
@@ -126,13 +127,13 @@ impl Guard {
         }
     }
 
-    /// Lets go of a former process's device.
+    /// Closes the device inherited from the previous process.
     pub fn disinherit(&self) {
         *self.device.lock() = None;
     }
 
-    /// Says whether nobody could take over: then the guard lets go only when it is told to or when this daemon ends,
-    /// and the device may be kept beyond that.
+    /// Sets whether no other director could take over. If so, the guard releases the device only on command or when
+    /// this daemon exits, and the device may be kept beyond that.
     pub fn set_alone(&self, alone: bool) {
         self.page.alone.store(alone.into(), Ordering::Relaxed);
         if !alone {
@@ -140,7 +141,7 @@ impl Guard {
         }
     }
 
-    /// What was last said of that.
+    /// The value last passed to `set_alone`.
     pub fn is_alone(&self) -> bool {
         self.page.alone.load(Ordering::Relaxed) != 0
     }
@@ -150,21 +151,21 @@ impl Guard {
         self.device.lock().is_some()
     }
 
-    /// A copy of this daemon's hold of the device.
+    /// A duplicate of this daemon's descriptor of the device.
     pub fn device(&self) -> Option<OwnedFd> {
         self.device.lock().as_ref()?.as_fd().try_clone_to_owned().ok()
     }
 
-    /// The shared page, for the threads that beat.
+    /// The shared page, for the threads that write heartbeats.
     pub fn page(&self) -> &'static SharedPage {
         self.page
     }
 
-    /// Starts a guard if none holds the device, waits until it does, and tells the device's index.
-    /// Refuses while [`Guard::poll`] has a release to tell: a guard that is replaced first would
-    /// have let go unnoticed.
+    /// Starts a guard unless one holds the device, waits until it holds the device, and returns the device's index.
+    /// Fails while [`Guard::poll`] has a release to report, because replacing the guard first would hide that
+    /// release.
     ///
-    /// Blocks for up to three seconds: not for the control loop.
+    /// Blocks for up to three seconds, so the control loop must not call it.
     pub fn start(&self) -> Result<u32, GuardError> {
         let mut state = self.state.lock();
         if state.child.is_some() {
@@ -174,7 +175,7 @@ impl Guard {
             };
         }
         if let Some(mut old) = state.ending.take() {
-            // It has let go; there must not be two on one page.
+            // The old guard has released the device. Kill it, because two guards must not share one page.
             let _ = old.kill();
             old.wait()?;
         }
@@ -211,7 +212,7 @@ impl Guard {
             if Instant::now() > deadline {
                 let _ = child.kill();
                 child.wait()?;
-                // It may have taken the device at the last moment, and would seem to hold it for ever.
+                // The guard may have taken the device at the last moment, and the page would show it as held forever.
                 self.page.reset_guard();
                 return Err(GuardError::Slow);
             }
@@ -222,12 +223,12 @@ impl Guard {
         Ok(self.page.ifindex.load(Ordering::Relaxed) as u32)
     }
 
-    /// Tells the guard to let go. Never waits; [`Guard::poll`] notices when it has.
+    /// Commands the guard to release the routes. Does not block; [`Guard::poll`] reports the release.
     pub fn command_release(&self) {
         self.page.command.store(Command::Release as u64, Ordering::Release);
     }
 
-    /// Tells the guard to let go because this daemon was stalled. Never waits.
+    /// Commands the guard to release the routes because this daemon stalled. Does not block.
     pub fn release_stalled(&self) {
         self.page.command.store(Command::Stalled as u64, Ordering::Release);
     }
@@ -237,8 +238,8 @@ impl Guard {
         self.page.guard_state() == GuardState::Holding
     }
 
-    /// Ends a guard that has not looked for this long: a frozen one would hold the routes of a dead
-    /// daemon. Tells whether it did; [`Guard::poll`] then notices the release.
+    /// Kills a guard whose heartbeat is older than `longer_than`, because a frozen guard would hold the routes of a
+    /// dead daemon. Returns whether it did; [`Guard::poll`] then reports the release.
     pub fn end_if_frozen(&self, longer_than: Duration) -> bool {
         let beat_ns = self.page.guard_beat_ns.load(Ordering::Relaxed);
         let silent = Duration::from_nanos(mono_ns().saturating_sub(beat_ns));
@@ -246,7 +247,7 @@ impl Guard {
             return false;
         }
         let Some(mut state) = self.state.try_lock() else { return false };
-        // It may have ended by itself meanwhile; then there is nothing to kill.
+        // The guard may have exited in the meantime, in which case there is nothing to kill.
         state.child.as_mut().is_some_and(|child| child.kill().is_ok())
     }
 
@@ -255,14 +256,14 @@ impl Guard {
         Some(self.pid.load(Ordering::Relaxed)).filter(|pid| *pid != 0)
     }
 
-    /// Tells once per guard that it has let go, and why. Never waits.
+    /// Returns the reason for a guard's release, once per guard. Does not block.
     pub fn poll(&self) -> Option<Reason> {
         let mut state = self.state.try_lock()?;
         if state.ending.as_mut().is_some_and(has_ended) {
             state.ending = None;
         }
-        // Looked at in this order: a guard says that it has let go before it ends. It may take its
-        // time to end, but the routes are gone already.
+        // The order of these checks matters, because a guard records its release before it exits. It may be slow
+        // to exit, but its routes are already gone.
         let ended = has_ended(state.child.as_mut()?);
         let released = self.page.guard_state() == GuardState::Released;
         if !ended && !released {
@@ -270,7 +271,7 @@ impl Guard {
         }
         state.ending = state.child.take().filter(|_| !ended);
         self.pid.store(0, Ordering::Relaxed);
-        // A guard that ended without saying why was killed, and the device went with it.
+        // A guard that exited without recording a reason was killed, and the device disappeared with it.
         let reason = match released {
             true => Reason::of(self.page.reason.load(Ordering::Relaxed)),
             false => Reason::GuardFailed,
@@ -280,7 +281,7 @@ impl Guard {
         Some(reason)
     }
 
-    /// How often guards let go, by reason.
+    /// The number of releases by reason.
     pub fn releases(&self) -> BTreeMap<Reason, u64> {
         let counted = &self.state.lock().releases;
         Reason::ALL.into_iter().map(|r| (r, counted.get(&r).copied().unwrap_or(0))).collect()
@@ -306,7 +307,7 @@ impl Drop for Guard {
 mod tests {
     use super::*;
 
-    /// A guard whose process does nothing, ever; the test says on the page what it would say.
+    /// A guard whose process does nothing. The test writes the guard's state to the page instead.
     fn lingering() -> Guard {
         let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/lingering-guard");
         Guard::new(&program, "hf0", 50).unwrap()
@@ -328,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_release_is_told_although_the_guard_takes_its_time_to_end() {
+    fn release_is_reported_before_guard_exits() {
         let guard = lingering();
         start(&guard);
         assert_eq!(guard.poll(), None);
@@ -341,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn no_guard_takes_the_place_of_one_whose_release_is_untold() {
+    fn start_fails_until_release_is_reported() {
         let guard = lingering();
         start(&guard);
         let pid = guard.pid();
