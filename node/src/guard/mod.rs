@@ -1,32 +1,33 @@
-//! The guard: a small process that holds the routes and lets go when the daemon no longer works.
+//! The guard: a small process that holds the routes and releases them when the daemon stops working.
 //!
-//! Routes to VIPs and LIPs lie on a TUN device that vanishes when its holder dies. The holder is
-//! not the daemon, because a dying process frees its memory before its descriptors (seconds), and
-//! a frozen one never does. The guard locks its memory, allocates nothing after start, and watches
-//! two things: a pidfd of the daemon, and the heartbeats of its threads in shared memory.
+//! The routes to VIPs and LIPs are attached to a TUN device that disappears when the process holding it dies. The
+//! daemon does not hold the device itself: a dying process frees its memory before it closes its descriptors, which
+//! takes seconds, and a frozen process never closes them. The guard locks its memory and allocates nothing after
+//! startup. It watches a pidfd of the daemon and the heartbeats of the daemon's threads in shared memory.
 //!
-//! [`watch`] decides, [`run`] is the process, [`tun`] makes the device, [`child`] is the daemon's side.
+//! [`watch`] makes the decision, [`run`] is the guard process, [`tun`] creates the device, and [`child`] is the
+//! daemon's side.
 
 pub mod child;
 pub mod run;
 pub mod tun;
 pub mod watch;
 
-/// Why the guard let go.
+/// Why the guard released the routes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(u64)]
 pub enum Reason {
-    /// The daemon asked for it, because it stops.
+    /// The daemon requested it because it is stopping.
     Command = 1,
     /// The daemon is dead.
     DaemonDied = 2,
-    /// The control loop was silent for longer than the guard timeout.
+    /// The control loop's heartbeat stopped for longer than the guard timeout.
     ControlSilent = 3,
-    /// A worker was silent for longer than the guard timeout.
+    /// A worker's heartbeat stopped for longer than the guard timeout.
     WorkerSilent = 4,
-    /// The guard itself could not go on, or was killed.
+    /// The guard itself failed or was killed.
     GuardFailed = 5,
-    /// The daemon asked for it, because it found that it had been stalled.
+    /// The daemon requested it because it detected that it had stalled.
     Stalled = 6,
 }
 
@@ -41,7 +42,7 @@ impl Reason {
         Reason::Stalled,
     ];
 
-    /// The reason as a word for logs and metrics.
+    /// The reason's name in logs and metrics.
     pub fn label(self) -> &'static str {
         match self {
             Reason::Command => "command",
@@ -53,12 +54,12 @@ impl Reason {
         }
     }
 
-    /// The reason with this number; anything unknown is a failure of the guard.
+    /// Decodes a reason. An unknown value counts as a failure of the guard.
     pub fn of(word: u64) -> Reason {
         Reason::ALL.into_iter().find(|r| *r as u64 == word).unwrap_or(Reason::GuardFailed)
     }
 
-    /// Whether it belongs to an orderly stop: every other release is worth attention.
+    /// Whether the release is part of an orderly stop. Every other release deserves attention.
     pub fn wanted(self) -> bool {
         self == Reason::Command
     }

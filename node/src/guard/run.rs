@@ -1,4 +1,4 @@
-//! The guard as a process: start, watch, let go.
+//! The guard process: startup, monitoring and release.
 
 use std::io::Write;
 use std::os::fd::AsFd;
@@ -16,21 +16,21 @@ use crate::clock::mono_ns;
 use crate::os;
 use crate::shm::{Command, GuardState, SharedPage};
 
-/// How often the guard looks.
+/// The guard's polling interval.
 const POLL_MS: u16 = 5;
 
-/// How long the XDP program of a dead daemon goes on.
+/// How long the XDP program keeps forwarding after the daemon has died.
 const LINGER: Duration = Duration::from_millis(500);
 
-/// Its real-time priority: above everything ordinary, below the kernel's own threads.
+/// The guard's real-time priority: above all ordinary processes, below the kernel's own threads.
 const PRIORITY: i32 = 5;
 
-/// What the daemon tells its guard on the command line.
+/// The command-line arguments that the daemon passes to its guard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Arguments {
     /// Name of the TUN device.
     pub device: String,
-    /// Silence (ms) after which it lets go.
+    /// How long (ms) a heartbeat may stop before the guard releases the routes.
     pub timeout_ms: u64,
     /// Descriptor of the shared page.
     pub page_fd: i32,
@@ -38,12 +38,12 @@ pub struct Arguments {
     pub pid_fd: i32,
     /// Descriptor of the XDP program's attachment, if there is one.
     pub link_fd: Option<i32>,
-    /// Descriptor of the TUN device, if the daemon has made it.
+    /// Descriptor of the TUN device, if the daemon has created it.
     pub device_fd: Option<i32>,
 }
 
 impl Arguments {
-    /// The command line that says this.
+    /// Formats the arguments as a command line.
     pub fn to_args(&self) -> Vec<String> {
         let mut args = vec![
             format!("--device={}", self.device),
@@ -91,16 +91,16 @@ macro_rules! say {
     ($($arg:tt)*) => {{
         let mut line = [0u8; 200];
         let mut rest = &mut line[..];
-        // A line that does not fit is cut; a stderr that nobody reads is not our business.
+        // A line that does not fit is truncated. Errors from writing to stderr are ignored.
         let _ = writeln!(rest, $($arg)*);
         let left = rest.len();
         let _ = std::io::stderr().write_all(&line[..line.len() - left]);
     }};
 }
 
-/// Runs the guard until it lets go. An error means that it never held the routes.
+/// Runs the guard until it releases the routes. An error means that it never held them.
 pub fn run(args: &Arguments) -> Result<Reason, String> {
-    // (Without a link or a device the page is named twice.)
+    // The page's descriptor stands in for an absent link or device, so it may be listed more than once.
     let [link, device] = [args.link_fd, args.device_fd].map(|fd| fd.unwrap_or(args.page_fd));
     os::close_all_but([args.page_fd, args.pid_fd, link, device]);
     let explain = |what: &str, e: &dyn std::fmt::Display| format!("{what}: {e}");
@@ -110,7 +110,8 @@ pub fn run(args: &Arguments) -> Result<Reason, String> {
     let device =
         args.device_fd.map(os::adopt_fd).transpose().map_err(|e| explain("--device-fd", &e))?;
     let page = SharedPage::open(&page_fd).map_err(|e| explain("shared page", &e))?;
-    // It ends when the daemon does or says so; signals to the process group (Ctrl-C) are for the daemon.
+    // The guard exits only when the daemon exits or commands it to. Signals to the process group (Ctrl-C) are
+    // meant for the daemon.
     let mut ignored = SigSet::empty();
     for signal in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP, Signal::SIGPIPE] {
         ignored.add(signal);
@@ -140,7 +141,7 @@ pub fn run(args: &Arguments) -> Result<Reason, String> {
 
     let (reason, slot) = watch(page, pid_fd.as_fd(), args.timeout_ms);
 
-    // First let go, then say why.
+    // Release the routes first, then record the reason.
     drop(tun);
     let now = mono_ns();
     page.reason.store(reason as u64, Ordering::Relaxed);
@@ -154,7 +155,7 @@ pub fn run(args: &Arguments) -> Result<Reason, String> {
         }
         _ => say!("holdfast-guard: released {}: {}", args.device, reason.label()),
     }
-    // The routers need a moment to notice. Until then the XDP program goes on with the sessions that it knows.
+    // The routers need a moment to react. Until then the XDP program keeps forwarding its established sessions.
     let alone = page.alone.load(Ordering::Relaxed) != 0;
     if link.is_some() && reason == Reason::DaemonDied && !alone {
         std::thread::sleep(LINGER);
@@ -162,7 +163,8 @@ pub fn run(args: &Arguments) -> Result<Reason, String> {
     Ok(reason)
 }
 
-/// Watches until there is a reason to let go; also tells the silent slot. Allocates nothing.
+/// Monitors the daemon until the routes must be released. Returns the reason and the slot whose heartbeat stopped.
+/// Does not allocate.
 fn watch(
     page: &SharedPage,
     pid_fd: std::os::fd::BorrowedFd<'_>,
@@ -199,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_survives_the_trip() {
+    fn arguments_round_trip() {
         for (link_fd, device_fd) in [(None, None), (Some(7), None), (None, Some(8))] {
             let device = "hf0".to_owned();
             let (page_fd, pid_fd) = (5, 6);
@@ -209,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_command_line_is_explained() {
+    fn invalid_arguments_are_explained() {
         let parse = |args: &[&str]| Arguments::parse(args.iter().map(|a| (*a).to_owned()));
         assert!(parse(&["--device=hf0"]).unwrap_err().contains("--timeout-ms is missing"));
         assert!(parse(&["--colour=red"]).unwrap_err().contains("not known"));

@@ -1,5 +1,5 @@
-//! The TUN device that carries the announced routes. It is not persistent: it lives exactly as
-//! long as the descriptor, which is the point of it.
+//! The TUN device that carries the announced routes. It is deliberately not persistent, so it exists exactly as
+//! long as its descriptor is open.
 #![allow(unsafe_code)]
 
 use std::fs::{File, OpenOptions};
@@ -9,7 +9,7 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 
-/// A TUN device that is up. When the last process drops it, the device goes, and every route on it.
+/// A TUN device that is up. When the last process closes it, the kernel removes the device and all its routes.
 pub struct Tun {
     file: File,
     ifindex: u32,
@@ -31,7 +31,7 @@ fn request(name: &str) -> io::Result<libc::ifreq> {
 }
 
 impl Tun {
-    /// Makes the device and brings it up. `EBUSY` means that another process holds one of that name.
+    /// Creates the device and brings it up. `EBUSY` means that another process holds a device of that name.
     pub fn create(name: &str) -> io::Result<Tun> {
         let mut tun = request(name)?;
         tun.ifr_ifru.ifru_flags = (libc::IFF_TUN | libc::IFF_NO_PI) as libc::c_short;
@@ -40,14 +40,14 @@ impl Tun {
             .write(true)
             .custom_flags(libc::O_NONBLOCK | libc::O_CLOEXEC)
             .open("/dev/net/tun")?;
-        // SAFETY: TUNSETIFF reads and writes one ifreq, which `tun` is, and which outlives the call.
+        // SAFETY: TUNSETIFF reads and writes one ifreq. `tun` is an ifreq and outlives the call.
         if unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &mut tun) } < 0 {
             return Err(io::Error::last_os_error());
         }
         let any = socket(AddressFamily::Inet, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
         let mut up = request(name)?;
         up.ifr_ifru.ifru_flags = (libc::IFF_UP | libc::IFF_RUNNING) as libc::c_short;
-        // SAFETY: SIOCSIFFLAGS reads one ifreq, which `up` is, and which outlives the call.
+        // SAFETY: SIOCSIFFLAGS reads one ifreq. `up` is an ifreq and outlives the call.
         if unsafe { libc::ioctl(any.as_raw_fd(), libc::SIOCSIFFLAGS, &up) } < 0 {
             return Err(io::Error::last_os_error());
         }
@@ -55,10 +55,10 @@ impl Tun {
         Ok(Tun { file, ifindex })
     }
 
-    /// Holds a device that another process has made, and that must have this name.
+    /// Adopts a device that another process created. Fails if the device has a different name.
     pub fn adopt(device: OwnedFd, name: &str) -> io::Result<Tun> {
         let mut asked = request(name)?;
-        // SAFETY: TUNGETIFF writes one ifreq, which `asked` is, and which outlives the call.
+        // SAFETY: TUNGETIFF writes one ifreq. `asked` is an ifreq and outlives the call.
         if unsafe { libc::ioctl(device.as_raw_fd(), libc::TUNGETIFF, &mut asked) } < 0 {
             return Err(io::Error::last_os_error());
         }
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_do_not_fit_are_refused_before_the_kernel_sees_them() {
+    fn empty_or_overlong_name_is_rejected() {
         for name in ["", "a-name-that-is-far-too-long"] {
             let Err(error) = Tun::create(name) else { panic!("{name} was accepted") };
             assert_eq!(error.kind(), io::ErrorKind::InvalidInput);

@@ -1,9 +1,9 @@
-//! The decision to let go: pure, fed with heartbeats and elapsed time.
+//! Decides from heartbeats and elapsed time when to release the routes. No I/O.
 
 use crate::shm::SLOTS;
 
-/// How long one look at the heartbeats counts at the most, in polls. A guard that was itself kept
-/// from running (the whole machine was) has not watched the daemon meanwhile, so it must not blame it.
+/// The most time that one check may count, in polling intervals. If the whole machine was paused, the guard was
+/// not watching the daemon during the pause and must not count that time against it.
 const MOST_POLLS_A_LOOK: u64 = 4;
 
 #[derive(Clone, Copy, Default)]
@@ -12,7 +12,7 @@ struct Seen {
     unchanged_ns: u64,
 }
 
-/// Watches heartbeats. A slot whose word is 0 has not begun to beat and is not judged.
+/// Watches heartbeats. A slot whose value is 0 has not started beating and is ignored.
 pub struct Watch {
     timeout_ns: u64,
     most_a_look_ns: u64,
@@ -20,7 +20,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Lets go after `timeout_ns` of silence; looks happen every `poll_ns`.
+    /// Creates a watch that is polled every `poll_ns` and reports a heartbeat that stops for over `timeout_ns`.
     pub fn new(timeout_ns: u64, poll_ns: u64) -> Watch {
         Watch {
             timeout_ns,
@@ -29,7 +29,7 @@ impl Watch {
         }
     }
 
-    /// One look, `elapsed_ns` after the last one. Tells the slot that has been silent for too long.
+    /// Checks the heartbeats, `elapsed_ns` after the last check. Returns a slot that has timed out, if any.
     pub fn look(&mut self, elapsed_ns: u64, mut beat: impl FnMut(usize) -> u64) -> Option<usize> {
         let watched = elapsed_ns.min(self.most_a_look_ns);
         let mut silent = None;
@@ -56,10 +56,10 @@ mod tests {
     const MS: u64 = 1_000_000;
 
     #[test]
-    fn silence_of_a_begun_slot_is_noticed_in_time() {
+    fn stopped_heartbeat_is_detected_in_time() {
         let mut watch = Watch::new(50 * MS, 5 * MS);
         let mut at = 0;
-        // Slot 2 beats until 100 ms and is silent afterwards; slot 1 goes on; the rest never began.
+        // Slot 2 beats until 100 ms and then stops. Slot 1 keeps beating. The other slots never start.
         let noticed = loop {
             at += 5;
             let silent = watch.look(5 * MS, |slot| match slot {
@@ -76,19 +76,19 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_of_the_whole_machine_is_not_blamed_on_the_daemon() {
+    fn machine_wide_stall_does_not_trigger_release() {
         let mut watch = Watch::new(50 * MS, 5 * MS);
         assert_eq!(watch.look(5 * MS, |_| 1), None);
-        // Everybody slept for ten seconds; the guard happens to run first.
+        // The whole machine was paused for ten seconds, and the guard happens to run first.
         assert_eq!(watch.look(10_000 * MS, |_| 1), None);
         assert_eq!(watch.look(5 * MS, |_| 2), None);
-        // But a daemon that stays silent afterwards is found out.
+        // A daemon whose heartbeat does not resume afterwards is still detected.
         let looks = (0..20).take_while(|_| watch.look(5 * MS, |_| 2).is_none()).count();
         assert!(looks <= 11, "{looks}");
     }
 
     proptest! {
-        /// While every slot changes within the timeout, the guard never lets go, whatever the rhythm.
+        /// As long as every slot changes within the timeout, the guard never releases, whatever the timing.
         #[test]
         fn beating_slots_are_never_released(steps in proptest::collection::vec((1u64..40, 0u8..3), 1..300)) {
             let mut watch = Watch::new(50 * MS, 5 * MS);

@@ -1,4 +1,4 @@
-//! Health versions out of the directors' reports: what the control leader does. Pure.
+//! The control leader's aggregation of the directors' health reports into health versions. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,28 +11,28 @@ const VERSION_INTERVAL_MS: u64 = 100;
 /// A report that has not been repeated for this long (ms) no longer counts.
 const REPORT_LIFETIME_MS: u64 = 6_000;
 
-/// A backend that flaps stays unhealthy for at least this long (ms), doubled with each flap,
+/// Base time (ms) for which a flapping backend is held unhealthy. It doubles with each flap.
 const FIRST_HOLD_MS: u64 = 500;
 
-/// but for no longer than this.
+/// Maximum time (ms) for which a flapping backend is held unhealthy.
 const MOST_HOLD_MS: u64 = 30_000;
 
 /// Flaps longer ago than this are forgotten.
 const FLAP_MEMORY_MS: u64 = 60_000;
 
-/// The cluster's judgement. Versions are ordered: a leader's count below its term.
+/// The cluster-wide health of all backends. Versions are ordered by the leader's term, then by its counter.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct HealthVersion {
-    /// The leader's term in the upper half, its count in the lower.
+    /// The leader's term in the upper 32 bits, and its counter in the lower 32 bits.
     pub version: u64,
-    /// Whether each judged backend is healthy.
+    /// Whether each backend with a known state is healthy.
     pub healthy: BTreeMap<BackendId, bool>,
 }
 
-/// What one director thinks of the backends it has checked.
+/// One director's results for the backends that it has checked.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct HealthReport {
-    /// Its judgements.
+    /// Whether each checked backend is healthy.
     pub healthy: BTreeMap<BackendId, bool>,
 }
 
@@ -47,33 +47,33 @@ struct Damping {
     down_at_ms: u64,
 }
 
-/// Collects reports (on every director, so that a new leader has them) and makes versions.
+/// Collects reports and produces versions. Every director collects reports, so that a new leader already has them.
 #[derive(Default)]
 pub struct Aggregator {
     reports: BTreeMap<DirectorId, Received>,
     damping: BTreeMap<BackendId, Damping>,
     last_version_ms: u64,
-    /// A report says something new, or a backend is held down: the next version may differ.
+    /// Set if the next version may differ, because a report has changed or a backend is being held unhealthy.
     due: bool,
 }
 
 impl Aggregator {
-    /// Takes a director's report.
+    /// Records a director's report.
     pub fn report(&mut self, from: DirectorId, report: HealthReport, now_ms: u64) {
         self.due |= self.reports.get(&from).is_none_or(|r| r.report != report);
         self.reports.insert(from, Received { report, at_ms: now_ms });
     }
 
-    /// Whether something has happened here that [`Aggregator::next`] has not looked at. Members, backends and
-    /// the age of reports are not watched: look now and then without it.
+    /// Whether there are changes that [`Aggregator::next`] has not processed. This does not cover changes of members
+    /// or backends, or the expiry of reports, so the caller must also call `next` periodically.
     pub fn due(&self) -> bool {
         self.due
     }
 
-    /// The next version, if there is something to say and it is not too soon.
+    /// Returns the next version, if anything has changed and the minimum interval has passed.
     ///
-    /// `live` are the directors whose reports count, `backends` those that exist, `current` is the
-    /// latest version this director knows.
+    /// `live` lists the directors whose reports count, and `backends` lists the existing backends. `current` is the
+    /// latest version that this director has.
     pub fn next(
         &mut self,
         term: u64,
@@ -119,8 +119,8 @@ impl Aggregator {
                 _ => {}
             }
         }
-        // Nobody has looked (or all reports are stale): the old judgement stays. A tie keeps it
-        // too; without an old one, one director that reaches the backend is enough to try it.
+        // Without a fresh report, the previous state stays. A tie also keeps the previous state. If there is none,
+        // a tie counts as healthy: a director that reaches the backend is reason enough to try it.
         let votes = match up.cmp(&down) {
             _ if up + down == 0 => old?,
             std::cmp::Ordering::Greater => true,
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_order_over_leaders_and_nothing_new_is_no_version() {
+    fn only_changes_and_new_terms_create_versions() {
         let mut cluster = Cluster::of(1);
         assert!(cluster.says(1, true).next(5));
         assert!(!cluster.says(1, true).next(5));
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_reports_leave_the_judgement_alone() {
+    fn stale_reports_do_not_change_health() {
         let mut cluster = Cluster::of(2);
         cluster.says(1, true).says(2, true).next(1);
         cluster.now_ms += 10 * REPORT_LIFETIME_MS;
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flapping_backend_is_held_down_longer_and_longer() {
+    fn flapping_backend_is_held_down_with_backoff() {
         let mut cluster = Cluster::of(1);
         let mut versions = 0;
         for tick in 0..1200 {
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_due_after_news_and_while_a_backend_is_held_down() {
+    fn due_after_changed_report_and_during_hold() {
         let mut cluster = Cluster::of(1);
         assert!(!cluster.aggregator.due());
         cluster.says(1, true);

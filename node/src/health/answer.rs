@@ -1,18 +1,18 @@
-//! The status of an HTTP answer, as far as it has come: pure.
+//! Parses the status of a possibly incomplete HTTP response. No I/O.
 
-/// What the first bytes of an answer say.
+/// The result of parsing the start of a response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Status {
     /// The final status.
     Is(u16),
-    /// More has to come.
+    /// More bytes are needed.
     Incomplete,
-    /// This is no HTTP.
+    /// The response is not HTTP.
     NotHttp,
 }
 
-/// Reads the status of an answer. Interim answers (RFC 9110, section 15.2) are skipped, unless one has the
-/// status that is `wanted`.
+/// Reads the status of a response. Interim responses (RFC 9110, section 15.2) are skipped, unless one has the
+/// `wanted` status.
 pub fn status(answer: &[u8], wanted: Option<u16>) -> Status {
     let mut lines = answer.split_inclusive(|b| *b == b'\n');
     loop {
@@ -20,7 +20,7 @@ pub fn status(answer: &[u8], wanted: Option<u16>) -> Status {
             return Status::Incomplete;
         };
         let Some(status) = of_line(line) else { return Status::NotHttp };
-        // After 101 the connection speaks another protocol: nothing final follows.
+        // After 101 the connection switches to another protocol, so no final response follows.
         if !(100..200).contains(&status) || status == 101 || Some(status) == wanted {
             return Status::Is(status);
         }
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_final_status_counts() {
+    fn final_status_is_parsed() {
         for (answer, found) in [
             ("", Incomplete),
             ("HTTP/1.1 200 O", Incomplete),
@@ -70,13 +70,13 @@ mod tests {
     }
 
     #[test]
-    fn an_interim_status_that_is_wanted_counts() {
+    fn wanted_interim_status_is_accepted() {
         assert_eq!(status(b"HTTP/1.1 103 Early Hints\r\n", Some(103)), Is(103));
         assert_eq!(status(b"HTTP/1.1 103 Early Hints\r\n", Some(200)), Incomplete);
     }
 
     proptest! {
-        /// However a backend's bytes come, what they have said once stays said.
+        /// Once a prefix of the response yields a result, further bytes do not change it.
         #[test]
         fn more_bytes_change_no_status(
             pieces in proptest::collection::vec(

@@ -20,19 +20,19 @@ const MOST_PAGE_BYTES: usize = 256 * 1024;
 /// Why a check did not succeed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Failure {
-    /// The backend did not do what it should.
+    /// The backend failed the check.
     Backend(String),
-    /// This machine could not ask, which says nothing of the backend.
+    /// A local error prevented the check, so the backend's state is unknown.
     Here(String),
-    /// It failed for a reason that cannot be looked at now.
+    /// The backend failed an earlier check along the clients' path, and that check cannot be repeated now.
     Unseen,
 }
 
-/// What a check found out, and the connection to [`close`].
+/// The result of a check, and the connection to [`close`].
 pub struct Checked {
-    /// Whether the backend is well.
+    /// Whether the backend passed.
     pub result: Result<(), Failure>,
-    /// What is left of the check.
+    /// The check's connection, if it is still open.
     pub connection: Option<TcpStream>,
 }
 
@@ -108,8 +108,8 @@ async fn attempt(
     Attempt { checked: Checked { result, connection }, connected, timed_out }
 }
 
-/// Reads what the backend still has to say, so that it sees an end and not a reset: closing a
-/// connection with unread data resets it.
+/// Reads the backend's remaining data, so that it sees an orderly close. Closing a connection with unread data
+/// would reset it.
 pub async fn close(mut connection: TcpStream, timeout: Duration) {
     let rest = async {
         let mut left = MOST_PAGE_BYTES;
@@ -121,11 +121,11 @@ pub async fn close(mut connection: TcpStream, timeout: Duration) {
             }
         }
     };
-    // A server that keeps the connection open has nothing more to say by then.
+    // A server that keeps the connection open has sent all its data by then.
     let _ = tokio::time::timeout(timeout, rest).await;
 }
 
-/// Errors of a connect that tell of this machine: no descriptor, memory, port or neighbour entry is free.
+/// Connect errors that indicate a local shortage of descriptors, memory, ports or neighbour entries.
 const OURS: [i32; 6] =
     [libc::EMFILE, libc::ENFILE, libc::ENOMEM, libc::ENOBUFS, libc::EADDRNOTAVAIL, libc::EAGAIN];
 
@@ -188,7 +188,7 @@ mod tests {
 
     const SOON: Duration = Duration::from_secs(5);
 
-    /// A server that reads a request, if there is one, gives this answer and tells how the connection ended.
+    /// A server that reads a request, if there is one, sends this response and reports how the connection ended.
     async fn server(answer: &'static [u8]) -> (SocketAddr, mpsc::UnboundedReceiver<&'static str>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tcp_wants_a_connection() {
+    async fn tcp_check_requires_a_connection() {
         let tcp = HealthCheck::Tcp { port: None };
         let (address, _ended) = server(b"").await;
         assert_eq!(result(&tcp, address).await, Ok(()));
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn http_wants_the_right_status() {
+    async fn http_check_requires_the_expected_status() {
         let (good, _ended) = server(b"HTTP/1.1 204 No Content\r\n\r\n").await;
         assert_eq!(result(&http(None), good).await, Ok(()));
         assert_eq!(result(&http(Some(200)), good).await.unwrap_err(), "HTTP status 204");
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_interim_answer_is_not_the_last_word() {
+    async fn interim_response_is_skipped() {
         let early = b"HTTP/1.1 103 Early Hints\r\nLink: </a.css>\r\n\r\nHTTP/1.1 200 OK\r\n\r\n";
         let (address, _ended) = server(early).await;
         assert_eq!(result(&http(None), address).await, Ok(()));
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn servers_see_an_end_and_no_reset() {
+    async fn check_closes_connection_without_reset() {
         static PAGE: std::sync::LazyLock<Vec<u8>> = std::sync::LazyLock::new(|| {
             let mut page = b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n".to_vec();
             page.resize(100_000, b'x');
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn silence_is_a_failure() {
+    async fn timeout_is_a_failure() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut header = ProxyHeader::new(false);
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn what_this_machine_lacks_is_no_fault_of_the_backend() {
+    fn local_resource_errors_are_not_backend_failures() {
         let full = io::Error::from_raw_os_error(libc::EMFILE);
         assert!(matches!(failed("connect", &full), Failure::Here(_)));
         let refused = io::Error::from_raw_os_error(libc::ECONNREFUSED);
@@ -295,7 +295,7 @@ mod tests {
     const OK: Option<&str> = Some("HTTP/1.1 200 OK\r\n\r\n");
     const BAD_REQUEST: Option<&str> = Some("HTTP/1.1 400 Bad Request\r\n\r\n");
 
-    /// A server with one response for requests with the header and one for those without; `None` is silence. It
+    /// A server with one response for requests with the header and one for those without; `None` sends nothing. It
     /// reports for each connection whether it had the header.
     async fn selective_server(
         with: Option<&'static str>,

@@ -1,23 +1,23 @@
-//! The judgement of one backend by one director: successes and failures in a row.
+//! Derives one backend's health on one director from consecutive successes and failures.
 
-/// What one director thinks of one backend.
+/// One director's health state for one backend.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Judge {
     healthy: Option<bool>,
-    /// Results in a row that contradict the present judgement.
+    /// The number of consecutive results that contradict the current state.
     against: u8,
-    /// It has been healthy before. Until then one success is enough, so that a new backend
-    /// serves as soon as it answers once.
+    /// Whether the backend has ever been healthy. Until then one success is enough, so that a new backend serves
+    /// as soon as it passes a check.
     proven: bool,
 }
 
 impl Judge {
-    /// The judgement; none: no result yet.
+    /// Whether the backend is healthy; `None` before the first result.
     pub fn healthy(&self) -> Option<bool> {
         self.healthy
     }
 
-    /// Takes a result; tells whether the judgement changed.
+    /// Records a check result. Returns whether the state changed.
     pub fn record(&mut self, success: bool, rise: u8, fall: u8) -> bool {
         if self.healthy == Some(success) {
             self.against = 0;
@@ -54,13 +54,13 @@ mod tests {
     }
 
     #[test]
-    fn the_first_result_decides_and_a_new_backend_needs_one_success() {
+    fn new_backend_needs_only_one_success() {
         assert_eq!(run("+", 3, 3), [Some(true)]);
         assert_eq!(run("--+", 3, 3), [Some(false), Some(false), Some(true)]);
     }
 
     #[test]
-    fn afterwards_rise_and_fall_count_in_a_row() {
+    fn rise_and_fall_count_consecutive_results() {
         let (up, down) = (Some(true), Some(false));
         assert_eq!(run("+--+---", 2, 3), [up, up, up, up, up, up, down]);
         assert_eq!(run("+---+-++", 2, 3), [up, up, up, down, down, down, down, up]);

@@ -1,9 +1,12 @@
-//! Health of backends: every director checks, the control leader judges, all apply the same version.
+//! Backend health. Every director runs checks, the control leader aggregates the results into a health version, and
+//! all directors apply the same version.
 //!
-//! [`check`] does one check, [`reach`] one that goes the way of clients' packets, and [`answer`] reads what came (pure), [`judge`] counts successes and failures of
-//! one backend (pure), [`runner`] checks all of them as fast as [`pace`] allows (pure), [`aggregate`] makes
-//! versions out of reports (pure), and [`service`] exchanges reports and versions with the other directors.
-//! [`proxy`] decides which checks send a PROXY header (pure).
+//! [`check`] runs one check, and [`reach`] runs one along the path of the clients' packets. [`runner`] schedules the
+//! checks of all backends, and [`service`] exchanges reports and versions with the other directors.
+//!
+//! The other modules do no I/O. [`answer`] parses HTTP responses, [`judge`] counts one backend's successes and
+//! failures, [`pace`] limits the check rate, [`aggregate`] turns reports into versions, and [`proxy`] decides which
+//! checks send a PROXY header.
 
 pub mod aggregate;
 pub mod answer;

@@ -1,16 +1,16 @@
-//! How many checks there may be: pure.
+//! Limits on the rate and concurrency of health checks. No I/O.
 
 use holdfast_schema::config::limits;
 
-/// The most checks begun in a second: what the most backends need with the default interval of 2 s.
+/// Maximum number of checks started per second: enough for the maximum number of backends at the default 2 s interval.
 pub const MOST_PER_SECOND: usize = limits::BACKENDS / 2;
 
-/// The most checks of one group's unhealthy backends that are under way. A silent one takes a place for its
-/// whole timeout.
+/// Maximum number of concurrent checks of one group's unhealthy backends. An unresponsive backend occupies a slot
+/// for its whole timeout.
 pub const UNHEALTHY_PLACES: usize = 512;
 
-/// What one group may begin in a second, so that all together stay within [`MOST_PER_SECOND`]. Groups that want
-/// less than that do not notice. `wanted` has what each group's configuration asks for.
+/// The per-group limit on checks per second that keeps the total within [`MOST_PER_SECOND`]. Groups that need less
+/// than the limit are not affected. `wanted` holds each group's configured rate.
 pub fn most_of_a_group(mut wanted: Vec<f64>) -> f64 {
     wanted.sort_by(f64::total_cmp);
     let mut left = MOST_PER_SECOND as f64;
@@ -24,17 +24,17 @@ pub fn most_of_a_group(mut wanted: Vec<f64>) -> f64 {
     f64::INFINITY
 }
 
-/// How many checks a second so many backends want.
+/// The checks per second that `backends` backends need at this interval.
 pub fn wanted(backends: usize, interval_ms: u32) -> f64 {
     backends as f64 * 1_000.0 / f64::from(interval_ms.max(1))
 }
 
-/// The interval (ms) at which so many backends are checked `most` times a second between them.
+/// The interval (ms) at which `backends` backends cause a total of `most` checks per second.
 pub fn shortest_interval_ms(backends: usize, most: f64) -> u32 {
     (backends as f64 * 1_000.0 / most).ceil() as u32
 }
 
-/// How long (ms) the first checks of so many new backends are spread over.
+/// The period (ms) over which the first checks of `new` new backends are spread.
 pub fn first_checks_ms(new: usize) -> u64 {
     (new * 1_000 / MOST_PER_SECOND).max(20) as u64
 }
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn first_checks_come_at_once_unless_there_are_thousands() {
+    fn first_checks_are_spread_only_for_many_backends() {
         assert_eq!(first_checks_ms(3), 20);
         assert_eq!(first_checks_ms(limits::BACKENDS), 2_000);
     }

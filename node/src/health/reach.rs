@@ -1,8 +1,8 @@
-//! Backends that answer clients directly are asked as their clients ask them, too: whether they unwrap what comes in a
-//! tunnel, and take packets for the VIP.
+//! An additional check for direct-return backends, sent along the same path as the clients' packets. It verifies that
+//! the backend decapsulates tunnelled packets and accepts packets for the VIP.
 //!
-//! The answer comes to a LIP of this director. While announcements move that may be another director's, so it counts
-//! only when nothing has moved for a while.
+//! The reply is addressed to a LIP of this director. While announcements are changing, another director may receive
+//! it, so a result counts only if nothing has changed for a while.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -17,14 +17,15 @@ use super::check::Failure;
 use crate::forward::Forwarder;
 use crate::node::Node;
 
-/// How often it is looked whether the answer has come.
+/// Polling interval while waiting for the reply.
 const LOOK: Duration = Duration::from_millis(5);
 
-/// A listener whose packets go to a backend whole: its VIP and port.
+/// The VIP and port of a listener whose packets reach the backend unmodified.
 pub type Service = (IpAddr, u16);
 
-/// The listeners of a group whose backends answer clients directly. (Those for UDP have nothing that everybody answers.)
-/// None if it has others, too: those need nothing but the server, and health is a backend's, not a listener's.
+/// The direct-return TCP listeners of a group. UDP listeners are skipped, because there is no request that every
+/// UDP server answers. The result is empty if the group also has listeners in other modes: they only need a working
+/// server, and a failed check would affect them too, because health is tracked per backend and not per listener.
 pub fn services(cluster: &ClusterState, group: &str) -> Vec<Service> {
     let specs = cluster.listeners.values().map(|listener| &listener.spec);
     let specs: Vec<_> = specs.filter(|spec| spec.group == group).collect();
@@ -35,17 +36,17 @@ pub fn services(cluster: &ClusterState, group: &str) -> Vec<Service> {
     tcp.map(|spec| (spec.vip, spec.port)).collect()
 }
 
-/// What a backend's answers at its VIPs say of it.
+/// The conclusion from a backend's replies at its VIPs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Judgement {
-    /// It takes connections; with what is wrong at some of the VIPs.
+    /// The backend accepts connections. If it fails at some of the VIPs, this holds the reason.
     Well(Option<String>),
-    /// It takes none.
+    /// The backend accepts no connections.
     Useless(Failure),
 }
 
-/// Judges a backend by its answers. It is well if it answers at one VIP: a new VIP reaches backends one after another,
-/// and that must not cost them the connections to the others. None: there is nothing to judge by.
+/// Classifies a backend by its replies, or returns `None` if there are no results. Answering at one VIP is enough to
+/// be healthy: backends pick up a new VIP one after another, and must not lose the other VIPs' connections meanwhile.
 pub fn judge(answers: Vec<Result<(), Failure>>) -> Option<Judgement> {
     let many = answers.len();
     let mut failures: Vec<Failure> = answers.into_iter().filter_map(Result::err).collect();
@@ -59,7 +60,7 @@ pub fn judge(answers: Vec<Result<(), Failure>>) -> Option<Judgement> {
     })
 }
 
-/// A check that is under way; its place is free when this is gone.
+/// A check in progress. Dropping it frees its slot.
 struct UnderWay<'t> {
     table: &'t SessionTable,
     check: ReachCheck,
@@ -71,13 +72,13 @@ impl Drop for UnderWay<'_> {
     }
 }
 
-/// Whether this director gets the answers of those it asks.
+/// The forwarder, if replies to checks currently reach this director.
 fn hears(node: &Node) -> Option<&Forwarder> {
     let announced = node.announced.lock().announcement.as_deref() == Some("announced");
     node.forwarder.get().filter(|_| announced && node.denial_counts())
 }
 
-/// Asks a backend at a VIP. None: an answer would say nothing now.
+/// Checks a backend at a VIP. Returns `None` if the result would currently be meaningless.
 pub async fn check(
     node: &Node,
     (vip, port): Service,
@@ -89,13 +90,13 @@ pub async fn check(
     let check = table.reach().begin((vip.into(), port), backend, rand::random())?;
     let under_way = UnderWay { table, check };
     let begun = Instant::now();
-    // Once more, should the first one be lost.
+    // Send a second time in case the first packet is lost.
     for until in [timeout / 2, timeout] {
         forwarder.check_reach(check);
         while begun.elapsed() < until {
             match under_way.table.reach().answer(&check) {
                 Some(Reached::Accepts) => return Some(Ok(())),
-                // That is this director's own trouble.
+                // A local problem, not the backend's.
                 Some(Reached::Unsent) => return None,
                 Some(Reached::Refuses) => {
                     let reason = format!("it refuses connections to {vip} port {port}");
@@ -121,7 +122,7 @@ mod tests {
     use crate::announce::wish::tests::cluster;
 
     #[test]
-    fn only_tcp_services_with_direct_answers_are_asked_for() {
+    fn only_direct_return_tcp_listeners_are_checked() {
         let mut cluster = cluster();
         let group = cluster.listeners.values().next().unwrap().spec.group.clone();
         assert_eq!(services(&cluster, &group), []);
@@ -143,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backend_that_answers_at_one_vip_is_well_and_what_it_lacks_is_said() {
+    fn backend_reachable_at_one_vip_is_healthy() {
         let silent = |at: &str| Err(Failure::Backend(format!("silent at {at}")));
         assert_eq!(judge(Vec::new()), None);
         assert_eq!(judge(vec![Ok(()), Ok(())]), Some(Judgement::Well(None)));

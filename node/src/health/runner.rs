@@ -1,4 +1,4 @@
-//! Checks all backends of the configuration, each at its own rhythm, so that silent ones delay no others.
+//! Checks all configured backends. Each has its own schedule, so unresponsive backends do not delay the others.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -26,14 +26,14 @@ use crate::node::Node;
 /// The shortest time (ms) between two warnings that this machine could not check.
 const WARNING_INTERVAL_MS: u64 = 10_000;
 
-/// What this director knows of one backend.
+/// This director's own health result for one backend.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LocalHealth {
-    /// Its judgement; none: not checked yet.
+    /// Whether the backend is healthy; `None` if it has not been checked yet.
     pub healthy: Option<bool>,
     /// Why the last check failed.
     pub reason: Option<String>,
-    /// What is wrong although it is healthy.
+    /// A problem of a backend that still counts as healthy, such as not answering at one of its VIPs.
     pub lacks: Option<String>,
 }
 
@@ -41,7 +41,7 @@ pub struct LocalHealth {
 struct Target {
     address: SocketAddr,
     health: HealthSpec,
-    /// What clients reach it as without a way back over the directors.
+    /// The direct-return VIPs and ports at which clients reach the backend.
     services: Vec<Service>,
     /// Whether the checked port expects a PROXY header.
     proxied: bool,
@@ -53,15 +53,15 @@ struct Checked {
     judge: Judge,
     reason: Option<String>,
     lacks: Option<String>,
-    /// Whether it was not reached the last time that it was asked as clients ask it.
+    /// Whether the backend failed its latest check along the clients' path.
     unreached: bool,
 }
 
 /// What the checks of one group share.
 struct GroupPace {
-    /// Places for its unhealthy backends.
+    /// Limits the concurrent checks of the group's unhealthy backends.
     unhealthy: Semaphore,
-    /// A lower limit for its interval.
+    /// A lower limit for the group's check interval.
     shortest_interval_ms: AtomicU32,
 }
 
@@ -69,21 +69,21 @@ struct GroupPace {
 pub struct Runner {
     backends: Mutex<BTreeMap<BackendId, Checked>>,
     groups: Mutex<BTreeMap<String, Arc<GroupPace>>>,
-    /// Places for all checks: each needs a descriptor.
+    /// Limits all concurrent checks, because each needs a descriptor.
     places: Semaphore,
-    /// Counts what [`Runner::generation`] says.
+    /// The counter behind [`Runner::generation`].
     generation: AtomicU64,
-    /// How many had no judgement, and at which generation. Readiness asks twenty times a second.
+    /// A generation and its number of unchecked backends. Cached because readiness reads it twenty times a second.
     unchecked: Mutex<(u64, usize)>,
     warned_ms: AtomicU64,
-    /// Whose forwarder sends the checks that go the way of clients' packets.
+    /// The node whose forwarder sends the checks along the clients' path.
     node: OnceLock<Weak<Node>>,
-    /// Notified when a judgement changes.
+    /// Notified when a backend's health changes.
     pub changed: Notify,
 }
 
 impl Runner {
-    /// Without backends; checks may use so many descriptors.
+    /// Creates a runner without backends. Its checks may use up to `descriptors` file descriptors.
     pub fn new(descriptors: usize) -> Arc<Runner> {
         Arc::new(Runner {
             backends: Mutex::default(),
@@ -97,7 +97,7 @@ impl Runner {
         })
     }
 
-    /// Has backends that answer clients directly checked by this node's forwarder, too.
+    /// Enables the additional checks of direct-return backends through this node's forwarder.
     pub fn forward_by(&self, node: &Arc<Node>) {
         let _ = self.node.set(Arc::downgrade(node));
     }
@@ -138,7 +138,7 @@ impl Runner {
         wanted.retain(|id, (target, _)| backends.get(id).is_none_or(|c| c.target != *target));
         let spread_ms = pace::first_checks_ms(wanted.len());
         for (id, (target, pace)) in wanted {
-            // A change of the check's parameters starts it anew but keeps the judgement.
+            // Changed parameters restart the check but keep the backend's health state.
             let (judge, unreached) = match backends.get(&id) {
                 Some(checked) => {
                     checked.task.abort();
@@ -173,7 +173,7 @@ impl Runner {
             if health.check == HealthCheck::None && healthy == Some(true) {
                 return;
             }
-            // One that answers again does not wait for the silent ones to prove itself.
+            // A backend that passed its last check skips the queue, so unresponsive ones do not delay its recovery.
             let _turn = match healthy {
                 Some(false) if failed => pace.unhealthy.acquire().await.ok(),
                 _ => None,
@@ -188,7 +188,7 @@ impl Runner {
             }
             failed = checked.result.is_err();
             self.record(id, &target, checked.result);
-            // Spread, so that directors do not knock in step.
+            // Add jitter, so that the directors do not all check at the same time.
             let interval_ms =
                 health.interval_ms.max(pace.shortest_interval_ms.load(Ordering::Relaxed));
             let pause_ms = u64::from(interval_ms) * rand::rng().random_range(90..=110) / 100;
@@ -199,7 +199,7 @@ impl Runner {
         }
     }
 
-    /// Asks a backend that is well as its clients do, at every VIP.
+    /// Checks a backend that passed its ordinary check along the clients' path, at every VIP.
     async fn reach(
         &self,
         id: BackendId,
@@ -212,7 +212,7 @@ impl Runner {
             answers = futures_util::future::join_all(asks).await.into_iter().flatten().collect();
         }
         let all_asked = answers.len() == target.services.len();
-        // It may answer where it could not be asked.
+        // A failure counts only if every VIP was checked, because the backend may answer at an unchecked one.
         let judged = reach::judge(answers)
             .filter(|judged| all_asked || matches!(judged, Judgement::Well(_)));
         let mut backends = self.backends.lock();
@@ -226,13 +226,13 @@ impl Runner {
                 (checked.unreached, checked.lacks) = (true, None);
                 Err(failure)
             }
-            // What was found wrong is so until the opposite is seen.
+            // An earlier failure stands until a check succeeds.
             None if checked.unreached => Err(Failure::Unseen),
             None => Ok(()),
         }
     }
 
-    /// What is thought of a backend, if it is still checked.
+    /// A backend's health state, or `None` if the backend is no longer checked.
     fn judgement(&self, id: BackendId) -> Option<Option<bool>> {
         self.backends.lock().get(&id).map(|c| c.judge.healthy())
     }
@@ -246,7 +246,7 @@ impl Runner {
             Err(Failure::Backend(reason)) => Some(reason),
             Err(Failure::Unseen) => return,
             Err(Failure::Here(reason)) => {
-                // It says nothing of the backend, so the judgement stays.
+                // A local error is no evidence about the backend, so its state stays.
                 self.warn(&reason);
                 checked.reason = Some(reason);
                 return;
@@ -273,12 +273,12 @@ impl Runner {
         }
     }
 
-    /// Changes whenever a judgement does, or what is checked.
+    /// A counter that changes whenever a backend's health or the checked configuration changes.
     pub fn generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
     }
 
-    /// What this director thinks of every backend it checks.
+    /// This director's own result for every backend that it checks.
     pub fn local(&self) -> BTreeMap<BackendId, LocalHealth> {
         let backends = self.backends.lock();
         let local = |c: &Checked| LocalHealth {
@@ -289,14 +289,14 @@ impl Runner {
         backends.iter().map(|(id, c)| (*id, local(c))).collect()
     }
 
-    /// The judgements to report.
+    /// The health report for the other directors.
     pub fn report(&self) -> HealthReport {
         let backends = self.backends.lock();
         let judged = backends.iter().filter_map(|(id, c)| Some((*id, c.judge.healthy()?)));
         HealthReport { healthy: judged.collect() }
     }
 
-    /// How many backends have not been checked once.
+    /// The number of backends that have no check result yet.
     pub fn unchecked(&self) -> usize {
         let generation = self.generation();
         let mut known = self.unchecked.lock();
@@ -323,7 +323,7 @@ mod tests {
 
     const WEB: BackendId = BackendId(1);
 
-    /// A group of this many backends at one address, asked for a page every `interval_ms`.
+    /// A group of `many` backends at one address, with an HTTP check every `interval_ms`.
     fn group(first: BackendId, many: usize, address: SocketAddr, interval_ms: u32) -> Group {
         let check =
             HealthCheck::Http { port: None, path: "/".to_owned(), host: None, status: None };
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn silent_backends_delay_no_others() {
+    async fn unresponsive_backends_do_not_delay_others() {
         let many = pace::UNHEALTHY_PLACES + 100;
         crate::os::raise_file_limit().unwrap();
         let well = Arc::new(AtomicBool::new(true));
@@ -389,7 +389,7 @@ mod tests {
         let judged = |id: BackendId| runner.local()[&id].healthy;
         let under_way = || limits::BACKENDS - runner.places.available_permits();
 
-        // All others refuse at first, and are unhealthy then.
+        // At first all other backends refuse connections and become unhealthy.
         let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         let mut cluster = cluster();
         cluster.groups = [
@@ -401,7 +401,7 @@ mod tests {
         eventually("all are judged", || runner.unchecked() == 0).await;
         assert_eq!((judged(WEB), judged(BackendId(2))), (Some(true), Some(false)));
 
-        // Now each takes a minute to fail, twice as long as this test waits for anything.
+        // Now each of their checks takes a minute to fail, twice as long as any wait in this test.
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = silent.local_addr().unwrap();
         cluster.groups.insert("silent".to_owned(), group(BackendId(2), many, address, 60_000));
@@ -414,7 +414,7 @@ mod tests {
         eventually("a return elsewhere is noticed", || judged(WEB) == Some(true)).await;
         assert!(under_way() <= pace::UNHEALTHY_PLACES + 1, "{} are under way", under_way());
 
-        // New ones have not been judged: they wait for nobody either.
+        // New backends have no health state yet, so their checks are not queued either.
         let new = group(BackendId(10_000), 300, address, 60_000);
         cluster.groups.insert("new".to_owned(), new);
         runner.configure(&cluster);

@@ -20,13 +20,13 @@ use crate::peers::Message;
 /// How often reports and versions are repeated although nothing changed: messages can be lost.
 const REPEAT: Duration = Duration::from_secs(1);
 
-/// How often the leader looks whether there is a new version to make.
+/// How often the leader checks whether a new version is due.
 const TICK: Duration = Duration::from_millis(100);
 
-/// How long further changes are waited for before they are told: a rack that fails brings thousands.
+/// How long changes are batched before they are reported, because a failing rack causes thousands of them.
 const GATHER: Duration = Duration::from_millis(20);
 
-/// A VIP without a healthy backend in this director's own eyes is withdrawn after this time (ms).
+/// A VIP is withdrawn once this director's own checks have found no healthy backend for it for this long (ms).
 const UNSERVED_MS: u64 = 3_000;
 
 /// Health of backends on this director.
@@ -39,7 +39,7 @@ pub struct Health {
     served: Mutex<Option<Served>>,
 }
 
-/// The VIPs with a healthy backend, and what that was derived from. It is asked for thirty times a second.
+/// The VIPs with a healthy backend, and the inputs of that result. Cached because it is read thirty times a second.
 struct Served {
     cluster: Arc<ClusterState>,
     generation: u64,
@@ -47,10 +47,10 @@ struct Served {
 }
 
 impl Health {
-    /// Nothing is known.
+    /// Creates the state without any results.
     pub fn new() -> Health {
         Health {
-            // The other half is for connections, files and requests.
+            // The other half of the descriptors is left for connections, files and requests.
             runner: Runner::new(os::file_limit() / 2),
             aggregator: Mutex::default(),
             version: watch::Sender::new(Arc::default()),
@@ -59,12 +59,12 @@ impl Health {
         }
     }
 
-    /// Takes another director's report.
+    /// Records another director's report.
     pub fn received(&self, from: DirectorId, report: HealthReport) {
         self.aggregator.lock().report(from, report, mono_ms());
     }
 
-    /// Takes a leader's version; an older one than ours is ignored.
+    /// Applies a version from the leader, unless it is no newer than the current one.
     pub fn apply(&self, version: HealthVersion) {
         self.version.send_if_modified(|current| {
             let newer = version.version > current.version;
@@ -75,7 +75,7 @@ impl Health {
         });
     }
 
-    /// The latest version.
+    /// Subscribes to new versions.
     pub fn subscribe(&self) -> watch::Receiver<Arc<HealthVersion>> {
         self.version.subscribe()
     }
@@ -85,8 +85,8 @@ impl Health {
         self.version.borrow().clone()
     }
 
-    /// Whether each backend is healthy, for the forwarding tables. Without a leader, backends that
-    /// no leader has judged are taken as this director itself finds them.
+    /// Whether each backend is healthy, for the forwarding tables. Without a leader, backends that are missing from
+    /// the current version use this director's own results.
     pub fn view(&self, leaderless: bool) -> (u64, BTreeMap<BackendId, bool>) {
         let version = self.current();
         let mut healthy = version.healthy.clone();
@@ -147,7 +147,7 @@ impl Default for Health {
     }
 }
 
-/// Reports, aggregates and repeats for ever.
+/// Sends this director's reports and, on the control leader, produces and broadcasts health versions.
 pub async fn run(node: Arc<Node>) {
     let mut cluster = node.store.cluster();
     let health = &node.health;
@@ -182,7 +182,7 @@ pub async fn run(node: Arc<Node>) {
         if let Some(term) = node.control_term() {
             let current = health.current();
             let new_leader = current.version >> 32 < term;
-            // With thousands of backends a look takes milliseconds.
+            // With thousands of backends, aggregation takes milliseconds, so skip it unless needed.
             if !(other || repeat || new_leader || health.aggregator.lock().due()) {
                 continue;
             }
@@ -201,7 +201,7 @@ pub async fn run(node: Arc<Node>) {
     }
 }
 
-/// Tells all live directors.
+/// Broadcasts a message to all live directors.
 pub fn say(node: &Node, message: &Message) {
     match serde_json::to_vec(message) {
         Ok(bytes) => node.store.broadcast(bytes),

@@ -1,4 +1,4 @@
-//! What the director counts by listener and backend, by their names.
+//! Per-listener and per-backend metrics, labelled with their names.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -8,7 +8,7 @@ use holdfast_schema::cluster::ClusterState;
 
 use super::scrape::Scrape;
 
-/// The metrics of one kind of owner.
+/// The metric names for either listeners or backends.
 struct Names {
     sessions: &'static str,
     replicated: &'static str,
@@ -45,7 +45,7 @@ const BACKEND: Names = Names {
     failures: Failure::OF_BACKENDS,
 };
 
-/// Every listener and backend of the configuration, from the start, so that a rate has something to begin with.
+/// Adds the metrics of every configured listener and backend. Zero values are included, so that rates have a baseline.
 pub fn put(cluster: &ClusterState, (counted, others): &(Vec<Counted>, Sums), to: &mut Scrape) {
     let listeners = sums(counted, |counted| counted.listener);
     for (name, listener) in &cluster.listeners {
@@ -102,7 +102,7 @@ mod tests {
     use crate::metrics::names;
 
     #[test]
-    fn all_that_is_defined_for_an_owner_is_there() {
+    fn all_listener_and_backend_metrics_are_exported() {
         let mut to = Scrape::new(names::all());
         put_one(&LISTENER, &["web"], None, &mut to);
         put_one(&BACKEND, &["pages", "b1"], None, &mut to);

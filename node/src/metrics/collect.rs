@@ -1,4 +1,4 @@
-//! Reads every value from the parts that count it.
+//! Collects all metric values from the daemon's components.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -118,7 +118,7 @@ fn limits(node: &Node, to: &mut Scrape) {
     }
 }
 
-/// Counts with metrics of their own; all others are `holdfast_core_events_total`.
+/// The metric and label of a counter that has its own metric. All others go to `holdfast_core_events_total`.
 fn named(count: Count) -> Option<(&'static str, &'static str)> {
     Some(match count {
         Count::ReceivedPackets => ("holdfast_packets_total", "received"),
@@ -380,8 +380,8 @@ fn store(node: &Node, to: &mut Scrape) {
     to.histogram("holdfast_store_commit_seconds", &bounds, &buckets, sum_us as f64 / 1e6);
 }
 
-/// What the connections to the other directors counted; every reason from the start, so that a rate
-/// has something to begin with.
+/// Adds the counters of the connections to other directors. Every reason is included even at zero, so that rates
+/// have a baseline.
 fn peer_network(net: &NetMetrics, to: &mut Scrape) {
     let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     for (lane, counted) in net.lanes() {
@@ -416,7 +416,7 @@ mod tests {
     use crate::announce::wish::tests::cluster;
 
     #[test]
-    fn a_listener_has_the_backends_that_new_sessions_can_go_to() {
+    fn listener_backends_counts_only_eligible_backends() {
         let mut cluster = cluster();
         let listener = cluster.listeners.values().next().unwrap().spec.clone();
         let backend = |n: u32, weight, draining| {
@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn every_drop_between_directors_is_shown_with_its_reason() {
+    fn peer_drops_are_exported_by_reason() {
         let mut scrape = Scrape::new(names::all());
         let net = NetMetrics::default();
         net.heartbeats_malformed.store(3, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! Connections to the metrics port. Anybody can open them, so their number and their time have bounds.
+//! Connections to the metrics port. They are unauthenticated, so their number and duration are limited.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-/// Beyond so many the oldest one is closed: silent ones must not keep a scrape out.
+/// Beyond this many connections the oldest is closed, so that idle connections cannot block a scrape.
 const MOST: usize = 128;
 
 /// Answers one request on each connection, which may last for `patience`.
@@ -55,13 +55,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_silent_connection_is_closed() {
+    async fn idle_connection_is_closed() {
         let address = server(Duration::from_millis(10)).await;
         assert_eq!(until_closed(TcpStream::connect(address).await.unwrap()).await, "");
     }
 
     #[tokio::test]
-    async fn silent_connections_give_way_to_a_scrape() {
+    async fn scrape_evicts_oldest_idle_connection() {
         let address = server(Duration::from_secs(3_600)).await;
         let mut silent = Vec::new();
         for _ in 0..MOST {

@@ -1,4 +1,4 @@
-//! `/metrics`: what sections 8 and 9 of the design need to be seen.
+//! The Prometheus endpoint `/metrics`.
 //!
 //! [`names`] defines every metric once, [`scrape`] collects values against those definitions,
 //! [`collect`] reads them from the running parts, [`server`] serves them, and [`mod@reference`] writes

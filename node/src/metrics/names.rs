@@ -2,7 +2,7 @@
 
 use holdfast_state_store::peer::NetMetrics;
 
-/// What kind of number it is.
+/// The Prometheus type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     /// It only grows.
@@ -22,7 +22,7 @@ pub struct Definition {
     pub kind: Kind,
     /// Its labels.
     pub labels: &'static [&'static str],
-    /// What it says.
+    /// Its help text.
     pub help: String,
 }
 

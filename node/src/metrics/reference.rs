@@ -1,4 +1,4 @@
-//! docs/metrics.md, written from the definitions.
+//! Generates docs/metrics.md from the metric definitions.
 
 use std::fmt::Write;
 

@@ -1,4 +1,4 @@
-//! One scrape: values against the definitions, written as text.
+//! One scrape: collects values for the defined metrics and encodes them in the text format.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +9,14 @@ use prometheus::{Encoder, TextEncoder};
 
 use super::names::{Definition, Kind};
 
-/// Values collected for one answer.
+/// The values collected for one scrape.
 pub struct Scrape {
     definitions: BTreeMap<String, Definition>,
     families: BTreeMap<String, MetricFamily>,
 }
 
 impl Scrape {
-    /// Empty, for these metrics.
+    /// Creates an empty scrape for these metrics.
     pub fn new(definitions: Vec<Definition>) -> Scrape {
         let definitions = definitions.into_iter().map(|d| (d.name.clone(), d)).collect();
         Scrape { definitions, families: BTreeMap::new() }
@@ -52,7 +52,7 @@ impl Scrape {
         family.mut_metric().push(metric);
     }
 
-    /// A number, of the kind that the metric is defined with.
+    /// Adds a value as a counter or a gauge, according to the metric's definition.
     pub fn put(&mut self, name: &str, labels: &[&str], value: f64) {
         let mut metric = Metric::default();
         match self.definitions.get(name).map(|d| d.kind) {
@@ -70,17 +70,17 @@ impl Scrape {
         self.add(name, labels, metric);
     }
 
-    /// A count.
+    /// Adds an integer value.
     pub fn count(&mut self, name: &str, labels: &[&str], value: u64) {
         self.put(name, labels, value as f64);
     }
 
-    /// A yes or no.
+    /// Adds a boolean value as 0 or 1.
     pub fn flag(&mut self, name: &str, labels: &[&str], value: bool) {
         self.put(name, labels, f64::from(u8::from(value)));
     }
 
-    /// A histogram: upper bounds with the observations in each bucket (the last has no bound).
+    /// Adds a histogram from its upper bounds and the observations in each bucket. The last bucket has no bound.
     pub fn histogram(&mut self, name: &str, bounds: &[f64], buckets: &[u64], sum: f64) {
         let mut cumulative = 0;
         let mut rows = Vec::new();
@@ -100,7 +100,7 @@ impl Scrape {
         self.add(name, &[], metric);
     }
 
-    /// The text format, with further families behind it.
+    /// Encodes the values in the text format, followed by the families in `more`.
     pub fn text(self, more: Vec<MetricFamily>) -> prometheus::Result<String> {
         let families: Vec<MetricFamily> = self.families.into_values().chain(more).collect();
         let mut text = Vec::new();
@@ -115,7 +115,7 @@ mod tests {
     use crate::metrics::names;
 
     #[test]
-    fn values_come_out_with_labels_and_kinds() {
+    fn text_output_has_labels_and_types() {
         let mut scrape = Scrape::new(names::all());
         scrape.count("holdfast_packets_total", &["to_client"], 7);
         scrape.flag("holdfast_ready", &[], true);

@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 use super::collect;
 use crate::node::Node;
 
-/// Scrapes that may be under way; more are refused.
+/// Maximum number of concurrent scrapes. Further scrapes are refused.
 const CONCURRENT: usize = 4;
 
 struct Exporter {
@@ -30,7 +30,7 @@ pub async fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
     TcpListener::bind(address).await
 }
 
-/// Serves for ever.
+/// Serves the endpoint indefinitely.
 pub async fn run(listener: TcpListener, node: Arc<Node>) {
     let process = ProcessCollector::new(std::process::id() as i32, "holdfast");
     let exporter =
@@ -44,9 +44,9 @@ async fn metrics(State(exporter): State<Arc<Exporter>>) -> Response {
         return (StatusCode::SERVICE_UNAVAILABLE, "too many scrapes\n").into_response();
     };
     let work = exporter.clone();
-    // Counting ports walks over tables: not on an async task.
+    // Counting ports scans tables, so it must not run on an async task.
     let text = tokio::task::spawn_blocking(move || {
-        // The walk goes on when its client has hung up.
+        // Hold the permit here, because the scan continues even if the client disconnects.
         let _permit = permit;
         collect::scrape(&work.node).text(work.process.collect())
     });

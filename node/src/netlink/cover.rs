@@ -1,4 +1,4 @@
-//! The fewest prefixes that hold a set of addresses and nothing else: pure.
+//! Computes the smallest set of prefixes that covers exactly a set of addresses. No I/O.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -8,7 +8,7 @@ use holdfast_schema::prefix::Prefix;
 /// Aggregates addresses (RFC 4632, section 5): two halves of a prefix become that prefix.
 pub fn cover(addresses: &BTreeSet<IpAddr>) -> BTreeSet<Prefix> {
     let mut found: Vec<Prefix> = Vec::new();
-    // In order of the addresses, so the other half of a prefix is always the one found last.
+    // The addresses are sorted, so the other half of a prefix is always the most recently found prefix.
     for address in addresses {
         let mut next = Prefix::host(*address);
         while let Some(whole) = found.last().and_then(|before| whole(before, &next)) {
@@ -20,7 +20,7 @@ pub fn cover(addresses: &BTreeSet<IpAddr>) -> BTreeSet<Prefix> {
     found.into_iter().collect()
 }
 
-/// The prefix of which these two are the halves.
+/// The parent prefix, if `lower` and `upper` are its two halves.
 fn whole(lower: &Prefix, upper: &Prefix) -> Option<Prefix> {
     let length = lower.length().checked_sub(1)?;
     let both = Prefix::holding(lower.address(), length);
@@ -28,7 +28,7 @@ fn whole(lower: &Prefix, upper: &Prefix) -> Option<Prefix> {
         .then_some(both)
 }
 
-/// Whether one of these prefixes holds all of `prefix`.
+/// Whether one of the prefixes in `by` contains all of `prefix`.
 pub fn covered(by: &BTreeSet<Prefix>, prefix: &Prefix) -> bool {
     (0..=prefix.length()).any(|length| by.contains(&Prefix::holding(prefix.address(), length)))
 }
@@ -43,7 +43,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_becomes_its_prefix_and_the_rest_stays_single() {
+    fn pool_is_aggregated_into_its_prefix() {
         let pool: Prefix = "198.18.0.0/16".parse().unwrap();
         let mut addresses: BTreeSet<IpAddr> = pool.addresses(u64::MAX).collect();
         addresses.insert("203.0.113.10".parse().unwrap());
@@ -55,14 +55,14 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_that_are_no_halves_stay_apart() {
+    fn unaligned_adjacent_addresses_are_not_merged() {
         let addresses = ["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4"];
         let addresses = addresses.iter().map(|a| a.parse().unwrap()).collect();
         assert_eq!(cover(&addresses), prefixes(&["10.0.0.1/32", "10.0.0.2/31", "10.0.0.4/32"]));
     }
 
     #[test]
-    fn covered_means_by_one_that_is_as_wide() {
+    fn prefix_is_covered_by_equal_or_wider_prefix() {
         let by = prefixes(&["10.0.0.0/24", "2001:db8::/64"]);
         let is = |text: &str| covered(&by, &text.parse().unwrap());
         assert!(is("10.0.0.0/24") && is("10.0.0.7/32") && is("2001:db8::/127"));
@@ -70,8 +70,8 @@ mod tests {
     }
 
     proptest! {
-        /// Every address is held by exactly one prefix, no prefix holds another address, and no two
-        /// prefixes could be one.
+        /// Every address is in exactly one prefix, the prefixes contain no other address, and no two prefixes can
+        /// be merged.
         #[test]
         fn the_cover_is_exact_and_the_smallest(bytes in proptest::collection::btree_set(0u8..64, 0..64)) {
             let addresses: BTreeSet<IpAddr> =

@@ -1,4 +1,4 @@
-//! Next hops out of routes, neighbours and the data interfaces: pure.
+//! Computes next hops from routes, neighbours and the data interfaces. No I/O.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use holdfast_schema::prefix::Prefix;
 pub struct Link {
     /// Its index.
     pub index: u32,
-    /// Its address.
+    /// Its MAC address.
     pub mac: [u8; 6],
     /// Its MTU in bytes.
     pub mtu: u32,
@@ -23,7 +23,7 @@ pub struct Link {
 /// A neighbour on a data interface.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Neighbour {
-    /// Its address, if it is known and not given up.
+    /// Its MAC address, unless that is unresolved or resolution has failed.
     pub mac: Option<[u8; 6]>,
     /// Whether the kernel has confirmed it lately.
     pub confirmed: bool,
@@ -31,36 +31,37 @@ pub struct Neighbour {
     pub fixed: bool,
 }
 
-/// One way a route may take.
+/// One next hop of a route.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Via {
-    /// Out of this interface,
+    /// The outgoing interface.
     pub ifindex: u32,
-    /// to this gateway; none: the destination is on the link.
+    /// The gateway; `None` if the destination is on-link.
     pub gateway: Option<IpAddr>,
 }
 
 /// A route of the main table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RouteEntry {
-    /// Where it leads.
+    /// The destination prefix.
     pub prefix: Prefix,
-    /// Whether it forwards (and does not drop or deliver).
+    /// Whether it forwards packets, as opposed to dropping them or delivering them locally.
     pub unicast: bool,
     /// Its metric: lower wins.
     pub metric: u32,
     /// Its MTU, if it has one of its own.
     pub mtu: Option<u32>,
-    /// The ways it may take.
+    /// Its next hops.
     pub via: Vec<Via>,
 }
 
-/// Somebody on an interface, by its index: link-local addresses may be the same on another one.
+/// A neighbour's interface index and address. The index is needed because link-local addresses can repeat on
+/// different interfaces.
 pub type On = (u32, IpAddr);
 
 pub use holdfast_director::tables::NextHop as Hop;
 
-/// What the director needs to know of the network around it.
+/// The director's forwarding information about the surrounding network.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Hops {
     /// Prefixes and how to reach them, longest first.
@@ -77,14 +78,14 @@ impl Hops {
     }
 }
 
-/// What is known of a gateway.
+/// The state of a gateway.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Gateway {
-    /// It has a MAC now.
+    /// Whether its MAC address is currently resolved.
     pub resolved: bool,
-    /// The kernel has confirmed it lately.
+    /// Whether the kernel has confirmed it recently.
     pub confirmed: bool,
-    /// Without it some route has no gateway that is resolved.
+    /// Whether it belongs to a route that has no resolved gateway.
     pub missed: bool,
 }
 
@@ -106,7 +107,7 @@ impl Routes {
                 Entry::Occupied(mut slot) if route.metric < slot.get().metric => {
                     slot.insert(route.clone());
                 }
-                // IPv6 has several routes of one metric: one for each interface, or for each router heard.
+                // IPv6 can have several routes with the same metric: one per interface, or one per advertising router.
                 Entry::Occupied(mut slot) if route.metric == slot.get().metric => {
                     slot.get_mut().via.extend(&route.via);
                 }
@@ -125,7 +126,7 @@ impl Routes {
         lengths.filter_map(move |length| self.best.get(&Prefix::holding(prefix.address(), *length)))
     }
 
-    /// The data interfaces on which the longest route puts another machine's address, with that route's MTU.
+    /// The data interfaces on which the longest matching route makes a remote address on-link, with that route's MTU.
     fn on_link<'a>(
         &'a self,
         links: &'a [Link],
@@ -161,10 +162,10 @@ fn hop(link: &Link, mac: [u8; 6], mtu: Option<u32>) -> Hop {
 /// Computes the next hops.
 ///
 /// `neighbours` is the kernel's cache. `tracked` holds the neighbours that the
-/// [`Resolver`](super::resolver::Resolver) keeps current; one without a MAC address is a backend that does not answer.
+/// [`Resolver`](super::resolver::Resolver) keeps current; an entry without a MAC address is an unresponsive backend.
 ///
-/// `remembered` holds the last MAC of each gateway. A gateway that the kernel has given up keeps
-/// it: when the router is gone BGP is gone too, and when it comes back no packet has to wait.
+/// `remembered` holds the last MAC address of each gateway, which stays in use if the kernel fails to resolve the
+/// gateway. While the router is down its BGP session is down too, and when it returns no packet has to wait.
 pub fn compute(
     links: &[Link],
     routes: &Routes,
@@ -218,7 +219,7 @@ fn through_gateways(
     let (mut routed, mut gateways) = (BTreeMap::new(), BTreeMap::<On, Gateway>::new());
     for (prefix, route) in &routes.best {
         let ours = || exits(links, route).filter_map(|(link, ip)| Some((link, (link.index, ip?))));
-        // A gateway that fell silent is better than none, but not than one that answers.
+        // Prefer a resolved gateway, and fall back to the remembered MAC address of an unresponsive one.
         let (mut found, mut silent) = (None, None);
         let missed = !ours().any(|(_, on)| neighbours.get(&on).is_some_and(|n| n.mac.is_some()));
         for (link, gateway) in ours() {
@@ -271,7 +272,7 @@ mod tests {
         hops.route(ip.parse().unwrap()).hop()
     }
 
-    /// Without own addresses and tracked neighbours.
+    /// Computes the next hops without local addresses or tracked neighbours.
     fn compute(
         links: &[Link],
         routes: &[RouteEntry],
@@ -335,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gateway_that_fell_silent_keeps_its_mac_but_is_not_resolved() {
+    fn unresponsive_gateway_keeps_mac_but_is_unresolved() {
         let routes = [route("0.0.0.0/0", 0, via(7, Some("10.0.0.1")))];
         let mut remembered = BTreeMap::new();
         compute(&[LINK], &routes, &neighbours(Some(ROUTER)), &mut remembered);
@@ -347,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_gateways_the_one_that_answers_is_taken() {
+    fn responsive_gateway_is_preferred() {
         let two = [via(7, Some("10.0.0.1")), via(7, Some("10.0.0.2"))].concat();
         let routes = [route("0.0.0.0/0", 0, two)];
         let (first, second) = ("10.0.0.1".parse().unwrap(), "10.0.0.2".parse().unwrap());
@@ -385,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn ipv6_routes_of_one_metric_are_looked_at_together() {
+    fn ipv6_routes_with_equal_metric_are_merged() {
         let routes = [
             route("fe80::/64", 256, via(3, None)),
             route("fe80::/64", 256, via(7, None)),
@@ -402,9 +403,9 @@ mod tests {
         );
     }
 
-    /// Clients are behind one interface, backends behind the other. Routers of both may have one address.
+    /// Clients are behind one interface, backends behind the other. Both routers may have the same address.
     #[test]
-    fn each_of_two_interfaces_has_its_own_ways() {
+    fn each_interface_has_its_own_next_hops() {
         let inside = Link { index: 9, mac: [2, 0, 0, 0, 0, 2], mtu: 9000, up: true };
         let routes = [
             route("::/0", 0, via(7, Some("fe80::1"))),

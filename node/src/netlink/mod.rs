@@ -1,9 +1,9 @@
 //! The kernel's routes, rules, neighbours and links, through rtnetlink.
 //!
-//! [`hops`] (pure) turns what the kernel knows into next hops; [`watch`] keeps them fresh;
-//! [`resolver`] (pure) decides which neighbours to resolve, and when;
-//! [`routes`] puts VIPs and LIPs on the guard's device; [`rules`] checks and fills the blackholes,
-//! with [`cover`] (pure) to make them few.
+//! [`hops`] (pure) turns the kernel's state into next hops, and [`watch`] keeps them up to date.
+//! [`resolver`] (pure) decides which neighbours to resolve, and when.
+//! [`routes`] installs the VIP and LIP routes on the guard's device. [`rules`] checks the routing rule and maintains
+//! the blackhole routes, which [`cover`] (pure) aggregates.
 
 pub mod cover;
 pub mod hops;
@@ -35,15 +35,15 @@ use hops::{Link, Neighbour, RouteEntry, Via};
 /// A request to the kernel failed.
 #[derive(Debug, thiserror::Error)]
 pub enum NetlinkError {
-    /// No socket.
+    /// The netlink socket could not be opened.
     #[error("cannot open a netlink socket: {0}")]
     Socket(#[from] io::Error),
     /// The kernel refused.
     #[error("{what}: {source}{}", hint(.source))]
     Request {
-        /// What was asked for.
+        /// A description of the request.
         what: String,
-        /// Its answer.
+        /// The kernel's error.
         source: rtnetlink::Error,
     },
     /// No such interface.
@@ -51,7 +51,7 @@ pub enum NetlinkError {
     NoInterface(String),
 }
 
-/// The errno of an error of the kernel's.
+/// The errno of an error that the kernel returned.
 pub fn errno(error: &rtnetlink::Error) -> Option<i32> {
     match error {
         rtnetlink::Error::NetlinkError(message) => Some(-message.raw_code()),
@@ -73,32 +73,32 @@ fn hint(error: &rtnetlink::Error) -> &'static str {
 #[derive(Clone)]
 pub struct Netlink {
     handle: Handle,
-    /// The kernel serves one dump a socket at a time, and refuses a second one with EBUSY.
+    /// Serialises dumps. The kernel serves one dump per socket at a time and refuses a second one with EBUSY.
     dumping: Arc<Mutex<()>>,
 }
 
-/// A route as [`Netlink::routes`] tells it.
+/// A route as returned by [`Netlink::routes`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KernelRoute {
-    /// Where it leads.
+    /// Its destination and next hops.
     pub entry: RouteEntry,
     /// Its table.
     pub table: u32,
     /// Whether it is a blackhole.
     pub blackhole: bool,
-    /// The kernel's form, for deleting it.
+    /// The original netlink message, which is needed to delete the route.
     message: RouteMessage,
 }
 
 impl KernelRoute {
-    /// The address of this machine that it delivers to, if it is such a route.
+    /// The local address that this route delivers to, if it is a local host route other than loopback.
     fn own_address(&self) -> Option<IpAddr> {
         let (prefix, local) = (self.entry.prefix, self.message.header.kind == RouteType::Local);
         let address = prefix.address();
         (local && prefix == Prefix::host(address) && !address.is_loopback()).then_some(address)
     }
 
-    /// Who wrote it.
+    /// The routing protocol that installed the route.
     fn protocol(&self) -> RouteProtocol {
         self.message.header.protocol
     }
@@ -258,7 +258,7 @@ impl Netlink {
     async fn delete_route(&self, route: RouteMessage) -> Result<(), NetlinkError> {
         let what = format!("delete route {}", describe(&route));
         match self.handle.route().del(route).execute().await {
-            // It is gone already: its device was removed, or somebody else was quicker.
+            // The route is already gone: its device was removed, or another process deleted it first.
             Err(e) if matches!(errno(&e), Some(libc::ESRCH | libc::ENODEV)) => Ok(()),
             result => result.map_err(request(what)),
         }
@@ -281,7 +281,7 @@ fn host_route(address: IpAddr, table: u32, (ifindex, metric): (u32, u32)) -> Rou
     to(Prefix::host(address), build.output_interface(ifindex).priority(metric))
 }
 
-/// A blackhole in a table, marked with who wrote it.
+/// A blackhole route in a table, tagged with the routing protocol `writer`.
 fn blackhole(prefix: Prefix, table: u32, writer: RouteProtocol) -> RouteMessage {
     let build = RouteMessageBuilder::<IpAddr>::new().table_id(table);
     to(prefix, build.kind(RouteType::BlackHole).protocol(writer))

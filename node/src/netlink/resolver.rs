@@ -14,7 +14,7 @@ const PROBE_MS: u64 = 5_000;
 /// How long a neighbour has to answer. By default the kernel sends three requests, one second apart.
 const ANSWER_MS: u64 = 4_000;
 
-/// How often clients are removed at most. Each removal makes all sessions re-enter the fast lane.
+/// Minimum interval between removals of clients. Each removal makes all sessions re-enter the fast lane.
 const CLEANUP_MS: u64 = 60_000;
 
 /// Resolutions and probes that may be started at once. One more is allowed each millisecond.

@@ -13,24 +13,24 @@ const BATCH: usize = 100;
 /// The pause between batches.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// The routes that shall be there: address to metric.
+/// The desired routes, as a map from address to metric.
 pub type Wanted = BTreeMap<IpAddr, u32>;
 
-/// Keeps the routes on one device in one table as wanted.
+/// Reconciles the routes on one device in one table with the desired routes.
 pub struct Announcements {
     netlink: Netlink,
     table: u32,
 }
 
-/// One step towards the wanted routes.
+/// One route change.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Step {
     Add(IpAddr, u32),
     Delete(IpAddr, u32),
 }
 
-/// The steps from what is there to what is wanted. An address whose metric changes has its new
-/// route added before the old one goes, so it is never without one.
+/// The changes that turn the existing routes into the desired ones. When a metric changes, the new route is added
+/// before the old one is deleted, so the address always has a route.
 fn steps(there: &BTreeSet<(IpAddr, u32)>, wanted: &Wanted) -> Vec<Step> {
     let mut steps = Vec::new();
     for (address, metric) in wanted {
@@ -46,15 +46,15 @@ fn steps(there: &BTreeSet<(IpAddr, u32)>, wanted: &Wanted) -> Vec<Step> {
 }
 
 impl Announcements {
-    /// For this table.
+    /// Manages the routes in this table.
     pub fn new(netlink: Netlink, table: u32) -> Announcements {
         Announcements { netlink, table }
     }
 
-    /// Makes the routes on the device `ifindex` what is wanted; tells how many changed.
+    /// Makes the routes on the device `ifindex` match `wanted`. Returns the number of changes.
     ///
-    /// What is there is read from the kernel each time, so it does not matter who removed the
-    /// device or a route meanwhile.
+    /// The existing routes are read from the kernel each time, so it does not matter if the device or a route was
+    /// removed in the meantime.
     pub async fn apply(&self, ifindex: u32, wanted: &Wanted) -> Result<usize, NetlinkError> {
         let there: BTreeSet<(IpAddr, u32)> = self
             .netlink
@@ -108,9 +108,9 @@ mod tests {
     }
 
     proptest! {
-        /// The steps lead to exactly what is wanted, and an address that stays is never without a route.
+        /// The steps produce exactly the desired routes, and an address that stays always has a route.
         #[test]
-        fn steps_lead_there_without_a_gap(
+        fn steps_reach_desired_routes_without_gap(
             there in proptest::collection::btree_set((0u8..6, 0u32..4), 0..12),
             wanted in proptest::collection::btree_map(0u8..6, 0u32..4, 0..6),
         ) {

@@ -1,9 +1,9 @@
-//! The rule and the blackholes that keep the kernel from touching VIP and LIP packets which the
+//! The routing rule and the blackhole routes that stop the kernel from handling VIP and LIP packets which the
 //! daemon did not take.
 //!
-//! They outlive the daemon: that is when they are needed. The rule is installed by the system
-//! (deploy/, or `holdfastd --install-rules`); the daemon refuses to be ready without it. The
-//! blackholes follow the configuration, so the daemon keeps them itself.
+//! They outlive the daemon, because they are needed when it is not running. The system installs the rule (deploy/, or
+//! `holdfastd --install-rules`), and the daemon does not become ready without it. The blackhole routes depend on the
+//! configuration, so the daemon maintains them itself.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -18,14 +18,14 @@ use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMe
 use super::cover::{cover, covered};
 use super::{KernelRoute, Netlink, NetlinkError, blackhole, errno, request};
 
-/// The rule must come before the one that leads to the main table, which knows where to send
-/// everything.
+/// Priority of the main table's rule. Our rule must come before it, because the main table has a route for every
+/// destination.
 const MAIN_TABLE_RULE: u32 = 32_766;
 
 /// Marks the routes that are ours (`rtm_protocol`), so that an operator's are left alone.
 const OURS: RouteProtocol = RouteProtocol::Other(72);
 
-/// Where the rule and the blackholes are.
+/// The location of the rule and the blackhole routes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Rules {
     /// The data interfaces: each has a rule.
@@ -34,7 +34,7 @@ pub struct Rules {
     pub table: u32,
 }
 
-/// What a rule has to say to be ours.
+/// Whether a rule sends all packets from `interface` to `table`, ahead of the main table.
 fn is_ours(rule: &RuleMessage, interface: &str, table: u32) -> bool {
     let mut found_table = u32::from(rule.header.table);
     let mut found_interface = None;
@@ -44,7 +44,7 @@ fn is_ours(rule: &RuleMessage, interface: &str, table: u32) -> bool {
             RuleAttribute::Iifname(name) => found_interface = Some(name.as_str()),
             RuleAttribute::Priority(p) if *p >= MAIN_TABLE_RULE => return false,
             RuleAttribute::SuppressPrefixLen(length) if *length != u32::MAX => return false,
-            // A rule that matches less than "everything that comes in there" is not enough.
+            // A rule with any further selector does not match all packets from the interface.
             RuleAttribute::Source(_)
             | RuleAttribute::Destination(_)
             | RuleAttribute::FwMark(_)
@@ -66,19 +66,19 @@ fn is_ours(rule: &RuleMessage, interface: &str, table: u32) -> bool {
         && found_interface == Some(interface)
 }
 
-/// The blackholes that are needed: as few as hold these addresses and no others.
+/// The smallest set of blackhole prefixes that covers exactly these addresses.
 pub fn wanted(vips: &[IpAddr], lips: impl Iterator<Item = IpAddr>) -> BTreeSet<Prefix> {
     cover(&vips.iter().copied().chain(lips).collect())
 }
 
 impl Rules {
-    /// Those of a node.
+    /// The rules for a node's configuration.
     pub fn of(spec: &NodeSpec, announce: &AnnounceSpec) -> Rules {
         let interfaces = spec.interfaces().map(str::to_owned).collect();
         Rules { interfaces, table: announce.blackhole_table }
     }
 
-    /// What is missing, as sentences with the commands that repair it; empty: all is in place.
+    /// Describes the missing rules and blackhole routes, each with the command that adds it.
     pub async fn missing(
         &self,
         netlink: &Netlink,
@@ -176,8 +176,8 @@ impl Rules {
         Ok(())
     }
 
-    /// Adds blackholes that are missing, then removes those that nothing needs any more: ours, and
-    /// host routes. Wider ones of others were written by an operator, who will know why.
+    /// Adds missing blackhole routes, then removes unneeded ones that are either ours or host routes. Other, wider
+    /// blackhole routes are left alone, because an operator added them on purpose.
     pub async fn fill(
         &self,
         netlink: &Netlink,
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_rule_for_everything_on_the_interface_counts() {
+    fn rule_must_match_all_packets_of_interface() {
         use RuleAttribute as A;
         let iif = || A::Iifname("eth0".to_owned());
         assert!(is_ours(&rule(vec![iif(), A::Table(4243)]), "eth0", 4243));
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_that_never_gets_its_turn_or_means_the_opposite_does_not_count() {
+    fn shadowed_or_inverted_rule_is_rejected() {
         let at = |priority| {
             let iif = RuleAttribute::Iifname("eth0".to_owned());
             rule(vec![iif, RuleAttribute::Table(4243), RuleAttribute::Priority(priority)])

@@ -18,7 +18,7 @@ use super::resolver::{Action, Limits, Resolver};
 use super::{KernelRoute, Netlink, NetlinkError};
 use crate::clock::mono_ms;
 
-/// How often the workers' requests are taken. Workers make no system call to announce them.
+/// How often the workers' neighbour requests are polled. Workers make no system call to signal them.
 const POLL: Duration = Duration::from_millis(20);
 
 /// The kernel's default size of a neighbour table. Only the initial network namespace shows the actual size.
@@ -36,14 +36,14 @@ const RETRY: Duration = Duration::from_millis(200);
 /// The kernel's main routing table.
 const MAIN_TABLE: u32 = 254;
 
-/// What the watcher knows.
+/// The watcher's snapshot of the network.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Network {
     /// The data interfaces with their names.
     pub links: Vec<(String, Link)>,
     /// The next hops.
     pub hops: Hops,
-    /// How to have neighbours resolved.
+    /// The handle for requesting neighbour resolution.
     pub demand: Demand,
 }
 
@@ -75,8 +75,8 @@ impl PartialEq for Demand {
 impl Eq for Demand {}
 
 impl Network {
-    /// What keeps packets from leaving; empty: nothing does. The clients of these VIPs have to be reached,
-    /// so each family among them needs a router; without VIPs a router of either family will do.
+    /// The problems that prevent packets from being sent, if any. The clients of these VIPs must be reachable, so
+    /// each of the VIPs' address families needs a router. Without VIPs, a router of either family is enough.
     pub fn problems(&self, vips: &[IpAddr]) -> Vec<String> {
         let down = self.links.iter().filter(|(_, link)| !link.up);
         let mut problems: Vec<String> = down
@@ -97,7 +97,7 @@ impl Network {
 
     fn router_problem(&self, v6: bool) -> Option<String> {
         let gateways = || self.hops.gateways.iter().filter(|((_, ip), _)| ip.is_ipv6() == v6);
-        // Each interface needs one of its own, unless what it leads to can be reached by another one.
+        // Each interface needs a resolved gateway, unless its destinations are reachable through another interface.
         let answers = |on: u32| gateways().any(|((at, _), gateway)| *at == on && gateway.resolved);
         let silent = || gateways().filter(|((on, _), gateway)| gateway.missed && !answers(*on));
         if gateways().next().is_some() && silent().next().is_none() {
@@ -140,7 +140,7 @@ pub async fn start(
     let (sender, receiver) = watch::channel(Arc::new(first));
     tokio::spawn(async move {
         loop {
-            // A new subscription each time the old one breaks; what was missed is read anyway.
+            // Subscribe again whenever the subscription breaks. The periodic refresh picks up missed changes.
             let groups = [
                 MulticastGroup::Link,
                 MulticastGroup::Neigh,
@@ -207,7 +207,8 @@ struct Watcher {
 }
 
 impl Watcher {
-    /// Waits briefly for a change, reads what is due, and publishes it. False: the subscription is broken.
+    /// Waits briefly for a change, reads the state that is due, and publishes it. Returns false if the subscription
+    /// is broken.
     async fn follow(
         &mut self,
         sender: &watch::Sender<Arc<Network>>,
@@ -250,7 +251,7 @@ impl Watcher {
             Err(error) => {
                 let interfaces = &self.interfaces;
                 tracing::warn!(%error, ?interfaces, "cannot read the network's state");
-                // What is due stays due, and must not flood the log.
+                // The update is still due, so pause to avoid flooding the log.
                 tokio::time::sleep(RETRY).await;
             }
         }
@@ -287,12 +288,12 @@ impl Watcher {
         Ok(Network { links, hops, demand: self.demand.clone() })
     }
 
-    /// Reads interfaces and routes, and finds the backends that they put on a link.
+    /// Reads interfaces and routes, and determines which backends are on-link.
     async fn read_routes(&mut self) -> Result<(), NetlinkError> {
         let mut links = Vec::new();
         for name in &self.interfaces {
             links.push(match self.netlink.link(name).await {
-                // It existed before. The other interface is still used.
+                // The interface has disappeared since the start. The other interface is still used.
                 Err(NetlinkError::NoInterface(_)) if !self.links.is_empty() => {
                     Link { index: 0, mac: [0; 6], mtu: 0, up: false }
                 }
@@ -325,7 +326,8 @@ mod tests {
         Link { index, mac: [2, 0, 0, 0, 0, index as u8], mtu: 1500, up: true }
     }
 
-    /// Two interfaces with a router behind each, and these routes over them; who of the two routers answers.
+    /// Two interfaces with a router behind each, and these routes over them. `answering` lists the interfaces
+    /// whose router responds.
     fn network(routes: &[(&str, &[u32])], answering: &[u32]) -> Network {
         let router = |on: u32| IpAddr::from([192, 0, on as u8, 1]);
         let entries: Vec<RouteEntry> = routes
@@ -353,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_router_is_a_problem_if_nobody_else_leads_there() {
+    fn unresponsive_router_is_a_problem_without_alternative() {
         let both: &[(&str, &[u32])] = &[("0.0.0.0/0", &[1, 2])];
         assert_eq!(network(both, &[1, 2]).problems(&[]), [""; 0]);
         assert_eq!(network(both, &[1]).problems(&[]), [""; 0], "the other one leads there, too");
@@ -366,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interface_that_is_gone_is_not_to_be_set_up() {
+    fn missing_interface_is_not_reported_as_down() {
         let mut network = network(&[("0.0.0.0/0", &[1])], &[1]);
         network.links[1].1 = Link { index: 0, mac: [0; 6], mtu: 0, up: false };
         assert_eq!(network.problems(&[]), ["interface eth1 does not exist any more"]);

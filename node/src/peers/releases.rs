@@ -1,7 +1,7 @@
-//! Peers of two releases understand each other.
+//! Tests that the peer messages of different releases are compatible.
 //!
-//! `tests/messages/9c75bef.txt` has what that release says, one message a line: its own code wrote the file, from the
-//! values below.
+//! `tests/messages/9c75bef.txt` holds that release's messages, one per line. That release's own code generated the
+//! file from the values below.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -109,7 +109,7 @@ fn responses() -> Vec<Response> {
     ]
 }
 
-/// Whether everything that one says is said by the other in the same words.
+/// Whether `new` contains every field of `old` with the same value.
 fn says_all(old: &Value, new: &Value) -> bool {
     match (old, new) {
         (Value::Object(old), Value::Object(new)) => {
@@ -122,12 +122,13 @@ fn says_all(old: &Value, new: &Value) -> bool {
     }
 }
 
-/// Adds what a later release might to every object that may grow.
+/// Adds an unknown field, as a later release might, to every object that can be extended.
 fn grow(value: &mut Value, within: &str) {
     match value {
         Value::Object(fields) => {
             fields.iter_mut().for_each(|(key, value)| grow(value, key));
-            // Keys of these are names or numbers, not fields; and an unknown filter must not be passed over.
+            // The keys of these objects are names or IDs rather than fields, or they are query filters, where an
+            // unknown key must not be ignored.
             let fixed = ["", "healthy", "by_owner", "1", "sessions", "count"];
             if !fixed.contains(&within) {
                 fields.insert("from-a-later-release".to_owned(), Value::Bool(true));
@@ -158,6 +159,6 @@ fn peers_of_other_releases_are_understood() {
     requests().iter().for_each(|value| both_understand(said.next().unwrap(), value));
     responses().iter().for_each(|value| both_understand(said.next().unwrap(), value));
     assert_eq!(said.next(), None);
-    // What a later release says for the first time is no harm.
+    // A message type from a later release only causes a parse error, which is harmless.
     assert!(serde_json::from_str::<Message>(r#"{"from-a-later-release":{}}"#).is_err());
 }

@@ -1,26 +1,26 @@
-//! How far this director's flushes are: pure.
+//! Tracks the progress of this director's flushes. No I/O.
 
 use std::collections::BTreeMap;
 
 use holdfast_schema::cluster::PlannedChange;
 
-/// A planned change as the session loop saw it.
+/// The flush state of one planned change.
 #[derive(Clone, Copy, Debug)]
 struct Seen {
     /// When it was first seen.
     since_ms: u64,
-    /// Whole passes of the sweep since then.
+    /// The number of sweep passes completed since then.
     passes: u64,
-    /// Everything that was here then is replicated.
+    /// Whether all sessions that existed then are replicated.
     done: bool,
 }
 
-/// The planned changes under way, by number.
+/// The planned changes in progress, by ID.
 #[derive(Debug, Default)]
 pub struct Flushes(BTreeMap<u64, Seen>);
 
 impl Flushes {
-    /// Takes over which changes are planned.
+    /// Updates the set of planned changes.
     pub fn begin(&mut self, planned: &[PlannedChange], now_ms: u64) {
         if self.0.is_empty() && planned.is_empty() {
             return;
@@ -31,9 +31,9 @@ impl Flushes {
         }
     }
 
-    /// A pass of the sweep is complete. The first one after the beginning of a flush may have begun
-    /// before it, so from the second on every session that was there has been looked at under the
-    /// flush policy. `unreplicated_before` counts what was there at a time and is not replicated yet.
+    /// Records a completed sweep pass. The first pass to complete may have started before the flush, so only after
+    /// the second has every session been visited under the flush policy. `unreplicated_before` counts the sessions
+    /// that existed at a given time and are not replicated yet.
     pub fn pass_complete(&mut self, unreplicated_before: impl Fn(u64) -> u64) {
         for seen in self.0.values_mut().filter(|seen| !seen.done) {
             seen.passes += 1;
@@ -41,7 +41,7 @@ impl Flushes {
         }
     }
 
-    /// Whether everything that was here when this change began is replicated.
+    /// Whether all sessions that existed when this change began are replicated.
     pub fn done(&self, planned: u64) -> bool {
         self.0.get(&planned).is_some_and(|seen| seen.done)
     }
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flush_takes_two_passes_and_what_was_there_at_its_beginning() {
+    fn flush_needs_two_passes_and_earlier_sessions_replicated() {
         let planned =
             vec![PlannedChange { id: 7, director: DirectorId(1), kind: PlannedKind::Join }];
         let mut flushes = Flushes::default();

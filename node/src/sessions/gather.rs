@@ -18,7 +18,7 @@ use crate::peers::{HeldCount, HeldSessions, Request, Response, Uses};
 /// How long a director may take to answer.
 const ANSWER: Duration = Duration::from_secs(5);
 
-/// Answers by director, and who did not answer.
+/// The answers by director, and the directors that did not answer.
 type Answers<T> = (Vec<(DirectorId, T)>, Vec<DirectorId>);
 
 async fn ask_all<T>(
@@ -39,7 +39,7 @@ async fn ask_all<T>(
     (got, missing)
 }
 
-/// Names of the cluster, for people.
+/// Translates IDs into the configured names, for display.
 struct Names<'c>(Option<&'c ClusterState>);
 
 impl Names<'_> {
@@ -83,14 +83,14 @@ pub async fn list(node: &Arc<Node>, query: SessionQuery) -> SessionList {
     list
 }
 
-/// What is known of one session from several directors.
+/// One session, merged from the records of several directors.
 struct Merged {
     record: SessionRecord,
     replicated: bool,
     holders: Vec<DirectorId>,
-    /// Who forwards the client's side: the one that its packets last came to.
+    /// The director that forwards the client's side, which is the one that last received a packet from the client.
     forwarder: DirectorId,
-    /// How long ago that was; none: nobody who answered has seen any.
+    /// How long ago that packet arrived; `None` if no responding director has received one.
     seen_ms: Option<u32>,
 }
 
@@ -103,18 +103,18 @@ fn merge(names: &Names<'_>, answers: Vec<(DirectorId, HeldSessions)>, limit: usi
         for (at, (record, replicated)) in held.sessions.into_iter().enumerate() {
             let seen_ms = match &seen {
                 Some(seen) => seen.get(at).copied().flatten(),
-                // An older release does not say; the owner is the one that saw the client.
+                // An older release does not send this field. Assume that the owner received the client's packets.
                 None => (record.owner == from).then_some(record.client.age_ms),
             };
-            // Replicas tell how long ago somebody saw the client, each a little differently. That says
-            // nothing of who it was; without an eyewitness it is the owner.
+            // A replica's record has an approximate age of the client's last packet, but does not identify the
+            // director that received it. Unless the sender received packets itself, assume the owner.
             let forwarder = if seen_ms.is_some() { from } else { record.owner };
             let fresh = Merged { holders: vec![from], forwarder, seen_ms, record, replicated };
             match sessions.get_mut(&fresh.record.key) {
                 Some(known) if known.record.incarnation == fresh.record.incarnation => {
                     known.absorb(fresh);
                 }
-                // Another use of the same addresses and ports: the newer one is the session.
+                // Port reuse: the newer incarnation is the current session.
                 Some(known) if known.record.incarnation > fresh.record.incarnation => {}
                 _ => {
                     sessions.insert(fresh.record.key, fresh);
@@ -136,7 +136,8 @@ fn merge(names: &Names<'_>, answers: Vec<(DirectorId, HeldSessions)>, limit: usi
 }
 
 impl Merged {
-    /// How far from the client this was said: eyewitnesses first, then who knows of the latest adoption.
+    /// Ranks a record, lowest first: the director that most recently received the client's packets itself, then the
+    /// record with the latest adoption.
     fn distance(&self) -> (u32, Reverse<u32>, u32) {
         let SessionRecord { generation, client, .. } = &self.record;
         (self.seen_ms.unwrap_or(u32::MAX), Reverse(*generation), client.age_ms)
@@ -162,14 +163,14 @@ impl Merged {
     }
 }
 
-/// How many sessions all live directors have.
+/// Counts the matching sessions across all live directors.
 pub async fn count(node: &Arc<Node>, query: SessionQuery) -> SessionCount {
     let (own, asked) = (node.clone(), query.clone());
     let mine = tokio::task::spawn_blocking(move || query::count(&own, &asked));
     total(node, mine, Request::Count(query)).await
 }
 
-/// How many open sessions of all live directors use any of these.
+/// Counts the open sessions that use any of these resources, across all live directors.
 pub async fn live(node: &Arc<Node>, uses: Uses) -> SessionCount {
     let (own, asked) = (node.clone(), uses.clone());
     let mine = tokio::task::spawn_blocking(move || query::live(&own, &asked));
@@ -192,8 +193,8 @@ async fn total(node: &Arc<Node>, mine: JoinHandle<HeldCount>, request: Request) 
     total
 }
 
-/// A director that answered knows best what it owns. What a silent owner has is known from its
-/// replicas: the one that holds most of it counts.
+/// Sums the counts per owner. An owner's own count takes precedence. For an owner that did not respond, the highest
+/// count among its replicas is used.
 fn add_up(names: &Names<'_>, answers: Vec<(DirectorId, HeldCount)>) -> SessionCount {
     let mut owned: BTreeMap<DirectorId, (bool, u64, BTreeMap<String, u64>)> = BTreeMap::new();
     for (from, held) in answers {

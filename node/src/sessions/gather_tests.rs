@@ -29,20 +29,20 @@ pub fn record(client_port: u16, owner: u32, client_age_ms: u32) -> SessionRecord
     }
 }
 
-/// What an older release answers: it does not say whose packets it saw itself.
+/// A response from an older release, which does not report when it last received the clients' packets itself.
 fn held(sessions: Vec<(SessionRecord, bool)>) -> HeldSessions {
     HeldSessions { sessions, ..HeldSessions::default() }
 }
 
-/// One session of a director that saw the client this long ago itself, or never.
+/// A response with one session, whose client's last packet reached the sender `seen_ms` ago (`None`: never).
 fn witnessed(record: SessionRecord, seen_ms: Option<u32>) -> HeldSessions {
     let sessions = vec![(record, true)];
     HeldSessions { sessions, client_seen_ms: Some(vec![seen_ms]), truncated: false }
 }
 
 #[test]
-fn an_idle_session_is_at_its_owner_whatever_the_replicas_believe() {
-    // Replicas hear of a packet a little later and answer at other moments.
+fn idle_session_is_listed_at_its_owner() {
+    // Replicas learn of a packet slightly later and respond at different times, so their ages differ.
     let (owner, replicas) = (record(1, 3, 5_010), [record(1, 3, 5_002), record(1, 3, 4_998)]);
     let told = |seen: [Option<u32>; 3]| {
         let [a, b] = replicas.clone();
@@ -55,9 +55,9 @@ fn an_idle_session_is_at_its_owner_whatever_the_replicas_believe() {
     };
     assert_eq!(told([None, None, Some(5_010)]), "director 3");
     assert_eq!(told([None, None, None]), "director 3", "it was restarted");
-    // The client's packets come to another one, which has not adopted the session yet.
+    // The client's packets arrive at another director, which has not adopted the session yet.
     assert_eq!(told([None, Some(40), Some(5_010)]), "director 2");
-    // The same from releases that do not say what they saw themselves.
+    // The same with releases that do not report which packets they received themselves.
     let [a, b] = replicas.clone();
     let answers = vec![
         (DirectorId(1), held(vec![(a, true)])),
@@ -68,7 +68,7 @@ fn an_idle_session_is_at_its_owner_whatever_the_replicas_believe() {
 }
 
 #[test]
-fn the_latest_adoption_counts_where_nobody_saw_the_client() {
+fn latest_adoption_wins_without_client_packets() {
     let mut adopted = record(1, 2, 900);
     adopted.generation = 1;
     let answers = vec![
@@ -79,7 +79,7 @@ fn the_latest_adoption_counts_where_nobody_saw_the_client() {
 }
 
 #[test]
-fn a_session_is_listed_once_with_the_director_that_saw_the_client_last() {
+fn session_is_listed_once_at_latest_forwarder() {
     let mut moved = record(1, 2, 20);
     moved.flags = moved.flags.with(SessionFlags::BACKEND_ANSWERED).with(SessionFlags::ESTABLISHED);
     let answers = vec![
@@ -96,7 +96,7 @@ fn a_session_is_listed_once_with_the_director_that_saw_the_client_last() {
 }
 
 #[test]
-fn a_newer_use_of_the_same_addresses_hides_the_older() {
+fn newer_incarnation_hides_older_one() {
     let mut newer = record(1, 2, 0);
     newer.incarnation.stamp = 2;
     let answers = vec![
@@ -110,7 +110,7 @@ fn a_newer_use_of_the_same_addresses_hides_the_older() {
 }
 
 #[test]
-fn the_limit_is_told() {
+fn list_over_limit_is_marked_truncated() {
     let answers = vec![
         (DirectorId(1), held(vec![(record(1, 1, 0), false)])),
         (DirectorId(2), held(vec![(record(2, 2, 0), false)])),

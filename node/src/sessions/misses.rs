@@ -1,4 +1,4 @@
-//! Questions of the packet path: packets whose session nobody here knows.
+//! Handles the packet path's queries about packets whose session is not known locally.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -14,25 +14,25 @@ use tokio::sync::Semaphore;
 
 use crate::node::Node;
 
-/// Questions that may be under way.
+/// Maximum number of concurrent queries.
 pub const CONCURRENT: usize = 1_024;
 
-/// How long the others may take. A packet waits 20 ms (PROTOCOLS): an answer that comes later than
-/// that helps nobody, so it comes a little earlier.
+/// How long the other directors may take to answer. A packet waits for 20 ms and a later answer is useless, so this
+/// deadline is slightly shorter.
 const DEADLINE: Duration = Duration::from_millis(18);
 
-/// Puts questions to the others, and their answers to the workers.
+/// Sends queries to the other directors and passes their answers to the workers.
 pub struct Misses {
     node: Arc<Node>,
     runtime: Handle,
     permits: Arc<Semaphore>,
-    /// The packet core repeats a question after 5 ms, and so does the store while it asks: once is
-    /// enough.
+    /// The queries in progress, for dropping duplicates. The packet core repeats a query after 5 ms, but the store
+    /// already retries it at the same interval.
     under_way: Arc<Mutex<HashSet<(WorkerId, u64)>>>,
 }
 
 impl Misses {
-    /// Answers on the current runtime.
+    /// Creates a handler that runs its queries on the current runtime.
     pub fn new(node: Arc<Node>) -> Misses {
         Misses {
             node,
@@ -42,9 +42,10 @@ impl Misses {
         }
     }
 
-    /// Asks the others, unless that is being done, and answers the worker.
+    /// Queries the other directors, unless the same query is in progress, and answers the worker.
     pub fn ask(&self, worker: WorkerId, question: MissQuestion) {
-        // Anybody can make up fragments: they leave room for questions about sessions, and are asked about again.
+        // Fragments are easy to forge, so their queries must leave capacity for queries about sessions. A refused
+        // fragment query is repeated later.
         let crowded = self.permits.available_permits() < CONCURRENT / 2;
         if crowded && question.kind == MissKind::Fragment {
             return reply(&self.node, worker, MissAnswer::DontKnow { id: question.id });
@@ -78,14 +79,14 @@ impl Misses {
     }
 }
 
-/// What a worker is told.
+/// Converts the store's verdict into the answer for a worker.
 pub fn answer(question: &MissQuestion, verdict: MissVerdict, denial_counts: bool) -> MissAnswer {
     let id = question.id;
     match verdict {
         MissVerdict::Found(record) => MissAnswer::Found { id, record: *record },
         MissVerdict::NoWithAuthority if denial_counts => MissAnswer::NoWithAuthority { id },
-        // For a datagram a denial means that it is scheduled here: no harm comes of that, while
-        // waiting for certainty would keep out new flows for seconds.
+        // For a datagram, a denial means that it is scheduled locally. That is harmless, whereas waiting for an
+        // authoritative answer would block new flows for seconds.
         MissVerdict::NoWithAuthority | MissVerdict::Nobody if question.kind == MissKind::Udp => {
             MissAnswer::NoWithAuthority { id }
         }
@@ -108,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_denial_resets_nothing_in_uneasy_times_but_lets_a_new_flow_in() {
+    fn uncertain_denial_applies_only_to_udp() {
         let question = |kind| {
             let key = ([192, 0, 2, 1], 1).into();
             MissQuestion {

@@ -1,6 +1,7 @@
-//! Sessions between the packet path and the store: the loop that tells the store what it must know
-//! ([`sweep`], in steps of [`pass`]), the one that tells homes of new sessions and takes the questions of the packet path
-//! ([`young`], [`misses`]), and the questions of operators ([`query`], [`gather`]).
+//! Connects the packet path's sessions to the store.
+//!
+//! [`sweep`] proposes session changes to the store, in steps of [`pass`]. [`young`] registers new sessions with their
+//! witnesses and hands the packet path's queries to [`misses`]. [`query`] and [`gather`] answer operators' queries.
 
 pub mod flushes;
 pub mod gather;

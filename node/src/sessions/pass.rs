@@ -1,5 +1,5 @@
-//! One step of the walk through the session table, with all that belongs to it: what the store is told, what waits
-//! for room there, and how far the flushes are. Pure: the daemon's thread and the simulation take the same steps.
+//! One step of the sweep over the session table: proposes changes to the store, queues those that the store has no
+//! room for, and updates the progress of flushes. No I/O, so the daemon and the simulation run the same steps.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,53 +13,52 @@ use parking_lot::Mutex;
 
 use super::flushes::Flushes;
 
-/// While a change is planned, a step looks at this many records: new sessions must not wait for
-/// the rest of a slow pass.
+/// Records visited per step during a planned change, so that new sessions do not wait for the rest of a slow pass.
 const FLUSH_BUDGET: usize = 65_536;
 
-/// Records that the sweep looks at in a step at the least, however much waits for room.
+/// Minimum number of records visited per step, however many changes are pending.
 const LEAST_BUDGET: usize = 64;
 
-/// Changes that the store takes or refuses together.
+/// The number of changes that the store accepts or refuses as one batch.
 const CHUNK: usize = 512;
 
-/// How long (ms) a shard's changes wait for room while none of them finds any.
+/// How long (ms) a shard's pending changes are kept while the store accepts none of them.
 const GIVE_UP_MS: u64 = 1_000;
 
-/// Sessions that found no room here, and were too many to remember, are asked of the store again this
-/// often at the most.
+/// Minimum interval (ms) between full resyncs from the store. A resync is needed when more sessions failed to fit
+/// into the table than could be remembered individually.
 const TELL_AGAIN_MS: u64 = 10_000;
 
-/// A step's surroundings.
+/// The inputs of one step.
 pub struct Around<'a> {
-    /// Now.
+    /// The current time.
     pub now_ms: u64,
-    /// Time since the step before.
+    /// Time since the previous step.
     pub interval_ms: u64,
-    /// The cluster as applied here.
+    /// The cluster state as applied locally.
     pub cluster: &'a Arc<ClusterState>,
-    /// What is forwarded by.
+    /// The current forwarding tables.
     pub tables: &'a ForwardingTables,
-    /// Whether everything is to be replicated at once.
+    /// Whether all sessions must be replicated immediately.
     pub flush: bool,
     /// The shards that have a quorum.
     pub quorum: ShardSet,
     /// Shards that this director leads.
     pub leads: &'a [ShardId],
-    /// How far the flushes are.
+    /// The progress of the flushes.
     pub flushes: &'a Mutex<Flushes>,
 }
 
-/// What a step asks for.
+/// The actions that a step requests from its caller.
 #[derive(Debug, Default)]
 pub struct Wanted {
-    /// Sessions whose ends are to be probed.
+    /// Sessions whose endpoints must be probed.
     pub probes: Vec<Probe>,
-    /// Whether the store is to tell everything it has again.
+    /// Whether a full resync from the store is needed.
     pub all: bool,
 }
 
-/// The walk of one director.
+/// The state of one director's sweep.
 pub struct Pass {
     sweeper: Sweeper,
     departed: Departed,
@@ -69,7 +68,7 @@ pub struct Pass {
 }
 
 impl Pass {
-    /// At its beginning.
+    /// Starts a sweep at the beginning of the table.
     pub fn new(table: &Arc<SessionTable>) -> Pass {
         Pass {
             sweeper: Sweeper::new(table),
@@ -80,12 +79,12 @@ impl Pass {
         }
     }
 
-    /// Whether the store had no room for something that it has to be told.
+    /// Whether changes are pending because the store had no room for them.
     pub fn behind(&self) -> bool {
         self.behind
     }
 
-    /// One step. `propose` takes changes for a shard, or has no room for them.
+    /// Runs one step. `propose` submits changes for a shard and returns false if there is no room for them.
     pub fn step(
         &mut self,
         table: &Arc<SessionTable>,
@@ -100,7 +99,8 @@ impl Pass {
             SweepPolicy { flush, quorum: around.quorum, full, departed, leads: around.leads };
         let usual = Sweeper::budget(table, around.interval_ms);
         let budget = if flush { usual.max(FLUSH_BUDGET) } else { usual };
-        // What waits and what is found are together no more than one step finds, or hardly more: the walk goes on.
+        // Subtract the pending changes, so that pending and new changes together stay near one step's budget. The
+        // minimum keeps the sweep moving.
         let budget = budget.saturating_sub(self.unsaid.waiting()).max(LEAST_BUDGET);
         let mut out = Vec::new();
         let progress = self.sweeper.step(table, around.tables, now_ms, &policy, budget, &mut out);
@@ -118,8 +118,8 @@ impl Pass {
     }
 }
 
-/// Directors whose sessions may be adopted at once, computed when the cluster changes. This one is
-/// among them when it drains: then it adopts nothing.
+/// The directors whose sessions may be adopted immediately, recomputed when the cluster state changes. While this
+/// director drains it is in the list itself, and then it adopts nothing.
 #[derive(Default)]
 pub struct Departed {
     of: Option<Arc<ClusterState>>,
@@ -127,7 +127,7 @@ pub struct Departed {
 }
 
 impl Departed {
-    /// All numbers ever given away that do not serve.
+    /// All director IDs ever allocated whose directors are not serving.
     pub fn of(&mut self, cluster: &Arc<ClusterState>) -> &[DirectorId] {
         if !self.of.as_ref().is_some_and(|c| Arc::ptr_eq(c, cluster)) {
             let serves = |id: &DirectorId| {
@@ -135,7 +135,7 @@ impl Departed {
                     !m.down && matches!(m.state, MemberState::Active | MemberState::Joining)
                 })
             };
-            // Numbers begin with 1. Ascending: the walk looks them up by bisection.
+            // IDs start at 1. The list is ascending because the sweep uses binary search on it.
             let all = (1..cluster.next.director).map(DirectorId);
             self.list = all.filter(|id| !serves(id)).collect();
             self.of = Some(cluster.clone());
@@ -144,8 +144,8 @@ impl Departed {
     }
 }
 
-/// Changes that the store had no room for yet. A step can find more than a shard's queue takes; its
-/// records count as said, so the rest must be said before more is found of that shard.
+/// Pending changes that the store had no room for. One step can find more changes than a shard's queue holds. Their
+/// records already count as proposed, so the remainder must be proposed before the sweep collects more for that shard.
 #[derive(Default)]
 pub struct Unsaid(BTreeMap<ShardId, Waiting>);
 
@@ -153,25 +153,25 @@ pub struct Unsaid(BTreeMap<ShardId, Waiting>);
 #[derive(Default)]
 struct Waiting {
     changes: Vec<SessionChange>,
-    /// Since when none of them has found room.
+    /// Since when the store has accepted none of them.
     since_ms: Option<u64>,
 }
 
 impl Unsaid {
-    /// Takes what a step of the sweep has found.
+    /// Queues the changes that a sweep step has found.
     pub fn add(&mut self, changes: Vec<(ShardId, SessionChange)>) {
         for (shard, change) in changes {
             self.0.entry(shard).or_default().changes.push(change);
         }
     }
 
-    /// How many changes wait.
+    /// The number of pending changes.
     pub fn waiting(&self) -> usize {
         self.0.values().map(|waiting| waiting.changes.len()).sum()
     }
 
-    /// Says what finds room; returns the shards of which something is left. What has found none for too
-    /// long is given up, for a later pass to say again: by then it is old.
+    /// Proposes as many changes as fit, and returns the shards that still have pending changes. Changes that have
+    /// waited too long are stale and are dropped; a later pass proposes them again.
     pub fn say(
         &mut self,
         now_ms: u64,
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_has_departed_from_a_cluster_that_is_whole() {
+    fn only_down_or_removed_directors_have_departed() {
         let mut cluster = cluster();
         cluster.next.director = 4;
         cluster.members = (1..4).map(|id| (DirectorId(id), member(id, false))).collect();
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn what_finds_no_room_is_said_later_and_once() {
+    fn pending_changes_are_proposed_later_exactly_once() {
         let mut unsaid = Unsaid::default();
         unsaid.add(changes(4_000));
         let mut said = Vec::new();
@@ -254,13 +254,13 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_that_takes_nothing_holds_nobody_up_and_is_given_up_alone() {
+    fn stuck_shard_times_out_without_blocking_others() {
         let mut unsaid = Unsaid::default();
         unsaid.add(changes(10));
         let stuck = ShardSet::NONE.with(ShardId(0));
         let other = |shard: ShardId, _: &[SessionChange]| shard == ShardId(1);
         assert_eq!((unsaid.say(5, other), unsaid.waiting()), (stuck, 5));
-        // The others go on meanwhile.
+        // The other shard makes progress in the meantime.
         let of_other = || changes(10).into_iter().filter(|(shard, _)| *shard == ShardId(1));
         unsaid.add(of_other().collect());
         assert_eq!((unsaid.say(5 + GIVE_UP_MS - 1, other), unsaid.waiting()), (stuck, 5));

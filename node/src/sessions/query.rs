@@ -1,4 +1,4 @@
-//! Which sessions this director holds.
+//! Lists and counts the sessions that this director holds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,14 +11,14 @@ use crate::clock::mono_ms;
 use crate::node::Node;
 use crate::peers::{HeldCount, HeldSessions, Uses};
 
-/// A query with its names looked up.
+/// A query with its names resolved to IDs.
 pub struct Filter {
     query: SessionQuery,
-    /// The backends that are meant; none: all.
+    /// The selected backends; `None` selects all.
     backends: Option<BTreeSet<BackendId>>,
 }
 
-/// All backends: group, `GROUP/NAME`, number.
+/// All backends, each as its group, `GROUP/NAME` and ID.
 pub fn backends(cluster: &ClusterState) -> impl Iterator<Item = (&str, String, BackendId)> {
     cluster.groups.iter().flat_map(|(group, g)| {
         let named =
@@ -28,8 +28,8 @@ pub fn backends(cluster: &ClusterState) -> impl Iterator<Item = (&str, String, B
 }
 
 impl Filter {
-    /// Looks the names up. A name that nothing has fits no session: whoever asks has looked whether
-    /// it exists, and it may have been removed since.
+    /// Resolves the query's names. An unknown name matches no session and is not an error: the requesting director
+    /// has already checked it, and the backend may have been removed since.
     pub fn new(query: &SessionQuery, cluster: Option<&ClusterState>) -> Filter {
         let backends = query.backend.as_ref().map(|wanted| {
             let all = cluster.into_iter().flat_map(backends);
@@ -38,7 +38,7 @@ impl Filter {
         Filter { query: query.clone(), backends }
     }
 
-    /// Whether a session is meant.
+    /// Whether a session matches.
     pub fn fits(&self, record: &SessionRecord) -> bool {
         let query = &self.query;
         query.client.is_none_or(|c| c.matches(record.key.source()))
@@ -48,7 +48,7 @@ impl Filter {
     }
 }
 
-/// The sessions held here that fit, up to the query's limit.
+/// The local sessions that match, up to the query's limit.
 pub fn held(node: &Node, query: &SessionQuery) -> HeldSessions {
     let mut first = First::new(query.effective_limit());
     if let Some(forwarder) = node.forwarder.get() {
@@ -62,8 +62,8 @@ pub fn held(node: &Node, query: &SessionQuery) -> HeldSessions {
     first.into()
 }
 
-/// The sessions with the lowest keys. All directors choose alike, so whoever holds one of the first sessions
-/// of the whole cluster has it in its answer, however short that is.
+/// The sessions with the lowest keys. All directors select the same way, so every holder of one of the cluster's
+/// first sessions includes it in its response, however low the limit is.
 struct First {
     limit: usize,
     kept: BTreeMap<FlowKey, (SessionRecord, bool, Option<u32>)>,
@@ -100,13 +100,13 @@ impl From<First> for HeldSessions {
     }
 }
 
-/// How many sessions held here fit.
+/// Counts the local sessions that match.
 pub fn count(node: &Node, query: &SessionQuery) -> HeldCount {
     let filter = Filter::new(query, node.cluster().as_deref());
     tally(node, |record| filter.fits(record))
 }
 
-/// How many open sessions held here use any of these.
+/// Counts the local open sessions that use any of these resources.
 pub fn live(node: &Node, uses: &Uses) -> HeldCount {
     tally(node, |record| uses.concerns(record) && !record.flags.closing())
 }
@@ -129,7 +129,7 @@ mod tests {
     use crate::sessions::gather::tests::record;
 
     #[test]
-    fn the_first_sessions_are_the_same_whatever_their_order() {
+    fn lowest_keys_are_kept_in_any_order() {
         let listed = |ports: &[u16]| {
             let mut first = First::new(3);
             ports

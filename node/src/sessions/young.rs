@@ -1,6 +1,6 @@
-//! The thread that takes from the workers what they put down: questions about unknown sessions, and
-//! new sessions, which it tells to their homes. A question wakes it, because a packet waits for the answer; for new
-//! sessions it comes by itself.
+//! The thread that empties the workers' queues. It handles queries about unknown sessions and registers new sessions
+//! with their witnesses. A query wakes the thread, because a packet is waiting for the answer; new sessions are
+//! polled for.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,15 +16,15 @@ use crate::clock::mono_ms;
 use crate::forward::Forwarder;
 use crate::node::Node;
 
-/// Time between two visits, if nobody asks: after one that found something, and when there has been nothing for long.
+/// Polling intervals in the absence of queries: `BUSY` after a poll that found work, rising to `IDLE` without work.
 const BUSY: Duration = Duration::from_micros(500);
 const IDLE: Duration = Duration::from_millis(2);
 
-/// Questions and new sessions taken at a visit: one kind must not keep the other waiting.
+/// Maximum queries and new sessions taken per poll, so that neither kind starves the other.
 const QUESTIONS: usize = 256;
 const OPENED: usize = 512;
 
-/// Slots that a walk over all sessions looks at, at a visit.
+/// The number of slots visited per poll during a full resync.
 const SLOTS: usize = 2_048;
 
 /// Runs until the daemon stops.
@@ -47,7 +47,7 @@ pub fn run(node: &Arc<Node>, misses: &Misses) {
     }
 }
 
-/// How far the telling of new sessions is.
+/// The progress of registering new sessions with their witnesses.
 #[derive(Default)]
 struct Telling {
     walk: Option<YoungWalk>,
@@ -56,7 +56,7 @@ struct Telling {
 }
 
 impl Telling {
-    /// Returns whether there was something to tell.
+    /// Registers the queued sessions and advances a full resync. Returns whether there was any work.
     fn visit(
         &mut self,
         forwarder: &Forwarder,
@@ -79,7 +79,7 @@ impl Telling {
         if any {
             registrar.opened(&self.records);
         }
-        // Before anything is said: a home that lacks what was lost must not deny.
+        // Check for dropped registrations before sending anything: a witness that missed one must not deny sessions.
         let lost = forwarder.count(Count::RegistrationsDropped);
         if lost != self.lost {
             self.lost = lost;
