@@ -4,14 +4,14 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-/// Helper functions by their number, shared with the directors' programs.
+/// The folder with the BPF helper declarations that are shared with the directors' programs.
 const SHARED: &str = "../../director/bpf";
 
 fn compile(root: &Path, out: &Path) -> Result<(), String> {
     let clang = env::var("CLANG").unwrap_or_else(|_| "clang".to_owned());
     let mut command = Command::new(&clang);
     command.args(["-O2", "-g", "-target", "bpf", "-Wall", "-Werror"]);
-    // Paths of the building machine have no place in the object's debug information.
+    // Keep the build machine's paths out of the object's debug information.
     command.arg(format!("-fdebug-prefix-map={}=.", root.display()));
     command.arg("-I").arg(root.join(SHARED));
     // Where Debian keeps asm/types.h.

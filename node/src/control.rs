@@ -50,7 +50,7 @@ pub fn start(
     let thread = std::thread::Builder::new().name("hf-control".to_owned()).spawn(move || {
         if let Err(error) = os::realtime_priority(PRIORITY) {
             tracing::warn!(%error, "the heartbeat has no real-time priority: give CAP_SYS_NICE");
-            // Best effort; the warning above says what is missing.
+            // Best effort; the warning above names the missing capability.
             let _ = os::nice_thread(-10);
         }
         let watchdog = sd_notify::watchdog_enabled().map(|every| every / 2);

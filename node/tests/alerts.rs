@@ -1,5 +1,5 @@
-//! The alert rules for Prometheus: they are valid, fire and stay silent as they should, speak of metrics that
-//! exist, and are explained in the manual.
+//! Checks that the Prometheus alert rules are valid, fire only when they should, refer to existing metrics and are
+//! explained in the manual.
 //!
 //! Needs `promtool`, which is in Debian's package `prometheus`.
 
@@ -27,7 +27,7 @@ fn promtool(arguments: &[&str], path: &str) {
 }
 
 #[test]
-fn promtool_finds_no_fault() {
+fn promtool_accepts_config_and_rules() {
     promtool(&["check", "config"], "deploy/prometheus/prometheus.yml");
     promtool(&["check", "rules"], "deploy/prometheus/holdfast-rules.yml");
     promtool(&["test", "rules"], "deploy/prometheus/holdfast-rules-test.yml");
@@ -54,7 +54,7 @@ fn exported() -> BTreeMap<String, BTreeSet<String>> {
     exported
 }
 
-/// The series that a text speaks of, with the matchers in braces behind them.
+/// The series that a text refers to, each with the label matchers that follow it in braces.
 fn series(text: &str) -> Vec<(&str, &str)> {
     let word = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let starts = text.match_indices("holdfast_").map(|(at, _)| at);
@@ -69,7 +69,7 @@ fn series(text: &str) -> Vec<(&str, &str)> {
 }
 
 #[test]
-fn alerts_and_their_tests_speak_of_what_is_exported() {
+fn alerts_use_only_exported_metrics() {
     let exported = exported();
     // The reference names the values of labels.
     let reference = text("docs/metrics.md");
@@ -106,7 +106,7 @@ fn alerts(rules: &str) -> Vec<(&str, &str)> {
 }
 
 #[test]
-fn every_alert_has_a_severity_a_section_in_the_manual_and_a_test() {
+fn every_alert_has_severity_documentation_and_test() {
     let (rules, tests) = (
         text("deploy/prometheus/holdfast-rules.yml"),
         text("deploy/prometheus/holdfast-rules-test.yml"),

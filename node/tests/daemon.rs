@@ -20,7 +20,7 @@ fn ip(args: &str) {
     assert!(out.status.success(), "ip {args}: {}", String::from_utf8_lossy(&out.stderr));
 }
 
-/// A director's machine and the router it hangs on.
+/// The namespaces of a director and its router.
 struct Machine {
     name: String,
     dir: tempfile::TempDir,
@@ -47,7 +47,7 @@ impl Machine {
         format!("{}r", self.name)
     }
 
-    /// A listening socket in a namespace; the kernel accepts for it.
+    /// A listening socket in a namespace. The kernel completes handshakes without a call to `accept`.
     fn listen(&self, namespace: &str, address: &str) -> TcpListener {
         let ns = std::fs::File::open(format!("/run/netns/{namespace}")).unwrap();
         let address = address.to_owned();
@@ -151,7 +151,7 @@ impl Daemon<'_> {
         kill(Pid::from_raw(self.child.id() as i32), signal).unwrap();
     }
 
-    /// SIGTERM; the exit code.
+    /// Sends SIGTERM and returns the exit code.
     fn stop(mut self) -> Option<i32> {
         self.signal(Signal::SIGTERM);
         self.child.wait().unwrap().code()
@@ -178,7 +178,7 @@ fn spec(backend: &str) -> Value {
 }
 
 #[test]
-fn a_cluster_of_one_from_nothing_to_a_restart() {
+fn single_director_initialises_configures_and_restarts() {
     if !root() {
         return;
     }
@@ -186,7 +186,7 @@ fn a_cluster_of_one_from_nothing_to_a_restart() {
     let daemon = machine.start();
     let status = daemon.try_get("/v1/status").unwrap();
     assert_eq!((&status["phase"], &status["director"]), (&json!("waiting"), &json!("d1")));
-    // Nothing works without a cluster, and says what to do.
+    // Without a cluster, requests fail with an error that gives the remedy.
     let (code, error) = daemon.request("GET", "/v1/config", &json!(null));
     assert_eq!((code, &error["code"]), (503, &json!("unavailable")));
     assert!(error["message"].as_str().unwrap().contains("holdfast cluster init"), "{error}");
@@ -197,7 +197,7 @@ fn a_cluster_of_one_from_nothing_to_a_restart() {
     assert_eq!(code, 412, "{again}");
     bad_requests(&daemon);
 
-    // Something listens on the router: the backend is judged and taken.
+    // A server listens on the router, so the backend becomes healthy.
     let server = machine.listen(&machine.router(), "0.0.0.0:80");
     let revision = daemon.try_get("/v1/config").unwrap()["revision"].clone();
     let change = json!({"expected_revision": revision, "spec": spec("10.78.0.1:80")});
@@ -206,7 +206,7 @@ fn a_cluster_of_one_from_nothing_to_a_restart() {
     assert_eq!(daemon.try_get("/v1/config").unwrap()["revision"], revision, "only judged");
     let (code, done) = daemon.request("PUT", "/v1/config", &change);
     assert_eq!(code, 200, "{done}");
-    // What is refused is refused in the same words by both.
+    // The dry run and the real change return identical errors.
     let connected = spec("10.78.0.1:80").to_string().replace("203.0.113.10", "10.78.0.77");
     let spec: Value = serde_json::from_str(&connected).unwrap();
     let connected = json!({"expected_revision": done["revision"], "spec": spec, "force": "tested"});
@@ -233,7 +233,7 @@ fn a_cluster_of_one_from_nothing_to_a_restart() {
     assert_eq!(problem, &json!("no backend of group web is healthy"));
     assert_eq!(cluster["settled"], json!(true), "the directors are well");
 
-    // A second daemon on the same data is refused and harms nobody.
+    // A second daemon on the same data directory is refused and does not affect the first.
     let second = machine.run(&[]);
     assert_eq!(second.status.code(), Some(1));
     let said = String::from_utf8_lossy(&second.stderr);
@@ -255,7 +255,7 @@ fn bad_requests(daemon: &Daemon<'_>) {
     overlap["lip_pool"] = json!(["203.0.113.0/28"]);
     let mut connected = spec("10.78.0.1:80");
     connected["lip_pool"] = json!(["10.78.0.128/29"]);
-    // A mode that leaves the port as it is, and a backend at another one.
+    // A mode that cannot translate ports, with a backend on a different port.
     let mut mode = spec("10.78.0.1:8080");
     mode["listeners"][0]["mode"] = json!("dsr-l2");
     let change = |spec: &Value| json!({"expected_revision": before["revision"], "spec": spec});
@@ -282,10 +282,10 @@ fn bad_requests(daemon: &Daemon<'_>) {
     assert_eq!(daemon.try_get("/v1/config").unwrap(), before, "nothing changed");
 }
 
-/// A daemon that has opened its data and cannot go on ends in order all the same, or every restart
-/// would count as one after a crash.
+/// A daemon that fails after opening its data must still shut down cleanly. Otherwise every restart would be
+/// treated as a restart after a crash.
 #[test]
-fn a_start_that_fails_half_way_stops_in_order() {
+fn failed_startup_shuts_down_cleanly() {
     if !root() {
         return;
     }
@@ -302,7 +302,7 @@ fn a_start_that_fails_half_way_stops_in_order() {
 }
 
 #[test]
-fn a_hangup_does_no_harm() {
+fn sighup_is_ignored() {
     if !root() {
         return;
     }
@@ -320,7 +320,7 @@ fn a_hangup_does_no_harm() {
 }
 
 #[test]
-fn a_daemon_that_is_joining_still_listens_to_signals() {
+fn joining_daemon_stops_on_sigterm() {
     if !root() {
         return;
     }
@@ -335,7 +335,7 @@ fn a_daemon_that_is_joining_still_listens_to_signals() {
     let token = added["token"].as_str().unwrap();
     assert_eq!(daemon.stop(), Some(0));
 
-    // The cluster is gone; the newcomer goes on trying, until it is told to stop.
+    // The cluster is gone, so the new director keeps retrying until it is stopped.
     let text = std::fs::read_to_string(machine.node_file()).unwrap();
     let other = machine.path("d2.toml");
     let text = text.replace("\"d1\"", "\"d2\"").replace("/data\"", "/data2\"");
@@ -360,7 +360,7 @@ fn a_daemon_that_is_joining_still_listens_to_signals() {
 }
 
 #[test]
-fn what_cannot_work_ends_with_a_sentence() {
+fn startup_errors_exit_with_a_message() {
     if !root() {
         return;
     }

@@ -1,5 +1,5 @@
-//! The consoles, dashboards and rules that are shipped name only metrics that there are. (That their queries find
-//! something, tests/tests/dashboards.rs checks in a lab.)
+//! Checks that the shipped consoles, dashboards and rules refer only to existing metrics. A lab test,
+//! tests/tests/dashboards.rs, checks that their queries return data.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ fn files(folder: &Path) -> Vec<std::path::PathBuf> {
 }
 
 #[test]
-fn only_metrics_that_there_are() {
+fn dashboards_use_only_defined_metrics() {
     let defined = names::all();
     let is_defined = |word: &str| {
         word.starts_with("holdfast_process_")

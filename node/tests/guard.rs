@@ -13,7 +13,7 @@ use holdfast_node::guard::child::Guard;
 
 const TIMEOUT_MS: u64 = 60;
 
-/// What a release may take on a busy machine.
+/// How long a release may take on a busy machine.
 const SOON: Duration = Duration::from_millis(600);
 
 fn root() -> bool {
@@ -56,7 +56,7 @@ fn run(command: &mut Command) {
     assert!(status.success(), "{command:?}: {status}");
 }
 
-/// A process that has a guard and beats like a daemon: this test binary again.
+/// A stand-in for the daemon that starts a guard and writes heartbeats. It is another instance of this test binary.
 struct Daemon {
     child: Child,
     said: Lines<BufReader<ChildStdout>>,
@@ -100,7 +100,7 @@ impl Daemon {
     }
 }
 
-/// What stands behind `name` in the first line that has it.
+/// The text after `name` in the first line that contains it.
 fn value(said: &mut Lines<BufReader<ChildStdout>>, name: &str) -> String {
     said.map(Result::unwrap)
         .find_map(|line| line.split_once(name).map(|(_, value)| value.trim().to_owned()))
@@ -124,7 +124,7 @@ fn helper_daemon() {
     let beating = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(true));
     let beats = beating.clone();
     std::thread::spawn(move || {
-        // As the daemon's heartbeat: a busy machine must not look like a hung daemon.
+        // Use the same priority as the daemon's heartbeat, so that a busy machine does not look like a hung daemon.
         let _ = holdfast_node::os::realtime_priority(2);
         while beats.load(Ordering::Relaxed) {
             for slot in [0, 1] {
@@ -169,7 +169,7 @@ fn helper_daemon() {
 }
 
 #[test]
-fn lets_go_when_the_daemon_is_killed() {
+fn guard_releases_when_daemon_is_killed() {
     if !root() {
         return;
     }
@@ -181,7 +181,7 @@ fn lets_go_when_the_daemon_is_killed() {
 }
 
 #[test]
-fn lets_go_when_the_daemon_hangs() {
+fn guard_releases_when_daemon_hangs() {
     if !root() {
         return;
     }
@@ -193,7 +193,7 @@ fn lets_go_when_the_daemon_hangs() {
 }
 
 #[test]
-fn lets_go_when_a_worker_is_silent_although_the_rest_beats() {
+fn guard_releases_when_one_worker_hangs() {
     if !root() {
         return;
     }
@@ -205,7 +205,7 @@ fn lets_go_when_a_worker_is_silent_although_the_rest_beats() {
 }
 
 #[test]
-fn lets_go_on_command_and_when_it_is_killed_itself() {
+fn guard_releases_on_command_or_when_killed() {
     if !root() {
         return;
     }
@@ -222,9 +222,9 @@ fn lets_go_on_command_and_when_it_is_killed_itself() {
     assert_eq!(daemon.noticed(), "guard-failed");
 }
 
-/// Nobody could take over from an only member, so its routes stay, whatever is silent or dies beside the daemon.
+/// No director could take over from a sole member, so its routes stay even if a worker hangs or the guard dies.
 #[test]
-fn holds_on_while_there_is_nobody_else() {
+fn sole_director_keeps_its_routes() {
     if !root() {
         return;
     }
@@ -246,9 +246,9 @@ fn holds_on_while_there_is_nobody_else() {
     ns.gone_within(SOON);
 }
 
-/// A stall is no orderly stop, although the daemon asks for the release in both cases.
+/// A stall is not an orderly stop, although the daemon requests the release in both cases.
 #[test]
-fn lets_go_of_a_stalled_daemon_under_a_reason_of_its_own() {
+fn stall_release_has_its_own_reason() {
     if !root() {
         return;
     }
@@ -260,7 +260,7 @@ fn lets_go_of_a_stalled_daemon_under_a_reason_of_its_own() {
 }
 
 #[test]
-fn a_frozen_guard_is_ended_by_its_daemon() {
+fn daemon_kills_frozen_guard() {
     if !root() {
         return;
     }
@@ -279,7 +279,7 @@ fn a_frozen_guard_is_ended_by_its_daemon() {
 }
 
 #[test]
-fn holds_on_while_the_beats_go_on_whatever_signals_it_gets() {
+fn guard_ignores_signals_while_heartbeats_continue() {
     if !root() {
         return;
     }

@@ -1,4 +1,4 @@
-//! docs/metrics.md is what the definitions say. Write it anew with
+//! Checks that docs/metrics.md matches the metric definitions. Regenerate it with
 //! `HOLDFAST_WRITE_DOCS=1 cargo test -p holdfast-node --test metrics_reference`, or with
 //! `holdfastd --print-metrics-reference > docs/metrics.md`.
 

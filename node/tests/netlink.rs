@@ -44,7 +44,7 @@ fn address(text: &str) -> IpAddr {
 }
 
 #[test]
-fn announcements_become_exactly_what_is_wanted() {
+fn kernel_routes_match_desired_routes() {
     in_namespace(|| async {
         let tun = Tun::create("hf0").unwrap();
         let routes = Announcements::new(Netlink::open().unwrap(), 4242);
@@ -60,7 +60,7 @@ fn announcements_become_exactly_what_is_wanted() {
         assert_eq!(four.lines().count(), 1, "{four}");
         assert!(four.contains("203.0.113.10") && four.contains("metric 900"), "{four}");
         assert!(ip("-6 route show table 4242").contains("2001:db8::1"));
-        // Somebody deletes one: the next look puts it back.
+        // A route that is deleted externally is restored by the next reconciliation.
         ip("route del 203.0.113.10 table 4242");
         assert_eq!(routes.apply(tun.ifindex(), &wanted).await.unwrap(), 1);
         drop(tun);
@@ -69,7 +69,7 @@ fn announcements_become_exactly_what_is_wanted() {
 }
 
 #[test]
-fn where_ipv6_is_switched_off_the_error_says_what_to_do() {
+fn disabled_ipv6_error_includes_remedy() {
     in_namespace(|| async {
         std::fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1").unwrap();
         let tun = Tun::create("hf0").unwrap();
@@ -81,7 +81,7 @@ fn where_ipv6_is_switched_off_the_error_says_what_to_do() {
 }
 
 #[test]
-fn a_thousand_routes_are_paced_and_all_there() {
+fn thousand_routes_are_installed_in_paced_batches() {
     in_namespace(|| async {
         let tun = Tun::create("hf0").unwrap();
         let routes = Announcements::new(Netlink::open().unwrap(), 4242);
@@ -97,7 +97,7 @@ fn a_thousand_routes_are_paced_and_all_there() {
 }
 
 #[test]
-fn missing_rules_are_named_with_the_command_that_works() {
+fn missing_rules_are_reported_with_working_commands() {
     in_namespace(|| async {
         ip("link add eth0 type veth peer name eth1");
         let netlink = Netlink::open().unwrap();
@@ -132,7 +132,7 @@ async fn missing_rules(netlink: &Netlink, rules: &Rules, vip: IpAddr, lip: IpAdd
     let needed = wanted(&[vip], [lip].into_iter());
     let missing = rules.missing(netlink, &needed).await.unwrap();
     assert_eq!(missing.len(), 2, "{missing:?}");
-    // Each sentence holds a command in backquotes; they repair what they say.
+    // Each message contains a command in backticks that repairs the problem.
     for sentence in &missing {
         let command = sentence.split('`').nth(1).unwrap().strip_prefix("ip ").unwrap();
         ip(command);
@@ -144,7 +144,7 @@ async fn missing_rules(netlink: &Netlink, rules: &Rules, vip: IpAddr, lip: IpAdd
 }
 
 #[test]
-fn every_address_of_a_large_pool_has_a_blackhole_and_a_few_routes_are_enough() {
+fn large_pool_is_covered_by_few_blackholes() {
     in_namespace(|| async {
         let netlink = Netlink::open().unwrap();
         let rules = Rules { interfaces: vec!["lo".to_owned()], table: 4243 };
@@ -159,11 +159,11 @@ fn every_address_of_a_large_pool_has_a_blackhole_and_a_few_routes_are_enough() {
         assert_eq!(rules.missing(&netlink, &pool(6_000)).await.unwrap(), Vec::<String>::new());
         let last = ip("-4 route show table 4243 match 198.18.23.111");
         assert!(!last.is_empty(), "the last address of the pool");
-        // One that is not there is noticed, however many are.
+        // A single missing blackhole route is detected.
         ip("route del blackhole 198.18.0.0/20 table 4243");
         let missing = rules.missing(&netlink, &pool(6_000)).await.unwrap();
         assert!(missing.len() == 1 && missing[0].contains("198.18.0.0/20"), "{missing:?}");
-        // The pool shrinks and grows: what is not needed goes, nothing that is needed lacks.
+        // As the pool shrinks and grows, exactly the needed routes exist.
         for n in [3, 4_096, 5_000] {
             rules.fill(&netlink, &pool(n)).await.unwrap();
             assert_eq!(rules.missing(&netlink, &pool(n)).await.unwrap(), Vec::<String>::new());
@@ -174,7 +174,7 @@ fn every_address_of_a_large_pool_has_a_blackhole_and_a_few_routes_are_enough() {
 }
 
 #[test]
-fn a_rule_behind_the_main_table_is_none() {
+fn rule_after_main_table_counts_as_missing() {
     in_namespace(|| async {
         let netlink = Netlink::open().unwrap();
         let rules = Rules { interfaces: vec!["lo".to_owned()], table: 4243 };
@@ -260,7 +260,7 @@ async fn flood(router: &str) {
     while !forged_entries().is_empty() {
         tick().await;
     }
-    // The subnet's broadcast address resolves without an answer, but is no neighbour.
+    // The subnet's broadcast address resolves without a reply, but is not a neighbour.
     let broadcast = address("10.7.0.255");
     while !ip("neigh show nud noarp").contains("10.7.0.255") {
         demand.requests.add(&broadcast.into());
@@ -278,7 +278,7 @@ async fn follow_gateway(_router: &str) {
     assert!(matches!(netlink.link("eth9").await, Err(NetlinkError::NoInterface(_))));
     let mut network = watch::start(netlink.clone(), vec!["eth0".to_owned()]).await.unwrap();
     let limit = Duration::from_secs(10);
-    // Nobody has sent anything: the watcher itself gets the gateway resolved.
+    // No packet has been sent, so the watcher itself must have the gateway resolved.
     let vips = [address("203.0.113.10"), address("2001:db8::10")];
     let resolved = network.wait_for(|n| n.problems(&vips).is_empty());
     let seen =

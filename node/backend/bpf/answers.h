@@ -1,14 +1,14 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /*
- * What backends send to clients directly, past the directors: datagrams leave from the VIP that was asked, and
- * SYN-ACKs announce an MSS that fits into the tunnel and obeys the listener's `mss`.
+ * Handles replies that backends send directly to clients, bypassing the directors. Datagrams get the VIP of the
+ * request as their source, and SYN-ACKs announce an MSS that fits into the tunnel and obeys the listener's `mss`.
  */
 #ifndef HOLDFAST_BACKEND_ANSWERS_H
 #define HOLDFAST_BACKEND_ANSWERS_H
 
 #include "packet.h"
 
-/* Who asked which port. The same client and port at two addresses are one flow: the later address counts. */
+/* A client and the local port that it sent to. If it sends to that port at two addresses, the later address wins. */
 struct flow {
 	struct address client;
 	__u16 client_port; /* network order */
@@ -65,7 +65,7 @@ int answer4(struct bpf_sock_addr *ctx)
 	struct flow flow = {};
 	struct address *vip;
 
-	/* The program has chosen its address itself. */
+	/* The application has chosen the source address itself. */
 	if (!ctx->sk || ctx->msg_src_ip4 || ctx->sk->src_ip4)
 		return 1;
 	flow.client = mapped(ctx->user_ip4);
@@ -110,7 +110,7 @@ int answer6(struct bpf_sock_addr *ctx)
 #define TCP_SYN_ACK 0x12
 #define OPTION_MSS 2
 
-/* Stands where packets leave. Linux writes the MSS as the first option of its SYN-ACKs. */
+/* Runs at egress. Linux writes the MSS as the first option of its SYN-ACKs. */
 SEC("classifier")
 int clamp_mss(struct __sk_buff *skb)
 {

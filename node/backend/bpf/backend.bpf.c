@@ -1,5 +1,5 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
-/* All programs of a backend; one object, because they share maps. */
+/* All BPF programs of a backend. They are in one object because they share maps. */
 #include <linux/bpf.h>
 #include <linux/pkt_cls.h>
 

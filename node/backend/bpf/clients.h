@@ -1,8 +1,8 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /*
- * Who the client of a connection is. Directors say it in a TCP option (TOA) on the segment that completes the
- * handshake: kind 254, length 8 or 20, port, address. It is kept at the socket, where accept() and getpeername()
- * find it.
+ * Recovers the client address of a connection. Directors send it in a TCP option (TOA) on the segment that completes
+ * the handshake: kind 254, length 8 or 20, port, address. It is stored with the socket, and accept() and
+ * getpeername() return it.
  */
 #ifndef HOLDFAST_BACKEND_CLIENTS_H
 #define HOLDFAST_BACKEND_CLIENTS_H
@@ -15,12 +15,12 @@
 #define TOA_IPV4 8
 #define TOA_IPV6 20
 
-/* Numbers of getsockopt(IPPROTO_IP, ...), and their answers' layouts. */
+/* Option numbers for getsockopt(IPPROTO_IP, ...), and the layouts of their results. */
 #define ASK_CLIENT 1345     /* family (host order), port, address; as the module kgwttm */
 #define ASK_IPV6_CLIENT 4096 /* address, port, padding; as the module of DPVS, for IPv6 clients of IPv4 sockets */
 #define ANSWER_BYTES 20
 
-/* A context's fields may only be read and written one by one, at fixed places; clang would join neighbours. */
+/* Context fields may only be accessed one at a time, at fixed offsets. This stops clang from merging accesses. */
 #define SEPARATELY() asm volatile("" ::: "memory")
 
 struct client {
@@ -37,7 +37,7 @@ struct {
 	__type(value, struct client);
 } clients SEC(".maps");
 
-/* Reads the first option of that kind. */
+/* Reads the first TOA option of the segment. */
 static __always_inline int read_toa(struct bpf_sock_ops *ops, struct client *client)
 {
 	__u8 *tcp = ops->skb_data, *end = ops->skb_data_end;
@@ -46,7 +46,7 @@ static __always_inline int read_toa(struct bpf_sock_ops *ops, struct client *cli
 	if (tcp + 20 > end)
 		return 0;
 	length = (tcp[12] >> 4) * 4;
-	/* 40 bytes of options; with padding there are seldom more than ten of them. */
+	/* There are at most 40 bytes of options, and seldom more than ten options including padding. */
 	for (int i = 0; i < 20 && at < length; i++) {
 		__u8 *option = tcp + (at & 63);
 
@@ -88,7 +88,7 @@ static __always_inline int is_from_full_nat(struct bpf_sock_ops *ops)
 
 	peer = mapped(ops->remote_ip4);
 	local = mapped(ops->local_ip4);
-	/* Or clang would join these reads and those below into one at a chosen place, which the kernel refuses. */
+	/* Stops clang from merging these reads with those below at a variable offset, which the kernel rejects. */
 	SEPARATELY();
 	if (ops->family == AF_INET6) {
 		struct address peer6 = { { ops->remote_ip6[0], ops->remote_ip6[1], ops->remote_ip6[2],
@@ -97,8 +97,8 @@ static __always_inline int is_from_full_nat(struct bpf_sock_ops *ops)
 					    ops->local_ip6[3] } };
 
 		SEPARATELY();
-		/* An IPv4 connection to an IPv6 socket has both addresses mapped. If only the peer's is, it was
-		 * the source of an IPv6 packet. */
+		/* An IPv4 connection to an IPv6 socket has both addresses mapped. If only the peer's is mapped,
+		 * that address was the source of an IPv6 packet. */
 		if (is_mapped(&peer6) != is_mapped(&local6) || (is_mapped(&peer6) && peer6.words[3] != peer.words[3]))
 			return 0;
 		peer = peer6;
@@ -138,7 +138,7 @@ int show_client4(struct bpf_sock_addr *ctx)
 {
 	struct client *client = client_of(ctx->sk);
 
-	/* An IPv6 client does not fit into the caller's structure: the LIP stays. */
+	/* An IPv6 client address does not fit into the caller's structure, so the caller sees the LIP. */
 	if (client && client->family == AF_INET) {
 		ctx->user_ip4 = client->address.words[3];
 		ctx->user_port = client->port;

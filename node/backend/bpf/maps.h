@@ -1,8 +1,8 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /*
- * The maps, and what every program here needs. Mirrored by node/backend/src/maps.rs.
+ * The maps, and helpers that all programs share. Mirrored by node/backend/src/maps.rs.
  *
- * All maps are pinned and outlive the program that loaded them. Whoever changes the shape of one raises
+ * All maps are pinned and outlive the process that loaded them. If you change the layout of a map, increase
  * LAYOUT in maps.rs.
  */
 #ifndef HOLDFAST_BACKEND_MAPS_H
@@ -60,16 +60,16 @@ static __always_inline void delete_if_present(void *map, const void *key)
 
 enum counter {
 	CLIENTS_LEARNED,      /* connections whose client is known */
-	CLIENTS_FOREIGN,      /* the option came from an address that is no LIP: ignored */
-	CLIENTS_ABSENT,       /* connections of a LIP without a readable option */
-	TUNNEL_IPIP,          /* taken out of such a tunnel; packets that GRO merged count once */
+	CLIENTS_FOREIGN,      /* the option came from an address that is not a LIP: ignored */
+	CLIENTS_ABSENT,       /* connections from a LIP without a readable option */
+	TUNNEL_IPIP,          /* packets decapsulated from this kind of tunnel; packets that GRO merged count once */
 	TUNNEL_GRE,
 	TUNNEL_GUE,
-	TUNNEL_NOT_DIRECTOR,  /* a tunnel packet of somebody else: left to the kernel */
-	TUNNEL_NOT_ACCEPTED,  /* of a director, in a tunnel that is switched off: left to the kernel */
-	TUNNEL_FRAGMENT,      /* of a director, fragmented outside: left to the kernel */
-	TUNNEL_NOT_VIP,       /* of a director, for no VIP: dropped */
-	TUNNEL_MALFORMED,     /* of a director, unreadable: dropped */
+	TUNNEL_NOT_DIRECTOR,  /* a tunnel packet that is not from a director: left to the kernel */
+	TUNNEL_NOT_ACCEPTED,  /* from a director, in a tunnel that is switched off: left to the kernel */
+	TUNNEL_FRAGMENT,      /* from a director, with a fragmented outer packet: left to the kernel */
+	TUNNEL_NOT_VIP,       /* from a director, but not addressed to a VIP: dropped */
+	TUNNEL_MALFORMED,     /* from a director, malformed: dropped */
 	MSS_CLAMPED,          /* SYN-ACKs whose MSS was lowered */
 	UDP_ANSWERS,          /* datagrams that got their VIP as source */
 	COUNTERS,
@@ -91,7 +91,7 @@ static __always_inline void count(__u32 which)
 		__sync_fetch_and_add(value, 1); /* cgroup programs can be preempted */
 }
 
-/* What an address is. */
+/* The roles of an address. */
 #define IS_DIRECTOR 1 /* tunnel packets may come from it */
 #define IS_VIP 2      /* clients are answered from it directly */
 #define IS_TUNNELLED 4 /* a VIP whose packets come through tunnels */
@@ -159,7 +159,7 @@ struct {
 	__type(value, __u64);
 } netns_cookie SEC(".maps");
 
-/* Prefixes of LIPs: only from there a client's address is believed. */
+/* The LIP prefixes. A client address in a TOA option is trusted only if the connection comes from one of them. */
 struct prefix {
 	__u32 length;
 	struct address address;
@@ -184,7 +184,7 @@ static __always_inline int is_lip(const struct address *address)
 
 #define NO_TUNNEL_CLAMP (1u << 31) /* only a listener's `mss` lowers the MSS */
 
-/* What the configuration says. */
+/* Settings derived from the configuration. */
 struct settings {
 	__u32 tunnels; /* 1 << TUNNEL_IPIP and so on: those that are accepted; and NO_TUNNEL_CLAMP */
 	__u32 mtu;     /* the longest IP packet that fits into a tunnel */
@@ -206,8 +206,8 @@ static __always_inline struct settings *get_settings(void)
 }
 
 /*
- * What was changed on this machine besides pins, so that it can be put back. It has to vanish with a reboot, as the
- * changes do: that is why it is a map and not a file. No program reads it.
+ * The changes made to this machine apart from pins, so that they can be reverted. This is a map and not a file
+ * because it has to disappear at a reboot, as the changes do. No BPF program reads it.
  */
 struct change {
 	__u32 kind;

@@ -1,5 +1,5 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
-/* IP headers, read at any place of a packet, also where the packet's memory is in pieces. */
+/* Reads IP headers at any offset of a packet, including from non-linear packet memory. */
 #ifndef HOLDFAST_BACKEND_PACKET_H
 #define HOLDFAST_BACKEND_PACKET_H
 
@@ -39,20 +39,20 @@ struct ipv6 {
 	struct address destination;
 };
 
-/* What an IP header says. */
+/* The parsed fields of an IP header. */
 struct ip {
 	struct address source;
 	struct address destination;
-	__u32 bytes; /* of the header */
+	__u32 bytes; /* header length */
 	__u32 fragment; /* not 0 in a fragment; IPv4: the header's flag and offset */
 	__u8 protocol;
 	__u8 class; /* DSCP and ECN */
-	/* An IPv6 header with an IPv4-mapped address. The maps would take that for the IPv4 address, which filters
-	 * at the edge of the network do not. */
+	/* Set for an IPv6 header with an IPv4-mapped address. The maps would treat it as the IPv4 address, but
+	 * filters at the edge of the network do not. */
 	__u8 has_mapped;
 };
 
-/* Reads the header at `at`. 0: there is none of this version. */
+/* Reads the header at `at`. Returns 0 if there is no header of this IP version. */
 static __always_inline int read_ip(struct __sk_buff *skb, __u32 at, int version, struct ip *ip)
 {
 	if (version == 4) {

@@ -1,10 +1,10 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /*
- * Takes packets for VIPs out of the directors' tunnels: IP in IP (RFC 2003, 2473), GRE (RFC 2784, 2890) and
+ * Decapsulates packets for VIPs from the directors' tunnels: IP in IP (RFC 2003, 2473), GRE (RFC 2784, 2890) and
  * GUE (draft-ietf-intarea-gue, variants 0 and 1).
  *
- * A packet counts as a director's by its source, and only VIPs are accepted inside: otherwise anybody could use this
- * machine to forge sources.
+ * A director's packet is recognised by its source address, and the inner packet must be addressed to a VIP. Otherwise
+ * an attacker could use this machine to forge source addresses.
  */
 #ifndef HOLDFAST_BACKEND_TUNNELS_H
 #define HOLDFAST_BACKEND_TUNNELS_H
@@ -52,7 +52,7 @@ static __always_inline void read_gue(struct __sk_buff *skb, __u32 at, struct tun
 		return;
 	if (gue[0] >> 6 == 1) { /* variant 1 is the IP packet itself: 01 begins both versions' headers */
 		tunnel->version = gue[0] >> 4;
-	} else if (gue[0] >> 5 == 0) { /* variant 0, no control message; its length counts words behind the first */
+	} else if (gue[0] >> 5 == 0) { /* variant 0, not a control message; its length excludes the first word */
 		tunnel->version = version_of(gue[1]);
 		tunnel->bytes += 4 + (gue[0] & 0x1f) * 4;
 	}
@@ -78,7 +78,7 @@ static __always_inline struct tunnel read_tunnel(struct __sk_buff *skb, const st
 	return tunnel;
 }
 
-/* Says inside that the way was congested (RFC 6040, section 4.2). 0: the sender does not understand it. */
+/* Copies a congestion mark to the inner header (RFC 6040, section 4.2). Returns 0 if the sender is not ECN-capable. */
 static __always_inline int carry_congestion(struct __sk_buff *skb, __u32 at, int version, __u8 class)
 {
 	__u8 congested = class | ECN_CONGESTED;
@@ -91,7 +91,7 @@ static __always_inline int carry_congestion(struct __sk_buff *skb, __u32 at, int
 		bpf_l3_csum_replace(skb, at + 10, hf_htons(class), hf_htons(congested), 2);
 		bpf_skb_store_bytes(skb, at + 1, &congested, 1, 0);
 	} else {
-		__u8 byte; /* the class's low half is the second byte's high one */
+		__u8 byte; /* the low nibble of the traffic class is the high nibble of the second byte */
 
 		if (bpf_skb_load_bytes(skb, at + 1, &byte, 1))
 			return 0;
@@ -113,7 +113,7 @@ static __always_inline int leave(__u32 why)
 	return TC_ACT_UNSPEC;
 }
 
-/* Stands where packets arrive, behind GRO. */
+/* Runs at ingress, after GRO. */
 SEC("classifier")
 int receive(struct __sk_buff *skb)
 {
@@ -123,7 +123,7 @@ int receive(struct __sk_buff *skb)
 	struct ip outer, inner;
 	__u32 at, vip_role;
 
-	/* Frames for other machines are none of ours: a promiscuous interface has them, too. */
+	/* Ignore frames for other machines, which a promiscuous interface also receives. */
 	if (!version || !settings || skb->pkt_type || !read_ip(skb, ETHERNET_BYTES, version, &outer))
 		return TC_ACT_UNSPEC;
 	tunnel = read_tunnel(skb, &outer);
@@ -153,8 +153,8 @@ int receive(struct __sk_buff *skb)
 	if ((outer.class & ECN_MASK) == ECN_CONGESTED && !carry_congestion(skb, at, tunnel.version, inner.class))
 		return drop(TUNNEL_MALFORMED);
 	learn_question(skb, at, tunnel.version, &inner, vip_role);
-	/* Where the outer header was IPv6, the kernel leaves no packet shorter than such a header. What is added lies
-	 * behind the inner packet's end, like the padding of short frames. */
+	/* If the outer header is IPv6, the kernel refuses to shrink the packet below the size of that header. So pad
+	 * it. The added bytes follow the end of the inner packet, like the padding of short frames. */
 	if (version == 6 && skb->len < at + sizeof(struct ipv6) &&
 	    bpf_skb_change_tail(skb, at + sizeof(struct ipv6), 0))
 		return drop(TUNNEL_MALFORMED);
@@ -164,8 +164,8 @@ int receive(struct __sk_buff *skb)
 	if (tunnel.version != version) {
 		__u16 type = tunnel.version == 4 ? hf_htons(ETHERTYPE_IPV4) : hf_htons(ETHERTYPE_IPV6);
 
-		/* The kernel reads the type where packets arrive, so this one arrives once more. Linux 6.3 has
-		 * flags that would spare it the way. */
+		/* The kernel reads the EtherType on receive, so the packet is redirected to ingress again. Linux 6.3 has
+		 * flags that would avoid this second pass. */
 		bpf_skb_store_bytes(skb, 12, &type, sizeof(type), 0);
 		return bpf_redirect(skb->ifindex, BPF_F_INGRESS);
 	}

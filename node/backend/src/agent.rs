@@ -1,4 +1,4 @@
-//! Brings this machine to what the cluster's facts want: programs, maps, addresses, settings.
+//! Reconciles this machine's programs, maps, addresses and kernel settings with the cluster's facts.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -19,7 +19,7 @@ use crate::survey::{cgroup, own_addresses, survey};
 use crate::wanted::Wanted;
 use crate::{sys, tcx};
 
-/// Changes this machine. There is one at a time.
+/// Applies changes to this machine. Only one agent runs at a time.
 pub struct Agent {
     config: Config,
     machine: Machine,
@@ -30,13 +30,13 @@ pub struct Agent {
     warnings: Vec<Finding>,
     programs: Programs,
     cgroup: Option<PathBuf>,
-    /// Filters that are of this process's version: others are replaced.
+    /// The programs that this process has attached. Those attached by an earlier process are replaced.
     current: BTreeSet<(u32, bool)>,
     hooks: Option<(bool, bool)>,
     _alone: Flock<File>,
 }
 
-/// Keeps others from changing what this process changes.
+/// Takes the lock that stops other processes from changing this installation.
 pub fn lock(pins: &Path) -> anyhow::Result<Flock<File>> {
     let folder = folder(pins);
     let file = File::open(&folder).with_context(|| format!("cannot open {}", folder.display()))?;
@@ -48,7 +48,7 @@ pub fn lock(pins: &Path) -> anyhow::Result<Flock<File>> {
     })
 }
 
-/// Findings with which `run` does not begin, in one message.
+/// Joins the findings that prevent `run` from starting into one message.
 pub fn refusals(findings: &[Finding]) -> Option<String> {
     let refused = findings.iter().filter(|finding| finding.refused);
     let lines: Vec<String> = refused
@@ -60,8 +60,8 @@ pub fn refusals(findings: &[Finding]) -> Option<String> {
 }
 
 impl Agent {
-    /// Judges the machine, and begins if nothing speaks against it. `None`: the facts are not known yet, those of
-    /// an earlier process count.
+    /// Validates the machine, and starts unless a finding forbids it. If `facts` is `None`, they are not available
+    /// yet, and the state left by an earlier process is used.
     pub async fn start(config: Config, facts: Option<&BackendFacts>) -> anyhow::Result<Agent> {
         let machine = Machine::open()?;
         let own = own_addresses(&config, &machine).await?;
@@ -116,12 +116,13 @@ impl Agent {
         self.apply(&wanted).await
     }
 
-    /// Brings everything to what is wanted. What is so already is left alone.
+    /// Applies the desired state. Anything that already matches is left alone.
     async fn apply(&mut self, wanted: &Wanted) -> anyhow::Result<()> {
         let found = survey(&self.config, wanted, &self.machine).await?;
         let findings = judge(&self.config, wanted, &found);
         let mut tunnels: u32 = self.config.tunnels.iter().map(|tunnel| tunnel.bit()).sum();
-        // Merged packets would be lost without a trace, and forged ones accepted. Left to the kernel, they are counted.
+        // Turn GUE off: merged packets would be lost silently, or forged ones accepted. GUE packets that are left
+        // to the kernel are at least counted.
         if findings.iter().any(|finding| finding.refused && GUE_SUBJECTS.contains(&finding.subject))
         {
             tunnels &= !Tunnel::Gue.bit();
@@ -231,7 +232,7 @@ impl Agent {
             false => BTreeSet::new(),
         };
         if !vips.is_empty() {
-            // Before the addresses: nobody may learn of them by ARP.
+            // Change the settings before adding the addresses, so that ARP never reveals the VIPs.
             for (at, (name, least)) in SETTINGS.into_iter().enumerate() {
                 let old = setting("all", name)?;
                 if old < least {
@@ -270,7 +271,7 @@ async fn detach(
     Ok(())
 }
 
-/// Takes our programs off those interfaces that have them.
+/// Detaches our programs from the interfaces that `which` selects.
 pub async fn leave_interfaces(
     pins: &Path,
     machine: &Machine,
@@ -303,7 +304,7 @@ pub async fn leave_interfaces(
     Ok(())
 }
 
-/// Takes those VIPs off `lo` that we have put there.
+/// Removes the VIPs that `which` selects from `lo`, if we added them.
 pub async fn release_vips(
     machine: &Machine,
     maps: &mut Maps,
@@ -320,7 +321,7 @@ pub async fn release_vips(
     Ok(())
 }
 
-/// Puts the old values back, unless somebody has changed them since.
+/// Restores the old kernel settings, except those that have been changed externally since.
 pub fn restore_settings(maps: &mut Maps) -> anyhow::Result<()> {
     for (change, old) in maps.changes()? {
         let Change::Setting(at) = change else { continue };

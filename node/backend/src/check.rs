@@ -11,7 +11,7 @@ use crate::status::print;
 use crate::survey::{own_addresses, survey};
 use crate::wanted::Wanted;
 
-/// Looks at everything. Whether nothing is missing.
+/// Runs all checks and prints the findings. Returns whether all checks passed.
 pub async fn check(config: &Config, json: bool) -> anyhow::Result<bool> {
     let mut findings = Vec::new();
     let machine = Machine::open()?;
@@ -47,14 +47,14 @@ pub async fn check(config: &Config, json: bool) -> anyhow::Result<bool> {
     Ok(fine)
 }
 
-/// Loads all programs, and attaches none: a kernel's number says less than what it takes.
+/// Loads all programs without attaching them. This is a more reliable test than the kernel's version number.
 fn kernel(config: &Config) -> Finding {
     // bpffs allows no dots in names.
     let mut folder = config.pins.clone().into_os_string();
     folder.push(format!("-check-{}", std::process::id()));
     let folder = PathBuf::from(folder);
     let result = Programs::load(&folder).and_then(|mut programs| programs.load_all());
-    // Pins of this test only; a folder that could not be made has none.
+    // Remove only this check's pins. If the folder could not be created, there are none.
     if let Err(error) = crate::uninstall::remove(&folder) {
         tracing::warn!("{error:#}");
     }

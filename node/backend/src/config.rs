@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::counters::Counter;
 
-/// Where it is unless `--config` says otherwise.
+/// The path that is used without `--config`.
 pub const DEFAULT_FILE: &str = "/etc/holdfast/backend.toml";
 
 /// A kind of tunnel.
@@ -34,8 +34,8 @@ impl Tunnel {
         }
     }
 
-    /// The most bytes that it puts between the outer IP header and the inner one: GRE with a key, GUE with its first
-    /// word and two hops behind it.
+    /// The maximum number of bytes between the outer and the inner IP header. This assumes GRE with a key, and GUE
+    /// with its first word followed by two hops.
     pub fn most_bytes(self) -> u32 {
         match self {
             Tunnel::Ipip => 0,
@@ -48,54 +48,54 @@ impl Tunnel {
 /// Interfaces by name, or those that lead to directors and clients.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Interfaces {
-    /// Found by the routes to the directors, and the default routes.
+    /// Selected from the routes to the directors and the default routes.
     Auto,
-    /// These.
+    /// The named interfaces.
     Named(Vec<String>),
 }
 
 /// Where the cluster's facts come from.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Source {
-    /// A JSON file that somebody else writes.
+    /// A JSON file that another program writes.
     File(PathBuf),
     /// The directors.
     Directors(Directors),
 }
 
-/// How directors are asked. The files are PEM.
+/// How to fetch the facts from the directors. The files are in PEM format.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Directors {
-    /// Each is asked in turn until one answers.
+    /// The directors' addresses, which are tried in order until one answers.
     pub addresses: Vec<SocketAddr>,
-    /// This backend's certificate, and its authority's behind it.
+    /// This backend's certificate, followed by its issuer's certificate.
     pub certificate: PathBuf,
     /// Its key.
     pub key: PathBuf,
-    /// The cluster's authority.
+    /// The cluster's CA certificate.
     pub ca: PathBuf,
 }
 
-/// What the file says.
+/// The parsed configuration.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Config {
-    /// Where tunnel packets arrive and answers leave.
+    /// The interfaces on which tunnel packets arrive and replies leave.
     pub interfaces: Interfaces,
-    /// Root of the cgroup v2 hierarchy whose processes see their clients; none: found by its mount.
+    /// Root of the cgroup v2 hierarchy whose processes see client addresses. If `None`, its mount point is used.
     pub cgroup: Option<PathBuf>,
-    /// A folder in bpffs.
+    /// The folder in bpffs for pinned maps and links.
     pub pins: PathBuf,
     /// Where the cluster's facts come from.
     pub source: Source,
-    /// Time between two looks at them.
+    /// Interval between fetches of the facts.
     pub refresh: Duration,
     /// Where `/metrics` is served, if anywhere.
     pub metrics: Option<SocketAddr>,
-    /// Whether accept() and getpeername() show clients.
+    /// Whether accept() and getpeername() return the client's address.
     pub client_addresses: bool,
-    /// Tunnels that packets are taken out of.
+    /// The kinds of tunnel that are decapsulated.
     pub tunnels: Vec<Tunnel>,
-    /// Whether SYN-ACKs ask for segments that fit into tunnels.
+    /// Whether the MSS in SYN-ACKs is lowered to fit into tunnels.
     pub clamp_mss: bool,
     /// Whether UDP servers answer from the VIP.
     pub udp_answers: bool,
@@ -192,7 +192,7 @@ impl Config {
         Config::parse(&text).with_context(|| format!("in {}", path.display()))
     }
 
-    /// The folder of the pins alone: what is attached can be taken away when the file is gone, or wrong elsewhere.
+    /// Reads only the folder of the pins, so that uninstalling works even if the file is missing or has other errors.
     pub fn read_pins(path: &Path) -> anyhow::Result<PathBuf> {
         let text = match std::fs::read_to_string(path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(default_pins()),
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_enough() {
+    fn minimal_config_uses_defaults() {
         let config = Config::parse("facts = \"/run/facts.json\"").unwrap();
         assert_eq!(config.interfaces, Interfaces::Auto);
         assert_eq!(config.source, Source::File("/run/facts.json".into()));
@@ -273,18 +273,18 @@ mod tests {
     }
 
     #[test]
-    fn pins_are_found_without_a_good_file() {
+    fn pins_are_found_despite_missing_or_invalid_config() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), "pins = \"/bpf/x\"\nnonsense = 1").unwrap();
         assert_eq!(Config::read_pins(file.path()).unwrap(), PathBuf::from("/bpf/x"));
         assert_eq!(Config::read_pins(Path::new("/no/such/file")).unwrap(), default_pins());
-        // Somewhere in there may be another folder.
+        // A file that cannot be parsed may name another folder, so the default must not be used.
         std::fs::write(file.path(), "pins = \"/bpf/x").unwrap();
         assert!(Config::read_pins(file.path()).is_err());
     }
 
     #[test]
-    fn directors_are_asked_with_a_certificate() {
+    fn directors_source_requires_certificates() {
         let text = "directors = [\"https://10.0.0.1:7443\", \"https://[2001:db8::1]:7443/\"]";
         assert!(wrong(text).contains("`certificate`, `key` and `ca`"));
         let with = format!("{text}\ncertificate = \"c\"\nkey = \"k\"\nca = \"a\"");
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_with_its_remedy() {
+    fn config_errors_include_a_remedy() {
         assert!(wrong("").contains("Add `facts"));
         assert!(wrong("facts = \"f\"\ndirectors = [\"https://1.2.3.4:5\"]").contains("exclude"));
         assert!(wrong("facts = \"f\"\ntunnel = []").contains("unknown field `tunnel`"));

@@ -1,6 +1,6 @@
-//! What the BPF programs count, with the names that people and Prometheus read.
+//! The BPF programs' counters, with their descriptions and Prometheus names.
 
-/// As `enum counter` in `bpf/maps.h`, in its order.
+/// Mirrors `enum counter` in `bpf/maps.h`, in the same order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u32)]
 pub enum Counter {
@@ -29,13 +29,13 @@ use Counter::{
 pub struct Family {
     /// The metric's name.
     pub name: &'static str,
-    /// What it is, in a sentence.
+    /// The metric's help text.
     pub help: &'static str,
-    /// Counter, label (none if there is one counter only), and what `status` says.
+    /// Each counter with its label (empty if it is the only counter) and its description in `status`.
     pub counters: &'static [(Counter, &'static str, &'static str)],
 }
 
-/// All of them.
+/// All metrics.
 pub const FAMILIES: [Family; 5] = [
     Family {
         name: "holdfast_backend_connections_total",
@@ -90,7 +90,7 @@ pub const FAMILIES: [Family; 5] = [
     },
 ];
 
-/// The text that Prometheus reads.
+/// Formats the counters in the Prometheus text format.
 pub fn exposition(count: impl Fn(Counter) -> anyhow::Result<u64>) -> anyhow::Result<String> {
     let mut text = String::new();
     for family in &FAMILIES {
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_counter_of_the_programs_is_told_once() {
+    fn every_bpf_counter_is_exported_once() {
         let mut told: Vec<u32> =
             FAMILIES.iter().flat_map(|f| f.counters).map(|(counter, ..)| *counter as u32).collect();
         told.sort_unstable();
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn prometheus_can_read_it() {
+    fn exposition_uses_prometheus_text_format() {
         let text = exposition(|counter| Ok(counter as u64)).unwrap();
         assert!(
             text.contains("\nholdfast_backend_tunnel_packets_total{kind=\"gre\"} 4\n"),

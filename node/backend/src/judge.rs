@@ -1,4 +1,5 @@
-//! What this machine lacks for what the configuration wants, each with its remedy. No I/O: [`crate::survey`] looks.
+//! Validates this machine against the configuration, and gives a remedy for each problem. No I/O: [`crate::survey`]
+//! collects the inputs.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -9,13 +10,13 @@ use crate::machine::{Direction, Link, SETTINGS};
 use crate::maps::{IS_TUNNELLED, IS_VIP};
 use crate::wanted::{GUE_PORT, Wanted};
 
-/// The longest packet that clients send, as a rule.
+/// The usual maximum size of a client's packet.
 const USUAL_MTU: u32 = 1500;
 
-/// Every host takes packets of this length (RFC 791), so no MTU is less.
+/// Every host must accept packets of this size (RFC 791), so it is the lower limit for the MTU.
 const LEAST_MTU: u32 = 576;
 
-/// With one of these the kernel merges datagrams of a tunnel, and takes the header off the first one only.
+/// With either of these features the kernel merges tunnel datagrams, and only the first one is decapsulated.
 const MERGING: [&str; 2] = ["rx-udp-gro-forwarding", "rx-gro-list"];
 
 /// The subject of findings about programs that run before ours.
@@ -24,14 +25,14 @@ pub const PROGRAM_ORDER: &str = "program order";
 /// The subjects of refusals that turn GUE off in a running daemon.
 pub const GUE_SUBJECTS: [&str; 2] = ["GRO", "GUE port"];
 
-/// An interface that packets of the cluster pass.
+/// An interface that carries the cluster's traffic.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Way {
     /// The interface.
     pub link: Link,
-    /// `rp_filter`, as it takes effect.
+    /// The effective value of `rp_filter`.
     pub rp_filter: u32,
-    /// The settings of [`SETTINGS`], as they take effect.
+    /// The effective values of the [`SETTINGS`].
     pub arp: [u32; 2],
     /// Names of the features that are on.
     pub features: Vec<String>,
@@ -45,7 +46,7 @@ pub struct Way {
     pub earlier: Vec<(Direction, String)>,
 }
 
-/// What was looked at.
+/// The observed state of this machine.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Survey {
     /// Capabilities that this process lacks.
@@ -64,37 +65,37 @@ pub struct Survey {
     pub not_held: Vec<String>,
 }
 
-/// One thing that was judged.
+/// The result of one check.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Finding {
-    /// What was judged.
+    /// What was checked.
     pub subject: &'static str,
-    /// What is wrong; none: nothing.
+    /// The problem, or `None` if the check passed.
     pub problem: Option<String>,
     /// What to do about it.
     pub remedy: String,
-    /// `run` does not begin with it, because traffic would be lost or believed that must not be.
+    /// Whether `run` refuses to start, because traffic would be lost or forged traffic would be trusted.
     pub refused: bool,
 }
 
 impl Finding {
-    /// Nothing is wrong.
+    /// A check that passed.
     pub fn fine(subject: &'static str) -> Finding {
         Finding { subject, problem: None, remedy: String::new(), refused: false }
     }
 
-    /// `run` would do without, or repairs it.
+    /// A problem that `run` tolerates or repairs.
     pub fn lack(subject: &'static str, problem: String, remedy: String) -> Finding {
         Finding { subject, problem: Some(problem), remedy, refused: false }
     }
 
-    /// `run` does not begin.
+    /// A problem that prevents `run` from starting.
     fn refusal(subject: &'static str, problem: String, remedy: String) -> Finding {
         Finding { refused: true, ..Finding::lack(subject, problem, remedy) }
     }
 }
 
-/// Judges all of it.
+/// Runs all checks that apply to this configuration.
 pub fn judge(config: &Config, wanted: &Wanted, survey: &Survey) -> Vec<Finding> {
     let mut found = Vec::new();
     let mut subject = |name: &'static str, problems: Vec<Finding>| {
@@ -255,8 +256,8 @@ fn gue_port(config: &Config, wanted: &Wanted) -> Vec<Finding> {
     vec![Finding::refusal("GUE port", problem, remedy)]
 }
 
-/// Strict filtering drops a client's packet where the way back to the client is another one. What comes out of a tunnel
-/// counts as come in by the interface that the tunnel packet came in by.
+/// Strict reverse path filtering drops a client's packet if the route back to the client uses another interface. A
+/// decapsulated packet counts as received on the interface on which the tunnel packet arrived.
 fn reverse_path(survey: &Survey) -> Vec<Finding> {
     let elsewhere = |way: &&Way| way.from_directors && !way.to_clients && way.rp_filter == 1;
     if !survey.ways.iter().any(|way| way.to_clients) {
@@ -267,14 +268,14 @@ fn reverse_path(survey: &Survey) -> Vec<Finding> {
         let problem = format!(
             "strict rp_filter on `{name}` drops what comes out of tunnels, because answers leave by another interface"
         );
-        // The larger of the two values counts, so 2 there is enough.
+        // The kernel uses the larger of the interface's and the global value, so setting the interface's is enough.
         let remedy = format!("`sysctl -w net/ipv4/conf/{name}/rp_filter=2`");
         Finding::refusal("reverse path filter", problem, remedy)
     };
     survey.ways.iter().filter(elsewhere).map(judge).collect()
 }
 
-/// The most bytes that an accepted tunnel puts behind the outer IP header.
+/// The maximum header bytes that any accepted tunnel adds after the outer IP header.
 fn tunnel_bytes(config: &Config) -> u32 {
     config.tunnels.iter().map(|tunnel| tunnel.most_bytes()).max().unwrap_or(0)
 }
@@ -323,7 +324,7 @@ fn arp(survey: &Survey) -> Vec<Finding> {
     let mut found = Vec::new();
     for way in &survey.ways {
         for (value, (setting, least)) in way.arp.iter().zip(SETTINGS) {
-            // arp_ignore above 2 looks at the address's scope, and answers for VIPs.
+            // With arp_ignore from 3 to 7 the kernel still answers ARP for VIPs (3 only checks the address's scope).
             let enough = *value >= least && !(setting == "arp_ignore" && (3..8).contains(value));
             if !enough {
                 let name = &way.link.name;

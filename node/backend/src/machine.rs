@@ -1,4 +1,4 @@
-//! What this machine's network is, and the little that is changed of it: addresses on `lo` and two kernel settings.
+//! Reads this machine's network state and makes the few changes needed: addresses on `lo` and two kernel settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,17 +15,17 @@ use rtnetlink::{Handle, RouteMessageBuilder};
 
 use crate::programs::{FILTER_HANDLE, FILTER_PRIORITY};
 
-/// `lo` has this number in every network namespace.
+/// The interface index of `lo` in every network namespace.
 pub const LOOPBACK: u32 = 1;
 
-/// A kernel setting that keeps VIPs from being announced by ARP: below `/proc/sys/net/ipv4/conf/all`, and the
-/// least that is enough.
+/// The kernel settings that stop ARP from announcing VIPs. Each has its name under `/proc/sys/net/ipv4/conf/all` and
+/// the minimum value needed.
 pub const SETTINGS: [(&str, u32); 2] = [("arp_ignore", 1), ("arp_announce", 2)];
 
 /// A network interface.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Link {
-    /// Its number.
+    /// Its interface index.
     pub index: u32,
     /// Its name.
     pub name: String,
@@ -37,12 +37,12 @@ pub struct Link {
     pub up: bool,
 }
 
-/// Where packets pass a filter.
+/// The direction of a tc hook.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Direction {
-    /// As they arrive.
+    /// Ingress.
     In,
-    /// As they leave.
+    /// Egress.
     Out,
 }
 
@@ -59,11 +59,11 @@ impl Direction {
 /// Filters of one interface and direction.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Filters {
-    /// Ours is there.
+    /// Whether our filter is attached.
     pub ours: bool,
-    /// How many others there are.
+    /// The number of other filters.
     pub others: usize,
-    /// The priorities of those that can run before ours.
+    /// The priorities of the other filters that can run before ours.
     pub earlier: BTreeSet<u32>,
 }
 
@@ -77,14 +77,14 @@ fn errno(error: &rtnetlink::Error) -> Option<i32> {
     }
 }
 
-/// One value below `/proc/sys/net/ipv4/conf`.
+/// Reads a setting under `/proc/sys/net/ipv4/conf`.
 pub fn setting(interface: &str, name: &str) -> anyhow::Result<u32> {
     let path = setting_path(interface, name);
     let text = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
     text.trim().parse().with_context(|| format!("{} holds `{}`", path.display(), text.trim()))
 }
 
-/// Changes one.
+/// Writes a setting under `/proc/sys/net/ipv4/conf`.
 pub fn set_setting(interface: &str, name: &str, value: u32) -> anyhow::Result<()> {
     let path = setting_path(interface, name);
     std::fs::write(&path, value.to_string())
@@ -92,7 +92,7 @@ pub fn set_setting(interface: &str, name: &str, value: u32) -> anyhow::Result<()
 }
 
 fn setting_path(interface: &str, name: &str) -> PathBuf {
-    // Names of interfaces may have dots, which `sysctl` would read as slashes; files have no such trouble.
+    // Use the file path, because `sysctl` would read dots in an interface name as slashes.
     PathBuf::from("/proc/sys/net/ipv4/conf").join(interface).join(name)
 }
 
@@ -128,7 +128,7 @@ impl Machine {
         Ok(found)
     }
 
-    /// The interface by which packets to this address leave; none: there is no way.
+    /// The outgoing interface for this address, or `None` if there is no route.
     pub async fn way_to(&self, address: IpAddr) -> anyhow::Result<Option<u32>> {
         let length = if address.is_ipv4() { 32 } else { 128 };
         let ask = RouteMessageBuilder::<IpAddr>::new().destination_prefix(address, length)?.build();
@@ -202,7 +202,7 @@ impl Machine {
         Ok(found)
     }
 
-    /// Puts an address on `lo`, for this machine alone.
+    /// Adds an address to `lo` as a host address.
     pub async fn hold(&self, address: IpAddr) -> anyhow::Result<()> {
         let length = if address.is_ipv4() { 32 } else { 128 };
         match self.0.address().add(LOOPBACK, address, length).execute().await {
@@ -213,7 +213,7 @@ impl Machine {
         }
     }
 
-    /// Takes an address off `lo`.
+    /// Removes an address from `lo`.
     pub async fn release(&self, address: IpAddr) -> anyhow::Result<()> {
         let mut dump = self.0.address().get().set_link_index_filter(LOOPBACK).execute();
         while let Some(message) = dump.try_next().await.context("cannot list addresses")? {
@@ -254,7 +254,7 @@ impl Machine {
                     }
                 }
                 Ok(None) => return Ok(found),
-                // No such queueing discipline, or no such interface any more.
+                // The qdisc does not exist, or the interface no longer exists.
                 Err(error)
                     if matches!(
                         errno(&error),
@@ -268,7 +268,7 @@ impl Machine {
         }
     }
 
-    /// Removes `clsact` from an interface, unless somebody else's filters hang on it.
+    /// Removes `clsact` from an interface, unless any filter is still attached to it.
     pub async fn remove_qdisc(&self, index: u32) -> anyhow::Result<()> {
         for direction in [Direction::In, Direction::Out] {
             let there = self.filters(index, direction).await?;

@@ -12,8 +12,8 @@ use holdfast_schema::prefix::Prefix;
 
 use crate::counters::Counter;
 
-/// Which shape the maps have; a part of the folder's name. A program of another layout makes maps of its own;
-/// whoever raises this has the new program take the old folder away once its own links are pinned.
+/// The version of the maps' layout, which is part of the folder's name. A release with another layout creates its own
+/// maps. If you increase this, make the new release remove the old folder once its own links are pinned.
 pub const LAYOUT: &str = "v1";
 
 /// Tunnel packets may come from it.
@@ -28,29 +28,29 @@ pub const IS_RETIRING: u32 = 8;
 /// In [`Settings::tunnels`]: only a listener's `mss` lowers the MSS.
 pub const NO_TUNNEL_CLAMP: u32 = 1 << 31;
 
-/// The most entries of `roles` and `lips`; as in `bpf/maps.h`.
+/// The capacities of `roles` and `lips`, as in `bpf/maps.h`.
 const MOST_ROLES: usize = 16_384;
 const MOST_LIPS: usize = 4_096;
 
-/// What the programs go by.
+/// The settings that the BPF programs read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Settings {
-    /// A bit for each kind of tunnel that is accepted; its place is the kind's counter.
+    /// One bit for each accepted kind of tunnel. The bit's position is the index of that kind's counter.
     pub tunnels: u32,
     /// The longest IP packet that fits into a tunnel.
     pub mtu: u32,
 }
 
-/// Something that was changed on this machine and has to be put back.
+/// A change to this machine that has to be reverted later.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Change {
     /// An address was added to `lo`.
     Address(IpAddr),
-    /// A kernel setting was changed; its place in [`crate::machine::SETTINGS`]. The value is the old one.
+    /// The kernel setting at this index of [`crate::machine::SETTINGS`] was changed. The map stores its old value.
     Setting(u32),
-    /// The queueing discipline `clsact` was added to the interface of this number.
+    /// The qdisc `clsact` was added to the interface with this index.
     Qdisc(u32),
-    /// Programs hang on the interface of this number.
+    /// Programs are attached to the interface with this index.
     Interface(u32),
 }
 
@@ -86,7 +86,7 @@ pub fn folder(pins: &Path) -> PathBuf {
     pins.join(LAYOUT)
 }
 
-/// The maps, taken from their pins.
+/// The maps, opened from their pins.
 pub struct Maps {
     roles: HashMap<MapData, [u8; 16], u32>,
     lips: LpmTrie<MapData, [u8; 16], u32>,
@@ -108,7 +108,7 @@ where
 }
 
 impl Maps {
-    /// Opens them; `run` has pinned them.
+    /// Opens the maps that `run` has pinned.
     pub fn open(pins: &Path) -> anyhow::Result<Maps> {
         Ok(Maps {
             roles: open(pins, "roles")?,
@@ -119,29 +119,29 @@ impl Maps {
         })
     }
 
-    /// What the programs have counted.
+    /// Reads a counter, summed over all CPUs.
     pub fn count(&self, counter: Counter) -> anyhow::Result<u64> {
         Ok(self.counters.get(&(counter as u32), 0)?.iter().sum())
     }
 
-    /// Sets what the programs go by.
+    /// Writes the programs' settings.
     pub fn set_settings(&mut self, settings: Settings) -> anyhow::Result<()> {
         Ok(self.settings.set(0, [settings.tunnels, settings.mtu], 0)?)
     }
 
-    /// What the programs go by.
+    /// Reads the programs' settings.
     pub fn settings(&self) -> anyhow::Result<Settings> {
         let [tunnels, mtu] = self.settings.get(&0, 0)?;
         Ok(Settings { tunnels, mtu })
     }
 
-    /// What every known address is.
+    /// The roles of all known addresses.
     pub fn roles(&self) -> anyhow::Result<BTreeMap<IpAddr, u32>> {
         let pairs = self.roles.iter().map(|pair| pair.map(|(key, is)| (Addr(key).to_ip(), is)));
         Ok(pairs.collect::<Result<_, _>>()?)
     }
 
-    /// Where LIPs are taken from.
+    /// The LIP prefixes.
     pub fn lips(&self) -> anyhow::Result<BTreeSet<Prefix>> {
         let prefix = |key: Key<[u8; 16]>| {
             let address = Addr(key.data()).to_ip();
@@ -151,7 +151,7 @@ impl Maps {
         Ok(self.lips.keys().map(|key| key.map(prefix)).collect::<Result<_, _>>()?)
     }
 
-    /// Makes the addresses what they are in `wanted`. New ones come before old ones go.
+    /// Replaces the roles with `wanted`. New entries are added before old ones are removed.
     pub fn set_roles(&mut self, wanted: &BTreeMap<IpAddr, u32>) -> anyhow::Result<()> {
         let there = self.roles()?;
         fits(wanted.len(), MOST_ROLES, "VIPs and directors")?;
@@ -164,7 +164,7 @@ impl Maps {
         Ok(())
     }
 
-    /// Believes what comes from these prefixes, and from no others.
+    /// Replaces the trusted LIP prefixes.
     pub fn set_lips(&mut self, wanted: &BTreeSet<Prefix>) -> anyhow::Result<()> {
         let there = self.lips()?;
         fits(wanted.len(), MOST_LIPS, "prefixes of LIPs")?;
@@ -177,7 +177,7 @@ impl Maps {
         Ok(())
     }
 
-    /// What has to be put back, and the values that go with it.
+    /// The changes to revert, each with its stored value.
     pub fn changes(&self) -> anyhow::Result<BTreeMap<Change, u32>> {
         let pairs: Result<Vec<_>, _> = self.changes.iter().collect();
         Ok(pairs?.into_iter().filter_map(|(key, v)| Some((Change::from_bytes(key)?, v))).collect())
@@ -189,12 +189,12 @@ impl Maps {
         Ok(self.changes()?.into_keys().filter_map(index).collect())
     }
 
-    /// Remembers a change. Whoever makes one says so first: it may not survive to say it afterwards.
+    /// Records a change. Call this before making the change, because the process may die before it could record it.
     pub fn remember(&mut self, change: Change, value: u32) -> anyhow::Result<()> {
         Ok(self.changes.insert(change.bytes(), value, 0)?)
     }
 
-    /// The change is put back, or was none.
+    /// Removes the record of a change that has been reverted or was never made.
     pub fn forget(&mut self, change: Change) -> anyhow::Result<()> {
         Ok(self.changes.remove(&change.bytes())?)
     }
@@ -218,7 +218,7 @@ impl DaemonMaps {
         })
     }
 
-    /// Sets the network namespace whose UDP servers reply from VIPs; none: the initial one.
+    /// Sets the network namespace whose UDP servers reply from VIPs. `None` selects the initial namespace.
     pub fn set_netns(&mut self, cookie: Option<u64>) -> anyhow::Result<()> {
         Ok(self.netns_cookie.set(0, cookie.unwrap_or(0), 0)?)
     }
@@ -304,7 +304,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_come_back_from_their_bytes() {
+    fn change_encoding_round_trips() {
         for change in [
             Change::Address("203.0.113.10".parse().unwrap()),
             Change::Address("2001:db8::1".parse().unwrap()),

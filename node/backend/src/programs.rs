@@ -1,5 +1,5 @@
-//! Loads the BPF programs and attaches them. They go on without this process: links and maps are pinned, and a new
-//! version takes their places without a gap.
+//! Loads and attaches the BPF programs. Links and maps are pinned, so the programs keep running without this process,
+//! and a new version replaces them without a gap.
 
 use std::fs::File;
 use std::io;
@@ -19,19 +19,19 @@ use crate::{sys, tcx};
 /// The compiled `bpf/backend.bpf.c`.
 static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/backend.bpf.o"));
 
-/// Where our filters stand among others of an interface, and the number by which they are found again.
+/// The priority of our tc filters. Together with the handle, it identifies them on an interface.
 pub const FILTER_PRIORITY: u16 = 7;
 /// See [`FILTER_PRIORITY`].
 pub const FILTER_HANDLE: u16 = 0x4846;
 
-/// Programs that hang on a cgroup: name, and what they are attached as (`enum bpf_attach_type`).
+/// Programs that attach to a cgroup, each with its name and attach type (`enum bpf_attach_type`).
 type Hooks = &'static [(&'static str, u32)];
 
-/// They show a connection's client to whoever asks for its peer.
+/// The programs that return the client's address to an application that asks for a connection's peer.
 pub const CLIENT_HOOKS: Hooks =
     &[("learn_client", 3), ("show_client4", 29), ("show_client6", 30), ("tell_client", 21)];
 
-/// They let datagrams leave from the VIP.
+/// The programs that give UDP replies the VIP as their source.
 pub const ANSWER_HOOKS: Hooks = &[("answer4", 14), ("answer6", 15)];
 
 const LINK_PREFIX: &str = "link_";
@@ -55,7 +55,7 @@ fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// The verifier's words can be thousands of lines; the last ones say what it is about.
+/// Keeps the end of a verifier log. The log can have thousands of lines, and the last ones show the error.
 fn short(text: &str) -> &str {
     let from = text.len().saturating_sub(600);
     text.char_indices().find(|(at, _)| *at >= from).map_or("", |(at, _)| &text[at..])
@@ -82,7 +82,7 @@ impl Programs {
         Ok(Programs { ebpf, folder })
     }
 
-    /// A program, loaded when it is first wanted: what is switched off need not please the kernel.
+    /// Returns a program, loading it on first use, so that the kernel need not accept programs of disabled features.
     fn program(&mut self, name: &str) -> anyhow::Result<&mut Program> {
         let program =
             self.ebpf.program_mut(name).with_context(|| format!("no BPF program `{name}`"))?;
@@ -105,13 +105,13 @@ impl Programs {
         Ok(program)
     }
 
-    /// Loads everything, as a test of what this kernel takes.
+    /// Loads all programs, to test whether this kernel accepts them.
     pub fn load_all(&mut self) -> anyhow::Result<()> {
         let names: Vec<String> = self.ebpf.programs().map(|(name, _)| name.to_owned()).collect();
         names.iter().try_for_each(|name| self.program(name).map(drop))
     }
 
-    /// Attaches programs to a cgroup, and so to all below it.
+    /// Attaches programs to a cgroup, and so to all its descendants.
     pub fn attach_to_cgroup(&mut self, hooks: Hooks, cgroup: &Path) -> anyhow::Result<()> {
         let root =
             File::open(cgroup).with_context(|| format!("cannot open {}", cgroup.display()))?;
@@ -125,7 +125,7 @@ impl Programs {
                 {
                     continue;
                 }
-                // It belongs to another cgroup, or to one that is gone.
+                // The link belongs to another cgroup, or to one that no longer exists.
                 std::fs::remove_file(&pin)
                     .with_context(|| format!("cannot remove {}", pin.display()))?;
             }
@@ -224,19 +224,19 @@ fn our_filter(interface: &str, attach_type: TcAttachType) -> io::Result<SchedCla
     SchedClassifierLink::attached(interface, attach_type, FILTER_PRIORITY, handle, None)
 }
 
-/// aya takes a filter away when its link is dropped; it shall outlive this process.
+/// Leaks the link so that the filter outlives this process. Aya removes a filter when its link is dropped.
 fn keep(program: &mut SchedClassifier, link: tc::SchedClassifierLinkId) -> anyhow::Result<()> {
     std::mem::forget(program.take_link(link)?);
     Ok(())
 }
 
-/// Takes our program of a direction off an interface, if it is there.
+/// Removes our tc filter for a direction from an interface, if it is attached.
 pub fn detach_from_interface(interface: &str, direction: Direction) {
-    // Dropped, the link takes its filter away. Whoever has to know looks at the filters afterwards.
+    // Dropping the link removes its filter. A caller that needs the result lists the filters afterwards.
     drop(our_filter(interface, filter(direction).1));
 }
 
-/// Names of the programs that hang on cgroups.
+/// The names of the programs that are attached to cgroups.
 pub fn attached(pins: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(folder(pins)).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());

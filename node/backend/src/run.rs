@@ -1,4 +1,5 @@
-//! `holdfast-backend run`: the daemon. It fills maps and counts; packets do not need it.
+//! `holdfast-backend run`: the daemon. It updates the maps and exports counters. Packet processing does not depend
+//! on it.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -20,16 +21,16 @@ use crate::counters::exposition;
 use crate::maps::Maps;
 use crate::source::fetch;
 
-/// What Prometheus hears besides the programs' counters.
+/// The daemon's own metrics, in addition to the programs' counters.
 #[derive(Default)]
 struct Health {
-    /// When the facts were last seen, in seconds after the start; 0: never.
+    /// When the facts were last applied, in seconds since the start; 0 if never.
     seen: AtomicU64,
     revision: AtomicU64,
     failures: AtomicU64,
 }
 
-/// Runs until it is told to end. What it attached stays: a restart costs no connection its client's address.
+/// Runs until SIGTERM or SIGINT. The programs stay attached, so connections keep their client address across a restart.
 pub async fn run(config: Config) -> anyhow::Result<()> {
     let begun = Instant::now();
     let health = Arc::new(Health::default());
@@ -41,7 +42,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     };
     let first = match fetch(&config.source).await {
         Ok(facts) => Some(facts),
-        // A file is there or not; directors may come back.
+        // An unreadable file is fatal, whereas unreachable directors may come back.
         Err(error) if matches!(config.source, Source::File(_)) => return Err(error),
         Err(error) => {
             tracing::warn!("{error:#}; going on with what was known before");
@@ -57,7 +58,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     if let Some(listener) = listener {
         serve(listener, pins, begun, health.clone())?;
     }
-    // Without systemd there is nobody to tell.
+    // Without systemd there is nothing to notify.
     let _ = sd_notify::notify(&[NotifyState::Ready]);
     tracing::info!("attached");
 
@@ -84,7 +85,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
             }
             Err(error) => {
                 health.failures.fetch_add(1, Ordering::Relaxed);
-                // Once is enough for what does not change.
+                // Log a repeated error only once.
                 let text = format!("{error:#}");
                 if text != last_error {
                     tracing::error!("{text}");

@@ -25,13 +25,13 @@ use tokio_rustls::TlsConnector;
 
 use crate::config::{Directors, Source};
 
-/// More than the facts of the largest cluster.
+/// Maximum size of a response. It exceeds the facts of the largest cluster.
 const MOST_BYTES: usize = 4 << 20;
 
-/// A director that does not answer within this time is passed over.
+/// A director that does not answer within this time is skipped.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Looks at the facts once.
+/// Fetches the facts once.
 pub async fn fetch(source: &Source) -> anyhow::Result<BackendFacts> {
     match source {
         Source::File(path) => read(path),
@@ -46,9 +46,9 @@ fn read(path: &Path) -> anyhow::Result<BackendFacts> {
         .with_context(|| format!("{} does not hold the facts of a cluster", path.display()))
 }
 
-/// Asks one after the other; any of them knows all.
+/// Tries the directors in order until one answers. Every director has the complete facts.
 async fn ask(directors: &Directors) -> anyhow::Result<BackendFacts> {
-    // Read anew each time: certificates end, and are replaced.
+    // Read the files each time, because certificates expire and are replaced.
     let tls = TlsConnector::from(Arc::new(tls(directors)?));
     let mut errors = Vec::new();
     for address in &directors.addresses {
@@ -114,8 +114,8 @@ fn tls(directors: &Directors) -> anyhow::Result<ClientConfig> {
         })
 }
 
-/// Accepts every server that the cluster's authority has signed: it does so for directors only. Their certificates
-/// name them by number, not by address.
+/// Accepts any server certificate that the cluster's CA has signed, because the CA issues those only to directors.
+/// The name is not checked: the certificates identify directors by ID, not by address.
 #[derive(Debug)]
 struct AnyDirector {
     roots: RootCertStore,

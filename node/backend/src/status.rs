@@ -1,4 +1,4 @@
-//! `holdfast-backend status`: what is attached, what is known, what was counted.
+//! `holdfast-backend status`: shows the attached programs, the known addresses and the counters.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -23,7 +23,7 @@ struct Status {
     programs: Vec<String>,
     /// By interface: the directions that have a program.
     interfaces: BTreeMap<String, Vec<&'static str>>,
-    /// Tunnels that packets are taken out of.
+    /// The kinds of tunnel that are decapsulated.
     tunnels: Vec<Tunnel>,
     /// The longest packet that fits into a tunnel.
     tunnel_mtu: u32,
@@ -36,7 +36,7 @@ struct Status {
     held_vips: Vec<IpAddr>,
     /// Kernel settings that were changed, with their old values.
     changed_settings: BTreeMap<&'static str, u32>,
-    /// What was counted, by metric and label.
+    /// The counters, by metric and label.
     counters: BTreeMap<String, u64>,
 }
 
@@ -103,7 +103,7 @@ fn list<T: ToString>(items: &[T]) -> String {
     if items.is_empty() { "none".to_owned() } else { items.join(", ") }
 }
 
-/// Writes to standard output. A reader that went away (`... | head`) has all it wanted.
+/// Writes to standard output. A closed pipe (`... | head`) is not an error.
 pub fn print(text: &str) -> anyhow::Result<()> {
     print_to(&mut std::io::stdout(), text)
 }
@@ -115,7 +115,7 @@ fn print_to(out: &mut impl std::io::Write, text: &str) -> anyhow::Result<()> {
     }
 }
 
-/// Prints it.
+/// Prints the status.
 pub async fn status(config: &Config, json: bool) -> anyhow::Result<()> {
     let status = look(config).await?;
     if json {
@@ -151,7 +151,7 @@ mod tests {
     use super::print_to;
 
     #[test]
-    fn a_reader_may_go_away_but_a_full_disk_is_an_error() {
+    fn broken_pipe_is_ignored_but_full_disk_fails() {
         let (reader, mut writer) = std::io::pipe().unwrap();
         drop(reader);
         print_to(&mut writer, "programs    none\n").unwrap();

@@ -1,4 +1,4 @@
-//! Looks at this machine, for [`crate::judge`].
+//! Collects the state of this machine for [`crate::judge`].
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -32,7 +32,7 @@ pub fn cgroup(config: &Config) -> Option<PathBuf> {
     found.find(is_one)
 }
 
-/// Hierarchies of version 1 lack this file.
+/// Whether this is a cgroup v2. Version 1 hierarchies have no `cgroup.controllers`.
 fn is_unified(path: &Path) -> bool {
     path.join("cgroup.controllers").exists()
 }
@@ -42,7 +42,7 @@ pub async fn own_addresses(config: &Config, machine: &Machine) -> anyhow::Result
     Ok(machine.addresses().await?.into_keys().chain(config.addresses.iter().copied()).collect())
 }
 
-/// Looks at everything that is judged.
+/// Collects all state that the checks need.
 pub async fn survey(config: &Config, wanted: &Wanted, machine: &Machine) -> anyhow::Result<Survey> {
     let links = machine.links().await?;
     let mut arrive = BTreeSet::new();
@@ -138,7 +138,7 @@ fn missing_capabilities() -> Vec<String> {
     NEEDED.iter().filter(|cap| !has(cap)).map(ToString::to_string).collect()
 }
 
-/// Of these settings the kernel takes the larger of the interface's value and that of all.
+/// The effective value of a setting: the kernel uses the larger of the interface's value and that of `all`.
 fn effective(interface: &str, name: &str) -> anyhow::Result<u32> {
     Ok(setting("all", name)?.max(setting(interface, name)?))
 }
@@ -152,7 +152,7 @@ fn way(link: &Link, from_directors: bool, to_clients: bool) -> anyhow::Result<Wa
         link: link.clone(),
         rp_filter: effective(&link.name, "rp_filter")?,
         arp,
-        // Some virtual cards have none to tell.
+        // Some virtual interfaces report no features.
         features: sys::features(&link.name).unwrap_or_default(),
         from_directors,
         to_clients,

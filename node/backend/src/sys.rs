@@ -1,4 +1,4 @@
-//! System calls that no library here makes: BPF links, a network namespace's cookie, and a card's features.
+//! System calls that our libraries do not wrap: BPF links, the network namespace cookie and NIC features.
 
 use std::ffi::CString;
 use std::io;
@@ -62,10 +62,10 @@ struct LinkInfo {
     padding_behind: u32,
 }
 
-/// Makes a request of the system call `bpf`. `T` is the beginning of `bpf_attr` as the command has it, all of it
-/// written, and every address in it stays valid during the call.
+/// Makes the `bpf` system call. `T` must be the fully initialised prefix of `bpf_attr` for this command, and every
+/// pointer in it must stay valid during the call.
 fn bpf<T>(command: libc::c_int, attributes: &T) -> io::Result<libc::c_int> {
-    // SAFETY: the kernel reads as many bytes as `T` has; what they point to is promised above.
+    // SAFETY: the kernel reads `size_of::<T>()` bytes, and the caller guarantees the pointers in them (see above).
     let result = unsafe {
         libc::syscall(libc::SYS_bpf, command, std::ptr::from_ref(attributes), size_of::<T>())
     };
@@ -73,7 +73,7 @@ fn bpf<T>(command: libc::c_int, attributes: &T) -> io::Result<libc::c_int> {
 }
 
 fn owned(fd: libc::c_int) -> OwnedFd {
-    // SAFETY: only called with what a successful command has just created, so nobody else owns it.
+    // SAFETY: only called with a descriptor that a successful call has just created, so it has no other owner.
     unsafe { OwnedFd::from_raw_fd(fd) }
 }
 
@@ -94,7 +94,7 @@ pub fn link(
     bpf(LINK_CREATE, &[number(program), number(cgroup), attach_type, 0]).map(owned)
 }
 
-/// Puts another program into a link: no moment without one.
+/// Atomically replaces the program of a link.
 pub fn update_link(link: BorrowedFd<'_>, program: BorrowedFd<'_>) -> io::Result<()> {
     bpf(LINK_UPDATE, &[number(link), number(program), 0, 0]).map(drop)
 }
@@ -129,7 +129,7 @@ pub fn tcx_programs(interface: u32, attach_type: u32) -> io::Result<Vec<u32>> {
     Ok(ids)
 }
 
-/// The cgroup's number that a link belongs to: its inode. 0: it is gone.
+/// The ID (inode number) of the cgroup that a link is attached to, or 0 if the cgroup no longer exists.
 pub fn cgroup_of(link: BorrowedFd<'_>) -> io::Result<u64> {
     Ok(link_info(link)?.cgroup)
 }
@@ -150,14 +150,14 @@ fn link_info(link: BorrowedFd<'_>) -> io::Result<LinkInfo> {
     Ok(info)
 }
 
-/// Keeps an object under a name in bpffs.
+/// Pins an object at a path in bpffs.
 pub fn pin(object: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
     let path = c_path(path)?;
     let request = Pin { path: path.as_ptr() as u64, fd: number(object), flags: 0 };
     bpf(OBJECT_PIN, &request).map(drop)
 }
 
-/// The object of that name.
+/// Opens a pinned object.
 pub fn pinned(path: &Path) -> io::Result<OwnedFd> {
     let path = c_path(path)?;
     bpf(OBJECT_GET, &Pin { path: path.as_ptr() as u64, fd: 0, flags: 0 }).map(owned)
@@ -192,10 +192,10 @@ const GET_FEATURES: u32 = 0x3a;
 /// The set of strings that names features.
 const FEATURES: u32 = 4;
 const NAME_BYTES: usize = 32;
-/// More features than Linux has.
+/// An upper limit on the number of features, well above what Linux has.
 const MOST_FEATURES: u32 = 1024;
 
-/// One ethtool request; `words` is as long as its head says.
+/// Makes one ethtool request. `words` must be as long as its header declares.
 fn ethtool(socket: &OwnedFd, interface: &str, words: &mut [u32]) -> io::Result<()> {
     // SAFETY: ifreq is plain old data, for which all zeroes is a value.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
@@ -211,7 +211,7 @@ fn ethtool(socket: &OwnedFd, interface: &str, words: &mut [u32]) -> io::Result<(
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Names of the features that are on, as `ethtool -k` has them.
+/// The names of an interface's enabled features, as `ethtool -k` shows them.
 pub fn features(interface: &str) -> io::Result<Vec<String>> {
     // SAFETY: takes integers, creates a descriptor.
     let socket = unsafe { libc::socket(libc::AF_INET, libc::SOCK_DGRAM | libc::SOCK_CLOEXEC, 0) };
@@ -247,8 +247,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cards_features_have_names() {
-        // The loopback device always receives merged packets, and never can do without SG.
+    fn enabled_features_are_listed_by_name() {
+        // The loopback device always receives merged packets, so scatter-gather is always on.
         let on = features("lo").unwrap();
         assert!(on.iter().any(|name| name == "tx-scatter-gather"), "{on:?}");
         assert!(!on.iter().any(|name| name == "rx-udp-gro-forwarding"), "{on:?}");

@@ -48,7 +48,7 @@ pub fn programs(index: u32, direction: Direction) -> anyhow::Result<Vec<u32>> {
     }
 }
 
-/// How many programs run before ours; none: ours is not attached.
+/// The number of programs that run before ours, or `None` if ours is not attached.
 pub fn position(pins: &Path, index: u32, direction: Direction) -> anyhow::Result<Option<usize>> {
     let ids = programs(index, direction)?;
     if ids.is_empty() {

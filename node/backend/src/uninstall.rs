@@ -1,4 +1,4 @@
-//! `holdfast-backend uninstall`: nothing of it is left on this machine.
+//! `holdfast-backend uninstall`: reverts all changes to this machine.
 
 use std::io;
 use std::path::Path;
@@ -9,11 +9,11 @@ use crate::agent::{leave_interfaces, lock, release_vips, restore_settings};
 use crate::machine::Machine;
 use crate::maps::{Maps, folder};
 
-/// Takes everything away. Open connections show a LIP from then on.
+/// Removes the programs, pins, addresses and settings. Open connections show a LIP as their peer from then on.
 pub async fn uninstall(pins: &Path) -> anyhow::Result<()> {
     if folder(pins).exists() {
         let _alone = lock(pins)?;
-        // Who died while making them has changed nothing yet.
+        // If the maps are incomplete, the process died while creating them and had not changed anything else.
         if let Ok(mut maps) = Maps::open(pins) {
             let machine = Machine::open()?;
             leave_interfaces(pins, &machine, &mut maps, |_| true).await?;

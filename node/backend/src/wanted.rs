@@ -1,4 +1,4 @@
-//! What the cluster's facts mean for this machine. No I/O.
+//! Derives this machine's desired state from the cluster's facts. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -23,16 +23,16 @@ const MIN_MSS: u16 = 536;
 /// The bytes of an outer IPv4 header, and of an IPv6 one.
 const OUTER: [u32; 2] = [20, 40];
 
-/// What addresses are, for the BPF programs.
+/// The desired state of this machine, mainly the contents of the BPF maps.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Wanted {
-    /// Directors and VIPs.
+    /// The roles of directors and VIPs.
     pub roles: BTreeMap<IpAddr, u32>,
-    /// Where LIPs are taken from.
+    /// The LIP prefixes.
     pub lips: BTreeSet<Prefix>,
     /// The `mss` of the direct TCP listeners that this machine serves.
     pub mss_limits: BTreeMap<SocketAddr, u16>,
-    /// The longest idle timeout at each VIP of the cluster, whoever serves it.
+    /// The longest idle timeout at each VIP of the cluster, including VIPs that this machine does not serve.
     pub idle_timeouts: BTreeMap<IpAddr, Duration>,
     /// This machine's addresses in the groups of direct listeners.
     pub direct_addresses: BTreeSet<IpAddr>,
@@ -84,7 +84,7 @@ impl Wanted {
                     }
                     continue;
                 }
-                // Backends see their own address there, and answer through a director.
+                // With full NAT, backends receive packets at their own address and reply through a director.
                 ForwardingMode::FullNat => continue,
                 ForwardingMode::Dnat => {
                     wanted.dnat_addresses.extend(local.first().map(|own| (listener, own.ip())));
@@ -115,12 +115,12 @@ impl Wanted {
         }
     }
 
-    /// Addresses that are one of these.
+    /// The addresses that have any of the bits in `role`.
     pub fn that_are(&self, role: u32) -> impl Iterator<Item = IpAddr> {
         self.roles.iter().filter(move |(_, is)| **is & role != 0).map(|(address, _)| *address)
     }
 
-    /// Whether any address is one of these.
+    /// Whether any address has one of the bits in `role`.
     pub fn has(&self, role: u32) -> bool {
         self.that_are(role).next().is_some()
     }
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_answered_directly_is_a_vip_here() {
+    fn only_direct_return_vips_get_a_role() {
         let mut facts = BackendFacts {
             directors: vec!["10.0.0.1".parse().unwrap()],
             vips: vec![

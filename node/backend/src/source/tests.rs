@@ -1,4 +1,4 @@
-//! Directors that answer over TLS, and some that should not be believed.
+//! Tests fetching facts over TLS, from genuine directors and from servers that must be rejected.
 
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 use rustls::ServerConfig;
@@ -32,7 +32,7 @@ impl Authority {
     }
 }
 
-/// Answers one question after the other with this status and body.
+/// Starts a server that answers every request for the facts with `answer`.
 async fn director(
     authority: &Authority,
     purpose: ExtendedKeyUsagePurpose,
@@ -87,7 +87,7 @@ async fn the_first_director_that_answers_is_enough() {
     let mut directors = Directors {
         addresses: vec![
             closed,
-            // Another cluster's, and a backend that poses as a director.
+            // A director of another cluster, and a backend that poses as a director.
             director(&other, server.clone(), FACTS).await,
             director(&ours, ExtendedKeyUsagePurpose::ClientAuth, FACTS).await,
             director(&ours, server.clone(), "HTTP/1.1 503 No\r\ncontent-length: 4\r\n\r\nlate")

@@ -1,4 +1,4 @@
-//! How the program comes, stays up to date and goes.
+//! Startup, updates and uninstallation.
 
 use std::io::{Read, Write};
 
@@ -11,9 +11,9 @@ use serde_json::json;
 const TOA: [u8; 8] = [254, 8, 0x30, 0x3a, 198, 51, 100, 7];
 
 #[test]
-fn a_restart_costs_no_client_and_uninstalling_leaves_nothing() {
+fn restart_keeps_clients_and_uninstall_reverts_everything() {
     let mut world = World::new();
-    // One VIP is there already, and one setting is higher than needed: both are somebody else's.
+    // One VIP and one setting are already in place. The agent did not make these changes and must not revert them.
     world.shell(&format!(
         "ip address add {VIP4}/32 dev lo; sysctl -qw net.ipv4.conf.all.arp_announce=2"
     ));
@@ -37,7 +37,7 @@ fn a_restart_costs_no_client_and_uninstalling_leaves_nothing() {
     let held = look(&world);
     assert!(held.contains(VIP6) && held.contains("arp_ignore = 1"), "{held}");
 
-    // A second one would undo what the first one does.
+    // A second instance would undo the first one's work.
     let (code, _, errors) = world.ask(&["run"]);
     assert!(code == 1 && errors.contains("another holdfast-backend"), "{errors}");
     let (code, _, errors) = world.ask(&["uninstall"]);
@@ -51,7 +51,7 @@ fn a_restart_costs_no_client_and_uninstalling_leaves_nothing() {
     assert_eq!(world.counter("connections.known"), 1, "counters go on");
 
     world.stop();
-    // Whatever else is wrong in the file.
+    // Uninstalling works even if the configuration has other errors.
     world.write_config("nonsense = 7");
     let (code, _, errors) = world.ask(&["uninstall"]);
     assert_eq!(code, 0, "{errors}");
@@ -67,7 +67,7 @@ fn a_restart_costs_no_client_and_uninstalling_leaves_nothing() {
 }
 
 #[test]
-fn facts_are_followed_and_bad_ones_change_nothing() {
+fn valid_facts_are_applied_and_invalid_ones_ignored() {
     let mut world = World::new();
     world.write_config("metrics = \"127.0.0.1:9999\"");
     world.start();
@@ -94,7 +94,7 @@ fn facts_are_followed_and_bad_ones_change_nothing() {
         "{metrics}"
     );
 
-    // Nothing is answered directly any more: nothing is left but what shows clients.
+    // Without direct-return listeners, only the programs for client addresses remain.
     world.write_these_facts(&json!({ "revision": 8 }));
     wait_for("an idle backend", || {
         let status = world.status();
@@ -106,7 +106,7 @@ fn facts_are_followed_and_bad_ones_change_nothing() {
 }
 
 #[test]
-fn what_is_missing_is_named_with_its_remedy() {
+fn check_reports_problems_with_remedies() {
     let mut world = World::new();
     let (code, output, errors) = world.ask(&["check"]);
     assert_eq!(code, 1, "{output}{errors}");
@@ -140,7 +140,7 @@ fn what_is_missing_is_named_with_its_remedy() {
     world.write_config("interfaces = \"lo\"");
     refused("`lo` is no Ethernet interface", "another");
 
-    // Answers leave by another interface than tunnel packets come in by.
+    // Replies leave through a different interface than the one on which tunnel packets arrive.
     world.write_config("");
     world.shell(
         "ip link add d0 type dummy 2>/dev/null || ip link add d0 type veth peer name d1; ip link set d0 up; \
@@ -151,7 +151,7 @@ fn what_is_missing_is_named_with_its_remedy() {
 }
 
 #[test]
-fn a_configuration_that_is_wrong_changes_nothing() {
+fn invalid_configuration_changes_nothing() {
     let world = World::new();
     world.write_config("tunels = []");
     let (code, _, errors) = world.ask(&["run"]);

@@ -1,4 +1,4 @@
-//! What a backend takes from the listeners in its facts: their VIPs, their `mss` and their changes.
+//! How a backend applies the listeners in its facts: their VIPs, their `mss` and changes to them.
 
 use serde_json::{Value, json};
 
@@ -94,7 +94,7 @@ fn connections_outlive_change_of_mode_or_group() {
     world.start();
     use_both();
 
-    // Traffic keeps both VIPs for longer than the timeout, and silence releases them.
+    // Traffic keeps both VIPs for longer than the timeout, and they are released once it stops.
     facts(&world, changed, 2000);
     let begun = std::time::Instant::now();
     wait_for("five seconds of traffic", || {

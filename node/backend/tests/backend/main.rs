@@ -1,4 +1,5 @@
-//! The real program on a machine of its own, with ordinary servers. Needs root, iproute2, nftables and ethtool.
+//! Tests the real binary in its own network namespace, with unmodified servers. Needs root, iproute2, nftables and
+//! ethtool.
 
 mod coexistence;
 mod life;

@@ -1,4 +1,4 @@
-//! What happens to packets.
+//! How the BPF programs process packets.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -20,7 +20,7 @@ const TOA4: [u8; 8] = [254, 8, 0x30, 0x3a, 198, 51, 100, 7];
 const TOA6: [u8; 20] =
     [254, 20, 0x30, 0x3a, 0x20, 0x01, 0x0d, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x77];
 
-/// What a server sees of a connection that a LIP (or somebody else) opens.
+/// The server's view of a connection that is opened from a LIP or another address.
 fn seen(port: &mut Port, from: SocketAddr, to: SocketAddr, options: &[u8]) -> String {
     let mut connection = Connection::open(port, &plain, from, to, options);
     connection.acknowledge(port, &plain);
@@ -41,7 +41,7 @@ fn servers_see_their_clients() {
     let client = "198.51.100.7:12346";
     assert_eq!(text, format!("accept={client};peer={client};1345={kgwttm};4096=error 92"));
 
-    // The address does not fit into what an IPv4 socket shows, so programs have to ask for it.
+    // An IPv4 socket cannot return an IPv6 peer, so applications have to use getsockopt().
     let address6 = "20010db8000000000000000000000077";
     let text = seen(&mut port, at("10.50.0.1", 2002), at(BACKEND4, IPV4_PORT), &TOA6);
     let (lip, dpvs) = ("10.50.0.1:2002", format!("{address6}303a0000"));
@@ -75,7 +75,7 @@ fn servers_see_their_clients() {
 }
 
 #[test]
-fn nobody_but_a_lip_is_believed() {
+fn toa_is_trusted_only_from_lips() {
     let mut world = World::new();
     world.start();
     world.serve();
@@ -94,7 +94,7 @@ fn nobody_but_a_lip_is_believed() {
         );
         assert_eq!(world.counter("connections.refused"), n as u64 + 1);
     }
-    // Options that promise more than they hold, or go on for ever, are none.
+    // Truncated options and options with a length of zero are ignored.
     for (n, options) in [&[254, 20, 1, 2][..], &[254, 0, 1, 2], &[3, 0, 0, 0], &[1, 1, 1, 254]]
         .into_iter()
         .enumerate()
@@ -136,7 +136,7 @@ fn toa_counts_only_in_a_full_nat_handshake() {
     }
 }
 
-/// The tunnel's ends and what is inside, by family.
+/// The tunnel endpoints and the inner addresses, for every combination of address families.
 fn families() -> [(IpAddr, IpAddr, &'static str, &'static str); 4] {
     let (outer4, outer6) = ((ip(DIRECTOR4), ip(BACKEND4)), (ip(DIRECTOR6), ip(BACKEND6)));
     [
@@ -166,7 +166,7 @@ fn tunnels_of_every_kind_and_family_are_unpacked() {
             let text = connection.ask(&mut port, &tunnel);
             assert!(text.contains(&format!("{}]:{number};peer=", client.ip())), "{what}: {text}");
 
-            // Datagrams are answered from the VIP by servers that were never told of it.
+            // UDP replies come from the VIP, although the servers are not configured for it.
             for to in [DUAL_PORT, IPV4_PORT] {
                 if to == IPV4_PORT && vip == VIP6 {
                     continue;
@@ -182,7 +182,7 @@ fn tunnels_of_every_kind_and_family_are_unpacked() {
     for kind in ["ipip", "gre", "gue"] {
         assert!(world.counter(&format!("tunnel_packets.{kind}")) > 0);
     }
-    // A SYN-ACK that had to wait for its answer was sent again.
+    // The count can be higher, because a SYN-ACK may have been retransmitted.
     assert!(world.counter("mss_clamped") >= 24);
     assert_eq!(world.counter("udp_answers"), 36);
 }
@@ -241,7 +241,7 @@ fn only_directors_packets_for_vips_are_unpacked() {
 
 /// Routers mark the outer header where there is congestion, and the receiver looks at the inner one (RFC 6040).
 #[test]
-fn congestion_outside_is_told_inside() {
+fn outer_congestion_mark_is_copied_to_inner_header() {
     let mut world = World::new();
     world.start();
     world.serve();
@@ -263,7 +263,7 @@ fn congestion_outside_is_told_inside() {
         port.send(&wrap(Kind::Gre, from, to, 3, &inner(2)));
         assert!(port.receive(Duration::from_secs(5), answer).is_some(), "{from} {vip}");
         assert_eq!(marked(&world), n as u64 + 1, "{from} {vip}");
-        // Who does not understand the mark has to lose the packet instead.
+        // If the inner packet is not ECN-capable, it has to be dropped instead.
         port.send(&wrap(Kind::Gre, from, to, 3, &inner(0)));
         wait_for("a drop", || {
             (world.counter("tunnel_refused.malformed") == n as u64 + 1).then_some(())
@@ -271,15 +271,15 @@ fn congestion_outside_is_told_inside() {
     }
 }
 
-/// The verifier keeps the programs within a packet; this shows that they believe the right bytes of it.
+/// The verifier keeps the programs within a packet's bounds. This test shows that they interpret the right bytes.
 #[test]
-fn random_options_name_a_client_only_by_a_whole_toa() {
+fn only_complete_toa_among_random_options_counts() {
     let mut world = World::new();
     world.start();
     world.serve();
     let (mut port, mut random) = (world.port(), StdRng::seed_from_u64(1));
     for number in 6000..6300 {
-        // Options of a kind that the kernel passes over. What looks like a TOA within them is none.
+        // Options of a kind that the kernel skips. Bytes inside them that look like a TOA must be ignored.
         let mut options = Vec::new();
         for _ in 0..random.random_range(0..4) {
             let length = random.random_range(2..=10);
@@ -298,7 +298,7 @@ fn random_options_name_a_client_only_by_a_whole_toa() {
 }
 
 #[test]
-fn damaged_tunnel_packets_of_strangers_stay_packed_and_those_of_directors_do_no_harm() {
+fn corrupted_tunnel_packets_are_handled_safely() {
     let mut world = World::new();
     world.start();
     world.serve();

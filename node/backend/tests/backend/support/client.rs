@@ -1,4 +1,4 @@
-//! Clients and directors made of frames: a TCP that does what a test wants on the wire.
+//! Simulates clients and directors with raw frames, so that a test controls every TCP segment on the wire.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -17,7 +17,7 @@ use super::world::PATIENCE;
 /// One end of a link.
 pub struct Port(File);
 
-/// What came from the backend.
+/// A packet received from the backend.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Answer {
     pub from: SocketAddr,
@@ -27,7 +27,7 @@ pub struct Answer {
     pub payload: Vec<u8>,
 }
 
-/// Puts a packet into a tunnel, or leaves it.
+/// Encapsulates a packet, or returns it unchanged.
 pub type Wrap<'w> = &'w dyn Fn(Vec<u8>) -> Vec<u8>;
 
 fn parse(frame: &[u8]) -> Option<Answer> {
@@ -59,10 +59,10 @@ fn parse(frame: &[u8]) -> Option<Answer> {
 }
 
 impl Port {
-    /// Of an interface in a namespace.
+    /// Opens a packet socket on an interface in a namespace.
     pub fn open(namespace: &str, interface: &str) -> Port {
         let (namespace, interface) = (namespace.to_owned(), interface.to_owned());
-        // A thread of its own, because it stays in that namespace.
+        // Use a separate thread, because the thread stays in that namespace.
         let opened = std::thread::spawn(move || {
             let file = File::open(format!("/run/netns/{namespace}")).unwrap();
             setns(file, CloneFlags::CLONE_NEWNET).unwrap();
@@ -89,7 +89,7 @@ impl Port {
         self.0.write_all(&[&head, &ether_type.to_be_bytes()[..], packet].concat()).unwrap();
     }
 
-    /// The next packet of the backend's that is meant; none if there is none for so long.
+    /// The next packet from the backend that matches `is_meant`, or `None` if none arrives within `patience`.
     pub fn receive(
         &mut self,
         patience: std::time::Duration,
@@ -99,7 +99,7 @@ impl Port {
         let mut frame = [0; 65536];
         while begun.elapsed() < patience {
             let Ok(n) = self.0.read(&mut frame) else { continue };
-            // What this end has sent comes by, too.
+            // The socket also receives the frames that this end has sent.
             if frame[6..12] != [2, 0, 0, 0, 0, 2] {
                 continue;
             }
@@ -117,13 +117,13 @@ pub struct Connection {
     to: SocketAddr,
     next: u32,
     seen: u32,
-    /// MSS that the backend's SYN-ACK has named.
+    /// The MSS in the backend's SYN-ACK.
     pub mss: u16,
     opening: Vec<u8>,
 }
 
 impl Connection {
-    /// Sends SYN and waits for the answer. The options go on what is sent next.
+    /// Sends a SYN and waits for the SYN-ACK. `options` are added to the next segment after that.
     pub fn open(
         port: &mut Port,
         wrap: Wrap,
@@ -174,7 +174,7 @@ impl Connection {
         port.send(&wrap(self.segment(false, &options, &[])));
     }
 
-    /// Sends a byte and returns what the server says of us.
+    /// Sends a byte and returns the server's report of the client address that it sees.
     pub fn ask(&mut self, port: &mut Port, wrap: Wrap) -> String {
         let options = std::mem::take(&mut self.opening);
         port.send(&wrap(self.segment(false, &options, b"?")));

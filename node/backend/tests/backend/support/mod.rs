@@ -1,4 +1,4 @@
-//! A backend and what surrounds it, in network namespaces of its own.
+//! A backend and its surrounding network, in dedicated network namespaces.
 
 pub mod client;
 pub mod server;

@@ -1,10 +1,10 @@
-//! An ordinary server: it knows nothing of Holdfast, and says whom it sees.
+//! An ordinary server without Holdfast support, which reports the client address that it sees.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd;
 
-/// Set where the test program is started as a server.
+/// The environment variable that is set when the test binary is started as a server.
 pub const ASKED: &str = "HF_SERVE";
 pub const READY: &str = "serving";
 /// For IPv4 clients only.
@@ -12,7 +12,7 @@ pub const IPV4_PORT: u16 = 8001;
 /// For both families.
 pub const DUAL_PORT: u16 = 8002;
 
-/// Asks for an option of the IP layer in 20 bytes, as hex; or the error's number.
+/// Reads an IP-level socket option of up to 20 bytes. Returns it in hex, or the error number.
 fn option(stream: &TcpStream, number: i32) -> String {
     let (mut answer, mut length) = ([0u8; 20], 20 as libc::socklen_t);
     // SAFETY: the kernel writes at most `length` bytes into `answer`, which outlives the call.
@@ -31,7 +31,7 @@ fn option(stream: &TcpStream, number: i32) -> String {
     answer[..length as usize].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Answers every byte with what it sees of the client then.
+/// Answers every byte with the client address that the socket reports at that moment.
 fn tell(mut stream: TcpStream, accepted: &str) {
     let mut byte = [0];
     while stream.read(&mut byte).is_ok_and(|n| n > 0) {

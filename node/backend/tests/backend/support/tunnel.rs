@@ -1,4 +1,4 @@
-//! Puts packets into tunnels, as directors do.
+//! Encapsulates packets as directors do.
 
 use std::net::IpAddr;
 
@@ -8,13 +8,13 @@ use etherparse::{EtherType, IpNumber, Ipv4Header, Ipv6Header, PacketBuilder};
 pub enum Kind {
     Ipip,
     Gre,
-    /// With checksum (unset, as a sender may leave it to nobody), key and sequence number.
+    /// GRE with checksum (left at zero, because it is not verified), key and sequence number.
     GreLong,
-    /// Variant 1: the packet directly behind UDP.
+    /// Variant 1: the packet directly follows the UDP header.
     Gue1,
     /// Variant 0 with its first word only.
     Gue0,
-    /// Variant 0 with three words behind it.
+    /// Variant 0 with three additional words.
     Gue0Long,
 }
 

@@ -1,5 +1,5 @@
-//! Two machines: the backend with the real program, and the rest of the network, where a test sends and receives frames
-//! by itself.
+//! Two namespaces: the backend, which runs the real binary, and the rest of the network, where a test sends and
+//! receives raw frames.
 
 use std::fs;
 use std::io::Read;
@@ -21,7 +21,7 @@ pub const CLIENT6: &str = "2001:db8::77";
 pub const VIP4: &str = "203.0.113.10";
 pub const VIP6: &str = "2001:db8:1::10";
 const CONTAINER4: &str = "172.17.0.2";
-/// Everything that takes longer has failed.
+/// The time limit for every wait.
 pub const PATIENCE: Duration = Duration::from_secs(10);
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_holdfast-backend");
@@ -46,7 +46,7 @@ fn run(command: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Asks until the answer is there.
+/// Polls until `ask` returns a value.
 pub fn wait_for<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
     let begun = Instant::now();
     loop {
@@ -64,7 +64,7 @@ pub fn end(child: &mut Child) {
 }
 
 impl World {
-    /// Raises both machines; nothing runs on them yet.
+    /// Creates both namespaces. Nothing runs in them yet.
     pub fn new() -> World {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let name = format!("hf-b{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
@@ -128,7 +128,7 @@ impl World {
         fs::rename(new, path).unwrap();
     }
 
-    /// What every test needs, and more lines.
+    /// Writes the basic configuration, followed by the lines in `more`.
     pub fn write_config(&self, more: &str) {
         let text = format!(
             "facts = \"{}\"\npins = \"{}\"\ncgroup = \"{}\"\nrefresh-seconds = 1\n{more}\n",
@@ -163,9 +163,9 @@ impl World {
         command
     }
 
-    /// Runs the program to its end: exit code, output, errors.
+    /// Runs the binary to completion. Returns its exit code, stdout and stderr.
     pub fn ask(&self, arguments: &[&str]) -> (i32, String, String) {
-        // A daemon that should have refused to begin would run for ever.
+        // Use a timeout, because a daemon that wrongly starts would run forever.
         let mut command = self.on_backend(Path::new("timeout"));
         command.args(["20", PROGRAM, "--config"]).arg(self.config()).args(arguments);
         let output = command.output().unwrap();
@@ -290,7 +290,7 @@ impl Drop for World {
         try_run(&format!(
             "ip netns del {name}-net; ip netns del {name}-be; ip netns del {name}-ct; umount {folder}/bpf"
         ));
-        // The kernel forgets processes a moment after they have been waited for.
+        // Processes leave the cgroup shortly after they have been reaped.
         for _ in 0..200 {
             if fs::remove_dir(&self.cgroup).is_ok() {
                 return;
