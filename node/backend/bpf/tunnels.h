@@ -164,8 +164,8 @@ int receive(struct __sk_buff *skb)
 	if (tunnel.version != version) {
 		__u16 type = tunnel.version == 4 ? hf_htons(ETHERTYPE_IPV4) : hf_htons(ETHERTYPE_IPV6);
 
-		/* The kernel reads the EtherType on receive, so the packet is redirected to ingress again. Linux 6.3 has
-		 * flags that would avoid this second pass. */
+		/* The kernel reads the EtherType on receive, so the packet is redirected to ingress again.
+		 * Linux 6.3 has flags that would avoid this second pass. */
 		bpf_skb_store_bytes(skb, 12, &type, sizeof(type), 0);
 		return bpf_redirect(skb->ifindex, BPF_F_INGRESS);
 	}
