@@ -1,21 +1,21 @@
-//! How much may be excused.
+//! Limits on the number of permitted losses.
 //!
-//! An excuse that is wider than it should be hides what it is not for. That shows in its number alone: so each cause and
-//! kind of loss has a budget, twice of what it came to when the budget was made. Whoever exceeds it has a new fault, or
-//! a reason to make the budget anew (`BUDGETS`).
+//! A rule that permits too much hides real bugs, and only the number of losses reveals that. Each cause and kind of
+//! loss therefore has a budget: twice the measured rate. An exceeded budget means that there is a new bug, or that
+//! `BUDGETS` must be measured again.
 
 use std::collections::BTreeMap;
 
 use crate::world::excuses::{Cause, Excused, Loss};
 
-/// What a cause and kind of loss comes to.
+/// The measured rate of one cause and kind of loss.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Budget {
     cause: Cause,
     loss: Loss,
     /// Losses in ten thousand seeds.
     losses: u64,
-    /// The most in one of them.
+    /// The most losses in a single seed.
     at_once: u64,
 }
 
@@ -23,7 +23,8 @@ const fn budget(cause: Cause, loss: Loss, losses: u64, at_once: u64) -> Budget {
     Budget { cause, loss, losses, at_once }
 }
 
-/// What three thousand seeds came to. The last three hardly one in a thousand excuses: how many at once is a guess.
+/// Measured over three thousand seeds. The last three occur in hardly one seed in a thousand, so their `at_once` is a
+/// guess.
 const BUDGETS: &[Budget] = &[
     budget(Cause::Orphaned, Loss::TimedOut, 790, 12),
     budget(Cause::Orphaned, Loss::Reset, 160, 5),
@@ -35,12 +36,12 @@ const BUDGETS: &[Budget] = &[
     budget(Cause::InVain, Loss::Reset, 5, 6),
 ];
 
-/// What is in no budget.
+/// `losses` and `at_once` for a cause and kind of loss that is not in `BUDGETS`.
 const NOTHING: (u64, u64) = (0, 1);
 
 impl Budget {
-    /// The most that so many seeds may excuse. Losses come together, a few seeds have many: so there is always room for
-    /// two of the worst.
+    /// The most losses permitted in `seeds` seeds. Losses cluster in a few seeds, so the limit always leaves room for
+    /// two worst-case seeds.
     fn of(cause: Cause, loss: Loss, seeds: u64) -> u64 {
         let found = BUDGETS.iter().find(|budget| (budget.cause, budget.loss) == (cause, loss));
         let (losses, at_once) = found.map_or(NOTHING, |budget| (budget.losses, budget.at_once));
@@ -48,17 +49,17 @@ impl Budget {
     }
 }
 
-/// Excused losses of one cause and kind.
+/// Permitted losses of one cause and kind.
 #[derive(Clone, Copy, Default, Debug)]
 struct Item {
     losses: u64,
-    /// How many seeds had any.
+    /// Number of seeds with at least one loss.
     seeds: u64,
-    /// The most that one had, and which.
+    /// The most losses in a single seed, and that seed.
     most: (u64, u64),
 }
 
-/// All that was excused, over many seeds.
+/// The permitted losses of many seeds.
 #[derive(Clone, Default, Debug)]
 pub struct Bill {
     seeds: u64,
@@ -66,7 +67,7 @@ pub struct Bill {
 }
 
 impl Bill {
-    /// Adds what a seed has excused.
+    /// Adds the permitted losses of one seed.
     pub fn add(&mut self, seed: u64, excused: &Excused) {
         self.seeds += 1;
         for (what, losses) in excused.each() {
@@ -86,7 +87,7 @@ impl Bill {
         !self.items.iter().any(|(what, item)| self.exceeds(*what, item))
     }
 
-    /// All of it, in words.
+    /// Formats the losses and their budgets as a table.
     pub fn table(&self) -> String {
         let line = |(what, item): (&(Cause, Loss), &Item)| {
             let (name, most) =
@@ -113,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn twice_the_rate_of_then_is_within_the_budget_and_no_more() {
+    fn budget_is_twice_the_measured_rate() {
         for Budget { cause, loss, losses, at_once } in BUDGETS {
             for seeds in [1, 300, 10_000] {
                 let most = 2 * losses * seeds / 10_000 + 2 * at_once;
@@ -124,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_never_excused_has_no_budget() {
+    fn unlisted_loss_gets_the_minimal_budget() {
         // A flood never permits a reset.
         let never = (Cause::Flooded, Loss::Reset);
         assert!(bill(10_000, 2, never).is_paid() && !bill(10_000, 3, never).is_paid());

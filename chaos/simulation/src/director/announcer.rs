@@ -1,4 +1,4 @@
-//! What a director announces: the real announcement machine and its view, fed with what its daemon would see.
+//! Route announcement: the real state machine and its view, fed with the inputs that the daemon would provide.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use holdfast_node::announce::wish::Wish;
 use holdfast_node::peers::Summary;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 
-/// What the daemon around the machine knows.
+/// The inputs that the daemon provides to the state machine.
 pub struct Around<'a> {
     /// Now (ms on this director's clock).
     pub now_ms: u64,
@@ -18,21 +18,21 @@ pub struct Around<'a> {
     pub me: DirectorId,
     /// The cluster as applied here.
     pub cluster: &'a Arc<ClusterState>,
-    /// Whether every group has a leader that this director hears.
+    /// Whether this director is in contact with a leader of every group.
     pub quorum: bool,
     /// Whether the replicas have caught up.
     pub caught_up: Result<(), String>,
     /// Local reasons against announcing.
     pub local: Vec<String>,
-    /// The planned change for which all have flushed.
+    /// The planned change for which all directors have flushed.
     pub flushed: Option<u64>,
     /// Groups this director votes in.
     pub votes: u32,
-    /// What the packet path has counted.
+    /// The counters of the packet path.
     pub counters: &'a Counters,
     /// Sessions that only this director knows.
     pub unreplicated: u64,
-    /// What the others last said of themselves, if it is fresh.
+    /// Returns the latest summary of another director, if it is fresh.
     pub summaries: &'a dyn Fn(DirectorId) -> Option<Arc<Summary>>,
 }
 
@@ -40,41 +40,41 @@ pub struct Around<'a> {
 pub struct Announcer {
     machine: Machine,
     view: View,
-    /// What BIRD shows.
+    /// The routes that BIRD announces.
     shown: Wish,
     wish: Wish,
 }
 
 impl Announcer {
-    /// Of a director that has just started.
+    /// Creates the announcer of a director that has just started.
     pub fn new(now_ms: u64) -> Announcer {
         let wish = Wish::default();
         Announcer { machine: Machine::new(now_ms), view: View::default(), shown: wish, wish }
     }
 
-    /// Where it is.
+    /// The current stage of the state machine.
     pub fn stage(&self) -> &Stage {
         self.machine.stage()
     }
 
-    /// What it announces.
+    /// The desired routes.
     pub fn wish(&self) -> Wish {
         self.wish
     }
 
-    /// BIRD shows something else.
+    /// Records the routes that BIRD now announces.
     pub fn show(&mut self, shown: Wish) {
         self.shown = shown;
     }
 
-    /// The routes are gone: it comes back like a joiner.
+    /// Records that the routes were withdrawn. The director returns to service like a joining one.
     pub fn fell(&mut self, now_ms: u64, why: &str) {
         self.machine.fell(now_ms, why);
         self.shown = Wish::default();
         self.wish = Wish::default();
     }
 
-    /// Looks around.
+    /// Steps the state machine with the current inputs.
     pub fn turn(&mut self, around: Around<'_>) -> Outputs {
         let Around { me, cluster, summaries, .. } = around;
         let others = || {
@@ -107,7 +107,7 @@ impl Announcer {
         out
     }
 
-    /// How this director is, in its own words.
+    /// The status summary that this director sends to its peers.
     pub fn summary(&self, incarnation: u64, revision: u64, table_hash: u64) -> Summary {
         Summary {
             incarnation,

@@ -1,4 +1,4 @@
-//! The questions of the packet path on their way round the other directors.
+//! Session queries from the packet path to the other directors.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use holdfast_schema::cluster::DirectorId;
 use holdfast_state_store::MissVerdict;
 use holdfast_state_store::homes::{Answer, Asking, Whom};
 
-/// How long (us) the others may take.
+/// Deadline (us) for the answers of the other directors.
 const DEADLINE_US: u64 = 18_000;
 
 struct Pending {
@@ -16,7 +16,7 @@ struct Pending {
     asking: Asking,
 }
 
-/// The questions under way, by number.
+/// The pending queries, by ID.
 #[derive(Default)]
 pub struct Questions {
     next: u64,
@@ -24,7 +24,7 @@ pub struct Questions {
 }
 
 impl Questions {
-    /// A worker of `me` asks, unless it has asked that already.
+    /// Starts a query for a worker of `me`, unless the same query is already pending.
     pub fn ask(
         &mut self,
         now_us: u64,
@@ -44,7 +44,7 @@ impl Questions {
         self.pending.insert(self.next, Pending { worker, question, asking });
     }
 
-    /// Whom to send which question to now.
+    /// Returns the queries to send now, each with its recipient and ID.
     pub fn sends(&mut self, now_us: u64) -> Vec<(DirectorId, u64, MissQuestion)> {
         let mut sends = Vec::new();
         for (id, pending) in &mut self.pending {
@@ -54,24 +54,24 @@ impl Questions {
         sends
     }
 
-    /// An answer has come.
+    /// Records an answer.
     pub fn answer(&mut self, now_us: u64, from: DirectorId, id: u64, answer: Answer) {
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.asking.answer(now_us, from, answer);
         }
     }
 
-    /// How many are under way.
+    /// Number of pending queries.
     pub fn pending(&self) -> usize {
         self.pending.len()
     }
 
-    /// When to look again.
+    /// The time of the next retry or deadline.
     pub fn wake_us(&self) -> Option<u64> {
         self.pending.values().map(|pending| pending.asking.wake_us()).min()
     }
 
-    /// The questions that are decided now, with the worker that asked.
+    /// Removes and returns the decided queries, each with the worker that asked.
     pub fn decided(&mut self, now_us: u64) -> Vec<(usize, MissQuestion, MissVerdict)> {
         let mut decided = Vec::new();
         self.pending.retain(|_, pending| match pending.asking.verdict(now_us) {

@@ -3,15 +3,15 @@
 /// Both clocks.
 #[derive(Clone, Debug)]
 pub struct Clock {
-    /// What the monotonic clock shows when the world begins (us).
+    /// Monotonic time (us) at the start of the simulation.
     start_us: u64,
-    /// Parts in a million by which it is fast or slow.
+    /// Drift of the monotonic clock in parts per million.
     drift_ppm: i64,
     /// Unix time (ms) when the monotonic clock was 0.
     unix_ms_at_zero: u64,
 }
 
-/// Unix time (ms) at which worlds begin.
+/// Unix time (ms) at which every simulation starts.
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
 impl Clock {
@@ -20,7 +20,7 @@ impl Clock {
         Clock { start_us, drift_ppm, unix_ms_at_zero: EPOCH_MS - start_us / 1_000 }
     }
 
-    /// What the monotonic clock shows (us).
+    /// Converts simulation time to local monotonic time (us).
     pub fn local_us(&self, world_us: u64) -> u64 {
         let drift = world_us as i64 / 1_000 * self.drift_ppm / 1_000;
         (self.start_us + world_us).saturating_add_signed(drift)
@@ -31,7 +31,7 @@ impl Clock {
         self.unix_ms_at_zero
     }
 
-    /// The wall clock is set.
+    /// Steps the wall clock.
     pub fn jump(&mut self, by_ms: i64) {
         self.unix_ms_at_zero = self.unix_ms_at_zero.saturating_add_signed(by_ms);
     }
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_drifts_and_never_goes_back() {
+    fn clock_drifts_but_stays_monotonic() {
         let clock = Clock::new(5, -200);
         assert_eq!(clock.local_us(0), 5);
         assert_eq!(clock.local_us(10_000_000), 5 + 10_000_000 - 2_000);

@@ -1,5 +1,4 @@
-//! Ethernet around IP packets, and the hashes that spread flows: over a router's paths, over a
-//! director's receive queues.
+//! Ethernet framing, and the hashes that spread flows over a router's paths and a director's receive queues.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 
@@ -19,12 +18,12 @@ pub fn mac(director: u32) -> [u8; 6] {
     [2, 0, 0, 0, 0, director as u8]
 }
 
-/// The MAC address of a backend, from 0 on.
+/// The MAC address of a backend. Backends are numbered from 0.
 pub fn backend_mac(backend: u32) -> [u8; 6] {
     [2, 0, 0, 0, 1, backend as u8]
 }
 
-/// The frame with this IP packet, from the router to a director.
+/// Wraps an IP packet in a frame from the router to a director.
 pub fn framed(director: u32, packet: &[u8]) -> Vec<u8> {
     let kind = if is_six(packet) { [0x86, 0xdd] } else { [8, 0] };
     let mut frame = Vec::with_capacity(HEADER + packet.len() + 128);
@@ -39,7 +38,7 @@ fn is_six(packet: &[u8]) -> bool {
     packet.first().is_some_and(|first| first >> 4 == 6)
 }
 
-/// The protocol in an IP packet, and where it begins. (Nobody here sends extension headers.)
+/// The transport protocol of an IP packet and the offset of its header. No simulated host sends extension headers.
 pub fn transport(packet: &[u8]) -> Option<(u8, usize)> {
     match is_six(packet) {
         true => Some((*packet.get(6)?, 40)),
@@ -47,7 +46,7 @@ pub fn transport(packet: &[u8]) -> Option<(u8, usize)> {
     }
 }
 
-/// What is in a tunnel's packet. None: it is none, or damaged.
+/// The inner packet of a tunnel packet. `None` if the packet is not tunnelled or is damaged.
 fn unwrapped(packet: &[u8]) -> Option<&[u8]> {
     let outer = Packet::parse(packet).ok()?;
     let behind = match (outer.protocol, outer.payload) {
@@ -59,8 +58,8 @@ fn unwrapped(packet: &[u8]) -> Option<&[u8]> {
     outer.payload.get(behind..)
 }
 
-/// The IP packet in a frame that leaves a director, and the backend that gets it: in a tunnel, by its MAC address, or by
-/// a router.
+/// The IP packet in a frame that leaves a director, and the backend that receives it: through a tunnel, by MAC
+/// address, or through a router.
 pub fn leaves(frame: &[u8]) -> (Option<Vec<u8>>, Option<u32>) {
     let Some((mac, packet)) = frame.get(..6).zip(frame.get(HEADER..)) else { return (None, None) };
     let routed = tuple(packet).and_then(|(_, dst, _)| cluster::backend_at(*dst.ip()));
@@ -92,7 +91,7 @@ pub fn sockets(packet: &[u8]) -> Option<(SocketAddr, SocketAddr, u8)> {
     Some((SocketAddr::new(src, port(begin)), SocketAddr::new(dst, port(begin + 2)), protocol))
 }
 
-/// The same by the names of both hosts.
+/// Like `sockets`, but with each host identified by its canonical IPv4 address.
 pub fn tuple(packet: &[u8]) -> Option<(SocketAddrV4, SocketAddrV4, u8)> {
     let (src, dst, protocol) = sockets(packet)?;
     Some((named(src), named(dst), protocol))
@@ -116,7 +115,7 @@ pub fn flow_hash(packet: &[u8], seed: u64) -> u64 {
     mix(mix(seed ^ way::number(src)) ^ way::number(dst) ^ u64::from(protocol) << 56)
 }
 
-/// A socket as one number.
+/// Encodes a socket address as an integer.
 pub fn socket_number(at: &SocketAddrV4) -> u64 {
     way::number((*at).into())
 }

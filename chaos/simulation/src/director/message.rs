@@ -1,4 +1,4 @@
-//! What directors say to each other.
+//! Messages between directors.
 
 use std::sync::Arc;
 
@@ -18,56 +18,56 @@ use crate::plan::Stream;
 /// A message.
 #[derive(Clone, Debug)]
 pub enum Message {
-    /// I live, and this is whom I hear.
+    /// Shows that the sender is alive, and reports the peers from which it receives heartbeats.
     Heartbeat {
-        /// The sender's.
+        /// The sender's incarnation.
         incarnation: u64,
-        /// Orders them.
+        /// Orders the sender's heartbeats.
         sequence: u64,
-        /// Whom it hears.
+        /// The sender's view of its peers' liveness.
         views: Vec<View>,
     },
-    /// Who knows this session?
+    /// A query for a session.
     Ask {
-        /// Names the question.
+        /// Identifies the query.
         id: u64,
-        /// Either direction.
+        /// The flow key of either direction.
         key: FlowKey,
         /// Selects among duplicate sessions. Older releases ignore it.
         tag: Option<AckTag>,
     },
-    /// What came of that.
+    /// The answer to a query.
     Answer {
-        /// Which question.
+        /// The ID of the query.
         id: u64,
         /// The answer.
         answer: Answer,
     },
-    /// Young sessions of the sender, whose home the other one is.
+    /// Registers young sessions of the sender with a witness.
     Register(Register),
-    /// What a home has to say about that.
+    /// A witness's reply to a registration.
     Registration(Registration),
-    /// Something of the store.
+    /// A message of the store.
     Store(Mail),
-    /// Have you replicated everything for this planned change?
+    /// Asks whether the recipient has replicated all its sessions for this planned change.
     Flush(u64),
-    /// Whether.
+    /// The reply to `Flush`.
     Flushed(u64, bool),
-    /// How far have you applied the shards?
+    /// Asks for the applied index of every shard.
     Applied,
-    /// So far.
+    /// The reply to `Applied`.
     AppliedTo(Vec<u64>),
-    /// How the sender is.
+    /// The sender's status summary.
     Summary(Arc<Summary>),
 }
 
 impl Message {
-    /// Whether it goes by itself, whatever became of those before it.
+    /// Whether the message is delivered independently of earlier messages.
     pub fn alone(&self) -> bool {
         matches!(self, Message::Heartbeat { .. })
     }
 
-    /// Which of the connections between two directors it takes; each keeps its order, in good weather.
+    /// The connection between the two directors that carries the message. Without faults, each connection keeps order.
     pub fn lane(&self) -> u8 {
         match self {
             Message::Store(Mail::Message(..)) => 1,
@@ -76,8 +76,8 @@ impl Message {
         }
     }
 
-    /// Which stream brings it, if it is one of those that bring many; a heartbeat, a request, its answer and a
-    /// snapshot have one for themselves, and wait for nothing else.
+    /// The shared stream that carries the message, if any. A heartbeat, a request, its answer and a snapshot each
+    /// travel separately and wait for no other message.
     pub fn stream(&self) -> Option<Stream> {
         match self {
             Message::Store(Mail::Message(Lane::Log, _)) => Some(Stream::Log),
@@ -89,7 +89,7 @@ impl Message {
         }
     }
 
-    /// The newest format that whoever gets it has to read.
+    /// The newest format that the recipient must be able to read.
     pub fn newest(&self) -> Format {
         match self {
             Message::Register(batch) => Format(batch.layout()),
@@ -99,12 +99,12 @@ impl Message {
                 newest_in_message(header).max(newest_in_image(image))
             }
             Message::Store(Mail::Command(proposal)) => proposal.command.since(),
-            // Questions and answers that have not changed since the first one, or JSON.
+            // Requests and answers that have not changed since the first format, or JSON.
             _ => Format::FIRST,
         }
     }
 
-    /// What the trace says of it; none: it is not worth a word.
+    /// The message's name in the trace. `None` if it is not traced.
     pub fn word(&self) -> Option<&'static str> {
         Some(match self {
             Message::Heartbeat { .. } | Message::Summary(_) | Message::Store(Mail::Message(..)) => {

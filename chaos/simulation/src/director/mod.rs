@@ -1,4 +1,4 @@
-//! A director: its machine, and the process on it that is made of the real cores.
+//! A simulated director: a machine, and a process that is built from the real cores.
 
 pub mod announcer;
 pub mod asking;
@@ -25,61 +25,61 @@ use share::{Disks, Which};
 
 /// A machine and its process.
 pub struct Director {
-    /// Its number, from 1 on.
+    /// The director's ID, starting at 1.
     pub id: u32,
     /// Its clocks.
     pub clock: Clock,
     /// Its disks.
     pub disks: Disks,
-    /// How long (us) a disk takes for a job, at the most.
+    /// The longest time (us) that a disk job takes.
     pub disk_us: u64,
-    /// Its disk takes nothing more.
+    /// Whether the disk is full.
     pub disk_full: bool,
-    /// So many faults have its disk do nothing now.
+    /// Number of active faults that stall the disk.
     pub disk_stalls: u32,
-    /// Jobs that were due meanwhile, and of which life.
+    /// Disk jobs that became due during the stall, each with the boot count of its process.
     pub disk_owes: Vec<(u32, Which)>,
-    /// What its disk writes behind what has waited for it.
+    /// Batches the disk jobs that queue up after a stall.
     pub disk_runs: Runs,
-    /// The process that runs, if one does.
+    /// The running process, if any.
     pub process: Option<Box<Process>>,
-    /// The process is stopped; since when (us).
+    /// When (us) the process was frozen, if it is frozen.
     pub frozen_since: Option<u64>,
-    /// Since when its process has not heard of a leader of every group (us).
+    /// Since when (us) the process has been out of contact with the leader of some group.
     pub cut_since: Option<u64>,
-    /// Since when its process has heard one, or had when it last did (us).
+    /// Start (us) of the current or latest period of contact with the leaders of all groups.
     pub hears_since: u64,
-    /// When this process had heard one before (us): from when, until when.
+    /// Start and end (us) of this process's earlier periods of contact.
     pub heard: Vec<(u64, u64)>,
-    /// The guard has let go of the routes of the frozen process.
+    /// Whether the guard has withdrawn the routes of the frozen process.
     pub released: bool,
     /// The machine is dead.
     pub dead: bool,
-    /// What its release reads, at the most.
+    /// The newest format that its release can read.
     pub reads: Format,
-    /// Counts processes, so that what concerns an earlier one is recognised.
+    /// The boot count, used to recognise events that belong to an earlier process.
     pub life: u32,
     /// When (us) its earlier processes ended, by their incarnations.
     pub ended_us: BTreeMap<u64, u64>,
-    /// Sessions that its earlier process had heard to be in the store: if none runs, they are on its disk.
+    /// Sessions that the previous process knew to be replicated. While no process runs, they are on the disk.
     pub stored: Vec<(FlowKey, Incarnation)>,
-    /// The memory of its process that died, if that is kept.
+    /// The shared memory of the dead process, if it was preserved.
     pub memory: Option<OwnedFd>,
     /// When its process started (us).
     pub started_us: u64,
-    /// Since when (us) its process knows that its start is recorded.
+    /// When (us) the process learned that the control group has recorded its start.
     pub recorded_us: Option<u64>,
-    /// When it looks at everything next.
+    /// The time (us) of the next turn.
     pub turn_us: u64,
 }
 
 impl Director {
-    /// Whether something runs here.
+    /// Whether a process is running and not frozen.
     pub fn runs(&self) -> bool {
         self.process.is_some() && self.frozen_since.is_none() && !self.dead
     }
 
-    /// Whether no process runs here, and the one before has left this session on the disk.
+    /// Whether no process runs and the previous one left this session on the disk.
     pub fn has_on_disk(&self, record: &SessionRecord) -> bool {
         let same = |(key, incarnation): &(FlowKey, Incarnation)| {
             *key == record.key && *incarnation == record.incarnation
@@ -87,7 +87,7 @@ impl Director {
         self.process.is_none() && self.stored.iter().any(same)
     }
 
-    /// It hears a leader of every group, or not.
+    /// Records whether the process is in contact with a leader of every group.
     pub fn hears(&mut self, hears: bool, now_us: u64) {
         match (hears, self.cut_since) {
             (true, Some(_)) => {

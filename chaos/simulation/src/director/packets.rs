@@ -16,28 +16,28 @@ use holdfast_schema::session::{Known, SessionRecord, SessionSink};
 use super::frame::{self, HEADER};
 use crate::rng::mix;
 
-/// Frames that wait in a receive queue; more are lost.
+/// Capacity of a receive queue in frames. Further frames are lost.
 const QUEUE: usize = 256;
 
-/// Room behind a frame for an answer in its place.
+/// Tailroom of a frame, so that a reply can be built in place.
 const TAIL: usize = 128;
 
-/// Most sessions of a director.
+/// Capacity of a director's session table.
 pub const MAX_SESSIONS: u32 = 1_024;
 
-/// What came of a packet.
+/// The outcome of processing a packet.
 pub struct Sent {
-    /// The IP packet that came in; if it had waited, what is left of it when it is dropped.
+    /// The received IP packet. For a packet that was parked, this is its content when dropped, and otherwise `None`.
     pub before: Option<Vec<u8>>,
-    /// It had waited.
+    /// Whether the packet had been parked.
     pub waited: bool,
-    /// What the director knew of its session when it dropped it or let it wait.
+    /// The director's record of the session when it dropped or parked the packet.
     pub known: Option<Box<SessionRecord>>,
-    /// What goes out.
+    /// The transmitted packet.
     pub packet: Option<Vec<u8>>,
-    /// The backend that it goes to, if it goes to one.
+    /// The destination backend, if any.
     pub backend: Option<u32>,
-    /// Why nothing does; none: it waits.
+    /// The reason for a drop. If both this and `packet` are `None`, the packet is parked.
     pub dropped: Option<DropReason>,
 }
 
@@ -56,7 +56,7 @@ pub struct Packets {
     seed: u64,
     questions: Vec<MissQuestion>,
     chunks: Vec<Vec<u8>>,
-    /// Whether newcomers are refused while the pool of half-open sessions is full.
+    /// Whether new connections are refused while the pool of half-open sessions is full.
     refuses: bool,
 }
 
@@ -74,7 +74,7 @@ fn config(workers: u16, unix_ms_at_zero: u64) -> CoreConfig {
 }
 
 impl Packets {
-    /// Workers on this table.
+    /// Creates workers that share `table`.
     pub fn new(
         table: &Arc<SessionTable>,
         workers: u16,
@@ -105,12 +105,12 @@ impl Packets {
         }
     }
 
-    /// Has no half-open session give way to a newcomer.
+    /// Disables the eviction of half-open sessions in favour of new connections.
     pub fn set_without_giving_way(&mut self, off: bool) {
         self.refuses = off;
     }
 
-    /// Whether this is a newcomer that there is no room for.
+    /// Whether the packet opens a new connection for which there is no room.
     fn is_refused(&self, packet: &[u8]) -> bool {
         let full = || {
             let stats = self.table.stats();
@@ -120,7 +120,7 @@ impl Packets {
         self.refuses && frame::is_syn(packet) && full() && unknown()
     }
 
-    /// Opens the fast lane to the sessions.
+    /// Enables the fast lane for the session table.
     pub fn open_lane(&self) {
         self.table.set_lane(self.lane.clone());
     }
@@ -130,7 +130,8 @@ impl Packets {
         &self.lane
     }
 
-    /// A frame arrives: the XDP program forwards it, or leaves it to its worker. False: that one's queue is full.
+    /// Receives a frame. The XDP program forwards it or passes it to its worker. Returns false if the worker's queue
+    /// is full.
     pub fn arrive(&mut self, now_ms: u64, mut frame: Vec<u8>, sent: impl FnOnce(Sent)) -> bool {
         let packet = frame.get(HEADER..).unwrap_or(&[]);
         if self.is_refused(packet) {
@@ -157,7 +158,7 @@ impl Packets {
         room
     }
 
-    /// Every worker takes what has arrived.
+    /// Lets every worker process its receive queue.
     pub fn process(&mut self, tables: &ForwardingTables, now_ns: u64, mut sent: impl FnMut(Sent)) {
         let table = &self.table;
         for (number, worker) in (0..).zip(&mut self.workers) {
@@ -188,7 +189,7 @@ impl Packets {
         }
     }
 
-    /// An answer for a worker.
+    /// Delivers the answer to a query to a worker.
     pub fn answer(
         &mut self,
         worker: usize,
@@ -205,7 +206,7 @@ impl Packets {
         }
     }
 
-    /// Has the ends of an expired session probed.
+    /// Probes the endpoints of an expired session.
     pub fn probe(
         &mut self,
         tables: &ForwardingTables,
@@ -222,7 +223,7 @@ impl Packets {
         }
     }
 
-    /// Lets packets that wait go, and takes the questions that are due.
+    /// Releases parked packets and collects the queries that are due.
     pub fn turn(
         &mut self,
         tables: &ForwardingTables,
@@ -255,12 +256,12 @@ impl Packets {
         }
     }
 
-    /// Packets that wait.
+    /// Number of parked packets.
     pub fn parked(&self) -> u32 {
         self.workers.iter().map(|worker| worker.core.parked()).sum()
     }
 
-    /// Throws away what waits anywhere: it belongs to connections that others carry by now.
+    /// Discards all queued and parked packets, because other directors have taken over their connections.
     pub fn discard(&mut self) {
         for worker in &mut self.workers {
             let bytes: usize = worker.queue.iter().map(Vec::len).sum();
@@ -270,19 +271,19 @@ impl Packets {
         }
     }
 
-    /// What has been counted, all workers together.
+    /// The sum of all workers' counters.
     pub fn counters(&self) -> Counters {
         let mut all = Counters::default();
         self.workers.iter().for_each(|worker| all += worker.core.counters());
         all
     }
 
-    /// Whether unknown UDP flows are asked for in any case.
+    /// Sets whether unknown UDP flows always cause a query.
     pub fn set_udp_ask(&mut self, ask: bool) {
         self.workers.iter_mut().for_each(|worker| worker.core.set_udp_ask(ask));
     }
 
-    /// The wall clock, as it is now.
+    /// Updates the workers' wall clock.
     pub fn set_unix_ms_at_zero(&mut self, unix_ms: u64) {
         self.workers.iter_mut().for_each(|worker| worker.core.set_unix_ms_at_zero(unix_ms));
     }
@@ -308,7 +309,7 @@ fn outcome(
     Sent { before, waited, known, packet, backend, dropped }
 }
 
-/// What a director says by itself, and not in the place of anything that has come in.
+/// The outcome for a packet that the director generates itself, not in response to a received one.
 fn unasked(table: &SessionTable, frame: &Frame<'_>, verdict: Verdict) -> Sent {
     Sent { waited: false, ..outcome(table, None, frame, verdict) }
 }

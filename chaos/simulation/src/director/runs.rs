@@ -1,11 +1,11 @@
-//! What a disk writes behind what has waited for it: in runs. The store's writer has all that it finds waiting share a
-//! sync, and how long that takes is decided when it begins: what queues behind a slow disk is not slow when it is
-//! fast again.
+//! Models how a disk writes its backlog in batches, called runs. The store's writer covers all waiting jobs with one
+//! sync, whose duration is fixed when it begins. Jobs that queue behind a slow disk therefore complete quickly once
+//! the disk is fast again.
 
-/// Most jobs that share a sync (raft/writer.rs of the store).
+/// The most jobs that share a sync, as in the store's `raft/writer.rs`.
 const JOBS: u32 = 64;
 
-/// The run that was begun or announced last.
+/// The run that was started or scheduled last.
 #[derive(Default)]
 pub struct Runs {
     begins_us: u64,
@@ -14,12 +14,12 @@ pub struct Runs {
 }
 
 impl Runs {
-    /// A disk that has stalled goes on.
+    /// Resumes a stalled disk.
     pub fn go_on(&mut self, now_us: u64) {
         *self = Runs { begins_us: now_us, ends_us: now_us + 1, jobs: 0 };
     }
 
-    /// When (us) a job is done; a disk that writes nothing else takes so long for it.
+    /// The time (us) at which a job completes. `takes_us` is its duration on an idle disk.
     pub fn done_at(&mut self, now_us: u64, takes_us: u64) -> u64 {
         if self.ends_us <= now_us {
             return now_us + takes_us;
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_waits_shares_a_sync_and_runs_follow_one_another() {
+    fn queued_jobs_share_syncs_in_consecutive_runs() {
         let mut runs = Runs::default();
         assert_eq!((runs.done_at(5, 10), runs.done_at(6, 100)), (15, 106), "nothing waits");
         runs.go_on(1_000);
@@ -49,10 +49,10 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_disk_has_caught_up_soon_after_it_is_fast_again() {
+    fn slow_disk_catches_up_soon_after_recovery() {
         let mut runs = Runs::default();
         runs.go_on(0);
-        // More than it could write one by one.
+        // More jobs than the disk could write one by one.
         for at_us in (0..10_000_000).step_by(20_000) {
             let done_us = runs.done_at(at_us, 100_000);
             assert!(done_us <= at_us + 200_001, "{at_us}: {done_us}");

@@ -1,4 +1,4 @@
-//! The table, as the store tells it of sessions: what is told is watched for rare paths.
+//! Wraps the session table and counts the store's notifications that exercise rare paths.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,25 +10,24 @@ use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{Incarnation, Known, SessionRecord, SessionSink, SessionUpdate};
 use parking_lot::Mutex;
 
-/// How often rare things happened.
+/// Counters of rare events.
 #[derive(Default)]
 pub struct Seen {
-    /// Sessions that the store expired while they were open here: not those that were over.
+    /// Sessions that the store expired while they were still open here. Closing sessions do not count.
     pub expired: AtomicU64,
-    /// Expiries of an old use of a key that met a newer one.
+    /// Expiries of an old incarnation of a key that arrived when the table held a newer one.
     pub late: AtomicU64,
-    /// Snapshots that were installed. (A shard that is loaded from the disk at the start is none.)
+    /// Installed snapshots. Loading a shard from the disk at startup does not count.
     pub snapshots: AtomicU64,
-    /// Those that did not know a live session of their shard of which this director had heard that the
-    /// store has it.
+    /// Installed snapshots that lacked a live session of their shard that this director knew to be replicated.
     pub over_live: AtomicU64,
 }
 
-/// A table with somebody who watches.
+/// A session table that counts rare events.
 pub struct Watched {
     /// The table.
     pub table: Arc<SessionTable>,
-    /// What was seen.
+    /// The event counters.
     pub seen: Arc<Seen>,
     key: BucketKey,
     shards: ShardTable,
@@ -48,7 +47,7 @@ impl Watched {
         }
     }
 
-    /// Whether a live session of this shard that the store has is not among its records.
+    /// Whether `records` lacks a live, replicated session of this shard.
     fn lacks(&self, shard: ShardId, records: &[SessionRecord]) -> bool {
         let mut lacks = false;
         self.table.for_each(0, |held, acknowledged| {
@@ -171,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_of_what_is_over_is_no_expiry_and_of_what_is_newer_no_late_one() {
+    fn expiry_counters_skip_closed_and_unknown_sessions() {
         let (watched, closed) = (watched(), open().with(SessionFlags::RESET));
         watched.created(&record(1_000, 5, open()));
         watched.created(&record(1_001, 5, closed));
@@ -187,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_over_what_lives_in_its_own_shard_only() {
+    fn snapshot_counts_missing_sessions_of_own_shard_only() {
         let watched = watched();
         let live = record(1_000, 5, open());
         let mine = watched.shards.shard(live.bucket(&watched.key));

@@ -1,5 +1,5 @@
-//! Young sessions: telling homes of them, being a home, asking homes. The real cores, joined as the
-//! store's shell and the node's thread `hf-young` join them.
+//! Young sessions: registering them with witnesses, acting as a witness, and querying witnesses. The real cores are
+//! connected as the store's shell and the node's `hf-young` thread connect them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,24 +16,24 @@ use parking_lot::Mutex;
 use super::message::Message;
 use crate::plan::Without;
 
-/// Young sessions that a home keeps, and new ones that may wait to be told to one home.
+/// The most young sessions that a witness stores. `WAITING` limits the pending registrations for one witness.
 const KEPT: usize = 512;
 const WAITING: usize = 256;
 
-/// Slots that a walk over all sessions looks at, at a visit.
+/// Slots examined in one step of a walk over all sessions.
 const SLOTS: usize = 256;
 
-/// A director's part in young sessions.
+/// A director's registrar and witness store.
 pub struct YoungSessions {
     table: Arc<SessionTable>,
     part: Part,
     walk: Option<YoungWalk>,
-    /// Twins of what was opened here that had expired.
+    /// Number of sessions opened here whose duplicate had already expired.
     pub expired_twins: u64,
 }
 
 impl YoungSessions {
-    /// Of a life of a director.
+    /// Creates the state for one incarnation of a director.
     pub fn new(
         me: DirectorId,
         incarnation: u64,
@@ -58,12 +58,12 @@ impl YoungSessions {
         }
     }
 
-    /// What it keeps as a home: the store tells it what is applied.
+    /// The witness store. The replicated store notifies it of applied changes.
     pub fn keeper(&self) -> Arc<Mutex<Keeper>> {
         self.part.keeping().clone()
     }
 
-    /// The members as last committed. Whether a bucket of which something is kept here got other homes.
+    /// Applies the last committed membership. Returns whether the witnesses changed for a bucket with sessions here.
     pub fn membership(&mut self, now_ms: u64, cluster: &ClusterState) -> bool {
         let kept: BTreeSet<_> =
             self.records(now_ms).iter().map(|(r, _)| r.bucket(&cluster.bucket_key)).collect();
@@ -74,7 +74,7 @@ impl YoungSessions {
         before != homes()
     }
 
-    /// A session was opened here.
+    /// Registers a session that was opened here.
     pub fn opened(&mut self, now_ms: u64, slot: Slot) {
         let Some(record) = self.table.young(slot, now_ms) else { return };
         for first in self.part.opened(now_ms, &[record], Some(&*self.table)) {
@@ -82,7 +82,7 @@ impl YoungSessions {
         }
     }
 
-    /// Goes on with what is to be told.
+    /// Continues any full resync and sends pending registrations.
     pub fn turn(&mut self, now_ms: u64, out: &mut Vec<(DirectorId, Message)>) {
         while let Some(slot) = self.table.next_said_again() {
             self.opened(now_ms, slot);
@@ -105,12 +105,12 @@ impl YoungSessions {
         out.extend(batches.into_iter().map(|(to, batch)| (to, Message::Register(batch))));
     }
 
-    /// Sessions that wait to be told to a home.
+    /// Number of sessions that wait to be registered with a witness.
     pub fn queued(&self) -> u64 {
         self.part.saying().lock().stats().queued
     }
 
-    /// Whether something waits to be told.
+    /// Whether registrations or a full resync are pending.
     pub fn waits(&self) -> bool {
         self.part.saying().lock().stats().queued > 0 || self.walk.is_some()
     }
@@ -120,7 +120,7 @@ impl YoungSessions {
         self.part.orphans(now_ms, Some(&*self.table))
     }
 
-    /// Others' young sessions have come.
+    /// Handles another director's registration of young sessions.
     pub fn register(
         &mut self,
         now_ms: u64,
@@ -132,29 +132,29 @@ impl YoungSessions {
         out.extend(answers.map(|(to, answer)| (to, Message::Registration(answer))));
     }
 
-    /// A home has something to say about what it was told.
+    /// Handles a witness's reply to a registration.
     pub fn answered(&mut self, now_ms: u64, from: DirectorId, answer: &Registration) {
         self.part.answered(now_ms, from, answer, Some(&*self.table));
     }
 
-    /// The homes of a bucket.
+    /// The witnesses of a bucket.
     pub fn asked(&self, now_ms: u64, bucket: Bucket) -> Vec<DirectorId> {
         self.part.with_homes(|homes| homes.asked(now_ms, bucket).0.to_vec()).unwrap_or_default()
     }
 
-    /// Its part in young sessions.
+    /// The underlying registrar and witness store.
     pub fn part(&self) -> &Part {
         &self.part
     }
 
-    /// What is known here, in the table and as a home.
+    /// Looks a key up in the session table and the witness store.
     pub fn look(&self, now_ms: u64, cluster: &ClusterState, key: &FlowKey) -> Answer {
         let kept = self.part.keeping().lock().find(now_ms, bucket_of(cluster, key), key);
         self.table.tick(now_ms);
         homes::known(kept, self.table.find(key))
     }
 
-    /// The same for a query that carries the client's acknowledgement number.
+    /// Like `look`, for a query that carries the client's acknowledgement number.
     pub fn look_by_ack(
         &self,
         now_ms: u64,
@@ -166,7 +166,7 @@ impl YoungSessions {
         self.part.find_by_ack(now_ms, (bucket_of(cluster, key), key), tag, || self.table.find(key))
     }
 
-    /// Whether a home keeps this session of a director that died.
+    /// Whether the witness store holds this session of a dead director.
     pub fn keeps(&self, now_ms: u64, cluster: &ClusterState, record: &SessionRecord) -> bool {
         match self.part.keeping().lock().find(now_ms, bucket_of(cluster, &record.key), &record.key)
         {
@@ -175,7 +175,7 @@ impl YoungSessions {
         }
     }
 
-    /// Whether a home keeps a session of the same opening.
+    /// Whether the witness store holds a session that was opened by the same SYN.
     pub fn keeps_opening(
         &self,
         now_ms: u64,
@@ -189,17 +189,17 @@ impl YoungSessions {
         }
     }
 
-    /// Young sessions of others kept here, and who said them in which life.
+    /// The young sessions in the witness store, each with the director and incarnation that registered it.
     pub fn records(&self, now_ms: u64) -> Vec<(SessionRecord, (DirectorId, u64))> {
         self.part.keeping().lock().records(now_ms)
     }
 
-    /// Whether young sessions that live may have found no room here lately, so that it denies none.
+    /// Whether live young sessions may recently have been refused for lack of room, so that this witness denies none.
     pub fn is_unsure(&self, now_ms: u64) -> bool {
         self.part.keeping().lock().stats(now_ms).unsure_buckets > 0
     }
 
-    /// Young sessions of others kept here.
+    /// Number of young sessions in the witness store.
     pub fn kept(&self, now_ms: u64) -> u64 {
         self.part.keeping().lock().stats(now_ms).kept
     }

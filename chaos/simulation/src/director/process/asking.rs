@@ -1,4 +1,4 @@
-//! A process asks others for sessions that it does not know, and answers them.
+//! Sends queries for unknown sessions and answers the queries of other directors.
 
 use holdfast_director::core::{MissAnswer, MissQuestion};
 use holdfast_node::node::NO_DENIAL_MS;
@@ -25,7 +25,7 @@ impl Process {
         MissQuestion { ack: question.ack.filter(|_| !omits), ..question }
     }
 
-    /// Who has to answer a question.
+    /// The directors that must answer a query.
     pub(super) fn whom(&self, now_ms: u64, question: &MissQuestion) -> Whom {
         let cluster = &self.cluster;
         let key = &question.key;
@@ -39,7 +39,7 @@ impl Process {
         whom
     }
 
-    /// Sends questions that are due, and takes what they have come to.
+    /// Sends the queries that are due and delivers the verdicts to the workers.
     pub(super) fn go_on_asking(&mut self, now_us: u64, out: &mut Effects) {
         let now_ms = now_us / 1_000;
         for (to, id, question) in self.questions.sends(now_us) {
@@ -66,7 +66,7 @@ impl Process {
         self.take_opened(now_us);
     }
 
-    /// Somebody asks for a session.
+    /// Handles a query for a session.
     pub(super) fn asked(
         &mut self,
         now_us: u64,
@@ -77,7 +77,7 @@ impl Process {
     ) {
         if let Some(tag) = tag {
             let known = match self.is_older_release() {
-                // It reads the tag as a shard that it does not have, and therefore denies nothing.
+                // An older release reads the tag as a shard that it does not have, and therefore denies nothing.
                 true => match self.young.look(now_us / 1_000, &self.cluster, &key) {
                     Answer::No { .. } => Answer::DontKnow,
                     known => known,
@@ -103,7 +103,7 @@ impl Process {
         }
     }
 
-    /// Answers what has waited for a confirmation by a quorum.
+    /// Answers the queries that were waiting for a quorum to confirm leadership.
     pub(super) fn tell_confirmed(&mut self, now_us: u64, out: &mut Effects) {
         let mut confirmed = Vec::new();
         self.share.confirmed(|from, id, key, yes| confirmed.push((from, id, key, yes)));

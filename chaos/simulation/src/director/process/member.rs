@@ -1,4 +1,4 @@
-//! A process as a member of the cluster: it is heard, judges who is silent if it leads, and announces.
+//! Cluster membership of a process: heartbeats, failure detection on the leader, and route announcement.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ const FORMAT_US: u64 = 1_000_000;
 const ANNOUNCE_US: u64 = 20_000;
 
 impl Process {
-    /// The members are these now.
+    /// Applies the current membership. Returns whether the witnesses of a young session stored here have changed.
     pub(super) fn join_members(&mut self, now_ms: u64) -> bool {
         let members = self.cluster.members.values().map(|m| Committed {
             director: m.id,
@@ -54,7 +54,7 @@ impl Process {
         }
     }
 
-    /// What the control leader does.
+    /// Runs the periodic duties of the control group's leader.
     pub(super) fn judge(&mut self, now_us: u64) {
         let now_ms = now_us / 1_000;
         if now_us >= self.due.planned_us {
@@ -83,7 +83,7 @@ impl Process {
         }
     }
 
-    /// Has the cluster write a newer format when all members have been able to read it for a while.
+    /// Raises the cluster's format once all members have been able to read the newer one for a while.
     fn go_over(&mut self, now_us: u64) {
         let Process { ripening, cluster, summaries, without, me, reads, .. } = self;
         let now_ms = now_us / 1_000;
@@ -160,7 +160,7 @@ impl Process {
         }
     }
 
-    /// The guard has let go of the routes: it comes back like a joiner.
+    /// Records that the guard has withdrawn the routes. The director returns to service like a joining one.
     pub fn fall(&mut self, now_us: u64) {
         self.announcer.fell(now_us / 1_000, "the guard let go of the routes");
     }

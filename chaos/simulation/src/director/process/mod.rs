@@ -1,4 +1,4 @@
-//! A running daemon: the cores, and what its shells would carry between them.
+//! A running daemon: the real cores, and the glue that replaces their I/O shells.
 
 mod asking;
 mod member;
@@ -36,87 +36,87 @@ use crate::director::young::YoungSessions;
 use crate::plan::way::name;
 use crate::plan::{Without, cluster};
 
-/// How often (us) everything is looked at.
+/// Interval (us) between turns.
 pub const TURN_US: u64 = 10_000;
 
-/// How often, while something waits for milliseconds.
+/// Interval (us) between turns while work with a deadline of milliseconds is pending.
 pub const BUSY_US: u64 = 1_000;
 
-/// A gap between two turns that others have used to carry on without this director (us).
+/// A longer gap (us) between two turns is a stall: the other directors have taken over in the meantime.
 const STALL_US: u64 = 300_000;
 
-/// How long (ms) a UDP miss asks in any case after a change.
+/// For how long (ms) after a change every UDP miss causes a query.
 const UDP_ASK_MS: u64 = 10_000;
 
-/// How long (ms) all members must have been able to read a newer format: a tenth of what it is in a daemon, as the
-/// whole run is short.
+/// How long (ms) all members must have been able to read a newer format. A tenth of the daemon's value, because a
+/// run is short.
 const RIPENS_MS: u64 = 6_000;
 
-/// What a process wants done outside.
+/// The outputs of a process, which the world acts on.
 #[derive(Default)]
 pub struct Effects {
-    /// What became of packets.
+    /// The outcomes of packets.
     pub sent: Vec<Sent>,
     /// Messages to other directors.
     pub messages: Vec<(DirectorId, Message)>,
-    /// It announces something else, as routes.
+    /// The new desired routes, if they changed.
     pub wish: Option<Wish>,
-    /// Its stage changed.
+    /// The new announcement stage, if it changed.
     pub stage: Option<&'static str>,
-    /// It went over to new tables: revision, health version, hash.
+    /// Revision, health version and hash of new forwarding tables.
     pub tables: Option<(u64, u64, u64)>,
-    /// What misses came to.
+    /// The outcomes of misses.
     pub misses: Vec<Miss>,
-    /// It found that it had been stalled.
+    /// The process detected that it had been stalled.
     pub stalled: bool,
     /// A planned change has ended.
     pub planned_ended: bool,
-    /// A bucket got other homes while one of the old ones kept young sessions.
+    /// The witnesses of a bucket changed while a previous witness stored young sessions.
     pub homes_changed: bool,
-    /// Jobs that its disks have to write now.
+    /// New write jobs for the disks.
     pub writes: Vec<Which>,
 }
 
-/// What a miss came to.
+/// The outcome of a miss.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Miss {
-    /// Another director told.
+    /// Another director returned the session.
     Found,
     /// Denied with authority.
     Denied,
-    /// Nobody could be sure.
+    /// There was no authoritative answer.
     Unknown,
-    /// Nobody could be sure, only because a member is down.
+    /// There was no authoritative answer, only because a member is down.
     SomebodyDown,
 }
 
-/// What a process begins with.
+/// The parameters with which a process starts.
 pub struct Birth {
-    /// Who.
+    /// The director's ID.
     pub me: DirectorId,
-    /// How often it has started.
+    /// The number of times that the director has started.
     pub incarnation: u64,
-    /// The last run did not end clean.
+    /// The previous run did not shut down cleanly.
     pub unclean: bool,
-    /// How many workers.
+    /// Number of workers.
     pub workers: u16,
-    /// Whether its XDP program forwards by itself.
+    /// Whether the fast lane is enabled.
     pub fast_lane: bool,
-    /// For everything that is drawn.
+    /// The seed for all random choices.
     pub seed: u64,
     /// Unix time (ms) at which the monotonic clock was 0.
     pub unix_ms_at_zero: u64,
-    /// What the disks hold.
+    /// The disks and their contents.
     pub disks: Disks,
-    /// The memory of the process before it.
+    /// The shared memory of the previous process.
     pub memory: Option<OwnedFd>,
-    /// What its release reads, at the most.
+    /// The newest format that its release can read.
     pub reads: Format,
-    /// What is switched off.
+    /// The mechanism that is disabled, if any.
     pub without: Option<Without>,
 }
 
-/// When something periodic is due.
+/// The next due time of each periodic task.
 #[derive(Default)]
 struct Due {
     sweep_us: u64,
@@ -130,16 +130,16 @@ struct Due {
 /// The process.
 pub struct Process {
     me: DirectorId,
-    /// Which life of its director this is.
+    /// Identifies this start of the director.
     pub incarnation: u64,
     without: Option<Without>,
-    /// So many sessions it took over from the process before it.
+    /// Number of sessions taken over from the previous process.
     pub taken_over: usize,
-    /// All sessions it knows.
+    /// The session table.
     pub table: Arc<SessionTable>,
-    /// Rare things that its store told it.
+    /// Counts of rare notifications from the store.
     pub told: Arc<Seen>,
-    /// What it forwards by.
+    /// The forwarding tables.
     pub tables: Arc<ForwardingTables>,
     packets: Packets,
     pass: Pass,
@@ -147,13 +147,13 @@ pub struct Process {
     /// Its share of the store.
     pub share: Share,
     questions: Questions,
-    /// Its part in young sessions.
+    /// Registrar and witness store for young sessions.
     pub young: YoungSessions,
-    /// Jobs of the disks that are on their way.
+    /// Number of jobs in flight on each disk.
     writing: [usize; 2],
     liveness: Liveness,
     sequence: u64,
-    /// What it announces.
+    /// Decides which routes to announce.
     pub announcer: Announcer,
     flush: Flush,
     planned: Watch,
@@ -169,7 +169,7 @@ pub struct Process {
     stage: &'static str,
 }
 
-/// Everybody is behind the router, but the backends that are in one subnet with the directors.
+/// Every host is reached through the router, except backends on the directors' subnet.
 fn next_hops(me: DirectorId, cluster: &ClusterState) -> Arc<NextHops> {
     let by = |dst_mac| Some(NextHop { src_mac: mac(me.0), dst_mac, mtu: 9_000 });
     let all = ["0.0.0.0/0", "::/0"].map(|all| (all.parse().expect("a prefix"), by(ROUTER_MAC)));
@@ -185,7 +185,7 @@ fn next_hops(me: DirectorId, cluster: &ClusterState) -> Arc<NextHops> {
 }
 
 impl Process {
-    /// A process that starts now (us on its own clock).
+    /// Starts a process. `now_us` is on the machine's own clock.
     pub fn start(birth: Birth, now_us: u64) -> Process {
         let Birth { me, incarnation, .. } = birth;
         let now_ms = now_us / 1_000;
@@ -213,7 +213,7 @@ impl Process {
         table.set_cluster(key, shards);
         table.configure(tables.configured());
         let former = birth.memory.map(|memory| Former::open(memory).expect("this release's"));
-        // One that died too often begins with nothing.
+        // A director that has crashed too often starts with an empty table.
         let taken_over = former.map_or(0, |former| table.take_over(&former, now_ms).unwrap_or(0));
         let young = YoungSessions::new(me, incarnation, &table, &cluster, birth.without);
         let watched = Watched::new(&table, tables.cluster_keys());
@@ -266,12 +266,12 @@ impl Process {
         process
     }
 
-    /// A frame arrives, and is forwarded at once or waits in a receive queue. False: that is full.
+    /// Receives a frame, which is forwarded at once or queued. Returns false if the receive queue is full.
     pub fn arrive(&mut self, now_us: u64, frame: Vec<u8>, out: &mut Effects) -> bool {
         self.packets.arrive(now_us / 1_000, frame, |sent| out.sent.push(sent))
     }
 
-    /// The workers take what has arrived.
+    /// Lets the workers process their receive queues.
     pub fn work(&mut self, now_us: u64, out: &mut Effects) {
         self.packets.process(&self.tables, now_us * 1_000, |sent| out.sent.push(sent));
         if self.packets.parked() > 0 {
@@ -301,7 +301,7 @@ impl Process {
         self.go_on_asking(now_us, out);
     }
 
-    /// In what time (us) it wants to look at everything, `most_us` at the latest.
+    /// The delay (us) until the next turn, at most `most_us`.
     pub fn next_in_us(&self, now_us: u64, most_us: u64) -> u64 {
         let store = self.share.next_us().saturating_sub(now_us).max(BUSY_US / 4);
         let asking = self.questions.wake_us().map(|at| at.saturating_sub(now_us).max(100));
@@ -310,7 +310,7 @@ impl Process {
         [asking, parked, young].into_iter().flatten().fold(most_us.min(store), u64::min)
     }
 
-    /// A message arrives.
+    /// Handles a message from another director.
     pub fn hear(&mut self, now_us: u64, from: DirectorId, message: Message, out: &mut Effects) {
         let now_ms = now_us / 1_000;
         match message {
@@ -341,7 +341,7 @@ impl Process {
         self.hand_out(now_us, out);
     }
 
-    /// A disk has written its next job.
+    /// Completes the next job of a disk.
     pub fn written(&mut self, now_us: u64, which: Which, out: &mut Effects) {
         let writing = &mut self.writing[which as usize];
         *writing = writing.saturating_sub(1);
@@ -349,7 +349,7 @@ impl Process {
         self.hand_out(now_us, out);
     }
 
-    /// Hands out what the store has to send and to write.
+    /// Collects the store's outgoing messages and disk writes.
     fn hand_out(&mut self, now_us: u64, out: &mut Effects) {
         self.tell_confirmed(now_us, out);
         self.share.post(now_us, &mut out.messages);
@@ -363,7 +363,7 @@ impl Process {
         }
     }
 
-    /// Milliseconds since something moved flows or owners.
+    /// Milliseconds since the last change that moved flows or owners.
     fn calm_for_ms(&self, now_ms: u64) -> u64 {
         match self.cluster.change_planned() {
             true => 0,
@@ -371,7 +371,7 @@ impl Process {
         }
     }
 
-    /// Looks at everything, at least every [`TURN_US`].
+    /// Runs all periodic work. Called at least every [`TURN_US`].
     pub fn turn(&mut self, now_us: u64, out: &mut Effects) {
         let now_ms = now_us / 1_000;
         if now_us.saturating_sub(self.last_turn_us) > STALL_US {
@@ -395,7 +395,7 @@ impl Process {
         self.hand_out(now_us, out);
     }
 
-    /// Goes over to what the cluster has become.
+    /// Applies the latest cluster state.
     fn follow(&mut self, now_us: u64, out: &mut Effects) {
         let now_ms = now_us / 1_000;
         let cluster = self.share.cluster().clone();
@@ -439,7 +439,7 @@ impl Process {
         let silent = *without == Some(Without::Replication);
         for orphan in young.orphans(now_us / 1_000) {
             let shard = cluster.shards.shard(orphan.bucket(&cluster.bucket_key));
-            // Without room they come again.
+            // If the store has no room, the orphans are returned again later.
             let _ = silent || share.propose(now_us, shard, vec![SessionChange::Create(orphan)]);
         }
         let leads = share.shards_led();
@@ -465,17 +465,17 @@ impl Process {
         }
     }
 
-    /// What the packet path has counted.
+    /// The counters of the packet path.
     pub fn counters(&self) -> Counters {
         self.packets.counters()
     }
 
-    /// Packets that wait.
+    /// Number of parked packets.
     pub fn parked(&self) -> u32 {
         self.packets.parked()
     }
 
-    /// What is left here of sessions, each with its name.
+    /// The session state that remains in this process, as counts with names.
     pub fn remains(&self, now_ms: u64) -> Vec<(u64, &'static str)> {
         let stats = self.table.stats();
         let (changes, confirming) = self.share.waiting();
@@ -494,24 +494,24 @@ impl Process {
         ];
         remains.retain(|(count, _)| *count > 0);
         if remains.is_empty() {
-            // It takes longer to look at these, and while there are sessions there are some.
+            // These take longer to count, and are never zero while sessions exist.
             remains.extend(self.table.leftovers().named());
             remains.retain(|(count, _)| *count > 0);
         }
         remains
     }
 
-    /// The wall clock was set.
+    /// Updates the wall clock.
     pub fn set_unix_ms_at_zero(&mut self, unix_ms: u64) {
         self.packets.set_unix_ms_at_zero(unix_ms);
     }
 
-    /// An operator says something to the cluster through this director.
+    /// Submits an operator's command through this director.
     pub fn operate(&mut self, now_us: u64, command: ControlCommand) {
         self.share.control(now_us, command);
     }
 
-    /// The cluster as this process goes by it.
+    /// The cluster state that this process uses.
     pub fn cluster(&self) -> &Arc<ClusterState> {
         &self.cluster
     }

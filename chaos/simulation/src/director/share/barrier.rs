@@ -1,4 +1,4 @@
-//! Barriers: the index of a no-op in every shard, behind everything that was said before.
+//! Barriers: the index of a no-op in every shard, ordered after all earlier proposals.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use super::mail::{Mail, Out};
 /// Time (us) until a shard that has not answered is asked again.
 const AGAIN_US: u64 = 200_000;
 
-/// A no-op of another director's barrier that this one commits.
+/// A no-op that this director commits for another director's barrier.
 struct Owed {
     to: DirectorId,
     round: u64,
@@ -19,7 +19,7 @@ struct Owed {
     index: oneshot::Receiver<u64>,
 }
 
-/// The barriers of one process: one of its own at a time.
+/// The barriers of one process. At most one of its own is in progress.
 #[derive(Default)]
 pub(super) struct Barriers {
     round: u64,
@@ -43,7 +43,7 @@ impl Barriers {
         self.round
     }
 
-    /// Whether a no-op is on its way here.
+    /// Whether this director is waiting for a no-op to commit.
     pub(super) fn waits(&self) -> bool {
         !self.own.is_empty() || !self.owed.is_empty()
     }
@@ -53,7 +53,7 @@ impl Barriers {
         complete.then(|| self.indexes.values().copied().collect())
     }
 
-    /// The shards to be asked for now.
+    /// The shards for which a no-op must be requested now.
     pub(super) fn missing(&mut self, now_us: u64) -> Vec<u16> {
         if self.indexes.len() == self.shards || now_us < self.asked_us + AGAIN_US {
             return Vec::new();
@@ -62,28 +62,28 @@ impl Barriers {
         (0..self.shards as u16).filter(|shard| !self.indexes.contains_key(shard)).collect()
     }
 
-    /// What commits one of the own no-ops.
+    /// Returns the input that commits a no-op for this director's barrier.
     pub(super) fn commit(&mut self, shard: u16) -> Input {
         let (reply, index) = oneshot::channel();
         self.own.push((shard, index));
         Input::Barrier(shard, reply)
     }
 
-    /// What commits one for another director.
+    /// Returns the input that commits a no-op for another director's barrier.
     pub(super) fn owe(&mut self, to: DirectorId, round: u64, shard: u16) -> Option<Input> {
         let (reply, index) = oneshot::channel();
         self.owed.push(Owed { to, round, shard, index });
         Some(Input::Barrier(shard, reply))
     }
 
-    /// Another director has committed one for this one.
+    /// Records the index of a no-op that another director committed for this one.
     pub(super) fn told(&mut self, round: u64, shard: u16, index: u64) {
         if round == self.round {
             self.indexes.insert(shard, index);
         }
     }
 
-    /// Takes the indexes that have come.
+    /// Collects the indexes of committed no-ops.
     pub(super) fn settle(&mut self, out: &Out) {
         let waits = |index: &mut oneshot::Receiver<u64>| match index.try_recv() {
             Ok(index) => Err(Some(index)),

@@ -1,4 +1,4 @@
-//! Commands for the control group on their way to its leader.
+//! Delivers commands to the leader of the control group.
 
 use holdfast_schema::cluster::{
     ClusterState, ControlCommand, ControlOutcome, DirectorId, RequestId,
@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use super::mail::{Mail, Out};
 use crate::rng::Rng;
 
-/// How long (us) a command is tried, and how long until it is tried again.
+/// How long (us) a command is retried. `AGAIN_US` is the interval between attempts.
 const DEADLINE_US: u64 = 5_000_000;
 const AGAIN_US: u64 = 200_000;
 
@@ -30,7 +30,7 @@ pub(super) struct Commands {
     tries: usize,
 }
 
-/// What proposes a command.
+/// Returns the input that proposes a command.
 pub(super) fn entry(proposal: Proposal) -> Input {
     let entry = codec::encode(&ControlEntry::Command(Box::new(proposal)));
     let (reply, _) = oneshot::channel();
@@ -70,7 +70,7 @@ impl Commands {
         self.pending.push(pending);
     }
 
-    /// The command that records a start: it is tried until it is answered.
+    /// Submits the command that records a start. It is retried until it is answered.
     pub(super) fn say_for_ever(
         &mut self,
         now_us: u64,
@@ -82,14 +82,14 @@ impl Commands {
         self.start = Some(Pending { until_us: u64::MAX, ..pending });
     }
 
-    /// What came of the start, once.
+    /// Returns the outcome of the start command, only once.
     pub(super) fn start_outcome(&mut self) -> Option<ControlOutcome> {
         let outcome = self.start.as_mut()?.outcome.try_recv().ok()?;
         self.start = None;
         Some(outcome)
     }
 
-    /// Sends again what has had no effect yet; what this director itself has to propose, as leader.
+    /// Resends the commands that have no outcome yet. Returns those that this director must propose itself, as leader.
     pub(super) fn turn(
         &mut self,
         now_us: u64,
@@ -109,7 +109,7 @@ impl Commands {
                 continue;
             }
             pending.next_us = now_us + AGAIN_US;
-            // Whoever hears no leader asks around.
+            // Without a known leader, try the other members in turn.
             let to = leader.or_else(|| {
                 let others = cluster.members.values().filter(|m| !m.down && m.id != me);
                 let others: Vec<DirectorId> = others.map(|m| m.id).collect();

@@ -1,4 +1,4 @@
-//! Questions that a leader answers when a quorum has confirmed that it is one.
+//! Queries that a leader answers only after a quorum has confirmed its leadership.
 
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::DirectorId;
@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use super::{Share, Which};
 
-/// A question of another director that waits until a quorum has confirmed the leadership here.
+/// Another director's query that waits for a quorum to confirm this director's leadership.
 pub(super) struct Confirming {
     from: DirectorId,
     id: u64,
@@ -17,7 +17,7 @@ pub(super) struct Confirming {
 }
 
 impl Share {
-    /// Asks for the confirmation of a quorum that this director leads a shard; false: it does not.
+    /// Asks a quorum to confirm that this director leads a shard. Returns false if it is not the leader.
     pub fn confirm(
         &mut self,
         now_us: u64,
@@ -36,7 +36,7 @@ impl Share {
         leads
     }
 
-    /// Questions whose confirmation has come, or will not come.
+    /// Calls `answer` for each query whose confirmation has succeeded or failed.
     pub fn confirmed(&mut self, mut answer: impl FnMut(DirectorId, u64, FlowKey, bool)) {
         self.confirming.retain_mut(|waiting| {
             let confirmed = match waiting.confirmed.try_recv() {

@@ -1,4 +1,4 @@
-//! What survives the death of a process: its disks, and what it notes there of itself.
+//! The state that survives a process: its disks, and the identity stored on them.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -13,34 +13,33 @@ use holdfast_state_store::simulation::{
 
 use super::Which;
 
-/// What a director notes of itself, through to the disk.
+/// A director's identity, written through to the disk.
 #[derive(Clone, Default)]
 pub struct Identity {
-    /// How often it has started.
+    /// The number of times that the director has started.
     pub incarnation: u64,
-    /// Its replica of the session groups; 0: it waits for a new one.
+    /// Its replica ID in the session groups, or 0 while it waits for a new one.
     pub replica: u64,
     /// The generation of each shard.
     pub generations: Vec<u32>,
-    /// The cluster as last noted.
+    /// The last saved cluster state.
     pub cluster: Option<Arc<ClusterState>>,
-    /// Whether the last run ended clean.
+    /// Whether the last run shut down cleanly.
     pub clean: bool,
-    /// Whether it has lost what it remembered of sessions and goes on as the same replica: what a director
-    /// never does, but for a negative control.
+    /// Whether it has lost its session data but kept its replica ID. This happens only in a negative control.
     pub forgot: bool,
 }
 
-/// What survives the death of a process: disks, and what is written there.
+/// The disks of a director, which survive its process.
 #[derive(Clone)]
 pub struct Disks {
-    /// Who this is.
+    /// The director's identity.
     pub identity: Rc<RefCell<Identity>>,
-    /// The control group's.
+    /// The control group's disk.
     pub control: SimulatedDisk,
-    /// The session groups'.
+    /// The session groups' disk.
     pub sessions: SimulatedDisk,
-    /// They do nothing now.
+    /// Whether both disks are stalled.
     pub stalled: Rc<Cell<bool>>,
 }
 
@@ -78,7 +77,7 @@ impl Disks {
         }
     }
 
-    /// One of the two.
+    /// Selects one of the two disks.
     pub fn of(&self, which: Which) -> &SimulatedDisk {
         match which {
             Which::Control => &self.control,
@@ -86,20 +85,20 @@ impl Disks {
         }
     }
 
-    /// The process has died.
+    /// Simulates a crash of the process.
     pub fn lose_process(&self) {
         self.control.lose_process();
         self.sessions.lose_process();
     }
 
-    /// The machine has died: of what was not synced, so many batches are left. What it remembered of
-    /// sessions cannot be trusted any more, and it begins anew.
+    /// Simulates a crash of the machine. Of the unsynced batches, `left` survive. The session data can no longer be
+    /// trusted and is discarded.
     pub fn lose_machine(&self, left: usize, new_number: bool) {
         self.control.lose_machine(left);
         self.lose_sessions(new_number);
     }
 
-    /// What it remembered of sessions cannot be trusted any more.
+    /// Discards the session data, which can no longer be trusted.
     pub fn lose_sessions(&self, new_number: bool) {
         self.sessions.replace();
         let mut identity = self.identity.borrow_mut();

@@ -1,4 +1,4 @@
-//! What the store's parts send each other.
+//! Messages between the stores of different directors.
 
 use bytes::Bytes;
 use holdfast_schema::cluster::DirectorId;
@@ -12,33 +12,33 @@ use parking_lot::Mutex;
 pub enum Mail {
     /// Raft messages, or changes for a leader.
     Message(Lane, Bytes),
-    /// A snapshot: of which replica, header, image.
+    /// A snapshot: replica address, header and image.
     Snapshot(Address, Bytes, Bytes),
-    /// It has arrived.
+    /// Acknowledges a snapshot.
     Arrived(Address),
     /// A command for the control group's leader.
     Command(Box<Proposal>),
     /// Commit no-ops through these shards.
     Barrier(u64, Vec<u16>),
-    /// The index of one.
+    /// The index of one committed no-op: round, shard and index.
     BarrierAt(u64, u16, u64),
-    /// How are your replicas configured?
+    /// Asks for the configuration of the recipient's replicas.
     AskForms,
-    /// So.
+    /// The reply to `AskForms`.
     Forms(Vec<Form>),
 }
 
-/// What is sent, until somebody takes it.
+/// The queue of outgoing messages.
 #[derive(Default)]
 pub struct Out(Mutex<Vec<(DirectorId, Mail)>>);
 
 impl Out {
-    /// Sends.
+    /// Queues a message.
     pub fn push(&self, to: DirectorId, mail: Mail) {
         self.0.lock().push((to, mail));
     }
 
-    /// Takes what was sent.
+    /// Removes and returns all queued messages.
     pub fn take(&self) -> Vec<(DirectorId, Mail)> {
         std::mem::take(&mut *self.0.lock())
     }

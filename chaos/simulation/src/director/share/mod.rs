@@ -1,5 +1,5 @@
 //! A director's share of the store: the real drivers of the control group and of the session groups
-//! on simulated disks, and what the store's shell does around them.
+//! on simulated disks, and a replacement for the store's I/O shell.
 
 mod barrier;
 mod commands;
@@ -41,19 +41,19 @@ use mail::Out;
 use stalls::Stalls;
 use survey::Surveying;
 
-/// Bytes of log after which a session group writes a checkpoint and forgets: few, so that followers
-/// who were away need snapshots.
+/// Log size in bytes at which a session group writes a checkpoint and truncates its log. It is small, so that
+/// followers need snapshots after an absence.
 const LOG_BYTES: u64 = 24_000;
 
-/// How long (us) a snapshot may be on its way.
+/// Timeout (us) for the transfer of a snapshot.
 const SNAPSHOT_US: u64 = 5_000_000;
 
 /// Which of the two drivers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Which {
-    /// The control group's.
+    /// The control group's driver.
     Control,
-    /// The session groups'.
+    /// The session groups' driver.
     Sessions,
 }
 
@@ -80,13 +80,13 @@ pub struct Share {
     announced: bool,
     barriers: Barriers,
     confirming: Vec<Confirming>,
-    /// Snapshots whose fate is not known yet.
+    /// Snapshots that are neither acknowledged nor timed out.
     sending: Vec<(u64, Address)>,
-    /// Times that it got a new replica number, because what the one before had is lost.
+    /// Number of times that the director got a new replica ID because the previous replica's data was lost.
     pub new_numbers: u64,
     surveying: Surveying,
     stalls: Stalls,
-    /// Which part must not go on and why, if one must not.
+    /// The driver that had a fatal error, if any, and the reason.
     failed: Option<(Which, String)>,
 }
 
@@ -99,7 +99,7 @@ fn moment(now_us: u64) -> Duration {
 }
 
 impl Share {
-    /// From what the disks hold.
+    /// Starts the store from the contents of the disks.
     pub fn start(
         me: DirectorId,
         disks: Disks,
@@ -179,7 +179,7 @@ impl Share {
         share
     }
 
-    /// Starts the session groups with the replica number of the identity.
+    /// Starts the session groups with the replica ID from the identity.
     fn start_sessions(&mut self, now_us: u64) {
         if let Err(why) = self.open_sessions(now_us) {
             self.failed.get_or_insert((Which::Sessions, why.to_string()));
@@ -232,12 +232,12 @@ impl Share {
         Ok(())
     }
 
-    /// Says something to the control group, and again until it shows effect or time is up.
+    /// Submits a command to the control group and retries until it takes effect or times out.
     pub fn control(&mut self, now_us: u64, command: ControlCommand) {
         self.commands.say(now_us, command, 0, &self.published);
     }
 
-    /// Proposes changes. False: no room.
+    /// Proposes changes. Returns false if the queue is full.
     pub fn propose(&mut self, now_us: u64, shard: ShardId, changes: Vec<SessionChange>) -> bool {
         match self.feed.push(shard.0, changes) {
             Ok(tell) => {
@@ -250,7 +250,7 @@ impl Share {
         }
     }
 
-    /// Tells the table everything that the groups have again.
+    /// Resyncs the session table with the full contents of the groups.
     pub fn tell_all(&mut self, now_us: u64) {
         self.take(Which::Sessions, Input::Attached, now_us);
         self.poll(Which::Sessions, now_us);
@@ -261,7 +261,7 @@ impl Share {
         self.disks.of(which).outstanding()
     }
 
-    /// A disk has written its next job.
+    /// Completes the next job of a disk.
     pub fn written(&mut self, which: Which, now_us: u64) {
         if self.disks.of(which).write_next() {
             self.take(which, Input::Written, now_us);
@@ -294,26 +294,26 @@ impl Share {
         if let Err(why) = polled {
             self.failed.get_or_insert((which, why));
         }
-        // These disks keep what they have written.
+        // Simulated disks never lose completed writes.
         if let Some(forgot) = self.states.iter().find(|state| state.forgetful()) {
             panic!("{}", forgot.halted().unwrap_or_default());
         }
         self.stalls.look(which, &self.disks);
     }
 
-    /// When something is to be done, at the latest (us).
+    /// The time (us) by which the store must be polled again.
     pub fn next_us(&self) -> u64 {
         let sessions = self.sessions.as_ref().map(Driver::next);
         let control = Some(self.control.next()).filter(|_| !self.stalls.holds(Which::Control));
         let sessions = sessions.filter(|_| !self.stalls.holds(Which::Sessions));
         let next = [control, sessions].into_iter().flatten().min();
         let waits = !self.confirming.is_empty() || self.barriers.waits();
-        // A disk that stalls is worth no hurry.
+        // Polling early is pointless while the disk is stalled.
         let waits = waits && !self.disks.stalled.get();
         if waits { 0 } else { next.map_or(u64::MAX, |next| next.as_micros() as u64) }
     }
 
-    /// A message of another director arrives.
+    /// Handles a message from another director.
     pub fn hear(&mut self, now_us: u64, from: DirectorId, mail: Mail) {
         match mail {
             Mail::Message(_, bytes) => {
@@ -381,7 +381,7 @@ impl Share {
         self.barriers.done()
     }
 
-    /// Does what is due, and hands out what is to be sent.
+    /// Runs the work that is due and collects the outgoing messages.
     pub fn turn(&mut self, now_us: u64, out: &mut Vec<(DirectorId, Message)>) {
         self.go_on_after_stall(now_us);
         for which in [Which::Control, Which::Sessions] {
@@ -414,7 +414,7 @@ impl Share {
         self.post(now_us, out);
     }
 
-    /// Hands out what is to be sent.
+    /// Collects the outgoing messages.
     pub fn post(&mut self, now_us: u64, out: &mut Vec<(DirectorId, Message)>) {
         for (to, mail) in self.out.take() {
             if let Mail::Snapshot(address, ..) = &mail {
@@ -424,7 +424,7 @@ impl Share {
         }
     }
 
-    /// Goes over to what the cluster has become.
+    /// Applies the latest cluster state.
     fn follow(&mut self, now_us: u64) {
         let Some(view) = self.published.view() else { return };
         if self.view.as_ref().is_some_and(|seen| Arc::ptr_eq(seen, &view)) {
@@ -443,7 +443,7 @@ impl Share {
         self.take(Which::Sessions, sessions, now_us);
     }
 
-    /// Records this start in the control group, and takes the replica number that it gives.
+    /// Records this start in the control group and adopts the replica ID that the group assigns.
     fn record_start(&mut self, now_us: u64) {
         if let Some(command) = self.start.take() {
             let incarnation = self.disks.identity.borrow().incarnation;

@@ -1,4 +1,4 @@
-//! What a share of the store shows of itself.
+//! Read-only accessors for the state of a director's store.
 
 use std::sync::Arc;
 
@@ -14,17 +14,17 @@ impl Share {
         &self.cluster
     }
 
-    /// Which part must not go on and why, if one must not.
+    /// The driver that had a fatal error, if any, and the reason.
     pub fn failed(&self) -> Option<&(Which, String)> {
         self.failed.as_ref()
     }
 
-    /// Whether every group has a leader that this director hears.
+    /// Whether this director is in contact with a leader of every group.
     pub fn has_quorum(&self) -> bool {
         self.sessions.is_some() && self.states.iter().all(|s| s.led())
     }
 
-    /// The shards that have a leader that this director hears.
+    /// The shards with whose leader this director is in contact.
     pub fn shards_with_quorum(&self) -> ShardSet {
         if self.sessions.is_none() {
             return ShardSet::NONE;
@@ -39,7 +39,7 @@ impl Share {
         self.states[0].progress().leads
     }
 
-    /// Who leads the control group, as far as is known here.
+    /// The leader of the control group, as known here.
     pub fn control_leader(&self) -> Option<DirectorId> {
         let leader = self.states[0].progress().leader;
         (leader != 0).then_some(DirectorId(leader as u32))
@@ -50,7 +50,7 @@ impl Share {
         self.announced
     }
 
-    /// Whether this director has caught up with every group since it started; why not, if not.
+    /// Checks that this director has caught up with every group since it started. The error gives the reason if not.
     pub fn caught_up(&self) -> Result<(), String> {
         if self.sessions.is_none() {
             return Err("waits for a new replica number".to_owned());
@@ -87,23 +87,23 @@ impl Share {
         self.states.iter().skip(1).map(|state| state.progress().applied).collect()
     }
 
-    /// Sessions kept.
+    /// Number of stored sessions.
     pub fn sessions(&self) -> u64 {
         self.states.iter().skip(1).map(|state| state.progress().sessions).sum()
     }
 
-    /// Changes that wait to be proposed, and questions that wait for the word of a quorum.
+    /// The numbers of changes that wait to be proposed and of queries that wait for a quorum's confirmation.
     pub fn waiting(&self) -> (u64, u64) {
         (self.feed.waiting() as u64, self.confirming.len() as u64)
     }
 
-    /// Who leads a shard, as far as is known here.
+    /// The leader of a shard, as known here.
     pub fn leader_of(&self, shard: ShardId) -> Option<DirectorId> {
         let state = self.states.get(usize::from(shard.0) + 1)?;
         self.view.as_ref()?.director_of(state.progress().leader)
     }
 
-    /// Whether the replica of a shard here has caught up, so that its no is worth something.
+    /// Whether the local replica of a shard has caught up, so that its "no such session" answer is meaningful.
     pub fn knows(&self, shard: ShardId) -> bool {
         self.states.get(usize::from(shard.0) + 1).is_some_and(|s| s.caught_up())
     }

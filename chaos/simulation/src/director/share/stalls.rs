@@ -1,6 +1,5 @@
-//! Disks that do nothing for a while: a driver that has to wait for its disk in the middle of its work does
-//! nothing else until then, and what is for it waits as well. (On the simulated disk the wait itself is over at
-//! once: what was waited for counts as written.)
+//! Disk stalls. A driver that blocks on a stalled disk does no other work until the stall ends, and its inputs are
+//! queued. (On the simulated disk the wait itself returns at once, and the awaited data counts as written.)
 
 use holdfast_state_store::simulation::{Driver, Input};
 
@@ -11,11 +10,11 @@ use super::{Disks, Share, Which};
 pub(super) struct Stalls {
     /// How often each driver has waited for its disk.
     waits: [u64; 2],
-    /// What waits for a driver that waits.
+    /// The queued inputs of each blocked driver.
     held: [Option<Vec<Input>>; 2],
-    /// The groups that this director led when it last looked.
+    /// The groups that this director led at the last check.
     led: Vec<bool>,
-    /// Groups that it has given away because its disk did not answer.
+    /// Number of groups whose leadership was transferred because the disk did not respond.
     handed_over: u64,
 }
 
@@ -25,7 +24,7 @@ impl Stalls {
         self.held[which as usize].is_some()
     }
 
-    /// What a driver may take now, if it goes on.
+    /// Returns the input if the driver can take it now, and otherwise queues it.
     pub(super) fn go_on_with(&mut self, which: Which, input: Input) -> Option<Input> {
         match &mut self.held[which as usize] {
             None => Some(input),
@@ -36,7 +35,7 @@ impl Stalls {
         }
     }
 
-    /// Looks whether a driver has had to wait for its disk.
+    /// Marks a driver as blocked if it has waited for a stalled disk.
     pub(super) fn look(&mut self, which: Which, disks: &Disks) {
         let waits = disks.of(which).waits();
         let waited = std::mem::replace(&mut self.waits[which as usize], waits) != waits;
@@ -47,7 +46,7 @@ impl Stalls {
 }
 
 impl Share {
-    /// Groups that were given away because the disk did not answer.
+    /// Number of groups whose leadership was transferred because the disk did not respond.
     pub fn handed_over(&self) -> u64 {
         self.stalls.handed_over
     }

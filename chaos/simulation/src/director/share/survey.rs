@@ -1,4 +1,4 @@
-//! The control leader's look for shards that have lost the majority of their voters for good.
+//! The control leader's search for shards that have permanently lost the majority of their voters.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 use super::{Mail, Share, Which};
 
-/// How long (us) others may take to answer.
+/// Deadline (us) for the answers of the other directors.
 const ANSWERS_US: u64 = 500_000;
 
 /// The survey of one process.
@@ -17,18 +17,18 @@ const ANSWERS_US: u64 = 500_000;
 pub(super) struct Surveying {
     survey: Survey,
     next_us: u64,
-    /// When the others were last asked, and who has answered what since.
+    /// When the other directors were last asked. `answers` holds their replies since then.
     asked_us: Option<u64>,
     answers: Vec<(DirectorId, Vec<Form>)>,
 }
 
 impl Share {
-    /// How the replicas here are configured; nothing while there are none.
+    /// The configurations of the local replicas. Empty while there are none.
     pub(super) fn forms(&self) -> Vec<Form> {
         self.states.iter().skip(1).map(|state| state.form()).collect()
     }
 
-    /// Another director has told how its replicas are configured.
+    /// Records the replica configurations that a director reported.
     pub(super) fn told_forms(&mut self, from: DirectorId, forms: Vec<Form>) {
         let news = self.surveying.answers.iter().all(|(d, _)| *d != from);
         if self.surveying.asked_us.is_some() && news && !forms.is_empty() {
@@ -36,7 +36,7 @@ impl Share {
         }
     }
 
-    /// Looks whether a shard has to be formed anew.
+    /// Checks whether a shard must be re-created.
     pub(super) fn survey(&mut self, now_us: u64) {
         let shards = self.cluster.shard_count;
         let led: Vec<bool> = self.states.iter().skip(1).map(|s| s.progress().leader != 0).collect();
