@@ -1,10 +1,9 @@
 //! The deterministic simulation of a cluster: one thread, no clock, every choice drawn from a seed.
 //!
-//! The cores of director, state-store and node run together as they run in the daemon; what is
-//! simulated is what surrounds them: clients and backends ([`endpoint`]), router, network and machines
-//! ([`world`]), and the shells between the cores ([`director`]). A seed decides everything ([`plan`]).
-//! [`run`] replays one and tells which rules were broken; [`soak`] runs many, and [`budget`] says how much they may
-//! excuse.
+//! The cores of director, state-store and node run together as they do in the daemon. Their surroundings are
+//! simulated: clients and backends ([`endpoint`]), router, network and machines ([`world`]), and the I/O shells
+//! between the cores ([`director`]). A seed determines the whole run ([`plan`]). [`run`] runs one seed and reports
+//! violated rules, [`soak`] runs many, and [`budget`] limits their permitted losses.
 #![forbid(unsafe_code)]
 
 pub mod budget;

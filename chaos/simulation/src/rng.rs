@@ -11,8 +11,8 @@ pub fn mix(number: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// A stream of random numbers (SplitMix64). Everything that draws has a stream of its own, so that
-/// one more draw in one place changes nothing elsewhere.
+/// A stream of random numbers (SplitMix64). Each user has its own stream, so that an extra draw in one place changes
+/// nothing elsewhere.
 #[derive(Clone, Debug)]
 pub struct Rng {
     state: u64,
@@ -44,12 +44,12 @@ impl Rng {
         low.saturating_add(self.below(high.saturating_sub(low).saturating_add(1)))
     }
 
-    /// Whether something happens that happens `times` in `of` cases.
+    /// Returns true with probability `times / of`.
     pub fn chance(&mut self, times: u64, of: u64) -> bool {
         self.below(of) < times
     }
 
-    /// One of several, or None if there is none.
+    /// Picks a random element, or `None` from an empty slice.
     pub fn pick<'a, T>(&mut self, from: &'a [T]) -> Option<&'a T> {
         from.get(self.below(from.len() as u64) as usize)
     }

@@ -1,4 +1,4 @@
-//! A backend host: accepts connections, serves them, and judges what arrives.
+//! A backend host: accepts connections, serves them, and validates every packet that it receives.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -16,10 +16,10 @@ use super::tcp::{Signal, State, Tcp, TcpConfig};
 use super::udp::Request;
 use crate::rng::Rng;
 
-/// What a backend host is.
+/// The configuration of a backend host.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BackendConfig {
-    /// Tells backends apart; in every response. Not 0.
+    /// Identifies the backend in every response. Never 0.
     pub identity: u32,
     /// The host's address.
     pub address: IpAddr,
@@ -27,12 +27,12 @@ pub struct BackendConfig {
     pub tcp_ports: Vec<u16>,
     /// UDP ports it listens on.
     pub udp_ports: Vec<u16>,
-    /// Times and sizes of its TCP.
+    /// TCP timeouts and sizes.
     pub tcp: TcpConfig,
-    /// Whether the client's address has to come in a TCP option: in the segment that completes the
-    /// handshake, and in the first one with data.
+    /// Whether the client's address must arrive in a TCP option, both in the segment that completes the handshake and
+    /// in the first data segment.
     pub expects_address: bool,
-    /// Whether it has to come in a PROXY protocol header in front of the client's data.
+    /// Whether the client's address must arrive in a PROXY header before the client's data.
     pub expects_header: bool,
 }
 
@@ -40,7 +40,7 @@ pub struct BackendConfig {
 struct Served {
     tcp: Tcp,
     service: Service,
-    /// What has come of a PROXY protocol header.
+    /// The bytes of the PROXY header received so far.
     header: Vec<u8>,
     told: Option<SocketAddr>,
     address_judged: bool,
@@ -52,12 +52,12 @@ impl Served {
         self.service.dialogue().map(|dialogue| dialogue.id)
     }
 
-    /// Whether something was still to be done that the client has not given up by its plan.
+    /// Whether the connection has outstanding work that the client's plan does not abandon.
     fn living(&self) -> bool {
-        // Of a connection on which nothing was said yet, the client alone knows what it wants.
+        // Before the preamble arrives, the backend cannot know the client's plan.
         let Some(dialogue) = self.service.dialogue() else { return false };
-        // Both have closed: only acknowledgements are missing. Whether the client has got everything,
-        // it knows itself.
+        // Both ends have closed and only acknowledgements are missing. The client checks for itself that it
+        // received everything.
         if matches!(self.tcp.state(), State::Closing | State::LastAck | State::TimeWait) {
             return false;
         }
@@ -74,11 +74,11 @@ impl Served {
     }
 }
 
-/// Takes the bytes of a PROXY protocol header (version 2, TCP) away from a stream; once it is whole, the client's
-/// address in it. Without its signature nothing is taken, and the stream will not make sense.
+/// Moves the bytes of a PROXY header (version 2, TCP) from `bytes` to `header`. Returns the client's address once the
+/// header is complete. Without the signature no address is returned, and the stream fails validation.
 fn take_header(header: &mut Vec<u8>, bytes: &mut Vec<u8>) -> Option<SocketAddr> {
     const START: &[u8] = b"\r\n\r\n\0\r\nQUIT\n\x21";
-    // How long it is, its kind tells.
+    // The address family determines the header's length.
     let six = |header: &[u8]| header.get(START.len()) == Some(&0x21);
     for whole in [28, 52] {
         if whole == 28 || six(header) {
@@ -103,7 +103,7 @@ pub struct Backend {
     rng: Rng,
     connections: BTreeMap<Sockets, Served>,
     bygone: Bygone,
-    /// From where the datagrams of a flow come.
+    /// The source address of each UDP flow.
     sources: BTreeMap<ConnectionId, SocketAddr>,
     log: Log,
     summary: Summary,
@@ -131,7 +131,7 @@ impl Backend {
         }
     }
 
-    /// Takes an IP packet. Ask [`Backend::next_us`] afterwards.
+    /// Handles an IP packet. Call [`Backend::next_us`] afterwards.
     pub fn packet(&mut self, now_us: u64, bytes: &[u8], out: &mut Vec<Vec<u8>>) {
         if self.down {
             return;
@@ -198,8 +198,8 @@ impl Backend {
 
     fn accept(&mut self, now_us: u64, syn: &Segment<'_>, out: &mut Vec<Vec<u8>>) {
         let sockets = (syn.dst, syn.src);
-        // Beyond the numbers of the connection before, as Linux does it: its late segments lie outside
-        // the window.
+        // Like Linux, start beyond the previous connection's sequence numbers, so that its late segments fall
+        // outside the window.
         let isn = match self.bygone.sequence_end(&sockets) {
             Some(end) => end.wrapping_add(self.rng.between(100_000, 400_000) as u32),
             None => self.draw_isn(syn),
@@ -221,8 +221,8 @@ impl Backend {
         self.log.note(now_us, None, sockets, EventKind::Opened);
     }
 
-    /// An initial sequence number: if it may, mostly one so near to 2^32 that it wraps. Else one that looks like
-    /// the hash of the addresses that it is in reality (RFC 6528).
+    /// Draws an initial sequence number. If wrapping is allowed, it is usually close enough to 2^32 to wrap.
+    /// Otherwise it resembles the hash of the addresses that real stacks use (RFC 6528).
     fn draw_isn(&mut self, syn: &Segment<'_>) -> u32 {
         let place = |address: SocketAddr| match address.ip() {
             IpAddr::V4(ip) => u32::from(ip.octets()[3]),
@@ -230,27 +230,27 @@ impl Backend {
         };
         let (place, drawn) = (place(syn.dst) % 8 + 8 * place(syn.src), draw_isn(&mut self.rng));
         if self.may_wrap {
-            // Two ends whose next numbers are both 0 look like ends that nobody has seen.
+            // If both next sequence numbers were 0, they would look as if neither direction had been seen.
             return if (syn.seq, drawn) == (u32::MAX, u32::MAX) { drawn - 1 } else { drawn };
         }
         let of_opening = syn.seq.wrapping_add(place.wrapping_mul(0x51ed_270b));
         drawn.wrapping_mul(0x9e37_79b1) ^ of_opening.wrapping_mul(0x85eb_ca6b)
     }
 
-    /// Whether a connection that begins now may have numbers that wrap soon. Directors tell connections by
-    /// their numbers: of those that are to be told apart, only one may begin near 2^32.
+    /// Sets whether new connections may start with sequence numbers that wrap soon. Directors distinguish connections
+    /// by sequence numbers, so only one of the connections to be distinguished may start near 2^32.
     pub fn let_wrap(&mut self, may: bool) {
         self.may_wrap = may;
     }
 
-    /// Whether it keeps what begins now, or answers it with a SYN cookie (RFC 4987 section 3.6): for those who never
-    /// come back, as nothing can be made of a cookie here.
+    /// Sets whether the backend keeps state for new connections or answers with a SYN cookie (RFC 4987 section 3.6).
+    /// Cookies are only for senders that never complete the handshake, because this TCP cannot validate them.
     pub fn let_keep(&mut self, keeps: bool) {
         self.keeps = keeps;
     }
 
-    /// The client's address has to be in what completes the handshake, and in the first data. (Others
-    /// may overtake these; they need not carry it, nor what repeats data that have arrived.)
+    /// Checks that the segment that completes the handshake and the first data segment carry the client's address.
+    /// Later segments that overtake them need not carry it, nor need retransmissions of data that has arrived.
     fn judge_address(&mut self, now_us: u64, segment: &Segment<'_>) {
         let sockets = (segment.dst, segment.src);
         let Some(served) = self.connections.get_mut(&sockets) else { return };
@@ -301,7 +301,7 @@ impl Backend {
         out.push(Datagram { src: datagram.dst, dst: datagram.src, payload: &payload }.encode());
     }
 
-    /// Does what is due, and tells when something will be next.
+    /// Runs the timers that are due and returns the time of the next one.
     pub fn tick(&mut self, now_us: u64, out: &mut Vec<Vec<u8>>) -> Option<u64> {
         if self.down {
             return None;
@@ -321,15 +321,15 @@ impl Backend {
         self.next_us()
     }
 
-    /// When [`Backend::tick`] has something to do.
+    /// The time at which [`Backend::tick`] must be called next.
     #[must_use]
     pub fn next_us(&self) -> Option<u64> {
         let next = || self.connections.values().filter_map(Served::next_us).min();
         if self.down { None } else { next() }
     }
 
-    /// Takes what TCP has to say about a connection, and goes on serving it. `living` is whether it
-    /// was that before what has just happened.
+    /// Handles a connection's TCP signals and continues to serve it. `living` is the value of `Served::living` before
+    /// the current event.
     fn work(&mut self, now_us: u64, sockets: Sockets, living: bool, out: &mut Vec<Vec<u8>>) {
         let Some(served) = self.connections.get_mut(&sockets) else { return };
         let (log, summary) = (&mut self.log, &mut self.summary);
@@ -376,7 +376,7 @@ impl Backend {
                     None
                 }
                 Signal::PeerClosed => {
-                    // Nobody who means well closes before all is said, except one that says nothing.
+                    // A correct client closes only after its last request, or without sending any.
                     if served.service.dialogue().is_some() && !served.service.all_received() {
                         note(EventKind::Stalled);
                     }
@@ -415,7 +415,7 @@ impl Backend {
                     None
                 }
                 Signal::SynOnLiving(seq) => {
-                    // The network may have kept one of the connection before.
+                    // This may be a delayed SYN of the previous connection.
                     let living = living && !self.bygone.began(&sockets, seq);
                     note(EventKind::SynOnLiving { living });
                     None
@@ -454,7 +454,7 @@ impl Backend {
         }
     }
 
-    /// The host loses its power: it takes nothing and says nothing, and forgets everything.
+    /// Simulates a power loss: the host stops receiving and sending, and loses all connections.
     pub fn shut_down(&mut self) {
         self.down = true;
         for sockets in self.connections.keys().copied().collect::<Vec<_>>() {
@@ -465,23 +465,23 @@ impl Backend {
         self.sources.clear();
     }
 
-    /// The host starts again.
+    /// Restarts the host.
     pub fn start(&mut self) {
         self.down = false;
     }
 
-    /// What was noticed since it was asked last.
+    /// Removes and returns the events recorded since the last call.
     pub fn drain_events(&mut self) -> Vec<Event> {
         self.log.drain()
     }
 
-    /// What has become of all TCP connections.
+    /// The outcomes of all TCP connections.
     #[must_use]
     pub fn summary(&self) -> Summary {
         self.summary
     }
 
-    /// What is open. TIME_WAIT is not; UDP flows have no end here and are not either.
+    /// The open connections. Excludes TIME_WAIT, and UDP flows because a backend never sees their end.
     #[must_use]
     pub fn open(&self) -> Vec<OpenConnection> {
         let open = self.connections.iter().filter(|(_, served)| !served.ended);

@@ -1,5 +1,4 @@
-//! Connections that have ended at a host: so that what comes late can be told from what comes to the
-//! wrong host.
+//! Remembers a host's ended connections, to distinguish late segments from misrouted ones.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,11 +7,11 @@ use super::event::{ConnectionId, EventKind, Stray};
 use super::segment::{Flags, Segment};
 use super::tcp::Tcp;
 
-/// A host's own socket and the other end's.
+/// The local and the remote socket address.
 pub(super) type Sockets = (SocketAddr, SocketAddr);
 
-/// How far from the last numbers of a connection its late segments are: a window to each side, and
-/// what was written but never sent.
+/// The largest distance of a late segment from its connection's last sequence numbers: a window in each direction,
+/// plus data that was written but never sent.
 const NEAR: u32 = 1 << 18;
 
 #[derive(Clone, Copy, Debug)]
@@ -23,7 +22,7 @@ struct Ended {
     peer_isn: u32,
 }
 
-/// The last connection that ended between each two sockets.
+/// The last ended connection of each socket pair.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Bygone {
     ended: BTreeMap<Sockets, Ended>,
@@ -36,17 +35,17 @@ impl Bygone {
         self.ended.insert(tcp.sockets(), ended);
     }
 
-    /// Whether a SYN with this number began the connection that was here before.
+    /// Whether a SYN with this sequence number opened the previous connection.
     pub(super) fn began(&self, sockets: &Sockets, seq: u32) -> bool {
         self.ended.get(sockets).is_some_and(|ended| ended.peer_isn == seq)
     }
 
-    /// The sequence number behind all that this host sent on the connection that was here before.
+    /// The sequence number that follows everything this host sent on the previous connection.
     pub(super) fn sequence_end(&self, sockets: &Sockets) -> Option<u32> {
         self.ended.get(sockets).map(|ended| ended.sent)
     }
 
-    /// Whether the numbers of a segment are those of the connection that was here before.
+    /// Whether a segment's sequence or acknowledgement number fits the previous connection.
     pub(super) fn is_near(&self, sockets: &Sockets, stray: &Stray) -> bool {
         let near = |a: u32, b: u32| a.wrapping_sub(b).wrapping_add(NEAR) <= 2 * NEAR;
         self.ended.get(sockets).is_some_and(|ended| {
@@ -55,7 +54,7 @@ impl Bygone {
         })
     }
 
-    /// Judges a segment that met no connection.
+    /// Classifies a segment that matches no connection.
     pub(super) fn judge(&self, segment: &Segment<'_>) -> (Option<ConnectionId>, EventKind) {
         let stray = Stray {
             flags: segment.flags,
@@ -66,7 +65,7 @@ impl Bygone {
         let sockets = (segment.dst, segment.src);
         match self.ended.get(&sockets) {
             Some(ended) if self.is_near(&sockets, &stray) => (ended.id, EventKind::Late(stray)),
-            // Resets end something that is gone here; they say nothing about who sent what where.
+            // A reset for a connection that no longer exists here is no evidence of misrouting.
             _ if segment.flags.has(Flags::RST) => (None, EventKind::Late(stray)),
             _ => (None, EventKind::Misrouted(stray)),
         }
@@ -79,7 +78,7 @@ mod tests {
     use crate::endpoint::tcp::TcpConfig;
 
     #[test]
-    fn numbers_tell_late_segments_from_those_of_others() {
+    fn sequence_numbers_distinguish_late_from_misrouted_segments() {
         let (client, backend): Sockets =
             ("192.0.2.1:1000".parse().unwrap(), "192.0.2.2:80".parse().unwrap());
         let mut out = Vec::new();
@@ -104,7 +103,7 @@ mod tests {
             assert_eq!(judged, id.map(ConnectionId), "{seq} {ack}");
             assert_eq!(matches!(kind, EventKind::Late(_)), id.is_some(), "{seq} {ack}");
         }
-        // Of other sockets.
+        // A segment of another socket pair.
         let other = Segment { seq: 0, ..Segment::bare(client, backend, Flags::ACK) };
         assert!(matches!(bygone.judge(&other), (None, EventKind::Misrouted(_))));
         let reset = Segment { flags: Flags::RST, ..other };

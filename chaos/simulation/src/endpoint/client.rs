@@ -1,4 +1,4 @@
-//! A client host: opens the connections of its plan, and judges what comes back.
+//! A client host: opens the connections of its plan and validates the responses.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,14 +16,14 @@ use super::tcp::{Signal, State, Tcp};
 use super::udp::{Fate, Flow};
 use crate::rng::Rng;
 
-/// A TCP connection with what is said on it.
+/// A TCP connection and the state of its dialogue.
 struct Connection {
     plan: ConnectionPlan,
     tcp: Tcp,
     exchange: Exchange,
     /// When the next request is sent.
     ask_at_us: Option<u64>,
-    /// When the own direction ends, if it ends by time.
+    /// When the client sends its FIN, if a timer decides that.
     close_at_us: Option<u64>,
     /// When it counts as stalled.
     deadline_us: u64,
@@ -54,7 +54,7 @@ enum End {
 pub struct Client {
     plan: ClientPlan,
     rng: Rng,
-    /// Connections to open, by the time.
+    /// Planned connections that have not been opened yet.
     waiting: Vec<ConnectionPlan>,
     connections: BTreeMap<Sockets, Connection>,
     flows: BTreeMap<Sockets, Flow>,
@@ -65,7 +65,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// A host that follows `plan`; `seed` is for what the plan leaves open.
+    /// Creates a host that follows `plan`. `seed` decides the choices that the plan leaves open.
     #[must_use]
     pub fn new(plan: ClientPlan, seed: u64) -> Client {
         Client {
@@ -81,7 +81,7 @@ impl Client {
         }
     }
 
-    /// Takes an IP packet. Ask [`Client::next_us`] afterwards.
+    /// Handles an IP packet. Call [`Client::next_us`] afterwards.
     pub fn packet(&mut self, now_us: u64, bytes: &[u8], out: &mut Vec<Vec<u8>>) {
         if let Err(damage) = self.take(now_us, bytes, out) {
             let nobody = SocketAddr::new(self.plan.address, 0);
@@ -128,7 +128,7 @@ impl Client {
     fn datagram(&mut self, now_us: u64, datagram: &Datagram<'_>) {
         let sockets = (datagram.dst, datagram.src);
         let Some(flow) = self.flows.get_mut(&sockets) else {
-            // Flows are not forgotten when they end; this one was never here.
+            // Ended flows stay in the map, so this flow never existed here.
             self.log.note(now_us, None, sockets, EventKind::NotMine);
             return;
         };
@@ -165,7 +165,7 @@ impl Client {
         self.log.note(now_us, Some(flow.id()), sockets, kind);
     }
 
-    /// Does what is due, and tells when something will be next.
+    /// Runs the timers that are due and returns the time of the next one.
     pub fn tick(&mut self, now_us: u64, out: &mut Vec<Vec<u8>>) -> Option<u64> {
         self.open_due(now_us, out);
         let due: Vec<Sockets> = self
@@ -191,7 +191,7 @@ impl Client {
         self.next_us()
     }
 
-    /// When [`Client::tick`] has something to do.
+    /// The time at which [`Client::tick`] must be called next.
     #[must_use]
     pub fn next_us(&self) -> Option<u64> {
         let waiting =
@@ -273,7 +273,7 @@ impl Client {
         self.work(now_us, sockets, out);
     }
 
-    /// Takes what TCP has to say about a connection, and goes on with the dialogue.
+    /// Handles a connection's TCP signals and continues its dialogue.
     fn work(&mut self, now_us: u64, sockets: Sockets, out: &mut Vec<Vec<u8>>) {
         let Some(connection) = self.connections.get_mut(&sockets) else { return };
         let id = connection.plan.dialogue.id;
@@ -340,7 +340,7 @@ impl Client {
                 note(EventKind::Aborted);
                 end = Some(End::Intended);
             } else if peer_closed && !complete {
-                note(EventKind::Stalled); // an end in the middle
+                note(EventKind::Stalled); // closed before the last response
                 connection.tcp.abort(out);
                 end = Some(End::TimedOut);
             } else if peer_closed || answered && complete && !dialogue.ending.backend_closes() {
@@ -403,7 +403,7 @@ impl Client {
         }
     }
 
-    /// Opens nothing any more, and ends all pauses: what is open says what it has to say and ends.
+    /// Stops opening connections and ends all pauses, so that the open connections finish their dialogues.
     pub fn leave(&mut self, now_us: u64) {
         self.leaving = true;
         self.waiting.clear();
@@ -413,18 +413,18 @@ impl Client {
         self.flows.values_mut().for_each(|flow| flow.hurry(now_us));
     }
 
-    /// What was noticed since it was asked last.
+    /// Removes and returns the events recorded since the last call.
     pub fn drain_events(&mut self) -> Vec<Event> {
         self.log.drain()
     }
 
-    /// What has become of all connections and flows.
+    /// The outcomes of all connections and flows.
     #[must_use]
     pub fn summary(&self) -> Summary {
         self.summary
     }
 
-    /// What is open. TIME_WAIT is not.
+    /// The open connections and flows, excluding TIME_WAIT.
     #[must_use]
     pub fn open(&self) -> Vec<OpenConnection> {
         let open = |id: ConnectionId, sockets: &Sockets, state| OpenConnection {

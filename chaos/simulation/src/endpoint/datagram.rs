@@ -7,16 +7,16 @@ use super::packet::{self, Damage, Packet};
 /// A UDP datagram between two sockets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Datagram<'a> {
-    /// From where.
+    /// Source address and port.
     pub src: SocketAddr,
-    /// To where.
+    /// Destination address and port.
     pub dst: SocketAddr,
     /// Data.
     pub payload: &'a [u8],
 }
 
 impl<'a> Datagram<'a> {
-    /// Reads the datagram in a packet. A missing checksum is damage: everybody here sends one.
+    /// Parses the datagram in a packet. A missing checksum is an error, because every simulated host sends one.
     pub fn parse(ip: &Packet<'a>) -> Result<Datagram<'a>, Damage> {
         let (header, payload) = ip.payload.split_first_chunk::<8>().ok_or(Damage::Length)?;
         if usize::from(u16::from_be_bytes([header[4], header[5]])) != ip.payload.len() {
@@ -34,7 +34,7 @@ impl<'a> Datagram<'a> {
         })
     }
 
-    /// The datagram in an IP packet.
+    /// Encodes the datagram as an IP packet.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(8 + self.payload.len());
@@ -44,7 +44,7 @@ impl<'a> Datagram<'a> {
         bytes.extend_from_slice(&[0, 0]);
         bytes.extend_from_slice(self.payload);
         let (src, dst) = (self.src.ip(), self.dst.ip());
-        // Zero would say that there is no checksum.
+        // Zero would mean that there is no checksum.
         let check = match !packet::transport_sum(&src, &dst, packet::UDP, &bytes) {
             0 => 0xffff,
             check => check,

@@ -1,5 +1,5 @@
-//! What the two ends of a connection say to each other. The client's first bytes, the preamble, tell
-//! the backend; everything else follows from it, so that both ends know what has to come.
+//! The application protocol of a connection. The client's first bytes, the preamble, describe the dialogue to the
+//! backend. All later data is derived from the preamble, so both ends can verify what they receive.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -15,7 +15,7 @@ pub const HEAD_LEN: usize = 16;
 
 const MAGIC: [u8; 4] = *b"hfS1";
 
-/// How much is said.
+/// The amount of data in a dialogue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Volume {
     /// Requests and responses of some hundred bytes, which fit into datagrams.
@@ -26,9 +26,9 @@ pub enum Volume {
     Down,
     /// Small messages, and each request but the first stands for another [`STRIDE`] bytes.
     HugeUp,
-    /// The same for responses.
+    /// Like `HugeUp`, but for responses.
     HugeDown,
-    /// The same for both.
+    /// Like `HugeUp`, but for both requests and responses.
     HugeBoth,
 }
 
@@ -56,9 +56,9 @@ impl Volume {
 pub enum Ending {
     /// The client closes when it has the last response.
     ClientCloses,
-    /// The backend closes behind its last response.
+    /// The backend closes after its last response.
     BackendCloses,
-    /// The client closes behind its last request and gets the responses on the half-closed connection.
+    /// The client closes after its last request and receives the responses on the half-closed connection.
     HalfClose,
     /// Both close at about the same time, the client a moment after its last request.
     Simultaneous,
@@ -66,7 +66,7 @@ pub enum Ending {
     Reset,
     /// The client resets in the middle of the last response.
     ResetInResponse,
-    /// The client falls silent behind its last request.
+    /// The client stops responding after its last request.
     Vanish,
 }
 
@@ -96,18 +96,18 @@ impl Ending {
     }
 }
 
-/// All that is said on one connection.
+/// Describes all data that is exchanged on one connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Dialogue {
-    /// The connection's number.
+    /// The connection's ID.
     pub id: ConnectionId,
     /// The client's own socket.
     pub client: SocketAddr,
-    /// Requests, at least one; each has a response.
+    /// Number of requests, at least one. Each has a response.
     pub requests: u16,
-    /// How large they are.
+    /// The size of requests and responses.
     pub volume: Volume,
-    /// How it ends.
+    /// How the connection ends.
     pub ending: Ending,
 }
 
@@ -135,7 +135,7 @@ impl Dialogue {
         }
     }
 
-    /// How long the backend thinks about a request: mostly not at all.
+    /// The backend's processing delay for a request, usually zero.
     #[must_use]
     pub fn think_us(&self, number: u32) -> u64 {
         match self.size(3, number, 0, 3) {
@@ -168,7 +168,7 @@ impl Dialogue {
         bytes
     }
 
-    /// The bytes that tell all this.
+    /// Encodes the dialogue as a preamble.
     #[must_use]
     pub fn preamble(&self) -> [u8; PREAMBLE_LEN] {
         let mut bytes = [0; PREAMBLE_LEN];
@@ -188,7 +188,7 @@ impl Dialogue {
         bytes
     }
 
-    /// Reads a preamble. None: it is none, or damaged.
+    /// Parses a preamble. Returns `None` if the bytes are not a valid preamble.
     #[must_use]
     pub fn parse(bytes: &[u8; PREAMBLE_LEN]) -> Option<Dialogue> {
         if bytes[..4] != MAGIC || bytes[40..] != check(&bytes[..40]) {
@@ -211,19 +211,19 @@ fn check(bytes: &[u8]) -> [u8; 8] {
     hash.to_be_bytes()
 }
 
-/// The head of a response.
+/// The header of a response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Head {
-    /// Of which connection.
+    /// The connection's ID.
     pub id: ConnectionId,
-    /// Which backend responds.
+    /// The identity of the responding backend.
     pub identity: u32,
-    /// To which request.
+    /// The number of the request.
     pub number: u32,
 }
 
 impl Head {
-    /// The head's bytes.
+    /// Encodes the header.
     #[must_use]
     pub fn encode(&self) -> [u8; HEAD_LEN] {
         let mut bytes = [0; HEAD_LEN];
@@ -233,7 +233,7 @@ impl Head {
         bytes
     }
 
-    /// Reads a head.
+    /// Parses a header.
     #[must_use]
     pub fn parse(bytes: &[u8; HEAD_LEN]) -> Head {
         let [a, b, c, d, e, f, g, h, id @ ..] = *bytes;
@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_preamble_tells_all_of_it() {
+    fn preamble_round_trips_and_detects_damage() {
         for (index, ending) in ENDINGS.into_iter().enumerate() {
             let client = if index % 2 == 0 { "192.0.2.1:4000" } else { "[2001:db8::7]:65535" };
             let dialogue = Dialogue {
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn heads_read_as_written() {
+    fn response_head_round_trips() {
         let head = Head { id: ConnectionId(u64::MAX - 3), identity: 7, number: 1 << 20 };
         assert_eq!(Head::parse(&head.encode()), head);
     }

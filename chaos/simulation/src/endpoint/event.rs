@@ -1,4 +1,4 @@
-//! What endpoints notice.
+//! The events that endpoints record.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use super::packet::Damage;
 use super::segment::Flags;
 
-/// A connection's or UDP flow's number, unique in a run; it is in the payload.
+/// The ID of a connection or UDP flow. It is unique in a run and is carried in the payload.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ConnectionId(pub u64);
 
@@ -16,18 +16,18 @@ impl fmt::Display for ConnectionId {
     }
 }
 
-/// One thing that an endpoint noticed.
+/// An event that an endpoint recorded.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Event {
-    /// When.
+    /// The time of the event (us).
     pub at_us: u64,
-    /// Of which connection. None: the backend has not read its number (yet).
+    /// The connection. `None` if the backend has not read its ID.
     pub connection: Option<ConnectionId>,
     /// The endpoint's own socket.
     pub local: SocketAddr,
     /// The other end as this endpoint sees it; for a backend, a local address of a director.
     pub remote: SocketAddr,
-    /// What.
+    /// The kind of event.
     pub kind: EventKind,
 }
 
@@ -41,7 +41,7 @@ impl fmt::Display for Event {
     }
 }
 
-/// What a segment was that met no connection.
+/// The header fields of a segment that matched no connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Stray {
     /// Its control bits.
@@ -54,52 +54,51 @@ pub struct Stray {
     pub data: u32,
 }
 
-/// Kinds of events. [`EventKind::is_fault`] tells those that nothing but a stated excuse explains.
+/// Kinds of events. Those for which [`EventKind::is_fault`] is true are errors unless a rule permits the loss.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum EventKind {
     /// The client sent its first SYN; the backend got one.
     Opened,
     /// The handshake is done.
     Connected,
-    /// A whole request (backend) or response (client) arrived, each byte as it should be. (Data that
-    /// TCP delivers twice or at the wrong place are [`EventKind::Corrupt`].)
+    /// A complete and correct request (at a backend) or response (at a client) arrived. Data that TCP delivers twice
+    /// or at the wrong offset is [`EventKind::Corrupt`].
     Delivered {
-        /// Which one of the connection.
+        /// The index of the message in its connection.
         number: u32,
-        /// Its bytes.
+        /// Its length in bytes.
         bytes: u64,
     },
-    /// All was exchanged, and both ends closed.
+    /// All data was exchanged, and both ends closed.
     Closed,
-    /// This end reset the connection because its plan says so.
+    /// This end reset the connection as planned.
     Aborted,
-    /// This end fell silent because its plan says so.
+    /// This end stopped responding as planned.
     Vanished,
     /// A SYN was refused.
     Refused,
     /// The other end reset the connection.
     Reset {
-        /// Something was still to be done: nobody at the ends wanted that.
+        /// The connection had outstanding work, so neither end intended the reset.
         living: bool,
     },
     /// No answer to a segment or datagram, however often it was sent.
     TimedOut {
-        /// Nothing explains it: the other end did not fall silent on purpose.
+        /// The timeout is unexpected: the other end did not stop responding on purpose.
         living: bool,
     },
-    /// A connection of the backend, half-open or without a word yet, was given up or reset.
+    /// A backend's connection timed out or was reset while half-open or before its preamble arrived.
     HalfOpenEnded,
-    /// Everything was acknowledged, but what has to come did not.
+    /// All sent data was acknowledged, but the expected data did not arrive.
     Stalled,
-    /// A byte of the stream is not what it should be.
+    /// A byte of the stream has the wrong value.
     Corrupt {
         /// Its offset in the stream.
         offset: u64,
-        /// The offset whose bytes these are, if they are bytes of this connection: delivered twice, or
-        /// out of order.
+        /// The offset at which the bytes belong, if they are this connection's but duplicated or out of order.
         belongs_to: Option<u64>,
     },
-    /// The head of a response is of another connection or request.
+    /// The header of a response belongs to another connection or request.
     CrossTalk {
         /// The connection that it names.
         of: ConnectionId,
@@ -116,29 +115,29 @@ pub enum EventKind {
     Misrouted(Stray),
     /// A segment of a connection that ended here before, or may have before the reboot.
     Late(Stray),
-    /// A SYN for a living connection, which belongs to somebody else or is forged.
+    /// A SYN arrived for an existing connection. It belongs to another connection or is forged.
     SynOnLiving {
-        /// Something was still to be done on the connection.
+        /// The connection had outstanding work.
         living: bool,
     },
     /// A SYN opened a connection in place of one in TIME_WAIT.
     TimeWaitReused,
-    /// A reset with a number that is not the one expected; it was challenged or ignored.
+    /// A reset with an unexpected sequence number was challenged or ignored.
     ResetIgnored,
-    /// The backend was not told the client's address.
+    /// The backend did not receive the client's address.
     AddressMissing,
-    /// The backend was told a wrong client's address.
+    /// The backend received a wrong client address.
     AddressWrong {
-        /// What it was told.
+        /// The address that the backend received.
         told: SocketAddr,
-        /// What the client says.
+        /// The client's actual address.
         is: SocketAddr,
     },
     /// Datagrams of one UDP flow now come from another address or port.
     SourceChanged,
     /// A datagram was sent again because no answer came.
     DatagramRepeated,
-    /// A packet that is damaged or not of this world.
+    /// A packet that is damaged, or of a kind that no simulated host sends.
     Damaged(Damage),
     /// A packet for an address that is not this host's.
     NotMine,
@@ -152,8 +151,8 @@ pub enum EventKind {
 }
 
 impl EventKind {
-    /// Whether no endpoint did anything that explains this. It may still have an excuse in the world:
-    /// a host that died, a network that damages packets.
+    /// Whether no endpoint's behaviour explains this event. An injected fault may still permit it, such as a dead host
+    /// or a network that damages packets.
     #[must_use]
     pub fn is_fault(&self) -> bool {
         match self {
@@ -190,7 +189,7 @@ impl EventKind {
 /// A connection that a host has not ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OpenConnection {
-    /// Its number, if the host knows it.
+    /// The connection's ID, if the host has it.
     pub id: Option<ConnectionId>,
     /// The host's own socket.
     pub local: SocketAddr,
@@ -200,22 +199,22 @@ pub struct OpenConnection {
     pub state: &'static str,
 }
 
-/// What has become of a host's connections. `opened` is the sum of all others and of those open.
+/// The outcomes of a host's connections. `opened` equals the ended connections plus those still open.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Summary {
-    /// Begun.
+    /// Connections that were started.
     pub opened: u64,
-    /// Of those, the ones whose handshake was done.
+    /// Connections that completed the handshake.
     pub connected: u64,
-    /// Ended clean.
+    /// Closed cleanly.
     pub closed: u64,
-    /// Ended by a plan: reset or silence.
+    /// Ended as planned, by a reset or by silence.
     pub intended: u64,
     /// Ended by a reset from the other end or by a refusal.
     pub reset: u64,
     /// Ended because no answer came.
     pub timed_out: u64,
-    /// Forgotten at a reboot.
+    /// Lost in a reboot.
     pub forgotten: u64,
     /// Requests (backend) or responses (client) that arrived whole.
     pub delivered: u64,
@@ -224,7 +223,7 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// Connections that have ended, whatever way.
+    /// Number of connections that have ended for any reason.
     #[must_use]
     pub fn ended(&self) -> u64 {
         self.closed + self.intended + self.reset + self.timed_out + self.forgotten

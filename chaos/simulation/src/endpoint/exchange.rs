@@ -1,10 +1,10 @@
-//! The client's side of a dialogue: requests out, responses verified.
+//! The client's side of a dialogue: sends requests and verifies responses.
 
 use super::dialogue::{Dialogue, HEAD_LEN, Head};
 use super::event::EventKind;
 use super::payload::{self, Direction};
 
-/// How far a client has come with its dialogue.
+/// A client's progress in its dialogue.
 #[derive(Clone, Debug)]
 pub(super) struct Exchange {
     pub(super) dialogue: Dialogue,
@@ -13,7 +13,7 @@ pub(super) struct Exchange {
     asked_bytes: u64,
     /// Responses that arrived whole.
     answered: u32,
-    /// Where the current response begins, and how far it has come.
+    /// The stream offset at which the current response begins. `offset` is that of the next expected byte.
     begin: u64,
     offset: u64,
     head: Vec<u8>,
@@ -70,11 +70,11 @@ impl Exchange {
         request
     }
 
-    /// Takes bytes of the backend's stream. False: they are wrong, nothing more can be made of it.
+    /// Consumes bytes of the backend's stream. Returns false once the stream is corrupt.
     pub(super) fn take(&mut self, mut bytes: &[u8], note: &mut dyn FnMut(EventKind)) -> bool {
         while !bytes.is_empty() && !self.broken {
             if self.answered == self.asked {
-                self.corrupt(bytes, note); // nobody asked for that
+                self.corrupt(bytes, note); // no request is outstanding
                 break;
             }
             let have = (self.offset - self.begin) as usize;
@@ -150,7 +150,7 @@ mod tests {
         }
     }
 
-    /// An exchange that has asked twice, and the backend's two responses.
+    /// An exchange that has sent two requests, and the backend's two responses.
     fn asked() -> (Exchange, Vec<u8>, Vec<u8>) {
         let mut exchange = Exchange::new(dialogue(1));
         exchange.ask();
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn responses_however_cut() {
+    fn responses_are_delivered_for_any_segmentation() {
         for cut in [1, 3, 16, 17, 100, 5_000] {
             let (mut exchange, first, second) = asked();
             let mut got = Vec::new();
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn another_backend_in_the_same_stream() {
+    fn backend_change_within_stream_is_reported() {
         let (mut exchange, first, _) = asked();
         let second = dialogue(1).response(1, first.len() as u64, 8);
         kinds(&mut exchange, &first);
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_for_another_connection() {
+    fn response_of_another_connection_is_cross_talk() {
         let (mut exchange, ..) = asked();
         let of = ConnectionId(2);
         let got = kinds(&mut exchange, &dialogue(2).response(0, 0, 7));
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_twice_or_too_early_or_damaged() {
+    fn duplicate_early_or_damaged_response_is_corrupt() {
         let (mut exchange, first, second) = asked();
         kinds(&mut exchange, &first);
         let got = kinds(&mut exchange, &first);

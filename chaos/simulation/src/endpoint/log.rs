@@ -1,4 +1,4 @@
-//! The events of a host, until somebody takes them.
+//! Buffers a host's events until they are drained.
 
 use std::net::SocketAddr;
 
@@ -11,7 +11,7 @@ pub(super) struct Log {
 }
 
 impl Log {
-    /// Notes something between a host's own socket and another one.
+    /// Records an event for a socket pair.
     pub(super) fn note(
         &mut self,
         at_us: u64,

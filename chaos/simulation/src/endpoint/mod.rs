@@ -1,9 +1,8 @@
-//! Client and backend hosts: deterministic endpoints over IP packets as bytes. No clock, no threads;
-//! what they choose is drawn from a seed.
+//! Client and backend hosts: deterministic endpoints that exchange IP packets as bytes. They use no clock and no
+//! threads, and draw every choice from a seed.
 //!
-//! [`Client`] and [`Backend`] take packets and the time, and give packets, the time at which they
-//! want to be woken, and [`Event`]s: what they noticed. Every received packet's checksums are verified, and
-//! every byte of every stream (`payload`).
+//! [`Client`] and [`Backend`] take packets and the current time. They return packets, their next wake-up time, and
+//! [`Event`]s. They verify the checksums of every received packet, and every byte of every stream (`payload`).
 
 mod backend;
 mod bygone;

@@ -1,4 +1,4 @@
-//! IP packets as bytes: headers with and without faults, and the Internet checksum (RFC 1071).
+//! Encoding and validation of IP packets, and the Internet checksum (RFC 1071).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -13,7 +13,7 @@ pub const ICMP6: u8 = 58;
 
 const TTL: u8 = 64;
 
-/// What is wrong with a packet that nobody should have been able to damage.
+/// A defect in a received packet. The simulated network never damages packets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Damage {
     /// Neither IPv4 nor IPv6.
@@ -22,7 +22,7 @@ pub enum Damage {
     Length,
     /// The IPv4 header's checksum is wrong.
     IpChecksum,
-    /// A fragment; nobody here sends any.
+    /// A fragment. No simulated host sends fragments.
     Fragment,
     /// Neither TCP, UDP nor ICMP.
     Protocol,
@@ -32,7 +32,7 @@ pub enum Damage {
     TcpOptions,
     /// The UDP checksum is wrong or missing.
     UdpChecksum,
-    /// More bytes than the path takes.
+    /// Larger than the path MTU.
     TooBig,
 }
 
@@ -43,14 +43,14 @@ pub struct Packet<'a> {
     pub src: IpAddr,
     /// Destination address, of the same family.
     pub dst: IpAddr,
-    /// What the payload is: [`TCP`], [`UDP`], ...
+    /// The payload's protocol, such as [`TCP`] or [`UDP`].
     pub protocol: u8,
-    /// Everything behind the IP header.
+    /// The bytes after the IP header.
     pub payload: &'a [u8],
 }
 
 impl<'a> Packet<'a> {
-    /// Reads a packet, whose header is verified.
+    /// Parses a packet and verifies its header.
     pub fn parse(bytes: &'a [u8]) -> Result<Packet<'a>, Damage> {
         match bytes.first().map(|first| first >> 4) {
             Some(4) => Packet::parse_v4(bytes),

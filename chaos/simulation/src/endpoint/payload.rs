@@ -1,8 +1,8 @@
-//! What is in the payload: every byte tells where it belongs.
+//! Payload bytes are derived from connection, direction and offset, so a receiver can verify each one.
 
 use crate::rng::mix;
 
-/// Which way bytes go.
+/// The direction of a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Direction {
     /// From the client to the backend.
@@ -11,7 +11,7 @@ pub enum Direction {
     Down,
 }
 
-/// How far around a wrong byte it is looked for where it belongs.
+/// How far, in bytes to each side, `belongs_to` searches for the correct offset.
 const SEARCH: u64 = 1 << 17;
 
 fn word(id: u64, direction: Direction, index: u64) -> [u8; 8] {
@@ -40,7 +40,7 @@ pub fn append(id: u64, direction: Direction, offset: u64, len: usize, to: &mut V
     }
 }
 
-/// The first offset at which bytes are not those of the stream from `offset` on.
+/// Compares `bytes` with the stream at `offset`. The error is the offset of the first mismatch.
 pub fn verify(id: u64, direction: Direction, offset: u64, bytes: &[u8]) -> Result<(), u64> {
     let mut at = offset;
     let mut rest = bytes;
@@ -59,8 +59,7 @@ pub fn verify(id: u64, direction: Direction, offset: u64, bytes: &[u8]) -> Resul
     Ok(())
 }
 
-/// Where bytes that arrived at `offset` belong, if they are of this stream: looked for nearby, with
-/// eight bytes at least.
+/// Searches near `offset` for the position in this stream at which `bytes` belong. Needs at least eight bytes.
 #[must_use]
 pub fn belongs_to(id: u64, direction: Direction, offset: u64, bytes: &[u8]) -> Option<u64> {
     let bytes = bytes.get(..8)?;
@@ -75,7 +74,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn bytes_do_not_depend_on_how_they_are_cut(
+        fn stream_is_independent_of_segmentation(
             id: u64, offset in 0_u64..1 << 40, first in 0_usize..40, second in 0_usize..40,
         ) {
             let mut pieces = Vec::new();
@@ -98,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_another_place_are_recognised() {
+    fn displaced_bytes_are_located() {
         let mut bytes = Vec::new();
         append(9, Direction::Down, 1_000, 100, &mut bytes);
         assert_eq!(belongs_to(9, Direction::Down, 2_448, &bytes), Some(1_000));

@@ -1,4 +1,4 @@
-//! What a client host does, drawn from a seed.
+//! The connections of a client host, drawn from a seed.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -16,14 +16,14 @@ pub enum Transport {
     Udp,
 }
 
-/// Where clients connect to.
+/// A listener that clients connect to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Target {
     /// Address and port, of the clients' family.
     pub address: SocketAddr,
     /// The listener's protocol.
     pub transport: Transport,
-    /// The listener's idle timeout: idle connections stay idle for less than that by a few retransmissions.
+    /// The listener's idle timeout. Idle connections pause for a few retransmission intervals less than this.
     pub idle_timeout_us: u64,
 }
 
@@ -36,7 +36,7 @@ pub enum Kind {
     Long,
     /// Two or three requests, idle between them for almost the whole idle timeout.
     Idle,
-    /// A SYN, or a few, and silence.
+    /// Sends one or a few SYNs and nothing more.
     HalfOpen,
     /// Much data.
     Bulk,
@@ -47,55 +47,55 @@ pub enum Kind {
 /// One connection, or UDP flow.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConnectionPlan {
-    /// What kind it is; for reports, all that matters is in the other fields.
+    /// The kind of connection, for reports. The other fields determine its behaviour.
     pub kind: Kind,
-    /// What is said, and how it ends.
+    /// The data that is exchanged, and how the connection ends.
     pub dialogue: Dialogue,
-    /// To where.
+    /// The destination.
     pub target: SocketAddr,
-    /// Begins at this time; behind a predecessor, this long after that has ended.
+    /// The start time, or with a predecessor the delay after the predecessor has ended.
     pub start_us: u64,
-    /// The connection that has the same port before.
+    /// The predecessor: the connection that uses the same port before this one.
     pub after: Option<ConnectionId>,
-    /// Pauses before each request, from and to.
+    /// The shortest and longest pause before each request.
     pub pause_us: (u64, u64),
-    /// The initial sequence number. Of a successor: how much it lies beyond the predecessor's last.
+    /// The initial sequence number. With a predecessor, an offset from the predecessor's last sequence number.
     pub isn: u32,
-    /// How often the SYN is sent at once.
+    /// Number of copies of the first SYN.
     pub syn_copies: u8,
-    /// Whether its segments pretend a client address of their own (an option that must not get through).
+    /// Whether its segments carry a forged client address option, which must not reach the backend.
     pub forges_address: bool,
 }
 
-/// What [`ClientPlan::draw`] draws from.
+/// The parameters of [`ClientPlan::draw`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Setting {
     /// The client host's address.
     pub address: IpAddr,
-    /// Where it connects to.
+    /// The listeners that the host connects to.
     pub targets: Vec<Target>,
-    /// How many connections and flows.
+    /// Number of connections and flows.
     pub connections: u32,
-    /// The number of the first; the host takes up to `connections` numbers from there.
+    /// The first connection ID. The host uses up to `connections` consecutive IDs.
     pub first_id: u64,
     /// Connections begin between these times.
     pub begin_us: (u64, u64),
-    /// Times and sizes of its TCP.
+    /// TCP timeouts and sizes.
     pub tcp: TcpConfig,
-    /// How long it waits for what has to come before it calls the connection stalled.
+    /// How long the host waits for expected data before it reports the connection as stalled.
     pub patience_us: u64,
 }
 
-/// All that a client host does.
+/// The complete plan of a client host.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClientPlan {
     /// The host's address.
     pub address: IpAddr,
     /// Its connections.
     pub connections: Vec<ConnectionPlan>,
-    /// Times and sizes of its TCP.
+    /// TCP timeouts and sizes.
     pub tcp: TcpConfig,
-    /// How long it waits for what has to come before it calls the connection stalled.
+    /// How long the host waits for expected data before it reports the connection as stalled.
     pub patience_us: u64,
 }
 
@@ -152,7 +152,7 @@ impl ClientPlan {
             let mut plan =
                 draw_connection(setting, &target, client, setting.first_id + number, &mut rng);
             number += 1;
-            // Successors on the same port, soon after.
+            // Successors reuse the port shortly after the connection ends.
             let mut successors = 0;
             let reuses = plan.kind != Kind::Udp
                 && plan.kind != Kind::HalfOpen
@@ -169,8 +169,8 @@ impl ClientPlan {
                 plan.after = Some(plan.dialogue.id);
                 plan.start_us = rng.below(300_000);
                 plan.dialogue.id = ConnectionId(setting.first_id + number);
-                // Mostly ahead of the last number, by some seconds of the clock that numbers are made
-                // from (RFC 6528; Linux counts every 64 ns); sometimes behind it, or anywhere.
+                // Usually ahead of the last sequence number by a few seconds of the ISN clock (RFC 6528; Linux ticks
+                // every 64 ns). Sometimes behind it, or anywhere.
                 plan.isn = match rng.below(4) {
                     0 => 0_u32.wrapping_sub(rng.between(1 << 25, 1 << 30) as u32),
                     1 => rng.between(1 << 25, (1 << 32) - (1 << 25)) as u32,
@@ -205,7 +205,7 @@ fn draw_connection(
         (Transport::Tcp, _) => Kind::Bulk,
     };
     let idle = target.idle_timeout_us;
-    // Time for a few retransmissions is left: a network may lose what ends the silence.
+    // Leave time for a few retransmissions, because the packet that ends the pause may be lost.
     let longest = idle.saturating_sub((idle / 16).max(setting.tcp.retransmit_us * 4));
     let (requests, pause_us) = match kind {
         Kind::Short => (rng.between(1, 4), (0, 2_000)),
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn plans_repeat_and_keep_within_their_setting() {
+    fn plans_are_reproducible_and_within_bounds() {
         let mut met = std::collections::BTreeSet::new();
         for seed in 0..200 {
             let plan = ClientPlan::draw(&setting(), seed);

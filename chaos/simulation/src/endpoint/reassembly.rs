@@ -1,4 +1,4 @@
-//! Received data in order.
+//! Reassembles received data in order.
 
 use std::collections::BTreeMap;
 
@@ -12,12 +12,12 @@ pub(super) struct Reassembly {
 }
 
 impl Reassembly {
-    /// With the SYN taken.
+    /// The state after the SYN was received.
     pub(super) fn new() -> Reassembly {
         Reassembly { next: 1, ..Reassembly::default() }
     }
 
-    /// The position that is expected next: behind the FIN, once that was taken.
+    /// The next expected position. A received FIN counts as one position.
     pub(super) fn next(&self) -> i64 {
         self.next
     }
@@ -27,13 +27,12 @@ impl Reassembly {
         self.next += bytes;
     }
 
-    /// Whether the FIN and all before it was taken.
+    /// Whether the FIN and all data before it were received.
     pub(super) fn finished(&self) -> bool {
         self.fin.is_some_and(|fin| self.next > fin)
     }
 
-    /// Takes data that begins at `at` and ends before `limit`, where the window ends, and perhaps a
-    /// FIN behind it.
+    /// Stores data that begins at `at`, optionally followed by a FIN. `limit` is the end of the window.
     pub(super) fn take(&mut self, at: i64, data: &[u8], fin: bool, limit: i64) {
         if self.finished() {
             return;
@@ -42,7 +41,7 @@ impl Reassembly {
         if fin && end < limit {
             self.fin = self.fin.or(Some(end));
         }
-        // What is behind the window or the FIN is cut off; what was there before stays as it was.
+        // Discard data beyond the window or the FIN. Data that was already received stays unchanged.
         let end = end.min(limit).min(self.fin.unwrap_or(i64::MAX));
         let from = at.max(self.next);
         if from < end {
@@ -80,7 +79,7 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// Pieces in any order, overlapping and repeated, give the stream once.
+        /// Segments in any order, overlapping and repeated, yield the stream exactly once.
         #[test]
         fn any_order_gives_the_stream(
             len in 1_usize..300,
@@ -110,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_behind_the_window_or_the_fin() {
+    fn data_beyond_window_or_fin_is_discarded() {
         let mut reassembly = Reassembly::new();
         reassembly.take(1, &[1; 10], true, 6);
         assert_eq!((reassembly.read().len(), reassembly.finished()), (5, false));

@@ -17,7 +17,7 @@ impl Flags {
     pub const RST: Flags = Flags(4);
     /// Push.
     pub const PSH: Flags = Flags(8);
-    /// The acknowledgement counts.
+    /// The acknowledgement number is valid.
     pub const ACK: Flags = Flags(16);
 
     /// Whether one of these bits is set.
@@ -26,7 +26,7 @@ impl Flags {
         self.0 & bits.0 != 0
     }
 
-    /// With these bits as well.
+    /// Returns the union of both sets of flags.
     #[must_use]
     pub const fn with(self, bits: Flags) -> Flags {
         Flags(self.0 | bits.0)
@@ -36,9 +36,9 @@ impl Flags {
 /// A TCP segment between two sockets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Segment<'a> {
-    /// From where.
+    /// Source address and port.
     pub src: SocketAddr,
-    /// To where.
+    /// Destination address and port.
     pub dst: SocketAddr,
     /// Sequence number of the first byte, or of SYN or FIN.
     pub seq: u32,
@@ -46,7 +46,7 @@ pub struct Segment<'a> {
     pub ack: u32,
     /// Control bits.
     pub flags: Flags,
-    /// Bytes the sender takes beyond `ack`.
+    /// The receive window: bytes that the sender accepts beyond `ack`.
     pub window: u16,
     /// Maximum segment size, in a SYN.
     pub mss: Option<u16>,
@@ -66,20 +66,20 @@ impl<'a> Segment<'a> {
         Segment { src, dst, seq: 0, ack: 0, flags, window: 0, mss: None, toa: None, payload: &[] }
     }
 
-    /// How many sequence numbers it takes: data, SYN and FIN.
+    /// The length in sequence space: data, SYN and FIN.
     #[must_use]
     pub fn len(&self) -> u32 {
         let bit = |flag| u32::from(self.flags.has(flag));
         self.payload.len() as u32 + bit(Flags::SYN) + bit(Flags::FIN)
     }
 
-    /// Whether it takes no sequence number.
+    /// Whether the segment consumes no sequence number.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Reads the segment in a packet and verifies its checksum. Unknown options are passed over.
+    /// Parses the segment in a packet and verifies its checksum. Unknown options are skipped.
     pub fn parse(ip: &Packet<'a>) -> Result<Segment<'a>, Damage> {
         let header = ip.payload.first_chunk::<20>().ok_or(Damage::Length)?;
         if packet::transport_sum(&ip.src, &ip.dst, packet::TCP, ip.payload) != 0xffff {
@@ -123,7 +123,7 @@ impl<'a> Segment<'a> {
         Ok(())
     }
 
-    /// The segment in an IP packet. `extra` are options as bytes, a multiple of four.
+    /// Encodes the segment as an IP packet. `extra` holds raw options, whose length must be a multiple of four.
     #[must_use]
     pub fn encode(&self, extra: &[u8]) -> Vec<u8> {
         let mut options = Vec::with_capacity(40);
@@ -153,7 +153,7 @@ impl<'a> Segment<'a> {
         Packet { src, dst, protocol: packet::TCP, payload: &bytes }.encode()
     }
 
-    /// The reset that a segment for no connection gets (RFC 9293 section 3.10.7.1); a reset gets none.
+    /// The reset that answers this segment if it matches no connection (RFC 9293 section 3.10.7.1). `None` for a reset.
     #[must_use]
     pub fn refusal(&self) -> Option<Segment<'static>> {
         if self.flags.has(Flags::RST) {
@@ -170,7 +170,7 @@ impl<'a> Segment<'a> {
     }
 }
 
-/// Port and address, as the modules for real servers write them.
+/// Writes port and address in the layout of the TOA kernel modules for backends.
 fn write_toa(options: &mut Vec<u8>, toa: &SocketAddr) {
     let len = match toa {
         SocketAddr::V4(_) => 8,

@@ -1,4 +1,4 @@
-//! The backend's side of a dialogue: requests verified, responses out.
+//! The backend's side of a dialogue: verifies requests and sends responses.
 
 use std::collections::VecDeque;
 
@@ -6,17 +6,17 @@ use super::dialogue::{Dialogue, PREAMBLE_LEN};
 use super::event::EventKind;
 use super::payload::{self, Direction};
 
-/// How far a backend has come with a connection.
+/// A backend's progress in a dialogue.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Service {
     identity: u32,
     dialogue: Option<Dialogue>,
     preamble: Vec<u8>,
-    /// Requests that arrived whole, where the next one begins, and how far it has come.
+    /// Number of complete requests. The next one starts at `begin` and has been received up to `offset`.
     received: u32,
     begin: u64,
     offset: u64,
-    /// Requests that wait for their response: when it is due.
+    /// The due time and number of each request that waits for its response.
     due: VecDeque<(u64, u32)>,
     answered: u32,
     answered_bytes: u64,
@@ -48,7 +48,7 @@ impl Service {
         self.all_received() && self.answered == self.received
     }
 
-    /// Whether nothing waits for its response.
+    /// Whether no request waits for its response.
     pub(super) fn idle(&self) -> bool {
         self.due.is_empty()
     }
@@ -69,7 +69,7 @@ impl Service {
         Some(response)
     }
 
-    /// Takes bytes of the client's stream. False: they are wrong, nothing more can be made of it.
+    /// Consumes bytes of the client's stream. Returns false once the stream is corrupt.
     pub(super) fn take(
         &mut self,
         now_us: u64,
@@ -101,7 +101,7 @@ impl Service {
             };
             let (now, rest) = bytes.split_at((left as usize).min(bytes.len()));
             let wrong = match payload::verify(dialogue.id.0, Direction::Up, self.offset, now) {
-                _ if left == 0 => Some(self.offset), // behind the last request
+                _ if left == 0 => Some(self.offset), // data after the last request
                 verdict => verdict.err(),
             };
             if let Some(offset) = wrong {

@@ -1,6 +1,6 @@
 //! The retransmission timer (RFC 6298, without the measurement of round trips).
 
-/// What has to be done when the timer has run out.
+/// The action to take after checking the timer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Expiry {
     /// Nothing yet.
@@ -11,7 +11,7 @@ pub(super) enum Expiry {
     GiveUp,
 }
 
-/// Doubles its interval each time it runs out; gives up when it has waited long enough.
+/// A timer that doubles its interval at each expiry and gives up after a fixed total time.
 #[derive(Clone, Debug)]
 pub(super) struct Retransmission {
     first_us: u64,
@@ -33,7 +33,7 @@ impl Retransmission {
         self.deadline_us
     }
 
-    /// Something was sent that needs an answer.
+    /// Starts the timer unless it is already running.
     pub(super) fn start(&mut self, now_us: u64) {
         if self.deadline_us.is_none() {
             self.interval_us = self.first_us;
@@ -42,7 +42,7 @@ impl Retransmission {
         }
     }
 
-    /// Something was answered; whether more is outstanding.
+    /// Handles an acknowledgement: restarts the timer if data is still outstanding, and otherwise stops it.
     pub(super) fn progress(&mut self, now_us: u64, outstanding: bool) {
         self.deadline_us = None;
         if outstanding {
@@ -50,7 +50,7 @@ impl Retransmission {
         }
     }
 
-    /// Whether it has run out, and what that means. It runs again if it says [`Expiry::Again`].
+    /// Checks for expiry. The timer restarts if the result is [`Expiry::Again`].
     pub(super) fn expire(&mut self, now_us: u64) -> Expiry {
         match self.deadline_us {
             Some(deadline_us) if deadline_us <= now_us => {}
@@ -61,7 +61,7 @@ impl Retransmission {
             return Expiry::GiveUp;
         }
         self.interval_us = (self.interval_us * 2).min(self.most_us);
-        // The last wait ends at the bound.
+        // The last interval ends at the give-up time.
         let bound_us = self.since_us + self.give_up_us;
         self.deadline_us = Some((now_us + self.interval_us).min(bound_us));
         Expiry::Again
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_begins_anew() {
+    fn acknowledgement_resets_backoff() {
         let mut timer = Retransmission::new(100, 500, 2_000);
         timer.start(0);
         assert_eq!(timer.expire(100), Expiry::Again);

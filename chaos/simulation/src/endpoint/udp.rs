@@ -35,7 +35,7 @@ impl Request {
         bytes
     }
 
-    /// Reads a request, verified.
+    /// Parses and verifies a request.
     pub(super) fn parse(bytes: &[u8]) -> Result<Request, EventKind> {
         let corrupt = |offset| EventKind::Corrupt { offset, belongs_to: None };
         let (head, body) = bytes.split_first_chunk::<REQUEST_HEAD_LEN>().ok_or(corrupt(0))?;
@@ -62,11 +62,11 @@ pub(super) struct Flow {
     pub(super) plan: ConnectionPlan,
     /// The request that is sent next, or awaits its answer.
     number: u32,
-    /// When it is sent for the first time; None: it was.
+    /// When the request is first sent. `None` once it has been sent.
     send_at_us: Option<u64>,
     timer: Retransmission,
     backend: Option<u32>,
-    /// Nothing more is to be said.
+    /// The flow has ended.
     pub(super) finished: bool,
 }
 
@@ -101,7 +101,7 @@ impl Flow {
         self.backend.is_some()
     }
 
-    /// Pauses end now.
+    /// Ends the current pause.
     pub(super) fn hurry(&mut self, now_us: u64) {
         self.send_at_us = self.send_at_us.map(|at_us| at_us.min(now_us));
     }
@@ -136,7 +136,7 @@ impl Flow {
         Datagram { src: dialogue.client, dst: self.plan.target, payload: &payload }.encode()
     }
 
-    /// Takes a response; `pause_us` is the time before the next request.
+    /// Handles a response. `pause_us` is the delay before the next request.
     pub(super) fn receive(
         &mut self,
         now_us: u64,
@@ -166,7 +166,7 @@ impl Flow {
         {
             note(EventKind::BackendChanged { from, to: head.identity });
         }
-        // An earlier one comes twice if the request was sent again, or the network doubled it.
+        // An earlier response can arrive twice, after a repeated request or duplication in the network.
         if head.number == self.number && self.send_at_us.is_none() {
             note(EventKind::Delivered { number: head.number, bytes: len as u64 });
             self.timer.progress(now_us, false);

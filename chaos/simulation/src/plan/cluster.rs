@@ -1,4 +1,4 @@
-//! The cluster's configuration, made by the commands that operators and directors would say.
+//! Builds the cluster's configuration from the commands that operators and directors would submit.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -20,12 +20,12 @@ use super::Plan;
 use super::way::{Family, name};
 use crate::rng::Rng;
 
-/// Whether a client has this address. (Others are of nobody who is there.)
+/// Whether this is a client's address, as opposed to a spoofed one.
 pub fn is_client(addr: Ipv4Addr) -> bool {
     addr.octets()[0] == 198
 }
 
-/// Whether somebody has this address who floods the listener.
+/// Whether this is a source address of a SYN flood.
 pub fn is_stranger(addr: Ipv4Addr) -> bool {
     addr.octets()[0] == 100
 }
@@ -38,7 +38,7 @@ pub fn backend_at(addr: Ipv4Addr) -> Option<u32> {
     }
 }
 
-/// The configuration, without these backends' share of new sessions.
+/// The configuration, in which the `draining` backends get no new sessions.
 pub fn spec(plan: &Plan, draining: &[u32]) -> ClusterSpec {
     let listener = |name: &str, at: SocketAddr, protocol, idle_timeout_ms| ListenerSpec {
         name: name.to_owned(),
@@ -84,13 +84,13 @@ pub fn spec(plan: &Plan, draining: &[u32]) -> ClusterSpec {
     }
 }
 
-/// A subnet by its name, and its length in IPv4.
+/// The subnet in `family` that corresponds to an IPv4 address and prefix length.
 fn subnet(family: Family, name: Ipv4Addr, length: u8) -> Prefix {
     let length = if family == Family::V6 { 96 + length } else { length };
     Prefix::new(family.address(name), length).expect("a prefix")
 }
 
-/// What directors are in one subnet with.
+/// The directors' directly connected subnets.
 fn connected(plan: &Plan) -> Vec<Prefix> {
     match plan.way.mode {
         ForwardingMode::DsrL2 => vec![subnet(plan.way.backends, Ipv4Addr::new(10, 1, 0, 0), 24)],
@@ -102,7 +102,7 @@ fn address(n: u32) -> SocketAddr {
     (Ipv4Addr::new(10, 0, n as u8, 1), 7000).into()
 }
 
-/// The cluster as it was left: its members joined and its configuration applied.
+/// The initial cluster state, with all members joined and the configuration applied.
 pub fn record(plan: &Plan) -> ControlRecord {
     let mut rng = Rng::new(plan.seed, "cluster");
     let mut record = control::found(Founding {
@@ -145,7 +145,7 @@ pub fn record(plan: &Plan) -> ControlRecord {
     record
 }
 
-/// Who owns which LIP.
+/// Maps each LIP to its owner.
 pub fn lip_owners(record: &ControlRecord) -> BTreeMap<Ipv4Addr, u32> {
     let lips = record.cluster.lips.iter();
     lips.filter_map(|(lip, assignment)| Some((name(*lip), assignment.owner?.0))).collect()

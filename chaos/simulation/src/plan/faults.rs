@@ -1,74 +1,74 @@
-//! What goes wrong, when, and for how long.
+//! The faults of a plan, with their start times and durations.
 
 use super::Plan;
 use crate::rng::Rng;
 
-/// Something that goes wrong.
+/// A fault to inject.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Fault {
-    /// The daemon dies; it comes back when the fault ends. Its machine goes on.
+    /// The daemon dies and restarts when the fault ends. Its machine keeps running.
     Kill(u32),
-    /// The machine dies without a word: what was not synced is lost.
+    /// The machine dies without warning, and unsynced writes are lost.
     Crash(u32),
-    /// The daemon is stopped, and goes on when the fault ends.
+    /// The daemon is paused until the fault ends.
     Freeze(u32),
-    /// No message passes between these and the others.
+    /// No message passes between these directors and the others.
     Partition(Vec<u32>),
-    /// No message passes from the first to the second.
+    /// No message passes from the first director to the second.
     OneWay(u32, u32),
-    /// This director's packets are lost, in both directions; its peers hear it.
+    /// This director's packets are lost in both directions, but its messages to and from peers still pass.
     Dark(u32),
-    /// The router hashes anew.
+    /// The router rehashes all flows.
     Reshuffle,
-    /// Packets are lost, of a million.
+    /// Packets are lost at this rate per million.
     Loss(u32),
     /// An operator drains a director, and undrains it when the fault ends.
     Drain(u32),
-    /// A director that was not there yet joins.
+    /// A new director joins.
     Join(u32),
     /// The wall clock of a director jumps by so many ms.
     WallClock(u32, i64),
     /// A backend gets no new sessions.
     DrainBackend(u32),
-    /// A director's disk takes this long (us) for everything.
+    /// Every job of a director's disk takes this long (us).
     SlowDisk(u32, u64),
-    /// A director's disk is full, and takes nothing until the fault ends.
+    /// A director's disk is full and accepts no writes until the fault ends.
     FullDisk(u32),
-    /// What a director writes of its session groups next is an error of its disk.
+    /// A director's next write to its session groups fails with a disk error.
     FailedWrite(u32),
-    /// No message passes between these two; all others hear both.
+    /// No message passes between these two directors. All others still reach both.
     Cut(u32, u32),
-    /// The network between directors is bad, or that of one of them. Connections lose nothing, but what each
-    /// of them brings may be late, and with it what follows.
+    /// The network between directors is degraded, for all of them or for one. Connections lose no messages, but a
+    /// message may be delayed, which also delays those behind it.
     BadPeers {
-        /// Whose.
+        /// The affected director, or `None` for all.
         of: Option<u32>,
-        /// Heartbeats that are not sent, because a connection has no room for them, of a million.
+        /// Heartbeats per million that are not sent because their connection has no room.
         lost: u32,
-        /// Messages that are late, of a million. Heartbeats and requests overtake each other then.
+        /// Messages per million that are delayed. Heartbeats and requests can then be reordered.
         late: u32,
-        /// How late (us), at the most.
+        /// The longest delay (us).
         late_us: u64,
     },
-    /// One stream from the first to the second stands still: what is sent on it waits.
+    /// One stream from the first director to the second stalls, and its messages are queued.
     StallStream(u32, u32, Stream),
-    /// A director's disk does nothing until the fault ends; then runs of its jobs follow one another.
+    /// A director's disk stalls until the fault ends, and then writes its backlog in batches.
     StallDisk(u32),
-    /// The daemon of the release before is stopped; today's is there when the fault ends.
+    /// The previous release's daemon stops, and the current release starts when the fault ends.
     Upgrade(u32),
-    /// Somebody sends a SYN every so many us, each from another address, and nothing more.
+    /// An attacker sends a SYN at this interval (us), each from a different address, and nothing else.
     Flood(u64),
-    /// Somebody who knows addresses and ports of connections, but no numbers, makes up a client's segment every so
-    /// many us.
+    /// An attacker forges a client's segment at this interval (us). The attacker has the addresses and ports of
+    /// connections, but not their sequence numbers.
     Forge(u64),
 }
 
 /// The streams of messages between two directors. (Each heartbeat and each request has a stream of its own.)
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Stream {
-    /// Registrations, and what raft says without entries.
+    /// Registrations, and Raft messages without log entries.
     Control,
-    /// Entries of the logs, and changes on their way to leaders.
+    /// Raft log entries, and changes that are forwarded to leaders.
     Log,
 }
 
@@ -83,22 +83,22 @@ impl std::fmt::Display for Fault {
 pub struct Planned {
     /// When it begins (us).
     pub at_us: u64,
-    /// When it ends (us), for those that end.
+    /// When it ends (us), if it has a duration.
     pub until_us: u64,
-    /// What.
+    /// The fault.
     pub fault: Fault,
 }
 
 const S: u64 = 1_000_000;
 
-/// Draws the first kinds of faults of a plan: kinds, rates and times.
+/// Draws the basic faults of a plan: kinds, rates and times.
 pub fn draw(plan: &Plan, rng: &mut Rng) -> Vec<Planned> {
     let mut faults = Vec::new();
     for late in plan.founding..plan.directors {
         let at_us = rng.between(13 * S, 25 * S);
         faults.push(Planned { at_us, until_us: at_us, fault: Fault::Join(late + 1) });
     }
-    // What happens at all in this seed, so that seeds differ in character.
+    // Each seed uses only a few kinds of fault, so that seeds differ from each other.
     let kinds: Vec<u64> = (0..rng.between(1, 4)).map(|_| rng.below(12)).collect();
     let mut crashed = false;
     for _ in 0..rng.between(1, 7) {
@@ -107,8 +107,8 @@ pub fn draw(plan: &Plan, rng: &mut Rng) -> Vec<Planned> {
         let at_us = rng.between(3 * S, plan.heal_us - S);
         let long = rng.between(S / 2, 20 * S);
         let (fault, lasts_us) = match rng.pick(&kinds).copied().unwrap_or(0) {
-            // One machine at the most, and of three: a majority that has lost its memory is for the
-            // operator to recover.
+            // Crash at most one machine, and only with three or more directors: if a majority loses its data, the
+            // operator must recover the cluster.
             1 if !crashed && plan.directors > 2 => {
                 crashed = true;
                 (Fault::Crash(who), rng.between(S, 15 * S))
@@ -131,10 +131,10 @@ pub fn draw(plan: &Plan, rng: &mut Rng) -> Vec<Planned> {
     faults
 }
 
-/// One seed in so many has a disk that takes nothing more, or fails.
+/// One seed in this many has a full or failing disk.
 const DISKS: u64 = 8;
 
-/// Draws what disks refuse.
+/// Draws full disks and failed writes.
 pub fn draw_disks(plan: &Plan, rng: &mut Rng) -> Vec<Planned> {
     if !rng.chance(1, DISKS) {
         return Vec::new();
@@ -142,7 +142,7 @@ pub fn draw_disks(plan: &Plan, rng: &mut Rng) -> Vec<Planned> {
     let who = rng.between(1, u64::from(plan.directors)) as u32;
     let at_us = rng.between(5 * S, plan.heal_us - S);
     let until_us = (at_us + rng.between(S / 2, 15 * S)).min(plan.heal_us);
-    // A failed write makes a director forget its sessions, as a dead machine does: one of the two.
+    // A failed write loses a director's sessions, as a crash does, so a plan has only one of the two.
     let crashes = plan.faults.iter().any(|planned| matches!(planned.fault, Fault::Crash(_)));
     let fault = match rng.chance(1, 2) && plan.directors > 2 && !crashes {
         true => Fault::FailedWrite(who),

@@ -1,18 +1,17 @@
-//! What goes wrong between directors and with their disks, beyond the first kinds: groups that do not hear
-//! each other, pairs that only others hear, a bad network, disks that stall. Each draws from a stream of its
-//! own, so that a seed that draws none of it stands for what it stood for before.
+//! Additional network and disk faults: partitions into groups, cut links between pairs, a degraded peer network, and
+//! stalled disks. Each kind has its own random stream, so a seed that draws none of them is the same as its mild plan.
 
 use super::faults::{Fault, Planned, Stream};
 use super::{MS, Plan, S};
 use crate::rng::Rng;
 
-/// One seed in so many has some of each.
+/// Each kind occurs in one seed out of this many.
 const OFTEN: u64 = 4;
 
-/// Draws one, and how long (us) it lasts.
+/// Draws one fault and its duration (us).
 type Kind = fn(&Plan, &mut Rng) -> (Fault, u64);
 
-/// Draws them all.
+/// Draws the additional faults of a plan.
 pub fn draw(plan: &Plan) -> Vec<Planned> {
     let mut faults = Vec::new();
     let kinds: [(&str, u64, Kind); 3] = [
@@ -38,16 +37,16 @@ fn director(plan: &Plan, rng: &mut Rng) -> u32 {
     rng.between(1, u64::from(plan.directors)) as u32
 }
 
-/// Two different ones.
+/// Draws two different directors.
 fn pair(plan: &Plan, rng: &mut Rng) -> (u32, u32) {
     let a = director(plan, rng);
     let b = 1 + (a + rng.below(u64::from(plan.directors) - 1) as u32) % plan.directors;
     (a, b)
 }
 
-/// A group that is cut off from the others, or a pair that does not hear each other while all others hear both.
+/// Partitions a group from the other directors, or cuts the link between a pair that all others still reach.
 fn cut(plan: &Plan, rng: &mut Rng) -> (Fault, u64) {
-    // So short that connections only stall, or as long as others may act on it.
+    // Either so short that connections only stall, or long enough for the other directors to react.
     let lasts_us = match rng.chance(1, 4) {
         true => rng.between(50 * MS, 2 * S),
         false => rng.between(2 * S, 20 * S),
@@ -57,7 +56,7 @@ fn cut(plan: &Plan, rng: &mut Rng) -> (Fault, u64) {
         return (Fault::Cut(a, b), lasts_us);
     }
     let mut all: Vec<u32> = (1..=plan.directors).collect();
-    // From one to half of them: the others are the other group.
+    // The group has between one director and half of them. The rest form the other side.
     let size = rng.between(1, u64::from(plan.directors / 2));
     let group = (0..size).map(|_| all.swap_remove(rng.below(all.len() as u64) as usize));
     let mut group: Vec<u32> = group.collect();
@@ -65,7 +64,7 @@ fn cut(plan: &Plan, rng: &mut Rng) -> (Fault, u64) {
     (Fault::Partition(group), lasts_us)
 }
 
-/// What a network does that loses and delays packets of connections, or a receiver that does not read one stream.
+/// Models a network that loses and delays the packets of peer connections, or a receiver that stops reading a stream.
 fn worsen(plan: &Plan, rng: &mut Rng) -> (Fault, u64) {
     if rng.chance(1, 2) {
         let (from, to) = pair(plan, rng);
@@ -98,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_of_all_sizes_pairs_streams_and_disks_are_drawn() {
+    fn every_harsh_fault_kind_is_drawn() {
         let drawn = drawn();
         let has =
             |what: &dyn Fn(u32, &Fault) -> bool| drawn.iter().any(|(n, fault)| what(*n, fault));
@@ -124,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_that_draws_none_of_them_stands_for_what_it_did_before() {
+    fn harsh_faults_only_extend_the_mild_plan() {
         let same = (1..=100)
             .filter(|seed| Plan::trusting(*seed).faults == Plan::mild(*seed).faults)
             .count();

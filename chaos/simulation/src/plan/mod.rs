@@ -1,4 +1,4 @@
-//! What a seed stands for: the cluster, its network, its clients, and what goes wrong when.
+//! The plan that a seed determines: the cluster, its network, its clients, and the schedule of faults.
 
 pub mod cluster;
 pub mod faults;
@@ -18,32 +18,32 @@ pub use way::Way;
 const MS: u64 = 1_000;
 const S: u64 = 1_000_000;
 
-/// What is switched off, so that a check can be seen to fail.
+/// A mechanism to disable in a negative control, which shows that a check can fail.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Without {
     /// Nothing is ever proposed to the store.
     Replication,
-    /// Homes are told of nothing.
+    /// Sessions are not registered with witnesses.
     Tier1,
-    /// Two sessions of one opening are not recognised.
+    /// Duplicate sessions from a split SYN are not detected.
     Twins,
-    /// Every *no* counts.
+    /// Every "no such session" answer is treated as authoritative.
     Authority,
-    /// What the store has expired ends, whatever was seen of it here.
+    /// A director cannot cancel the store's expiry of a session, even if it has seen traffic.
     Veto,
-    /// What the store says of a key is taken for any use of it.
+    /// The store's changes to a key apply to any incarnation of it.
     Incarnations,
-    /// A replica that has lost its memory comes back under its old number.
+    /// A replica that has lost its data rejoins with its old ID.
     ReplicaIds,
     /// Planned changes do not wait until everything is replicated.
     Flush,
-    /// The cluster goes over to a newer format whatever its members read.
+    /// The cluster raises its format even if members cannot read the new one.
     Readers,
-    /// The fast lane forwards segments whatever their numbers are.
+    /// The fast lane forwards segments without checking their sequence numbers.
     Numbers,
-    /// The same, and a session whose packets need thought again stays in it.
+    /// Like `Numbers`, and sessions stay in the fast lane when they are no longer eligible.
     Leaving,
-    /// A full pool of half-open sessions refuses newcomers.
+    /// A full pool of half-open sessions refuses new connections instead of evicting old ones.
     GivingWay,
     /// Queries do not carry the client's acknowledgement number.
     AckInQuery,
@@ -90,13 +90,13 @@ impl Without {
 /// How packets travel between clients, router, directors and backends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PacketWeather {
-    /// Shortest way (us).
+    /// Shortest delay (us).
     pub least_us: u64,
-    /// Longest way (us): packets overtake each other.
+    /// Longest delay (us). Varying delays reorder packets.
     pub most_us: u64,
-    /// Lost, of a million.
+    /// Packets lost per million.
     pub lost: u32,
-    /// Delivered twice, of a million.
+    /// Packets duplicated per million.
     pub twice: u32,
 }
 
@@ -105,21 +105,21 @@ pub struct PacketWeather {
 pub struct Plan {
     /// The seed.
     pub seed: u64,
-    /// What is switched off.
+    /// The mechanism that is disabled, if any.
     pub without: Option<Without>,
-    /// The client socket of which the trace tells who knows it, and more. Changes nothing else.
+    /// A client socket to trace in detail, including which directors have its session. Affects only the trace.
     pub watch: Option<u64>,
     /// Whether it was drawn without the harsher faults ([`Plan::mild`]).
     pub mild: bool,
-    /// The cluster's format at the start. At an older one its directors are of the release that brought it.
+    /// The cluster's initial format. With an older format, the directors run the release that introduced it.
     pub format: Format,
-    /// Directors, those that join late included.
+    /// Number of directors, including those that join later.
     pub directors: u32,
-    /// Directors that are there from the start.
+    /// Number of directors at the start.
     pub founding: u32,
-    /// Workers of each.
+    /// Number of workers per director.
     pub workers: u16,
-    /// Whether their XDP programs forward by themselves.
+    /// Whether the fast lane is enabled.
     pub fast_lane: bool,
     /// Whether the memory of a process that died is kept for the next one.
     pub keeps_memory: bool,
@@ -135,19 +135,19 @@ pub struct Plan {
     pub idle_timeout_ms: u32,
     /// Idle timeout of UDP sessions (ms).
     pub udp_idle_timeout_ms: u32,
-    /// Whether unknown UDP flows are asked for.
+    /// Whether unknown UDP flows cause a query.
     pub udp_asks: bool,
     /// Whether packets of unknown sessions are reset (else dropped).
     pub resets_unknown: bool,
-    /// How backends learn who their clients are.
+    /// How the client's address is passed to backends.
     pub client_address: ClientAddress,
     /// How listeners forward, and over which families.
     pub way: Way,
     /// Whether the router moves only the flows that have to move.
     pub resilient: bool,
-    /// Packets.
+    /// Delay, loss and duplication of packets.
     pub weather: PacketWeather,
-    /// Shortest and longest way of a message between directors (us).
+    /// Shortest and longest delay of a message between directors (us).
     pub peer_us: (u64, u64),
     /// Parts in a million by which each director's clock is off.
     pub drift_ppm: u32,
@@ -161,28 +161,28 @@ pub struct Plan {
     pub clients_from_us: u64,
     /// When the safety phase ends: faults heal, no new connection begins.
     pub heal_us: u64,
-    /// What goes wrong.
+    /// The faults to inject.
     pub faults: Vec<Planned>,
 }
 
 impl Plan {
-    /// What this seed stands for.
+    /// The full plan of a seed.
     pub fn of(seed: u64) -> Plan {
         let mut plan = Plan::trusting(seed);
         plan.faults.extend(strangers::draw(&plan));
-        // The release before has full NAT over IPv4 alone.
+        // The previous release supports only full NAT over IPv4.
         let way = if plan.format < Format::THIRD { plan.way } else { way::draw(&plan) };
         plan.by(way)
     }
 
-    /// The same with full NAT over IPv4, and without anybody who floods the listener or makes up segments.
+    /// Like `of`, but with full NAT over IPv4, and without SYN floods or forged segments.
     pub fn trusting(seed: u64) -> Plan {
         let plan = Plan::harsh(seed);
         let upgrades = upgrade::draw(&plan);
         plan.upgrade(upgrades)
     }
 
-    /// The same with directors of today's release from the start.
+    /// Like `trusting`, but all directors run the current release from the start.
     pub fn harsh(seed: u64) -> Plan {
         let mut plan = Plan::mild(seed);
         plan.mild = false;
@@ -190,7 +190,7 @@ impl Plan {
         plan
     }
 
-    /// The same without partitions into groups, a bad network between directors, and disks that stall.
+    /// Like `harsh`, but without partitions into groups, a degraded peer network or stalled disks.
     pub fn mild(seed: u64) -> Plan {
         let mut plan = Plan { mild: true, ..Plan::calm(seed) };
         plan.faults = faults::draw(&plan, &mut Rng::new(seed, "faults"));
@@ -198,7 +198,7 @@ impl Plan {
         plan
     }
 
-    /// The same without anything going wrong, and with fair weather.
+    /// Like `mild`, but without any faults, packet loss or duplication.
     pub fn fair(seed: u64) -> Plan {
         let mut plan = Plan::calm(seed);
         plan.weather.lost = 0;
@@ -206,19 +206,19 @@ impl Plan {
         plan
     }
 
-    /// A fair world in which all directors are upgraded.
+    /// Like `fair`, but all directors are upgraded during the run.
     pub fn upgraded(seed: u64) -> Plan {
         let plan = Plan::fair(seed);
         let upgrades = upgrade::one_after_the_other(&plan, &mut Rng::new(seed, "upgrades"));
         plan.upgrade(upgrades)
     }
 
-    /// The same with directors of the release before, which are upgraded like this.
+    /// Starts the directors with the previous release and adds these upgrades.
     #[must_use]
     pub fn upgrade(mut self, upgrades: Vec<Planned>) -> Plan {
         if !upgrades.is_empty() {
             self.format = Format::FIRST;
-            // It has no place for that.
+            // The first format has no field for this option.
             self.client_address = ClientAddress::None;
             self.faults.extend(upgrades);
         }
@@ -273,7 +273,7 @@ impl Plan {
         }
     }
 
-    /// How long a connection may take from the healing on to show that it works (us).
+    /// How long (us) after the faults heal a connection may take to make progress.
     pub fn patience_us(&self) -> u64 {
         30 * S + u64::from(self.idle_timeout_ms) * MS
     }

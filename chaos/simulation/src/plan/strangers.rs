@@ -1,19 +1,18 @@
-//! People who mean no good, and are no clients: who floods the listener with SYNs, and who makes up segments of other
-//! people's connections.
+//! Attacks on the simulated cluster: SYN floods, and forged segments for clients' connections.
 
 use super::faults::{Fault, Planned};
 use super::{MS, Plan, S};
 use crate::rng::Rng;
 
-/// One seed in so many has some of each.
+/// Each attack occurs in one seed out of this many.
 const OFTEN: u64 = 8;
 
-/// Draws what they do; each from a stream of its own.
+/// Draws the attacks, each from its own random stream.
 pub fn draw(plan: &Plan) -> Vec<Planned> {
     let mut faults = Vec::new();
     let rng = &mut Rng::new(plan.seed, "floods");
     if rng.chance(1, OFTEN) {
-        // Some thousand SYNs: all directors together hold a quarter of that half-open.
+        // A few thousand SYNs. All directors together can hold about a quarter of them as half-open sessions.
         let (every_us, lasts_us) = (rng.between(400, 1_200), rng.between(2 * S, 4 * S));
         faults.push(planned(plan, rng, Fault::Flood(every_us), lasts_us));
     }
@@ -35,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_draws_none_of_them_has_the_world_that_he_had() {
+    fn attacks_only_extend_the_trusting_plan() {
         let (mut floods, mut forgers) = (0, 0);
         for seed in 1..=400 {
             let (plan, trusting) = (Plan::of(seed), Plan::trusting(seed));

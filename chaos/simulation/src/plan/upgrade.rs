@@ -1,19 +1,19 @@
-//! A cluster of the release before, whose directors are upgraded one after the other.
+//! Rolling upgrades of a cluster that starts with the previous release.
 
 use super::faults::{Fault, Planned};
 use super::{Plan, S};
 use crate::rng::Rng;
 
-/// One seed in so many begins like this.
+/// One seed in this many starts with the previous release.
 const OFTEN: u64 = 8;
 
-/// Draws the upgrades of a seed; none: its directors are of today's release from the start.
+/// Draws the upgrades of a seed. Empty if its directors run the current release from the start.
 pub fn draw(plan: &Plan) -> Vec<Planned> {
     let rng = &mut Rng::new(plan.seed, "upgrade");
     if rng.chance(1, OFTEN) { one_after_the_other(plan, rng) } else { Vec::new() }
 }
 
-/// Every director that is there from the start, in any order. (Who joins late is of today's release.)
+/// Upgrades every founding director, in random order. Directors that join later run the current release.
 pub fn one_after_the_other(plan: &Plan, rng: &mut Rng) -> Vec<Planned> {
     let mut left: Vec<u32> = (1..=plan.founding).collect();
     let (from_us, until_us) = (5 * S, plan.heal_us - 3 * S);

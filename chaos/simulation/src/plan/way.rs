@@ -1,7 +1,7 @@
-//! How packets get from clients to backends and back: the mode of the listeners, and the addresses of all who take part.
+//! The forwarding mode of the listeners, and the addresses of all hosts.
 //!
-//! A host has one name in both families: its IPv6 address ends in its IPv4 address. Everything that tells hosts and
-//! connections apart goes by names.
+//! A host's *name* is its IPv4 address, and its IPv6 address ends in the same 32 bits. The simulation identifies hosts
+//! and connections by name in both families.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 
@@ -14,7 +14,7 @@ use crate::rng::Rng;
 /// The VIP's name.
 const VIP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
 
-/// A family of addresses.
+/// An address family.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Family {
     /// IPv4.
@@ -24,7 +24,7 @@ pub enum Family {
 }
 
 impl Family {
-    /// The address of this family that a host of this name has.
+    /// The address in this family of the host with this name.
     pub fn address(self, name: Ipv4Addr) -> IpAddr {
         let [a, b, c, d] = name.octets();
         let half = |high, low| u16::from_be_bytes([high, low]);
@@ -43,12 +43,12 @@ pub fn name(address: IpAddr) -> Ipv4Addr {
     }
 }
 
-/// A socket by its host's name.
+/// Replaces the IP address of a socket by its host's name.
 pub fn named(at: SocketAddr) -> SocketAddrV4 {
     SocketAddrV4::new(name(at.ip()), at.port())
 }
 
-/// How the listeners forward, and to whom.
+/// The listeners' forwarding mode and address families.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Way {
     /// The mode of all listeners.
@@ -76,30 +76,30 @@ impl Way {
 
     /// The UDP listener.
     pub fn udp(&self) -> SocketAddr {
-        // What nobody changes on the way has the backend's port, and all of them have one.
+        // Direct modes do not rewrite ports, so the listener must use the backends' common port.
         let port = if self.mode.is_direct() { 80 } else { 53 };
         SocketAddr::new(self.clients.address(VIP), port)
     }
 
-    /// The address of a client host, from 0 on.
+    /// The address of a client host. Hosts are numbered from 0.
     pub fn client(&self, n: u32) -> IpAddr {
         self.clients.address(Ipv4Addr::new(198, 51, 100, n as u8 + 1))
     }
 
-    /// The address of a backend, from 0 on.
+    /// The address of a backend. Backends are numbered from 0.
     pub fn backend(&self, n: u32) -> SocketAddr {
         let port = if self.mode.is_direct() { 80 } else { 8080 };
         SocketAddr::new(self.backends.address(Ipv4Addr::new(10, 1, 0, n as u8 + 1)), port)
     }
 
-    /// Where a backend is spoken to: at the VIP, if packets stay as they are.
+    /// The address on which a backend serves. In direct modes this is the VIP.
     pub fn served_at(&self, n: u32) -> SocketAddr {
         if self.mode.is_direct() { self.tcp() } else { self.backend(n) }
     }
 }
 
-/// Which of the directors' sockets a session has, as a number. Where its backend sees the client's own socket, it is
-/// the backend that tells sessions of one client apart.
+/// Identifies a session's backend side as an integer. With full NAT this is its LIP and local port. In other modes the
+/// backend sees the client's own socket, so the backend's number distinguishes the sessions of one client.
 pub fn leg(record: &SessionRecord) -> u64 {
     match record.mode {
         ForwardingMode::FullNat => number(record.reply.destination()),
@@ -112,12 +112,12 @@ pub fn backend_of(record: &SessionRecord) -> u32 {
     record.backend.0 - 1
 }
 
-/// A socket as one number.
+/// Encodes a socket address as an integer.
 pub fn number(at: SocketAddr) -> u64 {
     u64::from(name(at.ip()).to_bits()) << 16 | u64::from(at.port())
 }
 
-/// Draws how a seed's listeners forward, from a stream of its own.
+/// Draws the forwarding mode and address families of a seed, from a separate random stream.
 pub fn draw(plan: &Plan) -> Way {
     use Family::{V4, V6};
     type M = ForwardingMode;
@@ -140,7 +140,7 @@ pub fn draw(plan: &Plan) -> Way {
 }
 
 impl Plan {
-    /// The same with listeners that forward like this.
+    /// Sets the forwarding mode and address families.
     #[must_use]
     pub fn by(mut self, way: Way) -> Plan {
         if way.mode != ForwardingMode::FullNat {
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_mode_is_drawn_with_all_families_that_it_can_join() {
+    fn every_mode_is_drawn_with_all_supported_families() {
         let mut drawn: BTreeMap<String, u32> = BTreeMap::new();
         for seed in 1..=1_000 {
             let (plan, trusting) = (Plan::of(seed), Plan::trusting(seed));
@@ -170,12 +170,12 @@ mod tests {
         }
         let most = drawn.iter().max_by_key(|(_, times)| **times);
         assert_eq!(most.map(|(way, _)| way.as_str()), Some("FullNat V4 V4"), "{drawn:?}");
-        // Two modes join all pairs of families, and two only equal ones.
+        // Two modes support all four pairs of families. The other two need the same family on both sides.
         assert_eq!(drawn.len(), 2 * 4 + 2 * 2, "{drawn:?}");
     }
 
     #[test]
-    fn hosts_have_one_name_in_both_families_and_backends_their_numbers() {
+    fn addresses_map_to_names_and_backend_numbers() {
         for clients in [Family::V4, Family::V6] {
             let way = Way { clients, backends: clients, ..Way::default() };
             assert_eq!(way.client(1).is_ipv6(), clients == Family::V6);

@@ -2,7 +2,7 @@
 //!
 //! Positions in a stream are counted from its SYN, which is 0, in 64 bits; they become sequence
 //! numbers, which wrap, only in segments. There is no congestion control: a constant window bounds
-//! what is on its way. No SACK, no timestamps, no delayed acknowledgements.
+//! the data in flight. No SACK, no timestamps, no delayed acknowledgements.
 
 mod receive;
 
@@ -13,10 +13,10 @@ use super::reassembly::Reassembly;
 use super::segment::{Flags, Segment};
 use super::timers::{Expiry, Retransmission};
 
-/// Times and sizes.
+/// TCP timeouts and sizes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TcpConfig {
-    /// Bytes the path takes in one IP packet.
+    /// The path MTU in bytes.
     pub mtu: u16,
     /// Receive window, constant.
     pub window: u16,
@@ -28,17 +28,17 @@ pub struct TcpConfig {
     pub retransmit_most_us: u64,
     /// How long a connection attempt goes on without an answer.
     pub give_up_syn_us: u64,
-    /// How long data are sent again without an answer.
+    /// How long unacknowledged data is retransmitted.
     pub give_up_us: u64,
     /// How long TIME_WAIT lasts.
     pub time_wait_us: u64,
-    /// Least time between two challenge ACKs, and between two ACKs of segments without data outside
-    /// the window, of one connection (Linux: tcp_invalid_ratelimit).
+    /// The minimum interval, per connection, between challenge ACKs and between ACKs of empty out-of-window segments
+    /// (`tcp_invalid_ratelimit` in Linux).
     pub challenge_us: u64,
 }
 
 impl Default for TcpConfig {
-    /// Like Linux, except that unanswered data are given up after 120 s, not 15 minutes.
+    /// Like Linux, except that retransmission stops after 120 s instead of 15 minutes.
     fn default() -> TcpConfig {
         TcpConfig {
             mtu: 1_500,
@@ -102,17 +102,17 @@ pub enum Signal {
     Refused,
     /// The peer reset the connection.
     Reset,
-    /// There was no answer for too long, to something sent in this state.
+    /// A segment that was sent in this state stayed unacknowledged for too long.
     TimedOut(State),
     /// A reset or SYN that was challenged or ignored.
     ResetIgnored,
-    /// A SYN with this number, which is not this connection's.
+    /// A SYN of another connection arrived, with this sequence number.
     SynOnLiving(u32),
-    /// An acknowledgement of a SYN-ACK that was never sent (sequence, acknowledgement): it was reset.
+    /// A segment (sequence and acknowledgement number) acknowledged a SYN-ACK that was never sent, and got a reset.
     WrongAck(u32, u32),
 }
 
-/// Segments of one's own on their way at the most.
+/// The most segments in flight.
 const IN_FLIGHT: i64 = 16;
 
 /// One connection.
@@ -122,7 +122,7 @@ pub struct Tcp {
     local: SocketAddr,
     remote: SocketAddr,
     state: State,
-    /// Client address that own segments pretend.
+    /// The forged client address that outgoing segments carry.
     forged: Option<SocketAddr>,
     isn: u32,
     /// The first position that is not acknowledged.
@@ -138,7 +138,7 @@ pub struct Tcp {
     peer_window: i64,
     mss: usize,
     duplicate_acks: u32,
-    /// While less than this is acknowledged, every progress sends the next segment again.
+    /// Until this position is acknowledged, every partial acknowledgement retransmits the next segment.
     recover: i64,
     timer: Retransmission,
     peer_isn: u32,
@@ -211,7 +211,7 @@ impl Tcp {
         tcp
     }
 
-    /// Own segments pretend this client address from now on.
+    /// Adds this forged client address to outgoing segments from now on.
     pub fn forge(&mut self, address: SocketAddr) {
         self.forged = Some(address);
     }
@@ -228,7 +228,7 @@ impl Tcp {
         (self.unacked as u64, self.received.next() as u64)
     }
 
-    /// Sends the SYN once more, as if the network had doubled it.
+    /// Sends the SYN again, as if the network had duplicated it.
     pub fn repeat_syn(&self, out: &mut Vec<Vec<u8>>) {
         if self.state == State::SynSent {
             self.send_syn(out);
@@ -247,7 +247,7 @@ impl Tcp {
         (self.local, self.remote)
     }
 
-    /// The sequence number behind everything that was sent.
+    /// The sequence number that follows everything sent so far.
     #[must_use]
     pub fn sequence_end(&self) -> u32 {
         self.seq(self.unsent)
@@ -277,7 +277,7 @@ impl Tcp {
         self.buffer.is_empty()
     }
 
-    /// The next thing that happened.
+    /// Removes and returns the oldest pending signal.
     pub fn signal(&mut self) -> Option<Signal> {
         self.signals.pop_front()
     }
@@ -298,7 +298,7 @@ impl Tcp {
         self.buffer.extend(data);
     }
 
-    /// Ends the own direction behind what was written. The other direction stays open.
+    /// Closes the sending direction after the written data. The other direction stays open.
     pub fn close(&mut self) {
         if self.fin.is_some() {
             return;
@@ -307,7 +307,7 @@ impl Tcp {
         self.state = match self.state {
             State::Established => State::FinWait1,
             State::CloseWait => State::LastAck,
-            other => other, // SynReceived: when it is established
+            other => other, // SynReceived: changes once the connection is established
         };
     }
 
@@ -359,7 +359,7 @@ impl Tcp {
         }
     }
 
-    /// Does what is due. Then [`Tcp::next_us`] tells when to come again.
+    /// Runs the timers that are due. Call [`Tcp::next_us`] afterwards.
     pub fn tick(&mut self, now_us: u64, out: &mut Vec<Vec<u8>>) {
         if self.time_wait_until_us.is_some_and(|until_us| until_us <= now_us) {
             self.time_wait_until_us = None;
@@ -379,13 +379,13 @@ impl Tcp {
         }
     }
 
-    /// When [`Tcp::tick`] has something to do.
+    /// The time at which [`Tcp::tick`] must be called next.
     #[must_use]
     pub fn next_us(&self) -> Option<u64> {
         [self.timer.deadline_us(), self.time_wait_until_us].into_iter().flatten().min()
     }
 
-    /// Sends the first segment again that is not acknowledged.
+    /// Retransmits the first unacknowledged segment.
     fn send_again(&mut self, out: &mut Vec<Vec<u8>>) {
         if matches!(self.state, State::SynSent | State::SynReceived) {
             self.send_syn(out);
@@ -400,7 +400,7 @@ impl Tcp {
         let flags = if answers { Flags::SYN.with(Flags::ACK) } else { Flags::SYN };
         let mut syn = self.segment(flags, 0, &[]);
         syn.mss = Some(self.config.mtu - self.header_len());
-        // SACK permitted, padding: an option that this TCP does not know itself.
+        // SACK-permitted and padding, so that the SYN carries an option that this TCP does not implement.
         out.push(syn.encode(&[4, 2, 1, 1]));
     }
 
@@ -408,7 +408,7 @@ impl Tcp {
         if self.local.is_ipv4() { 40 } else { 60 }
     }
 
-    /// Sends `len` bytes from a position on, with the FIN if it is behind them.
+    /// Sends `len` bytes from position `at`, with the FIN if it follows them directly.
     fn send_at(&mut self, at: i64, len: usize, out: &mut Vec<Vec<u8>>) {
         let skip = (at - self.unacked.max(1)) as usize;
         let data: Vec<u8> = self.buffer.range(skip..skip + len).copied().collect();
@@ -435,7 +435,7 @@ impl Tcp {
             segment.ack = self.peer_seq(self.received.next());
         }
         segment.window = self.config.window;
-        // Not in full segments, which it would make too long.
+        // Omit the option from full segments, which would become too long.
         if payload.len() + 20 <= self.mss && !flags.has(Flags::SYN) {
             segment.toa = self.forged;
         }

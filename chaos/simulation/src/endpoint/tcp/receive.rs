@@ -1,11 +1,11 @@
-//! What a segment does to a connection (RFC 9293 section 3.10.7, RFC 5961).
+//! Processing of incoming segments (RFC 9293 section 3.10.7, RFC 5961).
 
 use super::{Signal, State, Tcp};
 use crate::endpoint::reassembly::Reassembly;
 use crate::endpoint::segment::{Flags, Segment};
 
 impl Tcp {
-    /// Takes a segment of this connection. The answer to it may need [`Tcp::flush`].
+    /// Handles a segment of this connection. Call [`Tcp::flush`] afterwards to send any pending reply.
     pub fn receive(&mut self, now_us: u64, segment: &Segment<'_>, out: &mut Vec<Vec<u8>>) {
         match self.state {
             State::SynSent => self.receive_syn_ack(now_us, segment, out),
@@ -14,8 +14,8 @@ impl Tcp {
         }
     }
 
-    /// Whether this SYN may open a connection in place of this one, which is in TIME_WAIT: its number
-    /// is beyond all that the peer sent (RFC 1122 section 4.2.2.13).
+    /// Whether this SYN may replace this connection in TIME_WAIT: its sequence number must be beyond everything that
+    /// the peer sent (RFC 1122 section 4.2.2.13).
     #[must_use]
     pub fn reopens(&self, syn: &Segment<'_>) -> bool {
         let opens = Flags(syn.flags.0 & 0x17) == Flags::SYN;
@@ -37,7 +37,7 @@ impl Tcp {
         if flags.has(Flags::ACK) && !acks_syn {
             out.extend(segment.refusal().map(|reset| reset.encode(&[])));
         } else if flags.has(Flags::RST) {
-            // Without an acknowledgement anybody could have sent it.
+            // A reset that does not acknowledge the SYN could be forged.
             if acks_syn {
                 self.end(Signal::Refused);
             } else {
@@ -71,12 +71,12 @@ impl Tcp {
         }
         let next = self.received.next();
         let window = i64::from(self.config.window);
-        // The SYN again: the SYN-ACK was lost, or the network doubled the SYN.
+        // A duplicate SYN: the SYN-ACK was lost, or the network duplicated the SYN.
         if self.state == State::SynReceived && flags.has(Flags::SYN) && at == 0 {
             self.send_syn(out);
             return;
         }
-        // As Linux does it, before anything else: the listener goes on waiting.
+        // Like Linux, check for a wrong acknowledgement first. The half-open connection keeps waiting.
         if self.state == State::SynReceived
             && flags.has(Flags::ACK)
             && !flags.has(Flags::RST)
@@ -102,7 +102,7 @@ impl Tcp {
             return;
         }
         if flags.has(Flags::SYN) {
-            // The peer's own SYN again is no other connection, and a new one may follow one that ends.
+            // Do not report a duplicate of the peer's own SYN, or a new connection after one that is ending.
             if at != 0 && !matches!(self.state, State::TimeWait | State::LastAck) {
                 self.signals.push_back(Signal::SynOnLiving(segment.seq));
             }
@@ -110,7 +110,7 @@ impl Tcp {
             return;
         }
         if !acceptable {
-            // With data it is a retransmission, which is always answered; without, rate limited.
+            // A segment with data is a retransmission and is always answered. Other replies are rate limited.
             if segment.payload.is_empty() && !flags.has(Flags::FIN) {
                 self.challenge(now_us, out);
             } else {
@@ -129,7 +129,7 @@ impl Tcp {
         self.take_data(now_us, at, segment);
     }
 
-    /// Takes the acknowledgement. False: the segment is not to be read any further.
+    /// Processes the acknowledgement number. Returns false if the segment must be dropped.
     fn take_ack(&mut self, now_us: u64, segment: &Segment<'_>, out: &mut Vec<Vec<u8>>) -> bool {
         let acked = self.position(segment.ack);
         if self.state == State::SynReceived {
@@ -224,7 +224,7 @@ impl Tcp {
         }
     }
 
-    /// The position in the own stream that a sequence number means: the one nearest to what was sent.
+    /// Converts a sequence number to the position in the send stream that is nearest to the data sent so far.
     fn position(&self, seq: u32) -> i64 {
         nearest(self.unsent, self.seq(self.unsent), seq)
     }

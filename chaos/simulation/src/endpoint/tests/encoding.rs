@@ -1,4 +1,4 @@
-//! Against another encoder and decoder of packets.
+//! Compares packet encoding and parsing with `etherparse`.
 
 use etherparse::{PacketBuilder, SlicedPacket, TcpOptionElement, TransportSlice};
 use proptest::prelude::*;
@@ -25,7 +25,7 @@ fn builder(v6: bool) -> etherparse::PacketBuilderStep<etherparse::IpHeaders> {
 
 proptest! {
     #[test]
-    fn segments_written_here_read_there(
+    fn etherparse_reads_encoded_segments(
         v6: bool, seq: u32, ack: u32, bits in 0_u8..32, mss: u16, window: u16,
         data in proptest::collection::vec(any::<u8>(), 0..60),
     ) {
@@ -64,7 +64,7 @@ proptest! {
     }
 
     #[test]
-    fn segments_written_there_read_here_and_one_flipped_bit_is_damage(
+    fn etherparse_segments_parse_and_bit_flips_are_detected(
         v6: bool, seq: u32, ack: u32, mss: u16,
         data in proptest::collection::vec(any::<u8>(), 0..60), at: usize, bit in 0_u8..8,
     ) {
@@ -80,7 +80,7 @@ proptest! {
         prop_assert_eq!((segment.seq, segment.ack, segment.mss), (seq, ack, Some(mss)));
         prop_assert_eq!((segment.flags, segment.payload), (Flags::ACK, data.as_slice()));
 
-        // Anywhere but in the fields of IPv6 that no checksum covers.
+        // Flip any bit except in the IPv6 fields that no checksum covers.
         let from = if v6 { 8 } else { 0 };
         let at = from + at % (bytes.len() - from);
         bytes[at] ^= 1 << bit;
@@ -89,7 +89,7 @@ proptest! {
     }
 
     #[test]
-    fn datagrams_both_ways(
+    fn datagrams_match_etherparse(
         v6: bool, data in proptest::collection::vec(any::<u8>(), 0..60), at: usize, bit in 0_u8..8,
     ) {
         let (src, dst) = addresses(v6);
@@ -107,7 +107,7 @@ proptest! {
 }
 
 #[test]
-fn addresses_in_options_have_the_layout_of_the_modules() {
+fn toa_option_matches_kernel_module_layout() {
     for (toa, expected) in [
         ("192.0.2.7:513", &[254, 8, 2, 1, 192, 0, 2, 7][..]),
         (
@@ -124,7 +124,7 @@ fn addresses_in_options_have_the_layout_of_the_modules() {
 }
 
 #[test]
-fn wrong_options_are_damage() {
+fn malformed_options_are_rejected() {
     let (src, dst) = addresses(false);
     let segment = Segment::bare((src, 1).into(), (dst, 2).into(), Flags::ACK);
     for options in [[254, 0, 0, 0], [254, 4, 0, 0], [3, 5, 0, 0], [1, 1, 1, 7], [8, 1, 1, 1]] {
@@ -132,7 +132,7 @@ fn wrong_options_are_damage() {
         let read = Segment::parse(&Packet::parse(&bytes).unwrap()).map(|_| ());
         assert_eq!(read, Err(Damage::TcpOptions), "{options:?}");
     }
-    let bytes = segment.encode(&[0, 0, 7, 99]); // behind the end of the list
+    let bytes = segment.encode(&[0, 0, 7, 99]); // after the end-of-list option
     assert!(Segment::parse(&Packet::parse(&bytes).unwrap()).is_ok());
     assert_eq!(packet::TCP, 6);
 }

@@ -1,4 +1,4 @@
-//! Whatever arrives, nothing panics and nothing of a connection is corrupted.
+//! Arbitrary input causes no panic and corrupts no connection.
 
 use proptest::prelude::*;
 
@@ -19,7 +19,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
     #[test]
-    fn bytes_of_any_kind(bytes in proptest::collection::vec(any::<u8>(), 0..120), version: bool) {
+    fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..120), version: bool) {
         let mut network = midway();
         let mut bytes = bytes;
         if let (Some(first), true) = (bytes.first_mut(), version) {
@@ -30,10 +30,9 @@ proptest! {
         network.backend(BACKEND).packet(now_us, &bytes, &mut Vec::new());
     }
 
-    /// Segments with any bits and with numbers around those expected, at both ends of a connection
-    /// that is in any state.
+    /// Sends segments with arbitrary flags and nearly correct sequence numbers to both ends, in any state.
     #[test]
-    fn segments_of_any_kind(
+    fn arbitrary_segments_get_valid_replies(
         segments in proptest::collection::vec(
             (any::<bool>(), 0_u8..64, -3_i32..4, prop_oneof![-3_i32..4, -70_000_i32..70_000],
              0_usize..20, any::<u16>(), 0_u8..4),

@@ -1,4 +1,4 @@
-//! Whatever the network does, everything arrives, ends, and nothing is noticed that is not so.
+//! On a lossy network, all data arrives, every connection ends, and no false fault is reported.
 
 use super::*;
 use crate::endpoint::{Setting, Target, Transport};
@@ -8,8 +8,8 @@ fn target(address: &str, port: u16, transport: Transport) -> Target {
     Target { address, transport, idle_timeout_us: 5_000_000 }
 }
 
-/// The network, and the client's ports whose connections end by a reset, or silence: if it is lost, or
-/// came before the last request, the backend waits for ever. (In a cluster, until the idle timeout.)
+/// Returns the network and the client ports whose connections end with a reset or silence. If the reset is lost or
+/// overtakes the last request, the backend waits forever (in a cluster, until the idle timeout).
 fn world(seed: u64) -> (Network, Vec<u16>) {
     let v6 = seed % 2 == 1;
     let (client, first, second) = match v6 {
@@ -65,7 +65,7 @@ fn all_data_arrive_and_every_connection_ends() {
                 closed = summary.closed;
             }
         }
-        // What was closed clean has had every request answered, once and in order.
+        // On a cleanly closed connection, every request was answered once and in order.
         let mut delivered: BTreeMap<ConnectionId, Vec<u32>> = BTreeMap::new();
         let (mut ended, mut responses) = (0, 0);
         let clients = network.hosts.keys().next().copied().unwrap();
@@ -96,7 +96,7 @@ fn all_data_arrive_and_every_connection_ends() {
             }
         }
     }
-    // That the rare things were met at all.
+    // Check that the rare cases were covered.
     for name in [
         "Closed",
         "Aborted",
@@ -116,7 +116,7 @@ fn all_data_arrive_and_every_connection_ends() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_story() {
+fn same_seed_gives_same_events() {
     for seed in [3, 4] {
         let stories = [(); 2].map(|()| {
             let (mut network, _) = world(seed);
@@ -128,7 +128,7 @@ fn the_same_seed_gives_the_same_story() {
 }
 
 #[test]
-fn who_leaves_says_what_is_to_be_said_and_ends() {
+fn leaving_client_finishes_open_connections() {
     let (mut network, give_up) = world(6);
     network.run(2_000_000);
     let now_us = network.now_us;

@@ -22,10 +22,10 @@ enum Host {
     Backend(Backend),
 }
 
-/// What becomes of a packet on its way: the packets that go on.
+/// A hook that maps each packet in transit to the packets that are forwarded.
 type OnPath = Box<dyn FnMut(u64, Vec<u8>) -> Vec<Vec<u8>>>;
 
-/// A network that loses, doubles, delays and so reorders.
+/// A network that loses, duplicates, delays and reorders packets.
 struct Network {
     now_us: u64,
     count: u64,
@@ -55,7 +55,7 @@ impl Network {
         }
     }
 
-    /// One that loses and doubles so many packets of a thousand.
+    /// A network with random delays and random rates (per thousand packets) of loss and duplication.
     fn bad(seed: u64) -> Network {
         let mut rng = Rng::new(seed, "badness");
         let mut network = Network::new(seed);
@@ -149,7 +149,7 @@ impl Network {
         self.events.iter().any(|event| is(&event.kind))
     }
 
-    /// All that was noticed, for messages.
+    /// All events as text, for assertion messages.
     fn story(&self) -> String {
         self.events.iter().map(|event| format!("{event}\n")).collect()
     }

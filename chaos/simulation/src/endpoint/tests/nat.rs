@@ -1,4 +1,4 @@
-//! A load balancer without memory in the middle: addresses change, nobody minds.
+//! Endpoints work through a stateless load balancer that rewrites addresses.
 
 use std::net::SocketAddr;
 
@@ -10,17 +10,17 @@ const VIP: &str = "203.0.113.1";
 const LIP: &str = "10.0.0.1";
 const BACKENDS: [&str; 2] = ["198.51.100.1", "198.51.100.2"];
 
-/// What the translator does about the client's address.
+/// How the translator passes on the client's address.
 #[derive(Clone, Copy, PartialEq)]
 enum Tells {
     Nothing,
     Address,
     WrongAddress,
-    /// As [`Tells::Address`], but lets segments be as long as they are without it.
+    /// Like [`Tells::Address`], but does not reduce the MSS to make room for the option.
     LeavesSize,
 }
 
-/// Full NAT: the local port is the client's, so that replies find back without any table.
+/// Full NAT. The local port is the client's port, so replies can be translated without a table.
 fn translate(tells: Tells) -> OnPath {
     let (vip, lip): (IpAddr, IpAddr) = (VIP.parse().unwrap(), LIP.parse().unwrap());
     let map = move |src: SocketAddr, dst: SocketAddr| {
@@ -42,7 +42,7 @@ fn translate(tells: Tells) -> OnPath {
         let mut segment = Segment::parse(&ip).unwrap();
         let (src, dst) = map(segment.src, segment.dst);
         if tells != Tells::Nothing {
-            segment.toa = None; // the client's own
+            segment.toa = None; // remove the client's forged option
         }
         if tells != Tells::Nothing && segment.dst.ip() == vip && !segment.flags.has(Flags::SYN) {
             let mut told = segment.src;
@@ -85,7 +85,7 @@ fn world(seed: u64, tells: Tells, expects_address: bool) -> Network {
 }
 
 #[test]
-fn nothing_is_noticed_of_full_nat() {
+fn full_nat_causes_no_faults() {
     for seed in 0..40 {
         for (tells, expects) in [(Tells::Nothing, false), (Tells::Address, true)] {
             let mut network = world(seed, tells, expects);
@@ -106,7 +106,7 @@ fn missing_wrong_and_forged_addresses_are_noticed() {
     let mut network = world(1, Tells::WrongAddress, true);
     network.run(HOUR_US);
     assert!(network.has(wrong) && !network.has(missing), "{}", network.story());
-    // Some clients forge one; it gets through if nobody takes it away.
+    // Some clients forge an address, which reaches the backend unless the translator removes it.
     let forged = (0..10).any(|seed| {
         let mut network = world(seed, Tells::Nothing, true);
         network.run(HOUR_US);

@@ -1,4 +1,4 @@
-//! That faults are noticed: each of these breaks something, once.
+//! Endpoints detect faults. Each test injects one.
 
 use super::*;
 use crate::endpoint::datagram::Datagram;
@@ -7,7 +7,7 @@ use crate::endpoint::segment::{Flags, Segment};
 
 const OTHER: &str = "198.51.100.2";
 
-/// The client's segments with data are numbered; those for which `hit` says so are changed.
+/// Counts the client's data segments and applies `how` to those whose count satisfies `hit`.
 fn change(
     hit: impl Fn(u32) -> bool + 'static,
     how: impl Fn(&mut Segment<'_>) -> Vec<u8> + 'static,
@@ -68,10 +68,10 @@ fn a_misrouted_segment_is_noticed() {
 }
 
 #[test]
-fn a_connection_that_moves_is_reset_and_that_is_noticed() {
+fn connection_moved_to_other_backend_is_reset() {
     let mut network = simple(vec![connection(5, 6, Ending::ClientCloses)]);
     network.add_backend(backend_config(2, OTHER), 2);
-    // The answers of the other backend seem to come from the first: a load balancer in between.
+    // Act as a load balancer: the other backend's replies appear to come from the first.
     let mut to_other = change(|count| count >= 4, elsewhere);
     network.on_path = Box::new(move |now_us, bytes| {
         let mut packets = to_other(now_us, bytes);
@@ -87,7 +87,7 @@ fn a_connection_that_moves_is_reset_and_that_is_noticed() {
     assert!(network.has(|kind| matches!(kind, EventKind::Misrouted(_))));
     assert!(network.has(|kind| *kind == EventKind::Reset { living: true }), "{}", network.story());
     assert_eq!(network.client(CLIENT).summary().reset, 1);
-    assert_eq!(network.backend(BACKEND).open().len(), 1); // nobody told it
+    assert_eq!(network.backend(BACKEND).open().len(), 1); // it received no reset
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn a_flipped_bit_is_noticed_with_and_without_its_checksum() {
 }
 
 #[test]
-fn data_of_another_place_are_noticed_with_the_place() {
+fn displaced_data_is_reported_with_its_offset() {
     let mut network = simple(vec![connection(5, 6, Ending::ClientCloses)]);
     let dialogue = connection(5, 6, Ending::ClientCloses).dialogue;
     let second = dialogue.request(1, dialogue.request_len(0) as u64);
@@ -142,7 +142,7 @@ fn data_of_another_place_are_noticed_with_the_place() {
 }
 
 #[test]
-fn a_change_of_backend_of_a_udp_flow_is_noticed_at_both_ends() {
+fn both_ends_detect_udp_backend_change() {
     let mut plan = connection(9, 8, Ending::ClientCloses);
     plan.kind = Kind::Udp;
     plan.target.set_port(53);
@@ -170,7 +170,7 @@ fn a_change_of_backend_of_a_udp_flow_is_noticed_at_both_ends() {
 }
 
 #[test]
-fn a_forged_reset_in_the_window_ends_nothing() {
+fn forged_in_window_reset_is_ignored() {
     let mut network = simple(vec![connection(5, 50, Ending::ClientCloses)]);
     network.on_path = Box::new(|_, bytes| {
         let ip = Packet::parse(&bytes).unwrap();
@@ -189,7 +189,7 @@ fn a_forged_reset_in_the_window_ends_nothing() {
 
 #[test]
 fn a_port_is_used_again_within_time_wait() {
-    // Ahead of the numbers of the connection before, and behind them.
+    // With an initial sequence number ahead of the previous connection's, and with one behind.
     for (ahead, isn) in [(true, 100_000), (false, 0_u32.wrapping_sub(2_000_000))] {
         let first = connection(5, 2, Ending::BackendCloses);
         let mut second = connection(6, 2, Ending::BackendCloses);
@@ -207,7 +207,7 @@ fn a_port_is_used_again_within_time_wait() {
 }
 
 #[test]
-fn a_backend_that_starts_again_knows_nothing() {
+fn restarted_backend_resets_old_connections() {
     let mut plan = connection(5, 50, Ending::ClientCloses);
     plan.pause_us = (100_000, 100_000);
     let mut network = simple(vec![plan]);
@@ -224,7 +224,7 @@ fn a_backend_that_starts_again_knows_nothing() {
 }
 
 #[test]
-fn who_gets_no_answer_gives_up() {
+fn unanswered_client_times_out() {
     let mut network = simple(vec![connection(5, 2, Ending::ClientCloses)]);
     network.backend(BACKEND).shut_down();
     network.run(HOUR_US);
@@ -242,7 +242,7 @@ fn who_gets_no_answer_gives_up() {
 }
 
 #[test]
-fn packets_for_others_are_noticed() {
+fn packet_for_another_host_is_reported() {
     let mut network = simple(vec![]);
     let (from, to) = ("192.0.2.9:5".parse().unwrap(), "192.0.2.77:80".parse().unwrap());
     let stranger = Segment::bare(from, to, Flags::SYN).encode(&[]);

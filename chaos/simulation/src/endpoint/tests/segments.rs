@@ -1,4 +1,4 @@
-//! Two connections face to face: what RFC 9293 and RFC 5961 ask for, segment by segment.
+//! Two directly connected TCP endpoints, checked segment by segment against RFC 9293 and RFC 5961.
 
 use std::net::SocketAddr;
 
@@ -16,7 +16,7 @@ fn parse(packet: &[u8]) -> Segment<'_> {
     Segment::parse(&Packet::parse(packet).unwrap()).unwrap()
 }
 
-/// Hands packets over; gives the answers.
+/// Delivers packets and returns the replies.
 fn hand(to: &mut Tcp, packets: &[Vec<u8>]) -> Packets {
     let mut out = Vec::new();
     for packet in packets {
@@ -26,7 +26,7 @@ fn hand(to: &mut Tcp, packets: &[Vec<u8>]) -> Packets {
     out
 }
 
-/// Hands packets to and fro until nobody says anything. The second gets them first.
+/// Exchanges packets until neither end replies. `b` receives `packets` first.
 fn settle(a: &mut Tcp, b: &mut Tcp, mut packets: Packets) {
     while !packets.is_empty() {
         packets = hand(b, &packets);
@@ -44,7 +44,7 @@ fn signals(tcp: &mut Tcp) -> Vec<Signal> {
     std::iter::from_fn(|| tcp.signal()).collect()
 }
 
-/// An established connection; its numbers wrap after a few bytes.
+/// An established connection whose sequence numbers wrap after a few bytes.
 fn pair() -> (Tcp, Tcp) {
     let config = TcpConfig::default();
     let mut out = Vec::new();
@@ -60,7 +60,7 @@ fn pair() -> (Tcp, Tcp) {
     (a, b)
 }
 
-/// A segment to `to` with these bits and numbers beside those it expects.
+/// A segment for `to` with these flags, and with these offsets from the expected sequence and acknowledgement numbers.
 fn forged(to: &Tcp, flags: Flags, seq_off: i32, ack_off: i32) -> Vec<u8> {
     let (local, remote) = to.sockets();
     let mut segment = Segment::bare(remote, local, flags);
@@ -70,13 +70,13 @@ fn forged(to: &Tcp, flags: Flags, seq_off: i32, ack_off: i32) -> Vec<u8> {
     segment.encode(&[])
 }
 
-/// Hands such a segment over; gives the answers.
+/// Delivers a segment built by `forged` and returns the replies.
 fn poke(to: &mut Tcp, flags: Flags, seq_off: i32, ack_off: i32) -> Packets {
     let packet = forged(to, flags, seq_off, ack_off);
     hand(to, &[packet])
 }
 
-/// That it is a bare ACK with the exact numbers.
+/// Asserts that the only reply is a bare ACK with the current sequence and acknowledgement numbers.
 fn assert_exact(of: &Tcp, answers: &Packets) {
     let [answer] = answers.as_slice() else { panic!("{} answers", answers.len()) };
     let answer = parse(answer);
@@ -85,7 +85,7 @@ fn assert_exact(of: &Tcp, answers: &Packets) {
 }
 
 #[test]
-fn only_the_exact_reset_is_believed() {
+fn reset_needs_exact_sequence_number() {
     let (mut a, _) = pair();
     for (offset, challenged) in [(-1, false), (70_000, false), (-70_000, false), (1, true)] {
         let answers = poke(&mut a, Flags::RST, offset, 0);
@@ -133,7 +133,7 @@ fn a_syn_is_challenged_and_an_old_bare_ack_answered_exactly() {
 }
 
 #[test]
-fn acknowledgements_of_what_was_never_sent_are_challenged() {
+fn ack_of_unsent_data_is_challenged() {
     for ack_off in [1, 5_000, -70_000] {
         let (mut a, _) = pair();
         let answers = poke(&mut a, Flags::ACK, 0, ack_off);
@@ -142,7 +142,7 @@ fn acknowledgements_of_what_was_never_sent_are_challenged() {
 }
 
 #[test]
-fn segments_for_no_connection_get_the_reset_of_the_standard() {
+fn segment_without_connection_gets_standard_reset() {
     let (from, to) = sockets();
     let mut segment = Segment::bare(from, to, Flags::ACK);
     (segment.seq, segment.ack, segment.payload) = (10, 20, b"data");
@@ -195,7 +195,7 @@ fn both_may_close_at_once() {
 }
 
 #[test]
-fn time_wait_takes_a_syn_beyond_its_numbers_only() {
+fn time_wait_reopens_only_for_higher_sequence_number() {
     let (mut a, mut b) = pair();
     b.close();
     let packets = flush(&mut b);
@@ -211,13 +211,13 @@ fn time_wait_takes_a_syn_beyond_its_numbers_only() {
     let answers = poke(&mut b, Flags::SYN, -1, 0);
     assert_exact(&b, &answers);
     assert_eq!(signals(&mut b), []);
-    // The client's FIN again: its ACK was lost.
+    // The client retransmits its FIN because the ACK was lost.
     let answers = poke(&mut b, Flags::FIN.with(Flags::ACK), -1, 0);
     assert_exact(&b, &answers);
 }
 
 #[test]
-fn a_lost_segment_is_sent_again_at_once_after_three_duplicate_acks() {
+fn three_duplicate_acks_trigger_fast_retransmit() {
     let (mut a, mut b) = pair();
     a.write(&vec![3; 1_460 * 6]);
     let mut packets = flush(&mut a);
@@ -232,8 +232,8 @@ fn a_lost_segment_is_sent_again_at_once_after_three_duplicate_acks() {
 }
 
 #[test]
-fn a_syn_sent_into_another_connection_resets_nothing_but_itself() {
-    // The backend still has a connection of which the client knows nothing.
+fn new_syn_clears_stale_backend_connection() {
+    // The backend still has a connection that the client has lost.
     let (_, mut b) = pair();
     let mut syn = Vec::new();
     let mut a = Tcp::connect(&TcpConfig::default(), sockets(), 77_777, 0, &mut syn);
