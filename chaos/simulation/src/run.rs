@@ -1,4 +1,4 @@
-//! One run of one seed, and what is told of it.
+//! Runs one seed and reports the result.
 
 use std::any::Any;
 use std::fmt::Write;
@@ -13,7 +13,7 @@ use crate::world::excuses::Excused;
 use crate::world::marks::Marks;
 use crate::world::rules::Violation;
 
-/// What a run came to.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     /// The seed.
@@ -22,21 +22,21 @@ pub struct Outcome {
     pub mild: bool,
     /// The first rule that was broken.
     pub violation: Option<Violation>,
-    /// The rare paths that were reached.
+    /// The coverage points that were reached.
     pub marks: Marks,
-    /// Losses that were nobody's fault.
+    /// The permitted losses.
     pub excused: Excused,
-    /// The hash over everything that happened, and how much that was.
+    /// The hash of all events, and their number.
     pub hash: (u64, u64),
-    /// Connections begun, and those established.
+    /// The numbers of started and of established connections.
     pub connections: (u64, u64),
-    /// Time that passed in the world (us).
+    /// Simulated time (us).
     pub world_us: u64,
-    /// Time it took here.
+    /// Real time that the run took.
     pub took: Duration,
-    /// The last events of the flow concerned, if a rule was broken.
+    /// The last events of the affected flow, if a rule was broken.
     pub words: String,
-    /// What runs it again, in the repository; nothing for a plan that no seed stands for.
+    /// The command that repeats the run from within the repository. `None` if the plan was not drawn from a seed.
     pub again: Option<String>,
 }
 
@@ -45,7 +45,7 @@ pub fn seed(seed: u64, without: Option<Without>) -> Outcome {
     plan(Plan { without, ..Plan::of(seed) })
 }
 
-/// The command that runs a plan again, in the repository; nothing for one that no seed stands for.
+/// The command that repeats a plan from within the repository. `None` if the plan was not drawn from a seed.
 fn again(plan: &Plan) -> Option<String> {
     let same = |drawn| Plan { without: plan.without, watch: plan.watch, ..drawn } == *plan;
     let seed = plan.seed;
@@ -66,7 +66,7 @@ pub fn briefly(plan: Plan) -> Outcome {
     run(plan, World::run_while_clients_remain)
 }
 
-/// Has `drive` run the world of a plan. What was noted until a part of it panics is kept.
+/// Runs the world of a plan with `drive`. If the run panics, the trace up to the panic is kept.
 fn run(plan: Plan, drive: impl FnOnce(&mut World)) -> Outcome {
     let (seed, mild) = (plan.seed, plan.mild);
     let begun = Instant::now();
@@ -95,16 +95,16 @@ fn run(plan: Plan, drive: impl FnOnce(&mut World)) -> Outcome {
     }
 }
 
-/// The commit that this was built from, as far as can be found out: what the environment says
-/// (HOLDFAST_COMMIT), else where the checkout is now.
+/// A best guess at the commit that this program was built from: `HOLDFAST_COMMIT` if set, and otherwise the commit
+/// that is currently checked out.
 pub fn commit() -> String {
     let said = std::env::var("HOLDFAST_COMMIT").ok();
     let found = || checked_out(Path::new(env!("CARGO_MANIFEST_DIR")));
     said.or_else(found).unwrap_or_else(|| "unknown".to_owned())
 }
 
-/// The commit that is checked out around here, and whether anything differs from it: what is not in the
-/// repository at all may have been built as well.
+/// The commit that is checked out at `here`, with a `-dirty` suffix if anything differs from it. Untracked files count,
+/// because they may have been compiled too.
 fn checked_out(here: &Path) -> Option<String> {
     let git = |args: &[&str]| {
         let asked = Command::new("git").arg("-C").arg(here).args(args).output().ok()?;
@@ -127,7 +127,7 @@ impl Outcome {
         format!("{}{}", self.seed, if self.mild { " --mild" } else { "" })
     }
 
-    /// What somebody who has to find the reason needs to know.
+    /// Formats the result with the details needed to debug a failure.
     pub fn report(&self) -> String {
         let (mut report, commit) = (String::new(), commit());
         let (begun, established) = self.connections;
@@ -160,7 +160,7 @@ mod tests {
     use crate::world::rules::Rule;
 
     #[test]
-    fn a_commit_with_anything_beside_it_is_dirty() {
+    fn untracked_file_marks_commit_dirty() {
         let here = std::env::temp_dir().join(format!("holdfast-commit-{}", std::process::id()));
         std::fs::create_dir_all(&here).unwrap();
         let git = |args: &[&str]| {
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn what_failed_says_how_it_is_run_again() {
+    fn failure_report_includes_replay_command() {
         let command = "cargo run --release --locked -p holdfast-simulation -- run 75";
         let drawn = [(Plan::of(75), ""), (Plan::mild(75), " --mild"), (Plan::fair(75), " --fair")];
         for (plan, how) in drawn {
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_is_told_with_the_last_events_of_the_flow_concerned() {
+    fn panic_report_includes_last_flow_events() {
         let outcome = run(Plan::fair(1), |world| {
             world.run();
             panic!("something that must never happen");

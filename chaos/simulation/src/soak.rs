@@ -1,4 +1,4 @@
-//! Many seeds, on several threads, with progress.
+//! Runs many seeds on several threads and reports progress.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,56 +10,56 @@ use crate::plan::{Plan, Without};
 use crate::run::{self, Outcome};
 use crate::world::marks::{Mark, Marks};
 
-/// Failures that are told in full.
+/// Number of failures that are reported in full.
 const TOLD: usize = 3;
 
-/// One seed in this many runs twice, and has to do the same again.
+/// One seed in this many runs twice to check that it is deterministic.
 const TWICE: u64 = 50;
 
-/// Which seeds, and how.
+/// The parameters of a soak run.
 #[derive(Clone, Debug)]
 pub struct Soak {
     /// The first seed.
     pub from: u64,
-    /// How many.
+    /// Number of seeds.
     pub seeds: u64,
-    /// On how many threads.
+    /// Number of threads.
     pub jobs: usize,
-    /// What is switched off.
+    /// The mechanism that is disabled, if any.
     pub without: Option<Without>,
     /// Without the harsher faults.
     pub mild: bool,
     /// Whether it ends at the first failure.
     pub stop: bool,
-    /// Marks of which it is told which seeds reach them.
+    /// Coverage points for which the report lists the seeds that reach them.
     pub reaching: Vec<Mark>,
 }
 
-/// What came of them.
+/// The combined results of many seeds.
 #[derive(Default)]
 pub struct Tally {
-    /// Seeds that ran.
+    /// Number of seeds that ran.
     pub ran: u64,
-    /// Those in which a rule was broken.
+    /// The runs that broke a rule.
     pub failed: Vec<Outcome>,
-    /// Seeds that did something else the second time.
+    /// Seeds whose second run differed from the first.
     pub unlike: Vec<u64>,
-    /// The rare paths that were reached.
+    /// The coverage points that were reached.
     pub marks: Marks,
-    /// Which seeds reach the marks that are looked for, and how often.
+    /// For each requested coverage point, the seeds that reached it and how often.
     pub reaching: BTreeMap<Mark, BTreeMap<u64, u64>>,
-    /// Losses that were nobody's fault.
+    /// The permitted losses.
     pub excused: Bill,
-    /// Connections begun.
+    /// Number of started connections.
     pub connections: u64,
-    /// Time that passed in the worlds (us).
+    /// Total simulated time (us).
     pub world_us: u64,
-    /// Time all runs took together.
+    /// Total real time of all runs.
     pub took: Duration,
 }
 
 impl Tally {
-    /// Takes what came of a seed.
+    /// Adds the result of one seed.
     fn take(&mut self, outcome: Outcome) {
         self.ran += 1;
         self.marks.add(&outcome.marks);
@@ -74,7 +74,7 @@ impl Tally {
 }
 
 impl Soak {
-    /// Runs them. `progress` is told now and then.
+    /// Runs the seeds and calls `progress` after each.
     pub fn run(&self, progress: impl Fn(&Tally, Duration) + Sync) -> Tally {
         let next = AtomicU64::new(self.from);
         let over = AtomicBool::new(false);
@@ -117,12 +117,12 @@ impl Soak {
 }
 
 impl Tally {
-    /// Whether every rule held, the same way each time, and no more was excused than may be.
+    /// Whether every rule held, repeated runs were identical, and the permitted losses stayed within their budgets.
     pub fn good(&self) -> bool {
         self.failed.is_empty() && self.unlike.is_empty() && self.excused.is_paid()
     }
 
-    /// What is told at the end.
+    /// Formats the final report.
     pub fn report(&self) -> String {
         let (mut lines, commit) = (Vec::new(), run::commit());
         for outcome in self.failed.iter().take(TOLD) {
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn every_failing_line_says_how_the_seed_is_run_again() {
+    fn every_failed_seed_has_a_replay_command() {
         let mut tally = Tally::default();
         (1..=5).for_each(|seed| tally.take(outcome(seed, Some(Rule::NoReset))));
         let report = tally.report();
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn good_is_what_breaks_no_rule_and_repeats() {
+    fn violation_nondeterminism_or_exceeded_budget_fails_tally() {
         let tally = |rule, unlike: &[u64]| {
             let mut tally = Tally { unlike: unlike.to_vec(), ..Tally::default() };
             tally.take(outcome(7, rule));

@@ -1,10 +1,10 @@
-//! The command as a user meets it.
+//! Tests the command-line program.
 
 use std::process::{Command, Stdio};
 
 /// `holdfast-simulate run 1 | head -0`
 #[test]
-fn who_has_read_enough_ends_nothing() {
+fn closed_stdout_causes_no_error() {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast-simulate"));

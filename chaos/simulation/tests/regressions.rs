@@ -1,4 +1,4 @@
-//! Situations in which Holdfast, or the simulation's own judgement, once failed.
+//! Situations in which Holdfast, or one of the simulation's own checks, once failed.
 //!
 //! Every case runs with the fast lane on and off. No run may break a rule, and the runs together must reach the code path
 //! that the case is about (a [`Mark`], or a permitted loss), so a case that stops testing anything fails.
@@ -78,8 +78,8 @@ fn reused_port_survives_the_death_of_its_director() {
     .reach(&[Mark::DeathAfterReuse]);
 }
 
-/// Directors that had missed the end of a connection sent the SYN, SYN-ACK or data of the port's next connection by the
-/// old record, whether that was open, half-closed or closed. The new connection was reset or had no record of its own.
+/// Directors that had missed the end of a connection forwarded the SYN, SYN-ACK or data of the port's next connection
+/// by the old record, whether open, half-closed or closed. The new connection was reset or had no record of its own.
 #[test]
 fn stale_record_does_not_take_the_next_connection_of_its_port() {
     let plan = |directors| {
@@ -103,8 +103,8 @@ fn stale_record_does_not_take_the_next_connection_of_its_port() {
     ]);
 }
 
-/// A client's ACK went to the backend of a duplicate session, which reset the client. Or it was dropped forever, because
-/// it acknowledged more than the half-open record knew.
+/// A client's ACK went to the backend of a duplicate session, which reset the client. Or the ACK was dropped forever,
+/// because it acknowledged more data than the half-open record had seen.
 #[test]
 fn ack_reaches_only_the_backend_that_the_client_chose() {
     schedule(Plan::split_syns).reach(&[Mark::OtherTwin, Mark::FurtherOn]);
@@ -197,7 +197,7 @@ fn packets_seen_just_before_a_death_keep_the_session_alive() {
     .reach(&[Mark::LastNewsDied]);
 }
 
-/// A director restarted during its previous planned change, and took that change's flush for its own.
+/// A director restarted during its previous planned change, and mistook that change's flush for its own.
 #[test]
 fn quickly_restarted_director_waits_for_its_own_flush() {
     schedule(|seed| {
@@ -265,7 +265,7 @@ fn record_that_outlives_its_connection_is_no_loss() {
     .reach(&[Mark::RecordOutlived]);
 }
 
-/// The owner and the quorum died, and then the witness that could not hand the session over.
+/// The owner died and the quorum was lost. Then the witness died, before it could hand the session over.
 #[test]
 fn session_may_die_with_its_last_witness() {
     schedule(|seed| {
@@ -313,7 +313,7 @@ fn connection_may_die_with_its_director_before_registration() {
     .permit_loss(Cause::Orphaned);
 }
 
-/// A restarted director was no witness yet, because the log entry that records its start was stalled. Then the only
+/// A restarted director was not yet a witness, because the log entry that records its start was stalled. Then the only
 /// other director died.
 #[test]
 fn young_sessions_have_no_witness_while_the_log_stalls() {
@@ -346,7 +346,7 @@ fn permitted_loss_may_reach_the_backend_late() {
     replay(Plan::mild, &[3220, 6241, 6780]).reach(&[Mark::EndFollowed]);
 }
 
-/// A restarted director ignored its own earlier updates in the log, and so lacked a session's last numbers.
+/// A restarted director ignored its own earlier updates in the log, and so lacked a session's last sequence numbers.
 #[test]
 fn restarted_director_learns_the_numbers_that_it_reported() {
     replay(Plan::mild, &[5644, 9059]).reach(&[Mark::OwnEarlierLife]);

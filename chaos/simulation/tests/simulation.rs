@@ -1,5 +1,5 @@
-//! The simulation itself: the same seed does the same, fair worlds lose nothing, and worlds that are
-//! broken on purpose are caught, with the right rule named.
+//! Tests the simulation itself: runs are deterministic, runs without faults lose nothing, and deliberate defects are
+//! detected and attributed to the right rule.
 
 use holdfast_simulation::plan::{Fault, Plan, Planned, Stream, Without};
 use holdfast_simulation::run;
@@ -9,7 +9,7 @@ use holdfast_simulation::world::rules::Rule;
 const S: u64 = 1_000_000;
 
 #[test]
-fn the_same_seed_does_the_same() {
+fn same_seed_gives_same_trace() {
     for seed in 1..=4 {
         let (first, second) = (run::seed(seed, None), run::seed(seed, None));
         assert_eq!(first.hash, second.hash, "seed {seed}");
@@ -18,7 +18,7 @@ fn the_same_seed_does_the_same() {
 }
 
 #[test]
-fn a_fair_world_loses_nothing() {
+fn run_without_faults_loses_nothing() {
     for seed in 1..=8 {
         let outcome = run::plan(Plan::fair(seed));
         assert!(outcome.violation.is_none(), "{}", outcome.report());
@@ -27,7 +27,7 @@ fn a_fair_world_loses_nothing() {
 }
 
 #[test]
-fn an_upgraded_cluster_loses_nothing_and_goes_over_to_the_newest_format() {
+fn upgrade_loses_nothing_and_raises_format() {
     for seed in 1..=4 {
         let outcome = run::plan(Plan::upgraded(seed));
         assert!(outcome.violation.is_none(), "{}", outcome.report());
@@ -35,7 +35,7 @@ fn an_upgraded_cluster_loses_nothing_and_goes_over_to_the_newest_format() {
     }
 }
 
-/// A director dies in a world that is otherwise fair.
+/// Kills a director in a run without other faults, and returns the broken rule, if any.
 fn death(seed: u64, without: Option<Without>) -> Option<Rule> {
     let (at_us, until_us) = (20 * S, 25 * S);
     let faults = vec![Planned { at_us, until_us, fault: Fault::Kill(1) }];
@@ -43,16 +43,16 @@ fn death(seed: u64, without: Option<Without>) -> Option<Rule> {
     outcome.violation.map(|violation| violation.rule)
 }
 
-/// A disk that takes nothing ends its daemon; when there is room it comes back as who it was. One that
-/// fails ends it as well, and it comes back as somebody else. Nothing is lost that others know.
+/// A daemon exits when its disk is full, and rejoins with the same replica ID once there is room. After a failed write
+/// it also exits, but rejoins with a new ID. No session that other directors have is lost.
 #[test]
-fn a_director_whose_disk_takes_nothing_ends_and_comes_back() {
+fn director_rejoins_after_full_or_failed_disk() {
     let (at_us, until_us) = (20 * S, 25 * S);
     for (fault, mark, other) in [
         (Fault::FullDisk(1), Mark::DiskFull, Mark::WriteFailed),
         (Fault::FailedWrite(1), Mark::WriteFailed, Mark::DiskFull),
     ] {
-        // Three directors: of two, the one that is left has no majority.
+        // Use at least three directors, because one survivor of two has no majority.
         let fair = (1..).map(Plan::fair).filter(|plan| plan.directors > 2);
         for plan in fair.take(3) {
             let faults = vec![Planned { at_us, until_us, fault: fault.clone() }];
@@ -63,18 +63,18 @@ fn a_director_whose_disk_takes_nothing_ends_and_comes_back() {
     }
 }
 
-/// Homes carry the sessions of the dead one for a while; but the flush that its way back waits for never
-/// ends, and whoever is lost all the same is noticed.
+/// Witnesses keep the dead director's sessions for a while. But the flush that it needs to rejoin never completes, and
+/// any session that is lost anyway is detected.
 #[test]
-fn without_replication_nobody_comes_back() {
+fn without_replication_dead_director_cannot_rejoin() {
     let broken: Vec<_> = (1..=4).map(|seed| death(seed, Some(Without::Replication))).collect();
     let named =
         |rule: &Option<Rule>| matches!(rule, Some(Rule::Long | Rule::Liveness | Rule::Ready));
     assert!(broken.iter().all(named), "{broken:?}");
 }
 
-/// What happens to one of three directors, or between them, in a world that is otherwise fair: nobody loses
-/// anything, and the mark is reached.
+/// Injects only these faults into clusters of at least three directors. Asserts that no rule is broken and that the
+/// coverage point is reached.
 #[track_caller]
 fn costs_nobody(lasts_us: u64, mark: Option<Mark>, faults: impl Fn(&Plan) -> Vec<Fault>) {
     let fair = (1..).map(Plan::fair).filter(|plan| plan.directors > 2);
@@ -90,19 +90,19 @@ fn costs_nobody(lasts_us: u64, mark: Option<Mark>, faults: impl Fn(&Plan) -> Vec
 }
 
 #[test]
-fn a_pair_that_only_others_hear_is_not_declared_down() {
+fn cut_pair_is_not_declared_down() {
     costs_nobody(10 * S, Some(Mark::HeardByOthers), |_| vec![Fault::Cut(1, 2)]);
 }
 
 #[test]
-fn groups_that_do_not_hear_each_other_become_one_again() {
+fn partitioned_groups_reunite() {
     costs_nobody(10 * S, Some(Mark::HomeChange), |plan| {
         vec![Fault::Partition((1..=plan.directors / 2).collect())]
     });
 }
 
 #[test]
-fn a_bad_network_between_directors_costs_nobody() {
+fn degraded_peer_network_loses_no_connection() {
     costs_nobody(15 * S, Some(Mark::Overtaken), |_| {
         vec![Fault::BadPeers { of: None, lost: 300_000, late: 300_000, late_us: 60_000 }]
     });
@@ -111,9 +111,9 @@ fn a_bad_network_between_directors_costs_nobody() {
     }
 }
 
-/// Five seconds are what a leader waits for its disk.
+/// A leader waits five seconds for its disk.
 #[test]
-fn disks_that_stall_for_long_cost_nobody() {
+fn long_disk_stall_loses_no_connection() {
     costs_nobody(12 * S, Some(Mark::HandedOver), |_| vec![Fault::StallDisk(1)]);
     costs_nobody(12 * S, None, |plan| (1..=plan.directors).map(Fault::StallDisk).collect());
 }

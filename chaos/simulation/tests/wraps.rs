@@ -1,7 +1,7 @@
 //! Connections that start just below the wrap of their sequence numbers and advance past 4 GiB, in every mode.
 //!
 //! Each run has an upload, a download and a transfer in both directions (`endpoint::dialogue::STRIDE`). The router
-//! rehashes every second and one director dies, so directors take them over with numbers that are gigabytes old.
+//! rehashes every second and one director dies, so directors take over with sequence numbers that are gigabytes old.
 
 use holdfast_schema::config::{ClientAddress, Tunnel};
 use holdfast_schema::session::ForwardingMode;

@@ -1,10 +1,12 @@
-//! Homes that hear of nothing, because a stream between directors stands still.
+//! Witnesses that receive no registrations because a stream between directors is stalled.
 //!
-//! What a director tells a home waits for their stream of control messages. And who has started sends no heartbeats
-//! before he knows that this is recorded, and is told nothing once he is declared down for that: the entry that says so
-//! waits for the leader's stream of the log to him. No other stream excuses anybody. These excuse the loss of a young
-//! session if it is so of all its homes, if the stream stood still before the session had to be told, and from when it
-//! moves on for as long as telling takes.
+//! Two streams can have this effect. First, registrations travel on the control stream from the director to the
+//! witness. Second, a restarted director sends no heartbeats until it has received the log entry that records its
+//! start, which travels on the leader's log stream. If that stream is stalled, the director is declared down and
+//! receives no more registrations. A stall of any other stream permits no loss.
+//!
+//! The loss of a young session is permitted if all its witnesses are affected, the stream stalled before the
+//! registration was due, and the stream is still stalled or resumed more recently than a registration may take.
 
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::session::SessionRecord;
@@ -15,11 +17,11 @@ use super::orphans::REGISTRATION_MS;
 use crate::director::process::Process;
 use crate::plan::Stream;
 
-/// What a session may take to be with its homes (us).
+/// The time (us) that a session may take to reach its witnesses.
 const TOLD_US: u64 = REGISTRATION_MS * 1_000;
 
 impl World {
-    /// Whether no home could hear of a session of this director, whose process has just ended.
+    /// Whether no witness could receive a session of this director, whose process has just ended.
     pub(super) fn homes_are_deaf(
         &self,
         id: u32,
@@ -36,21 +38,21 @@ impl World {
         let unrecorded = |home: u32| self.is_unrecorded(home, process, told_us);
         let unheard = |home: u32| self.stood_still((id, home, Stream::Control), told_us);
         match homes.is_empty() {
-            // Who knows of no home could have told anybody.
+            // A director that has no witness could have registered the session with any other director.
             true => (1..=self.plan.directors).filter(|other| *other != id).all(unrecorded),
             false => homes.into_iter().take(2).all(|home| unheard(home) || unrecorded(home)),
         }
     }
 
-    /// Whether a director was told nothing because the entry that records its start waits, or has just arrived. Until
-    /// it is declared down, as the process knows that has ended, it is told of sessions whatever it knows itself.
+    /// Whether a witness received no registrations because the entry that records its start is stalled or has only
+    /// just arrived. It receives them regardless until `process`, which has just ended, sees it declared down.
     fn is_unrecorded(&self, home: u32, process: &Process, told_us: u64) -> bool {
         let Some(leader) = process.share.control_leader() else { return false };
         let stream = (leader.0, home, Stream::Log);
         let members = &process.cluster().members;
         let waited = match self.directors[home as usize - 1].recorded_us {
             None => members.get(&DirectorId(home)).is_some_and(|m| m.down),
-            // What it knew before the stream moved on has not come by that.
+            // If the entry arrived before the stream resumed, this stream did not delay it.
             Some(recorded_us) => {
                 let moved_us = self.peers.spell(stream).and_then(|(_, until_us)| until_us);
                 moved_us.is_some_and(|moved_us| moved_us <= recorded_us)
@@ -59,7 +61,7 @@ impl World {
         waited && self.stood_still(stream, told_us)
     }
 
-    /// Whether a stream stood still before something had to be told, and does so still, or did until a moment ago.
+    /// Whether a stream stalled before the registration deadline `told_us`, and is still stalled or has just resumed.
     fn stood_still(&self, stream: (u32, u32, Stream), told_us: u64) -> bool {
         let now_us = self.queue.now_us();
         self.peers.spell(stream).is_some_and(|(from_us, until_us)| {
@@ -78,8 +80,8 @@ mod tests {
 
     const S: u64 = 1_000_000;
 
-    /// Two directors, of which the first dies after these faults: how many young sessions nobody could be told of,
-    /// in several worlds. None is lost without that excuse.
+    /// Kills the first of two directors after these faults, in several worlds. Returns the number of young sessions
+    /// that could not be registered, and asserts that no other session is lost.
     fn untold(faults: &[(u64, u64, Fault)], dies_us: u64) -> u64 {
         let two = (1..).map(Plan::fair).filter(|plan| plan.directors == 2 && plan.founding == 2);
         let untold = two.take(4).map(|plan| {
@@ -100,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_for_a_stream_that_stands_still_is_told_nobody() {
+    fn stalled_control_stream_prevents_registration() {
         let still = |until_us, stream| [(12 * S, until_us, Fault::StallStream(1, 2, stream))];
         assert!(untold(&still(20 * S, Stream::Control), 14 * S) > 0);
         assert_eq!(untold(&still(13 * S, Stream::Control), 14 * S), 0, "it has arrived");
@@ -108,15 +110,15 @@ mod tests {
     }
 
     #[test]
-    fn who_cannot_know_that_his_start_is_recorded_is_no_home() {
+    fn director_with_unconfirmed_start_is_no_witness() {
         let again = (12 * S, 13 * S, Fault::Kill(2));
         let still = (12 * S, 20 * S, Fault::StallStream(1, 2, Stream::Log));
         assert!(untold(&[again.clone(), still], 18 * S) > 0);
         assert_eq!(untold(&[again], 18 * S), 0, "he knows");
     }
 
-    /// Of three directors one that does not lead has started again at 12 s, while a stream of the log to it stands
-    /// still until 17 s: the leader's, or that of the third. Whether it had to be told nothing if the leader died now.
+    /// Restarts a follower among three directors at 12 s, while the log stream to it from the leader or from the third
+    /// director stalls until 17 s. Returns `is_unrecorded` for the follower as if the leader died at `now_us`.
     fn unrecorded(of_leader: bool, now_us: u64) -> bool {
         let three = |plan: &Plan| plan.directors == 3 && plan.founding == 3;
         let mut world = World::new((1..).map(Plan::fair).find(three).expect("one of them"));
@@ -138,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_leaders_log_records_a_start() {
+    fn only_leader_log_stall_delays_start_record() {
         assert!(!unrecorded(true, 14 * S), "it is not declared down");
         assert!(unrecorded(true, 17 * S - S / 2));
         assert!(unrecorded(true, 17 * S + S / 4), "it has just heard");
@@ -149,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_should_have_been_told_before_a_stream_stood_still_is_not_excused() {
+    fn stall_after_registration_deadline_permits_no_loss() {
         let mut world = World::new(Plan::fair(1));
         let stream = (1, 2, Stream::Control);
         world.peers.hold(0, 3 * S, stream);

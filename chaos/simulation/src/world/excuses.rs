@@ -1,9 +1,9 @@
-//! Losses that are nobody's fault: why, of which connection, and how often that was said.
+//! Permitted losses: their causes, the affected connections, and their counts.
 //!
-//! An excuse is for a connection that only a director knows, or knew, which could tell nobody: for as
-//! long as that is so, and for nothing but a loss. Nothing excuses a wrong backend, damage, or a reset
-//! while anybody knows the session. (Whoever learns of one from an old log that had expired everywhere
-//! brings nothing back.)
+//! A loss is permitted for a connection whose session is or was held by only one director that could not pass it on,
+//! and only while that remains true. Only the loss of the connection can be permitted: never a wrong backend, corrupt
+//! data, or a reset while some director has the session. (A session that has expired everywhere stays lost even if a
+//! director later learns it from an old log.)
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,49 +18,48 @@ use crate::director::Director;
 use crate::endpoint::{ConnectionId, EventKind};
 use crate::plan::way;
 
-/// From when on others may have declared a director down that they do not hear (us).
+/// After this time (us) without contact, the other directors may have declared a director down.
 const LONG_US: u64 = 900_000;
 
-/// How long (us) a session may take to be with a home, and how long whoever could be told nothing
-/// may take to make up for it: a walk over all sessions.
+/// The time (us) that a session may take to reach a witness. `CATCH_UP_US` is the time that a witness may take to
+/// catch up, through a full resync, after it was unreachable.
 const REGISTRATION_US: u64 = 500_000;
 const CATCH_UP_US: u64 = 3_000_000;
 
-/// What a client may take to try once more when its session is within reach again (us).
+/// The time (us) that a client may take to retry once its session is reachable again.
 const TRY_AGAIN_US: u64 = 3_000_000;
 
-/// How often it is looked at what only one director knows (us).
+/// Interval (us) between searches for sessions that only one director has.
 const LOOK_US: u64 = 100_000;
 
-/// Why a loss is nobody's fault.
+/// The reason why a loss is permitted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Cause {
-    /// The last director that knew the session died before it could tell.
+    /// The last director that had the session died before it could pass the session on.
     Orphaned,
-    /// Only a director knows it that is cut off or stopped, and could not tell.
+    /// The only director that has the session is partitioned or frozen, and could not pass it on.
     Stranded,
-    /// No director announced the address: nobody heard the client, lately or for so long that its session
-    /// expired.
+    /// No director announced the address, either recently or for so long that the session expired.
     Unserved,
     /// A flood evicted the half-open session of a TCP connection before its client confirmed it.
     Flooded,
-    /// Its packets came to directors that could ask nobody who knew it, until its session expired.
+    /// Until the session expired, its packets reached only directors that could not query any director that had it.
     InVain,
 }
 
-/// How an end loses its connection.
+/// How an endpoint loses its connection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Loss {
     /// It was reset.
     Reset,
-    /// Nobody answered.
+    /// The other end did not respond.
     TimedOut,
-    /// What had to come did not.
+    /// Expected data did not arrive.
     Stalled,
 }
 
 impl Loss {
-    /// What an end has noticed, if it is a loss and nothing worse.
+    /// The kind of loss that an event reports. `None` for other events, including worse faults.
     pub fn of(kind: &EventKind) -> Option<Loss> {
         match kind {
             EventKind::Reset { .. } | EventKind::Refused => Some(Loss::Reset),
@@ -71,7 +70,7 @@ impl Loss {
     }
 }
 
-/// How often what was excused.
+/// Counts of permitted losses by cause and kind.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Excused(BTreeMap<(Cause, Loss), u64>);
 
@@ -85,53 +84,53 @@ impl Excused {
         self.0.iter().filter(|((of, _), _)| *of == cause).map(|(_, times)| times).sum()
     }
 
-    /// Each cause and kind, and how often it was excused.
+    /// Iterates over the count of each cause and kind.
     pub fn each(&self) -> impl Iterator<Item = ((Cause, Loss), u64)> {
         self.0.iter().map(|(what, times)| (*what, *times))
     }
 
-    /// So many of one cause and kind.
+    /// Creates a count of `times` losses of one cause and kind.
     #[cfg(test)]
     pub(crate) fn of_a_test(cause: Cause, loss: Loss, times: u64) -> Excused {
         Excused([((cause, loss), times)].into())
     }
 }
 
-/// The excuses that hold now.
+/// Tracks which connections are currently permitted to be lost.
 #[derive(Default)]
 pub(super) struct Excuses {
     causes: BTreeMap<FlowId, Cause>,
-    /// When nobody was there for a client last (us).
+    /// When (us) a client's packet last found no director.
     unserved: BTreeMap<FlowId, u64>,
-    /// For how long that has been all that became of its packets.
+    /// Tracks for how long all packets of a connection have found no director.
     unheard: Unheard,
-    /// For how long they have come to somebody in vain.
+    /// Tracks for how long a connection's packets have reached only directors that could not find its session.
     in_vain: InVain,
     /// When (us) a segment was last dropped as unknown during a flood.
     unanswered: BTreeMap<FlowId, (u64, Cause)>,
-    /// Connections of which an end was lost and excused, and why: the other end follows.
+    /// Connections with a permitted loss at one end, and its cause. The other end may then lose them too.
     lost: BTreeMap<FlowId, Cause>,
-    /// Of which client socket each connection is, and which one each socket has now.
+    /// The client socket of each connection. `current` is the latest connection of each socket.
     flows: BTreeMap<ConnectionId, FlowId>,
     current: BTreeMap<FlowId, ConnectionId>,
-    /// Connections of which a client has noticed an excused loss: whenever the backend's half follows,
-    /// and whatever its client does by then.
+    /// Connections whose client has reported a permitted loss. The backend may lose them at any later time, even after
+    /// the client has reused the socket.
     gone: BTreeSet<ConnectionId>,
-    /// Since when one director could tell another without interruption (us).
+    /// Since when (us) each director has been able to reach each other one without interruption.
     tells_us: BTreeMap<(u32, u32), u64>,
-    /// When it was last looked at what only this director knows (us).
+    /// When (us) each director was last searched for sessions that only it has.
     looked_us: BTreeMap<u32, u64>,
-    /// What was excused.
+    /// The permitted losses that have occurred.
     pub(super) counts: Excused,
 }
 
 impl Excuses {
-    /// A loss of this connection is nobody's fault.
+    /// Permits the loss of this connection.
     pub(super) fn grant(&mut self, flow: FlowId, cause: Cause) {
         self.causes.insert(flow, cause);
     }
 
-    /// It is nobody's fault, unless it has an excuse already: what was first is the reason. Whether it had none.
+    /// Like `grant`, but keeps an earlier cause. Returns whether there was none.
     pub(super) fn grant_first(&mut self, flow: FlowId, cause: Cause) -> bool {
         let first = !self.causes.contains_key(&flow);
         if first {
@@ -140,7 +139,7 @@ impl Excuses {
         first
     }
 
-    /// Nobody was there to take a packet of this client.
+    /// Records that the router had no director for a packet of this client.
     pub(super) fn unserved(&mut self, flow: FlowId, now_us: u64) {
         self.unserved.insert(flow, now_us);
         self.unheard.unserved(flow);
@@ -151,18 +150,18 @@ impl Excuses {
         self.unheard.lost_elsewhere(flow);
     }
 
-    /// A director takes a packet of a connection that may be idle for so long. Whether its session may have
-    /// expired rightly meanwhile.
+    /// Records that a director received a packet of a connection with the idle timeout `idle_us`. Returns whether the
+    /// session may have expired legitimately since the previous packet.
     pub(super) fn taken(&mut self, flow: FlowId, now_us: u64, idle_us: u64) -> bool {
         self.unheard.taken(flow, now_us, idle_us)
     }
 
-    /// A packet of a connection that may be idle for so long came to a director that does not know it.
+    /// Records that a packet reached a director that does not have its session. `idle_us` is the idle timeout.
     pub(super) fn in_vain(&mut self, flow: FlowId, now_us: u64, idle_us: u64, knowers: Knowers) {
         self.in_vain.dropped(flow, now_us, idle_us, knowers);
     }
 
-    /// A packet of a connection was sent on to its backend.
+    /// Records that a packet of a connection was forwarded to its backend.
     pub(super) fn sent_on(&mut self, flow: FlowId) {
         self.in_vain.sent_on(flow);
     }
@@ -191,27 +190,27 @@ impl Excuses {
         self.flows.get(&connection).copied()
     }
 
-    /// Whether a backend may lose this connection, if it is an earlier one of its client's socket: if the
-    /// client has lost it.
+    /// Whether a backend may lose an earlier connection of this client socket, which it may if the client has lost it.
+    /// `None` if `connection` is the socket's current connection or is unknown.
     fn judge_earlier(&self, flow: FlowId, connection: Option<ConnectionId>) -> Option<bool> {
         let id = connection?;
         let current = self.current.get(&flow)?;
         (*current != id).then(|| self.gone.contains(&id))
     }
 
-    /// Whether a connection has an excuse, used or not.
+    /// Whether the loss of a connection is permitted, whether or not it has occurred.
     pub(super) fn has(&self, flow: FlowId) -> bool {
         self.causes.contains_key(&flow) || self.lost.contains_key(&flow)
     }
 
-    /// Whether a loss is excused, of a session that somebody knows or not. `idle_us` is how long a
-    /// session may be idle.
+    /// Decides whether a loss is permitted, and counts it if so. `known` is whether any director has the session, and
+    /// `idle_us` is its idle timeout.
     fn judge(&mut self, now_us: u64, flow: FlowId, loss: Loss, known: bool, idle_us: u64) -> bool {
         if self.lost.contains_key(&flow) {
             return true;
         }
         let since_us = self.unserved.get(&flow).map(|at| now_us - at);
-        // Unheard, a session expires; once heard again, it goes on.
+        // A session expires while it is unserved. If service resumes earlier, the connection continues.
         let least_us = if loss == Loss::Reset { idle_us } else { 0 };
         let unserved = since_us.filter(|since| *since < least_us + 2 * TRY_AGAIN_US);
         let recent =
@@ -221,7 +220,7 @@ impl Excuses {
         let cause = cause.or(unserved.map(|_| Cause::Unserved));
         let cause = cause.or(unanswered.map(|(_, cause)| *cause));
         let cause = cause.filter(|_| loss != Loss::Reset || !known);
-        // Its backend has been told that it is over: whoever comes to know it again brings nothing back.
+        // The backend has been notified of the end, so a director that relearns the session cannot revive it.
         let in_vain = self.in_vain.expired(flow).then_some(Cause::InVain);
         let Some(cause) = cause.or(in_vain) else { return false };
         self.counts.count(cause, loss);
@@ -235,13 +234,13 @@ pub(super) fn client(record: &SessionRecord) -> FlowId {
     way::number(record.key.source())
 }
 
-/// Whether a record is of a connection that goes on.
+/// Whether a record is neither expired nor closing.
 pub(super) fn open(record: &SessionRecord) -> bool {
     record.idle_ms() < record.idle_limit_ms() && !record.flags.closing()
 }
 
 impl World {
-    /// Notes who can tell whom, after something that may have changed it.
+    /// Updates which directors can reach each other. Call it after any event that may change that.
     pub(super) fn note_links(&mut self) {
         let now_us = self.queue.now_us();
         for a in 1..=self.plan.directors {
@@ -255,12 +254,12 @@ impl World {
         }
     }
 
-    /// Since when (us) a director could not do its part for its peers, if it cannot.
+    /// Since when (us) a director has been frozen or cut off from the quorum, if it is.
     fn apart_since(&self, director: &Director) -> Option<u64> {
         [director.frozen_since, director.cut_since].into_iter().flatten().min()
     }
 
-    /// Whether a director could tell one of the homes of a session of its own, for long enough.
+    /// Whether a director has been able to reach a witness of its session for long enough to register it.
     fn could_tell(&self, id: u32, record: &SessionRecord) -> bool {
         let now_us = self.queue.now_us();
         let director = &self.directors[id as usize - 1];
@@ -278,7 +277,7 @@ impl World {
         homes.iter().filter(|home| home.0 != id).take(2).any(|home| told(home.0))
     }
 
-    /// Whether somebody else knows a session, who can be asked.
+    /// Whether another director that can be queried has the session.
     fn known_by_others(&self, id: u32, record: &SessionRecord) -> bool {
         let now_us = self.queue.now_us();
         let apart = |d: &Director| self.apart_since(d).is_some_and(|at| now_us > at + LONG_US);
@@ -292,9 +291,9 @@ impl World {
         })
     }
 
-    /// Looks for sessions that only this director knows, because it has been cut off from the majority
-    /// or stopped for so long that others go on without it, and could tell none of their homes. (As
-    /// long as the router sends them here they live; when it moves them, nobody there knows them.)
+    /// Permits the loss of sessions that only this director has, because it could reach none of their witnesses and has
+    /// been frozen or cut off from the majority for so long that the others continue without it. Such sessions work
+    /// while the router sends their packets here, and are unknown wherever it moves them.
     pub(super) fn strand(&mut self, id: u32) {
         let now_us = self.queue.now_us();
         let director = &self.directors[id as usize - 1];
@@ -321,8 +320,8 @@ impl World {
         }
     }
 
-    /// Takes back the excuses of sessions that somebody knows by now who has been within reach of the
-    /// others for long enough that their clients have found them.
+    /// Revokes the permission to lose a session once a director that has it has been reachable by the others for long
+    /// enough that the client has found it.
     pub(super) fn take_back(&mut self) {
         if self.excuses.causes.is_empty() {
             return;
@@ -350,8 +349,8 @@ impl World {
         self.excuses.causes.retain(|flow, _| !known.contains(flow));
     }
 
-    /// Whether the loss of a connection has a stated excuse. That somebody did not know is none for a
-    /// reset while another one knows.
+    /// Whether the loss of a connection is permitted. A reset by a director that lacks the session is not permitted
+    /// while another director has it.
     pub(super) fn excused(
         &mut self,
         place: Place,
@@ -384,19 +383,19 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_excused_without_a_reason() {
+    fn loss_without_cause_is_not_permitted() {
         for loss in [Loss::Reset, Loss::TimedOut, Loss::Stalled] {
             assert!(!judge(&mut Excuses::default(), loss, false));
         }
     }
 
     #[test]
-    fn a_reset_is_excused_only_when_nobody_knows_the_session() {
+    fn reset_is_permitted_only_for_unknown_session() {
         let mut excuses = Excuses::default();
         excuses.grant(7, Cause::Stranded);
         assert!(!judge(&mut excuses, Loss::Reset, true));
         assert!(judge(&mut excuses, Loss::Reset, false));
-        // The other end follows; it is one loss.
+        // The other end's loss is permitted too, but is not counted again.
         assert!(judge(&mut excuses, Loss::Reset, true));
         assert_eq!(excuses.counts.0, [((Cause::Stranded, Loss::Reset), 1)].into());
         excuses.begin(7, None);
@@ -404,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn the_backends_half_of_an_earlier_connection_follows_only_its_own_client() {
+    fn backend_may_lose_earlier_connection_only_after_client() {
         let mut excuses = Excuses::default();
         let (first, second) = (ConnectionId(1), ConnectionId(2));
         excuses.begin(7, Some(first));
@@ -423,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_but_a_loss_can_be_excused() {
+    fn corruption_and_backend_change_are_not_losses() {
         let fault = EventKind::Corrupt { offset: 0, belongs_to: None };
         assert_eq!(Loss::of(&fault), None);
         assert_eq!(Loss::of(&EventKind::BackendChanged { from: 1, to: 2 }), None);
@@ -442,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn what_had_expired_in_vain_is_lost_though_an_old_log_brings_it_back() {
+    fn unreachable_expired_session_stays_lost_when_relearned() {
         let mut excuses = Excuses::default();
         excuses.in_vain(7, 1_000_000, IDLE_US, Knowers::Beyond);
         assert!(
@@ -456,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_granted_first_remains_the_reason() {
+    fn grant_first_keeps_existing_cause() {
         let mut excuses = Excuses::default();
         assert!(excuses.grant_first(7, Cause::Unserved) && excuses.has(7));
         excuses.grant(7, Cause::Orphaned);
@@ -468,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_not_served_is_excused_for_a_while() {
+    fn unserved_client_may_lose_connection_for_limited_time() {
         let mut excuses = Excuses::default();
         excuses.unserved(7, 13_000_000);
         assert!(!judge(&mut excuses, Loss::TimedOut, false), "it could have tried again");

@@ -1,4 +1,4 @@
-//! What goes wrong, and how it ends.
+//! Starts and ends the injected faults.
 
 use std::collections::BTreeSet;
 
@@ -15,16 +15,16 @@ use super::{DISK_US, Event, World};
 use crate::director::process::Process;
 use crate::plan::{Fault, Planned, Without, cluster, way};
 
-/// How long (us) until the guard has let go of the routes of a daemon that died, at the most.
+/// The longest time (us) that the guard takes to withdraw the routes of a dead daemon.
 const GUARD_US: u64 = 20_000;
 
-/// How long (us) the guard waits for a beat.
+/// How long (us) the guard waits for a heartbeat.
 const GUARD_TIMEOUT_US: u64 = 50_000;
 
 /// How long (us) until BFD notices that a machine is gone.
 const BFD_US: u64 = 300_000;
 
-/// A director that nobody hears is declared down after this (us), an election included.
+/// The time (us), including an election, after which a silent director is declared down.
 const DECLARED_US: u64 = 3_000_000;
 
 impl World {
@@ -87,7 +87,7 @@ impl World {
         self.queue.at(planned.until_us, Event::FaultEnds(n));
     }
 
-    /// Whoever is to hear of something may not have for a while.
+    /// Records the time of a fault that may have kept messages from some directors.
     fn note_change(&mut self, fault: &Fault) {
         use Fault::{Cut, Freeze, OneWay, Partition};
         if matches!(fault, Partition(_) | OneWay(..) | Cut(..) | Freeze(_)) {
@@ -136,8 +136,8 @@ impl World {
         }
     }
 
-    /// A pair is about to hear each other again: was it cut off for longer than it takes to declare a director
-    /// down, and nobody did, because others heard both?
+    /// Called before a cut link is restored. Reaches a coverage point if the cut lasted long enough to declare a
+    /// director down, but both stayed up because other directors received their heartbeats.
     fn note_cut_pair(&mut self, planned: &Planned) {
         let Fault::Cut(a, b) = planned.fault else { return };
         let long = planned.until_us > planned.at_us + DECLARED_US;
@@ -166,7 +166,7 @@ impl World {
         let mut known = Vec::new();
         let now_us = self.queue.now_us();
         let now_ms = self.director(id).clock.local_us(now_us) / 1_000;
-        // Of a stranger's session nobody ever was at the other end.
+        // Sessions from a SYN flood have no client.
         let of_client =
             |record: &SessionRecord| !cluster::is_stranger(way::name(record.key.source().ip()));
         process.table.for_each(now_ms, |record, acked| {
@@ -223,7 +223,7 @@ impl World {
         self.queue.after(GUARD_TIMEOUT_US, Event::GuardLooks(id, life));
     }
 
-    /// The guard misses the beats of a frozen process and lets go of its routes.
+    /// Withdraws the routes of a frozen process whose guard has missed its heartbeats.
     pub(super) fn guard_looks(&mut self, id: u32, life: u32) {
         let now_us = self.queue.now_us();
         let director = self.director(id);
@@ -253,7 +253,7 @@ impl World {
         self.queue.after(0, Event::Work(id));
     }
 
-    /// An operator says something, through any director that serves.
+    /// Submits an operator's command through any serving director.
     fn say(&mut self, command: impl Fn(u64) -> ControlCommand) {
         let now_us = self.queue.now_us();
         let mut running = self.directors.iter_mut().filter(|d| d.runs());
@@ -268,13 +268,13 @@ impl World {
         }
     }
 
-    /// An operator wants a director to be in a state.
+    /// Sets a director's member state, as an operator would.
     fn operate(&mut self, id: u32, state: MemberState) {
         let director = DirectorId(id);
         self.say(|_| ControlCommand::SetState { director, state, force: None });
     }
 
-    /// An operator has all directors serve again that were drained.
+    /// Returns all draining and drained directors to service, as an operator would.
     pub(super) fn undrain(&mut self) {
         let drains = |m: &Member| matches!(m.state, MemberState::Draining | MemberState::Drained);
         let served = self.directors.iter().filter_map(|d| d.process.as_deref());

@@ -1,4 +1,4 @@
-//! What is noted in the trace.
+//! The events that are recorded in the trace.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -32,7 +32,7 @@ impl fmt::Display for Place {
     }
 }
 
-/// What the trace says of a packet.
+/// The header fields of a packet that the trace records.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Glance {
     src: SocketAddr,
@@ -44,7 +44,7 @@ pub struct Glance {
 }
 
 impl Glance {
-    /// At an IP packet.
+    /// Parses the headers of an IP packet.
     pub fn at(packet: &[u8]) -> Option<Glance> {
         let (src, dst, protocol) = frame::sockets(packet)?;
         let (_, begin) = frame::transport(packet)?;
@@ -85,11 +85,11 @@ pub enum Happening {
     Lost(Place, Glance),
     /// A director dropped a packet.
     Dropped(u32, DropReason, Option<Glance>),
-    /// A director keeps a packet until it knows more.
+    /// A director parked a packet while it queries other directors.
     Parked(u32, Glance),
     /// A director sent a packet that had waited or that answers one.
     Released(u32, Glance),
-    /// An endpoint noticed something.
+    /// An endpoint recorded an event.
     Noticed(Place, String),
     /// A fault begins.
     Begins(Fault),
@@ -97,7 +97,7 @@ pub enum Happening {
     Ends(Fault),
     /// A director started.
     Started(u32, u64),
-    /// The router learned what a director announces: metric of the VIP.
+    /// The router learned a director's metric for the VIP, or that the director does not announce it.
     Announces(u32, Option<u32>),
     /// A director's stage of announcement.
     Stage(u32, &'static str),
@@ -105,11 +105,11 @@ pub enum Happening {
     Stalled(u32),
     /// A message between directors.
     Message(u32, u32, &'static str),
-    /// What a director knows of the session that is watched.
+    /// A director's record of the watched session changed.
     Knows(u32, String),
     /// The world's phase.
     Phase(&'static str),
-    /// A director ended by itself.
+    /// A director's daemon exited by itself.
     GaveUp(u32, String),
 }
 

@@ -1,8 +1,8 @@
-//! Sessions that only a home knew when it died, because their director had died before.
+//! Sessions that are lost when their last witness dies after their owner.
 //!
-//! What a home keeps is in its memory alone. With a quorum it hands what it has of the dead to their
-//! shards; without one it has nobody to give it to, and takes it along when it dies. That loss has an
-//! excuse, and one that it had time to prevent is a violation.
+//! A witness stores sessions only in memory. With a quorum, it hands the sessions of dead directors to their shards.
+//! Without one it cannot, and they are lost if it dies. That loss is permitted, unless the witness had time to prevent
+//! it.
 
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::session::{Known, SessionRecord, SessionSink};
@@ -14,28 +14,28 @@ use super::orphans::{PROMOTION_MS, may_be_connected};
 use super::rules::Rule;
 use crate::plan::way;
 
-/// Whether two records are of one opening of a client.
+/// Whether two records were opened by the same SYN.
 pub(super) fn same_opening(a: &SessionRecord, b: &SessionRecord) -> bool {
     a.key == b.key && a.incarnation.isn == b.incarnation.isn
 }
 
-/// For how long (ms) since the end of a session's director a home could hand it over: it `heard` the quorum at
-/// these times.
+/// For how long (ms) after the owner ended a witness could have handed a session over. `heard` lists the witness's
+/// periods of contact with the quorum.
 fn had_ms(ended_us: u64, heard: &[(u64, u64)]) -> u64 {
     let had_us = |(from, until): &(u64, u64)| until.saturating_sub(ended_us.max(*from));
     heard.iter().map(had_us).sum::<u64>() / 1_000
 }
 
 impl World {
-    /// A director has died; this is what it kept as a home and had not in its table, and who had said it in
-    /// which life.
+    /// Checks the sessions that a dead director stored as a witness but did not have in its table. Each comes with the
+    /// director and incarnation that registered it.
     pub(super) fn judge_home(&mut self, id: u32, kept: Vec<(SessionRecord, (DirectorId, u64))>) {
         let used = self.hosts.sockets();
         let quorum_ms = u64::from(self.quorum_for_ms());
-        // It is dead, and so what it heard has ended.
+        // The director is dead, so its last period of contact has ended too.
         let heard = self.directors[id as usize - 1].heard.clone();
         for (record, (owner, life)) in kept {
-            // A director that lives has let go of it itself: it gave way, or was over.
+            // If the owner still runs, it dropped the session itself: the session was displaced or had ended.
             let owner = self.directors.iter().find(|d| d.id == owner.0);
             let Some(ended_us) = owner.and_then(|d| d.ended_us.get(&life)).copied() else {
                 continue;
@@ -64,7 +64,7 @@ impl World {
         }
     }
 
-    /// Whether another director, one that is stopped included, knows a session of the same opening.
+    /// Whether another director, even a frozen one, has a session that was opened by the same SYN.
     fn opening_known_elsewhere(&self, id: u32, record: &SessionRecord) -> bool {
         let now_us = self.queue.now_us();
         let others = self.directors.iter().filter(|d| d.id != id && !d.dead);
@@ -74,7 +74,7 @@ impl World {
             process.young.keeps_opening(local_ms, process.cluster(), record)
                 || match process.table.find(&record.key) {
                     Known::Session(other) => same_opening(&other, record),
-                    // Something that it does not tell: give it the benefit of the doubt.
+                    // The lookup is inconclusive, so assume that the director has the session.
                     Known::Unsure => true,
                     Known::Nobody => false,
                 }
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_home_can_hand_over_while_it_hears_the_quorum_and_the_director_is_dead() {
+    fn handover_time_needs_quorum_and_dead_owner() {
         let heard = |spells: &[(u64, u64)]| {
             let us = |(from, until): &(u64, u64)| (from * 1_000_000, until * 1_000_000);
             had_ms(5_000_000, &spells.iter().map(us).collect::<Vec<_>>())

@@ -1,4 +1,4 @@
-//! The hosts: clients and backends, and what they notice.
+//! Drives the client and backend hosts and checks their events.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -24,7 +24,7 @@ use crate::rng::Rng;
 /// Client hosts.
 const CLIENTS: u32 = 3;
 
-/// A client or a backend, and when it is going to be woken.
+/// A client or a backend, and its next wake-up time.
 struct Host<H> {
     host: H,
     wake_us: Option<u64>,
@@ -34,11 +34,11 @@ struct Host<H> {
 pub(super) struct Hosts {
     clients: Vec<Host<Client>>,
     backends: Vec<Host<Backend>>,
-    /// Whose numbers wrap soon.
+    /// Decides which connections get sequence numbers that wrap soon.
     pub(super) wraps: Wraps,
 }
 
-/// The sockets of the end that a client has, from what either end says.
+/// The client's socket, if the event is from a client.
 fn client_socket(place: Place, event: &endpoint::Event) -> Option<SocketAddr> {
     matches!(place, Place::Client(_)).then_some(event.local)
 }
@@ -57,7 +57,7 @@ impl Hosts {
             transport,
             idle_timeout_us: u64::from(idle_ms) * 1_000,
         };
-        // As many TCP flows as UDP flows would be too many.
+        // Draw fewer UDP flows than TCP connections.
         let tcp_target = target(plan.way.tcp(), Transport::Tcp, plan.idle_timeout_ms);
         let udp_target = target(plan.way.udp(), Transport::Udp, plan.udp_idle_timeout_ms);
         let targets = vec![tcp_target, tcp_target, tcp_target, tcp_target, udp_target];
@@ -112,14 +112,14 @@ impl Hosts {
         open.map(|connection| connection.local).collect()
     }
 
-    /// The TCP connections that clients hold for established, and their sockets.
+    /// The TCP connections that are established at their clients, with their sockets.
     pub(super) fn established(&self) -> Vec<(ConnectionId, SocketAddr)> {
         let open = self.clients.iter().flat_map(|client| client.host.open());
         let established = open.filter(|connection| connection.state == "ESTABLISHED");
         established.filter_map(|connection| Some((connection.id?, connection.local))).collect()
     }
 
-    /// What clients still have open, in words.
+    /// The clients' open connections, each with a description.
     pub(super) fn open(&self) -> Vec<(SocketAddr, String)> {
         let open = self.clients.iter().flat_map(|client| client.host.open());
         open.map(|c| (c.local, format!("{} to {} is {}", c.local, c.remote, c.state))).collect()
@@ -130,7 +130,7 @@ impl Hosts {
         self.clients.iter().map(|client| client.host.summary().past_4_gib).sum()
     }
 
-    /// Connections that were begun, and that were established.
+    /// The numbers of started and of established connections.
     pub(super) fn counts(&self) -> (u64, u64) {
         self.clients
             .iter()
@@ -147,7 +147,7 @@ impl World {
         }
     }
 
-    /// All clients say what they have to say, and end.
+    /// Makes all clients finish their dialogues and close.
     pub(super) fn leave(&mut self) {
         let now_us = self.queue.now_us();
         for n in 0..self.hosts.clients.len() {
@@ -174,7 +174,7 @@ impl World {
         let now_us = self.queue.now_us();
         let client = &mut self.hosts.clients[n as usize];
         if client.wake_us.is_some_and(|at| at != wake_us) {
-            return; // It was woken by a packet, and sleeps until another time.
+            return; // A packet has since changed the wake-up time.
         }
         client.wake_us = None;
         let mut out = Vec::new();
@@ -236,11 +236,11 @@ impl World {
         }
     }
 
-    /// A host noticed something.
+    /// Checks an event from a host against the rules.
     fn noticed(&mut self, place: Place, event: endpoint::Event) {
         let flow = match client_socket(place, &event) {
             Some(client) => Some(way::number(client)),
-            // The director's socket names its last user only; what the backend has read names its client.
+            // A LIP socket identifies only its last user, so prefer the connection ID that the backend has read.
             None => event.connection.and_then(|id| self.excuses.flow_of(id)).or_else(|| {
                 let (remote, local) = (way::number(event.remote), way::number(event.local));
                 match cluster::is_client(way::name(event.remote.ip())) {
@@ -255,8 +255,8 @@ impl World {
         if self.strangers.explain(&event.kind) {
             return;
         }
-        // Two directors saw its SYN, and two backends answer: the client keeps the first. Or a backend
-        // has not heard of the end of an earlier connection: it challenges.
+        // This is harmless. Either two directors saw the SYN and two backends answer, and the client keeps the first.
+        // Or a backend missed the end of an earlier connection and sends a challenge ACK.
         if matches!(event.kind, EventKind::SynOnLiving { .. }) {
             return;
         }
@@ -271,13 +271,13 @@ impl World {
                 self.marks.reach(Mark::KeyReused, u64::from(lingers));
             }
         }
-        // A last segment of an earlier connection of this socket meets its successor's: TCP is made
-        // for that. If it did harm, an end says so.
+        // A late segment of this socket's earlier connection reached the successor's endpoint. TCP tolerates that, and
+        // any harm shows up as another event.
         let reused = flow.is_some_and(|flow| self.sockets_reused.contains(&flow));
         if reused && matches!(event.kind, EventKind::Misrouted(_)) {
             return;
         }
-        // A director asks a backend for its number, which it cannot have: the SYN was lost on the way.
+        // A director probes a backend for its sequence number, but the backend has none because the SYN was lost.
         if let (EventKind::Misrouted(stray), Some(flow)) = (&event.kind, flow)
             && (stray.flags, stray.data) == (Flags::ACK, 0)
             && let Place::Backend(backend) = place
@@ -285,7 +285,7 @@ impl World {
         {
             return;
         }
-        // A flow that nobody knew began anew, where new flows go by now.
+        // A flow that no director had was scheduled again, to the backend that new flows now get.
         let moves = match event.kind {
             EventKind::BackendChanged { .. } => true,
             EventKind::Misrouted(stray) => stray.flags.0 == 0,

@@ -1,4 +1,4 @@
-//! Who knows the session of a client.
+//! Finds out which directors have a client's session.
 
 use holdfast_schema::session::SessionRecord;
 
@@ -8,8 +8,7 @@ use super::trace::FlowId;
 use crate::director::Director;
 
 impl World {
-    /// Whether any process has a session of this client socket, which begins a connection now: an earlier one,
-    /// open or over.
+    /// Whether any process still has an earlier session, open or closed, of a client socket that is now being reused.
     pub(super) fn lingers(&self, flow: FlowId) -> bool {
         let mut processes = self.directors.iter().filter_map(|d| d.process.as_deref());
         processes.any(|process| {
@@ -19,13 +18,12 @@ impl World {
         })
     }
 
-    /// Whether any process has an open session of this client socket that has not expired, in its table or as a
-    /// home.
+    /// Whether any process has an open, unexpired session of this client socket, in its table or as a witness.
     pub(super) fn is_known(&self, flow: FlowId) -> bool {
         self.directors.iter().any(|director| self.is_known_at(director, flow, open))
     }
 
-    /// Whether this one's process has such a session.
+    /// Whether this director has a session of the socket's latest connection that satisfies `such`.
     pub(super) fn is_known_at(
         &self,
         director: &Director,

@@ -1,140 +1,138 @@
-//! Marks: proof that a rare path was reached, and how often.
+//! Coverage points: counters that show that rare code paths were reached.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::director::process::Process;
 
-/// The paths that seeds have to reach between them.
+/// A coverage point. The seeds of a soak run must together reach these.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Mark {
-    /// A packet met a director that did not know its session, and another one told.
+    /// A director did not have a packet's session, and another director returned it.
     MissFound,
-    /// A director said with authority that a session does not exist.
+    /// A query was denied with authority.
     MissDenied,
-    /// A director had to say that it does not know.
+    /// A query ended without an authoritative answer.
     AuthorityWithheld,
-    /// One SYN was seen by two directors, and one of the two sessions gave way.
+    /// Two directors saw the same SYN, and one of the duplicate sessions yielded.
     Twin,
-    /// An expiry of the store met a session that was alive here.
+    /// A director cancelled the store's expiry of a session that was still active there.
     Veto,
-    /// A delete of an old use of a key met a newer one.
+    /// The deletion of an old incarnation of a key arrived when the table held a newer one.
     LateDelete,
     /// A session was adopted from another director.
     Adopted,
     /// A newer session took the key of an older one.
     Superseded,
-    /// A bucket got other homes while it had young sessions.
+    /// The witnesses of a bucket changed while it had young sessions.
     HomeChange,
-    /// A snapshot was installed over a live session that it did not know.
+    /// An installed snapshot lacked a live session.
     SnapshotOverLive,
     /// A snapshot was installed.
     Snapshot,
-    /// A director was stalled, and threw away what waited in its rings.
+    /// A director was stalled and discarded the packets in its rings.
     Stalled,
     /// A planned change ended.
     PlannedChange,
-    /// A drain came to its end.
+    /// A drain completed.
     Drained,
-    /// A director came back with a new replica number.
+    /// A director rejoined with a new replica ID.
     NewReplica,
     /// A client's key was used again while an older session of it lingered.
     KeyReused,
-    /// A packet met a record of its addresses, and others were asked whether it is of that.
+    /// A packet matched a possibly stale record, and the director queried others to revalidate it.
     Doubted,
     /// A packet of a session was forwarded by a director that did not create it.
     Takeover,
-    /// A session expired in the store that was open here.
+    /// The store expired a session that was open on a director.
     Expired,
     /// A director died with an open session whose client had used the same port before.
     DeathAfterReuse,
-    /// A director died that alone had a record of a connection that was over.
+    /// A director died with the only record of a connection that had ended.
     RecordOutlived,
-    /// A home died that alone knew a session, because its director was gone.
+    /// A witness died with the only copy of a session whose owner had died before.
     LastHomeDied,
-    /// A backend noticed the end of a connection that its client had given up and followed by another one.
+    /// A backend lost a connection that its client had already given up and replaced with a new one.
     EndFollowed,
-    /// Nobody knew a session, in calm times, but one who may have was down: that denies nothing.
+    /// In a stable cluster, an unknown session was not denied because a member that may have had it was down.
     DownNotDenied,
     /// A director started while a planned change of its own was under way.
     StartInPlannedChange,
-    /// A director ended because its disk was full.
+    /// A daemon exited because its disk was full.
     DiskFull,
-    /// A director was to start again, and its disk was full.
+    /// A director could not restart because its disk was full.
     StartHindered,
-    /// A director ended because its disk had failed, and forgot its sessions.
+    /// A daemon exited after a failed write and discarded its sessions.
     WriteFailed,
-    /// A shard that had lost the majority of its voters for good was formed anew.
+    /// A shard that had permanently lost the majority of its voters was re-created.
     FormedAnew,
-    /// All that a client had sent for the whole idle limit was lost at the router, and its session expired.
+    /// The router dropped all of a client's packets for a whole idle timeout, and its session expired.
     ExpiredUnheard,
-    /// A director gave a group to another one because its disk did not answer.
+    /// A director transferred the leadership of a group because its disk did not respond.
     HandedOver,
-    /// Two directors did not hear each other for long, and were not declared down: others heard both.
+    /// The link between two directors was cut for long, but neither was declared down because others reached both.
     HeardByOthers,
     /// A heartbeat, a request or an answer between directors overtook an earlier one.
     Overtaken,
-    /// Messages between directors waited for a stream that stood still, and arrived.
+    /// Messages between directors were delayed by a stalled stream and then arrived.
     StreamWaited,
-    /// A client's segment met an open record of an earlier use of its port, and was asked about.
+    /// A client's segment matched an open record of an earlier use of its port, and caused a query.
     EarlierUse,
-    /// The same, and that record was of one that is over.
+    /// Like `EarlierUse`, but the earlier connection was closed.
     EarlierUseOver,
-    /// The same, and that one had been heard milliseconds before.
+    /// Like `EarlierUseOver`, and the earlier connection's last packet was seen only milliseconds before.
     JustOver,
-    /// The same, and one end of that one had been seen to close milliseconds before.
+    /// Like `EarlierUse`, but the earlier connection was half-closed and was active only milliseconds before.
     JustHalfOver,
-    /// A client's segment met a record of an earlier use of its port which the director itself had made, in an
-    /// earlier life.
+    /// A client's segment matched a record of an earlier use of its port that the same director had created before it
+    /// restarted.
     OwnEarlierLife,
-    /// A client's segment was dropped, and not sent by the record of an earlier use of its port.
+    /// A client's segment was dropped instead of being forwarded by the record of an earlier use of its port.
     Refuted,
-    /// A client's segment met a session of the same opening that is another connection than the client has taken.
+    /// A client's segment matched a duplicate session, not the one whose SYN-ACK the client had accepted.
     OtherTwin,
-    /// A client and its backend had agreed long before a director met them that knew of no answer to the SYN.
+    /// A connection was well past its handshake when it reached a director whose record was still half-open.
     FurtherOn,
-    /// A SYN went by the record of an earlier use of its port to a backend.
+    /// A SYN was forwarded to a backend by the record of an earlier use of its port.
     SynByEarlierUse,
-    /// A SYN-ACK of a port's next use met an open record of the one before.
+    /// The SYN-ACK of a reused port matched an open record of the previous connection.
     BegunOverOpen,
-    /// A SYN-ACK of a port's next use met the record of one that is over.
+    /// The SYN-ACK of a reused port matched a closed record of the previous connection.
     BegunOverClosed,
-    /// An owner took the last news of a session along when it died, and its next packet came after the idle
-    /// timeout that the others could count.
+    /// An owner died before it reported a session's latest activity, and the next packet arrived after the idle
+    /// timeout as the other directors counted it.
     LastNewsDied,
-    /// A director that had not heard the quorum had kept a half-open session beyond its limit, and others have it
-    /// established.
+    /// A director without a quorum kept a half-open session beyond its timeout, while others had it as established.
     HalfOpenKept,
-    /// A home knew a twin of what was opened there, which had expired.
+    /// A witness had an expired duplicate of a session that it opened itself.
     ExpiredTwin,
-    /// A director that had started again opened a session before the cluster knew of that start.
+    /// A restarted director opened a session before the cluster had recorded its start.
     OpenedUnannounced,
-    /// An end of an expired connection had shown that it is at rest, and the connection went on.
+    /// One end of an expired connection answered a probe as idle, and the connection continued.
     WentOnAfterRest,
-    /// A client was refused because everybody denied its session, and its connection went on.
+    /// A client's packet was dropped because all queried directors denied its session, and the connection continued.
     WentOnAfterDenial,
-    /// A director began to attract clients without the record of a connection that was over, which another had.
+    /// A director began to attract clients while it lacked another director's record, but that connection had ended.
     LackedNothing,
-    /// A reset for a backend went out in the place of a packet of it that had waited.
+    /// A backend's parked packet was answered with a reset.
     BackendResetInPlace,
-    /// A young session died with its director, and what that had to tell its homes waited for a stream that stood
-    /// still.
+    /// A young session was lost with its director because a stalled stream kept it from its witnesses.
     HomesDeaf,
-    /// All directors were upgraded, and then the cluster went over to the newest format.
+    /// All directors were upgraded, and then the cluster switched to the newest format.
     NewFormat,
-    /// A director's XDP program forwarded a packet by itself.
+    /// The fast lane forwarded a packet.
     InLane,
-    /// A process took over sessions that only the one before it had known.
+    /// A process took over sessions that only its predecessor had.
     FormerLife,
-    /// A half-open session gave way to a newcomer.
+    /// A half-open session was evicted in favour of a new connection.
     GaveWay,
-    /// A client was connected while somebody flooded the listener, and half-open sessions filled a director.
+    /// A client connected during a SYN flood that had filled a director with half-open sessions.
     ServedInFlood,
-    /// A director sent a segment on that somebody had made up for a connection.
+    /// A director forwarded a forged segment of a connection.
     MadeUp,
-    /// A client whose backend answers it directly came to another director in the middle of its connection.
+    /// With direct server return, a client moved to another director in the middle of its connection.
     DirectTakeover,
-    /// An answer for a client's own address passed another director than what the client had said.
+    /// With DNAT, a reply passed through a different director than the client's packets.
     AnsweredElsewhere,
     /// One direction of a connection advanced past 4 GiB, and the connection closed cleanly.
     Past4Gib,
@@ -208,7 +206,7 @@ impl Mark {
         Mark::Past4Gib,
     ];
 
-    /// Those that a few hundred seeds may well miss: regression tests reach them.
+    /// Coverage points that a few hundred seeds may miss. Regression tests reach them.
     pub const RARE: &[Mark] = &[
         Mark::LastHomeDied,
         Mark::EndFollowed,
@@ -225,7 +223,7 @@ impl Mark {
         Mark::WentOnAfterRest,
     ];
 
-    /// Those that hardly one of ten thousand seeds reaches: regression tests have to.
+    /// Coverage points that hardly one seed in ten thousand reaches. Regression tests must reach them.
     pub const OF_TESTS: &[Mark] = &[
         Mark::LackedNothing,
         Mark::BackendResetInPlace,
@@ -234,40 +232,40 @@ impl Mark {
         Mark::Past4Gib,
     ];
 
-    /// Those that so many seeds have to reach between them.
+    /// The coverage points that `seeds` seeds must reach together.
     pub fn due(seeds: u64) -> impl Iterator<Item = Mark> {
         let rare = |mark: &Mark| Mark::RARE.contains(mark);
         let ever = Mark::ALL.into_iter().filter(|mark| !Mark::OF_TESTS.contains(mark));
         ever.filter(move |mark| seeds >= RARE_SEEDS || !rare(mark))
     }
 
-    /// The mark of this name.
+    /// Looks a coverage point up by name.
     pub fn named(name: &str) -> Option<Mark> {
         Mark::ALL.into_iter().find(|mark| format!("{mark:?}") == name)
     }
 }
 
-/// So many seeds reach the rare ones, too.
+/// With at least this many seeds, the rare coverage points are required too.
 const RARE_SEEDS: u64 = 10_000;
 
-/// How often each mark was reached.
+/// How often each coverage point was reached.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Marks(BTreeMap<Mark, u64>);
 
 impl Marks {
-    /// Reaches a mark `times` times.
+    /// Adds `times` to the count of a coverage point.
     pub fn reach(&mut self, mark: Mark, times: u64) {
         if times > 0 {
             *self.0.entry(mark).or_default() += times;
         }
     }
 
-    /// How often it was reached.
+    /// How often a coverage point was reached.
     pub fn count(&self, mark: Mark) -> u64 {
         self.0.get(&mark).copied().unwrap_or(0)
     }
 
-    /// Takes what a process has counted: at the end, or when it dies.
+    /// Adds the counters of a process. Called when the process dies or the run ends.
     pub(super) fn collect(&mut self, process: &Process) {
         let stats = process.table.stats();
         self.reach(Mark::Adopted, stats.adopted);
@@ -285,31 +283,31 @@ impl Marks {
         self.reach(Mark::HandedOver, process.share.handed_over());
     }
 
-    /// Adds those of another run.
+    /// Adds the counts of another run.
     pub fn add(&mut self, other: &Marks) {
         other.0.iter().for_each(|(mark, times)| self.reach(*mark, *times));
     }
 }
 
 impl Marks {
-    /// All marks and how often they were reached, in words.
+    /// Formats all coverage points and their counts as a table.
     pub fn table(&self) -> String {
         let line = |mark: &Mark| format!("{:>22}  {}", format!("{mark:?}"), self.count(*mark));
         Mark::ALL.iter().map(line).collect::<Vec<_>>().join("\n")
     }
 
-    /// Those that were reached, and how often, in one line.
+    /// Formats the reached coverage points and their counts on one line.
     pub fn reached(&self) -> String {
         let one = |(mark, times): (&Mark, &u64)| format!("{mark:?} {times}");
         format!("reached: {}", self.0.iter().map(one).collect::<Vec<_>>().join(", "))
     }
 
-    /// The marks that nobody reached, and so many seeds should have.
+    /// The coverage points that `seeds` seeds should have reached but did not.
     pub fn missed(&self, seeds: u64) -> Vec<Mark> {
         Mark::due(seeds).filter(|mark| self.count(*mark) == 0).collect()
     }
 
-    /// Whether all marks that so many seeds have to reach were reached, in words.
+    /// Describes whether all coverage points required of `seeds` seeds were reached.
     pub fn verdict(&self, seeds: u64) -> String {
         let (missed, due) = (self.missed(seeds), Mark::due(seeds).count());
         let rare = match seeds < RARE_SEEDS {

@@ -1,4 +1,4 @@
-//! The world: everything there is, and what happens next.
+//! The simulated world: directors, hosts, network, and the event loop.
 
 mod deaf;
 pub mod excuses;
@@ -55,19 +55,19 @@ use rules::{Rule, Violation};
 use strangers::Strangers;
 use trace::{FlowId, Trace};
 
-/// How long (us) a disk takes for a job, at the most.
+/// The longest time (us) that a healthy disk takes for a job.
 const DISK_US: u64 = 3_000;
 
-/// Something that is going to happen.
+/// A scheduled event.
 #[derive(Debug)]
 enum Event {
     AtRouter(Vec<u8>),
     AtDirector(u32, Vec<u8>),
     AtClient(u32, Vec<u8>),
     AtBackend(u32, Vec<u8>),
-    /// A director's workers look at their queues.
+    /// A director's workers process their receive queues.
     Work(u32),
-    /// A director looks at everything, if that is the time at which it wants to.
+    /// A director runs its periodic work, unless that turn has been rescheduled.
     Turn(u32, u64),
     WakeClient(u32, u64),
     WakeBackend(u32, u64),
@@ -78,27 +78,27 @@ enum Event {
     Routes(u32, u32, holdfast_node::announce::wish::Wish),
     /// The router notices that a process is gone.
     Withdrawn(u32, u32),
-    /// BIRD shows what a process announces.
+    /// BIRD's routes now match a process's desired routes.
     Shown(u32, u32, holdfast_node::announce::wish::Wish),
-    /// The guard of a process looks whether it beats.
+    /// The guard of a process checks for heartbeats.
     GuardLooks(u32, u32),
-    /// A process looks whether its store goes on.
+    /// A process checks whether its store has failed.
     StoreWatched(u32, u32),
-    /// The service manager starts a daemon again that ended by itself.
+    /// The service manager restarts a daemon that exited by itself.
     StartAgain(u32, u32),
     Fault(usize),
     FaultEnds(usize),
-    /// A stranger sends the next packet.
+    /// An attacker sends its next packet.
     Stranger(usize),
 }
 
-/// All of it.
+/// The complete state of a simulation.
 pub struct World {
-    /// What the seed stands for.
+    /// The plan of the run.
     pub plan: Plan,
     queue: Queue<Event>,
     trace: Trace<Happening>,
-    /// The rare paths that were reached.
+    /// The coverage points that were reached.
     pub marks: Marks,
     /// The rules that were broken.
     pub violations: Vec<Violation>,
@@ -108,7 +108,7 @@ pub struct World {
     peers: Peers,
     directors: Vec<Director>,
     hosts: Hosts,
-    /// Directors whose workers are about to look.
+    /// Directors for which a `Work` event is scheduled.
     working: BTreeSet<u32>,
     /// Directors whose packets are lost.
     dark: BTreeMap<usize, u32>,
@@ -116,36 +116,36 @@ pub struct World {
     replies: BTreeMap<(u64, u64), FlowId>,
     /// The first owners of LIPs.
     owners: BTreeMap<Ipv4Addr, u32>,
-    /// Over which LIPs the router sends answers that name no director: one of each.
+    /// One LIP of each director. The router uses them as next hops for replies that are addressed to clients.
     ways_back: Vec<IpAddr>,
     /// When each director began to flush for the planned change it waits for (us).
     flushing_us: BTreeMap<u32, u64>,
     /// Table hashes by revision and health version.
     hashes: BTreeMap<(u64, u64), u64>,
-    /// Backends that were told to take nothing new.
+    /// Backends that are draining.
     draining: Vec<u32>,
     healed: bool,
-    /// Which losses are nobody's fault.
+    /// Tracks permitted losses.
     excuses: Excuses,
-    /// Where packets have to go.
+    /// Checks that packets go to the right backend.
     oracle: Oracle,
-    /// What has begun on a rare path.
+    /// State for coverage points that span several events.
     paths: Paths,
-    /// Who means no good.
+    /// The attackers.
     strangers: Strangers,
     /// Client sockets that had a connection, and those that had several.
     sockets_used: BTreeSet<FlowId>,
     sockets_reused: BTreeSet<FlowId>,
-    /// When a link between directors, or a process, was last stopped or let go on (us).
+    /// When (us) a link between directors was last cut or restored, or a process frozen or resumed.
     changed_us: u64,
-    /// What each director was last seen to know of the session that is watched.
+    /// Each director's last seen record of the watched session.
     watched: BTreeMap<u32, String>,
     /// Since when there has been a quorum (us).
     quorum_since_us: Option<u64>,
 }
 
 impl World {
-    /// The world before anything happens.
+    /// Creates the world in its initial state.
     pub fn new(plan: Plan) -> World {
         let seed = plan.seed;
         let mut rng = Rng::new(seed, "world");
@@ -215,7 +215,7 @@ impl World {
         world
     }
 
-    /// Everything begins.
+    /// Starts the founding directors and the hosts, and schedules the faults.
     fn begin(&mut self) {
         for id in 1..=self.plan.founding {
             self.start(id);
@@ -235,17 +235,17 @@ impl World {
         self.queue.now_us()
     }
 
-    /// The hash over everything that happened, and how much that was.
+    /// The hash of all events, and their number.
     pub fn hash(&self) -> (u64, u64) {
         self.trace.hash()
     }
 
-    /// Losses that were excused.
+    /// The permitted losses.
     pub fn excused_losses(&self) -> &Excused {
         &self.excuses.counts
     }
 
-    /// The last events of a flow, in words.
+    /// Formats the last events of a flow.
     pub fn words(&self, flow: Option<FlowId>) -> String {
         self.trace.words(flow)
     }
@@ -309,7 +309,7 @@ impl World {
         self.turn_at(id, now_us);
     }
 
-    /// One event. False: there is none before `until_us`.
+    /// Processes one event. Returns false if there is none before `until_us`.
     fn step(&mut self, until_us: u64) -> bool {
         let Some(event) = self.queue.next(until_us) else { return false };
         match event {
@@ -343,7 +343,7 @@ impl World {
         true
     }
 
-    /// A director looks at everything at this time, or earlier if it wanted to already.
+    /// Schedules a director's turn at `at_us`, unless an earlier one is scheduled.
     fn turn_at(&mut self, id: u32, at_us: u64) {
         let director = self.director(id);
         if at_us < director.turn_us {
@@ -352,7 +352,7 @@ impl World {
         }
     }
 
-    /// A director looks at everything.
+    /// Runs a director's periodic work.
     fn turn(&mut self, id: u32, at_us: u64) {
         let now_us = self.queue.now_us();
         let quiet = self.healed && self.hosts.all_gone();
@@ -380,7 +380,7 @@ impl World {
         self.turn_at(id, now_us + next_us);
     }
 
-    /// Something has happened that a director may want to look at soon.
+    /// Brings a director's next turn forward if the last event created urgent work.
     fn hurry(&mut self, id: u32) {
         let now_us = self.queue.now_us();
         let director = self.director(id);
@@ -402,7 +402,7 @@ impl World {
             return;
         }
         if director.frozen_since.is_some() {
-            // It waits in the socket until somebody reads.
+            // The message waits in the socket until the process resumes.
             self.queue.after(50_000, Event::Message(from, to, message));
             return;
         }
@@ -444,7 +444,7 @@ impl World {
         self.hurry(id);
     }
 
-    /// Does what a process wants.
+    /// Applies the outputs of a process.
     fn carry_out(&mut self, id: u32, effects: Effects) {
         let now_us = self.queue.now_us();
         for sent in effects.sent {
@@ -510,7 +510,7 @@ impl World {
             return;
         }
         let Some(process) = &director.process else { return };
-        // Later news have overtaken these.
+        // A later update has superseded this one.
         if process.announcer.wish() != wish {
             return;
         }
@@ -522,7 +522,7 @@ impl World {
         self.note(None, Happening::Announces(id, metric));
     }
 
-    /// The router notices that a process is gone, or that its guard let go.
+    /// The router notices that a process has died, or that its guard has withdrawn the routes.
     fn withdrawn(&mut self, id: u32, life: u32) {
         let director = self.director(id);
         if director.life != life {

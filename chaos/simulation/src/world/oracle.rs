@@ -1,8 +1,8 @@
-//! Where packets have to go, judged where they leave a director, whether or not an end would notice.
+//! Checks the destination of every packet as it leaves a director, whether or not an endpoint would notice an error.
 //!
-//! Of every opening of a client (its socket and initial sequence number) it is known which backends got
-//! the SYN and whose answer the client took; of every UDP flow, where it went. Packets that wait at a
-//! director are known as well ([`Waiting`]).
+//! An *opening* is a client's connection attempt, identified by its socket and initial sequence number. For each
+//! opening, the oracle records which backends received the SYN and whose SYN-ACK the client accepted. It also records
+//! the backend of every UDP flow, and the packets that are parked at directors ([`Waiting`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,18 +22,18 @@ use crate::endpoint::packet::{Packet, TCP, UDP};
 use crate::endpoint::segment::Flags;
 use crate::plan::{Plan, way};
 
-/// Sequence numbers of an opening lie within this beyond its first one.
+/// An opening's sequence numbers lie within this distance after its initial one.
 const REACH: u32 = 1 << 20;
 
-/// One opening of a client.
+/// One connection attempt of a client.
 #[derive(Debug)]
 struct Opening {
     isn: u32,
     /// Backends that got its SYN.
     tried: BTreeSet<u32>,
-    /// The one whose answer the client took; several, if their numbers do not tell.
+    /// The backend whose SYN-ACK the client accepted. Several, if their sequence numbers are the same.
     taken: BTreeSet<u32>,
-    /// The first number of that answer, and to which of the directors' sockets it went.
+    /// The sequence number of that SYN-ACK. `locals` holds the director sockets that it was sent to.
     answer: Option<u32>,
     locals: BTreeSet<u64>,
 }
@@ -45,20 +45,20 @@ impl Opening {
     }
 }
 
-/// What is known of all clients.
+/// The expected forwarding state of all clients.
 #[derive(Default)]
 pub(super) struct Oracle {
     openings: BTreeMap<FlowId, Vec<Opening>>,
-    /// Who has answered an opening with which number, and to which of the directors' sockets.
+    /// For each opening and SYN-ACK sequence number, the backends that sent it and the director sockets it was sent to.
     answers: BTreeMap<(FlowId, u32, u32), BTreeSet<(u32, u64)>>,
-    /// Where each UDP flow goes, and those that went elsewhere with good reason.
+    /// The backend of each UDP flow. `moved` holds the flows that changed their backend legitimately.
     flows: BTreeMap<FlowId, u32>,
     moved: BTreeSet<FlowId>,
-    /// What waits at each director.
+    /// The packets that are parked at each director.
     pub(super) waiting: Waiting,
 }
 
-/// What tells a packet from others, on both legs.
+/// The fields that identify a packet both before and after a director rewrites it.
 #[derive(PartialEq, Eq)]
 pub(super) enum Token<'a> {
     Segment(u32, u32, u8, &'a [u8]),
@@ -66,7 +66,7 @@ pub(super) enum Token<'a> {
     Other,
 }
 
-/// What tells this packet.
+/// Extracts the identifying fields of a packet.
 pub(super) fn token(packet: &[u8]) -> Token<'_> {
     let Ok(ip) = Packet::parse(packet) else { return Token::Other };
     match ip.protocol {
@@ -81,12 +81,12 @@ pub(super) fn token(packet: &[u8]) -> Token<'_> {
 }
 
 impl Oracle {
-    /// Nothing is known yet.
+    /// Creates an empty oracle.
     pub(super) fn new(plan: &Plan) -> Oracle {
         Oracle { waiting: Waiting::new(plan), ..Oracle::default() }
     }
 
-    /// The opening that a number of a client belongs to: the one it is nearest behind.
+    /// The opening that a client's sequence number belongs to: the one with the nearest preceding initial number.
     fn opening(&self, flow: FlowId, seq: u32) -> Option<(usize, &Opening)> {
         let openings = self.openings.get(&flow)?.iter().enumerate();
         let near = openings.filter(|(_, opening)| seq.wrapping_sub(opening.isn) < REACH);
@@ -100,8 +100,7 @@ impl Oracle {
             || latest.is_none_or(|latest| latest.isn == record.incarnation.isn)
     }
 
-    /// Whether a record may be of the connection that this client has agreed on: not of another one of the same
-    /// opening.
+    /// Whether a record may be the session that this client accepted, as opposed to a duplicate session.
     pub(super) fn may_be_agreed(&self, flow: FlowId, record: &SessionRecord) -> bool {
         let latest = self.openings.get(&flow).and_then(|openings| openings.last());
         let leg = way::leg(record);
@@ -115,12 +114,12 @@ impl Oracle {
         self.openings.get(&flow).is_some_and(|openings| openings.iter().any(of_it))
     }
 
-    /// A backend answers a SYN.
+    /// Records a backend's SYN-ACK.
     fn answered(&mut self, flow: FlowId, from: (u32, u64), client_isn: u32, isn: u32) {
         self.answers.entry((flow, client_isn, isn)).or_default().insert(from);
     }
 
-    /// A client takes the answer with these numbers.
+    /// Records that a client accepted the SYN-ACK with these sequence numbers.
     fn taken(&mut self, flow: FlowId, client_isn: u32, isn: u32) {
         let from = self.answers.get(&(flow, client_isn, isn)).cloned().unwrap_or_default();
         let openings = self.openings.get_mut(&flow).into_iter().flatten();
@@ -131,18 +130,18 @@ impl Oracle {
         }
     }
 
-    /// The first number of a client's latest opening.
+    /// The initial sequence number of a client's latest opening.
     pub(super) fn latest(&self, flow: FlowId) -> Option<u32> {
         self.openings.get(&flow)?.last().map(|opening| opening.isn)
     }
 
-    /// Whether of two openings of a client the second came after the first.
+    /// Whether the client's opening `second` came after its opening `first`.
     pub(super) fn follow(&self, flow: FlowId, (first, second): (u32, u32)) -> bool {
         let at = |isn: u32| self.openings.get(&flow)?.iter().position(|opening| opening.isn == isn);
         at(first).zip(at(second)).is_some_and(|(first, second)| first < second)
     }
 
-    /// What a client's segment has to do with a record that a director knows, if it has anything.
+    /// Classifies how a client's segment relates to a director's record, if it does.
     pub(super) fn meets(
         &self,
         flow: FlowId,
@@ -162,14 +161,14 @@ impl Oracle {
         }
     }
 
-    /// A segment of a client goes to a backend. What is wrong with that.
+    /// Records that a client's segment is forwarded to a backend. Returns a description of the error, if any.
     fn segment(&mut self, flow: FlowId, backend: u32, seq: u32, flags: Flags) -> Option<String> {
         if flags.has(Flags::SYN) {
             let openings = self.openings.entry(flow).or_default();
             if openings.last().is_none_or(|last| last.isn != seq) {
                 let again = openings.iter().position(|opening| opening.isn == seq);
                 if let Some(at) = again {
-                    openings[at].tried.insert(backend); // A late one of an earlier opening.
+                    openings[at].tried.insert(backend); // A late SYN of an earlier opening.
                     return None;
                 }
                 openings.push(Opening::of(seq));
@@ -179,12 +178,12 @@ impl Oracle {
         }
         let latest = self.openings.get(&flow)?.len() - 1;
         let (at, opening) = self.opening(flow, seq)?;
-        // A bare reset answers a segment of somebody the client has nothing to do with.
+        // A bare reset is the client's reply to a segment from a backend that it is not connected to.
         let answers = flags.has(Flags::RST) && !flags.has(Flags::ACK);
         if answers || opening.taken.is_empty() || opening.taken.contains(&backend) {
             return None;
         }
-        // A late segment of an earlier opening meets its successor: TCP is made for that.
+        // A late segment of an earlier opening may reach its successor's backend. TCP tolerates that.
         if at < latest && self.openings[&flow][latest].tried.contains(&backend) {
             return None;
         }
@@ -192,8 +191,8 @@ impl Oracle {
         Some(format!("a segment of opening {isn} goes to backend {backend} instead of {taken:?}"))
     }
 
-    /// A datagram of a client goes to a backend. What is wrong with that; `free` is whether a flow that
-    /// nobody knows may be scheduled anew, from one backend to the other.
+    /// Records that a client's datagram is forwarded to a backend. Returns a description of the error, if any. `free`
+    /// decides whether an unknown flow may be rescheduled from the first backend to the second.
     fn datagram(
         &mut self,
         flow: FlowId,
@@ -208,13 +207,13 @@ impl Oracle {
         Some(format!("a UDP flow goes to backend {backend} instead of {before}"))
     }
 
-    /// Whether this UDP flow went elsewhere with good reason: its ends notice that.
+    /// Whether this UDP flow changed its backend legitimately. Its endpoints report that change.
     pub(super) fn has_moved(&self, flow: FlowId) -> bool {
         self.moved.contains(&flow)
     }
 }
 
-/// Reasons that a packet of a session has that the director does not know.
+/// Whether a drop reason means that the director did not have the packet's session.
 pub(super) fn is_of_unknown(reason: DropReason) -> bool {
     matches!(
         reason,
@@ -249,7 +248,7 @@ impl World {
         }
     }
 
-    /// The packet that a client has just been given has connected it.
+    /// Records the packet that has just completed a client's handshake.
     pub(super) fn note_taken(&mut self, flow: FlowId, packet: &[u8]) {
         if let Token::Segment(seq, ack, flags, _) = token(packet)
             && Flags(flags).has(Flags::SYN)
@@ -258,7 +257,7 @@ impl World {
         }
     }
 
-    /// What a director makes of a packet. Gives back what had come in, if it had waited.
+    /// Checks a director's handling of a packet. Returns the original packet if it had been parked.
     pub(super) fn judge_sent(&mut self, id: u32, sent: &Sent) -> Option<Vec<u8>> {
         let now = sent.packet.as_deref().or(sent.before.as_deref());
         let waited = match sent.waited {
@@ -284,7 +283,7 @@ impl World {
             return waited;
         };
         let Some(before) = before else {
-            // Probes, resets and what else a director says by itself carry nothing.
+            // Probes, resets and other packets that a director generates itself carry no data, SYN or FIN.
             let says = match token(packet) {
                 Token::Segment(_, _, flags, data) => {
                     !data.is_empty() || Flags(flags).has(Flags::SYN) || Flags(flags).has(Flags::FIN)
@@ -322,7 +321,7 @@ impl World {
         waited
     }
 
-    /// A director drops a packet as one of a session it does not know; its table knew one with that key.
+    /// Checks a packet that a director dropped as unknown although its table had a record with that key.
     fn judge_dropped(&mut self, id: u32, reason: DropReason, before: &[u8], known: &SessionRecord) {
         let open = known.flags.established()
             && !known.flags.closing()
@@ -355,7 +354,7 @@ mod tests {
     const SYN: Flags = Flags::SYN;
     const ACK: Flags = Flags::ACK;
 
-    /// A client that has agreed with backend 1; its SYN came to backend 2 as well.
+    /// A client that has accepted the SYN-ACK of backend 1. Its SYN also reached backend 2.
     fn agreed(isn: u32) -> Oracle {
         let mut oracle = Oracle::default();
         for backend in [1, 2] {
@@ -368,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_backend_that_the_client_took_gets_its_segments() {
+    fn segments_may_go_only_to_accepted_backend() {
         let mut oracle = agreed(u32::MAX);
         assert_eq!(oracle.segment(7, 1, 0, ACK), None);
         assert!(oracle.segment(7, 2, 0, ACK).is_some(), "its twin");
@@ -377,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn late_segments_may_meet_the_next_opening_only() {
+    fn late_segment_may_reach_successors_backend() {
         let mut oracle = agreed(1_000);
         assert_eq!(oracle.segment(7, 3, 500_000, SYN), None);
         assert_eq!(oracle.segment(7, 3, 1_001, ACK), None);
@@ -388,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_udp_flow_moves_for_a_reason_only() {
+    fn udp_flow_may_move_only_when_allowed() {
         let mut oracle = Oracle::default();
         assert_eq!(oracle.datagram(7, 1, |_, _| false), None);
         assert_eq!(oracle.datagram(7, 1, |_, _| false), None);

@@ -1,10 +1,15 @@
-//! Sessions that nobody knows any more because the director that knew them died.
+//! Sessions that are lost because the only director that had them died.
 //!
-//! Losing one is what rule 3 and the tiers are about, so it is judged at the death, by what the
-//! others hold, and not by when its client notices. Which losses are nobody's fault is stated here:
-//! the session was too young to be replicated, or its director was cut off from the quorum until its
-//! end, or what it told all its homes waited on streams that stood still, or the only memory of it in a cluster
-//! without a majority went with its machine or its disk. The client that has lost it is excused. A connection counts, and not a record: whose client is gone has lost nothing.
+//! Such a loss may break the rules that acknowledged, long and young sessions survive their director. It is therefore
+//! checked at the time of death, against the state of the other directors, and not when the client notices. The client
+//! is permitted to lose its connection in these cases:
+//!
+//! - The session was too young to be replicated.
+//! - Its director was cut off from the quorum until it died.
+//! - Its registrations with all witnesses were held up by stalled streams.
+//! - The cluster had no majority, and the only copy was lost with a machine or a disk.
+//!
+//! Only connections count: a lost record is no loss if its client is gone.
 
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::session::{Known, SessionFlags, SessionRecord, SessionSink};
@@ -17,34 +22,34 @@ use crate::director::Director;
 use crate::director::process::Process;
 use crate::plan::way;
 
-/// What a long session may take from its age to the store (ms): the sweep's pass, the repetition of a
-/// create that was lost, an election.
+/// The time (ms) that a session may take to reach the store once it is old enough. It covers a pass of the sweep, the
+/// retry of a lost create, and an election.
 pub(super) const PROMOTION_MS: u32 = 4_000;
 
-/// What a session may take to be with its homes (ms), and how long nothing must have happened to those
-/// who are to hear of it (us): a walk over all sessions makes up for what they have missed.
+/// The time (ms) that a session may take to reach its witnesses. `CALM_US` is how long (us) the witnesses must have
+/// been undisturbed, so that a full resync has delivered any registrations that they missed.
 pub(super) const REGISTRATION_MS: u64 = 500;
 pub(super) const CALM_US: u64 = 3_000_000;
 
 /// How a process ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Death {
-    /// Its disks keep what they have.
+    /// Only the process ends. Its disks keep their contents.
     Process,
-    /// With its machine, which loses what was in memory.
+    /// The machine dies too, and everything in memory is lost.
     Machine,
-    /// Because what it has of sessions on its disk lacks something: it begins anew there.
+    /// The process exits because its session data on disk is incomplete, and that data is discarded.
     Sessions,
 }
 
-/// Whether the client may hold for established what a record is of: it needs an answer only, and no director sees one
-/// that goes past all of them.
+/// Whether the client may consider this record's connection established. That needs only a SYN-ACK, which in direct
+/// modes bypasses all directors.
 pub(super) fn may_be_connected(record: &SessionRecord) -> bool {
     record.flags.has(SessionFlags::BACKEND_ANSWERED) || record.mode.is_direct()
 }
 
 impl World {
-    /// Whether all other directors have been up and in hearing of this one for a while.
+    /// Whether all other directors have been running and reachable for a while.
     fn homes_listen(&self, id: u32) -> bool {
         let now_us = self.queue.now_us();
         let listens = |d: &Director| d.runs() && now_us >= d.started_us + CALM_US;
@@ -56,7 +61,7 @@ impl World {
             && now_us >= since_us + CALM_US
     }
 
-    /// A director's process has ended; this is what it knew.
+    /// Checks the sessions (`known`) of a director whose process has just ended.
     pub(super) fn judge_death(
         &mut self,
         id: u32,
@@ -71,20 +76,20 @@ impl World {
         let used = self.hosts.sockets();
         for (record, acknowledged) in known {
             let answered = may_be_connected(&record);
-            // Idle for too long, it may have expired.
+            // A session that has been idle for too long may have expired.
             let lives = record.idle_ms() < record.idle_limit_ms();
             if !answered || !lives || self.held_elsewhere(id, &record) {
                 continue;
             }
             let flow = way::number(record.key.source());
             if !used.contains(&record.key.source()) || !self.oracle.is_of_latest(flow, &record) {
-                // Others have forgotten what is over, and this one, which was away, had not heard of it.
+                // The connection has ended and the others have removed it, but this director missed that.
                 self.marks.reach(Mark::RecordOutlived, 1);
                 continue;
             }
             let on_disk = acknowledged && death == Death::Process || self.on_a_disk(id, &record);
             if quorum_ms == 0 && on_disk {
-                continue; // With a majority gone it is on disks, and comes back with them.
+                continue; // The majority is down, but the session is on disk and returns with it.
             }
             let long = record.created_age_ms.saturating_sub(cut_ms)
                 > self.plan.replicate_after_ms + PROMOTION_MS
@@ -95,19 +100,19 @@ impl World {
             let young = due && !deaf;
             let closing = record.flags.closing();
             if closing && (acknowledged || long || young) {
-                continue; // Whoever has heard that both ends have parted may have forgotten it.
+                continue; // Directors that saw both ends close may already have removed the session.
             }
             self.excuses.grant(flow, Cause::Orphaned);
             if closing || !record.flags.established() {
-                continue; // What is still on its way nobody else knows, or nobody was promised anything.
+                continue; // The update was still in flight, or no guarantee covers the session.
             }
             let rule = match (acknowledged, long, young) {
-                // More than a minority: the others are gone, and this replica lost what it had.
+                // More than a minority has failed: the others are down, and this replica lost its data.
                 (true, ..) if quorum_ms == 0 => continue,
                 (true, ..) => Rule::Acknowledged,
                 (false, true, _) => Rule::Long,
                 (false, false, true) => Rule::Young,
-                // Nobody's fault: it was too young, or those who should have known it were away.
+                // Permitted: the session was too young, or its witnesses were unavailable.
                 (false, false, false) => continue,
             };
             let what = format!(
@@ -118,8 +123,8 @@ impl World {
         }
     }
 
-    /// Whether another director knows a later use of a session's key: its client has ended it, and who was
-    /// away has not seen that.
+    /// Whether another director has a later use of a session's key. The client has then ended the session, and this
+    /// director missed that.
     pub(super) fn is_over(&self, id: u32, record: &SessionRecord) -> bool {
         let later = |known| match known {
             Known::Session(other) => {
@@ -137,7 +142,7 @@ impl World {
         self.sockets_reused.contains(&way::number(record.key.source()))
     }
 
-    /// Whether another director, one that is stopped included, knows a session.
+    /// Whether another director, even a frozen one, has the session.
     fn held_elsewhere(&self, id: u32, record: &SessionRecord) -> bool {
         let others = self.directors.iter().filter(|d| d.id != id && !d.dead);
         let mut processes = others.filter_map(|d| d.process.as_deref());
@@ -145,7 +150,7 @@ impl World {
             process.young.keeps(0, process.cluster(), record)
                 || match process.table.find(&record.key) {
                     Known::Session(other) => other.incarnation == record.incarnation,
-                    // Something that it does not tell: give it the benefit of the doubt.
+                    // The lookup is inconclusive, so assume that the director has the session.
                     Known::Unsure => true,
                     Known::Nobody => false,
                 }
@@ -157,8 +162,8 @@ impl World {
         self.directors.iter().any(|d| d.id != id && d.has_on_disk(record))
     }
 
-    /// For how long (ms) a director has been cut off from the quorum, and for how long it had heard it
-    /// before: what it could tell nobody is not in the store (rule 5: promotion waits).
+    /// For how long (ms) a director has been cut off from the quorum, and for how long it was in contact before that.
+    /// Without a leader, forwarding continues but replication waits, so sessions from that time are not in the store.
     fn cut_for_ms(&self, id: u32) -> (u32, u32) {
         let director = &self.directors[id as usize - 1];
         let now_us = self.queue.now_us();
@@ -173,7 +178,7 @@ impl World {
         (self.queue.now_us().saturating_sub(since) / 1_000) as u32
     }
 
-    /// Notes whether there is a quorum, and who is cut off from it.
+    /// Records whether there is a quorum, and which directors are cut off from it.
     pub(super) fn note_quorum(&mut self) {
         let now_us = self.queue.now_us();
         for director in &mut self.directors {
@@ -201,7 +206,7 @@ mod tests {
     use super::*;
     use crate::plan::Plan;
 
-    /// Three directors in calm times, and the clients whose sessions the store has.
+    /// Three directors without faults, and the clients whose sessions are replicated.
     fn stored() -> (World, Vec<u64>) {
         let seed = (1..).find(|seed| Plan::fair(*seed).founding == 3).expect("one of them");
         let mut world = World::new(Plan::fair(seed));
@@ -228,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_dead_peer_has_on_its_disk_is_not_lost_with_the_last_memory() {
+    fn session_on_dead_peers_disk_is_not_lost() {
         use Death::{Machine, Process, Sessions};
         assert_eq!(excused([Process, Process, Sessions]), 0);
         assert_eq!(excused([Machine, Process, Machine]), 0, "one disk has it");

@@ -1,4 +1,4 @@
-//! The way of packets: clients, router, directors, backends.
+//! Moves packets between clients, router, directors and backends.
 
 use std::net::SocketAddrV4;
 
@@ -18,13 +18,13 @@ use crate::plan::{cluster, way};
 /// How long a worker may be busy with other things before it looks at its queue (us).
 const POLL_US: u64 = 60;
 
-/// The socket, as a number, that a packet comes from; a client's, if it goes to a VIP.
+/// A packet's source socket as an integer. For a packet to a VIP, this is the client's socket.
 pub(super) fn source(packet: &[u8]) -> Option<FlowId> {
     frame::tuple(packet).map(|(src, ..)| frame::socket_number(&src))
 }
 
 impl World {
-    /// The client socket that a packet is of, as a number. What was made up is of nobody.
+    /// The client socket that a packet belongs to, as an integer. `None` for a forged packet.
     pub(super) fn flow_of(&self, packet: &[u8]) -> Option<u64> {
         let (src, dst, _) = frame::tuple(packet)?;
         if self.strangers.made_up(packet) {
@@ -44,7 +44,7 @@ impl World {
         }
     }
 
-    /// A packet sets out; the weather decides.
+    /// Sends a packet over the network, which may delay, lose or duplicate it.
     fn travel(&mut self, to: Place, packet: Vec<u8>, event: impl Fn(Vec<u8>) -> Event) {
         let weather = self.weather;
         let lost = self.net.chance(weather.lost.into(), 1_000_000);
@@ -92,8 +92,8 @@ impl World {
             if let Some(glance) = Glance::at(&packet) {
                 self.note(flow, Happening::Lost(Place::Router, glance));
             }
-            // Nobody serves: what its client says is heard by none. (What a backend says to an address that nobody
-            // announces is no word of a client, and no reason that it was not served.)
+            // No director serves the address. Only a client's packet makes the client unserved: a backend's packet to
+            // an unannounced address does not.
             if let Some(flow) = flow.filter(|_| !of_backend) {
                 self.excuses.unserved(flow, self.queue.now_us());
             }
@@ -137,7 +137,7 @@ impl World {
         }
     }
 
-    /// A director's workers look at their queues.
+    /// Lets a director's workers process their receive queues.
     pub(super) fn work(&mut self, id: u32) {
         self.working.remove(&id);
         let now_us = self.queue.now_us();
@@ -160,7 +160,7 @@ impl World {
         }
     }
 
-    /// What became of a packet at a director.
+    /// Checks and carries out a director's verdict on a packet.
     pub(super) fn sent(&mut self, id: u32, sent: Sent) {
         let waited = self.judge_sent(id, &sent);
         let before = waited.as_deref().or(sent.before.as_deref());
@@ -202,7 +202,7 @@ impl World {
         {
             let key = (frame::socket_number(&src), frame::socket_number(&dst));
             self.replies.insert(key, flow);
-            // (A backend may be answered, or probed.)
+            // A packet to a backend may also be a reply or a probe, which does not count.
             if before.is_some_and(|before| source(before) == Some(flow)) {
                 self.excuses.sent_on(flow);
             }
@@ -224,10 +224,10 @@ impl World {
         }
     }
 
-    /// A packet sets out to the client that it is for.
+    /// Sends a packet to the client that it is addressed to.
     fn reach_client(&mut self, packet: Vec<u8>) {
         let Some((_, dst, _)) = frame::tuple(&packet) else { return };
-        // Where strangers say they are is nobody.
+        // No host exists at a spoofed address.
         if cluster::is_client(*dst.ip()) {
             let n = u32::from(dst.ip().octets()[3]) - 1;
             self.travel(Place::Client(n), packet, move |packet| Event::AtClient(n, packet));

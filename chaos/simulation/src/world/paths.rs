@@ -1,4 +1,4 @@
-//! Rare paths that packets take through directors: noted where they are taken, for the marks. Decides nothing.
+//! Records coverage points for rare paths of packets through directors. It checks no rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,20 +19,20 @@ use crate::director::{Director, frame};
 use crate::endpoint::segment::Flags;
 use crate::plan::way;
 
-/// What was seen this recently (ms) was never doubted once.
+/// A record that was active this recently (ms) was once exempt from revalidation.
 const JUST_MS: u32 = 200;
 
-/// What is remembered of packets and deaths, until it has come to something.
+/// Earlier packets and deaths that a later event may turn into a coverage point.
 #[derive(Default)]
 pub(super) struct Paths {
-    /// Sessions whose owner has died with the last news of them: which opening, and until when (us) they would
-    /// have lived by what the others had heard.
+    /// Sessions whose owner died before reporting their latest activity: the initial sequence number, and the time
+    /// (us) at which they expire according to the other directors.
     last_news: BTreeMap<FlowId, (u32, u64)>,
-    /// Connections of which an end has answered a probe, at rest.
+    /// Connections of which one end has answered a probe as idle.
     rested: BTreeSet<FlowId>,
-    /// Connections whose client was refused because everybody denied them.
+    /// Connections with a client packet that was dropped because all queried directors denied the session.
     denied: BTreeSet<FlowId>,
-    /// The director that sent a client's last packet on.
+    /// The director that forwarded each client's last packet.
     carriers: BTreeMap<FlowId, u32>,
     /// Half-open sessions that a director has kept beyond their limit.
     kept: BTreeSet<(u32, Incarnation)>,
@@ -53,7 +53,7 @@ fn key_of(packet: &[u8]) -> Option<FlowKey> {
     Some(FlowKey::new(Protocol::from_number(protocol)?, src, dst))
 }
 
-/// Whether a director has made a record in an earlier life than this.
+/// Whether this director created the record before its last restart.
 fn is_of_earlier_life(record: &SessionRecord, id: u32, process: &Process) -> bool {
     let made = record.incarnation;
     made.creator == DirectorId(id) && made.counter >> 32 < process.incarnation
@@ -86,7 +86,7 @@ impl World {
         }
     }
 
-    /// A director has sent a packet on.
+    /// A director has forwarded a packet.
     pub(super) fn note_passed(&mut self, id: u32, flow: FlowId, sent: &Sent, packet: &[u8]) {
         let Token::Segment(seq, _, flags, data) = token(packet) else { return };
         if !data.is_empty() && self.paths.rested.remove(&flow) {
@@ -111,7 +111,7 @@ impl World {
         self.marks.reach(Mark::OpenedUnannounced, u64::from(unannounced));
     }
 
-    /// A director has sent a packet on to a connection's backend, or to its client.
+    /// A director has forwarded a packet to a connection's backend or to its client.
     pub(super) fn note_carrier(&mut self, id: u32, flow: FlowId, to_backend: bool) {
         let before = match to_backend {
             true => self.paths.carriers.insert(flow, id),
@@ -127,7 +127,7 @@ impl World {
         }
     }
 
-    /// A director keeps a packet until it knows more, or drops it.
+    /// A director has parked or dropped a packet.
     pub(super) fn note_unsent(&mut self, id: u32, flow: FlowId, sent: &Sent, before: &[u8]) {
         if sent.dropped == Some(DropReason::EndAtRest) {
             self.paths.rested.insert(flow);
@@ -169,7 +169,7 @@ impl World {
         }
     }
 
-    /// A director has died and takes along what it had not told yet.
+    /// A director has died, and the activity that it had not yet reported is lost.
     pub(super) fn note_last_news(&mut self, id: u32, known: &[(SessionRecord, bool)]) {
         let now_us = self.queue.now_us();
         let mut own: BTreeMap<FlowKey, (&SessionRecord, Option<u32>)> = BTreeMap::new();
@@ -189,7 +189,7 @@ impl World {
             });
         }
         for (record, heard_ms) in own.into_values() {
-            // Others have heard something, and not the last.
+            // The other directors have the session, but not its latest activity.
             let Some(idle_ms) = heard_ms.filter(|idle| *idle > record.idle_ms()) else { continue };
             let until_us =
                 now_us + u64::from(record.idle_limit_ms().saturating_sub(idle_ms)) * 1_000;
@@ -198,7 +198,7 @@ impl World {
         }
     }
 
-    /// A director has not heard the quorum for a while, or was stopped.
+    /// A director has been frozen or cut off from the quorum for a while.
     pub(super) fn note_half_open(&mut self, id: u32) {
         let now_us = self.queue.now_us();
         let local_ms = |d: &Director| d.clock.local_us(now_us) / 1_000;
@@ -229,14 +229,14 @@ impl World {
     }
 }
 
-/// What a client's segment has to do with the record that it meets.
+/// How a client's segment relates to the record that it matches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Meeting {
     /// The record is of an earlier use of the client's port.
     EarlierUse,
-    /// It is of the same opening, and of another connection to a backend than the client has taken.
+    /// The record is a duplicate session: the same SYN, but not the backend connection that the client accepted.
     OtherTwin,
-    /// It is that connection's.
+    /// The record belongs to the segment's connection.
     Own {
         /// The client has acknowledged more than its backend's SYN.
         further_on: bool,

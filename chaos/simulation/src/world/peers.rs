@@ -1,11 +1,10 @@
 //! The network between directors: connections that keep order, stall while a link is cut, and break
 //! when that takes too long.
 //!
-//! What it may do in bad weather is what QUIC leaves to it. Two directors share streams that bring many
-//! messages ([`Stream`]): none of those is lost, doubled or overtaken while a connection lives, but one whose
-//! packet was lost is late, and all that follow it. A heartbeat is a stream of its own, and so are a request and
-//! its answer: they overtake each other, and a heartbeat for which a connection has no room is not sent. Nothing
-//! arrives twice.
+//! On a degraded network it behaves as QUIC allows. Most messages between two directors travel on shared streams
+//! ([`Stream`]). While the connection lives, these are never lost, duplicated or reordered, but a lost packet delays
+//! its message and all later ones. Each heartbeat, and each request with its answer, has its own stream. These can be
+//! reordered, and a heartbeat is not sent if the connection has no room for it. No message arrives twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,18 +12,18 @@ use crate::director::message::Message;
 use crate::plan::Stream;
 use crate::rng::Rng;
 
-/// A connection that gets nothing through for this long (us) is broken, and what waited on it lost.
+/// A connection that delivers nothing for this long (us) breaks, and its queued messages are lost.
 const PATIENCE_US: u64 = 2_000_000;
 
-/// Messages that wait on a link that is cut.
+/// The most messages that are queued on a cut link.
 const WAITING: usize = 512;
 
-/// Messages that wait for a stream that stands still, before the oldest are lost (queue.rs of the transport).
+/// The most messages that are queued on a stalled stream before the oldest are lost, as in the transport's `queue.rs`.
 const QUEUED: usize = 4_096;
 
 const MILLION: u64 = 1_000_000;
 
-/// A message on its way: when it arrives, from whom, at whom.
+/// A message in flight, with its arrival time, sender and recipient.
 pub type Arriving = (u64, u32, u32, Message);
 
 /// A link in one direction.
@@ -32,20 +31,20 @@ pub type Arriving = (u64, u32, u32, Message);
 struct Link {
     /// When the last message arrives: the next one does not overtake it.
     last_us: u64,
-    /// Since when it is stalled, and what waits.
+    /// Since when the link has been stalled, and its queued messages.
     stalled: Option<(u64, Vec<Message>)>,
 }
 
-/// Bad weather between directors.
+/// A degradation of the network between directors.
 #[derive(Clone, Copy, Debug)]
 pub struct Weather {
-    /// Whose links; none: all.
+    /// The director whose links are affected, or `None` for all.
     pub of: Option<u32>,
-    /// Heartbeats that are not sent, of a million.
+    /// Heartbeats per million that are not sent.
     pub lost: u32,
-    /// Messages that are late, of a million.
+    /// Messages per million that are delayed.
     pub late: u32,
-    /// How late (us), at the most.
+    /// The longest delay (us).
     pub late_us: u64,
 }
 
@@ -54,7 +53,7 @@ pub struct Weather {
 pub struct Seen {
     /// Messages that have overtaken an earlier one.
     pub overtook: u64,
-    /// Messages that waited for a stream which stood still, and arrived.
+    /// Messages that were delayed by a stalled stream and then arrived.
     pub waited: u64,
 }
 
@@ -62,20 +61,20 @@ pub struct Seen {
 pub struct Peers {
     rng: Rng,
     delay_us: (u64, u64),
-    /// Partitions, by the number of the fault: pairs between which nothing passes, in this direction.
+    /// Partitions by fault number: the directed pairs between which nothing passes.
     cuts: BTreeMap<u64, BTreeSet<(u32, u32)>>,
     links: BTreeMap<(u32, u32, u8), Link>,
-    /// What bad weather draws, and the bad weather that there is, by the number of the fault.
+    /// The random stream for degradations. `weather` holds the active ones by fault number.
     bad: Rng,
     weather: BTreeMap<u64, Weather>,
-    /// Streams that stand still, by the number of the fault, and what waits for them.
+    /// Stalled streams by fault number. `waiting` holds their queued messages.
     still: BTreeMap<u64, (u32, u32, Stream)>,
     waiting: BTreeMap<(u32, u32, Stream), Vec<Message>>,
-    /// Since when each stream stands still, or stood when it last did, and until when (us).
+    /// Start and end (us) of each stream's current or latest stall.
     spells: BTreeMap<(u32, u32, Stream), (u64, Option<u64>)>,
-    /// When the last message arrives that has a stream for itself.
+    /// The latest arrival time of a message that has its own stream.
     last_alone_us: BTreeMap<(u32, u32), u64>,
-    /// What was rare.
+    /// Counters of rare events.
     pub seen: Seen,
 }
 
@@ -97,12 +96,12 @@ impl Peers {
         }
     }
 
-    /// Cuts pairs, as the fault with this number.
+    /// Cuts the links between these pairs on behalf of the given fault.
     pub fn cut(&mut self, fault: u64, pairs: BTreeSet<(u32, u32)>) {
         self.cuts.insert(fault, pairs);
     }
 
-    /// The fault is over. Messages that waited, and when they arrive.
+    /// Restores the links that a fault cut. Returns the queued messages with their arrival times.
     pub fn mend(&mut self, fault: u64, now_us: u64) -> Vec<Arriving> {
         self.cuts.remove(&fault);
         let mut freed = Vec::new();
@@ -117,7 +116,7 @@ impl Peers {
                     freed.extend(self.send(now_us, from, to, message));
                 }
             } else {
-                // What waited for a stream of this connection has gone with it.
+                // The connection broke, so the messages queued on its streams are lost too.
                 self.waiting.retain(|(a, b, stream), _| {
                     (*a, *b) != (from, to) || lane != u8::from(*stream == Stream::Log)
                 });
@@ -126,17 +125,17 @@ impl Peers {
         freed
     }
 
-    /// The weather turns bad, as the fault with this number.
+    /// Degrades the network on behalf of the given fault.
     pub fn worsen(&mut self, fault: u64, weather: Weather) {
         self.weather.insert(fault, weather);
     }
 
-    /// That bad weather is over.
+    /// Ends the degradation that a fault caused.
     pub fn clear(&mut self, fault: u64) {
         self.weather.remove(&fault);
     }
 
-    /// A stream stands still, as the fault with this number.
+    /// Stalls a stream on behalf of the given fault.
     pub fn hold(&mut self, fault: u64, now_us: u64, stream: (u32, u32, Stream)) {
         if !self.still.values().any(|still| *still == stream) {
             self.spells.insert(stream, (now_us, None));
@@ -144,12 +143,12 @@ impl Peers {
         self.still.insert(fault, stream);
     }
 
-    /// Since when (us) a stream stands still, or stood when it last did, and until when.
+    /// Start and end (us) of a stream's current or latest stall.
     pub fn spell(&self, stream: (u32, u32, Stream)) -> Option<(u64, Option<u64>)> {
         self.spells.get(&stream).copied()
     }
 
-    /// It moves on. Messages that waited, and when they arrive.
+    /// Resumes the stream that a fault stalled. Returns the queued messages with their arrival times.
     pub fn release(&mut self, fault: u64, now_us: u64) -> Vec<Arriving> {
         let Some(stream) = self.still.remove(&fault) else { return Vec::new() };
         if self.still.values().any(|other| *other == stream) {
@@ -166,7 +165,7 @@ impl Peers {
             self.seen.waited += freed.len() as u64;
             return freed;
         }
-        // The link has been cut meanwhile: they wait before what was sent since.
+        // The link has since been cut. Queue these messages ahead of those sent later.
         let Some(lane) = waiting.first().map(Message::lane) else { return Vec::new() };
         let link = self.links.entry((from, to, lane)).or_default();
         let (_, later) = link.stalled.get_or_insert((now_us, Vec::new()));
@@ -185,7 +184,7 @@ impl Peers {
         !self.cuts.values().any(|pairs| pairs.contains(&(from, to)))
     }
 
-    /// Whether a connection between them works: nothing is delivered that is not acknowledged.
+    /// Whether a connection between two directors works. It needs both directions, because of acknowledgements.
     pub fn open(&self, a: u32, b: u32) -> bool {
         self.passes(a, b) && self.passes(b, a)
     }
@@ -198,7 +197,7 @@ impl Peers {
         self.weather.values().filter(move |w| w.of.is_none_or(|of| of == a || of == b))
     }
 
-    /// How late a message is because of the weather (us); none: a heartbeat that is not sent.
+    /// The extra delay (us) of a message on a degraded network. `None` for a heartbeat that is not sent.
     fn weathered(&mut self, from: u32, to: u32, heartbeat: bool) -> Option<u64> {
         let all: Vec<Weather> = self.between(from, to).copied().collect();
         let mut late_us = 0;
@@ -213,7 +212,7 @@ impl Peers {
         Some(late_us)
     }
 
-    /// When a message arrives that has a stream for itself.
+    /// Schedules the arrival of a message that has its own stream.
     fn alone(&mut self, at_us: u64, from: u32, to: u32, message: Message) -> Arriving {
         let last_us = self.last_alone_us.entry((from, to)).or_default();
         self.seen.overtook += u64::from(at_us < *last_us);
@@ -221,7 +220,7 @@ impl Peers {
         (at_us, from, to, message)
     }
 
-    /// Sends a message; tells when it arrives, if it is on its way.
+    /// Sends a message. Returns it with its arrival time, unless it is queued or lost.
     pub fn send(&mut self, now_us: u64, from: u32, to: u32, message: Message) -> Option<Arriving> {
         let delay = self.rng.between(self.delay_us.0, self.delay_us.1);
         let bad = self.between(from, to).next().is_some();
@@ -291,7 +290,7 @@ mod tests {
         let arrivals: Vec<u64> =
             (0..20).filter_map(|now| send(&mut peers, now).map(|m| m.0)).collect();
         assert!(arrivals.is_sorted() && arrivals.len() == 20);
-        // One way is enough: nothing is acknowledged any more.
+        // Cutting one direction is enough, because acknowledgements no longer arrive.
         peers.cut(7, [(2, 1)].into());
         assert!(send(&mut peers, 1_000).is_none());
         assert_eq!(peers.mend(7, 500_000).len(), 1);
@@ -310,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn in_bad_weather_streams_keep_their_order_and_what_is_alone_does_not() {
+    fn degraded_network_reorders_only_unstreamed_messages() {
         let mut peers = peers();
         peers.worsen(3, Weather { of: Some(2), lost: 300_000, late: 500_000, late_us: 80_000 });
         let mut arrivals = |to: u32, message: &dyn Fn(u64) -> Message| -> Vec<u64> {
@@ -333,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_stands_still_delays_what_is_sent_on_it_and_nothing_else() {
+    fn stalled_stream_delays_only_its_own_messages() {
         let mut peers = peers();
         peers.hold(4, 0, (1, 2, Stream::Control));
         assert!((0..5).all(|now| peers.send(now, 1, 2, batch()).is_none()));
@@ -347,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_for_a_stream_is_lost_with_its_connection() {
+    fn broken_connection_loses_queued_stream_messages() {
         for (mended_us, left) in [(2_000_000, 2), (8_000_000, 0)] {
             let mut peers = peers();
             peers.hold(4, 0, (1, 2, Stream::Control));
@@ -357,7 +356,7 @@ mod tests {
             assert!(peers.mend(5, mended_us).is_empty(), "it stands still");
             assert_eq!(peers.release(4, mended_us).len(), left);
         }
-        // And it moves on while the link is cut.
+        // A stream that resumes while the link is cut.
         let mut peers = peers();
         peers.hold(4, 0, (1, 2, Stream::Control));
         assert!(peers.send(0, 1, 2, batch()).is_none());

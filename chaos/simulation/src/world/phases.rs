@@ -12,18 +12,18 @@ use crate::director::process::Process;
 
 const S: u64 = 1_000_000;
 
-/// How often it is looked whether a phase is over (us).
+/// Interval (us) between checks for the end of a phase.
 const LOOK_US: u64 = 500_000;
 
-/// How long everything may take to be in service again (us).
+/// The time (us) that all directors may take to return to service.
 const CONVERGE_US: u64 = 30 * S;
 
-/// What the store and the sweep may take beyond the longest linger (us): the unconfirmed, the veto's
-/// second round, the walk.
+/// The time (us) that the store and the sweep may take beyond the longest linger. It covers unconfirmed sessions, the
+/// second round after a cancelled expiry, and the walk over the table.
 const SETTLE_US: u64 = 30 * S;
 
 impl World {
-    /// Runs until nothing is left to be seen, or a rule is broken.
+    /// Runs all phases, or until a rule is broken.
     pub fn run(&mut self) {
         self.serve_clients();
         if self.violations.is_empty() {
@@ -46,7 +46,7 @@ impl World {
         }
     }
 
-    /// Lets time pass until `done`, a rule is broken, or it is `until_us`. Whether it is done.
+    /// Runs until `done` returns true, a rule is broken, or `until_us` is reached. Returns false in the last case.
     fn until(&mut self, until_us: u64, mut done: impl FnMut(&mut World) -> bool) -> bool {
         loop {
             let next_us = (self.queue.now_us() + LOOK_US).min(until_us);
@@ -68,7 +68,7 @@ impl World {
 
     fn liveness(&mut self) {
         self.note(None, Happening::Phase("liveness: everything heals"));
-        // Whoever had not joined yet does so now.
+        // Start the directors that have not joined yet.
         for id in 1..=self.plan.directors {
             if self.director(id).process.is_none() {
                 self.start(id);
@@ -93,7 +93,7 @@ impl World {
         if self.plan.format < Format::NEWEST && !self.goes_over() {
             return;
         }
-        // Clients end in their own time; those that wait for something that never comes say so.
+        // Clients finish on their own. A client that waits in vain reports a timeout or a stall.
         let until_us = self.queue.now_us() + 2 * self.plan.patience_us();
         self.until(until_us, |world| world.hosts.all_gone());
         if self.violations.is_empty() && !self.hosts.all_gone() {
@@ -107,7 +107,7 @@ impl World {
         }
     }
 
-    /// All directors are of today's release by now, so the cluster has to write the newest format soon.
+    /// All directors now run the current release, so the cluster must switch to the newest format soon.
     fn goes_over(&mut self) -> bool {
         let format = |d: &Director| d.process.as_ref().map(|p| p.cluster().format);
         let newest = |d: &Director| format(d) == Some(Format::NEWEST);
@@ -135,7 +135,7 @@ impl World {
         self.violate(Rule::Conservation, remains.join("; "), flow);
     }
 
-    /// What is left of sessions anywhere.
+    /// Describes the session state that remains on any director.
     fn remains(&self) -> Vec<String> {
         let now_us = self.queue.now_us();
         let mut remains = Vec::new();
@@ -151,7 +151,7 @@ impl World {
         remains
     }
 
-    /// Packets that waited at a director where nothing waits any more, and did not come out.
+    /// Packets that were parked and never came out, at directors that have no parked packets left.
     fn lost_packets(&self) -> impl Iterator<Item = (u32, &[u8])> {
         let at_rest = |d: &&Director| d.process.as_ref().is_some_and(|p| p.parked() == 0);
         let directors = self.directors.iter().filter(at_rest);
@@ -171,7 +171,7 @@ impl World {
         }
     }
 
-    /// Connections that were begun, and that were established.
+    /// The numbers of started and of established connections.
     pub fn connections(&self) -> (u64, u64) {
         self.hosts.counts()
     }
@@ -183,7 +183,7 @@ mod tests {
     use crate::plan::Plan;
 
     #[test]
-    fn what_there_is_of_sessions_is_named_until_nothing_is() {
+    fn remains_lists_session_state_until_it_is_gone() {
         let mut world = World::new(Plan::fair(1));
         world.begin();
         while world.step(12 * S) {}

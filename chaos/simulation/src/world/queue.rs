@@ -1,4 +1,4 @@
-//! What is going to happen, in order of time; at the same time, in the order it was said.
+//! The event queue, ordered by time and then by insertion.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -29,7 +29,7 @@ impl<E> Ord for Entry<E> {
     }
 }
 
-/// The events to come, and the time.
+/// The scheduled events and the current time.
 pub struct Queue<E> {
     now_us: u64,
     sequence: u64,
@@ -48,19 +48,19 @@ impl<E> Queue<E> {
         self.now_us
     }
 
-    /// Says what happens `in_us` from now.
+    /// Schedules an event `in_us` from now.
     pub fn after(&mut self, in_us: u64, event: E) {
         self.at(self.now_us + in_us, event);
     }
 
-    /// Says what happens at a time; one that has passed is now.
+    /// Schedules an event at `at_us`, or now if that time has passed.
     pub fn at(&mut self, at_us: u64, event: E) {
         let at_us = at_us.max(self.now_us);
         self.sequence += 1;
         self.heap.push(Reverse(Entry { at_us, sequence: self.sequence, event }));
     }
 
-    /// The next event, and time moves to it; none is left before `until_us`: time moves there.
+    /// Removes the next event and advances the time to it. If there is none before `until_us`, advances to `until_us`.
     pub fn next(&mut self, until_us: u64) -> Option<E> {
         match self.heap.peek() {
             Some(Reverse(entry)) if entry.at_us < until_us => {}
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn in_order_of_time_and_then_of_saying() {
+    fn events_are_ordered_by_time_then_insertion() {
         let mut queue = Queue::default();
         queue.after(20, "late");
         queue.after(10, "first");

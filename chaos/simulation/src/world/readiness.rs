@@ -1,4 +1,4 @@
-//! Rule 7, judged from outside: a director that begins to attract clients knows their sessions.
+//! Checks from outside that a director has its clients' sessions before it begins to attract their traffic.
 
 use holdfast_node::announce::machine::Stage;
 use holdfast_node::announce::wish::METRIC_BEST;
@@ -10,15 +10,15 @@ use super::marks::Mark;
 use super::rules::Rule;
 use crate::plan::way;
 
-/// What may happen between the beginning of a planned change and the flush that others begin (ms).
+/// The time (ms) that may pass between the start of a planned change and the start of the other directors' flush.
 const BEGIN_MS: u64 = 500;
 
-/// Whether clients come to who announces the VIP so.
+/// Whether a director that announces the VIP with this metric attracts clients.
 fn attracts(metric: Option<u32>) -> bool {
     metric.is_some_and(|metric| metric <= METRIC_BEST)
 }
 
-/// Whether a director at this stage has done what comes before its VIPs.
+/// Whether a director at this stage has completed the steps that precede announcing its VIPs.
 fn may_attract(stage: &Stage) -> bool {
     matches!(stage, Stage::Vips(_) | Stage::Serving)
 }
@@ -46,7 +46,7 @@ impl World {
         }
     }
 
-    /// The router has learnt with which metric a director announces the VIP; it is at this stage.
+    /// Checks the metric with which the router has learned a director's VIP against the director's stage.
     pub(super) fn judge_attraction(&mut self, id: u32, metric: Option<u32>, stage: &Stage) {
         if attracts(metric) && !may_attract(stage) {
             let what = format!("director {id} announces the VIP as usual, and is {}", stage.word());
@@ -54,27 +54,27 @@ impl World {
         }
     }
 
-    /// An open session, older than this, that another director in service knows and this one does not; and how
-    /// many there are of connections that are over.
+    /// Finds an open session, older than `older_ms`, that another serving director has and this one lacks. Also
+    /// returns the number of such sessions whose connections have ended.
     fn lacks(&self, id: u32, older_ms: u64) -> (Option<(Option<u64>, String)>, u64) {
         let now_us = self.queue.now_us();
         let Some(joiner) = self.directors[id as usize - 1].process.as_deref() else {
             return (None, 0);
         };
         let (table, members) = (&joiner.table, &joiner.cluster().members);
-        // A record may outlive its connection: nobody can attract a client that is gone.
+        // A record may outlive its connection. That is harmless, because its client sends no more packets.
         let used = self.hosts.sockets();
         let (mut lacking, mut over) = (None, 0);
         for other in self.directors.iter().filter(|d| d.id != id && d.runs()) {
             let Some(process) = other.process.as_deref() else { continue };
-            // One that is cut off is asked in vain, and known to be: nobody waits for its flush.
+            // Skip a director that is cut off. It cannot be queried, so its flush is not awaited.
             let down = members.get(&DirectorId(other.id)).is_none_or(|m| m.down);
             if !process.serves() || other.cut_since.is_some() || down {
                 continue;
             }
             process.table.for_each(other.clock.local_us(now_us) / 1_000, |record, _| {
                 let open = record.flags.established() && !record.flags.closing();
-                // Half its timeout idle: it may be expiring.
+                // A session that has been idle for half its timeout may be expiring.
                 let lives = record.idle_ms() < record.idle_limit_ms() / 2;
                 let client = record.key.source();
                 let flow = way::number(client);
@@ -109,7 +109,7 @@ mod tests {
     use holdfast_node::announce::wish::METRIC_WORSE;
 
     #[test]
-    fn who_attracts_clients_has_flushed_and_announced_its_lips() {
+    fn director_may_attract_only_after_flush_and_lips() {
         assert!(attracts(Some(METRIC_BEST)) && !attracts(Some(METRIC_WORSE)) && !attracts(None));
         for stage in [Stage::Down, Stage::Planning, Stage::Flushing(1), Stage::Lips(1)] {
             assert!(!may_attract(&stage), "{stage:?}");

@@ -1,5 +1,5 @@
-//! Disks that take nothing more, and those that stall. A process whose store has ended does not go on without it. It ends, and
-//! is started again until its disk takes what it notes first.
+//! Full, failing and stalled disks. A process whose store has failed exits. Its restart is retried until the disk
+//! accepts the first write.
 
 use super::happening::Happening;
 use super::marks::Mark;
@@ -8,14 +8,14 @@ use super::{Event, World};
 use crate::director::share::Which;
 use crate::plan::Without;
 
-/// How often (us) a daemon looks whether its store goes on.
+/// Interval (us) at which a daemon checks whether its store has failed.
 pub(super) const STORE_WATCH_US: u64 = 200_000;
 
 /// After what time (us) the service manager starts a daemon again.
 const AGAIN_US: u64 = 1_000_000;
 
 impl World {
-    /// A director's disk is full, or is not any more.
+    /// Sets whether a director's disk is full.
     pub(super) fn fill_disk(&mut self, id: u32, full: bool) {
         let director = self.director(id);
         director.disk_full = full;
@@ -24,7 +24,7 @@ impl World {
         director.disks.sessions.fail(why);
     }
 
-    /// What a director writes of its session groups fails, or does not any more.
+    /// Sets whether a director's writes to its session groups fail.
     pub(super) fn fail_writes(&mut self, id: u32, fail: bool) {
         let director = self.director(id);
         if !director.disk_full {
@@ -32,7 +32,7 @@ impl World {
         }
     }
 
-    /// A director's disk does nothing from now on, or goes on.
+    /// Stalls or resumes a director's disk.
     pub(super) fn stall_disk(&mut self, id: u32, stall: bool) {
         let now_us = self.queue.now_us();
         let director = self.director(id);
@@ -45,7 +45,7 @@ impl World {
         if stalls {
             return;
         }
-        // What has waited is written now, and before what comes.
+        // Write the backlog now, ahead of new jobs.
         director.disk_runs.go_on(now_us);
         let (owes, most_us) = (std::mem::take(&mut director.disk_owes), director.disk_us);
         for (life, which) in owes {
@@ -56,7 +56,7 @@ impl World {
         self.turn_at(id, now_us);
     }
 
-    /// A process looks whether its store goes on.
+    /// Makes a process exit if its store has failed.
     pub(super) fn watch_store(&mut self, id: u32, life: u32) {
         let director = self.director(id);
         let Some(process) = director.process.as_deref().filter(|_| director.life == life) else {
@@ -75,15 +75,14 @@ impl World {
         if loses_sessions {
             self.marks.reach(Mark::WriteFailed, 1);
             self.fail_writes(id, false);
-            // It has noted that what it keeps of sessions lacks something, and begins anew.
+            // The director has recorded that its session data is incomplete, and discards it.
             let new_number = self.plan.without != Some(Without::ReplicaIds);
             self.director(id).disks.lose_sessions(new_number);
         }
         self.queue.after(AGAIN_US, Event::StartAgain(id, life));
     }
 
-    /// A daemon is to run again whose process or machine had ended. On a full disk it cannot, and one that stalls
-    /// keeps it waiting: it is tried again.
+    /// Restarts a daemon after its process or machine died. If the disk is full or stalled, the start is retried later.
     pub(super) fn come_back(&mut self, id: u32) {
         let director = self.director(id);
         director.dead = false;
@@ -97,7 +96,7 @@ impl World {
         }
     }
 
-    /// A daemon that ended by itself is started again. On a disk that takes nothing it cannot even note that.
+    /// Restarts a daemon that exited by itself. It cannot record its start on a full or stalled disk, so it retries.
     pub(super) fn start_again(&mut self, id: u32, life: u32) {
         let director = self.director(id);
         if director.life != life || director.process.is_some() || director.dead {
@@ -116,7 +115,7 @@ mod tests {
     use super::*;
     use crate::plan::Plan;
 
-    /// Three directors in calm times, and one of them that leads a group of sessions.
+    /// Three directors without faults, and the ID of one that leads a session group.
     fn world() -> (World, u32) {
         let seed = (1..).find(|seed| Plan::fair(*seed).founding == 3).expect("one of them");
         let mut world = World::new(Plan::fair(seed));
@@ -135,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_stalls_owes_everything_and_then_writes_it_in_runs() {
+    fn stalled_disk_writes_backlog_in_batches() {
         let (mut world, leader) = world();
         world.stall_disk(leader, true);
         while world.step(13_000_000) {}
@@ -144,7 +143,7 @@ mod tests {
         assert!(outstanding(&world, leader) > owed, "{owed}");
         let owed = outstanding(&world, leader);
         world.stall_disk(leader, false);
-        // A run takes 50 us at least.
+        // A batch takes at least 50 us.
         while world.step(15_000_040) {}
         assert!(owed > 5 && outstanding(&world, leader) >= owed, "{owed}");
         let runs = 1 + owed as u64 / 64;
@@ -156,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_whose_disk_stalls_for_seconds_gives_its_groups_to_others() {
+    fn leader_with_stalled_disk_transfers_leadership() {
         let (mut world, leader) = world();
         let led = |world: &World| {
             let process = world.directors[leader as usize - 1].process.as_deref();
@@ -174,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_daemon_that_ends_on_a_disk_that_stalls_starts_when_it_goes_on() {
+    fn restart_waits_for_stalled_disk() {
         let (mut world, leader) = world();
         world.stall_disk(leader, true);
         world.kill(leader, Death::Process);

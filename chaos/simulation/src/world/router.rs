@@ -1,11 +1,11 @@
-//! The router: equal paths, hashed by flow, over the directors that announce an address best.
+//! The router: ECMP, hashed by flow, over the directors that announce an address with the best metric.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crate::rng::mix;
 
-/// The router as its directors' BGP sessions made it.
+/// The router and the routes that it has learned from the directors over BGP.
 pub struct Router {
     /// What each director announces: metric by address.
     announced: BTreeMap<u32, BTreeMap<IpAddr, u32>>,
@@ -20,12 +20,12 @@ impl Router {
         Router { announced: BTreeMap::new(), resilient, hash_seed }
     }
 
-    /// A director announces this now, and nothing else.
+    /// Replaces a director's routes.
     pub fn learn(&mut self, director: u32, routes: BTreeMap<IpAddr, u32>) {
         self.announced.insert(director, routes);
     }
 
-    /// A director's session has ended.
+    /// Removes a director's routes, as when its BGP session ends.
     pub fn forget(&mut self, director: u32) {
         self.announced.remove(&director);
     }
@@ -35,12 +35,12 @@ impl Router {
         self.hash_seed = mix(self.hash_seed.wrapping_add(1));
     }
 
-    /// What the flow hash begins with.
+    /// The seed of the flow hash.
     pub fn hash_seed(&self) -> u64 {
         self.hash_seed
     }
 
-    /// Who announces an address best.
+    /// The directors that announce an address with the best metric.
     pub fn best(&self, to: IpAddr) -> impl Iterator<Item = u32> + '_ {
         let metric = move |routes: &BTreeMap<IpAddr, u32>| routes.get(&to).copied();
         let best = self.announced.values().filter_map(metric).min();
@@ -49,8 +49,8 @@ impl Router {
         self.announced.iter().filter(move |(_, routes)| is_best(routes)).map(|(id, _)| *id)
     }
 
-    /// The director that an answer goes to whose client is its destination: each of these addresses is a way, as long
-    /// as somebody announces it.
+    /// The director for a reply that is addressed to a client. Each address in `ways` is a next hop while some
+    /// director announces it.
     pub fn path_over(&self, ways: &[IpAddr], flow: u64) -> Option<u32> {
         let open = || ways.iter().filter(|way| self.best(**way).next().is_some());
         let index = (flow >> 32).checked_rem(open().count() as u64)?;
@@ -63,7 +63,7 @@ impl Router {
             return self.best(to).max_by_key(|id| mix(flow ^ u64::from(*id) << 32));
         }
         let count = self.best(to).count() as u64;
-        // The high half: how many flows move is the modulus' business, not that of a weak hash.
+        // Use the high half, so that the modulus and not a weak hash determines how many flows move.
         let index = (flow >> 32).checked_rem(count)?;
         self.best(to).nth(index as usize)
     }
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn the_best_share_and_the_others_wait() {
+    fn only_best_metric_routes_get_traffic() {
         for resilient in [false, true] {
             let mut router = router(resilient, &[100, 300, 100]);
             let paths = |router: &Router| {
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resilient_router_moves_only_what_it_must() {
+    fn resilient_router_moves_only_affected_flows() {
         let moved = |resilient| {
             let (mut router, flows) = (router(resilient, &[100; 4]), 0..400);
             let before: Vec<_> = flows.clone().map(|flow| router.path(VIP, mix(flow))).collect();

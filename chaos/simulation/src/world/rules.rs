@@ -1,4 +1,4 @@
-//! The rules that are always true, and what broke one.
+//! The invariants that the simulation checks, and their violations.
 
 use std::fmt;
 
@@ -6,44 +6,44 @@ use super::World;
 use super::trace::FlowId;
 use crate::director::Director;
 
-/// A rule of the design, by its number there where it has one.
+/// An invariant. Reports show the rule's number where it has one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Rule {
-    /// Rule 1.
+    /// Rule 1: a session's packets go to the backend that it began with.
     OneBackend,
-    /// Rule 2.
+    /// Rule 2: directors with the same revision and health version have the same tables.
     SameTables,
-    /// Rule 3.
+    /// Rule 3: an acknowledged session survives the failure of a minority.
     Acknowledged,
-    /// Rule 5.
+    /// Rule 5: forwarding does not depend on a leader.
     WithoutLeader,
-    /// Rule 6.
+    /// Rule 6: a dropped packet is counted under exactly one reason.
     Counted,
-    /// Rule 7.
+    /// Rule 7: a director that is not ready does not attract traffic.
     Ready,
-    /// Rule 11.
+    /// Rule 11: a live connection is never reset.
     NoReset,
-    /// The guarantee of tier 2: a session past `replicate-after` is in the store.
+    /// Tier 2, guaranteed: a session older than `replicate-after` is in the store.
     Long,
-    /// The courtesy of tier 1: young sessions have homes.
+    /// Tier 1, best effort: young sessions are registered with witnesses.
     Young,
     /// After all clients have left, nothing remains.
     Conservation,
     /// When faults have healed, everything converges.
     Liveness,
-    /// A director gets nothing that its release does not read.
+    /// A director receives no message that its release cannot read.
     Readable,
-    /// A program that stops itself breaks all of them.
+    /// Rule 4: a director never panics. A panic would break all other rules too.
     NoPanic,
 }
 
-/// What a replica says when entries that were committed are not there, or others are in their place: a
-/// leader speaks of what it has acknowledged, and it does not have it any more.
+/// Parts of a replica's panic message when committed entries are missing or were replaced: the leader refers to an
+/// entry that the replica acknowledged and no longer has.
 const LOST_ENTRIES: [&str; 2] = ["has acknowledged entry", "conflict with committed entry"];
 
 impl Rule {
-    /// The rule that a part of the program found broken when it panicked with these words. Stopping itself
-    /// breaks rule 4; but what Raft stops for is that acknowledged entries are lost.
+    /// The rule that a panic with this message violates. That is normally `NoPanic`, but Raft panics when acknowledged
+    /// entries are lost.
     pub fn of_panic(words: &str) -> Rule {
         match LOST_ENTRIES.iter().any(|lost| words.contains(lost)) {
             true => Rule::Acknowledged,
@@ -77,13 +77,13 @@ impl fmt::Display for Rule {
 /// A rule that was broken.
 #[derive(Clone, Debug)]
 pub struct Violation {
-    /// When (us).
+    /// The time of the violation (us).
     pub at_us: u64,
-    /// Which one.
+    /// The broken rule.
     pub rule: Rule,
-    /// How.
+    /// A description of the violation.
     pub what: String,
-    /// The client socket concerned, as a number.
+    /// The affected client socket, as an integer.
     pub flow: Option<u64>,
 }
 
@@ -94,14 +94,13 @@ impl fmt::Display for Violation {
 }
 
 impl World {
-    /// A rule is broken.
+    /// Records a violation.
     pub(super) fn violate(&mut self, rule: Rule, what: String, flow: Option<FlowId>) {
         let at_us = self.queue.now_us();
         self.violations.push(Violation { at_us, rule, what, flow });
     }
 
-    /// What was going on when a part of the program panicked: that breaks a rule as well. The flow is the
-    /// one that something happened to last.
+    /// Records a panic as a violation, attributed to the flow with the latest event.
     pub fn panicked(&mut self, what: String) {
         let lost = |d: &Director| d.disks.identity.borrow().forgot;
         let forgetful: Vec<u32> = self.directors.iter().filter(|d| lost(d)).map(|d| d.id).collect();
@@ -122,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_that_lacks_what_it_acknowledged_breaks_rule_3() {
+    fn lost_acknowledged_entry_panic_maps_to_rule_3() {
         let lost = "the disk has lost what was written through: this replica has acknowledged entry 37, and its log \
                     ends at 0";
         assert_eq!(Rule::of_panic(lost), Rule::Acknowledged);

@@ -1,9 +1,9 @@
-//! Strangers: who floods the listener with SYNs, and who makes up segments of connections of which he knows the
-//! addresses and ports.
+//! Simulated attackers. One floods the listener with SYNs. The other forges segments of connections whose addresses
+//! and ports it has.
 //!
-//! None of them is answered by anybody who is there. That clients are served all the same, and no connection is lost,
-//! the other rules say. One loss only is permitted: a flood can evict a half-open session before its client confirms
-//! it ([`Cause::Flooded`](super::excuses::Cause::Flooded)).
+//! Replies to a flood reach no host. The other rules check that clients are still served and that no connection is
+//! lost. Only one loss is permitted: a flood can evict a half-open session before its client confirms it
+//! ([`Cause::Flooded`](super::excuses::Cause::Flooded)).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,22 +17,22 @@ use crate::endpoint::{ConnectionId, EventKind};
 use crate::plan::{Fault, way};
 use crate::rng::Rng;
 
-/// Numbers this near to the first one of a connection could be its own, and only by chance: who guesses one of them
-/// has guessed right.
+/// Sequence numbers this close to a connection's initial one could be valid by chance. They would be correct guesses,
+/// so they are not forged.
 const NEAR: u32 = 1 << 20;
 
-/// What has been established for so long (us) has agreed on its numbers, whatever was lost at first.
+/// A connection that has been established for this long (us) has settled its sequence numbers despite any early loss.
 const QUIET_US: u64 = 1_000_000;
 
-/// All strangers together.
+/// The state of all attackers.
 pub(super) struct Strangers {
     rng: Rng,
-    /// Floods that go on, and whether there ever was one.
+    /// Number of active floods. `flooded` is whether there has ever been one.
     floods: u32,
     flooded: bool,
-    /// The numbers of all segments that were made up.
+    /// The sequence and acknowledgement numbers of all forged segments.
     made_up: BTreeSet<(u32, u32)>,
-    /// Since when (us) each connection is known that clients hold for established.
+    /// When (us) each connection was first seen established at its client.
     seen_us: BTreeMap<ConnectionId, u64>,
 }
 
@@ -43,20 +43,20 @@ impl Strangers {
         Strangers { rng, floods: 0, flooded: false, made_up, seen_us }
     }
 
-    /// Whether a packet was made up: on its way to a director, or on from there.
+    /// Whether a packet is forged, before or after a director has rewritten it.
     pub(super) fn made_up(&self, packet: &[u8]) -> bool {
         !self.made_up.is_empty()
             && matches!(token(packet), Token::Segment(seq, ack, ..) if self.made_up.contains(&(seq, ack)))
     }
 
-    /// Whether an end wonders at a segment that was made up.
+    /// Whether an endpoint's event was caused by a forged segment.
     pub(super) fn explain(&self, noticed: &EventKind) -> bool {
         matches!(noticed, EventKind::Misrouted(stray) if self.made_up.contains(&(stray.seq, stray.ack)))
     }
 }
 
 impl World {
-    /// Strangers begin, or end, what they do.
+    /// Starts or ends an attack.
     pub(super) fn strangers_come(&mut self, n: usize, begin: bool) {
         let fault = &self.plan.faults[n].fault;
         match (fault, begin) {
@@ -70,7 +70,7 @@ impl World {
         }
     }
 
-    /// A stranger does what he does, and will again.
+    /// Sends an attacker's next packet and schedules the one after it.
     pub(super) fn stranger(&mut self, n: usize) {
         let planned = &self.plan.faults[n];
         if self.queue.now_us() >= planned.until_us {
@@ -95,7 +95,7 @@ impl World {
         Segment { seq, window: 65_535, mss: Some(1_460), ..syn }.encode(&[])
     }
 
-    /// A segment of one of the connections that go on for a while.
+    /// Forges a segment of a connection that has been established for a while.
     fn forge(&mut self) -> Option<Vec<u8>> {
         let now_us = self.queue.now_us();
         let Strangers { rng, seen_us, .. } = &mut self.strangers;
@@ -123,7 +123,7 @@ impl World {
         Some(Segment { seq, ack, window: 65_535, payload, ..segment }.encode(&[]))
     }
 
-    /// Whether a flood has left a home without room for what lives.
+    /// Whether a flood has left a witness without room for live sessions.
     pub(super) fn homes_are_flooded(&self) -> bool {
         let now_us = self.queue.now_us();
         let unsure = |d: &Director| {
@@ -133,7 +133,7 @@ impl World {
         self.strangers.flooded && self.directors.iter().any(unsure)
     }
 
-    /// A client was connected.
+    /// Records that a client has connected.
     pub(super) fn note_served(&mut self) {
         let flooded = |d: &Director| d.process.as_deref().is_some_and(|p| p.table.is_flooded());
         let flooded = self.strangers.floods > 0 && self.directors.iter().any(flooded);

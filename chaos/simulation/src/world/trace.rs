@@ -1,24 +1,24 @@
-//! What happened: a hash over all of it, and the last events of every flow for the report.
+//! The trace: a hash of all events, and the last events of every flow for the report.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write;
 use std::hash::{Hash, Hasher};
 
-/// Events kept of a flow.
+/// Number of events that are kept per flow.
 const OF_A_FLOW: usize = 60;
 
-/// Events kept of everything that is not a packet.
+/// Number of events that are kept that belong to no flow.
 const OF_ALL: usize = 200;
 
-/// A client socket, as a number.
+/// A client socket, encoded as an integer.
 pub type FlowId = u64;
 
-/// Something that happened; said in words only if somebody asks.
+/// A trace event. It is formatted only on demand.
 pub trait Note: Hash + std::fmt::Display {}
 
 impl<T: Hash + std::fmt::Display> Note for T {}
 
-/// A hash that is the same everywhere (FNV-1a over words).
+/// A hash that is the same on every platform (FNV-1a over 64-bit words).
 struct Running(u64);
 
 impl Hasher for Running {
@@ -61,7 +61,7 @@ pub struct Trace<N> {
     events: u64,
     flows: BTreeMap<FlowId, VecDeque<(u64, N)>>,
     watched: Option<FlowId>,
-    /// The flow of the last event that was one's.
+    /// The flow of the last event that belonged to a flow.
     latest: Option<FlowId>,
     all: VecDeque<(u64, N)>,
 }
@@ -92,12 +92,12 @@ impl<N: Note> Trace<N> {
         self.watched = flow;
     }
 
-    /// Notes something for those who read the trace of a flow that is watched: it does not count.
+    /// Adds a note to the trace of the watched flow. It affects neither the hash nor the event count.
     pub fn remark(&mut self, now_us: u64, flow: FlowId, note: N) {
         self.flows.entry(flow).or_default().push_back((now_us, note));
     }
 
-    /// Notes an event, of a flow or of everything.
+    /// Records an event of a flow, or a global event if `flow` is `None`.
     pub fn note(&mut self, now_us: u64, flow: Option<FlowId>, note: N) {
         self.events += 1;
         self.hash.write_u64(now_us);
@@ -115,17 +115,17 @@ impl<N: Note> Trace<N> {
         }
     }
 
-    /// The hash over everything that happened, and how much that was.
+    /// The hash of all events, and their number.
     pub fn hash(&self) -> (u64, u64) {
         (self.hash.finish(), self.events)
     }
 
-    /// The flow that something happened to last.
+    /// The flow with the latest event.
     pub fn latest(&self) -> Option<FlowId> {
         self.latest
     }
 
-    /// The last events of a flow among those of everything, in words.
+    /// Formats the last events of a flow, merged with the global events.
     pub fn words(&self, flow: Option<FlowId>) -> String {
         let own = flow.and_then(|flow| self.flows.get(&flow)).into_iter().flatten();
         let from_us = own.clone().next().map_or(0, |(at, _)| *at);
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hash_tells_order_and_time() {
+    fn hash_depends_on_order_and_time() {
         let hash = |notes: &[(u64, &'static str)]| {
             let mut trace = Trace::default();
             notes.iter().for_each(|(at, note)| trace.note(*at, None, *note));
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_events_of_a_flow_come_with_those_of_all() {
+    fn flow_trace_includes_global_events() {
         let mut trace = Trace::default();
         trace.note(1, None, "long ago");
         trace.note(2, Some(7), "first");

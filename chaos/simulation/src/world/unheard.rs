@@ -1,11 +1,11 @@
-//! Clients of whom nothing was heard for so long that their sessions expired rightly.
+//! Sessions that expire legitimately because their packets cannot reach a director that has them.
 //!
-//! While no director announces an address, the router drops what is sent there. If that is all that became of a
-//! connection's packets between two that a director took, and the time between these is the whole idle limit, the
-//! session has expired as it should, however much its client had to say: unless somebody has it still.
+//! While no director announces an address, the router drops the packets for it. If it drops all of a connection's
+//! packets for a whole idle timeout, the session expires correctly even though the client was active. The loss is then
+//! permitted, unless some director still has the session.
 //!
-//! The same holds where the router gives the packets to a director that does not know the session, and whose links
-//! to all who know it are cut: neither can hear of the other.
+//! The same applies if the router sends the packets to a director that lacks the session and whose links to all
+//! directors that have it are cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,13 +19,13 @@ use super::trace::FlowId;
 use crate::director::frame;
 use crate::endpoint::packet::{TCP, UDP};
 
-/// What became of a connection's packets since a director took one.
+/// The fate of a connection's packets since a director last received one.
 #[derive(Clone, Copy)]
 struct Silence {
     since_us: u64,
-    /// The router had nobody to give one to.
+    /// The router had no director for a packet.
     unserved: bool,
-    /// One was lost elsewhere, which the router might have passed on.
+    /// A packet that the router might have delivered was lost elsewhere.
     lost_elsewhere: bool,
 }
 
@@ -34,8 +34,8 @@ struct Silence {
 pub(super) struct Unheard(BTreeMap<FlowId, Silence>);
 
 impl Unheard {
-    /// A director takes a packet of a connection that may be idle for so long. Whether all that had come since
-    /// the one before was lost at the router, for the whole limit.
+    /// Records that a director received a packet of a connection with the idle timeout `idle_us`. Returns whether the
+    /// router dropped all packets since the previous one, for the whole timeout.
     pub(super) fn taken(&mut self, flow: FlowId, now_us: u64, idle_us: u64) -> bool {
         let now = Silence { since_us: now_us, unserved: false, lost_elsewhere: false };
         let before = self.0.insert(flow, now);
@@ -44,7 +44,7 @@ impl Unheard {
         })
     }
 
-    /// The router has nobody to give a packet to.
+    /// Records that the router had no director for a packet.
     pub(super) fn unserved(&mut self, flow: FlowId) {
         self.0.entry(flow).and_modify(|silence| silence.unserved = true);
     }
@@ -60,18 +60,18 @@ impl Unheard {
     }
 }
 
-/// Whether anybody knows a connection of which a packet has come to a director that does not.
+/// Which directors have the session of a packet that reached a director without it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Knowers {
-    /// Somebody who could be asked.
+    /// At least one that could be queried.
     Within,
-    /// Only such as could not: the link to them is cut.
+    /// Only directors to which the link is cut.
     Beyond,
-    /// Nobody.
+    /// No director.
     Gone,
 }
 
-/// Connections whose packets come to directors that can ask nobody who knows them.
+/// Connections whose packets reach directors that cannot query any director that has their session.
 #[derive(Default)]
 pub(super) struct InVain {
     since_us: BTreeMap<FlowId, u64>,
@@ -79,12 +79,12 @@ pub(super) struct InVain {
 }
 
 impl InVain {
-    /// A packet of a connection that may be idle for so long was dropped, because it is not known there.
+    /// Records that a packet was dropped as unknown. `idle_us` is the connection's idle timeout.
     pub(super) fn dropped(&mut self, flow: FlowId, now_us: u64, idle_us: u64, knowers: Knowers) {
         match knowers {
             Knowers::Beyond => drop(self.since_us.entry(flow).or_insert(now_us)),
             Knowers::Within => drop(self.since_us.remove(&flow)),
-            // Who knew it has heard nothing for the whole limit, and it has expired there.
+            // The directors that had the session saw no packet for the whole timeout, and expired it.
             Knowers::Gone => {
                 let since_us = self.since_us.remove(&flow);
                 if since_us.is_some_and(|since| now_us >= since + idle_us) {
@@ -94,7 +94,7 @@ impl InVain {
         }
     }
 
-    /// A packet was sent on to the backend. (What has expired is over there.)
+    /// Records that a packet was forwarded to the backend. A session that has already expired stays ended there.
     pub(super) fn sent_on(&mut self, flow: FlowId) {
         self.since_us.remove(&flow);
     }
@@ -105,20 +105,20 @@ impl InVain {
         self.expired.remove(&flow);
     }
 
-    /// Whether a session has expired so.
+    /// Whether a session has expired in this way.
     pub(super) fn expired(&self, flow: FlowId) -> bool {
         self.expired.contains(&flow)
     }
 }
 
 impl World {
-    /// A director drops a client's segment as one that may be of a session it does not know.
+    /// Records that a director dropped a client's segment because its query got no definite answer.
     pub(super) fn note_in_vain(&mut self, id: u32, flow: FlowId, packet: &[u8]) {
         let segment = matches!(frame::tuple(packet), Some((.., TCP)));
         if !segment || source(packet) != Some(flow) {
             return;
         }
-        // Idle for too long, it may be expiring.
+        // Include sessions that have been idle for too long, because they may only now be expiring.
         let such = |record: &SessionRecord| !record.flags.closing();
         let knowers: Vec<_> =
             self.directors.iter().filter(|d| self.is_known_at(d, flow, such)).collect();
@@ -131,14 +131,14 @@ impl World {
         self.excuses.in_vain(flow, self.queue.now_us(), idle_us, knowers);
     }
 
-    /// A director has taken a packet of a connection.
+    /// Records that a director received a packet of a connection.
     pub(super) fn note_heard(&mut self, flow: u64, packet: &[u8]) {
         let idle_ms = match frame::tuple(packet) {
             Some((.., UDP)) => self.plan.udp_idle_timeout_ms,
             _ => self.plan.idle_timeout_ms,
         };
         let unheard = self.excuses.taken(flow, self.queue.now_us(), u64::from(idle_ms) * 1_000);
-        // Somebody may have it still: then it is to go on.
+        // If a director still has the session, the connection must continue.
         if unheard && !self.is_known(flow) {
             let first = self.excuses.grant_first(flow, Cause::Unserved);
             self.marks.reach(Mark::ExpiredUnheard, u64::from(first));
@@ -154,7 +154,7 @@ mod tests {
     const IDLE_US: u64 = 4_000_000;
 
     #[test]
-    fn only_a_whole_idle_limit_in_which_the_router_lost_everything_counts() {
+    fn expiry_needs_full_timeout_of_router_drops() {
         let at = |us, happens: fn(&mut Unheard)| {
             let mut unheard = Unheard::default();
             assert!(!unheard.taken(7, 1_000_000, IDLE_US), "the first one");
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_in_vain_for_a_whole_idle_limit_has_expired_when_nobody_knows_it_any_more() {
+    fn unreachable_session_expires_after_full_idle_timeout() {
         let at = |told: &[(u64, Knowers)], sent_on_us: Option<u64>| {
             let mut in_vain = InVain::default();
             for (us, knowers) in told {
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_not_heard_for_the_idle_limit_is_excused_only_if_nobody_knows_the_session() {
+    fn unserved_loss_is_permitted_only_for_unknown_session() {
         let mut world = World::new(Plan::fair(1));
         world.begin();
         while world.step(12_000_000) {}

@@ -1,4 +1,4 @@
-//! Packets that wait at a director: what it sends later has to be one of them, once.
+//! Tracks parked packets. Each packet that a director releases must be one of them, and is released only once.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,18 +11,18 @@ use crate::endpoint::segment::Flags;
 use crate::plan::way::Family;
 use crate::plan::{Plan, cluster};
 
-/// Packets that may wait at a director: more than all its waiting rooms hold.
+/// The most packets tracked per director. This exceeds the capacity of all its waiting rooms.
 const WAITING: usize = 256;
 
-/// What waits at each director, and whether something was sent since that may be in its place.
+/// The packets parked at each director, each with whether the director may already have answered it.
 #[derive(Default)]
 pub(super) struct Waiting {
     at: BTreeMap<u32, VecDeque<(Vec<u8>, bool)>>,
-    /// The length of the header that directors put in front of what clients say, so that numbers differ behind them.
+    /// The length of the PROXY header, which shifts the sequence numbers of the client's data.
     header: Option<u32>,
 }
 
-/// Whether a packet is what another one has become.
+/// Whether `now` is the rewritten form of `before`.
 fn has_become(before: &[u8], now: &[u8], header: Option<u32>) -> bool {
     let (before, now) = (token(before), token(now));
     let (
@@ -43,7 +43,7 @@ fn has_become(before: &[u8], now: &[u8], header: Option<u32>) -> bool {
         && ack.wrapping_sub(*new_ack) <= header
 }
 
-/// Whether this is the reset that a backend gets for what it has said: where it expects it (RFC 9293 section 3.5.2).
+/// Whether `answer` resets the backend that sent `said`, with the sequence number it expects (RFC 9293 section 3.5.2).
 fn resets_backend(answer: &[u8], said: &[u8]) -> bool {
     let (Some((lip, to, _)), Some((from, dst, _))) = (frame::tuple(answer), frame::tuple(said))
     else {
@@ -60,14 +60,14 @@ fn resets_backend(answer: &[u8], said: &[u8]) -> bool {
 }
 
 impl Waiting {
-    /// Nothing waits yet.
+    /// Creates an empty tracker.
     pub(super) fn new(plan: &Plan) -> Waiting {
         let length = if plan.way.clients == Family::V6 { 52 } else { 28 };
         let header = (plan.client_address == ClientAddress::ProxyV2).then_some(length);
         Waiting { header, ..Waiting::default() }
     }
 
-    /// A packet waits at a director.
+    /// Records that a director parked a packet.
     pub(super) fn waits(&mut self, id: u32, packet: Vec<u8>) {
         let waiting = self.at.entry(id).or_default();
         waiting.push_back((packet, false));
@@ -76,20 +76,20 @@ impl Waiting {
         }
     }
 
-    /// The packet that has waited at a director and is this one now.
+    /// Removes and returns the parked packet that was rewritten to `now`.
     pub(super) fn waited(&mut self, id: u32, now: &[u8]) -> Option<Vec<u8>> {
         let header = self.header;
         let waiting = self.at.get_mut(&id)?;
-        // The same one may have come again since something was sent in the place of the first.
+        // Prefer an unanswered copy: the packet may have arrived again after the first copy was answered.
         let same = |(before, _): &(Vec<u8>, bool)| has_become(before, now, header);
         let open = waiting.iter().position(|waits| !waits.1 && same(waits));
         let at = open.or_else(|| waiting.iter().position(same))?;
         waiting.remove(at).map(|(before, _)| before)
     }
 
-    /// A director sends something of its own to an end of this client's connection: a reset, or a question to
-    /// the backend, that may be the answer to what has waited longest, in its place. Whether it is the reset that a
-    /// backend gets for what it has said.
+    /// Records that a director sent a packet of its own on this client's connection: a reset, or a probe to the
+    /// backend. It may replace the oldest parked packet, which is marked as answered. Returns whether it is a reset in
+    /// response to a backend's packet.
     pub(super) fn answered_in_place(&mut self, id: u32, flow: FlowId, answer: &[u8]) -> bool {
         let Some(waiting) = self.at.get_mut(&id) else { return false };
         let first = |such: &dyn Fn(&[u8]) -> bool| {
@@ -105,13 +105,13 @@ impl Waiting {
         backends.is_some()
     }
 
-    /// The packets that have begun to wait at a director, and were neither sent nor answered nor dropped.
+    /// The packets that a director has parked and has not yet sent, answered or dropped.
     pub(super) fn at(&self, id: u32) -> impl Iterator<Item = &[u8]> {
         let waiting = self.at.get(&id).into_iter().flatten();
         waiting.filter(|(_, answered)| !answered).map(|(packet, _)| packet.as_slice())
     }
 
-    /// What waited at a director is gone.
+    /// Discards the packets parked at a director.
     pub(super) fn forget(&mut self, id: u32) {
         self.at.remove(&id);
     }
@@ -125,7 +125,7 @@ mod tests {
     const ACK: Flags = Flags::ACK;
 
     #[test]
-    fn a_reset_for_a_backend_is_in_the_place_of_what_that_has_said() {
+    fn backend_reset_answers_its_parked_packet() {
         let segment = |src: &str, dst: &str, seq: u32, flags: Flags| {
             let (src, dst) = (src.parse().unwrap(), dst.parse().unwrap());
             Segment { seq, ack: 9, ..Segment::bare(src, dst, flags) }.encode(&[])
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waited_leaves_once() {
+    fn parked_packet_is_released_once() {
         let datagram = |client: &str, payload: &[u8]| {
             let (src, dst) = (client.parse().unwrap(), "203.0.113.10:53".parse().unwrap());
             crate::endpoint::datagram::Datagram { src, dst, payload }.encode()

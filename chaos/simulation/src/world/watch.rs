@@ -1,11 +1,11 @@
-//! One session under observation: what each director knows of it, as it changes.
+//! Traces how each director's record of one watched session changes.
 
 use super::World;
 use super::happening::Happening;
 use crate::plan::way;
 
 impl World {
-    /// Remarks in the trace what a director knows of the session that is watched.
+    /// Adds a director's record of the watched session to the trace if it has changed.
     pub(super) fn look_at_watched(&mut self, id: u32) {
         let Some(flow) = self.plan.watch else { return };
         let now_us = self.queue.now_us();

@@ -1,9 +1,9 @@
-//! Which connections of backends have numbers that wrap soon.
+//! Decides which backend connections get sequence numbers that wrap soon.
 //!
-//! A director tells connections of the same addresses by their numbers: the two that one opening of a client
-//! may have at two backends, or over two directors, and the ones that follow each other on a client's port. In
-//! reality a backend's first number is a hash (RFC 6528), and those of two connections are seldom near each other.
-//! Wraps are wanted often, though. So of all connections of a client's socket only one may begin near 2^32.
+//! A director uses sequence numbers to distinguish connections with the same addresses: duplicates from a split SYN
+//! (at two backends or through two directors), and successive connections on one client port. A real backend's initial
+//! sequence number is a hash (RFC 6528), so those of two connections are seldom close. The simulation needs frequent
+//! wraps, however, so at most one connection of each client socket may start near 2^32.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +14,10 @@ use crate::endpoint::packet::Packet;
 use crate::endpoint::segment::{Flags, Segment};
 use crate::rng::mix;
 
-/// A connection at a backend, from the side of the backend: the client's first number, the backend, the director's
-/// socket.
+/// Identifies a backend's connection: the client's initial sequence number, the backend, and the director's socket.
 type Place = (u32, u32, u64);
 
-/// Who has been allowed to.
+/// The connection of each client socket that is allowed to wrap.
 pub(super) struct Wraps {
     seed: u64,
     places: BTreeMap<FlowId, Place>,
@@ -29,8 +28,8 @@ impl Wraps {
         Wraps { seed, places: BTreeMap::new() }
     }
 
-    /// Whether a connection of this client's socket may wrap. Every other opening is the one that may, as long as
-    /// none has been: it need not be the first one of its port. Asked again, it says the same.
+    /// Whether a connection of this client socket may wrap. Until one is chosen, each opening has an even chance, so
+    /// it need not be the first on its port. Repeated calls give the same answer.
     fn may(&mut self, flow: FlowId, place: Place) -> bool {
         if let Some(wraps) = self.places.get(&flow) {
             return *wraps == place;
@@ -44,7 +43,7 @@ impl Wraps {
 }
 
 impl World {
-    /// Whether the connection that this packet opens at a backend, if it opens one, may have numbers that wrap soon.
+    /// Whether this packet opens a backend connection whose sequence numbers may wrap soon.
     pub(super) fn may_wrap(&mut self, backend: u32, packet: &[u8]) -> bool {
         if frame::flags(packet).map(Flags) != Some(Flags::SYN) {
             return false;
@@ -65,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_a_sockets_connections_one_wraps_and_always_the_same() {
+    fn at_most_one_connection_per_socket_wraps() {
         let mut wraps = Wraps::new(7);
         let (mut first, mut any) = (0, 0);
         for flow in 0..400 {
