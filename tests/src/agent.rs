@@ -13,7 +13,7 @@ use crate::run::{Background, binary, eventually, run};
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// A running one, with a BPF file system and a cgroup of its own. Both go away with it, and its programs too.
+/// A running `holdfast-backend` with its own BPF file system and cgroup. Dropping it removes both, and its programs.
 pub struct Agent {
     daemon: Option<Background>,
     dir: tempfile::TempDir,
@@ -22,8 +22,8 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Starts it and waits until its programs are attached. `services` are what clients connect to: address,
-    /// protocol, port and mode, as in the facts.
+    /// Starts the agent and waits until its programs are attached. Each of `services` has the address, protocol, port
+    /// and mode that clients connect to, in the format of the backend facts.
     pub fn start(lab: &Lab, netns: &str, services: &[Value]) -> Result<Agent> {
         let dir = folder()?;
         let mounts = fs::read_to_string("/proc/self/mounts")?;
@@ -71,7 +71,7 @@ impl Agent {
         Ok(self)
     }
 
-    /// A command on the backend, where the programs see what it does. (`ip netns exec` would hide the cgroups.)
+    /// A command that runs on the backend, in the agent's cgroup. (`ip netns exec` would hide the cgroups.)
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new("sh");
         let enter = format!(
@@ -89,7 +89,7 @@ impl Agent {
         command
     }
 
-    /// What it says of itself.
+    /// The output of `holdfast-backend status --json`.
     pub fn status(&self) -> Result<Value> {
         let text = run(&mut self.program(&["status", "--json"]), SOON)?.ok()?;
         Ok(serde_json::from_str(&text)?)

@@ -1,4 +1,4 @@
-//! The policy route that brings a backend's answers back to the directors (`mode = "dnat"`), as the manual has it.
+//! Sets up the policy route that returns a backend's replies to the directors (`mode = "dnat"`), as in the manual.
 
 use std::fs;
 use std::net::IpAddr;
@@ -13,8 +13,8 @@ use crate::run::{eventually, run};
 
 const SOON: Duration = Duration::from_secs(10);
 
-/// Gives the lab's router a table that leads to the directors, and sends there what this service says to others
-/// than directors. `from` is the backend's address, `port` the service's.
+/// Adds a routing table on the lab's router that leads to the directors, and uses it for the service's packets to any
+/// host but a director. `from` lists the backend's addresses, and `port` is the service's port.
 pub fn by_the_directors(lab: &Lab, from: &[&str], port: u16) -> Result<()> {
     let router = lab.text("/routers/0/netns")?;
     add_tables(lab)?;
@@ -25,7 +25,7 @@ pub fn by_the_directors(lab: &Lab, from: &[&str], port: u16) -> Result<()> {
         ("-4", "10.71.0.0/16"),
         ("-4", "198.51.100.0/26"),
         ("-6", "fd00:47::/32"),
-        // IPv6 health checks come from the address that is most like a backend's: the one for `dsr-l2`.
+        // IPv6 health checks use the source address that is closest to the backend's, which is the one for `dsr-l2`.
         ("-6", "fd00:4a::/32"),
         ("-6", "2001:db8:2::/122"),
     ] {
@@ -52,7 +52,7 @@ pub fn by_the_directors(lab: &Lab, from: &[&str], port: u16) -> Result<()> {
     })
 }
 
-/// ICMP errors about packets to these backends are for their clients, and go to the directors like answers.
+/// Routes ICMP errors about packets to these backends through the directors, because they are addressed to clients.
 fn mark_errors(lab: &Lab, router: &str, backends: &[&str]) -> Result<()> {
     let mut rules = String::new();
     for backend in backends {
@@ -83,7 +83,7 @@ fn ip(netns: &str, family: &str, words: &str) -> Result<String> {
     run(Command::new("ip").args(["-n", netns, family]).args(words.split(' ')), SOON)?.ok()
 }
 
-/// One default route for each director, by way of its first LIP; whoever takes a LIP over gets its answers.
+/// Adds one default route per director, through its first LIP. A director that takes a LIP over also gets its replies.
 fn add_tables(lab: &Lab) -> Result<()> {
     let status = lab.ask(&lab.directors()?[0], &["status"])?;
     let nodes = status["cluster"]["nodes"].as_array().context("a cluster has nodes")?;
@@ -105,7 +105,7 @@ fn add_tables(lab: &Lab) -> Result<()> {
              replies{family}; import none; export all; }}; }}\n"
         );
     }
-    // The lab's folder is where the first director has its socket.
+    // Derive the lab's folder from the path of the first director's socket.
     let socket = lab.text("/directors/0/admin_socket")?;
     let folder = Path::new(&socket).ancestors().nth(2).context("it is in a folder")?;
     let (config, control) = (folder.join("r1/bird.conf"), folder.join("r1/bird.ctl"));

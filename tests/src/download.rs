@@ -1,4 +1,4 @@
-//! Downloads that last until the test wants their end.
+//! Slow downloads that last until the test finishes them.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -18,11 +18,11 @@ use crate::run::run;
 const SOON: Duration = Duration::from_secs(20);
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A client reads so much after each pause. At that pace a [`random_file`] takes 80 s.
+/// A client reads this many bytes after each pause. At that pace a [`random_file`] takes 80 s.
 const PIECE: u64 = 8 << 10;
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// A folder with a file that no two tests share.
+/// Creates a 32 MiB file of random data in the lab's `www` folder, and returns its path.
 pub fn random_file(lab: &Lab) -> Result<PathBuf> {
     let www = lab.dir().join("www");
     fs::create_dir_all(&www)?;
@@ -49,7 +49,7 @@ impl Download {
     /// Asks a web server for the [`random_file`], and waits for the first bytes.
     pub fn start(netns: &str, from: SocketAddr) -> Result<Download> {
         let mut stream = within(netns, || Ok(TcpStream::connect_timeout(&from, SOON)?))?;
-        // A buffer that grew could take the whole file.
+        // Fix the buffer size, because an autotuned buffer could hold the whole file.
         rustix::net::sockopt::set_socket_recv_buffer_size(&stream, 128 << 10)?;
         stream.set_read_timeout(Some(PATIENCE))?;
         stream.write_all(b"GET /large HTTP/1.0\r\n\r\n")?;
@@ -73,9 +73,9 @@ impl Download {
         Ok(Download { client, hurry, reader })
     }
 
-    /// Reads the rest at full speed, and compares what has come.
+    /// Reads the rest at full speed and compares the download with the file `with`.
     pub fn finish(self, with: &Path) -> Result<()> {
-        // A reader that has ended says why.
+        // If the reader has already ended, joining it returns its error.
         self.hurry.send(()).ok();
         let got = self.reader.join().expect("no panic").context("the download was broken")?;
         let head = got.strip_suffix(&fs::read(with)?[..]);

@@ -1,4 +1,4 @@
-//! Servers that answer with what they got, and clients that check it until they are told to stop.
+//! Echo servers, and clients that verify the echoed data until they are stopped.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};
@@ -16,13 +16,13 @@ use crate::netns::within;
 const SOON: Duration = Duration::from_secs(30);
 /// When a datagram counts as lost and is sent again.
 const AGAIN: Duration = Duration::from_millis(100);
-/// What is sent at a time over TCP: several segments of full size, in both directions.
+/// Bytes per TCP round: several full-size segments in each direction.
 const BLOCK: usize = 64 << 10;
-/// What is sent at a time over UDP: it fits with a tunnel around it.
+/// Bytes per UDP round: small enough to fit into a tunnel.
 const DATAGRAM: usize = 1200;
 /// Room for the largest datagram.
 const LARGEST: usize = 1 << 16;
-/// It is about the way, not about speed.
+/// The pause between rounds. These tests check the path, not its speed.
 const PAUSE: Duration = Duration::from_millis(5);
 
 /// An echo service for TCP and UDP on one port; it lasts as long as the test.
@@ -31,12 +31,12 @@ pub struct Echo {
 }
 
 impl Echo {
-    /// Starts one in a namespace.
+    /// Starts an echo service in a namespace.
     pub fn start(netns: &str, address: SocketAddr) -> Result<Echo> {
         within(netns, || Echo::here(address))
     }
 
-    /// Starts one where this thread is.
+    /// Starts an echo service in the calling thread's namespace.
     pub fn here(address: SocketAddr) -> Result<Echo> {
         let (listener, socket) = (TcpListener::bind(address)?, UdpSocket::bind(address)?);
         let clients = Arc::new(Mutex::new(BTreeSet::new()));
@@ -59,23 +59,23 @@ impl Echo {
         Ok(Echo { clients })
     }
 
-    /// Whether somebody with this address has asked it.
+    /// Whether the service has seen a client with this address.
     pub fn met(&self, client: SocketAddr) -> bool {
         self.clients().contains(&client)
     }
 
-    /// Everybody who has asked it.
+    /// The addresses of all clients so far.
     pub fn clients(&self) -> BTreeSet<SocketAddr> {
         self.clients.lock().expect("no panic").clone()
     }
 }
 
-/// A socket for both families names IPv4 clients in the words of IPv6.
+/// Converts the IPv4-mapped addresses that a dual-stack socket reports to plain IPv4.
 fn plain(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// What goes to an [`Echo`] and back until it is told to stop.
+/// A client that exchanges data with an [`Echo`] until it is stopped.
 pub struct Exchange {
     /// The client's end.
     pub client: SocketAddr,
@@ -85,7 +85,7 @@ pub struct Exchange {
 }
 
 impl Exchange {
-    /// Connects and has one byte answered before it begins.
+    /// Connects over TCP and waits for the echo of one byte before it starts the rounds.
     pub fn tcp(netns: &str, to: SocketAddr) -> Result<Exchange> {
         let mut stream = within(netns, || Ok(TcpStream::connect_timeout(&to, SOON)?))?;
         stream.set_read_timeout(Some(SOON))?;
@@ -101,13 +101,13 @@ impl Exchange {
         }))
     }
 
-    /// Has one datagram answered before it begins. Lost ones are sent again; answers of anybody but `to` do not
-    /// count.
+    /// Waits for the echo of one datagram before it starts the rounds. Lost datagrams are sent again, and only replies
+    /// from `to` count.
     pub fn udp(netns: &str, to: SocketAddr) -> Result<Exchange> {
         Exchange::datagrams(netns, to, DATAGRAM)
     }
 
-    /// [`Exchange::udp`] with datagrams of so many bytes.
+    /// Like [`Exchange::udp`], with datagrams of `len` bytes.
     pub fn datagrams(netns: &str, to: SocketAddr, len: usize) -> Result<Exchange> {
         let any: IpAddr = if to.is_ipv4() { [0; 4].into() } else { [0; 16].into() };
         let socket = within(netns, || {
@@ -138,12 +138,12 @@ impl Exchange {
         Exchange { client, rounds, stop, thread: Some(thread) }
     }
 
-    /// How often everything has come back.
+    /// Number of completed rounds.
     pub fn rounds(&self) -> u64 {
         self.rounds.load(Ordering::Relaxed)
     }
 
-    /// Ends it, and says whether anything went wrong.
+    /// Stops the exchange and returns any error that occurred.
     pub fn finish(mut self) -> Result<()> {
         self.stop.store(true, Ordering::Relaxed);
         let thread = self.thread.take().expect("it is taken here only");
@@ -168,7 +168,7 @@ fn ask(socket: &UdpSocket, nth: u64, len: usize) -> std::io::Result<()> {
     let mut back = vec![0; LARGEST];
     while Instant::now() < until {
         socket.send(&datagram)?;
-        // Answers to what was sent twice come twice.
+        // Skip duplicate replies to datagrams that were sent twice.
         while let Ok(len) = socket.recv(&mut back) {
             if back[..len] == datagram {
                 return Ok(());

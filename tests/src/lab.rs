@@ -1,4 +1,4 @@
-//! A lab for one test: raised by `holdfast-chaos lab up`, taken away when dropped.
+//! A lab for one test, created by `holdfast-chaos lab up` and removed when dropped.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,13 +10,13 @@ use tempfile::TempDir;
 
 use crate::run::{Finished, binary, eventually, run};
 
-/// A folder for a test, with the process it is for in its name: one that is left behind is found.
+/// Creates a temporary folder for a test. Its name contains the process ID, so that leftovers can be identified.
 pub fn folder() -> Result<TempDir> {
     let prefix = format!("hf-test-{}-", std::process::id());
     Ok(tempfile::Builder::new().prefix(&prefix).tempdir_in("/tmp")?)
 }
 
-/// A lab that goes away with this value.
+/// A lab that is removed when this value is dropped.
 pub struct Lab {
     dir: TempDir,
     file: PathBuf,
@@ -38,7 +38,7 @@ pub struct Director {
 }
 
 impl Director {
-    /// Tells the daemon that the lab has started to end, and waits until its ports and files are free.
+    /// Sends SIGTERM to the daemon that the lab started, and waits until its ports and files are free.
     pub fn end_daemon(&self, deadline: Duration) -> Result<()> {
         let pid = self.daemon;
         run(Command::new("kill").arg(pid.to_string()), deadline)?.ok()?;
@@ -53,8 +53,8 @@ impl Director {
 }
 
 impl Lab {
-    /// Raises a lab and waits until its cluster has settled. It is for this process: when that is ended
-    /// before it can drop the lab, `lab down --stale` takes it away.
+    /// Creates a lab and waits until its cluster has settled. This process owns the lab: if the process is killed
+    /// before it can drop the lab, `lab down --stale` removes it.
     pub fn up(directors: u32, backends: u32, clients: u32) -> Result<Lab> {
         Lab::up_with(directors, backends, clients, &[])
     }
@@ -64,7 +64,7 @@ impl Lab {
         Lab::up_guarded(directors, backends, clients, options, &binary("holdfast-guard"))
     }
 
-    /// The same with another program for the guard.
+    /// Like `up_with`, with a different program as the guard.
     pub fn up_guarded(
         directors: u32,
         backends: u32,
@@ -92,12 +92,12 @@ impl Lab {
         Ok(lab)
     }
 
-    /// A folder that goes away with the lab.
+    /// A folder that is removed with the lab.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Where its description is.
+    /// The path of the lab's description file.
     pub fn file(&self) -> &Path {
         &self.file
     }
@@ -109,7 +109,7 @@ impl Lab {
         Ok(serde_json::from_str(&text)?)
     }
 
-    /// A text in the description, by JSON pointer.
+    /// Looks a string up in the description by JSON pointer.
     pub fn text(&self, pointer: &str) -> Result<String> {
         let json = self.json()?;
         let value = json.pointer(pointer).with_context(|| format!("the lab has no {pointer}"))?;
@@ -153,7 +153,7 @@ impl Lab {
         Ok((*dev.with_context(|| format!("{netns} has no default route: {text}"))?).to_owned())
     }
 
-    /// `holdfast` against a director.
+    /// Runs `holdfast` against a director.
     pub fn holdfast(&self, director: &Director, args: &[&str]) -> Result<Finished> {
         run(
             Command::new(binary("holdfast"))
@@ -164,13 +164,13 @@ impl Lab {
         )
     }
 
-    /// `holdfast` against a director; its answer as JSON.
+    /// Runs `holdfast` against a director and parses its output as JSON.
     pub fn ask(&self, director: &Director, args: &[&str]) -> Result<Value> {
         let text = self.holdfast(director, args)?.ok()?;
         serde_json::from_str(&text).with_context(|| format!("{args:?} answered {text}"))
     }
 
-    /// Waits until the cluster says that it has settled.
+    /// Waits until the cluster reports that it has settled.
     pub fn settled(&self, director: &Director, deadline: Duration) -> Result<Value> {
         eventually("the cluster settles", deadline, || {
             let status = self.ask(director, &["status"])?;
@@ -181,7 +181,7 @@ impl Lab {
         })
     }
 
-    /// Takes it away and says whether that went well. (Dropping it does the same in silence.)
+    /// Removes the lab and returns any error. Dropping the lab also removes it, but returns no error.
     pub fn down(self) -> Result<()> {
         self.take_down()?.ok().map(|_| ())
     }

@@ -1,8 +1,8 @@
-//! What the end-to-end tests share: a lab that goes away by itself, commands in its namespaces, and
-//! waiting for conditions.
+//! Helpers for the end-to-end tests: a lab that cleans up after itself, commands in its namespaces, and waiting for
+//! conditions.
 //!
-//! The tests drive the real binaries. `HOLDFAST_BIN_DIR` says where they are; without it they are
-//! looked for beside the test binary (`target/release`).
+//! The tests drive the real binaries. They are taken from `HOLDFAST_BIN_DIR` if it is set, and otherwise from the test
+//! binary's build directory (`target/release`).
 #![forbid(unsafe_code)]
 
 pub mod agent;

@@ -1,4 +1,4 @@
-//! What load generators print about a run: `wrk` and `iperf3`.
+//! Parses the output of the load generators `wrk` and `iperf3`.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -12,7 +12,7 @@ pub struct Requests {
     pub median_us: f64,
 }
 
-/// The number behind the first of these words that begins a line.
+/// The rest of the first line that begins with `word`.
 fn after<'t>(text: &'t str, word: &str) -> Option<&'t str> {
     text.lines().find_map(|line| line.trim().strip_prefix(word)).map(str::trim)
 }
@@ -25,10 +25,10 @@ fn us(text: &str) -> Option<f64> {
         .find_map(|(unit, factor)| Some(text.strip_suffix(unit)?.parse::<f64>().ok()? * factor))
 }
 
-/// Of so many requests one may fail: on a busy machine a packet is lost now and then.
+/// One request in this many may fail, because a busy machine occasionally loses a packet.
 const ONE_IN: u64 = 1_000;
 
-/// How many requests failed, by what `wrk` says of sockets and of answers.
+/// The number of failed requests: the socket errors and error responses that `wrk` reports.
 fn failures(text: &str) -> u64 {
     let lines = ["Socket errors:", "Non-2xx or 3xx responses:"].map(|word| after(text, word));
     let numbers = |line: &str| -> u64 {
@@ -37,7 +37,7 @@ fn failures(text: &str) -> u64 {
     lines.into_iter().flatten().map(numbers).sum()
 }
 
-/// Reads what `wrk --latency` prints. Too many failures are an error: they would be the quickest.
+/// Parses the output of `wrk --latency`. Too many failures are an error, because fast failures would skew the result.
 pub fn requests(text: &str) -> Result<Requests> {
     let (all, failed) =
         (text.lines().find_map(|line| line.split_once(" requests in ")), failures(text));
@@ -50,7 +50,7 @@ pub fn requests(text: &str) -> Result<Requests> {
     found().with_context(|| format!("not what wrk prints:\n{text}"))
 }
 
-/// Reads what `iperf3 -J` prints: bits a second that arrived.
+/// Parses the output of `iperf3 -J` and returns the received bits per second.
 pub fn throughput(text: &str) -> Result<f64> {
     let report: Value = serde_json::from_str(text).context("iperf3's report")?;
     let bits = report["end"]["sum_received"]["bits_per_second"].as_f64();
@@ -67,14 +67,14 @@ mod tests {
         \x20 47000 requests in 2.10s, 10.00MB read\nRequests/sec:  22381.23\nTransfer/sec:      4.76MB\n";
 
     #[test]
-    fn a_run_of_wrk() {
+    fn wrk_output_is_parsed() {
         assert_eq!(requests(WRK).unwrap(), Requests { per_s: 22_381.23, median_us: 41.0 });
         let slow = WRK.replace("50%   41.00us", "50%    1.50ms");
         assert_eq!(requests(&slow).unwrap().median_us, 1_500.0);
     }
 
     #[test]
-    fn failed_requests_are_no_result() {
+    fn too_many_failed_requests_are_an_error() {
         let with = |read, timeout| {
             format!("{WRK}  Socket errors: connect 0, read {read}, write 0, timeout {timeout}\n")
         };
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_of_iperf3() {
+    fn iperf3_output_is_parsed() {
         let report = r#"{"end":{"sum_received":{"bits_per_second":2.5e9}}}"#;
         assert_eq!(throughput(report).unwrap(), 2.5e9);
         let error = throughput(r#"{"error":"unable to connect to server"}"#).unwrap_err();

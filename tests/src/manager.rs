@@ -1,5 +1,5 @@
-//! A service manager as far as a daemon notices: it keeps descriptors for the next process, as systemd does
-//! (`FDSTORE=1`), and closes them when the service is over.
+//! A minimal service manager. Like systemd (`FDSTORE=1`), it stores a daemon's descriptors for the next process, and
+//! closes them when the service ends.
 
 use std::collections::BTreeMap;
 use std::io::IoSliceMut;
@@ -15,10 +15,10 @@ use anyhow::Result;
 use command_fds::{CommandFdExt, FdMapping};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 
-/// Has the shell that becomes the daemon say so, as systemd would.
+/// Sets `LISTEN_PID` as systemd would, in a shell that then executes the daemon.
 const BECOME: &str = "LISTEN_PID=$$ exec \"$@\"";
 
-/// Keeps what one service hands over.
+/// Stores the descriptors of one service.
 pub struct Manager {
     socket: PathBuf,
     kept: Arc<Mutex<BTreeMap<String, OwnedFd>>>,
@@ -49,12 +49,12 @@ impl Manager {
         Ok(Manager { socket: socket.to_owned(), kept })
     }
 
-    /// What it keeps now.
+    /// The names of the stored descriptors.
     pub fn keeps(&self) -> Vec<String> {
         self.kept.lock().expect("no panic").keys().cloned().collect()
     }
 
-    /// The command that starts a daemon in a namespace with what was kept.
+    /// The command that starts a daemon in a namespace and passes it the stored descriptors.
     pub fn command(&self, netns: &str, daemon: &[&str]) -> Result<Command> {
         let kept = self.kept.lock().expect("no panic");
         let mut command = Command::new("ip");

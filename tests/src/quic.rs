@@ -1,4 +1,4 @@
-//! A QUIC server that answers with what it got, and a client that goes on until it is told to stop.
+//! A QUIC echo server, and a client that uses it until it is stopped.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,14 +18,14 @@ const NAME: &str = "holdfast.test";
 /// How long a handshake may take.
 const SOON: Duration = Duration::from_secs(5);
 
-/// It is about the way, not about speed.
+/// The pause between rounds. These tests check the path, not its speed.
 const PAUSE: Duration = Duration::from_millis(5);
 
 fn runtime() -> Result<tokio::runtime::Runtime> {
     Ok(tokio::runtime::Builder::new_current_thread().enable_all().build()?)
 }
 
-/// Starts a server in a namespace; it lasts as long as the test. Its certificate.
+/// Starts a server in a namespace and returns its certificate. The server runs until the test ends.
 pub fn serve(netns: &str, address: SocketAddr) -> Result<CertificateDer<'static>> {
     let made = rcgen::generate_simple_self_signed([NAME.to_owned()])?;
     let certificate = made.cert.der().clone();
@@ -56,7 +56,7 @@ pub fn serve(netns: &str, address: SocketAddr) -> Result<CertificateDer<'static>
     Ok(certificate)
 }
 
-/// An address that this namespace has on the way to another one, with any port.
+/// The source address that this namespace uses to reach `to`, with port 0.
 fn own_address(to: SocketAddr) -> Result<SocketAddr> {
     let any: IpAddr = if to.is_ipv4() { [0u8; 4].into() } else { [0u8; 16].into() };
     let socket = UdpSocket::bind((any, 0))?;
@@ -64,7 +64,7 @@ fn own_address(to: SocketAddr) -> Result<SocketAddr> {
     Ok((socket.local_addr()?.ip(), 0).into())
 }
 
-/// A client that says something over one stream and checks the answer, again and again.
+/// A client that repeatedly sends data on one stream and verifies the echo.
 pub struct Quic {
     /// Its address.
     pub client: SocketAddr,
@@ -117,7 +117,7 @@ impl Quic {
         self.rounds.load(Ordering::Relaxed)
     }
 
-    /// Ends it, and tells what has gone wrong since it began.
+    /// Stops the client and returns any error that occurred.
     pub fn finish(mut self) -> Result<()> {
         self.ends.store(true, Ordering::Relaxed);
         self.thread.take().expect("it ends once").join().expect("no panic")

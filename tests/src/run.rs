@@ -35,8 +35,8 @@ pub fn older_release() -> Result<String> {
 /// How long it may take to write a program.
 const WRITING: Duration = Duration::from_secs(30);
 
-/// Makes a program out of a text. Another process writes it: a child that a thread of this one starts meanwhile
-/// would inherit the open file, and the program could not be run ("Text file busy").
+/// Writes an executable script. A separate process creates the file. If this process did, a child started by another
+/// thread could inherit the open file, and running the script would fail with "Text file busy".
 pub fn script(program: &Path, text: &str) -> Result<()> {
     let source = program.with_extension("text");
     std::fs::write(&source, text)?;
@@ -48,18 +48,18 @@ pub fn script(program: &Path, text: &str) -> Result<()> {
 /// A command that has ended.
 #[derive(Debug)]
 pub struct Finished {
-    /// What it was.
+    /// The command line.
     pub command: String,
     /// Its exit code; -1 if a signal ended it.
     pub code: i32,
-    /// What it printed.
+    /// Its standard output.
     pub stdout: String,
-    /// What it complained about.
+    /// Its standard error.
     pub stderr: String,
 }
 
 impl Finished {
-    /// Its output if it ended well, an error with everything it said otherwise.
+    /// Returns the standard output on success, and otherwise an error that contains both outputs.
     pub fn ok(self) -> Result<String> {
         if self.code != 0 {
             bail!("`{}` ended with {}\n{}{}", self.command, self.code, self.stdout, self.stderr);
@@ -68,7 +68,7 @@ impl Finished {
     }
 }
 
-/// How long a command may clean up that was told to end.
+/// How long a command may take to clean up after SIGTERM.
 const CLEANING_UP: Duration = Duration::from_secs(60);
 
 /// Runs a command to its end; ends it and fails when it takes longer than `deadline`.
@@ -122,7 +122,7 @@ fn drain(mut from: impl Read + Send + 'static) -> Receiver<String> {
     rx
 }
 
-/// Waits until `condition` gives something; fails with its last complaint after `deadline`.
+/// Polls `condition` until it succeeds. Fails with its last error after `deadline`.
 pub fn eventually<T>(
     what: &str,
     deadline: Duration,
@@ -149,7 +149,7 @@ pub struct Background {
 }
 
 impl Background {
-    /// Starts it; its lines on standard output and error can be read one by one.
+    /// Starts the command. Its standard output and standard error can be read line by line.
     pub fn start(command: &mut Command) -> Result<Background> {
         let name = format!("{command:?}");
         let mut child = command
@@ -182,14 +182,14 @@ impl Background {
         self.child.id()
     }
 
-    /// Types a line.
+    /// Writes a line to its standard input.
     pub fn type_line(&mut self, line: &str) -> Result<()> {
         let stdin = self.stdin.as_mut().context("standard input is closed")?;
         writeln!(stdin, "{line}").with_context(|| format!("typing to {}", self.name))?;
         stdin.flush().with_context(|| format!("typing to {}", self.name))
     }
 
-    /// Waits for a line that `wanted` accepts; the others are passed over.
+    /// Waits for a line that `wanted` accepts, skipping all others.
     pub fn line<T>(
         &mut self,
         deadline: Duration,
@@ -213,7 +213,7 @@ impl Background {
         }
     }
 
-    /// Waits for its end and gives its exit code (-1: a signal).
+    /// Waits for the command to exit and returns its exit code, or -1 if a signal ended it.
     pub fn wait(&mut self, deadline: Duration) -> Result<i32> {
         self.stdin = None;
         let until = Instant::now() + deadline;
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_was_just_written_can_be_run_while_others_are_started() {
+    fn new_script_runs_despite_concurrent_spawns() {
         let dir = tempfile::tempdir().unwrap();
         std::thread::scope(|threads| {
             for thread in 0..4 {

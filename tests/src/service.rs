@@ -1,4 +1,4 @@
-//! Services that a test adds to a lab, and who carries their connections.
+//! Adds services to a lab, and finds the directors that forward their connections.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::run::run;
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// The director that forwards the client's side of a connection, by the CLI's word.
+/// The director that forwards a client's packets, according to the CLI. Fails until the session is replicated.
 pub fn carrier(lab: &Lab, client: &str) -> Result<Director> {
     let directors = lab.directors()?;
     let ask = directors.first().context("a lab has directors")?;
@@ -55,7 +55,7 @@ pub fn client_of(lab: &Lab, netns: &str, vip: &str, port: u16) -> Result<String>
     Ok(line.split_whitespace().nth(2).with_context(|| format!("ss says {line}"))?.to_owned())
 }
 
-/// What a director has counted so far.
+/// The current value of a director's counter.
 pub fn counted(lab: &Lab, router: &str, metrics: &str, of: &str) -> Result<u64> {
     let text = run(lab.command_in(router, "curl").args(["-sS", "--fail", metrics]), SOON)?.ok()?;
     let value = text.lines().find_map(|line| line.strip_prefix(of));

@@ -1,4 +1,4 @@
-//! Connections that one director carries, and its death.
+//! Opens connections through one director and then kills that director.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -13,7 +13,7 @@ use crate::service::carrier;
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// What is carried by one director, until that is killed.
+/// A set of connections that all pass through the director that will be killed.
 pub struct Takeover<'a> {
     lab: &'a Lab,
     victim: Option<String>,
@@ -21,13 +21,13 @@ pub struct Takeover<'a> {
 }
 
 impl<'a> Takeover<'a> {
-    /// Nothing yet.
+    /// Creates an empty set.
     pub fn new(lab: &'a Lab) -> Takeover<'a> {
         Takeover { lab, victim: None, clients: Vec::new() }
     }
 
-    /// Begins something that goes through the same director as everything before it. Which one the router takes
-    /// follows from the client's port, so it begins anew until that fits.
+    /// Opens a connection through the same director as all earlier ones. The router chooses the director by the
+    /// client's port, so this retries until the choice matches.
     pub fn begin<T>(
         &mut self,
         what: &str,
@@ -45,7 +45,7 @@ impl<'a> Takeover<'a> {
         })
     }
 
-    /// The same for an exchange.
+    /// Like `begin`, for an exchange.
     pub fn exchange(
         &mut self,
         what: &str,
@@ -54,7 +54,7 @@ impl<'a> Takeover<'a> {
         self.begin(what, || start().map(|exchange| (exchange.client, exchange)))
     }
 
-    /// Kills the director once the others know the sessions.
+    /// Kills the director once its sessions are replicated.
     pub fn kill(self) -> Result<Killed<'a>> {
         for client in &self.clients {
             eventually("the session is replicated", SOON, || {
@@ -87,7 +87,7 @@ impl Killed<'_> {
         })
     }
 
-    /// Waits until an exchange has gone on for a while at another director, and ends it.
+    /// Waits until an exchange has continued for a while on another director, and then stops it.
     pub fn finish(&self, what: &str, exchange: Exchange) -> Result<()> {
         let before = exchange.rounds();
         eventually(&format!("{what} goes on"), SOON, || {

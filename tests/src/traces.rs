@@ -13,7 +13,7 @@ use crate::run::run;
 pub struct Traces(BTreeSet<String>);
 
 impl Traces {
-    /// Looks now.
+    /// Takes a snapshot of the machine's current state.
     pub fn look() -> Result<Traces> {
         let mut found = BTreeSet::new();
         let mut add = |kind: &str, text: String| {
@@ -32,13 +32,13 @@ impl Traces {
         for dir in ["/run/netns", "/var/lib", "/etc", "/dev/shm", "/sys/fs/bpf"] {
             add("file", names_in(dir)?);
         }
-        // What a web server writes where its configuration does not say otherwise.
+        // nginx writes here unless it is configured otherwise.
         for dir in ["/var/lib/nginx", "/var/log/nginx"] {
             let mut names = String::new();
             everything_below(std::path::Path::new(dir), &mut names)?;
             add("file", names);
         }
-        // Everybody writes to these; ours have our name.
+        // Other programs use these folders too, so include only files with Holdfast's names.
         for dir in ["/tmp", "/run", "/var/tmp"] {
             let names = names_in(dir)?;
             let ours = |line: &&str| line.contains("hf-") || line.contains("holdfast");
@@ -47,7 +47,7 @@ impl Traces {
         Ok(Traces(found))
     }
 
-    /// What is there now and was not there before.
+    /// The entries that are not in `before`.
     pub fn since(&self, before: &Traces) -> Vec<String> {
         self.0.difference(&before.0).cloned().collect()
     }

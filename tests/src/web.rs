@@ -9,14 +9,14 @@ use anyhow::Result;
 use crate::lab::Lab;
 use crate::run::Background;
 
-/// Starts nginx with the words of its directive `listen`; it serves the folder `www` and writes nowhere else. `limits` are
-/// directives for the server. There are two log formats: `direct` names the client, `proxied` the one of a PROXY
-/// protocol header.
+/// Starts nginx with `listen` as the arguments of its `listen` directive. It serves the folder `www` and writes only
+/// inside the lab's folder. `limits` holds further directives for the server block. There are two log formats: `direct`
+/// logs the peer's address, and `proxied` logs the address from the PROXY header.
 pub fn nginx(lab: &Lab, netns: &str, www: &Path, listen: &str, limits: &str) -> Result<Background> {
     nginx_by(lab, lab.command_in(netns, "nginx"), www, listen, limits)
 }
 
-/// [`nginx`], begun by a command of another kind.
+/// Like [`nginx`], but started with the given command.
 pub fn nginx_by(
     lab: &Lab,
     mut command: Command,
@@ -27,7 +27,7 @@ pub fn nginx_by(
     let here = tempfile::Builder::new().prefix("nginx-").tempdir_in(lab.dir())?.keep();
     let config = here.join("nginx.conf");
     fs::write(&config, configuration(&here, www, listen, limits))?;
-    // Without -e it begins its errors in /var/log.
+    // Without -e, nginx writes its first errors to /var/log.
     command.arg("-e").arg(here.join("error.log")).arg("-c").arg(&config);
     Background::start(&mut command)
 }

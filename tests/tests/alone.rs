@@ -1,4 +1,4 @@
-//! A director that is alone: nobody can take over from it, so its connections wait while its daemon is replaced.
+//! A cluster of one director. No other director can take over, so connections wait while its daemon is replaced.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -18,7 +18,7 @@ const SOON: Duration = Duration::from_secs(60);
 /// How often the daemon is replaced.
 const TIMES: usize = 10;
 
-/// Ends whatever daemon runs, and starts the next one.
+/// Stops the running daemon and starts the next one.
 fn replace(lab: &Lab, director: &Director, daemon: Option<Background>) -> Result<Background> {
     match daemon {
         Some(mut daemon) => {
@@ -38,14 +38,14 @@ fn replace(lab: &Lab, director: &Director, daemon: Option<Background>) -> Result
     Ok(next)
 }
 
-/// Ends a daemon without a word, and everything that it had begun with it, as systemd would.
+/// Kills a daemon without warning.
 fn kill(daemon: Background) {
     drop(daemon);
 }
 
-/// With a service manager that keeps the routes and the XDP program, nobody notices that there is no daemon.
+/// If a service manager keeps the routes and the XDP program, connections continue while no daemon runs.
 #[test]
-fn an_exchange_goes_on_without_a_daemon() -> Result<()> {
+fn exchange_continues_without_daemon() -> Result<()> {
     let lab = Lab::up(1, 1, 1)?;
     let director = lab.directors()?.remove(0);
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
@@ -97,9 +97,9 @@ fn an_exchange_goes_on_without_a_daemon() -> Result<()> {
     lab.down()
 }
 
-/// The first release hands nothing over, so what goes on comes from the store.
+/// The first release hands nothing over, so the surviving sessions come from the store.
 #[test]
-fn an_upgrade_from_a_release_without_a_lane_is_a_plain_restart_and_says_so() -> Result<()> {
+fn upgrade_from_release_without_fast_lane_logs_plain_restart() -> Result<()> {
     let older = older_release()?;
     let guard = Path::new(&older).join("holdfast-guard");
     let lab = Lab::up_guarded(1, 1, 1, &["--older-bin-dir", &older], &guard)?;
@@ -125,10 +125,10 @@ fn an_upgrade_from_a_release_without_a_lane_is_a_plain_restart_and_says_so() -> 
     lab.down()
 }
 
-/// A stop leaves the next daemon nothing but the store, so the daemon writes its young sessions there first.
+/// After a stop the next daemon has only the store, so a stopping daemon first writes its young sessions there.
 #[test]
 fn young_sessions_outlive_a_stop_and_a_start() -> Result<()> {
-    /// More than reach the store in passing, while a daemon stops.
+    /// More sessions than would reach the store by chance while a daemon stops.
     const FLOWS: u16 = 20_000;
 
     let lab = Lab::up(1, 1, 1)?;
@@ -177,7 +177,7 @@ fn young_sessions_outlive_a_stop_and_a_start() -> Result<()> {
 
 #[test]
 fn a_download_outlives_ten_daemons() -> Result<()> {
-    /// What the client reads at a time: more than its socket holds.
+    /// Bytes that the client reads at a time: more than its socket buffer holds.
     const PART: usize = 256 << 10;
 
     let lab = Lab::up(1, 1, 1)?;
@@ -222,7 +222,7 @@ fn a_download_outlives_ten_daemons() -> Result<()> {
     lab.down()
 }
 
-/// Reads 200 KiB a second, so that data are on their way when a daemon ends.
+/// Reads 200 KiB a second, so that data is in flight when a daemon stops.
 fn read_slowly(mut stream: &TcpStream, len: usize) -> Result<Vec<u8>> {
     let mut bytes = vec![0; len];
     for piece in bytes.chunks_mut(2 << 10) {

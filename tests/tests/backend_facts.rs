@@ -1,4 +1,4 @@
-//! Backends ask a director what the cluster is, with a certificate that it has given them.
+//! Backends fetch the cluster's facts from a director, using a certificate that the cluster has issued.
 
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
@@ -10,7 +10,7 @@ use holdfast_tests::{Lab, run};
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
-fn a_certified_backend_learns_what_the_cluster_is() -> Result<()> {
+fn certified_backend_can_fetch_facts() -> Result<()> {
     let lab = Lab::up(1, 1, 1)?;
     let director = lab.directors()?.into_iter().next().context("there is one")?;
     let backend = lab.text("/backends/0/netns")?;
@@ -19,7 +19,7 @@ fn a_certified_backend_learns_what_the_cluster_is() -> Result<()> {
     std::fs::create_dir(&folder)?;
     let at = |name: &str| folder.join(name);
     let ask = |certified: bool| -> Command {
-        // The certificate's name is the cluster's own, not the address.
+        // The server's certificate names the cluster and not this address, hence `--insecure`.
         let mut curl = lab.command_in(&backend, "curl");
         curl.args(["-sS", "--fail", "--insecure", "--max-time", "10", &url]);
         if certified {
@@ -39,7 +39,7 @@ fn a_certified_backend_learns_what_the_cluster_is() -> Result<()> {
     assert_eq!(facts["vips"][0]["mode"], "full-nat");
     assert!(!facts["lips"].as_array().context("a list")?.is_empty());
 
-    // It opens nothing else: the peers' port goes by the keys of members.
+    // The certificate grants no other access, because the peer port accepts only the keys of members.
     let missing =
         lab.holdfast(&director, &["cluster", "backend-certificate", "b1", "--folder", "/no/such"]);
     assert!(missing?.ok().is_err());

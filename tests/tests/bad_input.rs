@@ -1,4 +1,4 @@
-//! Bad input against a living cluster: a clear error, nothing changed, the daemons go on.
+//! Bad input to a running cluster gives a clear error, changes nothing, and leaves the daemons running.
 
 use std::fs;
 use std::process::Command;
@@ -26,7 +26,7 @@ fn fingerprint(lab: &Lab) -> Result<String> {
     Ok(format!("{} {names:?} {pids:?}", status["cluster"]["revision"]))
 }
 
-/// The attempt fails, says all of `words`, and changes nothing.
+/// Checks that `attempt` fails, prints all of `words`, and changes nothing. Returns its exit code.
 fn refused(
     lab: &Lab,
     what: &str,
@@ -50,7 +50,7 @@ fn apply(lab: &Lab, director: &Director, text: &str) -> Result<Finished> {
     lab.holdfast(director, &["apply", "--yes", "-f", file.to_str().context("a path in UTF-8")?])
 }
 
-/// The cluster's own configuration with something added in front of its tables and behind them.
+/// The cluster's current configuration, with `tail` appended and optionally with another LIP pool.
 fn with(director: &Director, pool: Option<&str>, tail: &str) -> Result<String> {
     let shown = run(
         Command::new(binary("holdfast")).args([
@@ -86,7 +86,7 @@ fn listener(vip: &str, extra: &str) -> String {
 }
 
 #[test]
-fn configurations_that_make_no_sense() -> Result<()> {
+fn invalid_configurations_are_refused() -> Result<()> {
     let lab = Lab::up(2, 1, 1)?;
     let directors = lab.directors()?;
     let first = &directors[0];
@@ -116,7 +116,7 @@ fn configurations_that_make_no_sense() -> Result<()> {
     refused(&lab, "LIP in a connected subnet", &["connected", &directors[1].id, &prefix], || {
         apply(&lab, first, &connected)
     })?;
-    // A backend far away, whose port is another one, and one of the other family.
+    // Backends that do not suit the mode: outside the subnet, on another port, and of the other family.
     for (mode, backend, words) in [
         ("dsr-l2", "192.0.2.77:9", ["no subnet of director", "dsr-tunnel"]),
         ("dsr-tunnel", "192.0.2.77:10", ["does not change the port 9", "192.0.2.77:10"]),
@@ -127,7 +127,7 @@ fn configurations_that_make_no_sense() -> Result<()> {
         let text = with(first, None, &format!("{listener}{backend}"))?;
         refused(&lab, mode, &words, || apply(&lab, first, &text))?;
     }
-    // The way to that backend takes less than a tunnel and any client's packet.
+    // The route to this backend has an MTU too small for a client's packet plus the tunnel header.
     let narrow = "ip route add 192.0.2.77 $(ip route show default | cut -d ' ' -f 2-5) mtu 590";
     run(lab.command_in(&first.netns, "sh").args(["-c", narrow]), SOON)?.ok()?;
     let listener_there = listener(&vip, "mode = \"dsr-tunnel\"");
@@ -154,7 +154,7 @@ fn configurations_that_make_no_sense() -> Result<()> {
     lab.down()
 }
 
-/// Starts a second daemon in a director's namespace and gives how it ended and what it said.
+/// Runs a second daemon in a director's namespace and returns its exit code and output.
 fn daemon(lab: &Lab, director: &Director, text: &str, extra: &[&str]) -> Result<Finished> {
     let file = lab.dir().join("node.toml");
     fs::write(&file, text)?;
@@ -179,7 +179,7 @@ fn node_file(lab: &Lab, id: &str, director: &Director) -> Result<String> {
 }
 
 #[test]
-fn nodes_that_must_not_come_or_go() -> Result<()> {
+fn invalid_joins_and_removals_are_refused() -> Result<()> {
     let lab = Lab::up(3, 1, 1)?;
     let directors = lab.directors()?;
     let (first, last) = (&directors[0], &directors[2]);
@@ -207,8 +207,8 @@ fn nodes_that_must_not_come_or_go() -> Result<()> {
         lab.holdfast(first, &["node", "add", &directors[1].id])
     })?;
 
-    // A drained director may go as far as its traffic is concerned. With another one dead, two of
-    // three voters are left; removing one of them ends the quorum.
+    // A drained director has no traffic that would prevent its removal. But with another director dead, only two of
+    // three voters are left, and removing one of them would lose the quorum.
     let second = &directors[1];
     lab.holdfast(first, &["node", "drain", &second.id])?.ok()?;
     eventually("it is drained", SOON, || {
@@ -259,7 +259,7 @@ fn the_last_director_is_not_drained() -> Result<()> {
 }
 
 #[test]
-fn a_used_token_is_worth_nothing() -> Result<()> {
+fn used_join_token_is_refused() -> Result<()> {
     let lab = Lab::up(2, 1, 1)?;
     let directors = lab.directors()?;
     let (first, second) = (&directors[0], &directors[1]);
@@ -267,8 +267,8 @@ fn a_used_token_is_worth_nothing() -> Result<()> {
         lab.ask(first, &["node", "add", "d9"])?["token"].as_str().context("a token")?.to_owned();
     let file = lab.dir().join("node.toml");
     fs::write(&file, node_file(&lab, "d9", second)?)?;
-    // The data interface is taken by the director that lives here, so the newcomer stays a member
-    // without traffic; the token is used all the same.
+    // This namespace's director already uses the data interface, so the new member gets no traffic. Joining still uses
+    // up the token.
     let mut command = lab.command_in(&second.netns, binary("holdfastd"));
     let newcomer = Background::start(command.arg("--config").arg(&file).args(["--join", &token]))?;
     eventually("d9 is a member", SOON, || {

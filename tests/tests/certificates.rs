@@ -1,5 +1,5 @@
-//! Certificates end and nobody notices: directors whose clocks go on by months, some of them switched off
-//! meanwhile, and a cluster that gets another CA while it has traffic.
+//! Certificates expire without disruption. The directors' clocks advance by months, some while they are switched off,
+//! and the cluster's CA is rotated under traffic.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +14,7 @@ use holdfast_tests::{Background, Director, Lab, binary, eventually, run};
 const DAY: i64 = 86_400;
 const SOON: Duration = Duration::from_secs(90);
 
-/// The directors of a lab with clocks of their own, and the daemons that were started here.
+/// A lab whose directors have adjustable clocks, and the daemons that this test has started.
 struct Years {
     daemons: BTreeMap<String, Background>,
     directors: Vec<Director>,
@@ -32,10 +32,10 @@ impl Years {
         Ok(socket.parent().context("a socket is in a folder")?.to_owned())
     }
 
-    /// Sets all clocks so many days ahead.
+    /// Sets all clocks `day` days ahead of real time.
     fn day(&self, day: i64) -> Result<()> {
         for director in 0..self.directors.len() {
-            // In place: the daemons look at this file.
+            // Write in place, because the daemons are reading this file.
             let file =
                 fs::OpenOptions::new().write(true).open(self.folder(director)?.join("clock"))?;
             file.write_all_at(&(day * DAY).to_ne_bytes(), 0)?;
@@ -70,8 +70,8 @@ impl Years {
         Ok(())
     }
 
-    /// Waits until these directors, and no others, are up in the eyes of the first one, and their certificates
-    /// are good for another two months by its clock.
+    /// Waits until the first director reports exactly these directors as up and ready, with certificates that are valid
+    /// for another two months by its clock.
     fn serve(&self, names: &[&str]) -> Result<()> {
         eventually("they serve with good certificates", SOON, || {
             let status = self.lab.ask(&self.directors[0], &["status"])?;
@@ -114,7 +114,7 @@ fn a_cluster_outlives_its_certificates() -> Result<()> {
     for day in [60, 91, 400] {
         years.day(day)?;
         years.serve(&["d1", "d2"]).with_context(|| format!("day {day}"))?;
-        // Standing connections would go on in any case.
+        // Restart one director to force new handshakes, because existing connections would continue anyway.
         years.stop(1)?;
         years.start(1, None)?;
         years.serve(&["d1", "d2"]).with_context(|| format!("after a restart on day {day}"))?;
@@ -130,7 +130,7 @@ fn a_cluster_outlives_its_certificates() -> Result<()> {
     years.replace_third()?;
     years.serve(&["d1", "d2", "d3"]).context("a new one joins on day 800")?;
 
-    // One CA after another while there is traffic. Open tokens name the one before.
+    // Rotate the CA repeatedly under traffic. Unused join tokens refer to the previous CA and become void.
     let mut workload = Command::new(binary("holdfast-chaos"));
     workload.args(["workload", "--seconds", "6", "--lab"]).arg(years.lab.file());
     let mut workload = Background::start(&mut workload)?;

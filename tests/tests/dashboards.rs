@@ -26,8 +26,8 @@ fn files(folder: &str) -> Result<Vec<(PathBuf, String)>> {
     Ok(files)
 }
 
-/// The queries of a console: texts in its template's actions that name a metric. They may stand for any director,
-/// listener or backend.
+/// The queries of a console: the strings in its template actions that name a metric. Placeholders are replaced to
+/// match any director, listener or backend.
 fn of_console(text: &str) -> Vec<String> {
     let actions = text.split("{{").skip(1).filter_map(|rest| rest.split("}}").next());
     let texts = actions.flat_map(|action| action.split('"').skip(1).step_by(2));
@@ -179,7 +179,7 @@ impl Prometheus {
         fetch(&format!("{}/consoles/{page}", self.address), &[])
     }
 
-    /// Runs every query, and keeps those that find nothing.
+    /// Runs every query and retains only those with an empty result.
     fn keep_empty(&self, queries: &mut Vec<Query>) -> Result<()> {
         let mut empty = Vec::new();
         for (path, query) in queries.iter() {

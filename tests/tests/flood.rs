@@ -1,4 +1,4 @@
-//! A flood of SYNs from made-up addresses, with real clients beside it and a drain in the middle.
+//! A SYN flood from spoofed addresses, during which real clients connect and a director is drained.
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
@@ -15,7 +15,7 @@ const SOON: Duration = Duration::from_secs(90);
 
 const GAVE_WAY: &str = r#"holdfast_session_events_total{event="gave_way"}"#;
 
-/// Where the flood seems to come from.
+/// The start of the range of spoofed source addresses.
 const MADE_UP: Ipv4Addr = Ipv4Addr::new(100, 64, 0, 0);
 
 /// Sends up to 10,000 SYNs a second until the channel is closed.
@@ -49,7 +49,7 @@ fn nice(daemon: u32, thread: &str) -> Result<i32> {
 }
 
 #[test]
-fn clients_are_served_and_a_director_is_drained_during_a_flood() -> Result<()> {
+fn clients_and_drain_succeed_during_syn_flood() -> Result<()> {
     let lab = Lab::up(2, 1, 1)?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let vip = SocketAddrV4::new(lab.text("/spare_vips/0")?.parse()?, 7);

@@ -1,5 +1,5 @@
-//! The forwarding modes and the ways to name the client, with real kernels and programs, through the death of the
-//! director that carries a connection.
+//! Tests the forwarding modes and the methods of passing the client's address, with real kernels and programs, while
+//! the director that carries a connection dies.
 
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
@@ -19,15 +19,15 @@ use serde_json::json;
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// Options of listeners whose connections are to outlive their director soon.
+/// Listener options that replicate sessions immediately, so that they survive their director from the start.
 const AT_ONCE: [&str; 2] = ["--replicate-after", "0"];
 
 const PORT: u16 = 9000;
 
-/// Asks this program to be a server.
+/// The environment variable that makes this test program run as a server.
 const SERVE: &str = "HOLDFAST_TEST_SERVE";
 
-/// From now on the groups' only backend gets nobody new: who goes on is not one who began again.
+/// Drains each group's only backend, so that a flow can continue only with its existing session, not with a new one.
 fn close<'a>(lab: &Lab, groups: impl Iterator<Item = &'a str>) -> Result<()> {
     let director = &lab.directors()?[0];
     for group in groups {
@@ -36,7 +36,7 @@ fn close<'a>(lab: &Lab, groups: impl Iterator<Item = &'a str>) -> Result<()> {
     Ok(())
 }
 
-/// Where nginx says who its clients are.
+/// The file in which nginx logs its clients' addresses.
 fn access_log(lab: &Lab) -> PathBuf {
     lab.dir().join("access.log")
 }
@@ -57,8 +57,8 @@ fn address(lab: &Lab, pointer: &str) -> Result<IpAddr> {
     Ok(lab.text(pointer)?.parse()?)
 }
 
-/// Clients of each family download a file from a backend of each family while their director dies, and nginx logs their
-/// addresses, which it has been told in this way.
+/// Clients of each family download a file from a backend of each family while their director dies. Checks that nginx
+/// logs their addresses, which it receives by the `client-address` method `told`.
 fn clients_are_named(lab: &Lab, port: u16, file: &Path, told: &str) -> Result<()> {
     let client = lab.text("/clients/0/netns")?;
     let mut services = Vec::new();
@@ -92,7 +92,7 @@ fn clients_are_named(lab: &Lab, port: u16, file: &Path, told: &str) -> Result<()
 }
 
 #[test]
-fn proxy_v2_names_clients_of_both_families() -> Result<()> {
+fn proxy_v2_passes_client_addresses_of_both_families() -> Result<()> {
     let lab = Lab::up_with(3, 1, 1, &["--families", "both"])?;
     let backend = lab.text("/backends/0/netns")?;
     let (file, log) = (random_file(&lab)?, access_log(&lab));
@@ -106,7 +106,7 @@ fn proxy_v2_names_clients_of_both_families() -> Result<()> {
 }
 
 #[test]
-fn dnat_shows_clients_and_outlives_its_director() -> Result<()> {
+fn dnat_preserves_client_address_and_survives_takeover() -> Result<()> {
     let lab = Lab::up_with(3, 1, 1, &["--families", "both"])?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let (four, six) = (lab.text("/backends/0/addr")?, lab.text("/backends/0/addr6")?);
@@ -139,9 +139,9 @@ fn dnat_shows_clients_and_outlives_its_director() -> Result<()> {
     lab.down()
 }
 
-/// A router between directors and backend tells the client's own address that a packet is too big.
+/// A router between directors and backend sends its "packet too big" errors to the client's own address.
 #[test]
-fn clients_learn_how_narrow_the_way_to_a_dnat_backend_is() -> Result<()> {
+fn clients_learn_path_mtu_to_dnat_backend() -> Result<()> {
     const NARROW: &str = "1400";
     let lab = Lab::up_with(2, 1, 1, &["--families", "both"])?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
@@ -180,7 +180,7 @@ fn connections_to_a_dead_backend_are_reset_in_time() -> Result<()> {
         let words: Vec<&str> = words.split(' ').collect();
         lab.holdfast(director, &words)?.ok()
     };
-    // A backend is found dead a second or two after its last answer, and its clients are told four seconds later.
+    // A backend is declared dead a second or two after its last answer, and its clients are reset four seconds later.
     tell("group add two --interval 500ms --timeout 400ms --fall 3 --rise 1")?;
     for (name, number) in [("b1", 0), ("b2", 1)] {
         let server = SocketAddr::new(address(&lab, &format!("/backends/{number}/addr"))?, PORT);
@@ -209,7 +209,7 @@ fn connections_to_a_dead_backend_are_reset_in_time() -> Result<()> {
         ensure!(backend == dead, "{backend}");
         Ok((stream, backend))
     })?;
-    // The router's end of its link. The backend's own kernel resets nobody.
+    // Take down the router's end of the backend's link, so that the backend's own kernel sends no resets.
     let link = dead.rsplit('/').next().context("a backend has a name")?;
     let begun = Instant::now();
     lab.command_in(&router, "ip").args(["link", "set", link, "down"]).status()?;
@@ -218,9 +218,9 @@ fn connections_to_a_dead_backend_are_reset_in_time() -> Result<()> {
     let took = begun.elapsed();
     ensure!(said == Err(ErrorKind::ConnectionReset), "after {took:?}: {said:?}");
     ensure!(took > Duration::from_secs(4), "reset after {took:?}, before its time");
-    // It repeats what it said after ever longer times, and the reset answers that.
+    // The client retransmits at growing intervals, and the reset answers a retransmission.
     ensure!(took < Duration::from_secs(15), "reset after {took:?} only");
-    // Who only listens is told, too.
+    // An idle client is reset too.
     let said = idle.read(&mut [0]).map_err(|error| error.kind());
     ensure!(said == Err(ErrorKind::ConnectionReset), "idle: {said:?}");
     let (_, next) = connect()?;
@@ -229,7 +229,7 @@ fn connections_to_a_dead_backend_are_reset_in_time() -> Result<()> {
 }
 
 #[test]
-fn toa_shows_clients_to_a_server_that_knows_nothing_of_it() -> Result<()> {
+fn toa_shows_client_address_to_unmodified_server() -> Result<()> {
     let lab = Lab::up_with(3, 1, 1, &["--families", "both"])?;
     let backend = lab.text("/backends/0/netns")?;
     let (file, log) = (random_file(&lab)?, access_log(&lab));
@@ -243,7 +243,7 @@ fn toa_shows_clients_to_a_server_that_knows_nothing_of_it() -> Result<()> {
     lab.down()
 }
 
-/// Not a test: a server for one, where `holdfast-backend` sees it.
+/// Not a test: an echo server that other tests start by this name in the cgroup of `holdfast-backend`.
 #[test]
 #[ignore = "a server for another test, which starts it"]
 fn serve() -> Result<()> {
@@ -257,8 +257,8 @@ fn serve() -> Result<()> {
     Ok(())
 }
 
-/// Direct server return by TCP, by UDP and with a real web server: the VIPs, their backends' addresses and the tunnels
-/// are places in the lab's description.
+/// Tests direct server return with TCP, UDP and a real web server. Each entry of `ways` has JSON pointers into the
+/// lab's description for a VIP and a backend address, and an optional kind of tunnel.
 fn answers_directly(ways: &[(&str, &str, Option<&str>)]) -> Result<()> {
     let lab = Lab::up_with(3, 1, 1, &["--families", "both"])?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
@@ -329,7 +329,7 @@ fn answers_directly(ways: &[(&str, &str, Option<&str>)]) -> Result<()> {
 
 #[test]
 fn tunnels_of_each_kind_outlive_their_director() -> Result<()> {
-    // The last of each family leads to the other one.
+    // The last VIP of each family has a backend of the other family.
     answers_directly(&[
         ("/spare_vips/0", "/backends/0/addr", Some("ipip")),
         ("/spare_vips/1", "/backends/0/addr", Some("gre")),
@@ -342,7 +342,7 @@ fn tunnels_of_each_kind_outlive_their_director() -> Result<()> {
     ])
 }
 
-/// It has the service, and its ordinary health check succeeds, but nothing there knows the VIP.
+/// The backend runs the service and passes its ordinary health check, but does not accept packets for the VIP.
 #[test]
 fn a_backend_without_its_agent_gets_no_connections() -> Result<()> {
     let lab = Lab::up(2, 2, 1)?;
@@ -367,7 +367,7 @@ fn a_backend_without_its_agent_gets_no_connections() -> Result<()> {
     let ip = vip.to_string();
     let listener = ["listener", "add", "two", "--vip", &ip, "--port", &port, "--group", "two"];
     tell(&[&listener[..], &["--mode", "dsr-tunnel"]].concat())?;
-    // Nothing has moved for ten seconds by then.
+    // Before the deadline, the cluster will have been unchanged for ten seconds.
     eventually("the one without an agent is found", Duration::from_secs(60), || {
         let status = lab.ask(director, &["status"])?;
         let backends = status["cluster"]["backends"].as_array().context("it has backends")?;
@@ -385,7 +385,7 @@ fn a_backend_without_its_agent_gets_no_connections() -> Result<()> {
 }
 
 #[test]
-fn neighbours_answer_directly_and_outlive_their_director() -> Result<()> {
+fn dsr_l2_connections_survive_takeover() -> Result<()> {
     answers_directly(&[
         ("/spare_vips/0", "/backends/0/lan/0", None),
         ("/spare_vips6/0", "/backends/0/lan/1", None),

@@ -1,5 +1,5 @@
-//! Datagrams that are too large for a packet, between real kernels, over a router that sends their first fragment to
-//! one director and the rest to another.
+//! Fragmented datagrams between real kernels, through a router that sends the first fragment to one director and the
+//! rest to another.
 
 use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
@@ -14,7 +14,7 @@ const SOON: Duration = Duration::from_secs(20);
 const PORT: u16 = 9000;
 const DATAGRAM: usize = 4_000;
 
-/// Has the router send first fragments for a VIP to one of its directors, and the others to the other one.
+/// Makes the router send a VIP's first fragments to one director, and later fragments to the other.
 fn divide(lab: &Lab, router: &str, vip: IpAddr) -> Result<()> {
     let (family, ip, later) = match vip {
         IpAddr::V4(_) => ("-4", "ip", "ip frag-off & 0x1fff != 0"),
@@ -45,7 +45,7 @@ fn divide(lab: &Lab, router: &str, vip: IpAddr) -> Result<()> {
 }
 
 #[test]
-fn large_datagrams_go_there_and_back_over_two_directors() -> Result<()> {
+fn fragments_split_across_directors_are_forwarded() -> Result<()> {
     let lab = Lab::up_with(2, 1, 1, &["--families", "both"])?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let router = lab.text("/routers/0/netns")?;

@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::{Lab, eventually, folder, run, script};
 
-/// As on a machine that is short of processor time: the daemon gives up after three seconds, and has to try again.
+/// Models an overloaded machine: the daemon stops waiting for its guard after three seconds, and must try again.
 #[test]
-fn a_director_whose_guard_started_too_slowly_serves_again() -> Result<()> {
+fn director_recovers_after_slow_guard_start() -> Result<()> {
     let dir = folder()?;
     let (guard, slow) = (dir.path().join("guard"), dir.path().join("slow"));
     let real = holdfast_tests::binary("holdfast-guard");
@@ -17,7 +17,7 @@ fn a_director_whose_guard_started_too_slowly_serves_again() -> Result<()> {
         real.display()
     );
     script(&guard, &text)?;
-    // An only director does not need its guard to go on.
+    // Use two directors, because a single director keeps serving without its guard.
     let lab = Lab::up_guarded(2, 1, 1, &[], &guard)?;
     let director = lab.directors()?.remove(0);
     let not_ready =

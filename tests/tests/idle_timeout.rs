@@ -1,5 +1,5 @@
-//! Connections that nobody uses for their listener's whole idle timeout: where one end is gone, the kernel at the
-//! other one learns that it is over, whoever carried them. Those that both ends still have stay.
+//! Connections that stay idle for their listener's whole idle timeout. If one end is gone, the other end is reset,
+//! whichever director carried the connection. Connections that both ends still have stay open.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};
@@ -17,24 +17,25 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 const IDLE: Duration = Duration::from_secs(8);
 
-/// From the end of the idle timeout to the reset: a quarter of it for news of the last packet,
-/// two seconds in which the end of their owner is noticed, the leader's clock and walk, the time for vetoes,
-/// probes and their repetitions. (A quarter and eight seconds; this machine is shared.)
+/// The longest time from the end of the idle timeout to the reset. It covers a quarter of the timeout for the report of
+/// the last packet, two seconds to detect the owner's death, the leader's clock and walk, the time in which an expiry
+/// can be cancelled, and the probes with their retries. That is a quarter of the timeout plus eight seconds; the rest
+/// is a margin for a shared machine.
 const BOUND: Duration = Duration::from_secs(24);
 
-/// Connections of each round that lose their client, and as many that lose their backend.
+/// In each round, this many connections lose their client, and as many lose their backend.
 const CONNECTIONS: usize = 6;
 
-/// How an end of an idle connection ended.
+/// How an idle connection ended at one endpoint.
 #[derive(Debug)]
 struct End {
     of: &'static str,
     error: Option<ErrorKind>,
-    /// Since its last byte.
+    /// Time since its last byte.
     after: Duration,
 }
 
-/// Waits for the end of a connection on which nothing is to come any more.
+/// Waits in the background for the end of a connection that expects no more data.
 fn watch(of: &'static str, mut stream: TcpStream, ends: Sender<End>) {
     let since = Instant::now();
     std::thread::spawn(move || {
@@ -43,14 +44,14 @@ fn watch(of: &'static str, mut stream: TcpStream, ends: Sender<End>) {
     });
 }
 
-/// Ends a connection at this end as a power failure would: the other one hears nothing.
+/// Closes this end without sending anything to the peer, as a power failure would.
 fn vanish(stream: TcpStream) -> std::io::Result<()> {
     setsockopt(&stream, sockopt::TcpRepair, &1)?;
     Ok(())
 }
 
-/// A backend that answers a byte with itself. After `c` the client is going to vanish, after `b` this end is:
-/// it is put where the test finds it.
+/// A backend that echoes each byte. The byte `c` means that the client will vanish. The byte `b` means that this end
+/// will, so its stream is handed to the test through `leaving`.
 fn serve(listener: TcpListener, ends: Sender<End>, leaving: Arc<Mutex<Vec<TcpStream>>>) {
     std::thread::spawn(move || {
         for stream in listener.incoming() {
@@ -85,7 +86,7 @@ fn connect(netns: &str, to: SocketAddr) -> Result<TcpStream> {
     })
 }
 
-/// A connection that is used well within the idle timeout, now by one end only and now by both.
+/// A connection that exchanges a byte well within every idle timeout.
 struct InUse {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<std::io::Result<u32>>,
@@ -117,7 +118,7 @@ impl InUse {
     }
 }
 
-/// All ends of a round were reset, and not before the time.
+/// Checks that all surviving ends of a round are reset within `bound`, and not before the idle timeout.
 fn all_reset(ends: &Receiver<End>, expected: usize, bound: Duration) -> Result<()> {
     let until = Instant::now() + bound;
     for n in 0..expected {
@@ -145,7 +146,7 @@ fn carriers(lab: &Lab, ask: &Director, vip: &str, expected: usize) -> Result<Vec
 }
 
 #[test]
-fn idle_connections_end_where_an_end_is_gone_also_after_a_takeover() -> Result<()> {
+fn abandoned_connections_are_reset_even_after_takeover() -> Result<()> {
     let lab = Lab::up(3, 1, 1)?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let (vip, addr) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
@@ -170,7 +171,7 @@ fn idle_connections_end_where_an_end_is_gone_also_after_a_takeover() -> Result<(
         Ok(stream)
     })?;
     let in_use = vec![InUse::start(opened), InUse::start(connect(&client, to)?)];
-    // One end of each vanishes when nothing is on its way any more. Gives who carries them.
+    // Opens connections and makes one end of each vanish once nothing is in flight. Returns their directors.
     let begin = |others: usize| -> Result<Vec<String>> {
         let mut leaving = Vec::new();
         for _ in 0..CONNECTIONS {
@@ -210,7 +211,7 @@ fn idle_connections_end_where_an_end_is_gone_also_after_a_takeover() -> Result<(
         exchange(&mut stream, b'u').context("both ends had it")?;
     }
 
-    // Once more, and the director that carries most of them dies.
+    // Repeat, and kill the director that carries most of the connections.
     let owners = begin(in_use.len())?;
     let names: BTreeSet<&String> = owners.iter().collect();
     let most = names.into_iter().max_by_key(|name| owners.iter().filter(|o| o == name).count());
@@ -219,7 +220,7 @@ fn idle_connections_end_where_an_end_is_gone_also_after_a_takeover() -> Result<(
     println!("killing {}, which carries {owners:?}", victim.id);
     run(Command::new("kill").args(["-KILL", &victim.daemon.to_string()]), Duration::from_secs(5))?
         .ok()?;
-    // A dead owner's sessions are idle from its death on.
+    // The idle time of a dead owner's sessions counts from its death.
     all_reset(&at_client, CONNECTIONS, IDLE + BOUND)?;
     all_reset(&at_backend, CONNECTIONS, BOUND)?;
 

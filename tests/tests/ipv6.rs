@@ -16,7 +16,7 @@ use serde_json::Value;
 const PORT: u16 = 9000;
 
 #[test]
-fn both_families_reach_both_and_outlive_their_director() -> Result<()> {
+fn all_family_combinations_survive_takeover() -> Result<()> {
     let lab = Lab::up_with(3, 2, 1, &["--families", "both"])?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let address = |pointer: &str| -> Result<IpAddr> { Ok(lab.text(pointer)?.parse()?) };
@@ -54,7 +54,7 @@ fn both_families_reach_both_and_outlive_their_director() -> Result<()> {
 }
 
 #[test]
-fn the_labs_traffic_goes_over_both_families() -> Result<()> {
+fn lab_workload_uses_both_families() -> Result<()> {
     let lab = Lab::up_with(2, 2, 1, &["--families", "both"])?;
     let records = lab.dir().join("records.json");
     run(
@@ -67,7 +67,7 @@ fn the_labs_traffic_goes_over_both_families() -> Result<()> {
     )?
     .ok()?;
     let records: Vec<Value> = serde_json::from_slice(&std::fs::read(&records)?)?;
-    // The cluster knows the first backend by its IPv4 address, the second by its IPv6 address.
+    // The first backend is configured with its IPv4 address, the second with its IPv6 address.
     let met: BTreeSet<(bool, &str, &str)> = records
         .iter()
         .filter_map(|r| {

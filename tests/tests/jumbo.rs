@@ -1,4 +1,4 @@
-//! Packets of up to 9,000 bytes, which directors get in several pieces, through the death of their director.
+//! Packets of up to 9,000 bytes, which directors receive in several buffers, while their director dies.
 
 use std::net::SocketAddr;
 
@@ -10,7 +10,7 @@ use holdfast_tests::{Lab, within};
 
 const PORT: u16 = 9000;
 
-/// With its headers as long as the MTU.
+/// With its IP and UDP headers, the datagram fills the MTU.
 const DATAGRAM: usize = 9_000 - 28;
 
 #[test]
@@ -33,7 +33,7 @@ fn jumbo_frames_outlive_their_director() -> Result<()> {
     killed.finish("tcp", stream)?;
     killed.finish("udp", datagrams)?;
 
-    // Nobody has cut them on the way.
+    // The client did not have to fragment them.
     let cut = within(&client, || {
         let text = std::fs::read_to_string("/proc/thread-self/net/snmp")?;
         let mut lines = text.lines().filter(|line| line.starts_with("Ip:"));

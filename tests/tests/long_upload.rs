@@ -15,7 +15,7 @@ const BLOCK: usize = 1 << 20;
 /// 4.5 GiB.
 const BLOCKS: u64 = 4_608;
 
-/// Fills a block so that a lost, repeated or shifted byte shows: its number is at both ends.
+/// Writes the block's number at both of its ends, so that a lost, repeated or shifted byte is detected.
 fn stamp(block: &mut [u8], number: u64) {
     block[..8].copy_from_slice(&number.to_be_bytes());
     block[BLOCK - 8..].copy_from_slice(&(!number).to_be_bytes());

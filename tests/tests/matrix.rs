@@ -1,4 +1,4 @@
-//! The fault matrix in short: one of its faults on real traffic, and what it refuses.
+//! A short run of the fault matrix: one fault on real traffic, and the rejection of invalid arguments.
 
 use std::process::Command;
 use std::time::Duration;
@@ -15,10 +15,10 @@ fn chaos(arguments: &[&str]) -> Result<Finished> {
     run(Command::new(&chaos).args(["chaos", "--bin-dir"]).arg(folder).args(arguments), DEADLINE)
 }
 
-/// Most connections change director, of any age, while all directors live: whoever gets a packet that it
-/// does not know asks the others.
+/// Most connections, of any age, move to another director while all directors are up. A director that receives a
+/// packet of an unknown session queries the others.
 #[test]
-fn a_reshuffled_router_costs_nobody() -> Result<()> {
+fn router_reshuffle_loses_no_connection() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let path = dir.path().join("matrix.json");
     let file = path.display().to_string();
@@ -46,7 +46,7 @@ fn a_reshuffled_router_costs_nobody() -> Result<()> {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_before_anything_is_raised() -> Result<()> {
+fn invalid_arguments_are_refused_before_lab_starts() -> Result<()> {
     for (arguments, word) in [
         (&["--faults", "flood"][..], "possible values"),
         (&["--faults", "undrain-node"], "put drain-node before it"),

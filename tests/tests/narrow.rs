@@ -1,4 +1,4 @@
-//! Every mode with jumbo frames, on ways that become narrower in the middle of a transfer.
+//! Every mode with jumbo frames, on paths whose MTU shrinks in the middle of a transfer.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -26,7 +26,7 @@ struct Service {
     backend: SocketAddr,
 }
 
-/// One for each mode and family.
+/// One service for each mode and family.
 fn services(lab: &Lab) -> Result<Vec<Service>> {
     let mut all = Vec::new();
     for (lan, six) in ["", "6"].into_iter().enumerate() {
@@ -43,14 +43,14 @@ fn services(lab: &Lab) -> Result<Vec<Service>> {
     Ok(all)
 }
 
-/// A machine's route to an address, with what it has learnt of the way.
+/// A machine's route to an address, including any learned path MTU.
 fn route(lab: &Lab, netns: &str, to: IpAddr) -> Result<Value> {
     let mut ip = lab.command_in(netns, "ip");
     let text = run(ip.args(["-j", "route", "get", &to.to_string()]), SOON)?.ok()?;
     Ok(serde_json::from_str::<Value>(&text)?[0].take())
 }
 
-/// From now on a machine sends no larger packets to an address.
+/// Sets the MTU of a machine's route to an address.
 fn narrow(lab: &Lab, netns: &str, to: IpAddr, mtu: u64) -> Result<()> {
     let route = route(lab, netns, to)?;
     let mut ip = lab.command_in(netns, "ip");
@@ -69,7 +69,7 @@ fn goes_on(service: &Service, exchange: &Exchange) -> Result<()> {
 }
 
 #[test]
-fn every_mode_outlives_a_way_that_narrows_and_its_director() -> Result<()> {
+fn every_mode_survives_shrinking_mtu_and_takeover() -> Result<()> {
     let lab = Lab::up_with(3, 1, 1, &["--families", "both", "--mtu", "9000"])?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let (router, services) = (lab.text("/routers/0/netns")?, services(&lab)?);
@@ -95,7 +95,7 @@ fn every_mode_outlives_a_way_that_narrows_and_its_director() -> Result<()> {
         goes_on(service, &exchange)?;
         transfers.push((service, exchange));
     }
-    // It would learn nothing if its packets had not been larger.
+    // The client learns an MTU only if its packets were larger.
     let client_learns = |service: &Service, exchange, mtu| {
         eventually(&format!("the client of {} learns of {mtu}", service.name), SOON, || {
             let route = route(&lab, &client, service.vip.ip())?;
@@ -105,19 +105,19 @@ fn every_mode_outlives_a_way_that_narrows_and_its_director() -> Result<()> {
         goes_on(service, exchange)
     };
 
-    // Directors pass on what a router says. There is none on the way to a neighbour.
+    // Directors forward a router's ICMP errors. With `dsr-l2` there is no router on the path to the backend.
     for (service, exchange) in transfers.iter().filter(|(service, _)| service.mode != "dsr-l2") {
         narrow(&lab, &router, service.backend.ip(), 6_000)?;
         client_learns(service, exchange, 6_000)?;
     }
-    // They say so themselves.
+    // Directors also generate these errors themselves.
     for (service, exchange) in &transfers {
         for director in lab.directors()? {
             narrow(&lab, &director.netns, service.backend.ip(), 4_000)?;
         }
         client_learns(service, exchange, 4_000)?;
     }
-    // Who has taken over tells the backend of the way back.
+    // After a takeover, the new director reports the return path's MTU to the backend.
     let killed = takeover.kill()?;
     for (service, exchange) in transfers {
         narrow(&lab, &router, exchange.client.ip(), 1_400)?;

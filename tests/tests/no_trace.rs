@@ -1,4 +1,4 @@
-//! A lab leaves nothing behind: not after it went well, not after Ctrl-C, not after a failed run.
+//! A lab leaves nothing behind, whether the run succeeds, is interrupted with Ctrl-C, or fails.
 
 use std::process::Command;
 use std::time::Duration;
@@ -18,7 +18,7 @@ fn nothing_since(before: &Traces) -> Result<()> {
 }
 
 #[test]
-fn after_lab_up_and_down() -> Result<()> {
+fn lab_down_leaves_nothing() -> Result<()> {
     let before = Traces::look()?;
     let lab = Lab::up(2, 1, 1)?;
     ensure!(!Traces::look()?.since(&before).is_empty(), "a standing lab has to be seen");
@@ -27,7 +27,7 @@ fn after_lab_up_and_down() -> Result<()> {
 }
 
 #[test]
-fn after_ctrl_c() -> Result<()> {
+fn ctrl_c_leaves_nothing() -> Result<()> {
     let before = Traces::look()?;
     let chaos = binary("holdfast-chaos");
     let dir = tempfile::tempdir()?;
@@ -52,7 +52,7 @@ fn after_ctrl_c() -> Result<()> {
 }
 
 #[test]
-fn after_a_failed_run() -> Result<()> {
+fn failed_run_leaves_nothing() -> Result<()> {
     let before = Traces::look()?;
     let broken = folder()?;
     for name in ["holdfastd", "holdfast-guard", "holdfast"] {
@@ -82,7 +82,7 @@ fn after_a_failed_run() -> Result<()> {
 }
 
 #[test]
-fn after_a_run_that_cannot_begin() -> Result<()> {
+fn run_that_cannot_start_leaves_nothing() -> Result<()> {
     let before = Traces::look()?;
     let empty = folder()?;
     let path = empty.path().join("report.json");
@@ -98,7 +98,7 @@ fn after_a_run_that_cannot_begin() -> Result<()> {
 }
 
 #[test]
-fn after_a_killed_test() -> Result<()> {
+fn stale_lab_of_killed_test_is_removed() -> Result<()> {
     let before = Traces::look()?;
     let dir = folder()?;
     let chaos = binary("holdfast-chaos");

@@ -1,5 +1,5 @@
-//! Servers that people use, behind a VIP: HAProxy sees its clients, DNS answers, QUIC outlives its director, and a
-//! backend can be its own client.
+//! Common servers behind a VIP: HAProxy sees its clients' addresses, DNS works, a QUIC connection survives its
+//! director, and a backend can be its own client.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -15,7 +15,7 @@ use holdfast_tests::{Background, Lab, eventually, run};
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// What a client asks HAProxy: who am I?
+/// Checks that HAProxy reports the client's own address and port.
 fn asks(lab: &Lab, netns: &str, vip: &str, port: &str) -> Result<()> {
     eventually("HAProxy answers its client", SOON, || {
         let mut curl = lab.command_in(netns, "curl");
@@ -27,7 +27,7 @@ fn asks(lab: &Lab, netns: &str, vip: &str, port: &str) -> Result<()> {
     })
 }
 
-/// The program in a namespace, which says in its configuration's answer who its client is.
+/// Starts HAProxy with `command`, configured to respond with the client's address and port.
 fn haproxy(lab: &Lab, mut command: Command, address: &str) -> Result<Background> {
     let config = lab.dir().join("haproxy.cfg");
     let answer =
@@ -42,7 +42,7 @@ fn haproxy(lab: &Lab, mut command: Command, address: &str) -> Result<Background>
 }
 
 #[test]
-fn servers_that_people_use_serve_behind_a_vip() -> Result<()> {
+fn haproxy_dns_and_quic_work_behind_vip() -> Result<()> {
     let lab = Lab::up(3, 1, 1)?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let (vip, server) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
@@ -52,7 +52,7 @@ fn servers_that_people_use_serve_behind_a_vip() -> Result<()> {
         let options = ["--client-address", told];
         listen_with(&lab, told, &vip, port, &format!("{server}:{port}"), &options)?;
         asks(&lab, &client, &vip, port)?;
-        // The only backend, so this one comes back to where it was said.
+        // This is the only backend, so its request is routed back to itself.
         asks(&lab, &backend, &vip, port)?;
     }
 
@@ -76,7 +76,7 @@ fn servers_that_people_use_serve_behind_a_vip() -> Result<()> {
     let trusted = quic::serve(&backend, SocketAddr::new(address(&server)?, 8443))?;
     let options = ["--protocol", "udp", "--replicate-after", "0"];
     listen_with(&lab, "quic", &vip, "443", &format!("{server}:8443"), &options)?;
-    // Nothing there answers TCP.
+    // The QUIC server would fail a TCP health check.
     lab.holdfast(&lab.directors()?[0], &["group", "set", "quic", "--health", "none"])?.ok()?;
     let to = SocketAddr::new(address(&vip)?, 443);
     let mut takeover = Takeover::new(&lab);

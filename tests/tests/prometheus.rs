@@ -101,8 +101,8 @@ fn counters_agree_with_the_clients() -> Result<()> {
         Ok(())
     })?;
 
-    // The directors publish when it suits them and Prometheus asks once a second: wait for the value
-    // that has to come. More than that never goes away again.
+    // Directors publish their counters asynchronously and Prometheus scrapes once a second, so wait for the expected
+    // value. Counters never decrease, so an overcount still fails.
     let of_pages = |metric: &str, labels: &str| -> Result<f64> {
         number(&lab, &router, &format!("sum({metric}{{{labels}}})"))
     };
@@ -127,7 +127,7 @@ fn counters_agree_with_the_clients() -> Result<()> {
         );
         Ok(())
     })?;
-    // All of it was of one listener and one backend, by whichever way it went.
+    // All traffic belongs to one listener and one backend, whichever path it took.
     eventually("listener and backend have carried everything", SOON, || {
         let all = (opened()?, bytes()?);
         for (of, labels) in [("listener", "listener=\"pages\""), ("backend", "backend=\"b1\"")] {

@@ -1,4 +1,4 @@
-//! Programs that people use, through the death of the director that carries them: ssh, curl, iperf3.
+//! Real clients (ssh, curl, iperf3) survive the death of the director that carries their connections.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -43,7 +43,7 @@ fn sshd(lab: &Lab, netns: &str, addr: &str, keys: &Keys) -> Result<Background> {
             dir.join("authorized_keys").display()
         ),
     )?;
-    // sshd wants a folder in /run. The namespace's mounts are its own, so this one is not the machine's.
+    // sshd needs a folder in /run. The namespace has private mounts, so this does not affect the host's /run.
     let mut command = lab.command_in(netns, "sh");
     let start =
         "mount -t tmpfs tmpfs /run && mkdir /run/sshd && exec /usr/sbin/sshd -D -e -f \"$0\"";
@@ -142,7 +142,7 @@ fn ssh_curl_and_iperf3_outlive_their_director() -> Result<()> {
         .into_iter()
         .find(|d| d.id != victim.id)
         .context("a lab of three has a survivor")?;
-    // Its kernel may have carried that line after the daemon's death. Later ones go to a survivor.
+    // The victim's kernel may have forwarded that line after the daemon died. Later lines go through a survivor.
     eventually("the CLI names the new carrier", SOON, || {
         shell.type_line("true")?;
         let shown = lab.ask(&survivor, &["session", "list", "--client", &port])?;

@@ -1,5 +1,5 @@
-//! Two of three directors are lost for good, then all of them: the cluster goes on, and those that come back
-//! with their old disks are turned away.
+//! Two of three directors are lost permanently, and then all of them. The cluster recovers, and directors that return
+//! with their old disks are rejected.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -15,7 +15,7 @@ const SOON: Duration = Duration::from_secs(30);
 const SETTLED: Duration = Duration::from_secs(90);
 const CONNECTIONS: usize = 20;
 
-/// A backend that answers each byte with itself.
+/// A backend that echoes each byte.
 fn serve(listener: TcpListener) {
     std::thread::spawn(move || {
         for stream in listener.incoming() {
@@ -89,7 +89,7 @@ fn said(finished: &Finished) -> String {
     format!("{}{}", finished.stdout, finished.stderr)
 }
 
-/// A lost director starts again with its old disk, and ends by itself.
+/// Checks that a lost director that restarts with its old disk is rejected and exits.
 fn turned_away(lab: &Lab, director: &Director) -> Result<()> {
     let ended = run(&mut daemon(lab, director)?, SOON)?;
     let said = said(&ended);
@@ -101,7 +101,7 @@ fn turned_away(lab: &Lab, director: &Director) -> Result<()> {
 }
 
 #[test]
-fn a_cluster_outlives_most_of_its_directors_and_then_all_of_them() -> Result<()> {
+fn cluster_recovers_from_majority_and_total_loss() -> Result<()> {
     let lab = Lab::up(3, 1, 1)?;
     let directors = lab.directors()?;
     let [first, second, third] = &directors[..] else { panic!("three directors") };
@@ -146,7 +146,7 @@ fn a_cluster_outlives_most_of_its_directors_and_then_all_of_them() -> Result<()>
     connect(&client, to)?;
     lab.holdfast(third, &["listener", "set", "bytes", "--idle-timeout", "10m"])?.ok()?;
 
-    // Both at once: they have the majority of the old voters.
+    // Start both at once, because together they are a majority of the old voters.
     std::thread::scope(|scope| {
         let both = [first, second].map(|d| scope.spawn(|| turned_away(&lab, d)));
         both.into_iter().try_for_each(|one| one.join().expect("no panic"))
@@ -154,7 +154,7 @@ fn a_cluster_outlives_most_of_its_directors_and_then_all_of_them() -> Result<()>
     let mut daemons = vec![joins(&lab, third, first)?];
     open.iter_mut().try_for_each(exchange).context("a connection, after a director joined")?;
 
-    // Now all are lost, but for a backup.
+    // Now all directors are lost, and only a backup remains.
     let (file, secret): (PathBuf, PathBuf) = (lab.dir().join("backup"), lab.dir().join("secret"));
     std::fs::write(&secret, "correct horse\n")?;
     let path = |path: &Path| path.display().to_string();
@@ -162,7 +162,7 @@ fn a_cluster_outlives_most_of_its_directors_and_then_all_of_them() -> Result<()>
     lab.ask(third, &["cluster", "backup", &file, "--passphrase-file", &secret])?;
     daemons.clear();
     kill(third.daemon)?;
-    // At an address that the third one knows.
+    // Restore at an address that the third director has stored for a peer.
     daemons.push(fresh(&lab, first, None)?);
     let init = ["cluster", "init", "--from", &file, "--passphrase-file", &secret];
     let restored = lab.ask(first, &init)?;

@@ -1,7 +1,6 @@
-//! The scenario in short: one crash step on real traffic, and both positive controls.
+//! A short run of the scenario: one crash step on real traffic, and both positive controls.
 //!
-//! A verdict is worth something only if the scenario can also say *fail* and *unknown*, so both are
-//! provoked here.
+//! A *pass* is meaningful only if the scenario can also report *fail* and *unknown*, so the controls provoke both.
 
 use std::path::Path;
 use std::process::Command;
@@ -21,7 +20,7 @@ fn one_step(step: &str, report: &Path, extra: &[&str]) -> Result<Finished> {
     let chaos = binary("holdfast-chaos");
     run(
         Command::new(&chaos)
-            // A busy machine opens fewer in three seconds than the demo wants.
+            // A busy machine opens fewer connections in three seconds than the demo requires by default.
             .args(["demo", "--steps", step, "--young", "420", "--bin-dir"])
             .arg(chaos.parent().context("a binary has a folder")?)
             .arg("--report")
@@ -64,7 +63,7 @@ fn connections_survive_the_death_of_their_director() -> Result<()> {
 }
 
 #[test]
-fn a_director_whose_log_is_damaged_votes_again_and_costs_no_connection() -> Result<()> {
+fn director_with_damaged_log_rejoins_without_loss() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let path = dir.path().join("report.json");
     let finished = one_step("damage-log", &path, &["--seed", "14"])?;
@@ -76,9 +75,9 @@ fn a_director_whose_log_is_damaged_votes_again_and_costs_no_connection() -> Resu
     Ok(())
 }
 
-/// Both controls, side by side in labs of their own: what they say does not depend on time.
+/// Runs both controls in parallel in separate labs. Their verdicts do not depend on timing.
 #[test]
-fn the_scenario_can_also_say_fail_and_unknown() -> Result<()> {
+fn controls_report_fail_and_unknown() -> Result<()> {
     std::thread::scope(|scope| {
         let lossy = scope.spawn(without_replication_connections_are_lost);
         let calm = scope.spawn(without_a_fault_nothing_is_known);

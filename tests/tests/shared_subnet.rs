@@ -27,7 +27,7 @@ fn holdfast(lab: &Lab, command: &str) -> Result<String> {
     lab.holdfast(&lab.directors()?[0], &command.split(' ').collect::<Vec<_>>())?.ok()
 }
 
-/// Adds a listener with one backend. It has no health check, which would make the kernel resolve the backend.
+/// Adds a listener with one backend. It has no health check, because that would make the kernel resolve the backend.
 fn serve(lab: &Lab, name: &str, vip: IpAddr, backend: IpAddr) -> Result<SocketAddr> {
     holdfast(lab, &format!("group add {name} --health none"))?;
     holdfast(lab, &format!("backend add {name} b1 {}", SocketAddr::new(backend, PORT)))?;
@@ -78,7 +78,7 @@ fn neighbours_and_local_backends_survive_changes_and_takeover() -> Result<()> {
     let (router, directors) = (lab.text("/routers/0/netns")?, lab.directors()?);
     let everywhere = SocketAddr::from((Ipv6Addr::UNSPECIFIED, PORT));
 
-    // The first connections of a client that no director knows lose no packet.
+    // The first connections of a client that no director has resolved yet lose no packet.
     Echo::start(&backend, everywhere)?;
     let mut services = Vec::new();
     for (name, vip, server) in [

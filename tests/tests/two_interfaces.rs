@@ -26,7 +26,7 @@ fn clients_and_backends_are_behind_different_interfaces() -> Result<()> {
     for (netns, address) in [(&director.netns, "10.80.0.1/24"), (&backend, "10.80.0.2/24")] {
         ip(&format!("-n {netns} address add {address} dev inside"))?;
         ip(&format!("-n {netns} link set inside up"))?;
-        // AF_XDP would see unfinished checksums.
+        // Disable checksum offload, or AF_XDP would see incomplete checksums.
         run(
             lab.command_in(netns, "ethtool").args(["-K", "inside", "tx", "off", "gro", "on"]),
             SOON,
@@ -81,7 +81,7 @@ fn clients_and_backends_are_behind_different_interfaces() -> Result<()> {
         Ok::<_, anyhow::Error>(())
     };
     go_on("both go on")?;
-    // Answers take the short way.
+    // Replies use the direct link to the second interface.
     let counted =
         run(Command::new("ip").args(["-n", &backend, "-s", "-j", "link", "show", "inside"]), SOON)?;
     let counted: serde_json::Value = serde_json::from_str(&counted.ok()?)?;

@@ -10,7 +10,7 @@ use serde_json::Value;
 const DEADLINE: Duration = Duration::from_secs(400);
 
 #[test]
-fn an_upgrade_and_the_way_back_cost_no_connection() -> Result<()> {
+fn upgrade_and_downgrade_lose_no_connection() -> Result<()> {
     let older = older_release()?;
     let chaos = binary("holdfast-chaos");
     let dir = tempfile::tempdir()?;

@@ -1,10 +1,10 @@
 //! Situations in which Holdfast, or one of the simulation's own checks, once failed.
 //!
-//! Every case runs with the fast lane on and off. No run may break a rule, and the runs together must reach the code path
-//! that the case is about (a [`Mark`], or a permitted loss), so a case that stops testing anything fails.
+//! Every case runs with the fast lane on and off. No run may break a rule, and the runs together must reach the code
+//! path that the case is about (a [`Mark`], or a permitted loss), so a case that stops testing anything fails.
 //!
-//! Write new cases as explicit fault schedules, which run over consecutive seeds. The last few cases replay drawn seeds;
-//! replace such a seed with a schedule when it no longer reaches its path.
+//! Write new cases as explicit fault schedules, which run over consecutive seeds. The last few cases replay drawn
+//! seeds; replace such a seed with a schedule when it no longer reaches its path.
 
 use holdfast_schema::config::ClientAddress;
 use holdfast_simulation::plan::Fault::{self, Crash, Drain, Kill, Loss, Partition};
@@ -218,8 +218,8 @@ fn unrecorded_start_avoids_the_ports_of_the_previous_start() {
     .reach(&[Mark::OpenedUnannounced]);
 }
 
-/// The only voter of a shard lost its disk. The shard was never re-created, so no director could serve again and new UDP
-/// flows got no answer.
+/// The only voter of a shard lost its disk. The shard was never re-created, so no director could serve again and new
+/// UDP flows got no answer.
 #[test]
 fn shard_that_lost_its_only_voter_is_recreated() {
     schedule(|seed| {
@@ -231,7 +231,7 @@ fn shard_that_lost_its_only_voter_is_recreated() {
     .reach(&[Mark::FormedAnew]);
 }
 
-/// One director could not be queried, but still counted as up. New UDP flows waited for its answer until they timed out.
+/// One director could not be queried, but still counted as up. New UDP flows waited for its answer and timed out.
 #[test]
 fn new_udp_flows_are_served_when_queries_time_out() {
     let passed = schedule(|seed| {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use holdfast_tests::{Background, Lab, run};
 
-/// Where each takes the page's connections, and the streams.
+/// Each balancer's ports for the web page and for the bulk stream.
 pub struct Ports {
     pub nat: [u16; 2],
     pub haproxy: [u16; 2],
@@ -15,10 +15,10 @@ pub struct Ports {
 
 pub const PORTS: Ports = Ports { nat: [8001, 5001], haproxy: [8002, 5002], nginx: [8003, 5003] };
 
-/// Debian keeps it here.
+/// The path of nginx's stream module on Debian.
 const STREAM_MODULE: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
 
-/// Starts them in a namespace, in front of these ports of a backend.
+/// Starts the balancers in a namespace, in front of the backend's `targets` ports.
 pub fn start(
     lab: &Lab,
     netns: &str,
@@ -29,7 +29,7 @@ pub fn start(
     let settings = [
         "net.ipv4.ip_forward=1",
         "net.ipv4.conf.all.send_redirects=0",
-        // Thousands of connections a second to one backend need many ports. NAT has others than the proxies.
+        // Thousands of connections a second to one backend need many ports. NAT and the proxies use separate ranges.
         "net.ipv4.ip_local_port_range=38000 65000",
         "net.ipv4.tcp_tw_reuse=1",
     ];
@@ -50,7 +50,7 @@ pub fn start(
          }}"
     );
     run(lab.command_in(netns, "nft").arg(rules), soon)?.ok()?;
-    // Otherwise it runs out of ports: each would rest for two minutes.
+    // Otherwise NAT runs out of ports, because each stays in TIME_WAIT for two minutes.
     let mut sysctl = lab.command_in(netns, "sysctl");
     run(sysctl.args(["-qw", "net.netfilter.nf_conntrack_tcp_timeout_time_wait=1"]), soon)?.ok()?;
 

@@ -1,5 +1,5 @@
-//! Holdfast beside others: the same traffic without a balancer, through a bare router, through Holdfast, through the
-//! kernel's NAT, and through two proxies, in one lab and by turns.
+//! Compares Holdfast with other balancers. In one lab, the same traffic runs in turn without a balancer, through a bare
+//! router, through Holdfast, through the kernel's NAT, and through two proxies.
 //!
 //! ```text
 //! peers [--rounds N] [--seconds N] [--only WAY,WAY...]      (as root)
@@ -7,12 +7,12 @@
 //!
 //! - *connections*: HTTP requests a second, each on a connection of its own, 64 at a time (`wrk`).
 //! - *bulk*: one TCP stream (`iperf3`).
-//! - *request*: the median time of a small request on a standing connection (`wrk`).
+//! - *request*: the median time of a small request on a persistent connection (`wrk`).
 //!
-//! Everything shares the machine's processors, so what a way of forwarding costs, the others lack: only the ratios of
-//! one run mean something. Offloads are off, as the lab sets them; `nat, offloads` has them on for its part.
+//! Client, balancer and backend compete for the machine's processors, so only the ratios within one run are meaningful.
+//! Offloads are off, as the lab sets them, except during the `nat, offloads` measurement.
 //!
-//! When it is interrupted, `holdfast-chaos lab down --stale` takes its lab away.
+//! After an interrupted run, `holdfast-chaos lab down --stale` removes the lab.
 
 mod balancer;
 mod ways;
@@ -44,14 +44,14 @@ fn options() -> Result<Options> {
         }
     }
     ensure!(options.rounds > 0 && options.seconds > 0, "--rounds and --seconds: at least 1");
-    // What the others are compared with.
+    // NAT is the baseline for all ratios.
     if !options.ways.contains(&Way::Nat) {
         options.ways.push(Way::Nat);
     }
     Ok(options)
 }
 
-/// What one way did in one round.
+/// The results of one setup in one round.
 #[derive(Clone, Copy)]
 struct Figures {
     connections_per_s: f64,
@@ -76,7 +76,7 @@ fn measure(bench: &Bench, way: Way, seconds: u64) -> Result<Figures> {
     let mut iperf = bench.client("iperf3");
     iperf.args(["-J", "-c", &stream.ip().to_string(), "-p", &stream.port().to_string()]);
     let report = run(iperf.args(["-t", &seconds.to_string()]), patience)?;
-    // Its errors are in the report, too.
+    // The JSON report also contains iperf3's errors.
     let gbits_per_s = load::throughput(&report.stdout)? / 1e9;
     Ok(Figures { connections_per_s, gbits_per_s, request_us })
 }
@@ -92,7 +92,7 @@ fn main() -> Result<()> {
     let bench = Bench::start()?;
     let mut measured: Vec<Vec<Figures>> = Vec::new();
     for round in 0..options.rounds {
-        // Each way is first once, so that none always follows the same one.
+        // Rotate the order, so that each setup runs first in some round.
         let mut figures = vec![None; options.ways.len()];
         for turn in 0..options.ways.len() {
             let at = (round + turn) % options.ways.len();
@@ -107,7 +107,7 @@ fn main() -> Result<()> {
     bench.end()
 }
 
-/// Medians, and the medians of the rounds' ratios to the kernel's NAT.
+/// Prints the medians, and the medians of each round's ratio to the kernel's NAT.
 fn print(ways: &[Way], measured: &[Vec<Figures>]) {
     let nat = ways.iter().position(|way| *way == Way::Nat).expect("it is always measured");
     println!(

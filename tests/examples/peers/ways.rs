@@ -11,21 +11,21 @@ use crate::balancer::{self, PORTS};
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// Where the backend serves its page, and where it takes streams.
+/// The backend's port for the web page. `STREAM` is its port for the bulk stream.
 const PAGE: u16 = 8081;
 const STREAM: u16 = 5201;
 
 /// How traffic gets from the client to the backend.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Way {
-    /// Straight.
+    /// Without a balancer.
     Direct,
-    /// Through a machine that only routes: as far as through a balancer.
+    /// Through a machine that only routes, which takes as many hops as through a balancer.
     Router,
     Holdfast,
     /// DNAT and masquerade by the kernel.
     Nat,
-    /// The same with all that the links can do.
+    /// Like `Nat`, with the links' offloads enabled.
     NatOffloads,
     Haproxy,
     /// nginx's `stream`.
@@ -55,7 +55,7 @@ impl Way {
         }
     }
 
-    /// By the first word of its name, in small letters.
+    /// Parses a name given to `--only`.
     pub fn of(word: &str) -> Result<Way> {
         let known = [
             ("direct", Way::Direct),
@@ -77,8 +77,8 @@ impl Way {
 pub struct Bench {
     client: String,
     router: String,
-    /// The machines of the client, the other balancers, the backend and the bare router, each with its end of the link in
-    /// the lab's router.
+    /// The namespaces of the client, the other balancers, the backend and the bare router, each with the name of its
+    /// interface on the lab's router.
     links: Vec<(String, String)>,
     backend: (SocketAddr, SocketAddr),
     vip: (SocketAddr, SocketAddr),
@@ -107,8 +107,8 @@ impl Bench {
         let endless = "keepalive_requests 1000000000;";
         let mut programs =
             vec![web::nginx(&lab, &server, &www, &format!("{backend}:{PAGE}"), endless)?];
-        // Who had a port a moment ago must not decide who gets it next: the balancers share an address. And the client
-        // would run out of ports.
+        // Limit TIME_WAIT. The balancers share an address, so one balancer's recent ports would affect the next one.
+        // The client would also run out of ports.
         for end in [&server, &links[0].0] {
             let mut sysctl = lab.command_in(end, "sysctl");
             run(sysctl.args(["-qw", "net.ipv4.tcp_max_tw_buckets=1"]), SOON)?.ok()?;
@@ -118,7 +118,7 @@ impl Bench {
         run(sysctl.arg("-qw").args(settings), SOON)?.ok()?;
         let mut iperf = lab.command_in(&server, "iperf3");
         programs.push(Background::start(iperf.args(["-s", "-p", &STREAM.to_string()]))?);
-        // Their links are made like a director's: without NAPI and finished checksums none compares with the other.
+        // Configure these links like a director's, with NAPI and complete checksums, so that results are comparable.
         for (_, name) in [&links[1], &links[3]] {
             let mut ethtool = lab.command_in(&router, "ethtool");
             run(ethtool.args(["-K", name, "tx", "off", "gro", "on"]), SOON)?.ok()?;
@@ -147,7 +147,7 @@ impl Bench {
         Ok(bench)
     }
 
-    /// Where a client finds the page and takes the stream to.
+    /// The addresses that a client connects to for the page and for the stream.
     pub fn ends(&self, way: Way) -> (SocketAddr, SocketAddr) {
         let ports = match way {
             Way::Direct | Way::Router => return self.backend,
@@ -164,7 +164,7 @@ impl Bench {
         self.lab.command_in(&self.client, program)
     }
 
-    /// Does it with links and routes as this way wants them.
+    /// Runs `work` with the links and routes that `way` needs.
     pub fn with<T>(&self, way: Way, work: impl FnOnce() -> Result<T>) -> Result<T> {
         match way {
             Way::NatOffloads => {
@@ -183,7 +183,7 @@ impl Bench {
         }
     }
 
-    /// What client and backend send each other goes by the bare router, or does no more.
+    /// Adds or deletes the routes that send traffic between client and backend through the bare router.
     fn detour(&self, change: &str) -> Result<()> {
         const TABLE: &str = "100";
         let [(client, from), _, (_, to), (hop, _)] = &self.links[..] else { bail!("four links") };
@@ -223,7 +223,7 @@ fn address(netns: &str) -> Result<std::net::IpAddr> {
     Ok(address.with_context(|| format!("{netns} has no address"))?.parse()?)
 }
 
-/// Has Holdfast serve page and stream.
+/// Configures Holdfast's listeners for the page and the stream.
 fn listen(lab: &Lab, vip: std::net::IpAddr, backend: std::net::IpAddr) -> Result<()> {
     let directors = lab.directors()?;
     let director = directors.first().context("a lab has a director")?;

@@ -1,5 +1,5 @@
-//! What the machine needs without us: the same hop through a bare forwarder, and a datagram's way from
-//! one director's machine to another's and back.
+//! Baselines without Holdfast: the same hop through a bare forwarder, and a datagram's round trip between the machines
+//! of two directors.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
@@ -17,7 +17,7 @@ use crate::tap::Tap;
 
 const SOON: Duration = Duration::from_secs(10);
 
-/// The bare forwarder's address: in the router's black hole, where reflected packets end.
+/// The bare forwarder's address. It is in the router's blackhole route, which discards the reflected packets.
 const REFLECTED: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 90, 255, 1), 7);
 
 /// Runs `work` on a thread inside a network namespace.
@@ -32,8 +32,8 @@ pub fn inside<T: Send>(netns: &str, work: impl FnOnce() -> Result<T> + Send) -> 
     })
 }
 
-/// The bare forwarder of the packet core's benchmarks, on the machine of a client, whose link is made
-/// like those of the directors.
+/// The bare forwarder from the packet core's benchmarks. It runs on a client's machine, whose link is configured like
+/// a director's.
 pub struct Bare {
     tap: Tap,
     next: u16,
@@ -54,7 +54,7 @@ impl Bare {
         Ok(Bare { tap, next: 0, _forwarder: forwarder })
     }
 
-    /// So many packets through it.
+    /// Measures the time (ns) that each of `packets` packets takes through the forwarder.
     pub fn measure(&mut self, packets: usize) -> Result<Vec<u64>> {
         let mut probe = || {
             self.next = self.next.wrapping_add(1);
@@ -68,8 +68,7 @@ impl Bare {
     }
 }
 
-/// How long (ns) datagrams take from the machine of one director to that of another and back, where
-/// a thread of this process answers.
+/// Measures round-trip times (ns) of datagrams between two directors' machines. A thread of this process replies.
 pub fn there_and_back(one: &str, other: &str, packets: usize) -> Result<Vec<u64>> {
     let bound = |netns: &str| {
         inside(netns, || {

@@ -1,4 +1,4 @@
-//! How long a packet takes through a machine: from its entry into the link to it, to its exit.
+//! Measures how long a packet takes through a machine, from entering the link to that machine until it comes back.
 
 use std::collections::HashMap;
 use std::net::SocketAddrV4;
@@ -12,17 +12,17 @@ use crate::tap::Tap;
 /// Source and destination.
 pub type Ends = (SocketAddrV4, SocketAddrV4);
 
-/// Between two packets: the worker has gone to sleep again.
+/// The pause between two packets, long enough for the worker to go back to sleep.
 pub const GAP: Duration = Duration::from_millis(2);
 
-/// A packet, and what it looks like on its way in and out. No two of one measurement are alike.
+/// A packet, with its addresses before and after the hop. The addresses are unique within one measurement.
 pub struct Probe {
     pub frame: Vec<u8>,
     pub entry: Ends,
     pub exit: Ends,
 }
 
-/// Sends the packets one by one; how long (ns) each was inside. Those that did not come out are left out.
+/// Sends the packets one by one and returns the time (ns) that each took. Packets that do not come back are omitted.
 pub fn measure(tap: &Tap, probes: &[Probe]) -> Result<Vec<u64>> {
     tap.seen()?;
     let mut entries: HashMap<Ends, i64> = HashMap::new();
@@ -35,7 +35,7 @@ pub fn measure(tap: &Tap, probes: &[Probe]) -> Result<Vec<u64>> {
         }
         Ok(())
     };
-    // Looking wakes nobody, and what is seen keeps its time: it is done when nothing else is.
+    // Captured frames keep their timestamps, so read them only between batches, when nothing is being measured.
     for some in probes.chunks(256) {
         for probe in some {
             tap.send(&probe.frame)?;
@@ -43,7 +43,7 @@ pub fn measure(tap: &Tap, probes: &[Probe]) -> Result<Vec<u64>> {
         }
         look()?;
     }
-    std::thread::sleep(Duration::from_millis(25)); // the longest that a packet waits
+    std::thread::sleep(Duration::from_millis(25)); // the longest that a director parks a packet
     look()?;
     let inside = probes.iter().filter_map(|p| {
         let (entry, exit) = (entries.get(&p.entry)?, exits.get(&p.exit)?);

@@ -1,9 +1,9 @@
-//! Whether anything but the lab keeps the processors busy.
+//! Measures the processor load from outside the lab.
 
 use std::fs;
 use std::time::Instant;
 
-/// More of the processors' time than this in the hands of others, and a round says little.
+/// A round is unreliable if other work uses more than this share of the processor time.
 pub const CALM: f64 = 0.10;
 
 /// Processor time so far, in clock ticks.
@@ -18,7 +18,7 @@ impl Load {
         Load { at: Instant::now(), all: all_ticks().unwrap_or(0), lab: lab_ticks() }
     }
 
-    /// The part of all processors' time that others had since then, 0 to 1.
+    /// The share of all processor time, from 0 to 1, that other work has used since this sample.
     pub fn others(&self) -> f64 {
         let now = Load::now();
         let others = (now.all - self.all).saturating_sub(now.lab.saturating_sub(self.lab));
@@ -28,7 +28,7 @@ impl Load {
     }
 }
 
-/// What all processes used (without interrupts, which belong to nobody), and what other machines took.
+/// Ticks used by all processes, plus steal time. Interrupts are excluded, because they belong to no process.
 fn all_ticks() -> Option<u64> {
     let stat = fs::read_to_string("/proc/stat").ok()?;
     let numbers: Vec<u64> =
@@ -36,7 +36,7 @@ fn all_ticks() -> Option<u64> {
     Some(numbers.get(..3)?.iter().sum::<u64>() + numbers.get(7)?)
 }
 
-/// What this process and all that are in other network namespaces used.
+/// Ticks used by this process and by all processes in other network namespaces.
 fn lab_ticks() -> u64 {
     let netns = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/net")).ok();
     let (me, here) = (std::process::id().to_string(), netns("self"));

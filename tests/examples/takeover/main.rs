@@ -4,20 +4,19 @@
 //! takeover [--rounds N] [--packets N]      (as root)
 //! ```
 //!
-//! A lab of four directors with the real daemons and nothing else to do. Sessions are opened through
-//! one director; the next packet of each is handed to another, as a router does whose paths have
-//! changed. It is timed by the kernel on the router's end of that director's link, on its way in and on
-//! its way out.
+//! The lab has four otherwise idle directors with the real daemons. Sessions are opened through one director, and the
+//! next packet of each is sent to another, as a router does after its paths have changed. The kernel timestamps that
+//! packet in both directions on the router's end of the director's link.
 //!
-//! - *known*: the session is long replicated, so every director has it in its shared table (L2).
-//! - *asked*: the session is some hundred milliseconds old, and the director is no home of it, so it has
-//!   to ask.
+//! - *known*: the session was replicated long ago, so every director has it in its shared table (L2).
+//! - *asked*: the session is a few hundred milliseconds old and the director is not one of its witnesses, so it must
+//!   query them.
 //!
-//! The floors, in the same rounds: *bare*, the same hop through a bare AF_XDP forwarder (one process,
-//! nothing looked up); *there and back*, a datagram from one director's machine to another's and back
-//! between two threads. Between two packets everything goes to sleep: waking is part of it.
+//! The same rounds measure two baselines. *bare* is the same hop through a bare AF_XDP forwarder (one process, no
+//! lookups). *there and back* is a datagram's round trip between two threads on two directors' machines. All threads go
+//! to sleep between packets, so the times include waking up.
 //!
-//! When it is interrupted, `holdfast-chaos lab down --stale` takes its lab away.
+//! After an interrupted run, `holdfast-chaos lab down --stale` removes the lab.
 
 mod floor;
 mod hop;
@@ -39,19 +38,19 @@ use load::{CALM, Load};
 use sessions::{Opener, Session};
 use tap::Tap;
 
-/// One that a session is opened through, its two homes, and one that knows nothing of it.
+/// One director that opens a session, its two witnesses, and one that does not have the session.
 const DIRECTORS: usize = 4;
-/// Sessions that are asked for in one go: few enough that the last one is still young.
+/// Young sessions per batch: few enough that the last one is still young when it is measured.
 const YOUNG: usize = 64;
-/// How old a young session is at least.
+/// The minimum age of a young session.
 const YOUNG_AGE: Duration = Duration::from_millis(120);
-/// How old a long session is at least: replicate-after (3 s), and time enough to be applied.
+/// The minimum age of a long session: `replicate-after` (3 s), plus time to be applied.
 const LONG_AGE: Duration = Duration::from_secs(6);
-/// What is aimed at.
+/// The latency targets.
 const KNOWN_P50_US: f64 = 50.0;
 const ASKED_P99_US: f64 = 2_000.0;
 
-/// A director, from outside.
+/// A director's link and metrics address.
 struct Director {
     tap: Tap,
     metrics: String,
@@ -88,7 +87,7 @@ struct Round {
     known: Times,
     there_and_back: Times,
     asked: Times,
-    /// Of the packets of `known`, how many a director had to ask for.
+    /// Number of `known` packets that nevertheless caused a query.
     unknown: u64,
     others: f64,
 }
@@ -110,7 +109,7 @@ impl Bench {
         let lab = Lab::up(DIRECTORS as u32, 3, 1)?;
         let router = lab.text("/routers/0/netns")?;
         let mut ip = Command::new("ip");
-        // Answers to our clients have been seen by then.
+        // Discard replies to the synthetic clients. The taps have captured them before they are routed.
         let argv = ["-n", &router, "route", "add", "blackhole", "10.90.0.0/16"];
         run(ip.args(argv), Duration::from_secs(10))?.ok()?;
         let (mut directors, mut namespaces) = (Vec::new(), Vec::new());
@@ -125,7 +124,7 @@ impl Bench {
         Ok(Bench { lab, router, directors, namespaces, opener, bare })
     }
 
-    /// How many questions the directors have asked so far.
+    /// The total number of queries that the directors have sent.
     fn questions(&self) -> Result<u64> {
         let mut sum = 0;
         for director in &self.directors {
@@ -139,8 +138,8 @@ impl Bench {
         Ok(sum)
     }
 
-    /// Hands the next packet of each session to another director, which keeps none of its bucket's young
-    /// sessions; then ends it.
+    /// Sends each session's next packet to another director that is not a witness of its bucket, and then resets the
+    /// session. Returns the times (ns).
     fn moved(&self, from: usize, sessions: &[Session]) -> Result<Vec<u64>> {
         let id = |n: usize| DirectorId(n as u32 + 1);
         let homes = HomeTable::over((0..DIRECTORS).map(id));
@@ -202,7 +201,7 @@ impl Bench {
 
 /// Port of the lab's echo listener.
 const ECHO_PORT: u16 = 7001;
-/// The line of a director's metrics that counts questions.
+/// The metric that counts queries.
 const QUESTIONS: &str = "holdfast_misses_total{result=\"asked\"}";
 
 fn options() -> Result<(usize, usize)> {

@@ -26,7 +26,7 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// Its frame, from our end of a link.
+    /// Builds the frame to send from the local end of a link.
     pub fn frame(&self, tap: &Tap) -> Vec<u8> {
         let builder = PacketBuilder::ethernet2(tap.mac, tap.far_mac)
             .ipv4(self.from.ip().octets(), self.to.ip().octets(), 64)
@@ -42,7 +42,7 @@ impl Segment {
         frame
     }
 
-    /// Reads a frame; none: it is something else.
+    /// Parses a frame. Returns `None` unless it holds TCP over IPv4.
     pub fn read(frame: &[u8]) -> Option<Segment> {
         let packet = SlicedPacket::from_ethernet(frame).ok()?;
         let (Some(NetSlice::Ipv4(ip)), Some(TransportSlice::Tcp(tcp))) =

@@ -1,5 +1,5 @@
-//! Sessions that a client of ours opens through a chosen director: the handshake is spoken by hand, so
-//! that it is known to the microsecond which director has seen what of a session.
+//! Opens sessions through a chosen director. The handshake uses raw frames, which gives exact control over which
+//! director sees which packet, and when.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -11,11 +11,11 @@ use crate::hop::{Ends, Probe};
 use crate::segment::{Kind, Segment};
 use crate::tap::Tap;
 
-/// The first of the clients' addresses; the router knows 10.90.0.0/16 as a black hole.
+/// The prefix of the clients' addresses. The router has a blackhole route for 10.90.0.0/16.
 const CLIENTS: [u8; 2] = [10, 90];
 /// How many handshakes are under way at a time.
 const AT_ONCE: usize = 64;
-/// How long a burst of handshakes may take; what is not open by then is given up.
+/// Timeout of a burst of handshakes. Incomplete handshakes are then abandoned.
 const HANDSHAKES: Duration = Duration::from_secs(1);
 
 /// An established session.
@@ -29,7 +29,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// The local port, which tells the bucket.
+    /// The local port, which determines the bucket.
     pub fn local_port(&self) -> u16 {
         self.inside.0.port()
     }
@@ -44,13 +44,13 @@ impl Session {
         Probe { frame, entry: (self.client, self.vip), exit: self.inside }
     }
 
-    /// Ends it, at the director behind `tap` and at the backend.
+    /// Resets the session at the director behind `tap` and at the backend.
     pub fn reset(&self, tap: &Tap) -> Result<()> {
         tap.send(&self.segment(Kind::Reset).frame(tap))
     }
 }
 
-/// Opens sessions of clients that nobody has used before.
+/// Opens sessions, each from a client socket that has not been used before.
 pub struct Opener {
     vip: SocketAddrV4,
     opened: u32,
@@ -64,7 +64,7 @@ struct Half {
 }
 
 impl Opener {
-    /// For a listener.
+    /// Creates an opener for the listener at `vip`.
     pub fn new(vip: SocketAddrV4) -> Opener {
         Opener { vip, opened: 0 }
     }
@@ -81,7 +81,7 @@ impl Opener {
     }
 
     fn burst(&mut self, tap: &Tap, count: usize) -> Result<Vec<Session>> {
-        // By the client's initial sequence number, which no director changes.
+        // Keyed by the client's initial sequence number, which no director changes.
         let mut halves: HashMap<u32, Half> = HashMap::new();
         tap.seen()?;
         for _ in 0..count {
@@ -90,7 +90,7 @@ impl Opener {
             let [net, host] = CLIENTS;
             let ip = Ipv4Addr::new(net, host, (n % 250) as u8, 1 + (n / 250 % 250) as u8);
             let client = SocketAddrV4::new(ip, 20_000 + (n % 40_000) as u16);
-            let isn = n.wrapping_mul(0x9e37_79b1); // odd: no two are the same
+            let isn = n.wrapping_mul(0x9e37_79b1); // an odd factor keeps them distinct
             let syn = Segment { from: client, to: self.vip, kind: Kind::Syn, seq: isn, ack: 0 };
             halves.insert(isn, Half { client, inside: None, backend_isn: None });
             tap.send(&syn.frame(tap))?;
@@ -109,7 +109,7 @@ impl Opener {
                 let Some(half) = halves.get_mut(&isn) else { continue };
                 match segment.kind {
                     Kind::Syn => half.inside = Some((segment.from, segment.to)),
-                    // To the client; the same segment came from the backend before.
+                    // The SYN-ACK on its way to the client. The same segment passed earlier, from the backend.
                     _ if segment.to == half.client => half.backend_isn = Some(segment.seq),
                     _ => {}
                 }

@@ -1,5 +1,5 @@
-//! The router's end of a link: frames are sent into it, and everything that goes over it is seen, with
-//! the kernel's timestamps. Nobody has to be awake when a frame comes.
+//! Sends and captures frames on the router's end of a link. The kernel timestamps each frame, so no thread needs to be
+//! awake when it arrives.
 
 use std::io::IoSliceMut;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -13,32 +13,32 @@ use nix::sys::socket::{
 };
 use nix::sys::time::TimeSpec;
 
-/// Room (bytes) for what is seen between two looks; the link carries more than is measured.
+/// Buffer size (bytes) for frames captured between two reads. The link also carries traffic that is not measured.
 const ROOM: usize = 16 << 20;
 
-/// Both ends of a link by their hardware addresses, and two raw sockets on ours.
+/// The MAC addresses of both ends of a link, and two raw sockets on the local end.
 pub struct Tap {
-    /// The far end's.
+    /// The far end's MAC address.
     pub far_mac: [u8; 6],
-    /// Ours.
+    /// The local end's MAC address.
     pub mac: [u8; 6],
-    // The kernel does not show a socket what it has sent itself.
+    // Two sockets are needed, because a socket does not capture its own frames.
     sender: OwnedFd,
     watcher: OwnedFd,
 }
 
-/// A frame that went by.
+/// A captured frame.
 pub struct Seen {
-    /// When (ns of the wall clock).
+    /// The capture time (ns, wall clock).
     pub at_ns: i64,
-    /// Towards the far end.
+    /// Whether the frame went towards the far end.
     pub outgoing: bool,
     /// The frame.
     pub bytes: Vec<u8>,
 }
 
 impl Tap {
-    /// On an interface of the calling thread's network namespace.
+    /// Opens a tap on an interface of the calling thread's network namespace.
     pub fn open(interface: &str, far_mac: [u8; 6]) -> Result<Tap> {
         let address = getifaddrs()?
             .filter(|i| i.interface_name == interface)
@@ -64,7 +64,7 @@ impl Tap {
         Ok(())
     }
 
-    /// What has gone by since the last look.
+    /// The frames captured since the last call.
     pub fn seen(&self) -> Result<Vec<Seen>> {
         let mut all = Vec::new();
         let mut buffer = [0; 256];

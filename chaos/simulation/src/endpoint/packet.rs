@@ -18,7 +18,7 @@ const TTL: u8 = 64;
 pub enum Damage {
     /// Neither IPv4 nor IPv6.
     Version,
-    /// Shorter or longer than its headers say.
+    /// The length differs from the one in its headers.
     Length,
     /// The IPv4 header's checksum is wrong.
     IpChecksum,
