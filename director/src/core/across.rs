@@ -1,7 +1,7 @@
-//! Fragments between the families (RFC 7915 sections 4.1 and 5.1.1).
+//! Translates fragments between IPv4 and IPv6 (RFC 7915 sections 4.1 and 5.1.1).
 //!
-//! Each keeps its place in the packet, which IPv4 has in its header and IPv6 in one of its own. Identifications are
-//! renumbered by the caller.
+//! Each fragment keeps its offset, which IPv4 carries in the IP header and IPv6 in a Fragment header. The caller
+//! rewrites the identification.
 
 use holdfast_schema::flow::Protocol;
 
@@ -12,13 +12,13 @@ use crate::tables::NextHop;
 use crate::wire::ip::{Fragment, header_len_of, sum_of_both};
 use crate::wire::{Delta, Ip, checksum, emit, ethernet, ipv4, ipv6};
 
-/// Bytes of the header that only fragments have, behind that of IPv6.
+/// The length of the IPv6 Fragment header, in bytes.
 pub(super) const HEADER: usize = 8;
 
-/// The number of that header.
+/// The Next Header value of the IPv6 Fragment header.
 const NUMBER: u8 = 44;
 
-/// Rewrites a fragment for a receiver of the other family. None: it cannot be said there.
+/// Rewrites a fragment for a receiver of the other address family. Returns `None` if it cannot be translated.
 #[must_use]
 pub(super) fn translate(
     frame: &mut Frame<'_>,
@@ -33,12 +33,12 @@ pub(super) fn translate(
     let fragment = ip.fragment()?;
     let header = usize::from(meta.ip_header_len);
     if fragment.offset == 0 {
-        // Options behind the fragment header count in the places of all that follow.
+        // Extension headers after the Fragment header count towards the offsets of all later fragments.
         if meta.six && header != fragment.id_at + 4 {
             return None;
         }
         let l4 = frame.packet_mut().get_mut(ethernet::HEADER_LEN + header..)?;
-        // IPv6 needs a checksum, and this is not the whole datagram.
+        // IPv6 requires a UDP checksum, which cannot be computed from a single fragment.
         if protocol == Protocol::Udp && !meta.six && l4.get(6..8)? == [0, 0] {
             return None;
         }

@@ -1,5 +1,5 @@
-//! Packets that the core answers itself: echo requests, resets, ICMP errors. Answers are built in
-//! the frame of the packet they answer.
+//! Replies that the core generates itself: echo replies, TCP resets and ICMP errors. Each reply overwrites the frame
+//! of the packet that caused it.
 
 use super::errors::{self, Told};
 use super::frame::Frame;
@@ -9,7 +9,7 @@ use crate::tables::NextHop;
 use crate::wire::emit::{self, BareSegment};
 use crate::wire::{Delta, Ip, Ipv4, Tcp, TcpFlags, checksum, ethernet, icmp, ipv4, ipv6};
 
-/// Most bytes of an ICMP error with its IP header (RFC 1812 section 4.3.2.3).
+/// The maximum length of an ICMP error, including its IP header (RFC 1812 section 4.3.2.3).
 const MAX_ERROR_LEN: usize = 576;
 
 const IP: usize = ethernet::HEADER_LEN;
@@ -24,8 +24,8 @@ pub(super) enum IcmpError {
     TtlExceeded,
 }
 
-/// Turns an echo request into its reply: addresses swapped, type 0, the rest as it came (RFC 1122
-/// section 3.2.2.6). The checksum is updated, so a damaged request gives a damaged reply.
+/// Turns an echo request into its reply by swapping the addresses and setting type 0 (RFC 1122 section 3.2.2.6).
+/// The checksum is updated incrementally, so a damaged request yields a damaged reply.
 pub(super) fn echo(frame: &mut Frame<'_>, hop: &NextHop) -> Option<()> {
     if let Ip::V6(ip) = Ip::in_frame(frame.packet()).ok()? {
         let headers = ip.header_len();
@@ -43,8 +43,8 @@ pub(super) fn echo(frame: &mut Frame<'_>, hop: &NextHop) -> Option<()> {
     message[0] = icmp::ECHO_REPLY;
     let mut check = Delta::NONE.word(type_and_code, reply).apply(old);
     if check == 0 && checksum::sum(&message[4..]) + checksum::sum(body) == 0 {
-        // The sum over nothing but zeros, for which updating by the change gives the other zero of
-        // ones' complement (RFC 1624 section 3), which does not verify.
+        // The message is all zeros. The incremental update then yields the wrong one of the two ones' complement
+        // zeros (RFC 1624 section 3), which does not verify.
         check = 0xffff;
     }
     [message[2], message[3]] = check.to_be_bytes();
@@ -53,7 +53,7 @@ pub(super) fn echo(frame: &mut Frame<'_>, hop: &NextHop) -> Option<()> {
     Some(())
 }
 
-/// The same in ICMPv6, whose checksum covers the addresses: swapped they add up to the same.
+/// The ICMPv6 version of `echo`. The checksum covers the addresses, but swapping them does not change their sum.
 fn echo_v6(frame: &mut Frame<'_>, headers: usize, hop: &NextHop) -> Option<()> {
     let (mac, rest) = frame.packet_mut().split_first_chunk_mut()?;
     let (ip, message) = rest.split_at_mut_checked(headers)?;
@@ -71,7 +71,7 @@ fn echo_v6(frame: &mut Frame<'_>, headers: usize, hop: &NextHop) -> Option<()> {
     Some(())
 }
 
-/// An error in ICMPv6 (RFC 4443), which quotes as much as every link takes.
+/// Builds an ICMPv6 error (RFC 4443) that quotes as much of the packet as fits the minimum IPv6 MTU.
 fn icmp_error_v6(frame: &mut Frame<'_>, error: IcmpError, hop: &NextHop) -> Option<()> {
     let told = match error {
         IcmpError::TooBig(mtu) => Told::TooBig(mtu),
@@ -86,8 +86,8 @@ fn icmp_error_v6(frame: &mut Frame<'_>, error: IcmpError, hop: &NextHop) -> Opti
     errors::answer_with(frame, told, quote, &to, hop)
 }
 
-/// The reset that a segment of a connection which does not exist gets (RFC 9293 section 3.10.7.1).
-/// None for a reset: it gets no answer.
+/// The sequence number, acknowledgement and flags of the reset for a segment that has no connection (RFC 9293 section
+/// 3.10.7.1). Returns `None` if the segment is itself a reset.
 fn reset_of(segment: &Tcp<'_>) -> Option<(u32, u32, TcpFlags)> {
     if segment.flags().has(TcpFlags::RST) {
         None
@@ -99,7 +99,7 @@ fn reset_of(segment: &Tcp<'_>) -> Option<(u32, u32, TcpFlags)> {
     }
 }
 
-/// Replaces a TCP segment by its reset. None: it gets no answer, or has no room for one.
+/// Replaces a TCP segment with a reset. Returns `None` if the segment must not be answered or the frame is too small.
 pub(super) fn reset(frame: &mut Frame<'_>, hop: &NextHop) -> Option<()> {
     let ip = Ip::in_frame(frame.packet()).ok()?;
     let received = Tcp::parse(ip.payload()).ok()?;
@@ -114,7 +114,7 @@ pub(super) fn reset(frame: &mut Frame<'_>, hop: &NextHop) -> Option<()> {
     bare(frame, &answer, hop)
 }
 
-/// Replaces a packet by a bare segment that leads elsewhere. None: the frame has no room for it.
+/// Replaces a packet with a TCP segment without payload. Returns `None` if the frame is too small.
 pub(super) fn bare(frame: &mut Frame<'_>, segment: &BareSegment, hop: &NextHop) -> Option<()> {
     let (bytes, len) = emit::bare_frame(segment, hop.dst_mac, hop.src_mac);
     frame.resize(len).then_some(())?;
@@ -122,8 +122,8 @@ pub(super) fn bare(frame: &mut Frame<'_>, segment: &BareSegment, hop: &NextHop) 
     Some(())
 }
 
-/// Replaces a packet by an ICMP error about it, sent from the address it was sent to. None: the
-/// frame has no room for it.
+/// Replaces a packet with an ICMP error about it, whose source is the packet's destination. Returns `None` if the
+/// frame is too small.
 pub(super) fn icmp_error(frame: &mut Frame<'_>, error: IcmpError, hop: &NextHop) -> Option<()> {
     if let Ip::V6(_) = Ip::in_frame(frame.packet()).ok()? {
         return icmp_error_v6(frame, error, hop);
@@ -134,7 +134,7 @@ pub(super) fn icmp_error(frame: &mut Frame<'_>, error: IcmpError, hop: &NextHop)
     let total = ERROR_HEADERS + quoted;
     frame.resize(IP + total).then_some(())?;
     let bytes = frame.packet_mut();
-    // The quote moves behind the headers of the error.
+    // Move the quoted packet to make room for the error's headers.
     if IP + quoted > bytes.len() || IP + ERROR_HEADERS + quoted > bytes.len() {
         return None;
     }

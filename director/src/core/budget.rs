@@ -1,4 +1,4 @@
-//! Token buckets: how often something may be done, on average and at once.
+//! Token buckets, which limit the average rate and the burst size of an action.
 
 use ahash::RandomState;
 use holdfast_schema::cluster::ListenerId;
@@ -12,27 +12,27 @@ pub struct Rate {
 }
 
 impl Rate {
-    /// `per_second` on average, `burst` at once; at least one of each.
+    /// An average of `per_second` tokens per second, with bursts of up to `burst`. Both are raised to at least 1.
     pub fn new(per_second: u32, burst: u32) -> Rate {
         let interval_ns = 1_000_000_000 / u64::from(per_second.max(1));
         Rate { interval_ns, burst_ns: interval_ns * u64::from(burst.max(1)) }
     }
 }
 
-/// One bucket: the time at which it will be full again. Eight bytes, so many of them are cheap.
+/// A token bucket, stored as the time at which it will be full again. It takes eight bytes, so arrays are cheap.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TokenBucket {
     full_at_ns: u64,
 }
 
 impl TokenBucket {
-    /// Whether a token is there.
+    /// Whether a token is available.
     #[inline]
     fn has(&self, rate: &Rate, now_ns: u64) -> bool {
         self.full_at_ns.max(now_ns) + rate.interval_ns - now_ns <= rate.burst_ns
     }
 
-    /// Takes a token, whether it is there or not.
+    /// Takes a token even if none is available.
     #[inline]
     fn charge(&mut self, rate: &Rate, now_ns: u64) {
         self.full_at_ns = self.full_at_ns.max(now_ns) + rate.interval_ns;
@@ -49,7 +49,7 @@ impl TokenBucket {
     }
 }
 
-/// Why nothing may be asked now.
+/// Why a query is not allowed now.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refused {
     /// The whole budget is used up.
@@ -58,10 +58,10 @@ pub enum Refused {
     Prefix,
 }
 
-/// How many prefix buckets there are. Prefixes that share one share its tokens.
+/// The number of prefix buckets. Prefixes that hash to the same bucket share its tokens.
 const PREFIX_BUCKETS: usize = 4096;
 
-/// The asking budget: one bucket for all, and one for each source prefix (/24, or /56 in IPv6).
+/// The query budget: one overall bucket, and one bucket per source prefix (/24, or /56 in IPv6).
 #[derive(Debug)]
 pub struct AskBudget {
     overall_rate: Rate,
@@ -72,7 +72,7 @@ pub struct AskBudget {
 }
 
 impl AskBudget {
-    /// Full buckets.
+    /// Creates a budget with full buckets.
     pub fn new(overall_rate: Rate, prefix_rate: Rate, hasher: RandomState) -> AskBudget {
         AskBudget {
             overall_rate,
@@ -83,13 +83,13 @@ impl AskBudget {
         }
     }
 
-    /// Whether the larger part of what may be asked at once is left.
+    /// Whether at least half of the overall burst is still available.
     pub fn has_plenty(&self, now_ns: u64) -> bool {
         self.overall.full_at_ns.saturating_sub(now_ns) <= self.overall_rate.burst_ns / 2
     }
 
-    /// Takes a token from both buckets, or from neither. Without `source` only the overall bucket
-    /// counts (backends are few and trusted; a LIP that moves here brings many questions at once).
+    /// Takes a token from both buckets, or from neither. Without `source`, only the overall bucket applies. That is
+    /// meant for backends: they are few and trusted, and a LIP that moves to this director causes a burst of queries.
     pub fn take(&mut self, source: Option<&Addr>, now_ns: u64) -> Result<(), Refused> {
         let prefix = source.and_then(|addr| {
             let number = u128::from_be_bytes(addr.0);
@@ -112,7 +112,7 @@ impl AskBudget {
     }
 }
 
-/// How many listener buckets there are. Listeners that share one share its tokens.
+/// The number of listener buckets. Listeners that hash to the same bucket share its tokens.
 const LISTENER_BUCKETS: usize = 1024;
 
 /// How many futile queries one successful query pays for.
@@ -131,7 +131,7 @@ pub struct UdpQueryBudget {
 }
 
 impl UdpQueryBudget {
-    /// Full buckets.
+    /// Creates a budget with full buckets.
     pub fn new(rate: Rate) -> UdpQueryBudget {
         UdpQueryBudget { rate, listeners: Box::new([TokenBucket::default(); LISTENER_BUCKETS]) }
     }
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn burst_then_rate() {
+    fn bucket_allows_burst_then_limits_rate() {
         let rate = Rate::new(1000, 3);
         let mut bucket = TokenBucket::default();
         let start = 5_000_000_000;
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn one_prefix_cannot_use_up_the_others_share() {
+    fn one_prefix_cannot_exhaust_the_budget() {
         let hasher = RandomState::with_seeds(1, 2, 3, 4);
         let mut budget = AskBudget::new(Rate::new(10, 10), Rate::new(4, 4), hasher);
         for host in 0..4 {

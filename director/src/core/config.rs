@@ -4,32 +4,32 @@
 /// [`CoreConfig::for_workers`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CoreConfig {
-    /// How many sessions the worker's own flow cache has room for.
+    /// The capacity of the worker's flow cache, in sessions.
     pub flow_cache_sessions: u32,
-    /// Packets that may wait.
+    /// The maximum number of packets in the waiting room.
     pub waiting_packets: u32,
-    /// Flows that may wait.
+    /// The maximum number of flows in the waiting room.
     pub waiting_flows: u32,
-    /// Packets of one flow that may wait.
+    /// The maximum number of waiting packets per flow.
     pub waiting_packets_a_flow: u32,
-    /// Bytes of a packet that may wait; also the room for an answer in its place.
+    /// The maximum size (bytes) of a waiting packet. A reply that replaces the packet must fit this size, too.
     pub waiting_bytes: u32,
     /// How long (ns) a packet may wait.
     pub wait_ns: u64,
-    /// After which time (ns) a question is repeated.
+    /// The interval (ns) at which an unanswered query is repeated.
     pub repeat_ns: u64,
-    /// How long (ns) a denial is remembered.
+    /// How long (ns) a denial is cached.
     pub remember_denial_ns: u64,
-    /// How long (ns) after a client was refused first another denial resets it: longer than the news of a session
-    /// are on their way to its homes, and shorter than a client waits before it tries again (200 ms in Linux).
+    /// The minimum time (ns) between a client's first denial and the denial that resets it. It must exceed the time
+    /// to register a session with its witnesses, and stay below the retransmission timeout (200 ms in Linux).
     pub confirm_denial_ns: u64,
-    /// Questions a second, on average.
+    /// The average number of queries per second.
     pub asks_per_second: u32,
-    /// Questions at once.
+    /// The maximum burst of queries.
     pub ask_burst: u32,
-    /// Questions a second about clients of one /24.
+    /// Queries per second about the clients of one /24.
     pub prefix_asks_per_second: u32,
-    /// Questions at once about clients of one /24.
+    /// The maximum burst of queries about the clients of one /24.
     pub prefix_ask_burst: u32,
     /// Queries a second about one listener's UDP flows that may find no session, after a change in the cluster.
     pub futile_udp_queries_per_second: u32,
@@ -41,22 +41,22 @@ pub struct CoreConfig {
     pub too_big_burst: u32,
     /// Time-exceeded errors a second, and packet-too-big errors a second to one prefix (RFC 1812 section 4.3.2.8).
     pub icmp_errors_per_second: u32,
-    /// ICMP errors at once.
+    /// The maximum burst of these ICMP errors.
     pub icmp_error_burst: u32,
-    /// Unix time (ms) at which the monotonic clock was 0; for the stamps of new sessions.
+    /// The Unix time (ms) at which the monotonic clock was 0. Used for the timestamps of new sessions.
     pub unix_ms_at_zero: u64,
 }
 
 impl CoreConfig {
-    /// The defaults of a director with that many sessions and workers, shared out equally.
+    /// The default limits of a director with `max_sessions` sessions, divided equally among its workers.
     ///
-    /// Waiting room and asking rate belong together: 20,000 questions a second wait 20 ms each, so
-    /// 400 flows wait at a time, and bursts bring more.
+    /// The waiting room is sized for the query rate: at 20,000 queries per second that wait 20 ms each, 400 flows
+    /// wait at a time, and more during bursts.
     pub fn for_workers(max_sessions: u32, workers: u16) -> CoreConfig {
         let workers = u32::from(workers.max(1));
         let share = |whole: u32, least: u32| whole.div_ceil(workers).max(least);
         CoreConfig {
-            // The receive side scaling is never quite even.
+            // Receive side scaling never spreads flows quite evenly.
             flow_cache_sessions: share(max_sessions, 1024)
                 .saturating_mul(2)
                 .min(max_sessions.max(1024)),
@@ -83,12 +83,12 @@ impl CoreConfig {
     }
 }
 
-/// How often a director asks others about unknown sessions.
+/// The rate limits for a director's queries about unknown sessions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AskLimits {
-    /// Questions a second.
+    /// Queries per second.
     pub per_second: u32,
-    /// Of them about clients of one /24.
+    /// Queries per second about the clients of one /24.
     pub prefix_per_second: u32,
 }
 
@@ -99,8 +99,8 @@ impl Default for AskLimits {
 }
 
 impl CoreConfig {
-    /// These limits of a whole director, shared out over so many workers. At once it asks as much as in
-    /// a tenth of a second, about a prefix as in a fifth.
+    /// Divides a director's query limits among its workers. The overall burst is a tenth of a second's queries, and
+    /// the burst per prefix a fifth.
     #[must_use]
     pub fn with_asks(self, asks: &AskLimits, workers: u16) -> CoreConfig {
         let share = |whole: u32| whole.div_ceil(u32::from(workers.max(1))).max(1);
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directors_asking_rate_is_shared_out() {
+    fn query_rate_is_divided_among_workers() {
         let one = CoreConfig::for_workers(1_000_000, 1);
         assert_eq!(one.clone().with_asks(&AskLimits::default(), 1), one, "the defaults agree");
         let asks = AskLimits { per_second: 400, prefix_per_second: 50 };
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_add_up_and_never_vanish() {
+    fn worker_shares_add_up_and_have_minimums() {
         let one = CoreConfig::for_workers(1_000_000, 1);
         let four = CoreConfig::for_workers(1_000_000, 4);
         assert_eq!(four.asks_per_second * 4, one.asks_per_second);

@@ -1,6 +1,6 @@
-//! What the packet core counts: plain numbers of one worker, mirrored for readers at batch ends.
+//! The packet core's counters. Each worker updates plain integers, and publishes them at the end of each batch.
 //!
-//! Every received packet ends in exactly one place, so that at any batch end
+//! Every received packet has exactly one outcome, so at the end of each batch
 //! `received + unsent = forwarded + answered + dropped + parked` ([`Counters::unaccounted`] is 0).
 
 use std::ops::AddAssign;
@@ -11,7 +11,7 @@ use crate::fast_lane::Forwarded;
 
 macro_rules! counts {
     ($($variant:ident $label:literal $help:literal;)*) => {
-        /// Something that is counted (besides drops).
+        /// A counter other than a drop counter.
         #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
         #[repr(u8)]
         pub enum Count {
@@ -19,7 +19,7 @@ macro_rules! counts {
         }
 
         impl Count {
-            /// All counts, in the order of their numbers.
+            /// All counters, in the order of their discriminants.
             pub const ALL: &[Count] = &[$(Count::$variant,)*];
 
             /// The count's name for metrics: `snake_case`, without prefix and without `_total`.
@@ -87,7 +87,7 @@ counts! {
 }
 
 impl Count {
-    /// How many counts there are.
+    /// The number of counters.
     pub const COUNT: usize = Self::ALL.len();
 }
 
@@ -106,7 +106,7 @@ impl Default for Counters {
 }
 
 impl Counters {
-    /// One count.
+    /// The value of one counter.
     #[inline]
     pub fn count(&self, count: Count) -> u64 {
         self.counts[count as usize]
@@ -146,7 +146,7 @@ impl Counters {
             + self.count(Count::AnsweredTtl)
     }
 
-    /// Packets whose fate nobody counted; always 0 at a batch end.
+    /// Packets whose outcome was not counted. Always 0 at the end of a batch.
     pub fn unaccounted(&self) -> i128 {
         i128::from(self.count(Count::ReceivedPackets))
             + i128::from(self.count(Count::PacketsDivided))
@@ -157,7 +157,7 @@ impl Counters {
             - i128::from(self.parked)
     }
 
-    /// Adds what the XDP program has forwarded by itself: it was received, too.
+    /// Adds the packets that the XDP program forwarded. They count as received, too.
     pub(crate) fn add_fast_lane(&mut self, lane: &Forwarded) {
         for (count, n) in [
             (Count::ReceivedPackets, lane.to_backend_packets + lane.to_client_packets),
@@ -203,9 +203,8 @@ impl AddAssign<&Counters> for Counters {
     }
 }
 
-/// The mirror of one worker's [`Counters`]: written by that worker at batch ends, read by anybody.
-/// A reader may see one batch half counted; each number by itself never goes backwards (but for
-/// `parked`).
+/// A shared copy of one worker's [`Counters`]. The worker writes it at the end of each batch, and any thread may read
+/// it. A reader may see a partly published batch, but no counter except `parked` ever decreases.
 #[derive(Debug)]
 #[repr(align(128))]
 pub struct SharedCounters {
@@ -225,7 +224,7 @@ impl Default for SharedCounters {
 }
 
 impl SharedCounters {
-    /// Mirrors a worker's counters.
+    /// Publishes a worker's counters.
     #[inline]
     pub fn publish(&self, from: &Counters) {
         for (to, from) in self.counts.iter().zip(&from.counts) {
@@ -237,12 +236,12 @@ impl SharedCounters {
         self.parked.store(from.parked, Ordering::Relaxed);
     }
 
-    /// One count as mirrored last.
+    /// The last published value of one counter.
     pub fn count(&self, count: Count) -> u64 {
         self.counts[count as usize].load(Ordering::Relaxed)
     }
 
-    /// What was mirrored last.
+    /// The last published values of all counters.
     pub fn read(&self) -> Counters {
         let mut counters = Counters::default();
         for (to, from) in counters.counts.iter_mut().zip(&self.counts) {
@@ -268,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn the_mirror_shows_everything() {
+    fn published_counters_equal_the_originals() {
         let mut counters = Counters::default();
         for (at, count) in Count::ALL.iter().enumerate() {
             counters.add(*count, at as u64 + 1);

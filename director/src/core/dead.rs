@@ -1,8 +1,10 @@
-//! Clients that begin anew while their session's backend is dead.
+//! Moves clients to another backend when their session's backend is dead.
 //!
-//! A session stays with its backend, which alone knows the connection. But where there is nothing to keep, the client
-//! is better off with another one: a SYN that was never answered, a datagram, and a new connection from a port whose
-//! old one ended with its backend. What becomes of established connections, their listener says (`reset-dead-after`). If no other backend is healthy, all stays as it is: perhaps the check is wrong.
+//! A session normally stays with its backend, because only that backend has the connection's state. In three cases
+//! there is no state to preserve, and another backend serves the client better: a SYN that was never answered, a
+//! datagram, and a new connection from a port whose previous connection was lost with the backend. For established
+//! connections, the listener's `reset-dead-after` decides. If no other backend is healthy, the session stays, because
+//! the health check may be wrong.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::flow::{FlowKey, Protocol};
@@ -17,19 +19,19 @@ use super::{Core, Moment};
 use crate::accounts::Sender;
 use crate::session::{Side, Slot};
 
-/// For how long (ms) nobody must have heard a backend that counts as dead: checks can be wrong, and some backends fail
-/// theirs on purpose before they end.
+/// How long (ms) a dead backend must have been silent before its sessions move. Health checks can be wrong, and some
+/// backends fail them on purpose before they shut down.
 const SILENT_MS: u64 = 1_000;
 
-/// The same since a SYN of another connection went to it. A client repeats that after a second.
+/// How long (ms) a new connection's SYN must have gone unanswered. Clients retransmit a SYN after one second.
 const UNANSWERED_MS: u64 = 900;
 
-/// How exactly a session knows when that was (ms).
+/// The precision (ms) with which a session records the time of that SYN.
 const ABOUT_MS: u64 = 128;
 
 impl Core {
-    /// Whether a packet of the client, a datagram or a SYN, is to begin a new session in place of its own, because that
-    /// one's backend is dead and another one is not.
+    /// Whether a client's datagram or SYN should replace its session, because the session's backend is dead and
+    /// another backend is available.
     #[cold]
     pub(super) fn leaves_the_dead(
         &self,
@@ -54,15 +56,15 @@ impl Core {
             Protocol::Tcp if segment.seq == session.incarnation().isn => {
                 !session.flags().has(SessionFlags::BACKEND_ANSWERED)
             }
-            // Anybody can send a SYN. A backend that lives answers it, and keeps its connection.
+            // The SYN may be forged. A live backend answers it and keeps its connection.
             Protocol::Tcp => session.foreign_syn_ms(at.now_ms).is_some_and(|since_ms| {
                 since_ms >= UNANSWERED_MS && silent_ms > since_ms + ABOUT_MS
             }),
         }
     }
 
-    /// Resets the client of a connection whose backend is dead, so that it connects again. It takes the reset: that has
-    /// the number which its segment acknowledges.
+    /// Resets a client whose backend is dead, so that it reconnects. The client accepts the reset, because its
+    /// sequence number is the one that the client's segment acknowledges.
     #[cold]
     pub(super) fn give_up(
         &mut self,
@@ -83,7 +85,7 @@ impl Core {
         Verdict::Transmit
     }
 
-    /// Begins a session in place of another one of the same client.
+    /// Replaces a client's session with a new one.
     pub(super) fn reopen(
         &mut self,
         at: &Moment<'_>,

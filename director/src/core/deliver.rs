@@ -1,4 +1,4 @@
-//! Packets of known sessions on every way but the quickest: IPv6, and the modes in which a packet stays whole.
+//! The general forwarding path for known sessions. It handles IPv6 and direct server return; `nat` handles plain IPv4.
 
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::ClientAddress;
@@ -18,12 +18,12 @@ use crate::session::{Lookup, Session, Side, Slot};
 use crate::tables::{ForwardingTables, NextHop};
 use crate::wire::{Ip, ethernet, ipv4, ipv6};
 
-/// What a sender is to be told of the MTU when its packets leave longer, or shorter, than they came; or into parts of
-/// which size they go.
+/// Handles a packet that exceeds the next hop's MTU: yields the fragment size, or the MTU to report to the sender. Both
+/// allow for the change in length from `came` to `leaves`.
 pub(super) fn too_big(meta: &Meta, hop: &NextHop, came: usize, leaves: usize) -> Obstacle {
     let mtu = (usize::from(hop.mtu) + came).saturating_sub(leaves);
     if !meta.dont_fragment {
-        // With IPv6 a part has a header more than the whole.
+        // An IPv6 fragment needs an additional Fragment header.
         return Obstacle::Divide(mtu.saturating_sub(across::HEADER));
     }
     let least = if meta.six { ipv6::LEAST_MTU } else { 0 };
@@ -51,7 +51,7 @@ fn adds_client_address(tables: &ForwardingTables, session: &Session<'_>) -> bool
 }
 
 impl Core {
-    /// Rewrites a packet that belongs to a session, or wraps it. `other` is the key of the session's other direction.
+    /// Rewrites or encapsulates a packet of a session. `other` is the key of the session's other direction.
     #[cold]
     #[inline(never)]
     pub(super) fn deliver(
@@ -65,7 +65,7 @@ impl Core {
     ) -> Result<(), Obstacle> {
         let session = self.table.session(slot);
         if session.mode().is_direct() {
-            // Replies go past the directors. One that comes all the same has nowhere to go.
+            // Replies bypass the directors. A reply that arrives here anyway cannot be forwarded.
             return match side {
                 Side::Client => {
                     self.carry(at, frame, key, meta, (session.mode(), session.backend()))
@@ -95,13 +95,13 @@ impl Core {
         };
         match (done, meta.content) {
             (Some(()), _) => Ok(()),
-            // Not everything that one family says can be said in the other.
+            // Some ICMP errors have no equivalent in the other address family.
             (None, Content::Error) => Err(Obstacle::Reason(DropReason::IcmpType)),
             (None, _) => Err(Obstacle::Reason(DropReason::Internal)),
         }
     }
 
-    /// Sends a packet to its backend as it is.
+    /// Sends a packet to its backend without address translation (direct server return).
     pub(super) fn carry(
         &self,
         at: &Moment<'_>,
@@ -112,7 +112,7 @@ impl Core {
     ) -> Result<(), Obstacle> {
         let because = |reason| Obstacle::Reason(reason);
         let to = at.tables.backend(backend).ok_or(because(DropReason::NoBackend))?.addr;
-        // By a router the packet would come back: it is still addressed to the VIP.
+        // The packet is still addressed to the VIP, so a router would send it back to a director.
         let hop = match mode {
             ForwardingMode::DsrL2 => at.tables.neighbour(&to),
             _ => at.tables.next_hop(&to),
@@ -140,8 +140,8 @@ impl Core {
         done.ok_or(because(DropReason::Internal))
     }
 
-    /// A router on the way to a backend has something to say of a tunnel packet. Its client is told what is left of the
-    /// MTU; nothing else of it would mean anything there.
+    /// Handles an ICMP error about a tunnel packet. Packet-too-big is relayed to the client, with the tunnel's overhead
+    /// subtracted from the MTU. Other errors would mean nothing to the client and are dropped.
     #[cold]
     pub(super) fn tell_of_tunnel(&mut self, at: &Moment<'_>, frame: &mut Frame<'_>) -> Verdict {
         match self.told_of_tunnel(at, frame) {
@@ -175,7 +175,7 @@ impl Core {
             dst_port: u16::from_be_bytes([ports[2], ports[3]]),
             protocol: Protocol::from_number(inner.protocol()).ok_or(DropReason::QuoteProtocol)?,
         };
-        // The way is asked about by the director that has sent the packet: its own address is the tunnel's source.
+        // No query is needed: the error goes to the tunnel's source, a LIP of the director that sent the packet.
         if !at.tables.is_lip(&ip.dst()) || !matches!(self.table.lookup(&key), Lookup::Found(..)) {
             return Err(DropReason::IcmpDenied);
         }
@@ -192,19 +192,19 @@ impl Core {
         errors::answer_with(frame, Told::TooBig(left), quote, &to, &hop).ok_or(malformed)
     }
 
-    /// Whether a packet of a session goes the quickest way.
+    /// Whether a packet can take the plain IPv4 NAT path.
     #[inline]
     pub(super) fn is_plain(meta: &Meta, mode: ForwardingMode) -> bool {
         !meta.six && !mode.is_direct()
     }
 }
 
-/// An address of this director in the family of another one.
+/// One of this director's LIPs in the same address family as `to`.
 pub(super) fn own_lip(tables: &ForwardingTables, to: &Addr) -> Option<Addr> {
     tables.own_lips().iter().find(|lip| lip.is_v4() == to.is_v4()).copied()
 }
 
-/// The key under which a session's replies are looked for, if its backend answers from `backend`.
+/// The reply key of a session with this backend. Returns `None` for full NAT, whose reply key needs a local port.
 pub(super) fn direct_reply(
     mode: ForwardingMode,
     key: &FlowKey,

@@ -1,7 +1,7 @@
-//! Taking IPv4 packets apart that are too large for the way on, and that may be: IPv6 leaves that to senders.
+//! Fragments IPv4 packets that exceed the next hop's MTU and have DF clear. In IPv6, only senders fragment.
 //!
-//! The frame keeps the first part. The rest waits in the waiting room like a fragment that has overtaken the first one
-//! of its packet, and follows in the next turn.
+//! The frame keeps the first fragment. The remainder is put into the waiting room, like a fragment that has overtaken
+//! the first one, and is sent in the worker's next iteration.
 
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
@@ -15,17 +15,17 @@ use super::{Core, Moment, Standing, fragment, rewrite};
 use crate::session::{Side, Slot};
 use crate::wire::{Ip, checksum, ethernet, ipv4};
 
-/// Bytes of both headers, which each part has.
+/// The length of the Ethernet and IPv4 headers that each fragment has.
 const HEADERS: usize = ethernet::HEADER_LEN + ipv4::HEADER_LEN;
 
-/// No way is as narrow as to need smaller parts (RFC 791: 68 bytes pass everywhere, but transport headers have to stay
-/// whole).
+/// The smallest fragment payload. No real path needs less. (RFC 791 guarantees only 68 bytes, but the transport header
+/// must not be split.)
 const LEAST: usize = 128;
 
-/// Most bytes behind the header of a whole packet.
+/// The maximum payload of an unfragmented IPv4 packet.
 const MOST_PAYLOAD: usize = 65_535 - ipv4::HEADER_LEN;
 
-/// Makes the header of a whole packet, or of a fragment, that of one of its parts.
+/// Turns the header of a packet or fragment into the header of one of its fragments.
 fn part(header: &mut [u8; ipv4::HEADER_LEN], payload: usize, skipped: usize, more: bool) {
     let total = (ipv4::HEADER_LEN + payload) as u16;
     let place = u16::from_be_bytes([header[6], header[7]]) + (skipped / 8) as u16;
@@ -38,7 +38,7 @@ fn part(header: &mut [u8; ipv4::HEADER_LEN], payload: usize, skipped: usize, mor
 }
 
 impl Core {
-    /// Leaves at most `most` bytes of an IPv4 packet in its frame, and has the rest wait.
+    /// Keeps at most `most` bytes of an IPv4 packet in its frame, and puts the remainder into the waiting room.
     #[cold]
     pub(super) fn divide(
         &mut self,
@@ -49,11 +49,11 @@ impl Core {
         let Ok(Ip::V4(ip)) = Ip::in_frame(frame.packet()) else { return Err(DropReason::TooBig) };
         let payload = ip.payload().len();
         let kept = most.saturating_sub(ipv4::HEADER_LEN) & !7;
-        // More than any packet has (RFC 791): somebody made it up.
+        // No packet is this long (RFC 791), so the fragment is forged.
         if ip.fragment_offset() + payload > MOST_PAYLOAD {
             return Err(DropReason::TooBig);
         }
-        // Of options some belong to the first part only; hardly anybody sends any.
+        // Packets with options are not fragmented: they are rare, and some options belong in the first fragment only.
         if ip.header_len() != ipv4::HEADER_LEN || kept < LEAST || kept >= payload {
             return Err(DropReason::TooBig);
         }
@@ -61,7 +61,7 @@ impl Core {
         let protocol = Protocol::from_number(ip.protocol()).ok_or(DropReason::TooBig)?;
         let key = FlowKey::of_fragment(src, dst, protocol, ip.identification().into());
         frame.resize(HEADERS + payload).then_some(()).ok_or(DropReason::Internal)?;
-        // The rest gets its headers where the first part ends, for as long as it is copied.
+        // Temporarily overwrite the end of the first fragment with the remainder's headers, to copy it in one piece.
         let bytes = frame.packet_mut();
         let headers: [u8; HEADERS] = *bytes.first_chunk().ok_or(DropReason::Internal)?;
         let rest = bytes.get_mut(kept..).ok_or(DropReason::Internal)?;
@@ -82,7 +82,7 @@ impl Core {
         Ok(())
     }
 
-    /// Whether a packet of a session goes on with the other family's header.
+    /// Whether a session's packet is translated to the other address family.
     fn changes_family(&self, meta: &Meta, (slot, side): (Slot, Side)) -> bool {
         let session = self.table.session(slot);
         let to = match side {
@@ -92,7 +92,7 @@ impl Core {
         !session.mode().is_direct() && to.is_v4() == meta.six
     }
 
-    /// Sends a packet of a known session in parts.
+    /// Fragments and forwards a packet of a known session.
     #[cold]
     pub(super) fn forward_in_parts(
         &mut self,
@@ -104,7 +104,7 @@ impl Core {
         most: usize,
     ) -> Verdict {
         let was_part = fragment::is_piece(frame.packet());
-        // With IPv6 a datagram has a checksum, which can be made as long as all of it is here.
+        // IPv6 requires a UDP checksum, which can be computed only while the datagram is whole.
         let lacks_checksum = key.protocol == Protocol::Udp && rewrite::lacks_checksum(frame, meta);
         if lacks_checksum && was_part && self.changes_family(meta, found) {
             return self.drop(DropReason::FragmentGrows);
@@ -116,7 +116,7 @@ impl Core {
             return self.drop(reason);
         }
         match was_part {
-            // Whoever judges a first fragment notes its flow afterwards.
+            // The caller, which is processing a first fragment, records its flow afterwards.
             true => {
                 let total_len = (frame.len() - ethernet::HEADER_LEN) as u16;
                 self.known(at, frame, key, &Meta { total_len, ..*meta }, found)

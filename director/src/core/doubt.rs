@@ -1,27 +1,30 @@
-//! Records that may be of an earlier use of their addresses and ports.
+//! Revalidates session records that may be stale because the client has reused its port.
 //!
-//! A record that this director has itself seen no packet of lately is hearsay. Its connection may have
-//! ended at another director, and a later one of the same client's port begun there, while this
-//! director was cut off from those who know, or before they could tell it. By such a record the later
-//! connection's packets would go to a backend that resets it. So what does not fit a hearsay record
-//! is asked about first: does anybody know a later use of this key?
+//! If this director has seen no recent packet of a session, the record counts as remotely learned. Its connection may
+//! have ended at another director, and a new connection from the same client port may have begun there. This director
+//! misses that if it was partitioned, or if the update has not arrived yet. The stale record would send the new
+//! connection's packets to a backend that resets it. So when a packet does not match a remotely learned record, the
+//! director first queries the others for a newer incarnation of the key. These packets cause a query:
 //!
-//! - A segment is in doubt whose numbers are far from all that is known of the connection. Initial numbers
-//!   are hashes and a clock (RFC 6528), so those of another connection seldom fit. Those of a fast session
-//!   that moves here may not fit either; that costs it one question. Of a session that is over, only what
-//!   its client says is, but however lately it was seen here, and also if no numbers are known. What the client says is
-//!   as well however lately one of its ends was seen to close: the other one may have closed elsewhere.
-//! - Of an open session, a SYN or its answer is that is not of this connection's opening.
+//! - A segment whose sequence numbers are far from all known numbers of the connection. Initial sequence numbers come
+//!   from a hash and a clock (RFC 6528), so those of another connection seldom match. A high-throughput session that
+//!   moves to this director may not match either, which costs it one query.
+//! - For a closed session, only the client's segments (with one exception for `dnat`). They cause a query even if the
+//!   session was seen here recently, and also if no sequence numbers are known.
+//! - For a session that one end has closed, a client's mismatching segment even if the session was seen here
+//!   recently, because the other end may have closed through another director.
+//! - For an open session, a SYN or SYN-ACK that does not belong to the session's handshake.
 //!
-//! What others have seen of the connection since may show that the packet fits after all. Otherwise, if
-//! nobody knows of a later use or can be asked, a packet of an open session goes by the record that is here:
-//! a director that is cut off from its peers goes on serving. Not so a client's segment that the record
-//! refutes ([`refuted`]): its backend would reset the later connection. A fast session is not refuted by
-//! data in one direction. For one with data in both, the backend is asked for its numbers in the segment's
-//! place ([`super::probe`]); its segments are always forwarded, what they show is told to all at once, and
-//! the client's next try fits it.
+//! The replies may carry newer sequence numbers, which show that the packet matches after all. Otherwise, if no newer
+//! incarnation is found or no director is reachable, a packet of an open session is forwarded by the local record, so a
+//! partitioned director keeps serving. The exception is a client's segment that contradicts the record ([`refuted`]),
+//! because the record's backend would reset the newer connection.
 //!
-//! What fits goes on in any case, and so do the last segments of a connection that ends.
+//! Heavy traffic in one direction does not contradict a record, but heavy traffic in both can. The director then sends
+//! the backend a probe in place of the segment ([`super::probe`]). Backend segments are always forwarded, and their
+//! sequence numbers are replicated at once, so the client's retransmission matches.
+//!
+//! Packets that match the record are always forwarded, and so are the last segments of a closing connection.
 
 use holdfast_schema::session::{ForwardingMode, Incarnation};
 
@@ -35,33 +38,33 @@ use crate::session::{Lookup, Session, Side, Slot};
 use crate::wire::TcpFlags;
 use holdfast_schema::flow::FlowKey;
 
-/// How long (ms) this director must have seen nothing of a direction before its record is hearsay. What
-/// belongs to the end of a connection itself comes sooner, or can wait for an answer.
+/// How long (ms) a direction must have been idle at this director before its record counts as remotely learned. A
+/// connection's own closing segments arrive sooner, or can wait for a query.
 const QUIET_MS: u64 = 200;
 
-/// How far from the known numbers a segment's may be: more than is under way in nearly all connections,
-/// and little enough that a number of another connection is that near once in 128 times.
+/// How far a segment's sequence numbers may be from the known ones. This exceeds the data in flight on nearly all
+/// connections, and a number of another connection is this close only once in 128 times.
 const NEAR: u32 = 1 << 24;
 
-/// The record by which a flow's packets would go, if nobody knows better.
+/// The possibly stale record that is used for a flow's packets unless a query finds a newer one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Doubt {
     pub(super) slot: Slot,
     pub(super) incarnation: Incarnation,
 }
 
-/// How far the second number of a segment may be whose first one is not near: what goes the one way in a
-/// connection that sends much the other way.
+/// The tolerance for one of a segment's two numbers when the other is beyond `NEAR`. It allows for the little data
+/// that a bulk transfer sends in the reverse direction.
 const BESIDE: u32 = 1 << 20;
 
-/// Whether a number is farther than this from all that are known.
+/// Whether `number` is farther than `distance` from every known number. False if none is known.
 fn beyond(distance: u32, number: u32, known: [Option<u32>; 2]) -> bool {
     let within = |one: u32| number.wrapping_sub(one).wrapping_add(distance) <= 2 * distance;
     known != [None, None] && !known.into_iter().flatten().any(within)
 }
 
-/// Whether a segment in doubt is most likely not of the session's connection: one of its numbers is far from
-/// all that was told of it, and the other one beside; or it acknowledges less than the same end has before.
+/// Whether a segment most likely belongs to another connection than the session's. One of its numbers must be beyond
+/// `NEAR` and the other beyond `BESIDE`. A far sequence number also suffices if the acknowledgement went backwards.
 pub(super) fn refuted(session: &Session<'_>, side: Side, segment: &Segment) -> bool {
     let known = at_rest(session, side);
     let apart = |distance| {
@@ -73,12 +76,12 @@ pub(super) fn refuted(session: &Session<'_>, side: Side, segment: &Segment) -> b
     far_seq && (ack || went_back) || far_ack && seq
 }
 
-/// How far ahead of its last one a client's acknowledgement may be where nothing is known of its backend: a window, of
-/// which the network may have lost all acknowledgements but one.
+/// How far a client's acknowledgement may advance in one step when the backend's numbers are unknown: one window,
+/// because the network may have lost all of its acknowledgements but the last.
 const WINDOW: u32 = 1 << 23;
 
-/// Whether a client's segment goes on where its last one ended, as far as only the client is known. Both numbers are
-/// guessed once in a million times.
+/// Whether a client's segment continues from its previous one, judged by the client's numbers alone. An attacker
+/// guesses both numbers once in a million tries.
 pub(super) fn goes_on(session: &Session<'_>, segment: &Segment) -> bool {
     let known = session.numbers(Side::Client);
     known.is_none_or(|(end, ack)| {
@@ -87,18 +90,17 @@ pub(super) fn goes_on(session: &Session<'_>, segment: &Segment) -> bool {
     })
 }
 
-/// The most that a SYN and its data (RFC 7413) take of the sequence space: a jumbo frame.
+/// The most sequence space that a SYN with data (RFC 7413) can take: one jumbo frame.
 const OPENING: u32 = 9_000;
 
-/// Whether a backend's SYN-ACK with this acknowledgement is of the opening that began a session: of its
-/// SYN, and perhaps of data in it.
+/// Whether a SYN-ACK's `ack` acknowledges the SYN that opened the session, with or without the SYN's data.
 pub(super) fn acknowledges_opening(session: &Session<'_>, ack: u32) -> bool {
     let isn = session.incarnation().isn;
     let sent = session.numbers(Side::Client).map_or(1, |(end, _)| end.wrapping_sub(isn));
     (1..=sent.clamp(1, OPENING)).contains(&ack.wrapping_sub(isn))
 }
 
-/// Whether a segment shows that it is not of the connection of an open session.
+/// Whether a segment does not match the session's connection.
 fn misfits(session: &Session<'_>, side: Side, segment: &Segment) -> bool {
     if segment.flags.has(TcpFlags::RST) {
         return false;
@@ -115,20 +117,20 @@ fn misfits(session: &Session<'_>, side: Side, segment: &Segment) -> bool {
 }
 
 impl Core {
-    /// Whether this director has seen nothing of this direction lately.
+    /// Whether the record counts as remotely learned: this director has seen no recent packet in this direction.
     #[inline]
     pub(super) fn is_hearsay(&self, now_ms: u64, (slot, side): (Slot, Side)) -> bool {
         self.table.session(slot).unseen_ms(side, now_ms) >= QUIET_MS
     }
 
-    /// Whether a record may be of an earlier use of its key than a packet: it is hearsay, or the connection is over,
-    /// or at one end, and the next one may have begun at another director a moment ago.
+    /// Whether a record may describe an earlier connection on the same key. It may if it is remotely learned, or if an
+    /// end has closed, because the next connection may just have begun at another director.
     #[inline]
     pub(super) fn may_be_earlier(&self, now_ms: u64, found: (Slot, Side)) -> bool {
         self.is_hearsay(now_ms, found) || self.table.session(found.0).flags().ending()
     }
 
-    /// Whether a packet may be of a later connection than such a record of its key.
+    /// Whether a packet may belong to a newer connection than its possibly stale record.
     pub(super) fn is_in_doubt(
         &self,
         now_ms: u64,
@@ -141,7 +143,7 @@ impl Core {
         let (slot, side) = found;
         let session = self.table.session(slot);
         let (flags, expiring) = session.standing();
-        // (A SYN begins a new session.)
+        // SYNs are excluded, because they open a new session.
         let speaks = side == Side::Client && meta.continues();
         if flags.closing() {
             // With `dnat`, a session of another VIP may have taken the reply key at another director.
@@ -158,7 +160,8 @@ impl Core {
             && misfits(&session, side, segment)
     }
 
-    /// Judges a packet in doubt about which nobody knows better, or can be asked (then `reason` says why).
+    /// Handles a mismatching packet when no newer record was found or no query was possible. `reason` is used if the
+    /// packet is dropped.
     #[cold]
     pub(super) fn doubted(
         &mut self,
@@ -173,7 +176,7 @@ impl Core {
         let speaks = side == Side::Client && meta.continues();
         match &meta.content {
             Content::Transport(_) if speaks && session.flags().closing() => self.drop(reason),
-            // (A backend that answers directly cannot be asked.)
+            // A backend with direct server return cannot be probed.
             Content::Transport(segment)
                 if speaks && !session.mode().is_direct() && refuted(&session, side, segment) =>
             {
@@ -182,7 +185,7 @@ impl Core {
             _ => {
                 let verdict = self.known(at, frame, key, meta, (slot, side));
                 if side == Side::Backend {
-                    // Its client's packets may come to another director, where they do not fit either.
+                    // The client's packets may reach another director, whose record does not match either.
                     self.table.session(slot).tell_soon();
                 }
                 verdict
@@ -190,7 +193,7 @@ impl Core {
         }
     }
 
-    /// Asks whether anybody knows a later use of this key.
+    /// Queries the other directors for a newer incarnation of this key.
     #[cold]
     pub(super) fn ask_in_doubt(
         &mut self,
@@ -207,7 +210,7 @@ impl Core {
             self.room.doubt(key, doubt);
             return verdict;
         }
-        // Those whose session is not known at all need the questions more.
+        // Leave half of the budget to packets whose session is entirely unknown.
         let may = self.room.holds(key) || self.budget.has_plenty(at.now_ns);
         if !may || self.charge(at, key).is_err() {
             return self.doubted(at, frame, key, meta, found, DropReason::AskBudget);
@@ -215,18 +218,18 @@ impl Core {
         match self.try_park(at, frame, key, meta, WaitFor::Answer) {
             Ok(()) => {
                 self.room.doubt(key, doubt);
-                // Nothing overtakes what waits.
+                // The fast lane must not let later packets overtake the waiting one.
                 self.table.pause_lane(found.0);
                 Verdict::Parked
             }
-            // Nor may it overtake those that wait.
+            // Forwarding this packet would overtake those of its flow that are waiting.
             Err(reason) if self.room.holds(key) => self.drop(reason),
             Err(reason) => self.doubted(at, frame, key, meta, found, reason),
         }
     }
 
-    /// Ends the waiting of a flow that nobody has told of: packets of an open session that is known here
-    /// go by what is known, others are dropped.
+    /// Ends the wait of a flow whose query found nothing. Its packets are forwarded by the local record if that
+    /// session is open, and dropped otherwise.
     pub(super) fn stop_asking(
         &mut self,
         at: &Moment<'_>,
@@ -251,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_near_within_a_window_to_each_side() {
+    fn distance_check_is_symmetric_and_wraps() {
         for (number, known, expected) in [
             (5, [None, None], false),
             (5, [Some(5), None], false),

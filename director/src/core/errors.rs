@@ -1,7 +1,7 @@
-//! ICMP errors about flows in which IPv6 takes part (RFC 7915 sections 4.2 and 5.2, RFC 5508 section 4).
+//! Translates ICMP errors for flows with an IPv6 side (RFC 7915 sections 4.2 and 5.2, RFC 5508 section 4).
 //!
-//! The error is made anew: it quotes the packet as its receiver sent it, and comes from the address that the receiver
-//! knows us by.
+//! The error is rebuilt from scratch. It quotes the packet as the error's receiver sent it, and its source is the
+//! address to which the receiver sent that packet.
 
 use holdfast_schema::flow::{Addr, Protocol};
 
@@ -11,29 +11,28 @@ use crate::tables::NextHop;
 use crate::wire::ip::{header_len_of, pseudo_header, sum_of_both};
 use crate::wire::{Delta, Ip, checksum, emit, ethernet, icmp, ipv4, ipv6};
 
-/// Most bytes of an error with all its headers: what every link takes in IPv6 (RFC 4443 section 3.1), and less than
-/// every host takes in IPv4.
+/// The maximum length of an error with all its headers. Every IPv6 link carries this size (RFC 4443 section 3.1).
 const MOST: usize = 1_280;
 
-/// Most of them in IPv4 (RFC 1812 section 4.3.2.3).
+/// The maximum length of an ICMPv4 error (RFC 1812 section 4.3.2.3).
 const MOST_V4: usize = 576;
 
-/// What an ICMP error says, in the words of ICMPv6.
+/// The meaning of an ICMP error, expressed in ICMPv6 types and codes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Told {
     /// Type 1, with its code.
     Unreachable(u8),
-    /// The packet is larger than this MTU of the way.
+    /// The packet exceeds this path MTU.
     TooBig(u16),
     /// Type 3, with its code.
     Exceeded(u8),
 }
 
-/// Between IPv4's header and IPv6's: so much smaller is a packet here than there.
+/// The difference in length between an IPv6 and an IPv4 header.
 const BETWEEN: u16 = (ipv6::HEADER_LEN - ipv4::HEADER_LEN) as u16;
 
 impl Told {
-    /// Reads an error's header. None: it says nothing that the other family has a word for.
+    /// Parses an error's header. Returns `None` if the other address family has no equivalent.
     pub(super) fn read(six: bool, header: &[u8; icmp::HEADER_LEN]) -> Option<Told> {
         let [kind, code, _, _, a, b, c, d] = *header;
         match (six, kind, code) {
@@ -43,7 +42,7 @@ impl Told {
                 Some(Told::TooBig(u16::try_from(mtu).unwrap_or(u16::MAX)))
             }
             (true, 3, code) | (false, icmp::TIME_EXCEEDED, code) => Some(Told::Exceeded(code)),
-            // Old routers say 0; the next smaller one that is common is enough for everybody.
+            // Old routers report an MTU of 0. The minimum IPv6 MTU is a safe substitute.
             (false, icmp::UNREACHABLE, icmp::CODE_FRAGMENTATION_NEEDED) => {
                 let mtu = u16::from_be_bytes([c, d]);
                 Some(Told::TooBig(if mtu == 0 { ipv6::LEAST_MTU } else { mtu }))
@@ -56,7 +55,7 @@ impl Told {
         }
     }
 
-    /// Type, code and MTU in ICMP for one family or the other.
+    /// The type, code and MTU for ICMPv6 if `six` is set, and for ICMPv4 otherwise.
     fn words(self, six: bool) -> (u8, u8, u16) {
         match (self, six) {
             (Told::Unreachable(code), true) => (1, code, 0),
@@ -70,7 +69,7 @@ impl Told {
         }
     }
 
-    /// The same where packets are longer, or shorter, by the difference between two headers.
+    /// Adjusts the MTU by the difference in header length when the address family changes.
     fn between(self, from_six: bool, to_six: bool) -> Told {
         match self {
             Told::TooBig(mtu) if from_six && !to_six => Told::TooBig(mtu.saturating_sub(BETWEEN)),
@@ -80,7 +79,7 @@ impl Told {
     }
 }
 
-/// Turns an error into one for the receiver `to.dst`, about a packet that went from there to `to.src`.
+/// Rewrites an error for the receiver `to.dst`, so that it quotes a packet from `to.dst` to `to.src`.
 pub(super) fn translate(frame: &mut Frame<'_>, six: bool, to: &Ends, hop: &NextHop) -> Option<()> {
     let ip = Ip::in_frame(frame.packet()).ok()?;
     let (header, body) = ip.payload().split_first_chunk()?;
@@ -91,7 +90,7 @@ pub(super) fn translate(frame: &mut Frame<'_>, six: bool, to: &Ends, hop: &NextH
     let went = to.reversed();
     let length = header_len_of(&went.dst);
     let mut out = [0; MOST];
-    // The quote.
+    // Build the quoted packet.
     let there = quoted.payload().len().min(whole).min(most_quoted(&went.dst) - length);
     let quote = out.get_mut(..length + there)?;
     let (inner, l4) = quote.split_at_mut_checked(length)?;
@@ -130,7 +129,7 @@ pub(super) fn answer_with(
     emit::icmp_error_header(head, kind, code, mtu, quote);
     let protocol = if six { ipv6::ICMP } else { ipv4::PROTOCOL_ICMP };
     if six {
-        // Unlike ICMP's, this checksum covers the addresses, too.
+        // Unlike the ICMPv4 checksum, the ICMPv6 checksum also covers the addresses.
         head[2..4].fill(0);
         let sum = pseudo_header(&to.src, &to.dst, protocol, total);
         let check = checksum::finish(sum + checksum::sum(head) + checksum::sum(quote));
@@ -146,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_go_over_to_the_other_family() {
+    fn errors_translate_between_address_families() {
         for (six, header, expected) in [
             (false, [3, 4, 0, 0, 0, 0, 0x05, 0x78], Some((2, 0, 1_420))),
             (false, [3, 4, 0, 0, 0, 0, 0x02, 0x40], Some((2, 0, 1_280))),

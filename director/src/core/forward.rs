@@ -1,4 +1,4 @@
-//! Packets of known sessions.
+//! Forwards packets of known sessions.
 
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
@@ -20,21 +20,21 @@ use crate::wire::TcpFlags;
 /// Why a packet is not forwarded.
 pub(super) enum Obstacle {
     Reason(DropReason),
-    /// The sender should hear of it.
+    /// The sender is to receive this ICMP error.
     Tell(IcmpError),
-    /// It is too large for the way on, and may go there in parts of so many bytes.
+    /// The packet exceeds the next hop's MTU and may be split into fragments of this many bytes.
     Divide(usize),
     /// The packet begins a new session in place of one that is closing, has expired, or has a dead backend.
     Reopen,
-    /// The segment may belong to another session of the same opening.
+    /// The segment may belong to a duplicate session from the same SYN.
     Twin,
-    /// The backend has accepted another connection over the session's keys.
+    /// Port reuse: the backend has accepted a new connection with the session's keys.
     Reborn,
-    /// The connection's backend is dead, and its listener waits no longer.
+    /// The connection's backend is dead, and the listener's `reset-dead-after` has passed.
     GivenUp,
-    /// The connection has expired, and this is the answer of an end at rest whose other end is silent here.
+    /// The session has expired. This is an idle end's reply to a probe, and the other end has not replied here.
     Silent,
-    /// The connection has expired, and this is the answer of an end at rest whose other end is gone.
+    /// The session has expired. This is an idle end's reply to a probe, and the other end is gone.
     Over,
     /// The segment is not safe to forward. A probe for the backend's sequence numbers is sent in its place.
     Probe,
@@ -42,7 +42,7 @@ pub(super) enum Obstacle {
     Reset,
 }
 
-/// Whether the backend accepts another connection than the one that the session began with.
+/// Whether a backend's SYN-ACK accepts a different connection from the one that opened the session.
 #[cold]
 fn accepts_another(session: &Session<'_>, side: Side, segment: &Segment) -> bool {
     side == Side::Backend
@@ -50,8 +50,8 @@ fn accepts_another(session: &Session<'_>, side: Side, segment: &Segment) -> bool
         && !acknowledges_opening(session, segment.ack)
 }
 
-/// Whether a client goes on with another connection than the session's, which it has begun here: where its backend
-/// answers it directly, nothing else shows that the backend has accepted it.
+/// Whether a client's segment continues a new connection whose SYN passed through this session. With direct server
+/// return, this is the only evidence that the backend has accepted that connection.
 #[inline]
 fn has_followed(session: &Session<'_>, segment: &Segment) -> bool {
     let ends = segment.flags.has(TcpFlags::RST) || segment.flags.has(TcpFlags::FIN);
@@ -69,7 +69,7 @@ const HALF_CLOSED_MS: u64 = 3_000;
 /// with the same backend then replaces it, and is replicated and expires like any other.
 #[cold]
 fn outlives_its_fin(session: &Session<'_>, now_ms: u64, segment: &Segment) -> bool {
-    // One more than before is the acknowledgement of the backend's FIN.
+    // An advance of exactly 1 only acknowledges the backend's FIN.
     let advances = |(_, ack): (u32, u32)| segment.ack.wrapping_sub(ack).cast_signed() > 1;
     segment.flags.has(TcpFlags::ACK)
         && !segment.flags.has(TcpFlags::RST)
@@ -81,9 +81,8 @@ fn outlives_its_fin(session: &Session<'_>, now_ms: u64, segment: &Segment) -> bo
 }
 
 impl Core {
-    /// Whether a backend's SYN-ACK of another opening can be an answer, and no stray one (a late copy, or made
-    /// up): the session is over, or begins to be; or the backend has got such a SYN, from here, or perhaps by
-    /// another director.
+    /// Whether a SYN-ACK for a different SYN can be genuine, and not a late duplicate or a forgery. It can if the
+    /// session is closing or expiring, if this director forwarded such a SYN, or if another director may have.
     #[cold]
     fn may_be_reborn(&self, now_ms: u64, found: (Slot, Side)) -> bool {
         let session = self.table.session(found.0);
@@ -93,7 +92,7 @@ impl Core {
             && (over || session.had_foreign_syn() || self.is_hearsay(now_ms, found))
     }
 
-    /// Judges a packet whose session is known.
+    /// Processes a packet whose session is known.
     #[inline]
     pub(super) fn known(
         &mut self,
@@ -103,7 +102,7 @@ impl Core {
         meta: &Meta,
         (slot, side): (Slot, Side),
     ) -> Verdict {
-        // The packet that establishes a session needs thought, like the one that closes it.
+        // The packets that establish or close a session do not count as eligible for the fast lane.
         let was_quiet = self.table.lane_standing(slot) != (false, false);
         let outcome = match &meta.content {
             Content::Transport(segment) => {
@@ -130,7 +129,7 @@ impl Core {
         }
     }
 
-    /// Counts a packet of a session that goes on. Returns by which account.
+    /// Counts a forwarded packet of a session, and returns the counter slot used.
     #[inline]
     pub(super) fn count_forwarded(&mut self, (slot, side): (Slot, Side), len: u64) -> Account {
         let (packets, bytes) = match side {
@@ -144,7 +143,7 @@ impl Core {
         account
     }
 
-    /// What becomes of a packet that is not forwarded as it is.
+    /// Handles a packet that cannot simply be forwarded.
     #[cold]
     #[inline(never)]
     fn hindered(
@@ -177,7 +176,7 @@ impl Core {
             (Obstacle::Reset, _) => self.repeat_reset(at, frame, key),
             (Obstacle::Probe, _) => self.probe_backend(at, frame, slot, DropReason::ProxyHeader),
             (Obstacle::GivenUp, Some(_)) => self.give_up(at, frame, key, slot),
-            // Only a segment can show these.
+            // ICMP errors never cause these obstacles.
             (
                 Obstacle::Reopen
                 | Obstacle::Reborn
@@ -211,10 +210,10 @@ impl Core {
             }
         }
         let session = self.table.session(slot);
-        // The client's number matters for what opens or may establish a connection only.
+        // The client's ISN is needed only for SYNs and during the handshake.
         let isn = if opens || tcp && !flags.established() { session.incarnation().isn } else { 0 };
         let over = flags.closing() || expiring;
-        // Whether the segment is of another opening than the session's.
+        // Whether the segment belongs to a different handshake than the session's.
         let mut foreign = opens && side == Side::Client && segment.seq != isn;
         if foreign && over {
             return Err(Obstacle::Reopen);
@@ -248,7 +247,7 @@ impl Core {
         let half_open = tcp && !flags.established();
         let mode = session.mode();
         let speaks = tcp && side == Side::Client && !begins;
-        // Anybody can make up a SYN and what follows it, so a connection that is in use stays.
+        // A SYN and the segments after it can be forged, so they never replace a connection that is in use.
         if mode.is_direct()
             && speaks
             && !half_open
@@ -257,7 +256,8 @@ impl Core {
         {
             return Err(Obstacle::Reborn);
         }
-        // Elsewhere the client's own address and port reach the backend: both openings are one connection to it.
+        // Only full NAT has duplicates. In other modes the backend sees the client's address and port, so both copies
+        // of a SYN open the same connection.
         if half_open
             && side == Side::Client
             && mode == ForwardingMode::FullNat
@@ -293,13 +293,13 @@ impl Core {
         {
             if track::denies_agreement(flags, side, segment) {
                 if !flags.has(SessionFlags::DENIED) {
-                    // Those hear of it who carry the client's side on: the answer came here.
+                    // The reset came here, so register it for the directors that forward the client's side.
                     session.set_flags(SessionFlags::DENIED);
                     self.note_young(slot);
                 }
                 return Err(Obstacle::Reason(DropReason::OtherBackend));
             }
-            // Nothing is noted of it: its number would pass for the sender's at the next one.
+            // Do not record an implausible reset, or its sequence number would make the next one look valid.
             if side == Side::Client
                 && flags.has(SessionFlags::PREFACE_HEARD)
                 && !flags.has(SessionFlags::RESET)
@@ -314,7 +314,7 @@ impl Core {
         }
         let completes = || twin::completes(&session, segment.ack);
         if foreign {
-            // What comes of it, its backend says. Nothing else is noted of numbers that anybody can make up.
+            // The backend's reply decides the outcome. The segment may be forged, so its numbers are not recorded.
             if side == Side::Client {
                 session.note_foreign_syn(at.now_ms);
                 if shapes {
@@ -326,8 +326,8 @@ impl Core {
         let mut after = track::after(flags, key.protocol, side, segment, isn, completes);
         let direct = mode.is_direct();
         if direct && tcp && flags.established() && !goes_on(&session, segment) {
-            // Made up, or after a takeover: what this director has heard itself counts. An end that does not fit is none
-            // in any case, nor is it what the next one has to fit: the network may deliver it twice.
+            // The segment is forged or follows a takeover. Numbers that this director saw recently take precedence. A
+            // mismatching FIN never closes the session and is never recorded, because the network may duplicate it.
             if segment.flags.has(TcpFlags::FIN) || !self.is_hearsay(at.now_ms, (slot, side)) {
                 self.counters.add(Count::SegmentsUnbelieved, 1);
                 return Ok(());
@@ -336,10 +336,11 @@ impl Core {
         } else if direct {
             after = track::after_direct(flags, key.protocol, segment, session.age_ms(at.now_ms));
         }
-        // (Of a backend that answers directly nothing is known, and after a takeover little of its client.)
+        // Skipped for direct server return: the backend's numbers are unknown, and after a takeover so are most of the
+        // client's.
         if tcp && flags.established() && !direct && refuted(&session, side, segment) {
-            // Somebody has made it up, who knows addresses and ports only. Or this backend's numbers have gone far
-            // ahead elsewhere: then its next segments fit, and so do its client's.
+            // Either an attacker who has only the addresses and ports forged the segment, or the backend's numbers have
+            // advanced far through another director. In that case, recording them lets both sides' next segments match.
             if side == Side::Client || !self.is_hearsay(at.now_ms, (slot, side)) {
                 self.counters.add(Count::SegmentsUnbelieved, 1);
                 return Ok(());
@@ -349,7 +350,7 @@ impl Core {
         let reset = segment.flags.has(TcpFlags::RST);
         if half_open && side == Side::Backend && !reset && !twin::is_of_opening(after, isn, segment)
         {
-            return Ok(()); // Its numbers are an earlier connection's, and would pass for this one's.
+            return Ok(()); // The numbers belong to an earlier connection and must not be recorded.
         }
         let (mut end, mut seen_ms) = (segment.seq.wrapping_add(segment.len), at.now_ms);
         if flags.has(SessionFlags::CLIENT_FIN) {
@@ -371,15 +372,14 @@ impl Core {
             }
             let newly = |flag| after.has(flag) && !flags.has(flag);
             if tcp && newly(SessionFlags::BACKEND_ANSWERED) && !after.established() {
-                // Whoever carries it on can tell its packets from a twin's by the backend's number.
+                // The backend's sequence number lets other directors distinguish this session from a duplicate.
                 self.note_young(slot);
             }
             if half_open && side == Side::Backend && newly(SessionFlags::RESET) {
                 self.table.accounts().failed(self.table.account(slot), Failure::Refused);
             }
             if newly(SessionFlags::ESTABLISHED) {
-                // Its homes should know that it is no half-open one: whoever carries it on sees no
-                // handshake.
+                // Update the witnesses, because a director that takes the session over will not see the handshake.
                 self.note_young(slot);
                 if undecided {
                     self.table.twin_won(slot);
@@ -391,8 +391,8 @@ impl Core {
         Ok(())
     }
 
-    /// Rewrites the addresses of a segment or datagram for its next hop, or wraps it. `other` is the key of the
-    /// session's other direction.
+    /// Rewrites or encapsulates a segment or datagram for its next hop. `other` is the key of the session's other
+    /// direction.
     #[inline(always)]
     fn send(
         &mut self,
@@ -420,7 +420,7 @@ impl Core {
         }
     }
 
-    /// The same for a segment that its listener's options may edit.
+    /// Like `send`, but first applies the edits that the listener's options require.
     #[inline(never)]
     fn shape_and_send(
         &mut self,
@@ -439,7 +439,7 @@ impl Core {
         sent.map_err(|_| Obstacle::Reason(DropReason::TooBig))
     }
 
-    /// An ICMP error neither refreshes nor ends its session (RFC 5508 REQ-7): anybody can send one.
+    /// Forwards an ICMP error. It neither refreshes nor ends its session (RFC 5508 REQ-7), because it is easy to forge.
     fn forward_error(
         &mut self,
         at: &Moment<'_>,
@@ -479,7 +479,7 @@ impl Core {
         Ok(())
     }
 
-    /// Answers a packet with an ICMP error, if the budget for those allows it.
+    /// Answers a packet with an ICMP error, subject to the rate limits.
     #[cold]
     pub(super) fn tell(
         &mut self,

@@ -1,12 +1,12 @@
-//! Fragments: only the first one of a packet names its ports.
+//! Forwards IP fragments, of which only the first carries the ports.
 //!
-//! The first one goes the way of every packet, and the flow that it names is noted for all workers
-//! ([`SessionTable::note_fragment`]). The others are translated by that flow's session. Those that come before it wait
-//! in the waiting room, under a key of their own, and the other directors are asked: routers spread fragments by less
-//! than whole packets, so the first one may be elsewhere.
+//! The first fragment is processed like any packet, and its flow is recorded for all workers
+//! ([`SessionTable::note_fragment`]). Later fragments are translated by that flow's session. Fragments that arrive
+//! before the first one wait in the waiting room under a separate key, while the other directors are queried. Routers
+//! hash fragments on fewer fields than whole packets, so the first fragment may have reached another director.
 //!
-//! Clients that share a local address may use the same identification at the same time. So what leaves translated has
-//! a new one that depends on the flow's ports: all directors find the same.
+//! Clients that share a LIP may use the same identification at the same time. Translated fragments therefore get a new
+//! identification. It is derived from the flow's ports, so all directors compute the same one.
 //!
 //! [`SessionTable::note_fragment`]: crate::session::SessionTable::note_fragment
 
@@ -28,17 +28,17 @@ use crate::tables::NextHop;
 use crate::wire::ip::Fragment;
 use crate::wire::{Ip, ethernet, ipv4, ipv6, tcp};
 
-/// A fragment.
+/// A parsed fragment.
 struct Piece {
     fragment: Fragment,
     src: Addr,
     dst: Addr,
-    /// What all fragments of its packet have in common.
+    /// The key that all fragments of the packet share.
     key: FlowKey,
     meta: Meta,
 }
 
-/// Whether a frame is a part of a larger packet.
+/// Whether a frame holds an IP fragment.
 #[cold]
 pub(super) fn is_piece(frame: &[u8]) -> bool {
     Ip::in_frame(frame).is_ok_and(|ip| ip.fragment().is_some())
@@ -51,11 +51,11 @@ impl Piece {
         let (src, dst, six) = (ip.src(), ip.dst(), matches!(ip, Ip::V6(_)));
         let protocol = match Protocol::from_number(ip.protocol()) {
             Some(protocol) => protocol,
-            // What follows options, the first one alone says.
+            // Only the first fragment shows which protocol follows the extension headers.
             None if six && fragment.offset > 0 && ip.protocol() != ipv6::ICMP => Protocol::Udp,
             None => return Err(DropReason::Fragment),
         };
-        // Nobody may write over the header that the first one was judged by (RFC 1858).
+        // A later fragment must not overwrite the TCP header that was checked in the first (RFC 1858).
         if protocol == Protocol::Tcp && (1..tcp::HEADER_LEN).contains(&fragment.offset) {
             return Err(DropReason::FragmentTiny);
         }
@@ -71,11 +71,11 @@ impl Piece {
         Ok(Piece { fragment, src, dst, key, meta })
     }
 
-    /// The flow of a first fragment, and what is known of the packet by it.
+    /// Parses the flow key and the transport header of a first fragment.
     fn names(&self, frame: &[u8]) -> Result<(FlowKey, Meta), DropReason> {
         let ip = Ip::in_frame(frame)?;
         let (protocol, src_port, dst_port, segment) = match ip.payload().first_chunk() {
-            // Its length is that of the whole datagram.
+            // The UDP length covers the whole datagram, so it cannot be validated here.
             Some([a, b, c, d, _, _, _, _]) if ip.protocol() == ipv4::PROTOCOL_UDP => {
                 let ports = [[*a, *b], [*c, *d]].map(u16::from_be_bytes);
                 (Protocol::Udp, ports[0], ports[1], Segment::default())
@@ -88,16 +88,16 @@ impl Piece {
     }
 }
 
-/// The identification of a packet's fragments behind their translation. Flows between the same addresses that differ
-/// in one port never make the same one of the same (the factors are odd).
+/// The identification of a packet's fragments after translation. The factors are odd, so two flows that differ in
+/// only one port never map the same identification to the same result.
 fn renumbered(id: u32, [a, b, c, d]: [u8; 4]) -> u32 {
     let (src, dst) = (u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]));
     id.wrapping_add(u32::from(src).wrapping_mul(0x9e37_79b1))
         .wrapping_add(u32::from(dst).wrapping_mul(0x85eb_ca77))
 }
 
-/// Gives a fragment that goes on with these ports its new identification. It has the one that it came with, or what
-/// IPv4 has room for of that.
+/// Rewrites the identification of a fragment that leaves with these ports. The frame must still hold the original
+/// identification, or its low 16 bits after translation to IPv4.
 fn renumber(frame: &mut Frame<'_>, ports: [u8; 4]) -> Option<()> {
     let ip = Ip::in_frame(frame.packet()).ok()?;
     let (fragment, six) = (ip.fragment()?, matches!(ip, Ip::V6(_)));
@@ -109,7 +109,7 @@ fn renumber(frame: &mut Frame<'_>, ports: [u8; 4]) -> Option<()> {
     }
 }
 
-/// Gives a first fragment a new identification, if it was translated: whole ones keep theirs.
+/// Rewrites the identification of a first fragment, unless it is forwarded without address translation.
 fn renumber_first(frame: &mut Frame<'_>, came: &Piece) -> Option<()> {
     let ip = Ip::in_frame(frame.packet()).ok()?;
     if (ip.src(), ip.dst()) == (came.src, came.dst) {
@@ -119,7 +119,7 @@ fn renumber_first(frame: &mut Frame<'_>, came: &Piece) -> Option<()> {
     renumber(frame, ports)
 }
 
-/// Rewrites a later fragment: there is nothing in it but its IP header that says whose it is.
+/// Rewrites a later fragment. It has no ports, so only the IP header changes.
 fn translate(
     frame: &mut Frame<'_>,
     piece: &Piece,
@@ -149,7 +149,7 @@ fn translate(
 }
 
 impl Core {
-    /// Judges a part of a larger packet.
+    /// Processes an IP fragment.
     #[cold]
     #[inline(never)]
     pub(super) fn fragment(
@@ -178,7 +178,7 @@ impl Core {
         };
         let forwarded = self.counters.forwarded_packets();
         let verdict = self.flow(at, frame, &key, &meta, None, standing);
-        // Otherwise it waits, or there is an answer in its place.
+        // Otherwise the fragment was parked, dropped or replaced by a reply.
         if self.counters.forwarded_packets() > forwarded {
             self.counters.add(Count::FragmentsForwarded, 1);
             if !self.table.note_fragment(&piece.key, &key) {
@@ -226,7 +226,7 @@ impl Core {
         Verdict::Transmit
     }
 
-    /// Sends a later fragment the way of its first one. No ICMP error is ever sent about it (RFC 1122 section 3.2.2).
+    /// Forwards a later fragment like the first. It never causes an ICMP error (RFC 1122 section 3.2.2).
     fn follow(
         &mut self,
         at: &Moment<'_>,
@@ -272,7 +272,7 @@ impl Core {
         translate(frame, piece, key.protocol, &to, &hop).ok_or(because(DropReason::Internal))
     }
 
-    /// The first fragment is still on its way, or at another director, which is asked.
+    /// Parks a fragment and queries the other directors. The first fragment is late or went to one of them.
     fn wait_for_first(&mut self, at: &Moment<'_>, frame: &mut Frame<'_>, piece: &Piece) -> Verdict {
         let (tables, src) = (at.tables, &piece.src);
         let to_vip = tables.is_vip(&piece.dst);
@@ -315,7 +315,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flows_that_differ_in_a_port_never_share_an_identification() {
+    fn different_ports_give_different_identifications() {
         let ports = |src: u16, dst: u16| {
             let ([a, b], [c, d]) = (src.to_be_bytes(), dst.to_be_bytes());
             [a, b, c, d]

@@ -1,9 +1,9 @@
-//! A frame in the chunk of memory it lies in, and what becomes of it.
+//! A frame within its memory chunk, and the verdict on it.
 
 use super::reason::DropReason;
 
 /// An Ethernet frame inside a larger chunk of memory. The core rewrites it in place and may move its ends within the
-/// chunk: answers are built where the question lay, and headers grow towards the front.
+/// chunk: replies overwrite the packet that caused them, and headers grow towards the front.
 #[derive(Debug)]
 pub struct Frame<'a> {
     chunk: &'a mut [u8],
@@ -38,15 +38,15 @@ impl<'a> Frame<'a> {
         self.offset
     }
 
-    /// Bytes of the frame.
+    /// The frame's length in bytes.
     #[inline]
     #[allow(clippy::len_without_is_empty)] // an empty frame is just a malformed one
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Changes the length; bytes that are new to the frame hold whatever the chunk held. False: the
-    /// chunk ends before that, and nothing has changed.
+    /// Changes the length. Added bytes keep the chunk's previous contents. Returns false, and changes nothing, if the
+    /// chunk is too short.
     #[must_use]
     pub fn resize(&mut self, len: usize) -> bool {
         let fits = len <= self.chunk.len() - self.offset;
@@ -58,8 +58,8 @@ impl<'a> Frame<'a> {
 }
 
 impl Frame<'_> {
-    /// Moves the beginning by so many bytes, towards the front of the chunk if that is negative. What is new to the
-    /// frame holds whatever the chunk held. False: there is no room, and nothing has changed.
+    /// Moves the frame's start by `by` bytes, towards the front of the chunk if negative. Added bytes keep the chunk's
+    /// previous contents. Returns false, and changes nothing, if there is no room.
     #[must_use]
     pub fn move_start(&mut self, by: isize) -> bool {
         let moved = self.offset.checked_add_signed(by);
@@ -73,15 +73,15 @@ impl Frame<'_> {
     }
 }
 
-/// Free bytes in front of a frame that let every header grow: from IPv4 to IPv6, or by a tunnel, and by options.
+/// Free bytes before a frame, enough for any header growth: translation to IPv6 or a tunnel header, plus TCP options.
 pub const HEADROOM: usize = 96;
 
-/// What becomes of a frame.
+/// The outcome of processing a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
     /// Send it: it was rewritten in place, or an answer was built in its place.
     Transmit,
-    /// Forget it; it is counted under this reason.
+    /// Drop it. The drop is counted under this reason.
     Drop(DropReason),
     /// It was copied into the waiting room; the frame may be used for something else.
     Parked,

@@ -1,5 +1,4 @@
-//! Next hops of the addresses that a batch goes to: few, compared with the cost of a longest-prefix
-//! match for each packet.
+//! Caches next hops during a batch. A batch has few destinations, so this saves most longest-prefix matches.
 
 use holdfast_schema::flow::Addr;
 
@@ -16,7 +15,7 @@ struct Place {
     hop: NextHop,
 }
 
-/// Next hops found during one batch. (Not longer: the tables may be others then.)
+/// The next hops found during one batch. They are not kept longer, because the tables may change between batches.
 pub(super) struct HopCache {
     places: [Place; PLACES],
     batch: u32,
@@ -28,11 +27,11 @@ impl HopCache {
         HopCache { places: [Place { dst: [0; 4], batch: 0, hop }; PLACES], batch: 1 }
     }
 
-    /// Begins a batch: nothing is known.
+    /// Starts a new batch, which invalidates all entries.
     pub(super) fn forget(&mut self) {
         self.batch = self.batch.wrapping_add(1);
         if self.batch == 0 {
-            // Four billion batches later an old place could pass for a new one.
+            // The batch counter has wrapped, so an old entry could look current.
             *self = HopCache::new();
         }
     }
@@ -40,7 +39,7 @@ impl HopCache {
     /// The next hop towards `addr`, whose IPv4 bytes are `dst`.
     #[inline]
     pub(super) fn get(&mut self, at: &Moment<'_>, addr: &Addr, dst: [u8; 4]) -> Option<NextHop> {
-        // Fibonacci hashing: addresses that are near each other go to different places.
+        // Fibonacci hashing spreads adjacent addresses over different entries.
         let hash = u32::from_be_bytes(dst).wrapping_mul(0x9e37_79b9) >> 26;
         let place = self.places.get_mut(hash as usize % PLACES)?;
         if place.dst != dst || place.batch != self.batch {

@@ -1,4 +1,4 @@
-//! Sessions whose packets need no thought any more go over to the fast lane.
+//! Enters eligible sessions into the fast lane.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::config::ClientAddress;
@@ -10,7 +10,7 @@ use crate::session::{Side, Slot};
 use crate::tables::ListenerEntry;
 
 impl Core {
-    /// Enters the session of a packet that was forwarded, or tells the lane of it if it is in there.
+    /// After a worker has forwarded a packet, enters its session into the fast lane or updates its flow entry.
     #[cold]
     pub(super) fn keep_lane(&mut self, at: &Moment<'_>, (slot, side): (Slot, Side), inside: bool) {
         if self.table.lane().is_none() {
@@ -25,8 +25,8 @@ impl Core {
         self.enter_lane(at, slot, None);
     }
 
-    /// Enters a connection with the client's segment that completes its handshake. The backend sends nothing before it
-    /// has that segment, so its very first answer can take the lane and overtakes nothing.
+    /// Enters a connection when the client's segment completes the handshake. The backend sends nothing until it
+    /// receives that segment, so even its first reply can take the fast lane without being reordered.
     #[cold]
     pub(super) fn enter_after_handshake(&self, at: &Moment<'_>, slot: Slot) {
         let session = self.table.session(slot);
@@ -48,14 +48,14 @@ impl Core {
         if session.mode().is_direct() || !listener.is_none_or(allows) {
             return;
         }
-        // The next datagram of one whose backend is dead may begin anew.
+        // If the backend is dead, a worker must see the next packet to reschedule or reset the flow.
         let backend = session.backend();
         if key.protocol == Protocol::Udp && at.tables.is_dead(backend)
             || at.tables.gives_up(session.listener(), backend, at.now_ms)
         {
             return;
         }
-        // Packets that wait would be overtaken.
+        // The fast lane would overtake the waiting packets.
         let waits = self.room.len() > 0 && (self.room.holds(&key) || self.room.holds(&reply));
         if waits || self.waited_since_ns.is_some() {
             return;

@@ -1,4 +1,4 @@
-//! What a batch's first pass reads from a frame, so that later passes need not parse again.
+//! Packet metadata that the first pass over a batch extracts, so that later passes need not parse again.
 
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
@@ -10,7 +10,7 @@ use crate::wire::{
     icmp, ipv4, ipv6,
 };
 
-/// What of a TCP segment matters here; all zero for others.
+/// The TCP header fields that the core uses. All zero for other protocols.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Segment {
     pub(super) flags: TcpFlags,
@@ -27,8 +27,8 @@ pub(super) struct Segment {
 pub(super) enum Content {
     /// A TCP segment or a datagram of the flow.
     Transport(Segment),
-    /// An ICMP error about the flow. (What it quotes is read again when it is translated: it is rare,
-    /// and would be the largest part of every [`Meta`].)
+    /// An ICMP error about the flow. The quoted packet is parsed again during translation, because errors are rare
+    /// and the quote would be the largest part of every [`Meta`].
     Error,
 }
 
@@ -66,7 +66,7 @@ impl Meta {
     }
 }
 
-/// What a frame is.
+/// The classification of a frame.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Class {
     /// A packet of, or about, the flow with this key.
@@ -75,11 +75,11 @@ pub(super) enum Class {
     Echo(Addr, Addr),
     /// An ICMP error about a packet that was in a tunnel to a backend.
     InTunnel,
-    /// A part of a larger packet.
+    /// An IP fragment.
     Fragment,
 }
 
-/// Reads a frame. Addresses are not judged here: known sessions need no more than their key.
+/// Parses a frame. Addresses are not validated here, because packets of known sessions need only their key.
 #[inline(always)] // what it returns is large; a call would copy it
 pub(super) fn classify(frame: &[u8]) -> Result<Class, DropReason> {
     let ethernet = Ethernet::parse(frame)?;
@@ -110,7 +110,7 @@ pub(super) fn classify(frame: &[u8]) -> Result<Class, DropReason> {
     Ok(Class::Flow(key, meta(&ip, Content::Transport(segment))))
 }
 
-/// Protocol, ports, and what matters of a segment.
+/// Parses the protocol, the ports and the TCP fields of a transport header.
 #[inline(always)] // as above
 pub(super) fn transport(
     protocol: u8,
@@ -140,11 +140,11 @@ pub(super) fn transport(
 fn classify_six(bytes: &[u8]) -> Result<Class, DropReason> {
     let ip = Ipv6::parse(bytes)?;
     let (src, dst) = (Addr(ip.src()), Addr(ip.dst()));
-    // On the wire such an address is nobody's; here it would be an IPv4 one (RFC 4291 section 2.5.5.2).
+    // IPv4-mapped addresses are invalid on the wire, and would be mistaken for IPv4 here (RFC 4291 section 2.5.5.2).
     if src.is_v4() || dst.is_v4() {
         return Err(DropReason::BadSource);
     }
-    // Nobody here has a multicast address, and the keys of fragments look like that.
+    // No VIP or LIP is a multicast address, and fragment keys use that prefix.
     if dst.0[0] == 0xff {
         return Err(DropReason::NotOurs);
     }
@@ -231,15 +231,15 @@ fn classify_icmp(ip: &Ipv4<'_>) -> Result<Class, DropReason> {
             if quote.flow.src != Addr::from_v4_octets(ip.dst()) {
                 return Err(DropReason::QuoteMismatch);
             }
-            // The hindered packet left us; packets of that flow that come to us are its reverse.
+            // A director sent the quoted packet, so the flow's incoming packets have the reversed key.
             Ok(Class::Flow(quote.flow.reversed(), meta(ip, Content::Error)))
         }
         IcmpKind::EchoReply | IcmpKind::Other => Err(DropReason::IcmpType),
     }
 }
 
-/// A frame's Ethernet header, its IPv4 header without options, and what follows the options. None
-/// if the frame is not the one that was classified.
+/// Splits a frame into its Ethernet header, its IPv4 header without options, and the IP payload. Returns `None` only
+/// if the frame differs from the one that was classified.
 #[inline]
 pub(super) fn split_mut(
     frame: &mut [u8],

@@ -1,5 +1,4 @@
-//! What the core asks about sessions it does not know, what others answer, and which denials are
-//! remembered for a moment.
+//! Queries about unknown sessions, their answers, and a short-lived cache of denials.
 
 use std::ops::Range;
 
@@ -7,62 +6,62 @@ use ahash::RandomState;
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{Incarnation, SessionRecord};
 
-/// What kind of packet misses its session.
+/// The kind of packet whose session is unknown.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum MissKind {
     /// A client's TCP segment.
     Tcp,
     /// A client's datagram.
     Udp,
-    /// An ICMP error; `key` is the flow of the packets it hinders, seen from our side.
+    /// An ICMP error. `key` is that of the affected flow's incoming packets.
     IcmpError,
     /// A backend's segment or datagram to a LIP.
     LipReply,
-    /// A fragment; `key` is what it has in common with the first one ([`FlowKey::of_fragment`]).
+    /// A fragment. `key` is the key that it shares with the first fragment ([`FlowKey::of_fragment`]).
     Fragment,
 }
 
-/// A question for the others: who knows this session?
+/// A query to the other directors for a session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MissQuestion {
-    /// Names the question in its answer. A repeated question has the same number.
+    /// Matches the answer to the query. A repeated query keeps its ID.
     pub id: u64,
-    /// The key the packet has: of either direction.
+    /// The packet's flow key, which may be that of either direction.
     pub key: FlowKey,
     /// The kind of packet that waits.
     pub kind: MissKind,
-    /// The use of the key that is known here: asked for is a later one.
+    /// The incarnation that this director already has. The query is for a newer one.
     pub known: Option<Incarnation>,
     /// The client's acknowledgement number, if it does not fit the half-open session that is known here. The query is
     /// then for the duplicate session whose backend sent that number. Never set together with `known`.
     pub ack: Option<u32>,
 }
 
-/// What came of a question. By value: a worker must not free what another thread has allocated.
+/// The result of a query. It is passed by value, because a worker must not free memory that another thread allocated.
 #[allow(clippy::large_enum_variant)]
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MissAnswer {
-    /// Somebody knows the session.
+    /// A director has the session.
     Found {
-        /// Which question.
+        /// The query's ID.
         id: u64,
-        /// The newest record that was told.
+        /// The newest record among the replies.
         record: SessionRecord,
     },
-    /// Everybody who could know denies it (PROTOCOLS).
+    /// An authoritative denial: every director that could have the session replied that it does not exist.
     NoWithAuthority {
-        /// Which question.
+        /// The query's ID.
         id: u64,
     },
-    /// Neither, and no more answers are to be expected.
+    /// The session was neither found nor authoritatively denied, and no more replies are expected.
     DontKnow {
-        /// Which question.
+        /// The query's ID.
         id: u64,
     },
 }
 
 impl MissAnswer {
-    /// Which question is answered.
+    /// The ID of the query that this answers.
     pub fn id(&self) -> u64 {
         match self {
             MissAnswer::Found { id, .. }
@@ -72,28 +71,28 @@ impl MissAnswer {
     }
 }
 
-/// How many denials are remembered, [`SHARED`] for each hash. A newer one takes the place of the oldest of its hash:
-/// then that one's client is asked about again, and reset later.
+/// The capacity of the denial cache, with [`SHARED`] entries per hash value. A new denial evicts the oldest with the
+/// same hash. The evicted client then needs another query, and is reset later.
 const PLACES: usize = 16_384;
 
-/// How many denials of one hash are remembered: two clients that try again in turns do not displace each other.
+/// Entries per hash value. With two, a pair of clients that retransmit alternately do not evict each other.
 const SHARED: usize = 2;
 
-/// How long (ns) a first refusal counts: longer than the longest pause between two tries of a client (two minutes in
+/// How long (ns) a first refusal stays valid. This exceeds a client's longest retransmission interval (two minutes in
 /// Linux).
 const FORGOTTEN_NS: u64 = 150_000_000_000;
 
-/// How far apart the numbers of two segments of one client may be that nobody answered between them: it repeats
-/// what it last sent, a window at the most, and acknowledges hardly more.
+/// How far the sequence and acknowledgement numbers of two unanswered segments from one client may differ. The client
+/// retransmits at most one window, and its acknowledgement barely advances.
 const NEAR: (u32, u32) = (1 << 24, 1 << 20);
 
-/// What is remembered of a denial.
+/// A cached denial.
 #[derive(Clone, Copy, Debug)]
 struct Denial {
     key: FlowKey,
-    /// When an answer denied it last.
+    /// The time of the latest denial.
     last_ns: u64,
-    /// The first segment of its client that was refused for it.
+    /// The first client segment that was refused because of the denial.
     first: Option<Refusal>,
 }
 
@@ -106,7 +105,7 @@ struct Refusal {
 }
 
 impl Refusal {
-    /// Whether a segment may be another try of the same connection: a later one of the same port has other numbers.
+    /// Whether a segment may be a retry on the same connection. A later connection from the port has other numbers.
     fn may_precede(&self, seq: u32, ack: u32, now_ns: u64) -> bool {
         let near = |one: u32, other: u32, distance: u32| {
             one.wrapping_sub(other).wrapping_add(distance) <= 2 * distance
@@ -117,13 +116,13 @@ impl Refusal {
     }
 }
 
-/// Denials of the last moment, so that a flow's next packets need not ask again. A session that
-/// comes into the tables is found before anybody looks here, so nothing has to be forgotten for it; one
-/// that this director hears of as a home makes them worth nothing ([`SessionTable::heard_since`]).
+/// Caches recent denials, so that a flow's next packets need no query. The session table is searched first, so a new
+/// session needs no invalidation here. A session that is registered with this director as a witness does invalidate
+/// its denial ([`SessionTable::heard_since`]).
 ///
-/// One denial resets nobody: a session that has just begun is denied by all while the news of it are on their way to
-/// its homes. So it is remembered for longer when a client was refused first, and it is reset when it tries again
-/// and was denied again, for good.
+/// A single denial never resets a client, because every director denies a new session until its registration reaches
+/// the witnesses. The first refusal is therefore kept for longer, and the client is reset only when a retry is denied
+/// as well.
 ///
 /// [`SessionTable::heard_since`]: crate::session::SessionTable::heard_since
 pub(super) struct Denials {
@@ -136,13 +135,13 @@ impl Denials {
         Denials { places: vec![None; PLACES], hasher }
     }
 
-    /// The places of a key's hash.
+    /// The range of entries for a key's hash.
     fn shared(&self, key: &FlowKey) -> Range<usize> {
         let first = self.hasher.hash_one(key) as usize % (PLACES / SHARED) * SHARED;
         first..first + SHARED
     }
 
-    /// The place of this key's denial, or else the one that a new denial of it takes.
+    /// The entry that holds this key's denial, or else the entry that a new denial would replace.
     fn place(&mut self, key: &FlowKey) -> Option<&mut Option<Denial>> {
         let shared = self.shared(key);
         let worth = |place: &Option<Denial>| match place {
@@ -153,7 +152,7 @@ impl Denials {
         self.places.get_mut(shared)?.iter_mut().min_by_key(|place| worth(place))
     }
 
-    /// Notes an answer that denies this key.
+    /// Records a denial of this key.
     pub(super) fn remember(&mut self, key: &FlowKey, now_ns: u64) {
         let Some(place) = self.place(key) else { return };
         let before = place.as_ref().filter(|denial| denial.key == *key);
@@ -161,21 +160,21 @@ impl Denials {
         *place = Some(Denial { key: *key, last_ns: now_ns, first });
     }
 
-    /// Somebody knows this key: what was denied before is over.
+    /// Removes the denial of a key whose session was found.
     pub(super) fn forget(&mut self, key: &FlowKey) {
         if let Some(place) = self.place(key) {
             place.take_if(|denial| denial.key == *key);
         }
     }
 
-    /// When an answer denied this key last.
+    /// The time of this key's latest denial.
     pub(super) fn last_ns(&self, key: &FlowKey) -> Option<u64> {
         let mut denials = self.places.get(self.shared(key))?.iter().flatten();
         denials.find(|denial| denial.key == *key).map(|denial| denial.last_ns)
     }
 
-    /// Whether a client, of which this segment is denied, was refused before, and denied again at least so long (ns)
-    /// after that. If not, it is refused now.
+    /// Whether the client was refused before and then denied again at least `after_ns` later. If it was not refused
+    /// before, this segment is recorded as the first refusal.
     pub(super) fn confirm(
         &mut self,
         key: &FlowKey,
@@ -211,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_denial_counts_for_its_key_until_somebody_knows_it() {
+    fn denial_is_cached_until_forgotten() {
         let mut denials = denials();
         denials.remember(&key(1), 60);
         assert_eq!((denials.last_ns(&key(1)), denials.last_ns(&key(2))), (Some(60), None));
@@ -223,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_denial_is_confirmed_by_a_later_one_of_the_same_connection() {
+    fn later_denial_confirms_the_first() {
         let mut denials = denials();
         let (key, numbers) = (key(1), (100, 200));
         assert!(!denials.confirm(&key, numbers, 0, AFTER_NS), "nobody denied it");
@@ -238,9 +237,9 @@ mod tests {
         assert!(denials.confirm(&key, (u32::MAX, 0), 600, AFTER_NS), "near");
     }
 
-    /// Both clients are reset in the end; a third one takes the place of the one that was denied longest ago.
+    /// Both clients are eventually reset. A third client evicts the one with the oldest denial.
     #[test]
-    fn two_denials_of_one_hash_do_not_displace_each_other() {
+    fn two_colliding_denials_are_both_kept() {
         let mut denials = denials();
         let first = denials.shared(&key(1));
         let mut same = (2..).map(key).filter(|key| denials.shared(key) == first);
@@ -259,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_denied_long_ago_or_of_another_connection_is_no_first_denial() {
+    fn old_or_unrelated_refusal_confirms_nothing() {
         let (key, numbers) = (key(1), (100, 200));
         let refused = || {
             let mut denials = denials();

@@ -1,20 +1,19 @@
-//! The packet core: decides what becomes of every packet. No I/O, no clock, no locks that wait.
+//! The packet core, which decides the fate of every packet. It does no I/O, reads no clock and never blocks on a lock.
 //!
-//! One [`Core`] per worker. Frames and the time come in; rewritten frames and verdicts go out; what
-//! has to be asked of other directors comes out of [`Core::take_questions`], and answers go into
-//! [`Core::answer`]. In the path of a packet there is, after start, no allocation and no panic; the
-//! parts of a batch:
+//! Each worker has one [`Core`]. It takes frames and the current time, and returns rewritten frames and verdicts.
+//! Queries for other directors come out of [`Core::take_questions`], and their answers go into [`Core::answer`]. After
+//! startup, the packet path neither allocates nor panics. A batch is processed in four steps:
 //!
-//! 1. Packets of sessions that are in the fast lane and need no thought are forwarded (`quick`).
-//! 2. `meta` reads every other frame: malformed ones are dropped, echo requests answered (`answer`),
-//!    the others have a flow key.
-//! 3. All keys are looked up in L1 together, what is not there in L2.
-//! 4. Packets of known sessions are rewritten (`nat`), and what they tell is noted (`track`).
-//!    Of the others, first ones open a session (`open`); the rest wait until the question who
-//!    knows their session is answered (`unknown`, `waiting`, `miss`, `released`).
+//! 1. Eligible packets of sessions in the fast lane are forwarded by their flow entries (`quick`).
+//! 2. `meta` parses every other frame. Malformed frames are dropped, echo requests are answered (`answer`), and the
+//!    rest yield a flow key.
+//! 3. All keys are looked up together in L1, and the misses in L2.
+//! 4. Packets of known sessions are rewritten (`nat`) and update the session's state (`track`). The first packet of a
+//!    flow opens a session (`open`). Any other packet waits while the other directors are queried for its session
+//!    (`unknown`, `waiting`, `miss`, `released`).
 //!
-//! Fragments follow the first one of their packet (`fragment`, `across`); packets that are too large for the way on and
-//! may be taken apart become some (`divide`).
+//! Later fragments use the session of their first fragment (`fragment`, `across`). Packets that exceed the next hop's
+//! MTU are fragmented if they allow it (`divide`).
 //!
 //! Every packet is counted once ([`counters`]): as forwarded, answered, dropped for one
 //! [`DropReason`], or waiting.
@@ -85,11 +84,11 @@ pub const BATCH: usize = 64;
 /// Young sessions that are kept until [`Core::take_young`].
 const YOUNG: usize = 4_096;
 
-/// Where packets that leave the waiting room go: the frame, and what has become of it
-/// ([`Verdict::Transmit`] or [`Verdict::Drop`]). The frame is only lent.
+/// A callback for packets that leave the waiting room. It borrows the frame and receives its verdict
+/// ([`Verdict::Transmit`] or [`Verdict::Drop`]).
 pub type Release<'r> = dyn FnMut(&mut Frame<'_>, Verdict) + 'r;
 
-/// What a packet is judged by: the tables and the time of its batch.
+/// The forwarding tables and the time of the current batch.
 #[derive(Clone, Copy)]
 struct Moment<'t> {
     tables: &'t ForwardingTables,
@@ -97,18 +96,18 @@ struct Moment<'t> {
     now_ms: u64,
 }
 
-/// What is known of a packet before its session is looked for.
+/// A packet's history before its session is looked up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Standing {
     /// It just came in.
     Fresh,
     /// It waited for something other than a denial.
     Waited,
-    /// It waited, and everybody denies its session.
+    /// It waited, and its session was authoritatively denied.
     Denied,
 }
 
-/// One batch between its passes. Kept for its memory.
+/// The state of a batch between passes. It is reused to avoid allocation.
 #[derive(Default)]
 struct Batch {
     keys: Vec<FlowKey>,
@@ -130,18 +129,18 @@ pub struct Core {
     young: Vec<Slot>,
     denials: Denials,
     budget: AskBudget,
-    /// For asking who has had the first fragment of a packet.
+    /// Limits the queries for the first fragment of a packet.
     fragment_budget: AskBudget,
     udp_budget: UdpQueryBudget,
     /// Path MTU discovery depends on these errors, so neither other errors nor one prefix can use them up.
     too_big_budget: AskBudget,
     icmp_rate: Rate,
     icmp_bucket: TokenBucket,
-    /// While packets leave the waiting room: since when they have waited.
+    /// While packets are being released from the waiting room, the time at which they began to wait.
     waited_since_ns: Option<u64>,
-    /// Whether the others were asked about the packets that are released now.
+    /// Whether a query was sent for the packets that are being released.
     was_asked: bool,
-    /// How often another session took the place of one that packets of a batch may have found before.
+    /// Counts session replacements. A change invalidates the lookups already made for the current batch.
     replaced: u64,
     next_lip: usize,
     hops: HopCache,
@@ -152,9 +151,9 @@ pub struct Core {
 }
 
 impl Core {
-    /// A core that works on `table`. `worker` is its thread's part in the table's quiescence
-    /// protocol; `seed` has to be random in production, because clients choose what is hashed;
-    /// `shared` shows its counters to others. Allocates everything it will ever need.
+    /// Creates a core for `table`, and allocates all the memory that it will need. `worker` is the thread's handle in
+    /// the table's quiescence protocol. `seed` must be random in production, because clients choose the hashed keys.
+    /// The counters are published to `shared`.
     pub fn new(
         table: Arc<SessionTable>,
         worker: WorkerHandle,
@@ -171,7 +170,7 @@ impl Core {
         };
         let asks = Rate::new(config.asks_per_second, config.ask_burst);
         let prefix_asks = Rate::new(config.prefix_asks_per_second, config.prefix_ask_burst);
-        // Anybody can make up fragments: they must not keep the sessions of others from being asked for.
+        // Fragments are easy to forge, so they have their own budget and cannot starve queries for sessions.
         let fragment_budget = AskBudget::new(asks, prefix_asks, hasher(4));
         let icmp_rate = Rate::new(config.icmp_errors_per_second, config.icmp_error_burst);
         let too_big_rate = Rate::new(config.too_big_per_second, config.too_big_burst);
@@ -210,7 +209,7 @@ impl Core {
         }
     }
 
-    /// Judges and rewrites a batch of frames; `verdicts` is as long as `frames`. `now_ns` is
+    /// Processes and rewrites a batch of frames. `verdicts` must be as long as `frames`. `now_ns` is
     /// CLOCK_MONOTONIC. Call [`Core::poll`] afterwards while packets wait.
     pub fn process(
         &mut self,
@@ -235,7 +234,7 @@ impl Core {
     }
 
     fn batch(&mut self, at: &Moment<'_>, frames: &mut [Frame<'_>], verdicts: &mut [Verdict]) {
-        // Taken out of `self` for the time being; nothing is allocated for what stays behind.
+        // Temporarily moved out of `self`. The empty placeholder does not allocate.
         let mut batch = std::mem::take(&mut self.batch);
         batch.keys.clear();
         batch.metas.clear();
@@ -273,8 +272,7 @@ impl Core {
         let flows = batch.keys.iter().zip(&batch.metas).zip(&batch.found);
         let replaced = self.replaced;
         for ((key, (index, meta)), found) in flows {
-            // A packet before it in this batch may have put another session in the place of the one
-            // that was found.
+            // An earlier packet of this batch may have replaced the session that was found.
             let stale = self.replaced != replaced;
             let found = if stale { &None } else { found };
             if let (Some(frame), Some(verdict)) = (frames.get_mut(*index), verdicts.get_mut(*index))
@@ -299,7 +297,7 @@ impl Core {
         self.shared.publish(&self.counters);
     }
 
-    /// Judges a packet of, or about, a flow.
+    /// Processes a packet of a flow, or an ICMP error about it.
     #[inline]
     fn flow(
         &mut self,
@@ -310,8 +308,7 @@ impl Core {
         cached: Option<(Slot, Side)>,
         standing: Standing,
     ) -> Verdict {
-        // Behind packets of the same flow that wait already, which are released first. A SYN begins
-        // something new and has no need to wait.
+        // Queue behind the flow's waiting packets to preserve order. A SYN starts a new connection and need not wait.
         if self.room.len() > 0
             && standing == Standing::Fresh
             && !meta.opens()
@@ -319,7 +316,7 @@ impl Core {
         {
             match self.try_park(at, frame, key, meta, WaitFor::Lock) {
                 Ok(()) => return Verdict::Parked,
-                // Those that wait go the same way in a moment: before them is better than not at all.
+                // The waiting packets are about to be released. Reordering this one is better than dropping it.
                 Err(_) if self.has_come(key) => {}
                 Err(reason) => return self.drop(reason),
             }
@@ -389,7 +386,7 @@ impl Core {
         }
     }
 
-    /// Notes a session whose homes are to be told of it: it has begun, or its handshake is complete.
+    /// Queues a session for registration with its witnesses, because it is new or its handshake has advanced.
     fn note_young(&mut self, slot: Slot) {
         if self.young.len() < YOUNG {
             self.young.push(slot);
@@ -398,24 +395,24 @@ impl Core {
         }
     }
 
-    /// Hands out the sessions whose homes are to be told of them; false: this one found no room. To be
-    /// called at least once a batch.
+    /// Passes each session that awaits registration to `take`, which returns false if it has no room. Must be called
+    /// at least once per batch.
     pub fn take_young(&mut self, mut take: impl FnMut(Slot) -> bool) {
         let dropped = self.young.drain(..).filter(|slot| !take(*slot)).count();
         self.counters.add(Count::RegistrationsDropped, dropped as u64);
     }
 
-    /// Counts a question that found no room on its way to the others.
+    /// Counts a query that could not be sent because its queue was full.
     pub fn count_refused_question(&mut self) {
         self.counters.add(Count::QuestionsRefused, 1);
     }
 
-    /// Packets that wait now.
+    /// The number of packets in the waiting room.
     pub fn parked(&self) -> u32 {
         self.room.len()
     }
 
-    /// What was counted so far.
+    /// This worker's counters.
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
@@ -425,13 +422,13 @@ impl Core {
         &self.table
     }
 
-    /// The worker's part in the quiescence protocol, to go offline for a long sleep.
+    /// The worker's handle in the quiescence protocol. Use it to go offline before a long sleep.
     pub fn worker(&self) -> &WorkerHandle {
         &self.worker
     }
 
-    /// Whether UDP misses ask the others in any case (for a while after a membership or announcement
-    /// change).
+    /// Sets whether datagrams of unknown flows cause a query even without `new-udp = "ask"`. This is enabled for a
+    /// while after a change of membership or announcements.
     pub fn set_udp_ask(&mut self, ask: bool) {
         self.udp_ask = ask;
     }
@@ -441,7 +438,7 @@ impl Core {
         self.config.unix_ms_at_zero = unix_ms;
     }
 
-    /// Counts frames that were thrown away unread (`frames` of them, `bytes` together).
+    /// Counts `frames` frames, of `bytes` bytes in total, that were discarded without being parsed.
     pub fn count_discarded(&mut self, reason: DropReason, frames: u64, bytes: u64) {
         self.counters.add(Count::ReceivedPackets, frames);
         self.counters.add(Count::ReceivedBytes, bytes);

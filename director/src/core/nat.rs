@@ -1,4 +1,4 @@
-//! Rewriting: what happens to the bytes of a packet on its way through.
+//! Rewrites IPv4 packets in place.
 
 use holdfast_schema::flow::{FlowKey, Protocol};
 
@@ -7,8 +7,8 @@ use crate::tables::NextHop;
 use crate::wire::quote::Endpoints;
 use crate::wire::{Delta, Quote, ethernet, ipv4};
 
-/// Where a packet of a flow goes on. `other` is the key of the flow's other direction, so the packet
-/// goes from where that ends to where it begins.
+/// The addresses and ports of a packet after translation. They are the reverse of `other`, the key of the flow's other
+/// direction.
 #[inline]
 pub(super) fn endpoints(other: &FlowKey) -> Option<Endpoints> {
     Some(Endpoints {
@@ -19,8 +19,8 @@ pub(super) fn endpoints(other: &FlowKey) -> Option<Endpoints> {
     })
 }
 
-/// Rewrites a TCP segment or datagram: MACs, TTL - 1, addresses, ports, and the checksums by what
-/// changed (RFC 1624), so that a packet damaged before stays recognisably damaged.
+/// Rewrites the MACs, TTL, addresses and ports of a TCP segment or datagram. Checksums are updated incrementally
+/// (RFC 1624), so a packet that arrived damaged still has a wrong checksum.
 #[inline]
 #[must_use]
 pub(super) fn translate(
@@ -54,10 +54,9 @@ pub(super) fn translate(
     true
 }
 
-/// Rewrites an ICMP error. It goes from `to.src` to `to.dst` like packets of the flow that it
-/// hinders, and the quoted packet went the other way. The error's own source is
-/// replaced by the address that the receiver knows us by (RFC 5508 REQ-5 d): the path to a backend
-/// may filter other sources, and clients need not see the addresses behind us.
+/// Rewrites an ICMP error to go from `to.src` to `to.dst`, like the packets of its flow. The quoted packet gets the
+/// reverse addresses. The error's original source is replaced (RFC 5508 REQ-5 d), because the path to a backend may
+/// filter other sources, and clients need not see internal addresses.
 #[must_use]
 pub(super) fn translate_error(
     frame: &mut [u8],
@@ -66,7 +65,7 @@ pub(super) fn translate_error(
     hop: &NextHop,
 ) -> bool {
     let Some((mac, ip, l4)) = split_mut(frame, meta.ip_header_len) else { return false };
-    // Padding behind the IP packet belongs to no checksum.
+    // No checksum covers the Ethernet padding after the IP packet.
     let l4_len = usize::from(meta.total_len).saturating_sub(usize::from(meta.ip_header_len));
     let Some((icmp, body)) = l4.get_mut(..l4_len).and_then(|l4| l4.split_first_chunk_mut::<8>())
     else {

@@ -1,4 +1,4 @@
-//! Opening sessions: which backend, which local address and port.
+//! Opens sessions: chooses the backend, the local address and the local port.
 
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::ClientAddress;
@@ -20,19 +20,19 @@ use crate::tables::{BackendEntry, ForwardingTables, ListenerEntry, PORT_TRIES};
 use crate::wire::Ip;
 use crate::wire::checksum::transport_ok;
 
-/// Backends that are tried.
+/// The maximum number of backends tried for one new session.
 const BACKEND_TRIES: usize = 3;
 
-/// Classes that are searched to the end for one packet. (A run of taken ports is met once a round of
-/// the cursor, so it is seldom that one is.)
+/// The maximum number of port classes searched exhaustively for one packet. Such searches are rare, because the cursor
+/// meets a run of used ports only once per cycle.
 const WHOLE_CLASSES: usize = 2;
 
-/// Whether a packet is as it was sent, as far as can be told: that of a fragment is about the others, too.
+/// Verifies the transport checksum. Fragments pass unchecked, because their checksum covers the whole datagram.
 fn checksum_ok(frame: &[u8]) -> bool {
     Ip::in_frame(frame).is_ok_and(|ip| ip.fragment().is_some() || transport_ok(&ip))
 }
 
-/// What is known of a session when it begins.
+/// The initial flags of a new session.
 fn opening_flags(listener: &ListenerEntry) -> SessionFlags {
     let opened = SessionFlags::CLIENT_OPENED;
     match (listener.options.client_address, listener.protocol) {
@@ -57,19 +57,19 @@ fn backend_choices<'t>(
         .filter(move |backend| !(dnat && backend.addr == key.src))
 }
 
-/// What came of looking for a place.
+/// The result of trying to open a session.
 enum Place {
     Opened(Slot),
-    /// Another worker was quicker.
+    /// Another worker opened the session first.
     Exists(Slot),
-    /// A lock was taken, or newer tables are on their way: again later.
+    /// A lock was held, or newer tables are about to arrive. Retry later.
     Contended,
-    /// Perhaps because of a backend.
+    /// No session was opened. Includes the backend that caused this, if any.
     Refused(DropReason, Option<BackendId>),
 }
 
 impl Place {
-    /// What an error comes to that no other port, address or backend can mend.
+    /// Converts an error that trying another port, address or backend cannot fix.
     fn failed(error: &OpenError) -> Place {
         match error {
             OpenError::Exists(slot) => Place::Exists(*slot),
@@ -84,8 +84,8 @@ impl Place {
 }
 
 impl Core {
-    /// The backend has accepted another connection of the client over the keys of this session: it goes on
-    /// as that one's. The backend's answer shows that, or what the client says to it.
+    /// Handles port reuse: replaces the session when the backend has accepted a new connection with the same keys.
+    /// The evidence is the backend's SYN-ACK or, with direct server return, the client's next segment.
     #[cold]
     pub(super) fn begin_again(
         &mut self,
@@ -133,7 +133,7 @@ impl Core {
         self.open(at, frame, key, meta, &Segment::default(), listener, None)
     }
 
-    #[allow(clippy::too_many_arguments)] // all of it is what is known of one packet
+    #[allow(clippy::too_many_arguments)] // all arguments describe one packet
     pub(super) fn open(
         &mut self,
         at: &Moment<'_>,
@@ -147,11 +147,11 @@ impl Core {
         if !may_be_client(at.tables, &key.src) {
             return self.drop(DropReason::BadSource);
         }
-        // Only changes are added to checksums later on, so a wrong one stays wrong and is worth no session.
+        // Incremental updates keep a wrong checksum wrong, so the backend would discard the packet anyway.
         if !checksum_ok(frame.packet()) {
             return self.drop(DropReason::TransportChecksum);
         }
-        // A session whose first packet goes nowhere would hold a slot and a port for its half-open time.
+        // The packet cannot be forwarded, and its session would hold a slot and a port until the half-open timeout.
         if meta.ttl <= 1 {
             return self.tell(at, frame, key, IcmpError::TtlExceeded);
         }
@@ -188,7 +188,7 @@ impl Core {
         self.known(at, frame, key, meta, (slot, Side::Client))
     }
 
-    /// Finds a backend, a local address and a local port that are free together.
+    /// Opens a session with a free combination of backend, local address and local port.
     fn place(
         &mut self,
         at: &Moment<'_>,
@@ -275,7 +275,7 @@ impl Core {
         Place::Opened(slot)
     }
 
-    #[allow(clippy::too_many_arguments)] // all of it is what is known of one packet
+    #[allow(clippy::too_many_arguments)] // all arguments describe one packet
     #[inline]
     fn try_open(
         &self,

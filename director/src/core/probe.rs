@@ -1,18 +1,16 @@
-//! The ends of a TCP connection that was idle for too long: they are probed, and an end whose other end is gone is
-//! reset.
+//! Probes both ends of a TCP connection that has been idle too long, and resets an end whose peer is gone.
 //!
-//! An endpoint takes a RST only with exactly the number that it expects (RFC 5961 section 3.2), and what
-//! is known here may be a packet behind. A bare ACK with an old number makes it tell: it is not
-//! acceptable, so the endpoint drops it and answers with an ACK of its own numbers (RFC 9293 section
-//! 3.10.7.4).
+//! An endpoint accepts a RST only with exactly the sequence number that it expects (RFC 5961 section 3.2), and the
+//! recorded numbers may be one packet behind. The probe is a bare ACK with an old sequence number. The endpoint drops
+//! it as unacceptable and replies with an ACK that carries its current numbers (RFC 9293 section 3.10.7.4).
 //!
-//! The answer tells more. If its numbers are those of the last packets known here, then this end sent and
-//! got nothing since, by no way. If the other end says the same, both have the connection, and the session stays. If the
-//! other says nothing to a second probe either, neither here nor to another director, this one is reset. Otherwise the connection is in use, and so is its
-//! session.
+//! If the reply's numbers equal the recorded ones, that end is idle ("at rest"): it has sent and received nothing
+//! since, over any path. If the other end is idle too, both still have the connection, and the session is kept. If the
+//! other end does not answer a second probe either, at this director or any other, the idle end is reset. Any other
+//! numbers show that the connection is in use, and the session is kept.
 //!
-//! The same probe asks a backend whether a client's segment that is far from all that is known of a session is
-//! of its connection: its answer shows the numbers, and the client's next try fits them.
+//! The same probe is sent to a backend when a client's segment is far from the recorded numbers. The reply updates the
+//! record, so the client's retransmission matches if it belongs to that connection.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::flow::FlowKey;
@@ -33,31 +31,30 @@ use crate::tables::ForwardingTables;
 use crate::wire::TcpFlags;
 use crate::wire::emit::{BareSegment, bare_frame};
 
-/// What is known of one direction: the sequence number behind its last packet, and the number that this
-/// packet acknowledged.
+/// The end sequence number and the acknowledgement number of one direction's last packet.
 type Numbers = Option<(u32, u32)>;
 
-/// Two sources of each number that an end at rest has.
+/// The sequence numbers that an idle end should have, each from two sources.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AtRest {
-    /// What it sends next: behind its own last packet, or what its peer acknowledged.
+    /// The next number that it sends: the end of its own last packet, or its peer's acknowledgement.
     pub(super) next: [Option<u32>; 2],
-    /// What it expects next: behind its peer's last packet, or what it acknowledged itself.
+    /// The next number that it expects: the end of its peer's last packet, or its own acknowledgement.
     pub(super) expected: [Option<u32>; 2],
 }
 
 impl AtRest {
-    /// Of the end that sent `own`, whose peer sent `peer`.
+    /// The numbers of the end whose last packet had `own`, and whose peer's last packet had `peer`.
     fn of(own: Numbers, peer: Numbers) -> AtRest {
-        // A direction that nobody saw is told as zeros, and a SYN acknowledges nothing.
+        // A direction that no director has seen is reported as zeros, and a SYN acknowledges nothing.
         let seen = |numbers: Numbers| numbers.filter(|numbers| *numbers != (0, 0));
         let end = |numbers: Numbers| seen(numbers).map(|(end, _)| end);
         let acked = |numbers: Numbers| seen(numbers).map(|(_, ack)| ack).filter(|ack| *ack != 0);
         AtRest { next: [end(own), acked(peer)], expected: [end(peer), acked(own)] }
     }
 
-    /// Whether a segment of this end is what it answers to an old one, and shows that nothing was sent
-    /// since. (A keep-alive is one number below.)
+    /// Whether a segment is this end's reply to a probe and shows that it has been idle. (A keep-alive does not match,
+    /// because its sequence number is one lower.)
     fn shown_by(&self, segment: &Segment) -> bool {
         const WITH_MEANING: u8 = TcpFlags::FIN.0 | TcpFlags::SYN.0 | TcpFlags::RST.0;
         let bare = segment.flags.has(TcpFlags::ACK)
@@ -67,14 +64,14 @@ impl AtRest {
     }
 }
 
-/// What becomes of a segment of an expiring session.
+/// The action for a segment of an expiring session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum End {
     /// It is forwarded.
     Forward,
-    /// Its sender is at rest, and the other end is to be heard first. (It carries no news.)
+    /// Its sender is idle. The segment is dropped, because it carries nothing new, and the other end's reply decides.
     Wait,
-    /// Its sender is at rest, and the other end silent here: the others are asked whether it answers them.
+    /// Its sender is idle, and the other end has not replied here. The other directors are queried for that reply.
     Ask,
     /// Its sender is reset.
     Reset,
@@ -88,7 +85,7 @@ fn later([one, two]: [Option<u32>; 2]) -> Option<u32> {
     }
 }
 
-/// What is known of the numbers of an end.
+/// The recorded sequence numbers of one end.
 pub(super) fn at_rest(session: &Session<'_>, side: Side) -> AtRest {
     let (client, backend) = (session.numbers(Side::Client), session.numbers(Side::Backend));
     match side {
@@ -97,14 +94,14 @@ pub(super) fn at_rest(session: &Session<'_>, side: Side) -> AtRest {
     }
 }
 
-/// The bare old segment that makes one end tell its numbers; it acknowledges `ack`, or what that end is known to send
-/// next. None: the numbers are not even known roughly.
+/// Builds the probe that makes one end report its sequence numbers. It acknowledges `ack`, or by default that end's
+/// next sequence number. Returns `None` if the numbers are not even roughly known.
 fn probe_of(session: &Session<'_>, side: Side, ack: Option<u32>) -> Option<BareSegment> {
-    // Only a client's own packets lead to a backend that answers directly.
+    // With direct server return, only the client's own packets are sent to the backend.
     if side == Side::Backend && session.mode().is_direct() {
         return None;
     }
-    // Packets of an end lead from `src` to `dst`.
+    // The probe reverses the key of that end's packets.
     let key = match side {
         Side::Client => session.key(),
         Side::Backend => session.reply(),
@@ -125,14 +122,14 @@ fn probe_of(session: &Session<'_>, side: Side, ack: Option<u32>) -> Option<BareS
         src: (key.dst, key.dst_port),
         dst: (key.src, key.src_port),
         seq,
-        // If the connection is gone there, this is the number of the reset that comes back.
+        // If that end no longer has the connection, its reset carries this as the sequence number.
         ack: ack.or(later(rest.next))?,
         flags: TcpFlags::ACK,
     })
 }
 
 impl Core {
-    /// Sends the probes of an expired session, if it still is one.
+    /// Sends the probes for an expired session, unless it was revived or freed in the meantime.
     pub fn probe(
         &mut self,
         tables: &ForwardingTables,
@@ -163,17 +160,17 @@ impl Core {
         self.end_batch();
     }
 
-    /// Asks the backend of a session for its numbers, in the place of a client's segment that they seem to refute,
-    /// or that may be of another backend's connection.
+    /// Sends the backend a probe in place of a client's segment that contradicts the recorded sequence numbers, or
+    /// that may belong to another backend's connection.
     ///
-    /// Where nobody saw the SYN answered, the question acknowledges what the client does: a backend that has agreed
-    /// with the client tells its numbers, also if it waits for the end of the handshake. Any other one resets it,
-    /// with the number that the client expects next; no director forwards that
-    /// ([`denies_agreement`](super::track::denies_agreement)). (So does the right one if it has agreed by a SYN
-    /// cookie and keeps nothing: RFC 4987 section 3.6. That connection is not carried on.)
+    /// If no director saw the SYN-ACK, the probe carries the client's acknowledgement number. The backend that sent
+    /// the SYN-ACK then replies with its numbers, even if its handshake is incomplete. Any other backend replies with
+    /// a reset that the client would accept, so no director forwards it
+    /// ([`denies_agreement`](super::track::denies_agreement)). The right backend also sends a reset if it used a SYN
+    /// cookie and kept no state (RFC 4987 section 3.6). Such a connection is lost.
     ///
-    /// For a segment that asks for no answer once at the most: the client would answer the backend's answer with
-    /// another one.
+    /// Segments that need no acknowledgement cause at most one probe. Otherwise the client's response to the
+    /// backend's reply would cause the next probe, in a loop.
     #[cold]
     pub(super) fn ask_backend(
         &mut self,
@@ -217,8 +214,8 @@ impl Core {
         Verdict::Transmit
     }
 
-    /// Judges a segment of an expiring session. Whatever an end says that is no answer of one at rest
-    /// brings its session back, but for a reset of its own.
+    /// Classifies a segment of an expiring session. Anything but an idle end's probe reply or a reset revives the
+    /// session.
     #[cold]
     pub(super) fn ends(
         &mut self,
@@ -250,8 +247,8 @@ impl Core {
         End::Forward
     }
 
-    /// Has an end's answer wait for what others know of the other end. One that finds no room, or no budget, is
-    /// dropped: the next probe's answer is another occasion.
+    /// Parks an end's probe reply and queries the other directors about the other end. Without room or budget the
+    /// reply is dropped, and the reply to the next probe tries again.
     #[cold]
     pub(super) fn ask_of_other_end(
         &mut self,
@@ -262,7 +259,7 @@ impl Core {
         slot: Slot,
     ) -> Verdict {
         let doubt = Doubt { slot, incarnation: self.table.session(slot).incarnation() };
-        // Those whose session is not known at all need the questions more.
+        // Leave half of the budget to packets whose session is entirely unknown.
         let may = self.room.holds(key) || self.budget.has_plenty(at.now_ns);
         let parked = may
             && self.charge(at, key).is_ok()
@@ -274,7 +271,7 @@ impl Core {
         Verdict::Parked
     }
 
-    /// Turns an end's answer into its reset.
+    /// Turns an end's probe reply into a reset for that end.
     #[cold]
     pub(super) fn reset_end(
         &mut self,

@@ -43,8 +43,8 @@ pub(super) fn address_bytes(addr: &Addr) -> &[u8] {
     if addr.is_v4() { &addr.0[12..] } else { &addr.0 }
 }
 
-/// Whether a sequence number lies a little before another one. Numbers farther before it count as lying behind it,
-/// because a connection passes through all of them every 4 GiB.
+/// Whether `number` is at most `NEAR` before `other`. Numbers farther back count as later ones, because sequence
+/// numbers wrap every 4 GiB.
 pub(super) fn is_just_before(number: u32, other: u32) -> bool {
     (1..=NEAR).contains(&other.wrapping_sub(number))
 }
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_connections_acknowledgement_is_not_translated() {
+    fn ack_of_earlier_connection_is_unchanged() {
         let before = 50u32.wrapping_neg();
         assert_eq!(translated(false, false, before), before);
         assert_eq!(translated(true, false, before), before);
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn acknowledgements_are_translated_around_the_whole_sequence_space() {
+    fn acks_are_translated_across_wraparound() {
         for offset in [0, 27, 28, (1 << 31) - 1, 1 << 31, u32::MAX] {
             assert_eq!(translated(true, true, offset), offset.wrapping_sub(28));
         }

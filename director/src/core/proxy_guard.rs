@@ -97,7 +97,7 @@ pub(super) fn check_segment(
     if flags.has(SessionFlags::PREFACE_HEARD) {
         return Ok(());
     }
-    // Routers may send fragments to a director that knows less about the session.
+    // Routers may send fragments to a director whose record of the session is less current.
     if fragment::is_piece(frame.packet()) {
         return Err(Obstacle::Reason(DropReason::FragmentGrows));
     }

@@ -1,4 +1,4 @@
-//! Packets that need no thought.
+//! Forwards packets by the fast lane's flow entries, within the worker.
 #![forbid(unsafe_code)]
 
 use super::counters::Count;
@@ -6,11 +6,11 @@ use super::frame::Frame;
 use super::{Core, Moment};
 use crate::fast_lane::Glance;
 
-/// So many packets are looked at before the first of them is forwarded: what is known of them is fetched meanwhile.
+/// The number of packets parsed before the first of them is forwarded. Their flow entries are prefetched meanwhile.
 const AHEAD: usize = 16;
 
 impl Core {
-    /// Forwards the packets of a batch that need no thought. Bit by bit, which ones.
+    /// Forwards a batch's packets that are eligible for the fast lane, and returns a bit mask of those packets.
     pub(super) fn quick(&mut self, at: &Moment<'_>, frames: &mut [Frame<'_>]) -> u64 {
         let Some(lane) = self.table.lane() else { return 0 };
         let waits = self.room.len() > 0;

@@ -1,4 +1,4 @@
-//! Health checks that go the way of clients' packets, and their answers (see [`crate::reach`]).
+//! Sends health checks over the same path as client packets, and handles the replies (see [`crate::reach`]).
 
 use holdfast_schema::flow::FlowKey;
 
@@ -15,7 +15,7 @@ use crate::wire::emit::{BARE_FRAME, BareSegment, bare_frame};
 use holdfast_schema::cluster::BackendId;
 
 impl Core {
-    /// Sends the SYN of a check, or notes that it cannot.
+    /// Sends the SYN of a check, or records that it could not be sent.
     pub fn check_reach(
         &mut self,
         tables: &ForwardingTables,
@@ -67,8 +67,8 @@ impl Core {
         }
     }
 
-    /// A backend has answered a LIP from a VIP: a check was sent there. What it says is reset as by any TCP that has sent a
-    /// SYN, also if it is of an earlier check: left alone, its connection would answer the next one.
+    /// Handles a backend's reply to a check, which arrives from a VIP at a LIP. The connection is reset even if the
+    /// reply is to an earlier check, because a leftover connection would answer the next check.
     #[cold]
     pub(super) fn reached(
         &mut self,

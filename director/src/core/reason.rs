@@ -1,4 +1,4 @@
-//! Why packets are dropped. A dropped packet is counted under exactly one of these (DESIGN rule 6).
+//! Drop reasons. Every dropped packet is counted under exactly one of them.
 
 use crate::wire::WireError;
 
@@ -12,7 +12,7 @@ macro_rules! reasons {
         }
 
         impl DropReason {
-            /// All reasons, in the order of their numbers.
+            /// All reasons, in the order of their discriminants.
             pub const ALL: &[DropReason] = &[$(DropReason::$variant,)*];
 
             /// The reason as a metric label: `snake_case`, never changing.
@@ -92,7 +92,7 @@ reasons! {
 }
 
 impl DropReason {
-    /// How many reasons there are.
+    /// The number of reasons.
     pub const COUNT: usize = Self::ALL.len();
 
     /// The reason as an index, below [`DropReason::COUNT`].

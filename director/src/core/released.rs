@@ -1,5 +1,5 @@
-//! Packets that wait in the core: the questions about them, what becomes of them when an answer comes, their
-//! session becomes known or their time is over.
+//! Issues the queries for waiting packets, and releases or drops the packets when an answer arrives, their session
+//! appears in the table, or they time out.
 
 use holdfast_schema::cluster::ListenerId;
 use holdfast_schema::flow::{FlowKey, Protocol};
@@ -14,13 +14,13 @@ use super::{Core, Moment, Release, Standing};
 use crate::session::Lookup;
 use crate::tables::ForwardingTables;
 
-/// How long after a second vain try a lock is tried again. (The first is at the next turn.)
+/// The delay before retrying a lock after the second failure. The first retry is in the worker's next iteration.
 const LOCK_RETRY_NS: u64 = 250_000;
 
-/// How often it is looked whether what waits for an answer has become known in another way.
+/// The interval for checking whether a waiting flow's session has appeared without an answer.
 const LOOK_NS: u64 = 1_000_000;
 
-/// Why packets with this key are dropped when they have waited long enough for an answer.
+/// The drop reason for packets with this key whose query timed out.
 fn late(key: &FlowKey) -> DropReason {
     match key.is_fragment() {
         true => DropReason::FragmentAlone,
@@ -36,8 +36,8 @@ fn udp_listener(at: &Moment<'_>, key: &FlowKey) -> Option<ListenerId> {
 }
 
 impl Core {
-    /// Appends the questions that are due now, for the first time or again. There are never more
-    /// than [`CoreConfig::waiting_flows`](super::CoreConfig::waiting_flows): with that capacity, nothing is allocated.
+    /// Appends the new and repeated queries that are due. There are at most
+    /// [`CoreConfig::waiting_flows`](super::CoreConfig::waiting_flows), so a vector of that capacity never grows.
     pub fn take_questions(&mut self, now_ns: u64, out: &mut Vec<MissQuestion>) {
         let counters = &mut self.counters;
         self.room.due(now_ns, self.config.repeat_ns, |asked, again| {
@@ -47,8 +47,7 @@ impl Core {
         });
     }
 
-    /// Takes an answer: makes the session known, and releases the packets that waited for it, in
-    /// order.
+    /// Handles the answer to a query: installs the session, if any, and releases the waiting packets in order.
     pub fn answer(
         &mut self,
         tables: &ForwardingTables,
@@ -64,7 +63,7 @@ impl Core {
             self.answer_udp(&at, (&key, listener), answer, release);
             return self.end_batch();
         }
-        // After a stall the answer is as old as the packets: meanwhile others may know better.
+        // After a stall, the answer is as old as the packets and may be out of date.
         let in_time = |key: &FlowKey| {
             let since_ns = self.room.since_ns(key).unwrap_or(0);
             !self.is_over(now_ns, since_ns)
@@ -84,9 +83,9 @@ impl Core {
                 if let Some(key) = &asked {
                     self.denials.forget(key);
                 }
-                // Also when nobody waits any more: the sender will try again. A refusal means that a
-                // session with a better claim is here, or that there is no room; a packet that still
-                // finds nothing is asked about again, until its time is over.
+                // Install the session even if no packet waits any more, because the sender will retransmit. This fails
+                // if a session here takes precedence or the table is full. A packet that still finds no session is
+                // queried again until it times out.
                 let taken = self.table.learn(record, at.now_ms);
                 if let Some(fragment) = asked.filter(FlowKey::is_fragment) {
                     self.table.learn_fragment(&fragment, record);
@@ -98,7 +97,7 @@ impl Core {
                     && !taken
                     && earlier.is_some_and(|doubt| record.incarnation > doubt.incarnation)
                 {
-                    // By the record that is here they would go to the wrong backend.
+                    // The local record is stale and would send the packets to the wrong backend.
                     if let Some(chain) = self.room.detach(&key) {
                         self.discard_chain(chain, DropReason::MissUnknown, release);
                     }
@@ -106,7 +105,7 @@ impl Core {
                     self.release_asked(&at, &key, release);
                 }
             }
-            // The first fragment may be on its way: they are asked again.
+            // The first fragment may still be in flight, so the query is repeated.
             MissAnswer::NoWithAuthority { .. } | MissAnswer::DontKnow { .. }
                 if asked.is_some_and(|key| key.is_fragment()) =>
             {
@@ -130,7 +129,7 @@ impl Core {
                 self.counters.add(Count::AnswersDenied, 1);
                 let asked_ms = |key| self.room.since_ns(key).unwrap_or(0) / 1_000_000;
                 match key {
-                    // Somebody has said meanwhile that there is one.
+                    // The session was registered with this director after the query was sent.
                     Some(key) if self.table.heard_since(&key, asked_ms(&key)) => {
                         if let Some(chain) = self.room.detach(&key) {
                             self.discard_chain(chain, DropReason::MissUnknown, release);
@@ -153,7 +152,7 @@ impl Core {
         self.end_batch();
     }
 
-    /// Takes the answer about a client's UDP flow. Its datagrams are never dropped for lack of a good answer, because
+    /// Handles the answer about a client's UDP flow. Its datagrams are never dropped for lack of a good answer, because
     /// the client may not repeat them: the flow is scheduled as a new one instead.
     fn answer_udp(
         &mut self,
@@ -221,10 +220,10 @@ impl Core {
                 };
                 if again {
                     self.release(&at, &flow.key, false, release);
-                    // Its holder may have been preempted: then trying on and on costs others.
+                    // The lock's holder may have been preempted, and spinning would take time from other flows.
                     self.room.put_off(&flow.key, now_ns + LOCK_RETRY_NS);
                 }
-                // What has been parked again keeps the time since when it waits.
+                // Packets that were parked again keep their original start time.
                 if over
                     && flow.wait_for == WaitFor::Answer
                     && let Some(listener) = udp_listener(&at, &flow.key)
@@ -247,12 +246,12 @@ impl Core {
         self.end_batch();
     }
 
-    /// Whether what waits since then has waited long enough.
+    /// Whether a packet that has waited since `since_ns` has timed out.
     pub(super) fn is_over(&self, now_ns: u64, since_ns: u64) -> bool {
         now_ns.saturating_sub(since_ns) >= self.config.wait_ns
     }
 
-    /// Whether the session that packets with this key wait for has become known.
+    /// Whether the session that packets with this key wait for is now in the table.
     pub(super) fn has_come(&self, key: &FlowKey) -> bool {
         match self.table.lookup(key) {
             Lookup::Found(slot, side) => {
@@ -263,7 +262,7 @@ impl Core {
         }
     }
 
-    /// Whether packets with this key were in question although a session of theirs is here.
+    /// Whether packets with this key have a half-open session here, and wait only for a possible duplicate of it.
     pub(super) fn knows_half_open(&self, key: &FlowKey) -> bool {
         match self.table.lookup(key) {
             Lookup::Found(slot, side) => self.is_half_open(key, (slot, side)),
@@ -271,7 +270,7 @@ impl Core {
         }
     }
 
-    /// Releases packets about which the others were asked.
+    /// Releases the packets of a flow whose query was answered.
     pub(super) fn release_asked(
         &mut self,
         at: &Moment<'_>,
@@ -279,7 +278,7 @@ impl Core {
         release: &mut Release<'_>,
     ) {
         self.release(at, key, false, release);
-        // Asked at once, an answer that was of no use would come back as fast as answers do.
+        // If the packets were parked again, delay the next query. Otherwise useless answers would cause a tight loop.
         self.room.ask_from(key, at.now_ns + self.config.repeat_ns);
     }
 
@@ -298,7 +297,7 @@ impl Core {
             self.counters.add(Count::Released, 1);
             let mut frame = Frame::new(&mut parcel.data, HEADROOM, parcel.len);
             let verdict = match meta::classify(frame.packet()) {
-                // Behind the one before it, which it must not overtake.
+                // The previous packet was parked again, and this one must not overtake it.
                 Ok(Class::Flow(key, meta)) if waits_again => {
                     self.park(at, &frame, &key, &meta, WaitFor::Lock)
                 }

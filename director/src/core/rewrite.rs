@@ -1,7 +1,7 @@
-//! Rewriting packets where IPv6 takes part. (`nat` has the quick way for IPv4 on both sides.)
+//! Rewrites packets of sessions with an IPv6 side. (`nat` has the faster path for IPv4 on both sides.)
 //!
-//! A client of one family can have a backend of the other: then the whole header changes (RFC 7915, sections 4.1
-//! and 5.1), and the frame grows or shrinks at its beginning.
+//! If client and backend have different address families, the whole IP header is replaced (RFC 7915 sections 4.1 and
+//! 5.1), and the frame grows or shrinks at its start.
 
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
@@ -11,10 +11,10 @@ use crate::tables::NextHop;
 use crate::wire::ip::{header_len_of, pseudo_header, sum_of_both};
 use crate::wire::{Delta, Ip, checksum, ethernet, ipv4, ipv6};
 
-/// The longest IPv4 packet that may be fragmented on its way: IPv6 senders cannot be told of a smaller MTU.
+/// The longest translated IPv4 packet that leaves with DF clear. IPv6 senders cannot lower their MTU any further.
 const WHOLE: usize = 1_260;
 
-/// Where a packet of a flow goes on, in either family.
+/// The addresses and ports of a packet after translation, in either address family.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ends {
     pub(super) src: Addr,
@@ -23,19 +23,19 @@ pub(super) struct Ends {
 }
 
 impl Ends {
-    /// `other` is the key of the flow's other direction: the packet goes from where that ends to where it begins.
+    /// The reverse of `other`, which is the key of the flow's other direction.
     pub(super) fn against(other: &FlowKey) -> Ends {
         let ([a, b], [c, d]) = (other.dst_port.to_be_bytes(), other.src_port.to_be_bytes());
         Ends { src: other.dst, dst: other.src, ports: [a, b, c, d] }
     }
 
-    /// The same way back.
+    /// Swaps source and destination.
     pub(super) fn reversed(&self) -> Ends {
         let [a, b, c, d] = self.ports;
         Ends { src: self.dst, dst: self.src, ports: [c, d, a, b] }
     }
 
-    /// Bytes of the packet behind its translation.
+    /// The packet's length after translation.
     pub(super) fn new_len(&self, meta: &Meta) -> usize {
         match meta.six && !self.dst.is_v4() {
             true => usize::from(meta.total_len), // its extension headers stay
@@ -48,7 +48,7 @@ impl Ends {
     }
 }
 
-/// Where the checksum lies in a transport header.
+/// The offset of the checksum in a transport header.
 pub(super) fn checksum_at(protocol: Protocol) -> usize {
     match protocol {
         Protocol::Tcp => 16,
@@ -56,8 +56,8 @@ pub(super) fn checksum_at(protocol: Protocol) -> usize {
     }
 }
 
-/// Writes new ports into a transport header, of which there may be the beginning only, and corrects its checksum, if
-/// it is there, by them and by what changes in the addresses.
+/// Writes new ports into a transport header, which may be truncated. If the checksum is present, it is updated for the
+/// new ports and for the change in `addresses`.
 pub(super) fn change_ports(
     l4: &mut [u8],
     protocol: Protocol,
@@ -88,7 +88,7 @@ pub(super) fn translate(
     to: &Ends,
     hop: &NextHop,
 ) -> Option<()> {
-    // Padding belongs to no packet, and would be part of the longer one.
+    // Remove Ethernet padding, which would otherwise become part of the translated packet.
     frame.resize(ethernet::HEADER_LEN + usize::from(meta.total_len)).then_some(())?;
     let ip = Ip::in_frame(frame.packet()).ok()?;
     let (src, dst, class) = (ip.src(), ip.dst(), ip.traffic_class());
@@ -126,7 +126,7 @@ pub(super) fn lacks_checksum(frame: &Frame<'_>, meta: &Meta) -> bool {
     frame.packet().get(l4 + 6..l4 + 8) == Some(&[0, 0])
 }
 
-/// Gives a whole datagram the checksum that it lacks.
+/// Computes the missing checksum of an unfragmented datagram.
 pub(super) fn add_checksum(frame: &mut Frame<'_>, key: &FlowKey, meta: &Meta) -> Option<()> {
     let l4 = ethernet::HEADER_LEN + usize::from(meta.ip_header_len);
     let l4 = frame.packet_mut().get_mut(l4..ethernet::HEADER_LEN + usize::from(meta.total_len))?;
@@ -134,9 +134,9 @@ pub(super) fn add_checksum(frame: &mut Frame<'_>, key: &FlowKey, meta: &Meta) ->
     complete_checksum(l4, &Ends { src: key.src, dst: key.dst, ports })
 }
 
-/// A datagram without a checksum gets one: IPv6 asks for it (RFC 7915 section 4.5).
+/// Computes the missing checksum of a datagram, because IPv6 requires one (RFC 7915 section 4.5).
 fn complete_checksum(l4: &mut [u8], to: &Ends) -> Option<()> {
-    // It may end before its packet does.
+    // The datagram may be shorter than the IP payload.
     let length = usize::from(u16::from_be_bytes([*l4.get(4)?, *l4.get(5)?]));
     let rest = l4.get(4..length)?;
     let sum = pseudo_header(&to.src, &to.dst, Protocol::Udp.number(), length)
@@ -146,7 +146,7 @@ fn complete_checksum(l4: &mut [u8], to: &Ends) -> Option<()> {
     Some(())
 }
 
-/// A header without options for a packet that had one of another kind.
+/// Writes the IP header, without options, of a translated packet.
 fn write_header(ip: &mut [u8], l4: &[u8], protocol: u8, to: &Ends, class: u8, ttl: u8) {
     crate::wire::emit::ip_header(ip, l4.len() as u16, protocol, &to.src, &to.dst);
     if let Some(header) = ip.first_chunk_mut::<{ ipv6::HEADER_LEN }>() {
@@ -157,7 +157,7 @@ fn write_header(ip: &mut [u8], l4: &[u8], protocol: u8, to: &Ends, class: u8, tt
         header[1] = class;
         header[8] = ttl;
         if l4.len() + ipv4::HEADER_LEN <= WHOLE {
-            // Its sender cannot make it smaller, so routers may; the checksum is as good an identification as any.
+            // The sender cannot shrink the packet, so routers may fragment it. The checksum serves as identification.
             let id = l4.get(16..18).or(l4.get(6..8)).unwrap_or(&[0, 1]);
             header[4..6].copy_from_slice(id);
             header[6] = 0;

@@ -81,8 +81,8 @@ fn edit_client_syn(
 }
 
 /// Whether a segment that has grown must be cut back to the minimum MTU of IPv6. A client never lowers its path MTU
-/// below that minimum, so a packet-too-big message cannot help. A router's message is not remembered; the
-/// retransmission that follows it stands in for it.
+/// below that minimum, so a packet-too-big message cannot help. Routers' messages are not stored, so a retransmission
+/// is taken as the sign that the segment was too big.
 fn exceeds_minimum_mtu(
     at: &Moment<'_>,
     session: &Session<'_>,

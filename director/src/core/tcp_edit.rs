@@ -85,7 +85,7 @@ pub(super) fn edit_options(segment: &mut [u8], change: impl FnMut(&mut [u8])) ->
     overwrite(segment, tcp::HEADER_LEN, new)
 }
 
-/// Writes a packet's new length. `removed` and `added` are the checksum sums of the bytes that made the difference.
+/// Writes a packet's new length. `removed` and `added` are the checksum sums of the removed and the added bytes.
 fn set_length(
     frame: &mut Frame<'_>,
     meta: &Meta,
@@ -168,7 +168,7 @@ pub(super) fn prepend_option(
 
 /// Inserts `data` (of even length) in front of the payload.
 ///
-/// An urgent pointer moves behind the new data. Otherwise the receiver would take one of these bytes out of the stream
+/// The urgent pointer is moved past the new data. Otherwise the receiver would take one of its bytes out of the stream
 /// (RFC 6093 section 3.1).
 pub(super) fn prepend_payload(frame: &mut Frame<'_>, meta: &Meta, data: &[u8]) -> Option<Meta> {
     let header = header_len(segment_of(frame, meta)?)?;

@@ -1,4 +1,4 @@
-//! TCP in the middle: what a packet tells about the state of its session (DESIGN section 7).
+//! TCP state tracking: derives a session's flags from the packets that pass through.
 
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::SessionFlags;
@@ -7,14 +7,14 @@ use super::meta::Segment;
 use crate::session::Side;
 use crate::wire::TcpFlags;
 
-/// Whether a reset of one side is taken for the end of the session. Anybody can send a RST with the
-/// right addresses and ports, and an endpoint ignores it unless its number is the one expected next
-/// (RFC 5961 section 3.2); a session that ended for less would be forgotten under a living
-/// connection. `numbers` tells sequence end and acknowledgement of a side's last packet.
+/// Whether a reset from `side` ends the session. An attacker can send a RST with the right addresses and ports, but an
+/// endpoint ignores it unless it has the expected sequence number (RFC 5961 section 3.2). A weaker check here would
+/// remove the session of a live connection. `numbers` returns the end sequence number and the acknowledgement of a
+/// side's last packet.
 ///
-/// One that is not believed is forwarded all the same: if the endpoint takes it, the session ends
-/// with its idle timeout. Not so the answer of a backend to what acknowledges another backend's number
-/// ([`denies_agreement`]): it has the very number that the client expects of the other one.
+/// An implausible reset is still forwarded. If the endpoint accepts it, the session ends by its idle timeout. The
+/// exception is a backend's reset for a segment that acknowledges another backend's number ([`denies_agreement`]). It
+/// has exactly the sequence number that the client expects from the other backend.
 #[cold]
 pub(super) fn reset_is_believed(
     flags: SessionFlags,
@@ -23,8 +23,8 @@ pub(super) fn reset_is_believed(
     isn: u32,
     numbers: impl Fn(Side) -> Option<(u32, u32)>,
 ) -> bool {
-    // A client that waits for its SYN-ACK resets whatever else it is answered (an older connection that has
-    // the port at the backend), and goes on waiting (RFC 9293 section 3.10.7.3).
+    // A client in SYN-SENT resets any reply other than its SYN-ACK, such as one from an older connection on the same
+    // backend port, and keeps waiting (RFC 9293 section 3.10.7.3).
     let answered = flags.established() || flags.has(SessionFlags::BACKEND_ANSWERED);
     if side == Side::Client && !answered {
         return false;
@@ -33,7 +33,7 @@ pub(super) fn reset_is_believed(
         Side::Client => (numbers(Side::Client), numbers(Side::Backend)),
         Side::Backend => (numbers(Side::Backend), numbers(Side::Client)),
     };
-    // A backend that refuses a SYN has no number yet; it acknowledges the SYN, and data in it.
+    // A backend that refuses a SYN has no sequence number yet. It acknowledges the SYN, and possibly its data.
     let refuses = side == Side::Backend
         && !flags.established()
         && segment.flags.has(TcpFlags::ACK)
@@ -45,10 +45,10 @@ pub(super) fn reset_is_believed(
     if proxied && own.is_some_and(|(end, _)| within_window(end, segment.seq)) {
         return true;
     }
-    // The first number is what the other endpoint expects (0: it sent no more than a SYN). The second
-    // may be ahead of it, while data are on their way, but not by more than a window: or somebody has made up
-    // the data, and now the reset. A backend of which nothing is known may not be the
-    // one that the client agrees with: that a reset has the number expected of the other one shows nothing.
+    // A reset may have the number that the peer expects (0 means that the peer has sent only a SYN). It may also have
+    // the end of the sender's last packet, which is ahead while data are in flight. More than a window ahead suggests
+    // that both data and reset are forged. If nothing was seen of the backend, the client may be connected to a
+    // different one, so matching the client's expected number proves nothing.
     refuses
         || (answered || own.is_some())
             && peers.is_some_and(|(_, expected)| expected != 0 && expected == segment.seq)
@@ -58,15 +58,15 @@ pub(super) fn reset_is_believed(
         || own.is_none() && peers.is_none()
 }
 
-/// Whether a number is no farther ahead of another one, or behind it, than what is under way in most connections.
+/// Whether two sequence numbers differ by no more than the data in flight on most connections.
 fn within_window(expected: u32, number: u32) -> bool {
     const WINDOW: u32 = 1 << 20;
     number.wrapping_sub(expected).wrapping_add(WINDOW) <= 2 * WINDOW
 }
 
-/// Whether a reset says that its backend has not agreed with the client on the connection: it answers a segment
-/// that acknowledges another number than the backend's SYN-ACK had (RFC 9293 section 3.10.7.4, and .1 if there is
-/// none).
+/// Whether a reset shows that the client's handshake was not with this backend. A backend sends such a reset for a
+/// segment that does not acknowledge its SYN-ACK (RFC 9293 section 3.10.7.4), or if it has no such connection (section
+/// 3.10.7.1).
 pub(super) fn denies_agreement(flags: SessionFlags, side: Side, segment: &Segment) -> bool {
     side == Side::Backend
         && !flags.established()
@@ -74,8 +74,8 @@ pub(super) fn denies_agreement(flags: SessionFlags, side: Side, segment: &Segmen
         && !segment.flags.has(TcpFlags::ACK)
 }
 
-/// The flags a session has after a packet of one side. A reset was believed before. `isn` is the client's
-/// initial sequence number; `completes` tells whether an ACK of the client is of the backend's SYN-ACK.
+/// A session's flags after a packet from `side`. The caller has already validated any reset. `isn` is the client's
+/// initial sequence number, and `completes` returns whether the client's ACK acknowledges the backend's SYN-ACK.
 #[inline]
 pub(super) fn after(
     flags: SessionFlags,
@@ -95,8 +95,8 @@ pub(super) fn after(
     }
 }
 
-/// The same where the backend answers its client directly, and nothing of it is heard here: what it has said shows in
-/// what the client does.
+/// Like `after`, for direct server return. The backend's packets bypass the directors, so its state is inferred from
+/// the client's packets.
 pub(super) fn after_direct(
     flags: SessionFlags,
     protocol: Protocol,
@@ -107,12 +107,12 @@ pub(super) fn after_direct(
     let open = flags.with(F::CLIENT_OPENED).with(F::BACKEND_ANSWERED).with(F::ESTABLISHED);
     let is = |bits| segment.flags.has(bits);
     match protocol {
-        // A question and its answer need no more; who goes on has a conversation.
+        // A single request and reply need no established session. A later datagram establishes it.
         Protocol::Udp if age_ms == 0 => flags.with(F::CLIENT_OPENED),
         Protocol::Udp => open,
         Protocol::Tcp if is(TcpFlags::RST) => flags.with(F::RESET),
         Protocol::Tcp if is(TcpFlags::SYN) => flags.with(F::CLIENT_OPENED),
-        // The other end's FIN is never seen. As long as the client has something to say, the session stays.
+        // The backend's FIN is never seen. The session stays for as long as the client keeps sending.
         Protocol::Tcp if is(TcpFlags::FIN) => {
             open.with(F::CLIENT_FIN).with(F::BACKEND_FIN).with(F::BACKEND_CLOSED_FIRST)
         }
@@ -135,7 +135,7 @@ fn after_client(
         return flags.with(SessionFlags::CLIENT_OPENED);
     }
     let mut after = flags;
-    // Anybody can send a SYN and an ACK behind it. Only who got the SYN-ACK knows its number.
+    // An attacker can forge a SYN and an ACK, but only the receiver of the SYN-ACK has its sequence number.
     if !flags.established()
         && is(TcpFlags::ACK)
         && flags.has(SessionFlags::BACKEND_ANSWERED)
@@ -195,7 +195,7 @@ mod tests {
         all.iter().fold(F::default(), |sum, f| sum.with(*f))
     }
 
-    /// A segment of the client or the backend: bits, data, and how far its ACK is beyond the ISN.
+    /// Applies a list of segments. Each has a side, TCP flags, whether it has data, and its ACK's offset from the ISN.
     fn run(steps: &[(Side, u8, bool, u32)]) -> SessionFlags {
         steps.iter().fold(F::default(), |state, &(side, bits, data, acked)| {
             let segment = Segment {
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reset_is_believed_if_its_number_is_right() {
+    fn reset_needs_a_valid_sequence_number() {
         use Side::{Backend as B, Client as C};
         let half = F::CLIENT_OPENED;
         let answered = half.with(F::BACKEND_ANSWERED);
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn who_closed_first() {
+    fn flags_record_which_end_closed_first() {
         use Side::{Backend as B, Client as C};
         let start = [(C, SYN, false, 0), (B, SYN | ACK, false, 1), (C, ACK, false, 0)];
         let open = flags(&[F::CLIENT_OPENED, F::BACKEND_ANSWERED, F::ESTABLISHED]);
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_backend_says_directly_shows_in_its_client() {
+    fn dsr_state_is_inferred_from_the_client() {
         let tcp = |flags, bits| {
             let segment = Segment { flags: TcpFlags(bits), ..Segment::default() };
             after_direct(flags, Protocol::Tcp, &segment, 5)

@@ -1,8 +1,8 @@
-//! Packets that go to their backend whole, in a tunnel (RFC 2003, RFC 2473, RFC 2784, RFC 8086's port rule for GUE).
+//! Encapsulates packets for their backend (RFC 2003, RFC 2473, RFC 2784, and RFC 8086's port rule for GUE).
 //!
-//! The outer header forbids fragmentation and carries the inner one's DSCP and ECN (RFC 6040). Its source is a LIP: what
-//! the way has to say about it comes back to a director. Over IPv4, GUE's UDP checksum is 0, so that receivers do not
-//! merge datagrams before they have been unwrapped. IPv6 requires the checksum (RFC 8200 section 8.1). An outer IPv6
+//! The outer header forbids fragmentation and copies the inner DSCP and ECN (RFC 6040). Its source is a LIP, so ICMP
+//! errors from the path return to a director. Over IPv4, GUE's UDP checksum is 0, so that receivers do not merge
+//! datagrams before decapsulating them. IPv6 requires the checksum (RFC 8200 section 8.1). An outer IPv6
 //! header has a flow label derived from the inner flow (RFC 6438).
 
 use holdfast_schema::config::Tunnel;
@@ -14,7 +14,7 @@ use crate::tables::NextHop;
 use crate::wire::ip::{header_len_of, pseudo_header};
 use crate::wire::{Ip, checksum, emit, ethernet, ipv4, ipv6, udp};
 
-/// Where receivers expect GUE.
+/// The UDP destination port of GUE.
 pub(super) const GUE_PORT: u16 = 6_080;
 
 const GRE: u8 = 47;
@@ -35,7 +35,7 @@ pub fn overhead(tunnel: Tunnel, to: impl Into<Addr>) -> usize {
     header_len_of(&to.into()) + shim(tunnel)
 }
 
-/// A source port for the packets of one flow: routers spread by it.
+/// The outer source port of one flow's packets. Routers hash it to balance flows.
 fn source_port(key: &FlowKey) -> u16 {
     let fold = |addr: &Addr| checksum::fold(checksum::sum(&addr.0)).rotate_left(5);
     0xc000 | fold(&key.src) ^ key.src_port ^ fold(&key.dst).rotate_left(3) ^ key.dst_port
@@ -103,8 +103,8 @@ pub(super) fn wrap(
     Some(())
 }
 
-/// Where the packet begins that travelled in a tunnel packet of which an error quotes the beginning, and whether it is
-/// IPv6. None: that was no tunnel of ours.
+/// Finds the inner packet in the tunnel packet that an ICMP error quotes. Returns its offset and whether it is IPv6, or
+/// `None` if the quote is not a director's tunnel packet.
 pub(super) fn quoted_inside(six: bool, quote: &[u8]) -> Option<(usize, bool)> {
     let outer = Ip::quoted(six, quote).ok()?;
     let behind = outer.payload();
@@ -121,7 +121,7 @@ pub(super) fn quoted_inside(six: bool, quote: &[u8]) -> Option<(usize, bool)> {
         _ => return None,
     };
     let start = outer.header_len() + shim;
-    // Others may use that port, too: what they send does not look like this.
+    // Other traffic may use the GUE port, too, but its payload is not a valid IP packet.
     let whole = match Ip::quoted(six, quote.get(start..)?).ok()? {
         Ip::V4(ip) => ip.checksum_ok(),
         Ip::V6(_) => true,
@@ -129,7 +129,7 @@ pub(super) fn quoted_inside(six: bool, quote: &[u8]) -> Option<(usize, bool)> {
     whole.then_some((start, six))
 }
 
-/// Takes one from the packet's time to live; nothing else of it changes.
+/// Decrements the packet's TTL or hop limit.
 pub(super) fn step(frame: &mut Frame<'_>, meta: &Meta) -> Option<()> {
     let ttl = meta.ttl.saturating_sub(1);
     let ip = frame.packet_mut().get_mut(ethernet::HEADER_LEN..)?;

@@ -1,15 +1,17 @@
-//! Sessions with a twin at another director ([`crate::session`], twins): the client's next segment
-//! decides which one stays, and the backend of the other is told.
+//! Resolves duplicate sessions, which a retransmitted SYN has opened on two directors (see [`crate::session`]). The
+//! client's next segment decides which session stays, and the other session's backend is reset.
 //!
-//! That segment may come before anybody has told of a twin. Forwarded to a backend whose number it does
-//! not acknowledge, it would make that one reset the client's connection with the other. So it waits until
-//! the others have been asked for the session that expects its acknowledgement number. If none knows of another session, it goes on where it may still belong to the
-//! one that is here: it acknowledges a little more than the backend's first number (the handshake was
-//! completed at a director that died before it could tell). If that number is not known (replies came by
-//! another director, or the SYN was lost), the backend is asked for it ([`super::probe`]): one that has agreed
-//! with the client shows it, any other one denies it. If neither comes here though it has had time to repeat its
-//! SYN-ACK and was asked twice, the session is believed to be the right one. Otherwise the segment goes to
-//! nobody.
+//! That segment may arrive before the duplicate has been reported. If it reached a backend whose sequence number it
+//! does not acknowledge, that backend would reset the client's connection with the other backend. So the segment waits
+//! while the other directors are queried for the session that expects its acknowledgement number. If there is none:
+//!
+//! - The segment is forwarded if it acknowledges slightly more than the local backend's initial sequence number. The
+//!   handshake was then completed at a director that died before it could report this.
+//! - If that number is unknown, because replies went through another director or the SYN was lost, the backend is
+//!   probed ([`super::probe`]). The backend that the client is connected to replies with its numbers, and any other
+//!   with a reset. If neither reply arrives here after two probes and after enough time for SYN-ACK retransmissions,
+//!   the local session is assumed to be the right one.
+//! - Otherwise the segment is dropped.
 
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::SessionFlags;
@@ -27,31 +29,30 @@ use crate::tables::ForwardingTables;
 use crate::wire::TcpFlags;
 use crate::wire::emit::{BareSegment, bare_frame};
 
-/// Backends' connections that are reset in one turn.
+/// The maximum number of half-open backend connections reset per worker iteration.
 const RESETS: usize = 16;
 
-/// From which age of a session (ms) on its backend would have repeated its SYN-ACK thrice, had it not been
-/// answered: after one, three and seven seconds (RFC 6298 section 2), and some for the way.
+/// The session age (ms) by which the backend would have retransmitted an unanswered SYN-ACK three times: after one,
+/// three and seven seconds (RFC 6298 section 2), plus a margin for network delay.
 const REPEATED_MS: u64 = 7_500;
 
-/// How long (ms) a backend has to deny the connection that it was asked about: more than the way there and back,
-/// and the next try of its client comes little later (RFC 6298 section 2).
+/// How long (ms) to wait for a backend's reset after a probe. This exceeds the round-trip time, and the client's next
+/// retransmission follows soon after (RFC 6298 section 2).
 const DENIES_MS: u64 = 500;
 
-/// How much a client may have been sent before anybody has told that its handshake is complete. Another
-/// backend's number is within this once in 4,096 times.
+/// How much data a client may have received before the completed handshake is reported. Another backend's sequence
+/// number falls within this range once in 4,096 times.
 const AHEAD: u32 = 1 << 20;
 
-/// The number that the client acknowledges if it has agreed with this session's backend, if its SYN-ACK
-/// was seen.
+/// The acknowledgement number that completes the handshake with this session's backend, if the SYN-ACK was seen.
 #[inline]
 fn number_of(session: &Session<'_>) -> Option<u32> {
     let answered = session.flags().has(SessionFlags::BACKEND_ANSWERED);
     session.numbers(Side::Backend).filter(|_| answered).map(|(end, _)| end)
 }
 
-/// Whether a segment of the client may belong to another session of the opening that made this one: it
-/// acknowledges another number than this one's backend began with, or that number is not known.
+/// Whether a client's segment may belong to a duplicate of this session. It may if it does not acknowledge this
+/// backend's SYN-ACK, or if the SYN-ACK's number is unknown.
 #[inline]
 pub(super) fn is_in_question(session: &Session<'_>, now_ms: u64, segment: &Segment) -> bool {
     let speaks = segment.flags.has(TcpFlags::ACK) && !segment.flags.has(TcpFlags::SYN);
@@ -60,26 +61,26 @@ pub(super) fn is_in_question(session: &Session<'_>, now_ms: u64, segment: &Segme
         && (has_shown(session) || !(session.was_asked() && may_be_its(session, now_ms, segment)))
 }
 
-/// Whether a backend that nobody saw answer the SYN has shown its number all the same.
+/// Whether the backend's sequence number is known although no director saw its SYN-ACK.
 fn has_shown(session: &Session<'_>) -> bool {
     number_of(session).is_none() && at_rest(session, Side::Backend).next[0].is_some()
 }
 
-/// Whether a segment in question may be of this session, if nobody knows another one.
+/// Whether a mismatching segment may belong to this session, provided that no duplicate is found.
 fn may_be_its(session: &Session<'_>, now_ms: u64, segment: &Segment) -> bool {
     if let Some(number) = number_of(session) {
         return segment.ack.wrapping_sub(number) < AHEAD;
     }
     match at_rest(session, Side::Backend).next {
-        // It has answered the question for it, perhaps with more on its way than the client has got.
+        // The backend has answered the probe. It may have sent more than the client has received.
         [Some(end), _] => segment.ack.wrapping_sub(end).wrapping_add(AHEAD) <= 2 * AHEAD,
         _ => is_believed(session, now_ms, segment),
     }
 }
 
-/// Whether a client most likely has agreed with a backend of which nothing comes here: it would have repeated its
-/// SYN-ACK by now, and had the time to deny what it was asked. What only acknowledges does no harm anywhere else;
-/// before data go there, it is asked twice.
+/// Whether the client is most likely connected to this backend, although none of the backend's packets arrive here. The
+/// backend has had time to retransmit its SYN-ACK and to reset the probe. A pure ACK is harmless at the wrong backend
+/// and needs one probe; a segment with data needs two.
 fn is_believed(session: &Session<'_>, now_ms: u64, segment: &Segment) -> bool {
     session.age_ms(now_ms) >= REPEATED_MS
         && session
@@ -87,14 +88,14 @@ fn is_believed(session: &Session<'_>, now_ms: u64, segment: &Segment) -> bool {
             .is_some_and(|since| since >= DENIES_MS)
 }
 
-/// Whether a half-open session's backend speaks of it: it has answered its SYN, or acknowledges what it may have
-/// got of it. (A port in TIME_WAIT answers a SYN with an acknowledgement of the connection before.)
+/// Whether a backend's segment belongs to this half-open session: the backend has answered the SYN, or acknowledges a
+/// number shortly after it. (A port in TIME_WAIT answers a SYN with an acknowledgement of the previous connection.)
 pub(super) fn is_of_opening(after: SessionFlags, isn: u32, segment: &Segment) -> bool {
     after.has(SessionFlags::BACKEND_ANSWERED) || (1..AHEAD).contains(&segment.ack.wrapping_sub(isn))
 }
 
-/// Whether a segment of the client with this acknowledgement completes the handshake with the session's
-/// backend. Only who got the SYN-ACK knows its number; further on is who completed it elsewhere.
+/// Whether a client's acknowledgement completes the handshake with the session's backend. Only the receiver of the
+/// SYN-ACK has its number. A slightly higher number means that the handshake was completed at another director.
 pub(super) fn completes(session: &Session<'_>, ack: u32) -> bool {
     session
         .numbers(Side::Backend)
@@ -102,7 +103,7 @@ pub(super) fn completes(session: &Session<'_>, ack: u32) -> bool {
 }
 
 impl Core {
-    /// Finds the session of a client's segment that may not belong to the one that is here.
+    /// Finds the session of a client's segment that may belong to a duplicate of the local session.
     #[cold]
     pub(super) fn whose(
         &mut self,
@@ -113,11 +114,11 @@ impl Core {
         slot: Slot,
     ) -> Verdict {
         let Content::Transport(segment) = &meta.content else {
-            return self.drop(DropReason::Internal); // only a segment can be in question
+            return self.drop(DropReason::Internal); // only segments get here
         };
         let session = self.table.session(slot);
         let known = number_of(&session).is_some();
-        // What is a little further on than the own backend's number is not the other's.
+        // An acknowledgement slightly beyond the local backend's number does not belong to the duplicate.
         let beside = known && may_be_its(&session, at.now_ms, segment);
         if session.has_twin() {
             // A duplicate whose backend's number is unknown is a guess, because there may be a third session. It is
@@ -141,13 +142,13 @@ impl Core {
         match self.waited_since_ns {
             _ if asked && may_be_its => {}
             Some(since_ns) if may_be_its || self.is_over(at.now_ns, since_ns) => {}
-            // The question goes on.
+            // Keep querying.
             Some(_) => {
                 let verdict = self.park(at, frame, key, meta, WaitFor::Answer);
                 self.room.set_ack(key, segment.ack);
                 return verdict;
             }
-            // Those whose session is not known at all need the questions more.
+            // Leave half of the budget to packets whose session is entirely unknown.
             None if !self.room.holds(key) && !self.budget.has_plenty(at.now_ns) => {
                 if !may_be_its {
                     return self.drop(DropReason::AskBudget);
@@ -173,8 +174,8 @@ impl Core {
         self.known(at, frame, key, meta, (slot, Side::Client))
     }
 
-    /// A client acknowledges what a backend has shown that nobody saw answer the SYN: they have agreed on the
-    /// session, and no SYN-ACK will come any more to show it.
+    /// Marks a session as established although no director saw its SYN-ACK. The client acknowledges the number that the
+    /// backend has reported, so the handshake is complete and no SYN-ACK will follow.
     fn note_agreement(&mut self, slot: Slot) {
         let session = self.table.session(slot);
         let undecided = session.has_twin();
@@ -186,7 +187,7 @@ impl Core {
         }
     }
 
-    /// Whether a session is here, but packets of its client may wait to be told of another one.
+    /// Whether the session is half-open, so that its client's packets may be waiting for a duplicate to be found.
     pub(super) fn is_half_open(&self, key: &FlowKey, (slot, side): (Slot, Side)) -> bool {
         let session = self.table.session(slot);
         let is_decided = |ack| self.table.twin_expects(slot, ack);
@@ -196,8 +197,8 @@ impl Core {
             && !(session.has_twin() && self.room.ack_of(key).is_some_and(is_decided))
     }
 
-    /// Resets half-open connections of backends whose session gave way to its twin. Cheap when there are
-    /// none; to be called once a turn.
+    /// Resets the half-open backend connections of sessions that lost to a duplicate. Call it once per worker
+    /// iteration. It is cheap when there are none.
     pub fn reset_half_open(
         &mut self,
         tables: &ForwardingTables,

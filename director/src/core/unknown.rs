@@ -1,4 +1,4 @@
-//! Packets whose session this director does not know (PROTOCOLS, "A packet that nobody here knows").
+//! Handles packets whose session is unknown: opens a session, queries the other directors, or rejects the packet.
 
 use holdfast_schema::config::{NewUdp, ReplicateAfter, UnknownSession};
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
@@ -16,12 +16,12 @@ use crate::accounts::Sender;
 use crate::tables::{ForwardingTables, ListenerEntry};
 use crate::wire::TcpFlags;
 
-/// Whether packets from this address may begin something: it is unicast, and none of ours.
+/// Whether this address is a valid client address: unicast, and neither a VIP nor a LIP.
 pub(super) fn may_be_client(tables: &ForwardingTables, src: &Addr) -> bool {
     let unicast = match src.v4_octets() {
-        // This network, loopback, multicast and the reserved rest (RFC 6890).
+        // Excludes 0.0.0.0/8, loopback, multicast and the reserved range (RFC 6890).
         Some([first, ..]) => first != 0 && first != 127 && first < 224,
-        // Unspecified, loopback and what else has hardly a bit; link-local and multicast (RFC 4291).
+        // Excludes ::/96 (which contains unspecified and loopback), link-local and multicast (RFC 4291).
         None => {
             let [first, second, ..] = src.0;
             src.0[..12] != [0; 12] && first != 0xff && !(first == 0xfe && second & 0xc0 == 0x80)
@@ -30,14 +30,14 @@ pub(super) fn may_be_client(tables: &ForwardingTables, src: &Addr) -> bool {
     unicast && !tables.is_vip(src) && !tables.is_lip(src)
 }
 
-/// Whether a packet comes from a service whose backends answer clients directly. Where no client is, they answer a check.
+/// Whether a packet's source is a TCP listener with direct server return. Sent to a LIP, it is a health check's reply.
 fn answers_directly(at: &Moment<'_>, key: &FlowKey) -> bool {
     let listener = at.tables.listener(&key.src, key.src_port, Protocol::Tcp);
     key.protocol == Protocol::Tcp && listener.is_some_and(|listener| listener.mode.is_direct())
 }
 
 impl Core {
-    /// Whether a session was denied a moment ago, and nobody has said since then that there is one.
+    /// Whether the session was denied recently and has not been registered here since.
     fn remembers_denial(&self, at: &Moment<'_>, key: &FlowKey) -> bool {
         self.denials.last_ns(key).is_some_and(|denied_ns| {
             at.now_ns.saturating_sub(denied_ns) < self.config.remember_denial_ns
@@ -45,7 +45,7 @@ impl Core {
         })
     }
 
-    /// Judges a packet whose session is neither in L1 nor in L2.
+    /// Processes a packet whose session is neither in L1 nor in L2.
     pub(super) fn unknown(
         &mut self,
         at: &Moment<'_>,
@@ -96,7 +96,7 @@ impl Core {
         }
     }
 
-    #[allow(clippy::too_many_arguments)] // all of it is what is known of one packet
+    #[allow(clippy::too_many_arguments)] // all arguments describe one packet
     fn unknown_tcp(
         &mut self,
         at: &Moment<'_>,
@@ -119,7 +119,7 @@ impl Core {
         if listener.unknown_session == UnknownSession::Drop || segment.flags.has(TcpFlags::RST) {
             return self.drop(DropReason::SessionDenied);
         }
-        // The news of it may be on their way to its homes, and its client will say this again.
+        // The session's registration may not have reached its witnesses yet, and the client will retransmit.
         let numbers = (segment.seq, segment.ack);
         if !self.denials.confirm(key, numbers, at.now_ns, self.config.confirm_denial_ns) {
             return self.drop(DropReason::DeniedOnce);
@@ -138,7 +138,7 @@ impl Core {
         }
     }
 
-    /// Asks the others, within the budget.
+    /// Parks the packet and queries the other directors. Drops the packet if the budget is used up.
     pub(super) fn ask(
         &mut self,
         at: &Moment<'_>,
@@ -153,7 +153,7 @@ impl Core {
         }
     }
 
-    /// Asks the others, if the budget and the room allow it.
+    /// Like `ask`, but returns an error instead of dropping the packet.
     pub(super) fn try_ask(
         &mut self,
         at: &Moment<'_>,
@@ -181,7 +181,7 @@ impl Core {
         if worthwhile && self.charge(at, key).is_ok() {
             match self.try_park(at, frame, key, meta, WaitFor::Answer) {
                 Ok(()) => return Verdict::Parked,
-                // The question is on its way; a session of ours might be a second one.
+                // A query for this flow is pending, so opening a session now might create a second one.
                 Err(reason) if self.room.holds(key) => return self.drop(reason),
                 Err(_) => {}
             }
@@ -192,7 +192,7 @@ impl Core {
 
     pub(super) fn charge(&mut self, at: &Moment<'_>, key: &FlowKey) -> Result<(), Refused> {
         if self.room.holds(key) {
-            return Ok(()); // the question is on its way
+            return Ok(()); // a query is already pending
         }
         let client = at.tables.is_vip(&key.dst).then_some(&key.src);
         self.budget.take(client, at.now_ns)

@@ -1,7 +1,7 @@
-//! The waiting room: packets of unknown sessions wait here until somebody tells their session.
+//! The waiting room, which holds packets of unknown sessions until a query finds their session.
 //!
-//! Bounded in packets, flows, packets a flow, bytes a packet and (by its caller) time; everything is
-//! allocated at the start. Packets of one flow form a chain and leave in the order they came.
+//! It limits the number of packets, flows and packets per flow, and the packet size. The caller limits the waiting
+//! time. All memory is allocated at startup. The packets of a flow form a chain and leave in order of arrival.
 
 use ahash::RandomState;
 use holdfast_schema::flow::FlowKey;
@@ -12,19 +12,19 @@ use super::miss::{MissKind, MissQuestion};
 use super::reason::DropReason;
 use crate::session::Slot;
 
-/// No packet, no flow.
+/// The null index of a packet or flow.
 const NONE: u32 = u32::MAX;
 
 /// How many fragments of one packet may wait: a packet of 64 KiB has 54 at the smallest MTU of IPv6.
 const FRAGMENTS: u32 = 64;
 
-/// The part of the room that fragments may take: anybody can make them up.
+/// Fragments may fill only one part in this many of the room, because they are easy to forge.
 const SHARE_OF_FRAGMENTS: u32 = 4;
 
 /// What a waiting flow waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum WaitFor {
-    /// An answer to a question.
+    /// The answer to a query.
     Answer,
     /// A lock of the session table.
     Lock,
@@ -36,17 +36,17 @@ struct Packet {
     next: u32,
 }
 
-/// A flow some packets of which wait.
+/// A flow with waiting packets.
 struct Flow {
     key: FlowKey,
     kind: MissKind,
     wait_for: WaitFor,
     id: u64,
     since_ns: u64,
-    /// When its question is due, or when its lock is to be tried again.
+    /// When its query is due, or when its lock is to be retried.
     next_ns: u64,
     asked: bool,
-    /// What its packets would go by, if nobody knows better.
+    /// The possibly stale record to use unless the query finds a newer one.
     doubt: Option<Doubt>,
     /// The acknowledgement number of its first segment that does not fit a half-open session.
     ack: Option<u32>,
@@ -55,19 +55,19 @@ struct Flow {
     packets: u32,
     /// Chain of the hash bucket; for an unused record, the free list.
     hash_next: u32,
-    /// The flows in the order in which they began to wait.
+    /// Links of the list of flows, ordered by the time at which they began to wait.
     older: u32,
     newer: u32,
 }
 
-/// A waiting flow, as it is written down.
+/// A snapshot of a waiting flow.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Waiting {
     pub(super) key: FlowKey,
     pub(super) wait_for: WaitFor,
     pub(super) since_ns: u64,
     pub(super) next_ns: u64,
-    /// The session that its packets do not fit.
+    /// The possibly stale session that its packets do not match.
     pub(super) doubted: Option<Slot>,
 }
 
@@ -75,7 +75,7 @@ pub(super) struct Waiting {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Chain {
     pub(super) since_ns: u64,
-    /// Whether a question about it was put.
+    /// Whether a query was sent for it.
     pub(super) asked: bool,
     first: u32,
 }
@@ -113,7 +113,7 @@ pub(super) struct WaitingRoom {
     next_id: u64,
     /// How many flows wait for a lock.
     locked_flows: u32,
-    /// No question is due before.
+    /// No query is due before this time.
     due_ns: u64,
 }
 
@@ -169,7 +169,7 @@ impl WaitingRoom {
         }
     }
 
-    /// Packets that wait now.
+    /// The number of waiting packets.
     #[inline]
     pub(super) fn len(&self) -> u32 {
         self.used_packets
@@ -209,19 +209,19 @@ impl WaitingRoom {
         self.locked_flows > 0
     }
 
-    /// Since when a flow waits.
+    /// The time at which a flow began to wait.
     pub(super) fn since_ns(&self, key: &FlowKey) -> Option<u64> {
         self.position(key).and_then(|at| self.flow(at)).map(|flow| flow.since_ns)
     }
 
-    /// Notes what the packets of a waiting flow would go by, if nobody knows better.
+    /// Records the possibly stale record that a waiting flow uses unless its query finds a newer one.
     pub(super) fn doubt(&mut self, key: &FlowKey, doubt: Doubt) {
         if let Some(flow) = self.position(key).and_then(|at| self.flows.get_mut(at as usize)) {
             flow.doubt = Some(doubt);
         }
     }
 
-    /// What the packets of a waiting flow would go by.
+    /// The possibly stale record of a waiting flow.
     pub(super) fn doubt_of(&self, key: &FlowKey) -> Option<Doubt> {
         self.position(key).and_then(|at| self.flow(at)).and_then(|flow| flow.doubt)
     }
@@ -238,7 +238,7 @@ impl WaitingRoom {
         self.position(key).and_then(|at| self.flow(at)).and_then(|flow| flow.ack)
     }
 
-    /// Puts off the question about a flow.
+    /// Postpones a flow's next query.
     pub(super) fn ask_from(&mut self, key: &FlowKey, from_ns: u64) {
         if let Some(flow) = self.position(key).and_then(|at| self.flows.get_mut(at as usize))
             && flow.wait_for == WaitFor::Answer
@@ -247,7 +247,7 @@ impl WaitingRoom {
         }
     }
 
-    /// Puts off the next try of a flow that waits for a lock.
+    /// Postpones the retry of a flow that waits for a lock.
     pub(super) fn put_off(&mut self, key: &FlowKey, until_ns: u64) {
         if let Some(flow) = self.position(key).and_then(|at| self.flows.get_mut(at as usize))
             && flow.wait_for == WaitFor::Lock
@@ -256,7 +256,7 @@ impl WaitingRoom {
         }
     }
 
-    /// Copies a packet into the room, behind those of its flow.
+    /// Copies a packet into the room, at the end of its flow's chain.
     pub(super) fn park(
         &mut self,
         key: &FlowKey,
@@ -368,7 +368,7 @@ impl WaitingRoom {
         let flow = self.flow(at)?;
         let (hash_next, older, newer) = (flow.hash_next, flow.older, flow.newer);
         let chain = Chain { since_ns: flow.since_ns, asked: flow.asked, first: flow.first };
-        // Out of the hash chain: whatever points at it points at its successor now.
+        // Unlink the flow from its hash chain.
         let head = self.heads.get_mut(bucket)?;
         if *head == at {
             *head = hash_next;
@@ -382,7 +382,7 @@ impl WaitingRoom {
                 before = flow.hash_next;
             }
         }
-        // Out of the order of age.
+        // Unlink the flow from the list by age.
         match self.flows.get_mut(older as usize) {
             Some(older) => older.newer = newer,
             None => self.oldest = newer,
@@ -409,7 +409,7 @@ impl WaitingRoom {
         let packet = self.packets.get_mut(at as usize)?;
         chain.first = packet.next;
         self.used_packets -= 1;
-        // The empty box that stays behind is no allocation.
+        // The empty box left in its place does not allocate.
         Some(Parcel { data: std::mem::take(&mut packet.data), len: packet.len as usize, at })
     }
 
@@ -421,13 +421,12 @@ impl WaitingRoom {
         }
     }
 
-    /// The flow that question `id` was about, if it still waits.
+    /// The flow of query `id`, if it is still waiting.
     pub(super) fn asked(&self, id: u64) -> Option<FlowKey> {
         self.flow(id as u32).filter(|flow| flow.id == id).map(|flow| flow.key)
     }
 
-    /// Calls `ask` for every flow whose question is due (for the first time or again after
-    /// `repeat_ns`), oldest first.
+    /// Calls `ask` for every flow whose query is due, oldest first. Queries are repeated every `repeat_ns`.
     pub(super) fn due(
         &mut self,
         now_ns: u64,
@@ -455,8 +454,7 @@ impl WaitingRoom {
         self.due_ns = next_ns;
     }
 
-    /// Writes down the waiting flows, in the order in which they began to wait, as far as `list` has
-    /// room.
+    /// Appends the waiting flows to `list`, oldest first, up to its capacity.
     pub(super) fn list(&self, list: &mut Vec<Waiting>) {
         let mut at = self.oldest;
         while let Some(flow) = self.flow(at)

@@ -18,7 +18,7 @@ fn park(room: &mut WaitingRoom, n: u16, now: u64, byte: u8) -> Result<(), DropRe
 }
 
 #[test]
-fn every_bound_has_its_name() {
+fn each_limit_has_its_drop_reason() {
     let mut room = room(3, 2, 2);
     assert_eq!(park(&mut room, 1, 0, 0), Ok(()));
     assert_eq!(park(&mut room, 1, 0, 0), Ok(()));
@@ -32,7 +32,7 @@ fn every_bound_has_its_name() {
 }
 
 #[test]
-fn questions_are_repeated_and_forgotten_with_their_flow() {
+fn queries_repeat_until_their_flow_leaves() {
     let mut room = room(3, 2, 2);
     park(&mut room, 1, 0, 0).unwrap();
     let ask = |room: &mut WaitingRoom, now| {
@@ -63,7 +63,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// Against a map of queues: the same packets come out in the same order, and nothing leaks.
+    /// Compares the room with a map of queues: the same packets come out in the same order, and nothing leaks.
     #[test]
     fn behaves_like_a_map_of_queues(steps in proptest::collection::vec(step(), 1..400)) {
         let mut room = room(16, 8, 4);
