@@ -1,4 +1,4 @@
-//! Taking records of other directors: what the store says (`sink`), and answers to misses.
+//! Inserts session records from other directors: those that the store applies (`sink`), and answers to queries.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::session::{HalfSeen, Incarnation, SessionFlags, SessionRecord, prevails};
@@ -14,17 +14,17 @@ use super::sync::yield_now;
 use super::table::SessionTable;
 use super::transition::Transition;
 
-/// How often a worker tries a record against a table that changes under it, before "next batch".
+/// How often a worker retries an insertion while the table changes concurrently, before it defers to the next batch.
 const ATTEMPTS_PEER: usize = 8;
 
-/// How often the store's threads try: what they wait for are a few instructions of another thread,
-/// which may have lost its processor, so they yield in between.
+/// How often the store's threads retry. They wait for only a few instructions of another thread, but that thread may
+/// have been preempted, so they yield between attempts.
 const ATTEMPTS_STORE: usize = 100_000;
 
-/// How many records that were refused are offered again at a time.
+/// The maximum number of refused records retried in one call.
 const OFFERS: usize = 1_024;
 
-/// A session that stands in the way of another, as it was seen under its L2 entry.
+/// A snapshot of the session that currently holds a key in L2.
 struct Holder {
     slot: Slot,
     version: u64,
@@ -32,10 +32,10 @@ struct Holder {
     flags: SessionFlags,
 }
 
-/// What stands at a key.
+/// The current holder of a key.
 enum Standing {
     Nothing,
-    /// A session that is being freed; its entry is about to go.
+    /// A session that is being freed. Its L2 entry is about to be removed.
     Ending(Slot),
     Session(Holder),
 }
@@ -45,7 +45,7 @@ enum Standing {
 pub(super) enum Source {
     /// The store applied it.
     Store,
-    /// Another director answered a miss with it.
+    /// Another director answered a query with it.
     Peer,
 }
 
@@ -59,8 +59,8 @@ impl Source {
 }
 
 impl SessionTable {
-    /// Runs `visit` on the record that a key leads to. (It may be ending; the caller is a guest, so it
-    /// is not another session's.) `Err`: another thread was writing near it (never with `Wait::Yes`).
+    /// Runs `visit` on the record for a key. The session may be ending, but its slot is not reused, because the caller
+    /// is a guest. Returns `Err` if the index shard is locked, which cannot happen with `Wait::Yes`.
     pub(super) fn with<T>(
         &self,
         key: &PackedKey,
@@ -84,10 +84,11 @@ impl SessionTable {
         Ok(found.unwrap_or(Standing::Nothing))
     }
 
-    /// Puts a session that another director answered a miss with into the table. The slot is valid
-    /// until the caller's next quiescent point. `Exists`: this director knows a session under that key
-    /// that prevails; `ReplyTaken`: one with a better claim to the reply key; `Removed`: its listener or
-    /// backend is not there any more.
+    /// Inserts a session that another director returned for a query. The slot is valid until the caller's next
+    /// quiescent point.
+    ///
+    /// Fails with `Exists` if a local session with that key takes precedence, with `ReplyTaken` if one has a better
+    /// claim to the reply key, and with `Removed` if the listener or backend no longer exists.
     pub fn install(&self, record: &SessionRecord, now_ms: u64) -> Result<Slot, OpenError> {
         self.accept(record, now_ms + TIME_BASE_MS, Source::Peer)
     }
@@ -129,11 +130,11 @@ impl SessionTable {
         Err(OpenError::Contended)
     }
 
-    /// Offers records of the store that were refused to the table again. Not for workers.
+    /// Retries the insertion of store records that the table refused earlier. Workers must not call this.
     pub(super) fn offer_refused(&self) {
         let now = self.now();
         for _ in 0..OFFERS {
-            // Locked all the while: what the store says of this record comes before or after.
+            // Hold the lock throughout, so that the store's changes to this record apply entirely before or after.
             let Some(mut refused) = self.refused.some() else { return };
             let Some((key, said)) = refused.next(now) else { return };
             match self.accept_within(ATTEMPTS_PEER, &said, now, Source::Store) {
@@ -146,14 +147,14 @@ impl SessionTable {
         }
     }
 
-    /// Whether the store should tell everything again: there were more records without a place than
-    /// could be kept aside, and there is room now.
+    /// Whether the store should do a full resync: more records were refused than could be kept aside, and the table
+    /// now has room.
     pub fn wants_all(&self) -> bool {
         let capacity = self.slab.capacity();
         self.refused.wants_all() && self.sessions() < capacity - capacity / 8
     }
 
-    /// One attempt; `None` when the table changed under it or something had to make way first.
+    /// Makes one attempt. Returns `None` if the table changed concurrently or a conflicting session had to be removed.
     fn try_accept(
         &self,
         (key, reply): &(PackedKey, PackedKey),
@@ -170,11 +171,11 @@ impl SessionTable {
                 self.finish_free(slot, source.wait());
                 return Ok(None);
             }
-            // It came in between, and is to be joined.
+            // The same session was inserted concurrently. The next attempt merges with it.
             Standing::Session(holder) if holder.incarnation == said.incarnation => return Ok(None),
             Standing::Session(holder) => {
                 let kept = (&holder.incarnation, holder.flags);
-                // The shard's rule: of two twins of one SYN both have to keep the same.
+                // Apply the shard's rule, so that table and shard keep the same one of two duplicate sessions.
                 if !prevails((&said.incarnation, said.flags), kept) {
                     if source == Source::Store {
                         self.not_stored(&holder);
@@ -202,7 +203,7 @@ impl SessionTable {
             }
         }
         match self.add(key, reply, said, now, source) {
-            // Somebody put one of the keys in between: look again who.
+            // Another thread inserted one of the keys concurrently, so look again.
             Err(OpenError::Exists(_) | OpenError::ReplyTaken) => Ok(None),
             Err(error) => Err(error),
             Ok(slot) => {
@@ -212,7 +213,7 @@ impl SessionTable {
         }
     }
 
-    /// Merges a record into the session of the same identity, if that is here.
+    /// Merges a record into the local session with the same incarnation, if there is one.
     fn join(
         &self,
         key: &PackedKey,
@@ -231,7 +232,7 @@ impl SessionTable {
             let mut news = Transition::HeardOf(said.flags);
             if source == Source::Store {
                 news = Transition::Stored(said.flags);
-                // Before the flags: the sweep must not take them for news to the store.
+                // Record this before setting the flags, or the sweep would send them back to the store as a change.
                 self.stored(record, said.flags);
                 if said.generation >= record.get(word::OWNER) as u32 {
                     self.set_owner(record, said.owner, said.generation);
@@ -244,9 +245,9 @@ impl SessionTable {
         Ok(joined.flatten())
     }
 
-    /// The store keeps another session under this one's key than this director: what it was not told yet
-    /// (that this one is established) would have decided otherwise. News of this one are nothing to it any
-    /// more, but a create is, and wins. (Its expiry may have come before: then it has had its end.)
+    /// Proposes the local session again, because the store keeps another session under its key. The store would have
+    /// decided otherwise had it known that the local one is established. It now ignores updates of the local session,
+    /// but a new create wins. A session that is already expiring is not proposed.
     fn not_stored(&self, holder: &Holder) {
         let record = self.record(holder.slot);
         let bits = record.get(word::STATE);
@@ -256,7 +257,7 @@ impl SessionTable {
         }
     }
 
-    /// Notes flags that the store is known to have.
+    /// Records flags that the store is known to have.
     pub(super) fn stored(&self, record: Record<'_>, flags: SessionFlags) {
         use std::sync::atomic::Ordering::Relaxed;
         record.0[word::SAID].fetch_or(u64::from(flags.0), Relaxed);
@@ -270,8 +271,8 @@ impl SessionTable {
         now: u64,
         source: Source,
     ) -> Result<Slot, OpenError> {
-        // Others' half-open sessions are not in this director's pool; they may not take the room that
-        // established ones need.
+        // Other directors' half-open sessions do not count in the local half-open pool, and must not take the room that
+        // established sessions need.
         if !said.flags.established() && self.crowded() {
             return Err(OpenError::HalfOpenFull);
         }
@@ -328,14 +329,14 @@ impl SessionTable {
     }
 }
 
-/// Whether what a record says of the backend's side is more than its time of creation: others' numbers
-/// decide whose packet an ACK of the client is.
+/// Whether a record has real data for the backend's side, and not just the creation time. This matters because the
+/// backend's sequence numbers decide which session a client's ACK belongs to.
 fn backend_was_seen(said: &SessionRecord) -> bool {
     said.flags.has(SessionFlags::BACKEND_ANSWERED) || said.flags.closing()
 }
 
-/// Whether a record takes a reply key from the session that holds it here. Established beats not
-/// established: the latter's SYN has met the former's connection at the backend. Else the newer one.
+/// Whether a record takes a reply key from the local session that holds it. An open, established session wins, because
+/// the other session's SYN has hit its connection at the backend. Otherwise the newer session wins.
 fn has_better_claim(said: &SessionRecord, holder: &Holder) -> bool {
     let open = |flags: SessionFlags| flags.established() && !flags.closing();
     match (open(said.flags), open(holder.flags)) {

@@ -1,4 +1,4 @@
-//! What the table's sessions count for.
+//! Counts sessions by listener and backend.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::flow::Protocol;
@@ -30,7 +30,7 @@ impl Gauges {
 }
 
 impl SessionTable {
-    /// What was counted by listener and backend, and for those that found no account, together.
+    /// The counters by listener and backend, and the sums for sessions that got no counter slot.
     pub fn counted(&self) -> (Vec<Counted>, Sums) {
         self.accounts.read()
     }
@@ -40,7 +40,7 @@ impl SessionTable {
         &self.accounts
     }
 
-    /// What a session's packets count for.
+    /// The counter slot of a session.
     #[inline]
     pub(crate) fn account(&self, slot: Slot) -> Account {
         self.record(slot).account()
@@ -51,7 +51,7 @@ impl SessionTable {
         self.accounts.opened(self.account(slot));
     }
 
-    /// Counts a session whose state has changed.
+    /// Updates the gauges after a session's state has changed.
     #[inline]
     pub(super) fn count_session(&self, record: Record<'_>, old: u64, new: u64) {
         let (old, new) = (Gauges::of(old), Gauges::of(new));
@@ -66,8 +66,7 @@ impl SessionTable {
         }
     }
 
-    /// Counts a connection that did not come about, of a session that was just freed because its time is over. Its
-    /// owner does.
+    /// Counts a failed connection if a session that just timed out was never established. Only the owner counts it.
     pub(super) fn count_if_failed(&self, slot: Slot) {
         let record = self.record(slot);
         let (bits, flags) = (record.get(super::record::word::STATE), record.flags());
@@ -78,7 +77,7 @@ impl SessionTable {
         {
             return;
         }
-        // (Nobody here would hear the answer of a backend that gives it directly.)
+        // With direct server return, no director sees the backend's answer.
         let answered = flags.has(SessionFlags::BACKEND_ANSWERED) || record.mode().is_direct();
         let why = if answered { Failure::Unfinished } else { Failure::Unanswered };
         self.accounts.failed(record.account(), why);

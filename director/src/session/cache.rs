@@ -1,9 +1,8 @@
 //! L1: one worker's flow table. No locks, no allocation after start, lookups in batches.
 //!
-//! Open addressing over buckets of one cache line, eight entries each. An entry is a tag (32 bits of
-//! the key's hash), a side and a slot; the key itself is in the slab, where it is compared in full.
-//! An entry whose session is gone is recognised by that comparison and dropped. It is a cache: an
-//! entry that has to make room costs a lookup in L2 the next time.
+//! The cache uses open addressing. Each bucket is one cache line with eight entries. An entry holds a tag (32 bits of
+//! the key's hash), a side and a slot. The key itself is in the slab, where it is compared in full. That comparison
+//! also detects entries whose session is gone, which are then dropped. An evicted entry costs one lookup in L2.
 #![forbid(unsafe_code)]
 
 use ahash::RandomState;
@@ -23,7 +22,7 @@ const BATCH: usize = 32;
 const SIDE: u64 = 1 << 31;
 const SLOT: u64 = SIDE - 1;
 
-/// What a [`FlowCache`] counted since it was made.
+/// The counters of a [`FlowCache`] since its creation.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct CacheStats {
     /// Lookups that found their session.
@@ -32,7 +31,7 @@ pub struct CacheStats {
     pub misses: u64,
     /// Entries dropped because their session was gone.
     pub stale: u64,
-    /// Entries that had to make room for another.
+    /// Entries evicted to make room for another.
     pub evicted: u64,
 }
 
@@ -42,7 +41,7 @@ pub struct FlowCache {
     entries: Vec<u64>,
     /// Entries to skip so that buckets begin on a cache line.
     shift: usize,
-    /// Number of buckets less one; a power of two less one.
+    /// The number of buckets, which is a power of two, minus one.
     mask: usize,
     victim: usize,
     stats: CacheStats,
@@ -60,8 +59,8 @@ fn target(entry: u64) -> (Slot, Side) {
 }
 
 impl FlowCache {
-    /// A cache with room for both directions of `max_sessions` sessions, twice over. The seed has to
-    /// be random in production: clients choose their ports.
+    /// Creates a cache with four entries per session, twice what both directions need. The seed must be random in
+    /// production, because clients choose their ports.
     pub fn new(max_sessions: u32, seed: u64) -> FlowCache {
         let buckets = (max_sessions as usize * 4 / BUCKET_ENTRIES).next_power_of_two().max(16);
         let entries = vec![0u64; (buckets + 1) * BUCKET_ENTRIES];
@@ -82,7 +81,7 @@ impl FlowCache {
         }
     }
 
-    /// What it counted so far.
+    /// The cache's counters.
     pub fn stats(&self) -> CacheStats {
         self.stats
     }
@@ -99,10 +98,10 @@ impl FlowCache {
         self.entries.get_mut(first..first + BUCKET_ENTRIES).unwrap_or(&mut [])
     }
 
-    /// Looks up many keys; `out` is as long as `keys` (what is longer is left alone).
+    /// Looks up a batch of keys. `out` should be as long as `keys`; any excess is ignored.
     ///
-    /// The worker must be online in the table's quiescence protocol; what is found is valid until its
-    /// next quiescent point.
+    /// The worker must be online in the table's quiescence protocol. The results are valid until its next quiescent
+    /// point.
     pub fn lookup_batch(
         &mut self,
         table: &SessionTable,
@@ -158,8 +157,8 @@ impl FlowCache {
                 found = Some((slot, side));
                 break;
             }
-            // Its session is gone (or, one time in four billion, it is another one's: a cache may
-            // forget it).
+            // The entry's session is gone. Once in four billion times the tag is another key's, but a cache may drop
+            // that entry, too.
             *entry = 0;
             stale += 1;
         }
@@ -171,7 +170,7 @@ impl FlowCache {
         found
     }
 
-    /// Remembers where a key leads to.
+    /// Caches the slot and side of a key.
     pub fn insert(&mut self, key: &FlowKey, slot: Slot, side: Side) {
         let hash = self.hasher.hash_one(PackedKey::new(key));
         let new = entry(hash, slot, side);

@@ -1,9 +1,8 @@
-//! How many ports of each class are in use, and how many by half-open sessions.
+//! Counts the local ports in use in each port class, in total and by half-open sessions.
 //!
-//! A class is (LIP, backend, bucket). Counts live in a fixed array that the class is hashed into, so
-//! nothing is allocated and nothing has to be looked up. Two classes may share a count (with 2,560
-//! classes about one in 25 does); then the half-open quota of the two is common and the free ports
-//! of both are understated, which errs on the safe side.
+//! A class is a combination of LIP, backend and bucket. Classes are hashed into a fixed array of counters, so counting
+//! needs no allocation and no lookup. Two classes may share a counter (with 2,560 classes, about one in 25 does). They
+//! then share one half-open quota, and the free ports of both are underestimated, which is safe.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -16,7 +15,7 @@ use super::table::CLASS_PORTS;
 
 const COUNTS: usize = 1 << 16;
 
-/// The place of sessions whose backends see the client itself: their ports are its own, and nobody needs a share.
+/// The counter index for modes other than full NAT. Those sessions use the client's own port, so no quota applies.
 const OWN: usize = COUNTS;
 
 /// The bits of the last key word that are the destination (local) port's bucket.
@@ -34,7 +33,7 @@ fn zeros() -> Vec<AtomicU32> {
 }
 
 fn decrement(count: &AtomicU32) {
-    // Never below zero; that would need a decrement without its increment.
+    // Saturates at zero, which only a decrement without a matching increment could pass.
     let outcome = count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
     debug_assert!(outcome.is_ok(), "a class count went below zero");
 }
@@ -44,14 +43,14 @@ impl ClassCounts {
         ClassCounts { hasher, used: zeros(), half_open: zeros(), confined: false.into() }
     }
 
-    /// The place of a reply key's class. Its local port counts by its bucket only.
+    /// The counter index of a reply key's class. Only the bucket bits of the local port are hashed.
     pub(super) fn place(&self, reply: &PackedKey) -> usize {
         let mut class = *reply;
         class.0[4] &= !NOT_BUCKET;
         self.hasher.hash_one(class) as usize % COUNTS
     }
 
-    /// Where a half-open session with this reply key counts.
+    /// The counter index for a half-open session with this reply key.
     pub(super) fn half_open_place(&self, reply: &PackedKey, mode: ForwardingMode) -> usize {
         if mode == ForwardingMode::FullNat { self.place(reply) } else { OWN }
     }
@@ -60,24 +59,24 @@ impl ClassCounts {
         self.used[place % COUNTS].load(Ordering::Relaxed)
     }
 
-    /// Whether new sessions have only half of each class.
+    /// Sets whether new sessions may use only half of the ports of each class.
     pub(super) fn set_confined(&self, confined: bool) {
         self.confined.store(confined, Ordering::Relaxed);
     }
 
-    /// Whether as many ports are in use as half of those that new sessions may have. (They may be in the other half of
-    /// the class: then closed sessions rest shorter than they could.)
+    /// Whether the ports in use are at least half as many as new sessions may use. The used ports may lie in the other
+    /// half of the class, in which case closed sessions are freed earlier than necessary.
     pub(super) fn is_half_used(&self, place: usize) -> bool {
         let ports = CLASS_PORTS >> u32::from(self.confined.load(Ordering::Relaxed));
         self.used(place) >= ports / 2
     }
 
-    /// How many half-open sessions are counted there.
+    /// The number of half-open sessions at this counter index.
     pub(super) fn half_open(&self, place: usize) -> u32 {
         if place == OWN { 0 } else { self.half_open[place % COUNTS].load(Ordering::Relaxed) }
     }
 
-    /// All ports, and all half-open sessions, that count anywhere.
+    /// The total numbers of used ports and of half-open sessions, over all classes.
     #[cfg(feature = "simulation")]
     pub(super) fn totals(&self) -> (u64, u64) {
         let total = |counts: &[AtomicU32]| {
@@ -94,7 +93,7 @@ impl ClassCounts {
         decrement(&self.used[place % COUNTS]);
     }
 
-    /// Counts a half-open session if fewer than `most` are there.
+    /// Counts a half-open session, unless the class already has `most`. Returns whether it was counted.
     pub(super) fn begin_half_open(&self, place: usize, most: u32) -> bool {
         if place == OWN {
             return true;

@@ -1,27 +1,25 @@
-//! An open TCP connection that nobody used for its whole idle timeout.
+//! Expires open TCP connections that were idle for their whole idle timeout.
 //!
-//! If both ends still have it, it stays (RFC 5382 REQ-5 asks for hours, and so do people who use ssh). If one is gone,
-//! the other does not know: forgotten in silence, the connection would hang there for ever. And others may know
-//! better: it may have been alive at a director that was cut off. So a session that expires stays in the table for a
-//! while.
+//! If both ends still have the connection, its session is kept: RFC 5382 REQ-5 asks for hours, and so do ssh users. If
+//! one end is gone, the other must be reset, or it would hang for ever. The connection may also have been active at a
+//! partitioned director. So an expired session stays in the table while these steps run:
 //!
-//! 1. For [`VETO_MS`] only others speak. A packet of either end, or a director that saw one within the
-//!    timeout and proposes the session again, brings it back.
-//! 2. Then one director has both ends probed (`core/probe.rs`): the owner, or if that has departed
-//!    since whoever leads the shard now. (One that comes back does not know what expired meanwhile.)
-//!    Whoever leads also does it, two seconds later, if the owner may have started again unnoticed: it is
-//!    not the one who made the session, in the same life.
-//! 3. Whoever gets the answer, be it another director, judges it: numbers of a connection at rest get a
-//!    reset with the number that this end accepts, anything else brings the session back. One end at rest
-//!    proves little: what the other has sent may be lost, or on its way. When the other shows that it is at rest
-//!    too, the connection lives, and the session stays. If the other stays silent here, the others are asked when this
-//!    end shows it again: the router may send each end's packets to another director. If the other end has not
-//!    answered them either, this one is reset.
-//! 4. When both ends were sent their reset, or answered nothing, the session is freed.
+//! 1. For [`VETO_MS`], nothing is sent. The expiry is cancelled by a packet from either end, or by a director that saw
+//!    a packet within the timeout and proposes the session again.
+//! 2. One director then probes both ends (`core/probe.rs`). That is the owner or, if the owner has departed, the
+//!    shard's current leader. (An owner that returns has lost the sessions that expired meanwhile.) The leader also
+//!    probes, two seconds later, if the owner may have restarted unnoticed. It assumes so unless the owner created the
+//!    session and its boot count is unchanged.
+//! 3. Any director that receives a reply evaluates it. The reply shows that the end is idle ("at rest") if it has the
+//!    recorded sequence numbers; anything else revives the session. One idle end proves little, because the other
+//!    end's packets may be lost or in flight. If both ends are idle, the connection is alive and the session is kept.
+//!    If only one end replies here, its next reply causes a query to the other directors, because the router may send
+//!    each end's packets to a different director. If none of them had a reply either, the idle end is reset, with a
+//!    sequence number that it accepts.
+//! 4. The session is freed when each end has been reset or has not answered any probe.
 //!
-//! A director that does not know it asks, and is told what it is ([`is_expiring`]): then it judges alike.
-//!
-//! All of that is state of the record, so nothing is lost when its owner or the leader dies meanwhile.
+//! A director that lacks the session queries for it, learns that it is expiring ([`is_expiring`]), and follows the same
+//! steps. All of this state is in the record, so nothing is lost if the owner or the leader dies meanwhile.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::bucket::ShardId;
@@ -37,55 +35,54 @@ use super::table::SessionTable;
 use super::transition::Transition;
 use super::{Side, Slot};
 
-/// How long after a session's expiry its ends are left alone, so that others can veto.
+/// The delay between a session's expiry and the first probe, during which other directors can cancel the expiry.
 const VETO_MS: u64 = 2_000;
 
-/// From when on an answer counts as one. A little earlier than the first probe, because the clocks of
-/// others began a little earlier.
+/// The time after expiry from which a segment counts as a probe reply. It precedes the first probe, because the
+/// probing director's timer may have started slightly earlier.
 pub(super) const ANSWER_MS: u64 = VETO_MS / 2;
 
-/// How long a probe waits for its answer before the next one. (Linux answers old segments of a
-/// connection twice a second at the most.)
+/// The interval between probes. (Linux answers old segments of a connection at most twice a second.)
 const REPEAT_MS: u64 = 1_000;
 
-/// How long an owner that may not know the session has its turn to itself.
+/// How long the leader leaves the probing to an owner that may have lost the session.
 const LATE_MS: u64 = 2 * REPEAT_MS;
 
-/// For how long clients are woken whose backend their listener has given up; longer where there are many.
+/// For how long clients are probed after their listener has given up their backend. A large table extends this.
 const WOKEN_MS: u64 = 5 * REPEAT_MS;
 
-/// How often an end is probed.
+/// The maximum number of probes per end.
 const PROBES: u64 = 3;
 
-/// The unit of the times at which ends showed that they are at rest.
+/// The unit in which the time of an idle end's probe reply is stored.
 const SHOWN_UNIT_MS: u64 = 64;
 
-/// Such a time, or 0.
+/// The mask of a stored reply time. The value 0 means that the end has not replied.
 const SHOWN: u64 = 0xffff;
 
-/// How many units after the first answer one counts as that to a later probe. Before, it may be a copy
-/// that the network made.
+/// How many units must pass after the first reply before another counts as the reply to a later probe. An earlier one
+/// may be a duplicate made by the network.
 const LATER: u64 = 400 / SHOWN_UNIT_MS + 1;
 
-/// How long a session waits for its turn to be probed at the most.
+/// The longest time that a session waits to be probed.
 const TURN_MS: u64 = 30_000;
 
-/// Probes a second, of one director. (A worker forwards a hundred times as many packets.)
+/// The maximum probes per second of one director. (A worker forwards a hundred times as many packets.)
 pub const PROBES_PER_SECOND: u64 = 10_000;
 
-/// Probes at once.
+/// The maximum burst of probes.
 const BURST: u64 = 1_000;
 
-/// Ends of a session that are to be probed.
+/// A request to probe one or both ends of a session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Probe {
     slot: Slot,
     version: u64,
-    /// The client's.
+    /// Whether to probe the client.
     pub client: bool,
-    /// The backend's.
+    /// Whether to probe the backend.
     pub backend: bool,
-    /// The session has not expired, its listener has given up its backend.
+    /// Set if the session has not expired, but its listener has given up on its dead backend.
     given_up: bool,
 }
 
@@ -96,14 +93,14 @@ impl Probe {
     }
 }
 
-/// What an end of an expiring session has shown with its answer.
+/// The state of an expiring session after a probe reply from an idle end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Rest {
-    /// It is at rest; the other end may have something else to say.
+    /// This end is idle, and the other end may still reply.
     One,
-    /// So is the other: both have the connection.
+    /// Both ends are idle, so both still have the connection.
     Both,
-    /// The other end says nothing to this director.
+    /// This director has received no reply from the other end.
     Silent,
     /// The other end has been reset.
     Alone,
@@ -130,23 +127,22 @@ impl ProbeBudget {
     }
 }
 
-/// The age of the last packets of an expiring session, as it is told to who asks: more than any timeout.
+/// The packet age that marks an expiring session in an answer to a query. It exceeds every timeout.
 const OVER: u32 = u32::MAX;
 
-/// Whether who told of this session has it as an expiring one. (An end that has answered there is told with its age.)
+/// Whether the record's sender has the session as expiring. (An end that has replied there has its real age.)
 pub(super) fn is_expiring(said: &SessionRecord) -> bool {
     said.client.age_ms == OVER || said.backend_seen.age_ms == OVER
 }
 
-/// The ends that another director reports as at rest, as [`word::SAID`] keeps them: they count as if they had answered
-/// now.
+/// Encodes, for [`word::SAID`], the ends that another director reports as idle. They count as having replied just now.
 pub(super) fn told_at_rest(said: &SessionRecord) -> u64 {
     let sides = [(Side::Client, &said.client), (Side::Backend, &said.backend_seen)];
     let rested = sides.into_iter().filter(|(_, half)| half.age_ms != OVER);
     rested.map(|(side, _)| (ANSWER_MS / SHOWN_UNIT_MS + 1) << shown_shift(side)).sum()
 }
 
-/// Where in [`word::SAID`] the time is at which an end showed that it is at rest.
+/// The bit offset in [`word::SAID`] of the time at which an end replied that it is idle.
 fn shown_shift(side: Side) -> u32 {
     match side {
         Side::Client => 32,
@@ -155,7 +151,7 @@ fn shown_shift(side: Side) -> u32 {
 }
 
 impl Record<'_> {
-    /// How long ago (ms) an end of this expiring session showed that it is at rest, if it was not reset since.
+    /// How long ago (ms) an end of this expiring session replied that it is idle, unless it was reset since.
     fn rested(&self, side: Side, now: u64) -> Option<u32> {
         let reset = match side {
             Side::Client => state::CLIENT_RESET,
@@ -169,15 +165,17 @@ impl Record<'_> {
         Some(age(now, self.get(word::REFRESHED) + after))
     }
 
-    /// Whether another director has told that an end of this expiring session answered it.
+    /// Whether another director has reported a probe reply from this end.
     fn answered_elsewhere(&self, side: Side) -> bool {
         self.get(side_words(side) + half::REMOTE) >= self.get(word::REFRESHED) + ANSWER_MS
     }
 
-    /// The session as it is told to who asks, if it is. A listener's private ones are nobody else's
-    /// business. A detached one is found by its reply key only, and its client key is its successor's by
-    /// now. An expiring one is told as that, when the time has come from which on an answer of its ends
-    /// counts: so it does at once where it is told. (Unless it is closing by now, and about to be that.)
+    /// The record with which a query for this session is answered. Returns `None` in these cases:
+    ///
+    /// - The listener disables replication.
+    /// - The session is detached. It is found only by its reply key, and its client key belongs to its successor.
+    /// - The session is expiring, and probe replies do not count yet. The receiver would count them at once.
+    /// - The session is expiring, but has closed meanwhile and is about to become an ordinary closed session.
     pub(super) fn tell(&self, now: u64) -> Option<SessionRecord> {
         let bits = self.get(word::STATE);
         if bits & (state::NEVER | state::DETACHED) != 0 {
@@ -188,7 +186,7 @@ impl Record<'_> {
             if told.flags.closing() || now < self.get(word::REFRESHED) + ANSWER_MS {
                 return None;
             }
-            // Who gets the other end's answers has to hear of the end that has answered here.
+            // The director that receives the other end's replies needs to know which end has replied here.
             told.client.age_ms = self.rested(Side::Client, now).unwrap_or(OVER);
             told.backend_seen.age_ms = self.rested(Side::Backend, now).unwrap_or(OVER);
         }
@@ -197,8 +195,8 @@ impl Record<'_> {
 }
 
 impl SessionTable {
-    /// Whether what a director knows itself stops an expiry. Always; but a simulation proves that it
-    /// notices what comes of it otherwise.
+    /// Whether local evidence can cancel an expiry. Always true, except in a simulation that verifies that it detects
+    /// the resulting failures.
     #[inline]
     pub(crate) fn vetoes(&self) -> bool {
         #[cfg(feature = "simulation")]
@@ -207,19 +205,19 @@ impl SessionTable {
         true
     }
 
-    /// Switches the veto off.
+    /// Disables the cancelling of expiries.
     #[cfg(feature = "simulation")]
     pub fn set_without_veto(&self) {
         self.without_veto.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
-    /// Keeps a session whose time is over until its ends have been told. False: there is nobody to tell,
-    /// or no room for that, and it is to be freed.
+    /// Keeps a timed-out session until its ends have been probed. Returns false if there is no end to probe or the
+    /// table is nearly full. The caller must then free the session.
     pub(super) fn begin_expiring(&self, record: Record<'_>, now: u64) -> bool {
         let flags = record.flags();
         let open = flags.established() && !flags.closing();
         let detached = record.get(word::STATE) & state::DETACHED != 0;
-        // A backend that answers its client directly is never heard: it cannot be asked.
+        // With direct server return, the backend's replies bypass the directors, so it cannot be probed.
         let alone = detached || record.mode().is_direct();
         if !open || alone || record.key(Side::Client).unpack().protocol != Protocol::Tcp {
             return false;
@@ -231,7 +229,7 @@ impl SessionTable {
         if record.get(word::STATE) & state::EXPIRING == 0 {
             count(&self.counts.expired);
             record.put(word::REFRESHED, now);
-            // A worker that met its last end late may have noted something.
+            // Clear any reply time that a worker stored late during a previous expiry.
             record.0[word::SAID].fetch_and(u64::from(u32::MAX), Ordering::Relaxed);
             self.change(record, Transition::Expired);
             self.look_soon(record);
@@ -239,20 +237,20 @@ impl SessionTable {
         true
     }
 
-    /// Keeps a session that the store does not have, because it is alive: it is to be proposed (again).
+    /// Cancels the expiry of a live session that the store no longer has, and schedules it to be proposed again.
     pub(super) fn keep(&self, record: Record<'_>) {
         count(&self.counts.vetoed);
         self.propose_again(record);
     }
 
-    /// Takes a session for one that the store does not have and was told nothing of.
+    /// Marks a session as neither stored nor proposed, so that the sweep proposes it again.
     pub(super) fn propose_again(&self, record: Record<'_>) {
         record.put(word::SAID, 0);
         self.change(record, Transition::NotStored);
         self.look_soon(record);
     }
 
-    /// The session that is to be probed, if it still is; valid until the caller's next quiescent point.
+    /// The session to probe, unless it was freed or revived. Valid until the caller's next quiescent point.
     pub fn probed(&self, probe: &Probe) -> Option<Session<'_>> {
         let session = self.session(probe.slot);
         let same = session.record.live() == Some(probe.version);
@@ -261,12 +259,12 @@ impl SessionTable {
 }
 
 impl Session<'_> {
-    /// Whether an answer to a probe may come by now. (Of a session that is expiring.)
+    /// Whether this expiring session has reached the time from which segments count as probe replies.
     pub fn may_be_answered(&self, now_ms: u64) -> bool {
         now_ms + TIME_BASE_MS >= self.record.get(word::REFRESHED) + ANSWER_MS
     }
 
-    /// An end of an expiring session shows that it is at rest.
+    /// Records a probe reply from an idle end of this expiring session.
     pub fn shows_rest(&self, side: Side, now_ms: u64) -> Rest {
         if !self.table.vetoes() {
             return Rest::Alone;
@@ -283,7 +281,7 @@ impl Session<'_> {
         if said >> shown_shift(other) & SHOWN != 0 || self.record.answered_elsewhere(other) {
             return Rest::Both;
         }
-        // It wraps after more than an hour: that long it takes only without a quorum.
+        // The time wraps after more than an hour. An expiry takes that long only without a quorum.
         let since = (now_ms + TIME_BASE_MS).saturating_sub(self.record.get(word::REFRESHED));
         let now = since / SHOWN_UNIT_MS % SHOWN + 1;
         let first = said >> own & SHOWN;
@@ -299,7 +297,7 @@ impl Session<'_> {
         Rest::One
     }
 
-    /// Both ends have answered: they have been heard now.
+    /// Refreshes both directions after both ends have answered a probe.
     pub fn note_both(&self, now_ms: u64) {
         for side in [Side::Client, Side::Backend] {
             let (end, ack) = self.numbers(side).unwrap_or_default();
@@ -307,12 +305,12 @@ impl Session<'_> {
         }
     }
 
-    /// One end was sent the reset that ends it.
+    /// Records that one end was sent a reset.
     pub fn note_reset(&self, side: Side) {
         self.table.change(self.record, Transition::Reset(side));
     }
 
-    /// An expiring session is alive after all.
+    /// Cancels the expiry, because the connection is alive.
     pub fn revive(&self) {
         if self.table.vetoes() {
             self.table.keep(self.record);
@@ -321,8 +319,8 @@ impl Session<'_> {
 }
 
 impl Step<'_> {
-    /// Has the client of a connection speak whose listener has given up its backend: what it says is answered with a
-    /// reset, and one that only listens would never hear of it.
+    /// Probes a client whose listener has given up on its backend. The client's reply is answered with a reset. A
+    /// client that only receives would otherwise never notice the failure.
     #[cold]
     pub(super) fn wake_client(&mut self, slot: Slot, version: u64, bits: u64) {
         let flags = SessionFlags((bits & state::FLAGS) as u16);
@@ -340,7 +338,7 @@ impl Step<'_> {
         }
     }
 
-    /// What is to be done about an expiring session; says when to look again.
+    /// Advances an expiring session through its probes. Returns the time of the next check.
     pub(super) fn tell_ends(
         &mut self,
         slot: Slot,
@@ -350,7 +348,7 @@ impl Step<'_> {
         due: u64,
     ) -> u64 {
         if SessionFlags((bits & state::FLAGS) as u16).closing() {
-            // An end is gone and said so with a reset of its own: an ordinary closing.
+            // An end has sent a reset itself, so the session closes normally.
             self.table.change(record, Transition::Closed);
             return self.now;
         }
@@ -359,7 +357,7 @@ impl Step<'_> {
             bits = self.table.change(record, Transition::Orphaned);
         }
         let private = bits & state::NEVER != 0;
-        // Who is cut off does not hear of vetoes: those of that time come when it is back.
+        // Cancellations do not reach a partitioned director. Wait for them again after the quorum returns.
         let since = record.get(word::REFRESHED);
         let since = match self.quorum_since(record) {
             Some(quorum) => since.max(quorum),
@@ -384,7 +382,7 @@ impl Step<'_> {
             return due.max(first);
         }
         if probes == PROBES || !self.probes(record, bits, first) {
-            // Perhaps it is soon: the one who does may die.
+            // Check again soon, because the director that probes may die.
             return self.now + REPEAT_MS;
         }
         if !self.probe_budget.take(missing) {
@@ -396,7 +394,7 @@ impl Step<'_> {
         self.now + REPEAT_MS
     }
 
-    /// Whether this director probes the ends of a session, which can be done from `first` on.
+    /// Whether this director is to probe the session's ends. `first` is the earliest time for a probe.
     fn probes(&self, record: Record<'_>, bits: u64, first: u64) -> bool {
         let leads = |shard: ShardId| self.policy.leads.contains(&shard);
         let orphaned = || {
@@ -406,8 +404,8 @@ impl Step<'_> {
             || leads(self.forwarding.shard(record.bucket())) && orphaned()
     }
 
-    /// Whether the ends of a session are told by this director, or by nobody: one that leads probes also those of a
-    /// living owner that has adopted the session, for it may have started again, and does not hear of its resets.
+    /// Whether no other director probes this session, so that missing replies count as failures here. The leader also
+    /// probes sessions that a live owner has adopted, in case it has restarted, but does not learn of its resets.
     fn answers_for(&self, record: Record<'_>, bits: u64) -> bool {
         let owner = record.owner();
         owner == self.table.me
@@ -415,11 +413,11 @@ impl Step<'_> {
             || owner == record.incarnation().creator
     }
 
-    /// Whether the owner has had the session in one life since it made it. Else it may have started again,
-    /// so quickly that nobody took it for gone, while the session expired; then it does not know it.
+    /// Whether the owner created the session and has not restarted since. Otherwise it may have restarted during the
+    /// expiry, too quickly to be declared down, and lost the session.
     fn carried_on(&self, record: Record<'_>) -> bool {
         let made = record.incarnation();
-        // A creator counts from its number of starts on.
+        // The high half of the incarnation counter is the creator's boot count.
         let life = self.forwarding.life(made.creator).map(|life| life & u64::from(u32::MAX));
         made.creator == record.owner() && life == Some(made.counter >> 32)
     }

@@ -1,11 +1,12 @@
-//! Room for new sessions under a flood of SYNs.
+//! Makes room for new sessions during a SYN flood.
 //!
-//! Half-open sessions have a pool of their own, and each class of local ports a share of it. When one of these is
-//! used up, a newcomer takes the place of an older one that its client has not confirmed: the oldest of a few that are
-//! picked at random. A client that is there confirms within a round trip, long before its turn comes. One of a flood
-//! never does. So a flood replaces itself, and what it costs does not depend on how long it lasts.
+//! Half-open sessions have their own pool, and each port class has a quota of it. When either is full, a new session
+//! evicts a half-open one: the oldest of a few random candidates. A real client completes its handshake within one
+//! round trip, long before it would be evicted, while a flood's sessions never do. So a flood evicts its own sessions,
+//! and its cost does not grow with its duration.
 //!
-//! The backend of a session that gave way is reset: it would go on answering, and its port is used again soon.
+//! The backend of an evicted session is reset, because it would keep retransmitting its SYN-ACK and the port is reused
+//! soon.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::flow::{FlowKey, Protocol};
@@ -21,24 +22,24 @@ use super::table::{CLASS_PORTS, SessionTable};
 use super::twin::HalfOpenReset;
 use super::{Side, Slot};
 
-/// Of so many half-open sessions the oldest gives way.
+/// The number of half-open candidates, of which the oldest is evicted.
 const CANDIDATES: usize = 4;
 
-/// So many places are looked at for them, at the most. A quarter of all have one where this is needed, so hardly ever
-/// none is found.
+/// The maximum number of slots or ports sampled for candidates. When an eviction is needed, a quarter of them are
+/// half-open, so the search almost never fails.
 const LOOKS: u64 = 128;
 
-/// With fewer half-open sessions there is no flood, whatever the size of the pool.
+/// The number of half-open sessions that counts as a flood, however large the pool is.
 pub(super) const FEW: u32 = 4_096;
 
-/// A number that looks random, from the numbers one after the other (SplitMix64).
+/// Maps consecutive numbers to pseudo-random ones (SplitMix64).
 fn mix(n: u64) -> u64 {
     let n = (n ^ n >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let n = (n ^ n >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
     n ^ n >> 31
 }
 
-/// A half-open session that may give way: its slot and version, and when its client was last heard.
+/// A half-open session that may be evicted: its slot and version, and the time of its client's last packet.
 struct Candidate {
     slot: Slot,
     version: u64,
@@ -47,13 +48,13 @@ struct Candidate {
 }
 
 impl SessionTable {
-    /// Whether so many sessions are half-open that they are a flood's: nobody waits for them then.
+    /// Whether the number of half-open sessions indicates a flood. A flush then does not wait for them.
     pub fn is_flooded(&self) -> bool {
         let half_open = self.counts.half_open.load(Ordering::Relaxed);
         half_open >= (self.max_half_open / 2).min(FEW)
     }
 
-    /// Counts a half-open session that begins with this reply key, in the place of an older one if there is no room.
+    /// Reserves room for a half-open session with this reply key, and evicts an older one if necessary.
     pub(super) fn reserve_half_open(
         &self,
         reply: &PackedKey,
@@ -110,7 +111,8 @@ impl SessionTable {
         })
     }
 
-    /// (Datagrams that nobody answers are no flood of SYNs, though they may come seldom.)
+    /// Evicts the oldest candidate, preferring the new session's protocol. Unanswered UDP flows may be old, but they
+    /// are not part of a SYN flood.
     fn oldest_gives_way(
         &self,
         protocol: Protocol,
@@ -127,7 +129,7 @@ impl SessionTable {
         }
         count(&self.counts.gave_way);
         self.count_if_failed(slot);
-        // Where the client's own address and port reach the backend, another opening may be the same connection to it.
+        // In other modes the backend sees the client's address and port, so another session may share the connection.
         let own = mode == ForwardingMode::FullNat;
         if own && reply.protocol == Protocol::Tcp && self.may_reset_more() {
             self.reset_backend(HalfOpenReset { reply, seq: isn.wrapping_add(1), account });

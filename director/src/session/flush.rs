@@ -1,4 +1,4 @@
-//! What a flush has to wait for.
+//! Counts the sessions that a flush has to wait for.
 #![forbid(unsafe_code)]
 
 use super::Slot;
@@ -6,10 +6,9 @@ use super::record::{TIME_BASE_MS, state, word};
 use super::table::SessionTable;
 
 impl SessionTable {
-    /// How many of the sessions that a flush has to wait for were created before `created_ms`: those
-    /// that the store does not have, and those of which it does not know how far their handshake is.
-    /// With new sessions arriving all the time [`unreplicated`](Self::unreplicated) may never be 0; this
-    /// is, once everything that was there at that time is acknowledged. Walks the slab.
+    /// Counts the sessions created before `created_ms` that a flush has to wait for: those that the store lacks, and
+    /// those whose handshake state it lacks. While new sessions keep arriving, [`unreplicated`](Self::unreplicated) may
+    /// never reach 0, but this count does once all older sessions are acknowledged. Scans the whole slab.
     pub fn unreplicated_before(&self, created_ms: u64) -> u64 {
         let before = created_ms + TIME_BASE_MS;
         let flood = if self.is_flooded() { state::HALF_OPEN } else { 0 };

@@ -1,15 +1,14 @@
-//! What a former process of this director knew of sessions that nobody else may know.
+//! Recovers sessions from the memory of this director's previous process.
 //!
-//! The slab's memory can outlive its process, when a service manager keeps the descriptor. The next process makes a
-//! slab of its own and takes over from the old one what the store does not have: young sessions, above all. What the
-//! store has comes from there. A record is either whole or was being written, and says so itself; one that was being
-//! written is left.
+//! The slab's memory outlives its process if a service manager keeps the file descriptor. The next process creates a
+//! new slab and copies the sessions that the store lacks, mainly young ones, from the old slab. All other sessions come
+//! from the store. A record's version word shows whether it was being written, and such records are skipped.
 //!
-//! The others may have carried a session on meanwhile, and its client may have used the port again. So what comes from
-//! a former life is hearsay, as if another director had told it ([`super::accept`], `core/doubt.rs`).
+//! Meanwhile another director may have taken a session over, and its client may have reused the port. So recovered
+//! records are treated as remotely learned ([`super::accept`], `core/doubt.rs`).
 //!
-//! A process that ends badly soon after its begin may have found the reason in this memory. After the second time in
-//! a row the next one begins with nothing.
+//! If a process crashes soon after starting, the recovered memory may be the cause. After two such crashes in a row,
+//! the next process starts with an empty table.
 #![forbid(unsafe_code)]
 
 use std::io;
@@ -29,31 +28,31 @@ use super::sync::Ordering;
 use super::table::SessionTable;
 use super::transition::Transition;
 
-/// Names the layout of head and records, and what their words mean. To be raised with every change of these.
+/// Identifies the layout and meaning of the words in the header and the records. Increment it whenever they change.
 const LAYOUT: u64 = 0x686f_6c64_0000_0003;
 
-/// A process that lives longer did not fall over what it had found.
+/// A crash after this much uptime is not attributed to the recovered memory.
 const SOON_MS: u64 = 60_000;
 
-/// So many bad ends in a row, each soon, and the next process begins with nothing.
+/// After this many early crashes in a row, the next process starts with an empty table.
 const MOST_FALLS: u64 = 2;
 
-/// What the head says of a process that ended in order.
+/// The header value that marks a clean shutdown.
 const IN_ORDER: u64 = 1;
 
-/// Why nothing is taken over from memory that was kept.
+/// Why no sessions are recovered from the previous process's memory.
 #[derive(Debug, thiserror::Error)]
 pub enum Unusable {
-    /// It cannot be mapped, or is something else.
+    /// It cannot be mapped, or is not a session table.
     #[error("it cannot be read: {0}")]
     Unreadable(#[from] io::Error),
-    /// Another release made it.
+    /// A release with a different layout created it.
     #[error("another release made it")]
     Layout,
-    /// It is of another cluster or director.
+    /// It belongs to another cluster or director.
     #[error("it is of another director")]
     Foreign,
-    /// Its processes ended too often.
+    /// Too many processes in a row crashed soon after starting.
     #[error("the last {MOST_FALLS} processes that had it ended within a minute")]
     Falls,
 }
@@ -64,7 +63,7 @@ pub struct Former {
 }
 
 impl Former {
-    /// The memory behind this descriptor, which [`SessionTable::memory`] gave.
+    /// Maps the memory of a descriptor that [`SessionTable::memory`] returned.
     pub fn open(fd: OwnedFd) -> Result<Former, Unusable> {
         let words = Words::open(fd)?;
         match words.get(head::LAYOUT).map(|layout| layout.load(Ordering::Acquire)) {
@@ -91,12 +90,12 @@ fn whose(me: DirectorId, key: &BucketKey) -> u64 {
 }
 
 impl SessionTable {
-    /// The memory of all sessions, for whoever keeps it for the next process.
+    /// The descriptor of the slab's memory, which a service manager can keep for the next process.
     pub fn memory(&self) -> BorrowedFd<'_> {
         self.slab.words().fd()
     }
 
-    /// Writes into the memory whose it is and since when.
+    /// Writes the director's identity and the start time into the header.
     pub(super) fn sign_memory(&self, key: &BucketKey) {
         let head = |word: usize, value| self.slab.head(word).store(value, Ordering::Relaxed);
         head(head::WHOSE, whose(self.me, key));
@@ -104,13 +103,13 @@ impl SessionTable {
         self.slab.head(head::LAYOUT).store(LAYOUT, Ordering::Release);
     }
 
-    /// Writes into the memory that the process did not fall over it.
+    /// Records a clean shutdown in the header.
     pub fn end_in_order(&self) {
         self.slab.head(head::END).store(IN_ORDER, Ordering::Release);
     }
 
-    /// Takes over the sessions of a former process that the store does not know, or not well enough. To be called
-    /// before anything uses the table, but when it knows its cluster. Returns how many there were.
+    /// Recovers the previous process's sessions that are missing or out of date in the store, and returns their number.
+    /// Call it after `set_cluster` and before any other use of the table.
     pub fn take_over(&self, former: &Former, now_ms: u64) -> Result<usize, Unusable> {
         let now = now_ms + TIME_BASE_MS;
         if former.head(head::WHOSE) != self.slab.head(head::WHOSE).load(Ordering::Relaxed) {
@@ -127,7 +126,7 @@ impl SessionTable {
         }
         let mut half_open = 0;
         let takes = |record: &Record<'_>| {
-            // More are a flood's. The clients among them repeat their SYN.
+            // More half-open sessions than this come from a flood. Real clients among them retransmit their SYN.
             half_open += u32::from(!record.flags().established());
             (half_open <= FEW || record.flags().established()) && self.take_over_one(*record, now)
         };
@@ -148,11 +147,11 @@ impl SessionTable {
         if said.idle_ms() >= said.idle_limit_ms() {
             return false;
         }
-        // Whatever stands in the way (its listener was removed, say) is a reason to leave it.
+        // Any error, such as a removed listener, is a reason to skip the session.
         let Ok(slot) = self.accept(&said, now, Source::Peer) else { return false };
         let record = self.record(slot);
         record.put(word::TIMES, pack(said.idle_timeout_ms, low(old.get(word::TIMES))));
-        // Nobody was asked whether another director has one of the same opening by now.
+        // Another director may have opened a duplicate session meanwhile, and no query has checked that.
         self.change(record, Transition::Reborn { never: bits & state::NEVER != 0 });
         true
     }
@@ -162,10 +161,10 @@ impl SessionTable {
 mod tests {
     use super::*;
 
-    /// What a record's words mean is written down in `record.rs`. Whoever changes that has to raise [`LAYOUT`], and
-    /// the sum here with it.
+    /// `record.rs` defines the meaning of a record's words. After changing it, increment [`LAYOUT`] and update the
+    /// checksum here.
     #[test]
-    fn the_layout_has_a_new_name_when_it_changes() {
+    fn layout_change_requires_new_version() {
         let sources = [
             include_str!("record.rs"),
             include_str!("key.rs"),

@@ -1,8 +1,8 @@
-//! Which flow the fragments of a packet belong to: only the first one names its ports.
+//! Maps fragments to their flow, because only a packet's first fragment carries the ports.
 //!
-//! Shared by all workers, and looked at when other directors ask. A fixed number of places, each a sequence lock
-//! around a few words: nobody waits, and who is disturbed looks again later. A source has its share of the places, so
-//! a busy one makes others forget nothing.
+//! All workers share the table, and it is also used to answer queries from other directors. It has a fixed number of
+//! entries, each protected by a sequence lock. No thread waits; one that meets a writer retries later. Each source
+//! address is limited to a share of the entries, so a busy source does not evict the entries of others.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering, fence};
@@ -14,33 +14,33 @@ use holdfast_schema::session::{Known, SessionRecord, SessionSink};
 use super::key::{KEY_WORDS, PackedKey};
 use super::table::SessionTable;
 
-/// How long (ms) the fragments of a packet may be apart. Identifications come again, on quick links within seconds.
+/// The maximum time (ms) between fragments of a packet. On fast links, identifications repeat within seconds.
 const KEPT_MS: u64 = 1_000;
 
-/// What is forgotten sooner than this (ms) may still have been wanted.
+/// An entry that is evicted at a lower age (ms) than this may still have been needed.
 const WANTED_MS: u64 = 20;
 
-/// Places that a hash leads to.
+/// The number of entries per hash value.
 const WAYS: usize = 8;
 
-/// Places of a source (with others of its hash), and how many such shares there are.
+/// The number of entries per share, and the number of shares. Sources with the same hash use the same share.
 const SHARE: usize = 1_024;
 const SHARES: usize = 32;
 
-/// Words of a place: its version, the fragments' key, the flow's ports, and since when.
+/// The words of an entry: its version, the fragment key, the flow's ports, and the time of insertion.
 const WORDS: usize = KEY_WORDS + 3;
 const FLOW: usize = KEY_WORDS + 1;
 const SINCE: usize = KEY_WORDS + 2;
 
 type Place = [AtomicU64; WORDS];
 
-/// The packets whose first fragment was forwarded in the last moment.
+/// The packets whose first fragment was forwarded recently.
 pub(super) struct Fragments {
     places: Box<[Place]>,
     hasher: RandomState,
 }
 
-/// What a flow key has that its fragments' key does not.
+/// Packs the parts of a flow key that the fragment key lacks.
 fn pack(flow: &FlowKey) -> u64 {
     let ports = u64::from(flow.src_port) << 16 | u64::from(flow.dst_port);
     u64::from(flow.dst.0[0]) << 40 | u64::from(flow.protocol.number()) << 32 | ports
@@ -63,7 +63,7 @@ impl Fragments {
         Fragments { places, hasher }
     }
 
-    /// The places where a key may be.
+    /// The entries that may hold a key.
     fn ways(&self, key: &FlowKey) -> &[Place] {
         let share = self.hasher.hash_one(key.src) as usize % SHARES * SHARE;
         let first =
@@ -71,14 +71,14 @@ impl Fragments {
         self.places.get(first..first + WAYS).unwrap_or(&[])
     }
 
-    /// Remembers the flow of a packet's fragments. False: there was no room, or another packet of the last moment
-    /// had to be forgotten.
+    /// Records the flow of a packet's fragments. Returns false if no entry was available, or if a recent entry had to
+    /// be evicted.
     fn put(&self, key: &FlowKey, flow: &FlowKey, now: u64) -> bool {
         let packed = PackedKey::new(key);
         let worth = |place: &&Place| match read(place) {
             Some((other, ..)) if other == packed => 0,
             Some((_, _, since)) => since + 1,
-            None => u64::MAX, // somebody writes there
+            None => u64::MAX, // another thread is writing the entry
         };
         let Some(place) = self.ways(key).iter().min_by_key(worth) else { return false };
         let version = place[0].load(Ordering::Relaxed);
@@ -113,7 +113,7 @@ impl Fragments {
     }
 }
 
-/// What a place says: fragments' key, flow, since when. None: it is being written.
+/// Reads an entry's fragment key, flow and time of insertion. Returns `None` if it is being written.
 fn read(place: &Place) -> Option<(PackedKey, u64, u64)> {
     let version = place[0].load(Ordering::Acquire);
     let word = |at: usize| place[at].load(Ordering::Relaxed);
@@ -124,8 +124,8 @@ fn read(place: &Place) -> Option<(PackedKey, u64, u64)> {
 }
 
 impl SessionTable {
-    /// The first fragment of a packet belongs to this flow: so do the others. False: another packet of the last
-    /// moment was forgotten for it, or it found no room itself.
+    /// Records the flow of a first fragment, for the packet's later fragments. Returns false if no entry was
+    /// available, or if a recent entry had to be evicted.
     pub fn note_fragment(&self, fragment: &FlowKey, flow: &FlowKey) -> bool {
         self.fragments.put(fragment, flow, self.now())
     }
@@ -135,7 +135,7 @@ impl SessionTable {
         self.fragments.get(fragment, self.now())
     }
 
-    /// Another director has forwarded the first fragment, in this session.
+    /// Records the flow of a first fragment that another director forwarded by the session `record`.
     pub fn learn_fragment(&self, fragment: &FlowKey, record: &SessionRecord) {
         let id = u32::from(fragment.src_port) << 16 | u32::from(fragment.dst_port);
         let fits = |flow: &&FlowKey| {
@@ -146,8 +146,8 @@ impl SessionTable {
         }
     }
 
-    /// What others are told who ask for the flow of fragments. Never that there is none: their first one may be on
-    /// its way.
+    /// Answers another director's query for the flow of a fragment. The answer is never a denial, because the first
+    /// fragment may still be in flight.
     pub(super) fn find_fragment(&self, fragment: &FlowKey) -> Known {
         match self.flow_of_fragment(fragment) {
             Some(flow) => match self.find(&flow) {
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_leads_to_its_flow_for_a_while() {
+    fn fragment_maps_to_flow_until_timeout() {
         let known = fragments();
         let (one, other) = (flow(1, 1_000), flow(1, 2_000));
         let six = FlowKey::new(
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_source_makes_others_forget_nothing_and_says_what_it_forgets() {
+    fn busy_source_evicts_only_its_own_entries() {
         let known = fragments();
         let quiet = flow(1, 1_000);
         let places = |flow: &FlowKey| known.ways(&fragment(flow, 0)).as_ptr_range().start as usize;
@@ -214,9 +214,9 @@ mod tests {
         );
     }
 
-    /// Readers meet writers: what they read is a whole entry, or none.
+    /// With concurrent writers, a reader gets a complete entry or none.
     #[test]
-    fn what_is_read_was_written_at_once() {
+    fn concurrent_reads_are_never_torn() {
         let known = fragments();
         let key = fragment(&flow(1, 0), 5);
         std::thread::scope(|threads| {

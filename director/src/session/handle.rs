@@ -13,8 +13,8 @@ use super::{Side, Slot};
 
 /// A session in the slab.
 ///
-/// For a worker, everything here stays true from its lookup to its next quiescent point, even if
-/// another thread frees the session meanwhile; the module's documentation says why.
+/// A worker can use the handle from its lookup until its next quiescent point, even if another thread frees the session
+/// meanwhile. The module's documentation explains why.
 #[derive(Clone, Copy)]
 pub struct Session<'t> {
     pub(super) table: &'t SessionTable,
@@ -28,19 +28,19 @@ impl Session<'_> {
         self.slot
     }
 
-    /// Client > VIP.
+    /// The flow key from the client to the VIP.
     #[inline]
     pub fn key(&self) -> FlowKey {
         self.record.key(Side::Client).unpack()
     }
 
-    /// Backend > LIP.
+    /// The flow key from the backend to the LIP.
     #[inline]
     pub fn reply(&self) -> FlowKey {
         self.record.key(Side::Backend).unpack()
     }
 
-    /// Which use of its key this is.
+    /// The incarnation, which distinguishes successive sessions with the same key.
     pub fn incarnation(&self) -> Incarnation {
         self.record.incarnation()
     }
@@ -74,7 +74,7 @@ impl Session<'_> {
         self.record.owner()
     }
 
-    /// The listener's idle timeout when it began.
+    /// The listener's idle timeout at the time of the session's creation.
     pub fn idle_timeout_ms(&self) -> u32 {
         high(self.record.get(word::TIMES))
     }
@@ -84,7 +84,7 @@ impl Session<'_> {
         self.record.get(word::CREATED).saturating_sub(TIME_BASE_MS)
     }
 
-    /// What has been seen of it, by anybody.
+    /// The session's flags, merged from all directors.
     #[inline]
     pub fn flags(&self) -> SessionFlags {
         self.record.flags()
@@ -106,7 +106,7 @@ impl Session<'_> {
         }
     }
 
-    /// Has what was seen here told to all at once, and not with the next refresh.
+    /// Makes the sweep replicate the local sequence numbers at once, without waiting for the next refresh.
     pub fn tell_soon(&self) {
         self.table.change(self.record, Transition::WentFar);
         self.table.look_soon(self.record);
@@ -120,14 +120,13 @@ impl Session<'_> {
         self.record.put(first + half::LOCAL, now_ms + TIME_BASE_MS);
     }
 
-    /// Sequence end and acknowledgement of the last packet of one side, if anybody saw one.
+    /// The end sequence number and acknowledgement of one side's last packet, if any director saw one.
     pub fn numbers(&self, side: Side) -> Option<(u32, u32)> {
         let (then, numbers) = self.record.merged(side_words(side));
         (then != 0).then(|| (high(numbers), low(numbers)))
     }
 
-    /// For how long (ms) this director itself has seen no packet of one side; if it never saw one, for
-    /// ever.
+    /// The time (ms) since this director saw a packet of one side, or `u64::MAX` if it never did.
     pub fn unseen_ms(&self, side: Side, now_ms: u64) -> u64 {
         match self.record.get(side_words(side) + half::LOCAL) {
             0 => u64::MAX,
@@ -135,7 +134,7 @@ impl Session<'_> {
         }
     }
 
-    /// For how long (ms) nobody has seen a packet of one side; if nobody ever did, for ever.
+    /// The time (ms) since any director saw a packet of one side, or `u64::MAX` if none ever did.
     pub fn unheard_ms(&self, side: Side, now_ms: u64) -> u64 {
         match self.record.merged(side_words(side)).0 {
             0 => u64::MAX,
@@ -143,7 +142,7 @@ impl Session<'_> {
         }
     }
 
-    /// How long ago (ms) it began, wherever that was.
+    /// The time (ms) since the session was created, on any director.
     pub fn age_ms(&self, now_ms: u64) -> u64 {
         (now_ms + TIME_BASE_MS).saturating_sub(self.record.get(word::CREATED))
     }
@@ -153,35 +152,35 @@ impl Session<'_> {
         self.record.get(word::STATE) & state::ACKED != 0
     }
 
-    /// Whether another director has a session of the same opening, and it is not decided which stays.
+    /// Whether another director has a duplicate session, and it is still undecided which of the two stays.
     #[inline]
     pub fn has_twin(&self) -> bool {
         self.record.get(word::STATE) & state::TWIN != 0
     }
 
-    /// Whether the others had an occasion to tell of another session of the same opening.
+    /// Whether the other directors have had a chance to report a duplicate session.
     pub fn was_asked(&self) -> bool {
         self.record.get(word::STATE) & state::ASKED != 0
     }
 
-    /// Notes that they had one.
+    /// Records that the other directors have had a chance to report a duplicate session.
     pub fn note_asked(&self) {
         self.table.change(self.record, Transition::Asked(true));
     }
 
-    /// Whether its backend was asked for its numbers.
+    /// Whether the backend was probed for its sequence numbers.
     pub fn was_probed(&self) -> bool {
         self.record.get(word::STATE) & state::PROBED != 0
     }
 
-    /// Notes that it was. What is asked of one burst of packets may be lost together: it counts once. The answer may
-    /// come to another director: what the others have said before counts no more.
+    /// Records a probe of the backend. Probes from one burst count once, because they may be lost together. The reply
+    /// may reach another director, so the other directors have to be queried again.
     pub fn note_probed(&self, now_ms: u64) {
         self.table.change(self.record, Transition::BackendAsked(now_ms));
     }
 
-    /// For how long (ms, to 64) its backend has not denied the connection with the client since it was asked, or
-    /// asked `twice`; None if it was not, or has denied it.
+    /// The time (ms, in steps of 64) since the backend was probed. Returns `None` if it was not probed (or only once,
+    /// with `twice`), or if it has denied the connection with a reset.
     pub fn not_denied_for_ms(&self, twice: bool, now_ms: u64) -> Option<u64> {
         let bits = self.record.get(word::STATE);
         let asked = if twice { state::PROBED_TWICE } else { state::PROBED };
@@ -189,12 +188,12 @@ impl Session<'_> {
         asked.then_some(since_asked_ms(bits, now_ms))
     }
 
-    /// Whether its backend was sent a SYN of another opening of its client.
+    /// Whether the backend was sent a client SYN with a different initial sequence number.
     pub fn had_foreign_syn(&self) -> bool {
         self.record.get(word::STATE) & state::FOREIGN_SYN != 0
     }
 
-    /// Notes that it was, and of an open session when.
+    /// Records that the backend was sent such a SYN. For an established session, the time is recorded, too.
     pub fn note_foreign_syn(&self, now_ms: u64) {
         if self.flags().established() {
             self.table.change(self.record, Transition::ForeignSyn(Some(now_ms)));
@@ -203,7 +202,7 @@ impl Session<'_> {
         }
     }
 
-    /// How long ago (ms, to 64) the last one was, of an open session.
+    /// The time (ms, in steps of 64) since the last such SYN. Meaningful only for an established session.
     pub fn foreign_syn_ms(&self, now_ms: u64) -> Option<u64> {
         let bits = self.record.get(word::STATE);
         (bits & state::FOREIGN_SYN != 0).then(|| since_asked_ms(bits, now_ms))
@@ -214,7 +213,7 @@ impl Session<'_> {
         self.record.get(word::STATE) & state::DETACHED != 0
     }
 
-    /// The session as it is told to others.
+    /// The session as a record for other directors.
     pub fn describe(&self, now_ms: u64) -> SessionRecord {
         self.record.describe(now_ms + TIME_BASE_MS)
     }

@@ -1,7 +1,7 @@
-//! When somebody has said last that a key has a session: what was denied before does not count any more.
+//! Records when a session was last registered for a key, which invalidates earlier denials of that key.
 //!
-//! A home is told of sessions that are in no table here; a worker that remembers a denial of one has to ask
-//! again. Keys that share a place share its time, which costs a question now and then.
+//! A witness stores sessions that are not in its session table, so a worker with a cached denial of such a session
+//! must query again. Keys with the same hash share a timestamp, which causes an occasional needless query.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,10 +11,10 @@ use holdfast_schema::flow::FlowKey;
 
 use super::table::SessionTable;
 
-/// How many places there are.
+/// The number of timestamps.
 const PLACES: usize = 8_192;
 
-/// Table times by the hash of a key.
+/// Timestamps (in table time), indexed by the hash of a key.
 pub(super) struct Heard {
     places: Box<[AtomicU64]>,
     hasher: RandomState,
@@ -31,14 +31,14 @@ impl Heard {
 }
 
 impl SessionTable {
-    /// Somebody says that this key, of either direction, has a session.
+    /// Records that a session was registered for this key, which may be that of either direction.
     pub(super) fn heard_of(&self, key: &FlowKey) {
         if let Some(place) = self.heard.place(key) {
             place.store(self.now(), Ordering::Relaxed);
         }
     }
 
-    /// Whether somebody may have said so since `since_ms`.
+    /// Whether a session may have been registered for this key since `since_ms`.
     #[inline]
     pub fn heard_since(&self, key: &FlowKey, since_ms: u64) -> bool {
         let since = since_ms + super::record::TIME_BASE_MS;

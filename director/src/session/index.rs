@@ -1,11 +1,11 @@
-//! L2: from a flow key to the slot and side it belongs to, shared by all threads.
+//! L2: the index from a flow key to its slot and side, shared by all threads.
 //!
-//! A dashmap of four-byte entries, used through its raw interface. The keys themselves are in the
-//! slab only, where they have to be compared anyway; that makes the table a tenth the size of one that
-//! repeats them and saves a cache miss a lookup. Sized before start: it never grows (see [`room`]).
+//! It is a dashmap of four-byte entries, used through its raw interface. Keys are stored only in the slab, where they
+//! have to be compared anyway. This makes the index a tenth of the size and saves one cache miss per lookup. The index
+//! is sized at startup and never grows (see [`room`]).
 //!
-//! Callers take part in the quiescence protocol (as workers or guests), so the records that entries
-//! lead to keep their keys while they are compared: an entry goes before its slot is given back.
+//! Callers take part in the quiescence protocol, as workers or guests, and an entry is removed before its slot is
+//! released. So a record's keys cannot change while they are being compared.
 #![forbid(unsafe_code)]
 
 use ahash::RandomState;
@@ -16,7 +16,7 @@ use super::slab::Slab;
 use super::sync::DashMap;
 use super::{Side, Slot};
 
-/// Where an entry leads: the slot, and in the top bit the side.
+/// An index entry: the slot, with the side in the top bit.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) struct Target(u32);
 
@@ -54,9 +54,9 @@ pub(super) struct Index {
     map: DashMap<Target, (), RandomState>,
 }
 
-/// How many shards there are, and room for how many entries in each, so that none ever grows. (One
-/// would when it is more than half full and the places of erased entries use up the rest, hence twice
-/// the room; it gets its mean share plus six standard deviations.)
+/// The number of shards and the capacity of each, chosen so that no shard ever grows. A shard is sized for its mean
+/// share plus six standard deviations. That is doubled, because a shard that is more than half full grows once
+/// tombstones use up the rest.
 fn room(max_sessions: u32) -> (usize, usize) {
     let keys = max_sessions as usize * 2;
     let shards = (keys / 1024).next_power_of_two().clamp(16, 512);
@@ -76,12 +76,12 @@ impl Index {
         Index { hasher, map }
     }
 
-    /// Which shard a hash leads to.
+    /// The shard for a hash.
     fn place(&self, hash: u64) -> usize {
         self.map.determine_shard(hash as usize)
     }
 
-    /// Where a key leads.
+    /// Looks up a key.
     pub(super) fn get(
         &self,
         slab: &Slab,
@@ -97,7 +97,7 @@ impl Index {
         Ok(shard.get(hash, |(target, _)| target.key(slab) == *key).map(|(target, _)| *target))
     }
 
-    /// Makes the key of `target` lead there; tells where it leads already, if it does.
+    /// Inserts `target` under its key. If the key is already present, returns its entry instead.
     pub(super) fn insert(
         &self,
         slab: &Slab,
@@ -120,7 +120,7 @@ impl Index {
         Ok(None)
     }
 
-    /// Removes the entry of `target`. False if its key leads elsewhere or nowhere.
+    /// Removes the entry of `target`. Returns false if its key is absent or maps to another target.
     pub(super) fn remove(&self, slab: &Slab, target: Target, wait: Wait) -> Result<bool, Busy> {
         let hash = self.hasher.hash_one(target.key(slab));
         let lock = &self.map.shards()[self.place(hash)];
@@ -131,7 +131,7 @@ impl Index {
         Ok(shard.remove_entry(hash, |(other, _)| *other == target).is_some())
     }
 
-    /// Makes the key that `old` and `new` share lead to `new`. False if it does not lead to `old`.
+    /// Replaces `old` with `new`, which must have the same key. Returns false if the key does not map to `old`.
     pub(super) fn replace(
         &self,
         slab: &Slab,
@@ -150,19 +150,19 @@ impl Index {
         Ok(entry.map(|(target, _)| *target = new).is_some())
     }
 
-    /// Keys that lead anywhere.
+    /// The number of entries.
     #[cfg(feature = "simulation")]
     pub(super) fn len(&self) -> usize {
         self.map.len()
     }
 
-    /// Whether two keys have locks of their own.
+    /// Whether two keys are in different shards.
     #[cfg(test)]
     pub(super) fn apart(&self, one: &PackedKey, other: &PackedKey) -> bool {
         self.place(self.hasher.hash_one(one)) != self.place(self.hasher.hash_one(other))
     }
 
-    /// Lets others look the shard of a key up, but not change it.
+    /// Holds a read lock on a key's shard, so that other threads can read but not change it.
     #[cfg(test)]
     pub(super) fn hold_reading(&self, key: &PackedKey) -> impl Sized + '_ {
         self.map.shards()[self.place(self.hasher.hash_one(key))].read()
@@ -186,7 +186,7 @@ mod tests {
     use super::*;
     use crate::session::record::word;
 
-    /// Gives a slot keys that are all its own.
+    /// Gives a slot unique keys.
     fn name(slab: &Slab, slot: Slot, n: u64) {
         let record = slab.record(slot);
         record.put(word::KEY, n);
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn both_sides_of_a_slot_are_found_and_removed_apart() {
+    fn sides_of_a_slot_are_indexed_separately() {
         let (slab, index) = (Slab::new(4), Index::new(4, RandomState::new()));
         let slot = slab.take().unwrap();
         name(&slab, slot, 7);
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_in_use_is_busy_for_workers() {
+    fn locked_shard_returns_busy_to_workers() {
         let (slab, index) = (Slab::new(4), Index::new(4, RandomState::new()));
         let key = PackedKey([1; 5]);
         let held = index.hold(&key);

@@ -8,14 +8,14 @@ use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 /// The words of a packed key.
 pub(super) const KEY_WORDS: usize = 5;
 
-/// The bits of the last word that belong to the key; records keep other things above them.
+/// The bits of the last word that belong to the key. Records store other fields above them.
 pub(super) const LAST_WORD: u64 = (1 << 40) - 1;
 
 /// A [`FlowKey`] in words: source (2), destination (2), ports and protocol (1).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct PackedKey(pub(super) [u64; KEY_WORDS]);
 
-// Word by word: keyed hashers take a word much quicker than sixteen bytes with a length.
+// Hash word by word, because keyed hashers process a word much faster than a 16-byte slice with its length.
 impl Hash for PackedKey {
     #[inline]
     fn hash<H: Hasher>(&self, state: &mut H) {
@@ -46,7 +46,7 @@ impl PackedKey {
         PackedKey([a, b, c, d, last])
     }
 
-    /// The key again. The protocol byte is one of two because only keys are packed.
+    /// Restores the flow key. The protocol byte is always TCP or UDP, because only valid keys are packed.
     #[inline]
     pub(super) fn unpack(&self) -> FlowKey {
         let [a, b, c, d, last] = self.0;

@@ -1,11 +1,11 @@
-//! Which sessions the XDP program forwards by itself.
+//! Adds sessions to the fast lane and removes them.
 //!
-//! One bit of the state word says that a session's packets need no thought ([`state::QUIET`]); it follows from the
-//! others in [`derive`](super::transition) and nowhere else. A worker that forwards a packet of such a session
-//! enters it. Whoever makes a change that ends the quiet takes it out, in the same call.
+//! One bit of the state word marks a session as eligible for the fast lane ([`state::QUIET`]). It is computed from the
+//! other bits in [`derive`](super::transition) and nowhere else. A worker that forwards a packet of an eligible session
+//! enters the session. Any state change that ends the eligibility removes the session in the same call.
 //!
-//! What was last seen of a session in the lane stands there. It is brought into the record before somebody goes by
-//! the record: [`SessionTable::collect`].
+//! While a session is in the fast lane, its flow entries hold the time and sequence numbers of its last packets.
+//! [`SessionTable::collect`] copies them into the record before the record is used.
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::tables::ForwardingTables;
 const SIDES: [Side; 2] = [Side::Client, Side::Backend];
 
 impl SessionTable {
-    /// Opens the fast lane to its sessions. Once.
+    /// Attaches the fast lane to the table. Call it only once.
     pub fn set_lane(&self, lane: Arc<FastLane>) {
         self.accounts.add(lane.traffic().clone());
         let _ = self.lane.set(lane);
@@ -36,12 +36,12 @@ impl SessionTable {
         self.lane.get().map(Arc::as_ref)
     }
 
-    /// Whether the packets of a flow are forwarded without thought, as far as they need none.
+    /// Whether a flow's session is in the fast lane.
     pub fn is_in_lane(&self, key: &FlowKey) -> bool {
         matches!(self.lookup(key), Lookup::Found(slot, _) if self.lane_standing(slot).1)
     }
 
-    /// Whether a session could be in the lane and is not, and whether it is.
+    /// Returns whether a session is eligible but not yet in the fast lane, and whether it is in the fast lane.
     #[inline]
     pub(crate) fn lane_standing(&self, slot: Slot) -> (bool, bool) {
         let bits = self.record(slot).get(word::STATE);
@@ -49,15 +49,15 @@ impl SessionTable {
         (lane == state::QUIET, lane & state::IN_LANE != 0)
     }
 
-    /// Whether a session that could be in the lane is worth entering, now that a worker has carried a packet of it: many
-    /// UDP flows end with their first answer.
+    /// Whether to enter an eligible session after a worker has forwarded one of its packets. A UDP flow is entered only
+    /// on the second such packet, because many flows end with their first reply.
     #[inline]
     pub(crate) fn is_worth_a_lane(&self, slot: Slot, protocol: Protocol) -> bool {
         protocol == Protocol::Tcp || self.record(slot).carried()
     }
 
-    /// Enters a session, whose next hops are these by side. For workers only: they keep the slot from being used again
-    /// meanwhile. `silent` is a side that cannot have sent anything yet.
+    /// Enters a session into the fast lane. `hops` has the next hop for each side, and `silent` is a side that cannot
+    /// have sent anything yet. Only workers may call this, because they keep the slot from being reused meanwhile.
     #[cold]
     pub(crate) fn enter_lane(&self, slot: Slot, hops: [(u16, u32); 2], silent: Option<Side>) {
         let (record, Some(lane)) = (self.record(slot), self.lane()) else { return };
@@ -68,7 +68,7 @@ impl SessionTable {
         let prefaced = self.session(slot).flags().has(SessionFlags::PREFACED);
         let enter = |at: usize| {
             let first = side_words(SIDES[at]);
-            // What others report is no news of this director's.
+            // Use the local time only: packets that other directors reported must not count as seen here.
             let (here, (_, numbers)) = (record.get(first + half::LOCAL), record.merged(first));
             let news = News {
                 seen_ms: here.saturating_sub(TIME_BASE_MS),
@@ -86,17 +86,17 @@ impl SessionTable {
             };
             lane.enter(&way).map_or(0, |line| line + 1)
         };
-        // One that found no place stays as it is: the worker carries it.
+        // A direction that gets no flow entry is still forwarded by the worker.
         let before = record.0[word::LANE].swap(pack(enter(0), enter(1)), Ordering::AcqRel);
         self.take_out(record, before);
-        // With the fence in `leave_lane`: either it sees the lines, or the change before it is seen here.
+        // Pairs with the fence in `leave_lane`: either it sees the flow entries, or its state change is seen here.
         fence(Ordering::SeqCst);
         if record.get(word::STATE) & state::IN_LANE == 0 {
             self.leave_lane(record);
         }
     }
 
-    /// Takes a session out that needs thought from now on. (Its state says so already.)
+    /// Removes a session's flow entries. The caller has already cleared `IN_LANE` in the state word.
     pub(super) fn leave_lane(&self, record: Record<'_>) {
         #[cfg(feature = "simulation")]
         if self.without_leaving.load(std::sync::atomic::Ordering::Relaxed) {
@@ -106,13 +106,13 @@ impl SessionTable {
         self.take_out(record, record.0[word::LANE].swap(0, Ordering::AcqRel));
     }
 
-    /// Leaves sessions in the lane whose packets need thought.
+    /// Keeps sessions in the fast lane even when they are no longer eligible.
     #[cfg(feature = "simulation")]
     pub fn set_without_leaving(&self) {
         self.without_leaving.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
-    /// Takes a session out whose packets are to go by a worker for a while, or with other next hops.
+    /// Temporarily removes a session from the fast lane, so that a worker sees its packets or updates its next hops.
     #[cold]
     pub(crate) fn pause_lane(&self, slot: Slot) {
         let record = self.record(slot);
@@ -120,8 +120,8 @@ impl SessionTable {
         self.leave_lane(record);
     }
 
-    /// Takes sessions with a dead backend out of the lane for whose clients a worker can do something: it finds datagrams
-    /// another one, and resets connections that their listener has given up.
+    /// Removes a session with a dead backend from the fast lane if a worker can help its client. Workers move UDP
+    /// flows to another backend, and reset connections that their listener has given up.
     #[cold]
     pub(super) fn leave_the_dead(&self, tables: &ForwardingTables, slot: Slot, now_ms: u64) {
         let session = self.session(slot);
@@ -144,7 +144,7 @@ impl SessionTable {
         }
     }
 
-    /// Brings into a record what the lane has seen of its session.
+    /// Copies the times and sequence numbers from a session's flow entries into its record.
     #[inline]
     pub(super) fn collect(&self, record: Record<'_>) {
         if record.get(word::STATE) & state::IN_LANE != 0 {
@@ -157,7 +157,7 @@ impl SessionTable {
         let Some(lane) = self.lane() else { return };
         let lines = record.0[word::LANE].load(Ordering::Acquire);
         let news = [high(lines), low(lines)].map(|line| line.checked_sub(1).map(|l| lane.news(l)));
-        // Another session's, if this one has left meanwhile (and then it has brought the news itself).
+        // If the session left meanwhile, the entries may be another session's. Leaving has then updated the record.
         fence(Ordering::Acquire);
         if record.get(word::LANE) == lines {
             for (side, news) in SIDES.into_iter().zip(news) {
@@ -166,14 +166,14 @@ impl SessionTable {
         }
     }
 
-    /// The same by slot, for a worker that has a packet of the session.
+    /// Like `collect`, by slot. For a worker that is processing a packet of the session.
     #[cold]
     pub(crate) fn collect_slot(&self, slot: Slot) {
         self.collect(self.record(slot));
     }
 
-    /// Tells the lane what a worker has seen of a session that is in it. False: its next hops are not those of this
-    /// generation.
+    /// Copies what a worker has recorded of a direction into its flow entry. Returns false if the session should be
+    /// entered again, usually because its next hops are not of this generation.
     #[cold]
     pub(crate) fn note_in_lane(&self, slot: Slot, side: Side, generation: u32) -> bool {
         let (record, Some(lane)) = (self.record(slot), self.lane()) else { return true };
@@ -181,7 +181,7 @@ impl SessionTable {
         let line = if side == Side::Client { high(lines) } else { low(lines) };
         let first = side_words(side);
         let Some(line) = line.checked_sub(1) else {
-            // It found no place. There may be one by now: one of some hundred packets tries.
+            // This direction got no flow entry. One may be free by now, so retry on one packet in a few hundred.
             return record.get(first + half::LOCAL) & 0xff != u64::from(slot.0) & 0xff;
         };
         let numbers = record.get(first + half::LOCAL_NUMBERS);
@@ -191,7 +191,7 @@ impl SessionTable {
     }
 }
 
-/// Notes in a record what is not older than what it has.
+/// Copies a flow entry's time and sequence numbers into a record, unless the record's are newer.
 fn note(record: Record<'_>, side: Side, news: News) {
     let first = side_words(side);
     let then = news.seen_ms + TIME_BASE_MS;

@@ -1,13 +1,13 @@
-//! What a table holds beside its sessions: for a simulation that judges whether anything remains when all
-//! of them have ended. Counts everything anew, and trusts no counter.
+//! Counts the resources that a table holds apart from its sessions. The simulation uses this to detect leaks after all
+//! sessions have ended. The data structures are inspected directly, without relying on the statistics.
 #![forbid(unsafe_code)]
 
 use super::table::SessionTable;
 
-/// What is left, by where it is.
+/// The remaining resources, by kind.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Leftovers {
-    /// Keys that L2 leads somewhere, of either direction: a local port is free when its reply key is not here.
+    /// Keys in L2, of either direction. A local port is free when its reply key is not in L2.
     pub keys: u64,
     /// Local ports that count as used in their classes.
     pub ports: u64,
@@ -15,17 +15,17 @@ pub struct Leftovers {
     pub half_open: u64,
     /// Slots of the slab that are neither in use nor free, nor wait to be.
     pub lost_slots: u64,
-    /// Records of the store that found no place and are kept aside.
+    /// Store records that the table refused and that are kept aside.
     pub refused: u64,
-    /// Twins that are kept aside until a client's segment decides. (One that is out of date is overwritten
-    /// when there is no room for another: it leads nowhere.)
+    /// Duplicate sessions that are kept aside until a client's segment decides. Expired ones are not counted: they
+    /// hold no resources and are overwritten when room is needed.
     pub twins: u64,
-    /// Half-open connections of backends that wait to be reset, and sessions to be said again.
+    /// Queued resets of half-open backend connections, and sessions queued to be registered again.
     pub queued: u64,
 }
 
 impl Leftovers {
-    /// What there is, each with its name.
+    /// All counts with their names.
     pub fn named(&self) -> [(u64, &'static str); 7] {
         [
             (self.keys, "keys in the index"),
@@ -40,7 +40,7 @@ impl Leftovers {
 }
 
 impl SessionTable {
-    /// What is here beside the sessions. For a table at rest: nobody may change it meanwhile.
+    /// Counts the resources held apart from sessions. The table must not change during the call.
     pub fn leftovers(&self) -> Leftovers {
         let (ports, half_open) = self.classes.totals();
         let (twins, queued) = self.twins.waiting(self.now());

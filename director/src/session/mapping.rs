@@ -10,10 +10,10 @@ use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::ptr::NonNull;
 use std::sync::atomic::AtomicU64;
 
-/// Whoever has the memory can rely on its size.
+/// Seals that fix the file's size, so that every process that maps it can rely on that size.
 const SEALS: libc::c_int = libc::F_SEAL_SHRINK | libc::F_SEAL_GROW | libc::F_SEAL_SEAL;
 
-/// Words that all who have the descriptor share. Fresh ones are zero, and cost memory when they are first touched.
+/// Words shared by all processes that have the descriptor. They start as zero and use memory only once touched.
 pub(super) struct Words {
     first: NonNull<AtomicU64>,
     count: usize,
@@ -28,24 +28,24 @@ unsafe impl Sync for Words {}
 impl Words {
     pub(super) fn new(count: usize) -> io::Result<Words> {
         let flags = libc::MFD_CLOEXEC | libc::MFD_ALLOW_SEALING;
-        // SAFETY: the name is a string with its end, and the call touches no other memory of ours.
+        // SAFETY: the name is a NUL-terminated string, and the call accesses no other memory.
         let fd = unsafe { libc::memfd_create(c"holdfast-sessions".as_ptr(), flags) };
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: a descriptor that was just made for us, and that nobody else has.
+        // SAFETY: the descriptor was just created and has no other owner.
         let file = File::from(unsafe { OwnedFd::from_raw_fd(fd) });
         file.set_len((count * size_of::<u64>()) as u64)?;
-        // SAFETY: changes what may be done with the file, and no memory.
+        // SAFETY: the call changes only the file's seals and accesses no memory.
         if unsafe { libc::fcntl(file.as_raw_fd(), libc::F_ADD_SEALS, SEALS) } < 0 {
             return Err(io::Error::last_os_error());
         }
         Words::map(file)
     }
 
-    /// Memory that another process made.
+    /// Maps memory that another process created.
     pub(super) fn open(fd: OwnedFd) -> io::Result<Words> {
-        // SAFETY: asks for a number, and changes nothing.
+        // SAFETY: the call only reads the file's seals and accesses no memory.
         let seals = unsafe { libc::fcntl(fd.as_raw_fd(), libc::F_GET_SEALS) };
         if seals < 0 || seals & SEALS != SEALS {
             return Err(io::Error::other("it is no memory of a session table"));
@@ -77,7 +77,7 @@ impl Deref for Words {
     #[inline(always)]
     fn deref(&self) -> &[AtomicU64] {
         // SAFETY: the mapping has room for `count` words, is aligned to a page, lives as long as `self`, and cannot
-        // shrink (it is sealed). Every bit pattern is a valid atomic, whoever writes it.
+        // shrink (it is sealed). Every bit pattern is a valid atomic, even if another process writes it.
         unsafe { std::slice::from_raw_parts(self.first.as_ptr(), self.count) }
     }
 }
@@ -85,7 +85,7 @@ impl Deref for Words {
 impl Drop for Words {
     fn drop(&mut self) {
         let length = self.count * size_of::<u64>();
-        // SAFETY: the very mapping that `map` made; nobody has a reference into it any more.
+        // SAFETY: this is exactly the mapping that `map` created, and no references into it remain.
         unsafe { libc::munmap(self.first.as_ptr().cast::<c_void>(), length) };
     }
 }
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_has_the_descriptor_sees_the_words() {
+    fn reopened_descriptor_has_the_same_words() {
         let words = Words::new(1_000).unwrap();
         words[999].store(7, Ordering::Relaxed);
         let kept = words.fd().try_clone_to_owned().unwrap();

@@ -1,6 +1,6 @@
-//! Two hints about memory that safe code cannot give. Neither changes what memory holds.
+//! Two performance hints that need unsafe code. Neither changes the contents of memory.
 
-/// Begins to fetch the cache line of `value`. Changes nothing but time.
+/// Prefetches the cache line of `value`.
 #[allow(unsafe_code)]
 #[inline(always)]
 pub(crate) fn prefetch<T>(value: &T) {
@@ -17,8 +17,8 @@ pub(crate) fn prefetch<T>(value: &T) {
 
 const HUGE_PAGE: usize = 2 << 20;
 
-/// Asks for huge pages under large tables: fewer TLB misses while they are used, and they are given
-/// back many times quicker when the process dies. False if the kernel refuses, which only costs time.
+/// Requests huge pages for a large table. They cause fewer TLB misses, and the kernel frees them many times faster when
+/// the process dies. Returns false if the kernel refuses, which affects only performance.
 #[allow(unsafe_code)]
 pub(crate) fn prefer_huge_pages<T>(memory: &[T]) -> bool {
     let begin = memory.as_ptr().addr();

@@ -1,25 +1,25 @@
-//! The sessions of one director: where they live, how they are found, how they are told to others.
+//! A director's session table: storage, lookup and replication of sessions.
 //!
-//! - [`SessionTable`] is the slab (one record per session, in memory that is allocated once) and L2,
-//!   the index shared by all threads: both directions' keys lead to a [`Slot`].
-//! - [`FlowCache`] is L1: one worker's own index over the same slab.
-//! - [`Sweeper`] walks the slab, frees what is over, and says what the store must be told.
-//! - `impl SessionSink for SessionTable` is the other way round: what the store applied.
+//! - [`SessionTable`] consists of the slab and L2. The slab has one record per session, in memory that is allocated
+//!   once. L2 is the index shared by all threads, and maps the keys of both directions to a [`Slot`].
+//! - [`FlowCache`] is L1, one worker's private index over the same slab.
+//! - [`Sweeper`] scans the slab, frees ended sessions, and collects the changes to propose to the store.
+//! - `impl SessionSink for SessionTable` receives the changes that the store has applied.
 //!
-//! # Who may hold on to a slot
+//! # Slot validity
 //!
 //! A [`Slot`] is an index, so it can be stale. Three rules make that harmless:
-//! 1. Before a slot found in L1 is used, the full key is compared with the record (a sequence lock
-//!    around the record's words, all of which are atomics, makes that exact).
-//! 2. A freed slot is used again only after every [`WorkerHandle`] has passed a quiescent point. So
-//!    what a worker looked up stays what it is until that worker calls [`WorkerHandle::quiescent`],
-//!    which it does between batches, when it holds no slot. A slot kept across batches must be
-//!    looked up again (or compared: [`SessionTable::verify`]).
-//! 3. Threads without a handle (the store's, operators') are *guests* while they touch records: a
-//!    short stay that counts like a worker that was not quiescent.
+//! 1. Before a slot found in L1 is used, the full key is compared with the record. The comparison is exact, because
+//!    the record's words are atomics protected by a sequence lock.
+//! 2. A freed slot is reused only after every [`WorkerHandle`] has passed a quiescent point. So a slot that a worker
+//!    looked up keeps its session until that worker calls [`WorkerHandle::quiescent`], which it does between batches,
+//!    when it holds no slot. A slot kept across batches must be looked up again or checked with
+//!    [`SessionTable::verify`].
+//! 3. Threads without a handle, such as those of the store and the admin API, register as *guests* while they access
+//!    records. A guest counts like a worker that has not been quiescent.
 //!
-//! So nobody ever sees a slot that changed its session under them: the record they found may have
-//! ended, which is as if its last packet had come a moment earlier.
+//! So a slot never changes its session while a thread is using it. The session may have ended, which has the same
+//! effect as if its last packet had arrived a moment earlier.
 //!
 //! # How a worker uses it
 //!
@@ -27,20 +27,20 @@
 //! table.tick(now_ms);                                       once a batch
 //! cache.lookup_batch(&table, &keys, &mut found);            L1
 //! match table.lookup(&key) { Found(slot, side) => .. }      L2, then cache.insert(&key, slot, side)
-//! let session = table.session(slot);                        a Copy handle; what it knows, it has methods for
+//! let session = table.session(slot);                        a Copy handle with accessor methods
 //! session.reply(); session.touch(Side::Client, now_ms, seq_end, ack); session.set_flags(..);
 //! table.open(NewSession { .. }, now_ms)                     ReplyTaken: next port; ClassFull: next LIP
-//! table.install(&record, now_ms)                            an answer to a miss
+//! table.install(&record, now_ms)                            the answer to a query
 //! handle.quiescent();                                       between batches
 //! ```
 //!
 //! # Time
 //!
-//! `now_ms` is CLOCK_MONOTONIC in milliseconds and always given in. The store's calls carry no time,
-//! so the table keeps the latest one it was told ([`SessionTable::tick`]; the sweep ticks, too). It has
-//! to be told before the store's first call.
+//! `now_ms` is CLOCK_MONOTONIC in milliseconds, and is always passed in by the caller. The store's calls carry no
+//! time, so the table keeps the latest time that workers or the sweep passed to [`SessionTable::tick`]. That method
+//! must be called before the store's first call.
 
-// Only `memory` and `mapping` need more; every other file forbids it.
+// Only `memory` and `mapping` need unsafe code. Every other file forbids it.
 #![deny(unsafe_code)]
 
 mod accept;
@@ -112,8 +112,8 @@ impl Slot {
 /// Which direction of a session a key belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Side {
-    /// Client > VIP.
+    /// From the client to the VIP.
     Client,
-    /// Backend > LIP.
+    /// From the backend to the LIP.
     Backend,
 }

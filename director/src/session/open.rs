@@ -1,4 +1,4 @@
-//! Beginning a session: limits, a slot, the record, both index entries.
+//! Opens a session: checks the limits, allocates a slot, writes the record and inserts both index entries.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::Ordering;
@@ -22,12 +22,12 @@ pub(super) const CLASS_HALF_OPEN: u32 = CLASS_PORTS / 4;
 /// How many freed slots a worker moves at most when it finds the free list empty.
 const RECLAIM_IN_OPEN: usize = 64;
 
-/// What a worker says of a session it begins.
+/// The parameters of a new session.
 #[derive(Clone, Debug)]
 pub struct NewSession {
-    /// Client > VIP.
+    /// The flow key from the client to the VIP.
     pub key: FlowKey,
-    /// Backend > LIP.
+    /// The flow key from the backend to the LIP.
     pub reply: FlowKey,
     /// The listener it came through.
     pub listener: ListenerId,
@@ -45,9 +45,9 @@ pub struct NewSession {
     pub stamp: u64,
     /// The client's initial sequence number (TCP), 0 for UDP.
     pub isn: u32,
-    /// What the first packet showed.
+    /// The flags after the first packet.
     pub flags: SessionFlags,
-    /// Sequence number behind the first packet.
+    /// The sequence number that follows the first packet.
     pub seq_end: u32,
     /// Acknowledgement number of the first packet.
     pub ack: u32,
@@ -73,19 +73,19 @@ pub enum OpenError {
     /// The client key has a session already.
     #[error("the flow has a session already")]
     Exists(Slot),
-    /// Its listener or backend was removed: again next batch, by the new tables.
+    /// The listener or backend was removed. Retry in the next batch, with the new tables.
     #[error("the listener or the backend was removed")]
     Removed,
-    /// Another thread was writing near one of the keys: again next batch.
+    /// Another thread held a lock for one of the keys. Retry in the next batch.
     #[error("another thread was writing near one of the keys")]
     Contended,
 }
 
 impl SessionTable {
-    /// Begins a session. Both directions can be looked up by every thread when it returns.
+    /// Opens a session. When this returns, every thread can look up both directions.
     pub fn open(&self, new: NewSession, now_ms: u64) -> Result<Slot, OpenError> {
         let (key, reply) = (PackedKey::new(&new.key), PackedKey::new(&new.reply));
-        // Look first: a taken port is the common failure and should cost next to nothing.
+        // Check the reply key first, because a port in use is the most common failure and must be cheap.
         let closed = match self.target(&reply, Wait::No)? {
             Some(holder) => Some(self.closed_dnat(holder, &new).ok_or(OpenError::ReplyTaken)?),
             None => None,
@@ -94,7 +94,7 @@ impl SessionTable {
         let mut stamp = new.stamp;
         if let Some(old) = old {
             if self.record(old).live().is_none() {
-                // Its entry is about to go.
+                // The old session was freed, and its index entry is about to be removed.
                 self.finish_free(old, Wait::No);
                 return Err(self.contended());
             }
@@ -196,8 +196,8 @@ impl SessionTable {
         record.publish()
     }
 
-    /// Makes a published record found by both keys, by the client's in place of `old`; takes it back if
-    /// one of them is taken.
+    /// Inserts both keys of a published record into L2. The client key replaces that of `old`. If either key is taken,
+    /// the new session is freed.
     pub(super) fn index(
         &self,
         slot: Slot,
@@ -213,7 +213,7 @@ impl SessionTable {
             let taken = self.l2.insert(&self.slab, Target::new(slot, side), wait);
             taken.map_err(|Busy| self.contended())
         };
-        // Counted before the entry is there, since whoever removes the entry discounts it.
+        // Count the port before inserting the entry, because the thread that removes the entry decrements the count.
         let class = self.classes.place(&self.record(slot).key(Side::Backend));
         self.classes.occupy(class);
         let backend = link(Side::Backend).and_then(|taken| match taken {
@@ -237,18 +237,18 @@ impl SessionTable {
         if !ended_by_another {
             return outcome;
         }
-        // Somebody with a better claim to the reply key, or a removal, was quicker than our entries,
-        // and may have looked for them before they were there. They must not stay, so this waits even
-        // for a worker (it takes two directors, one port and a few nanoseconds to get here, or an
-        // operator and as little).
+        // A session with a better claim to the reply key, or a removal, freed this session concurrently, and may have
+        // looked for its entries before they existed. The entries must not stay, so even a worker waits for the lock
+        // here. This is very rare: two directors must use one port, or an operator must remove the listener or backend,
+        // within a few nanoseconds.
         for side in [Side::Client, Side::Backend] {
             let _ = self.unlink(slot, side, Wait::Yes);
         }
         outcome.and_then(|()| Err(self.contended()))
     }
 
-    /// Takes the client key from the session that is replaced: as the last step, and in one, so that a
-    /// new session that fails leaves the old one where the next try finds it, and its stamp.
+    /// Moves the client key from the replaced session to the new one. This is the last step, and it is atomic, so that
+    /// after a failure the next attempt still finds the old session and its timestamp.
     fn displace(&self, old: Slot, new: Slot, wait: Wait) -> Result<(), OpenError> {
         let Some(version) = self.record(old).live() else { return Err(self.contended()) };
         let (from, to) = (Target::new(old, Side::Client), Target::new(new, Side::Client));
@@ -261,7 +261,7 @@ impl SessionTable {
         }
     }
 
-    /// Where a key leads; counts when that cannot be told now.
+    /// Looks up a key in L2, and counts the contention if its shard is locked.
     pub(super) fn target(&self, key: &PackedKey, wait: Wait) -> Result<Option<Target>, OpenError> {
         self.l2.get(&self.slab, key, wait).map_err(|Busy| self.contended())
     }

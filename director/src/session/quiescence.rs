@@ -1,7 +1,7 @@
-//! Quiescent points: how freed slots wait until no worker can still hold them.
+//! Quiescent-state-based reclamation: delays the reuse of freed slots until no worker can still hold them.
 //!
-//! There is a count of epochs. Slots that were freed before the count reached `e` may be used again
-//! when every worker has said, after that, that it holds nothing: its own mark is at least `e`.
+//! The table has an epoch counter, and each worker has a mark: the epoch that it saw when it last held no slot. Slots
+//! freed before the counter reached `e` may be reused once every worker's mark is at least `e`.
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use crossbeam_utils::CachePadded;
 
 use super::sync::{AtomicU64, GUESTS, Mutex, Ordering, fence, yield_now};
 
-/// The mark of a participant that holds nothing until it says otherwise.
+/// The mark of an offline participant, which holds no slot.
 const OFFLINE: u64 = u64::MAX;
 
 type Mark = Arc<CachePadded<AtomicU64>>;
 
-/// The epochs of one table and who takes part.
+/// The epoch counter of one table, and the marks of its participants.
 pub(super) struct Epochs {
     current: CachePadded<AtomicU64>,
     marks: Mutex<Vec<Mark>>,
@@ -33,8 +33,8 @@ impl Default for Epochs {
     }
 }
 
-/// A short stay of a thread that has no handle of its own: slots it sees are not used again before
-/// it is dropped.
+/// A guard for brief access by a thread without a worker handle. Slots that the thread sees are not reused until the
+/// guard is dropped.
 pub(super) struct Guest<'e>(&'e AtomicU64);
 
 impl Drop for Guest<'_> {
@@ -46,14 +46,14 @@ impl Drop for Guest<'_> {
 impl Epochs {
     pub(super) fn register(self: &Arc<Self>) -> WorkerHandle {
         let mut marks = self.marks.lock();
-        // Read under the lock: whoever advances the epoch afterwards finds this mark in the list.
+        // Read the epoch under the lock, so that a thread that advances it afterwards finds this mark in the list.
         let mark: Mark =
             Arc::new(CachePadded::new(AtomicU64::new(self.current.load(Ordering::SeqCst))));
         marks.push(mark.clone());
         WorkerHandle { epochs: self.clone(), mark }
     }
 
-    /// Lets a thread without a handle in. Not for workers: it waits if all places are taken.
+    /// Registers the calling thread as a guest. Workers must not call this, because it waits if all marks are taken.
     pub(super) fn guest(&self) -> Guest<'_> {
         loop {
             let epoch = self.current.load(Ordering::SeqCst);
@@ -71,32 +71,32 @@ impl Epochs {
         }
     }
 
-    /// Begins an epoch. What was freed before this call is free of holders once `passed` says so.
+    /// Starts a new epoch. Slots freed before this call may be reused once `passed` returns true for it.
     pub(super) fn advance(&self) -> u64 {
         self.current.fetch_add(1, Ordering::SeqCst) + 1
     }
 
     /// Whether every participant has been quiescent since `epoch` began.
     pub(super) fn passed(&self, epoch: u64) -> bool {
-        // With the fences in `online` and `guest`: either we see that somebody came online with an older mark, or
-        // that somebody sees everything that happened before the epoch began.
+        // Pairs with the fences in `online` and `guest`. Either this thread sees that a participant came online with an
+        // older mark, or that participant sees everything that happened before the epoch began.
         fence(Ordering::SeqCst);
         let passed = |mark: &AtomicU64| mark.load(Ordering::Acquire) >= epoch;
         self.guests.iter().all(|mark| passed(mark)) && self.marks.lock().iter().all(|m| passed(m))
     }
 }
 
-/// One thread's part in the quiescence protocol of a [`SessionTable`](super::SessionTable).
+/// One thread's registration in the quiescence protocol of a [`SessionTable`](super::SessionTable).
 ///
 /// Slots that the thread looked up are not used again before its next [`quiescent`](Self::quiescent).
-/// Dropping the handle ends its part.
+/// Dropping the handle unregisters the thread.
 pub struct WorkerHandle {
     epochs: Arc<Epochs>,
     mark: Mark,
 }
 
 impl WorkerHandle {
-    /// Says that this thread holds no slot. Called between batches; two plain memory accesses.
+    /// Declares that this thread holds no slot. Called between batches; costs two plain memory accesses.
     #[inline]
     pub fn quiescent(&self) {
         // Acquire: later lookups see what was removed before that epoch began. Release: reads of
@@ -105,13 +105,13 @@ impl WorkerHandle {
         self.mark.store(epoch, Ordering::Release);
     }
 
-    /// Says that this thread holds no slot and will look none up until [`online`](Self::online): for
-    /// a long sleep, so that freed slots need not wait for it.
+    /// Declares that this thread holds no slot and will look none up until [`online`](Self::online). Call it before a
+    /// long sleep, so that freed slots need not wait for this thread.
     pub fn offline(&self) {
         self.mark.store(OFFLINE, Ordering::Release);
     }
 
-    /// Takes part again.
+    /// Rejoins the protocol after `offline`.
     pub fn online(&self) {
         let epoch = self.epochs.current.load(Ordering::SeqCst);
         self.mark.store(epoch, Ordering::SeqCst);
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_epoch_passes_when_everybody_was_quiescent_or_away() {
+    fn epoch_passes_once_all_are_quiescent_or_offline() {
         let epochs = Arc::new(Epochs::default());
         let (a, b) = (epochs.register(), epochs.register());
         let first = epochs.advance();

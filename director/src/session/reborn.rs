@@ -1,11 +1,10 @@
-//! A connection that takes the place of another one in the middle of an open session.
+//! Handles port reuse on a session that still looks open.
 //!
-//! This director has not been told that a connection has ended, so the SYN of the next one on the same
-//! client port goes by the old record to the old backend; where the old connection is over, that opens
-//! the new one. Its SYN-ACK shows it: it acknowledges another number than the session began with. (One that goes past
-//! the directors shows in what the client says next.) From then on this is another use of the key, with a record of its
-//! own. Left under the old name it would give way to whatever the client's SYN has opened elsewhere, which its client
-//! knows nothing of.
+//! If this director has missed the end of a connection, the next SYN from the same client port follows the old record
+//! to the old backend, which accepts it as a new connection. The SYN-ACK reveals this, because it acknowledges a
+//! different initial sequence number. (With direct server return, the client's next segment reveals it.) The new
+//! connection then gets its own record, with a new incarnation. Under the old incarnation it would lose to any session
+//! that a copy of the SYN opened at another director, although the client is not connected through that session.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::cluster::BackendId;
@@ -24,10 +23,9 @@ use super::{Side, Slot};
 const RECLAIM: usize = 64;
 
 impl SessionTable {
-    /// Gives both keys of the session in this slot to a new one: the client has opened another connection
-    /// with this initial sequence number over them, to the same backend and in the same mode, unless the keys do not name
-    /// them. `stamp` is as in [`NewSession`]. `Contended`: again
-    /// next batch; what was begun is gone on with then.
+    /// Moves both keys of the session in `slot` to a new session, because the client has opened a new connection with
+    /// initial sequence number `isn`. `to` must be the old backend and mode, unless the keys do not determine them.
+    /// `stamp` is as in [`NewSession`]. After `Contended`, retry in the next batch; the retry resumes the partial work.
     pub fn begin_again(
         &self,
         slot: Slot,
@@ -58,7 +56,7 @@ impl SessionTable {
                 if self.record(new).live().is_some() {
                     return Ok(new);
                 }
-                // A removal was quicker than our entries, which must not stay (as in `index`).
+                // A removal freed the new session before its entries were inserted. They must not stay (as in `index`).
                 for side in [Side::Client, Side::Backend] {
                     let _ = self.unlink(new, side, Wait::Yes);
                 }
@@ -111,7 +109,7 @@ impl SessionTable {
         };
         let keys = (&old.key(Side::Client), &old.key(Side::Backend));
         let version = self.write_new(new, &next, keys, stamp, now_ms + TIME_BASE_MS);
-        // Also what asks its listener (see `word::TIMES`).
+        // Copy the whole word, to preserve a replicate-after that defers to the listener (see `word::TIMES`).
         self.record(new).put(word::TIMES, times);
         let taken = self.check_published(new, Wait::No).and_then(|()| {
             let (from, to) = (Target::new(slot, Side::Client), Target::new(new, Side::Client));

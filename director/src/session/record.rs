@@ -1,9 +1,9 @@
-//! One session's record: what lies in which word.
+//! The memory layout of a session record.
 //!
-//! Every word is an atomic, so reading a record that is being rewritten is never undefined, only
-//! wrong; the version word says which. Words of the first two lines and those marked *fixed* are
-//! written before the record goes live and stay until its slot is used again. Each direction has a
-//! line of its own, because its packets come to its own worker.
+//! Every word is an atomic, so reading a record during a rewrite gives wrong values but no undefined behaviour. The
+//! version word detects this case. The keys and the other words marked *fixed* are written before the record goes
+//! live, and do not change until the slot is reused. Each direction has its own cache line, because the two directions
+//! may arrive at different workers.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::bucket::Bucket;
@@ -25,11 +25,11 @@ pub(super) mod word {
     pub const VERSION: usize = 0;
     /// [`SessionFlags`] and the bits of [`state`](super::state).
     pub const STATE: usize = 1;
-    /// Client > VIP; the account above the last word's key bits. Fixed.
+    /// The key from client to VIP. The counter slot is stored above the key bits of the last word. Fixed.
     pub const KEY: usize = 2;
-    /// Table time from which the sweep has something to do here.
+    /// The table time at which the sweep must next examine the record.
     pub const DUE: usize = 7;
-    /// Backend > LIP; mode and bucket above the last word's key bits. Fixed.
+    /// The key from backend to LIP. Mode and bucket are stored above the key bits of the last word. Fixed.
     pub const REPLY: usize = 8;
     /// Listener (high half), backend. Fixed.
     pub const TARGET: usize = 13;
@@ -41,29 +41,29 @@ pub(super) mod word {
     pub const CLIENT: usize = 16;
     /// Table time of creation. Fixed.
     pub const CREATED: usize = 20;
-    /// Idle timeout (high half), replicate-after ([`DEFAULT_AFTER`](super::DEFAULT_AFTER): ask the
-    /// listener). Fixed.
+    /// Idle timeout (high half) and replicate-after. [`DEFAULT_AFTER`](super::DEFAULT_AFTER) selects the listener's
+    /// value. Fixed.
     pub const TIMES: usize = 21;
-    /// Its lines in the fast lane, each plus one: the client's direction (high half), the backend's. 0: none.
+    /// The indexes plus one of the fast lane's flow entries, or 0 for none: client (high half) and backend.
     pub const LANE: usize = 22;
     /// Owner (high half), generation.
     pub const OWNER: usize = 23;
     /// The backend's direction.
     pub const BACKEND: usize = 24;
-    /// Flags that the store is known to have (low), flags last sent to it (16 bits higher). In the high
-    /// half when the ends of an expiring session first showed that they are at rest: client, backend.
+    /// Bits 0 to 15: the flags that the store is known to have. Bits 16 to 31: the flags last sent to it. High half:
+    /// for an expiring session, the times of the client's and the backend's first idle probe reply.
     pub const SAID: usize = 28;
     /// Incarnation: creator (high half), ISN. Fixed.
     pub const CREATOR: usize = 29;
-    /// Table time of the last refresh that this director sent or was present at; of an expiring
-    /// session, since when it is that.
+    /// The table time of the last refresh that this director sent, or else of the record's insertion. For an expiring
+    /// session, the time of its expiry.
     pub const REFRESHED: usize = 30;
     /// The next slot in a list of unused ones.
     pub const NEXT: usize = 31;
 }
 
-/// Words of a direction, from its first. What was seen here and what others reported have a writer
-/// each (a worker; the store's apply thread), so that neither can overwrite the other's news.
+/// Offsets of the words within a direction. Local and remote observations have separate words and separate writers (a
+/// worker and the store's apply thread), so neither can overwrite the other's update.
 pub(super) mod half {
     /// Table time of the last packet seen here; 0: none.
     pub const LOCAL: usize = 0;
@@ -77,77 +77,76 @@ pub(super) mod half {
 
 /// Bits of the state word above the session's flags.
 pub(super) mod state {
-    /// Where the flags are.
+    /// The mask of the session's flags.
     pub const FLAGS: u64 = 0xffff;
     /// Counted in the pool of half-open sessions and in its port class.
     pub const HALF_OPEN: u64 = 1 << 16;
     /// A flush has to wait for it. Derived, see `transition.rs`.
     pub const UNREPLICATED: u64 = 1 << 17;
-    /// Its listener wants no replication.
+    /// Its listener disables replication.
     pub const NEVER: u64 = 1 << 18;
     /// The store has it.
     pub const ACKED: u64 = 1 << 19;
-    /// Its create was handed out at least once.
+    /// Its create was proposed at least once.
     pub const PROPOSED: u64 = 1 << 20;
-    /// A newer session took its client key; it only keeps its local port at rest.
+    /// A newer session took its client key. It only reserves its local port during the backend's TIME_WAIT.
     pub const DETACHED: u64 = 1 << 21;
     /// Its owner is this director.
     pub const OWNED: u64 = 1 << 22;
-    /// Its owner changed here and the store was not told yet.
+    /// This director has adopted it and has not yet sent that change to the store.
     pub const ADOPTED: u64 = 1 << 23;
     /// Freed.
     pub const DEAD: u64 = 1 << 24;
-    /// Freed by a worker that might not wait for the index: something still leads here, and whoever
-    /// meets that removes it.
+    /// Freed by a worker that could not lock the index. An index entry remains, and the next thread to find it removes
+    /// it.
     pub const LINKED: u64 = 1 << 25;
-    /// Its time is over and the store has it no more: it stays until its ends have been told, or until
-    /// somebody proves it alive.
+    /// It has timed out and the store no longer has it. It stays until its ends have been probed, or until it proves to
+    /// be alive.
     pub const EXPIRING: u64 = 1 << 26;
     /// The client was sent a reset that it accepts.
     pub const CLIENT_RESET: u64 = 1 << 27;
-    /// So was the backend.
+    /// The backend was sent a reset that it accepts.
     pub const BACKEND_RESET: u64 = 1 << 28;
     /// The lower of two bits that count how often the ends were probed.
     pub const PROBES_SHIFT: u32 = 29;
-    /// Its owner has departed since it is expiring.
+    /// Its owner departed while it was expiring.
     pub const ORPHANED: u64 = 1 << 31;
-    /// Its packets need no thought: they may be forwarded without a worker. Derived, see `transition.rs`.
+    /// Eligible for the fast lane: its packets may be forwarded without a worker. Derived, see `transition.rs`.
     pub const QUIET: u64 = 1 << 32;
     /// It was entered into the fast lane.
     pub const IN_LANE: u64 = 1 << 33;
-    /// A worker has carried a packet of it that the fast lane could have.
+    /// A worker has forwarded one of its packets while it was eligible for the fast lane.
     pub const CARRIED: u64 = 1 << 34;
-    /// Everything about the end of an expiring session.
+    /// All bits that describe an expiry in progress.
     pub const ENDING: u64 = EXPIRING | CLIENT_RESET | BACKEND_RESET | 3 << PROBES_SHIFT | ORPHANED;
-    /// Nobody needs to hear more of it.
+    /// With any of these bits, other directors need no further updates of the session.
     pub const SETTLED: u64 = NEVER | DETACHED | DEAD | EXPIRING;
-    /// Another director has a session of the same opening; the client's next segment decides.
+    /// Another director has a duplicate session. The client's next segment decides which one stays.
     pub const TWIN: u64 = 1 << 40;
-    /// It came from another director, or the others were asked whether they have another one of the same
-    /// opening.
+    /// It came from another director, or the other directors were queried for a duplicate session.
     pub const ASKED: u64 = 1 << 41;
-    /// Its backend was sent a SYN of another opening.
+    /// Its backend was sent a SYN with a different initial sequence number.
     pub const FOREIGN_SYN: u64 = 1 << 42;
-    /// Its numbers here are far from those that all know.
+    /// Its local sequence numbers are far from the replicated ones.
     pub const FAR: u64 = 1 << 43;
-    /// Its backend was asked for its numbers.
+    /// Its backend was probed for its sequence numbers.
     pub const PROBED: u64 = 1 << 44;
-    /// It was asked again.
+    /// Its backend was probed a second time.
     pub const PROBED_TWICE: u64 = 1 << 45;
-    /// The lowest of the 16 bits that tell when it was asked last, of the first two times ([`PROBED_UNIT_MS`]).
+    /// The offset of the 16 bits that hold the time of the first or second probe, in units of [`PROBED_UNIT_MS`].
     pub const PROBED_AT_SHIFT: u32 = 48;
-    /// All of them.
+    /// The mask of the probe time.
     pub const PROBED_AT: u64 = 0xffff << PROBED_AT_SHIFT;
 }
 
-/// The unit (ms) in which a record keeps when its backend was asked for its numbers: it comes round after
-/// more than an hour, and a half-open session lives for seconds.
+/// The unit (ms) of the stored probe time. That time wraps after more than an hour, while a half-open session lives
+/// only for seconds.
 pub(super) const PROBED_UNIT_MS: u64 = 64;
 
-/// What a record is, in the low bits of its version.
+/// A record's life-cycle phase, stored in the low bits of its version.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// Never used, or freed: zero is what fresh memory says.
+    /// Never used, or freed. It is zero so that untouched memory reads as free.
     Free = 0,
     /// Being written.
     Writing = 1,
@@ -157,17 +156,17 @@ pub(super) enum Phase {
 
 const PHASE: u64 = 3;
 
-/// Where in [`word::SAID`] the flags are that were last sent to the store.
+/// The bit offset in [`word::SAID`] of the flags that were last sent to the store.
 pub(super) const SENT_SHIFT: u32 = 16;
 
-/// Where in the last word of the client's key the account is.
+/// The bit offset of the counter slot in the last word of the client's key.
 const ACCOUNT_SHIFT: u32 = 40;
 
 /// Replicate-after of a record that came from another director.
 pub(super) const DEFAULT_AFTER: u32 = u32::MAX;
 
-/// Table time is CLOCK_MONOTONIC plus this: 0 stays "never", and an age (32 bits) that reaches back
-/// before the machine's start can be subtracted.
+/// Table time is CLOCK_MONOTONIC plus this offset. It keeps 0 free to mean "never", and allows subtracting a 32-bit age
+/// that reaches back before the machine booted.
 pub(super) const TIME_BASE_MS: u64 = 1 << 32;
 
 #[inline]
@@ -185,7 +184,7 @@ pub(super) fn low(word: u64) -> u32 {
     word as u32
 }
 
-/// How many milliseconds before `now` (table time) `then` was, within 32 bits.
+/// The milliseconds from `then` to `now` (both in table time), saturated to 32 bits.
 pub(super) fn age(now: u64, then: u64) -> u32 {
     u32::try_from(now.saturating_sub(then)).unwrap_or(u32::MAX)
 }
@@ -205,7 +204,7 @@ impl Record<'_> {
         self.0[word].store(value, Ordering::Relaxed);
     }
 
-    /// The version, if the record is live. What is read afterwards counts if [`still`](Self::still).
+    /// The version, if the record is live. Later reads are valid if [`still`](Self::still) then returns true.
     #[inline]
     pub(super) fn live(&self) -> Option<u64> {
         let version = self.0[word::VERSION].load(Ordering::Acquire);
@@ -220,7 +219,7 @@ impl Record<'_> {
         self.get(word::VERSION) == version
     }
 
-    /// Begins to write a record whose slot nobody else may use.
+    /// Starts writing a record. The caller must have exclusive use of the slot.
     pub(super) fn begin(&self) {
         let version = self.get(word::VERSION);
         self.put(word::VERSION, (version | PHASE) + 1 + Phase::Writing as u64);
@@ -228,14 +227,14 @@ impl Record<'_> {
         fence(Ordering::Release);
     }
 
-    /// Ends writing: live from now on. Returns the version that names the session.
+    /// Finishes writing and makes the record live. Returns the version that identifies the session.
     pub(super) fn publish(&self) -> u64 {
         let version = self.get(word::VERSION) & !PHASE | Phase::Live as u64;
         self.0[word::VERSION].store(version, Ordering::Release);
         version
     }
 
-    /// Ends the life of the session that `version` names. Only one caller is told true.
+    /// Marks the session with this version as free. Returns true to exactly one caller.
     pub(super) fn end(&self, version: u64) -> bool {
         let free = version & !PHASE | Phase::Free as u64;
         self.0[word::VERSION]
@@ -276,7 +275,7 @@ impl Record<'_> {
         self.put(word::REPLY + KEY_WORDS - 1, reply.0[KEY_WORDS - 1] | extra);
     }
 
-    /// Notes what the session's packets count for. After its keys.
+    /// Stores the session's counter slot. Call it after `put_keys`.
     pub(super) fn put_account(&self, account: Account) {
         let last = word::KEY + KEY_WORDS - 1;
         self.put(last, self.get(last) & LAST_WORD | u64::from(account.0) << ACCOUNT_SHIFT);
@@ -306,18 +305,18 @@ impl Record<'_> {
         SessionFlags((self.get(word::STATE) & state::FLAGS) as u16)
     }
 
-    /// Whether the store has the session and does not know how far its handshake is. (`bits` is the state
-    /// word.) Whoever carries it on sees none.
+    /// Whether the store has the session but lacks its current handshake state. That matters because a director that
+    /// takes over will not see the handshake. `bits` is the state word.
     pub(super) fn untold(&self, bits: u64) -> bool {
         self.lacks_handshake(bits, 0)
     }
 
-    /// The same, and it was not sent either.
+    /// Like `untold`, and the handshake state has not been sent to the store either.
     pub(super) fn unsent(&self, bits: u64) -> bool {
         self.lacks_handshake(bits, 0) && self.lacks_handshake(bits, SENT_SHIFT)
     }
 
-    /// Whether its backend has denied the connection with the client, and the store is not known to know that.
+    /// Whether the backend has denied the connection with a reset, and the store has not confirmed that flag.
     pub(super) fn has_news_of_denial(&self, bits: u64) -> bool {
         let flags = SessionFlags((bits & state::FLAGS) as u16);
         let stored = || SessionFlags(self.get(word::SAID) as u16).has(SessionFlags::DENIED);
@@ -331,7 +330,7 @@ impl Record<'_> {
     fn lacks_handshake(&self, bits: u64, said_shift: u32) -> bool {
         const HANDSHAKE: u64 =
             (SessionFlags::BACKEND_ANSWERED.0 | SessionFlags::ESTABLISHED.0) as u64;
-        // What is said lies in another cache line than the state.
+        // Read `SAID` last, because it is in a different cache line than the state.
         bits & state::ACKED != 0
             && bits & state::SETTLED == 0
             && bits & HANDSHAKE != 0
@@ -374,7 +373,7 @@ impl Record<'_> {
         self.get(word::CLIENT + half::LOCAL).max(self.get(word::BACKEND + half::LOCAL))
     }
 
-    /// How long ago (ms) this director itself saw a packet of the client; none: never.
+    /// How long ago (ms) this director itself saw a packet of the client, or `None` if it never did.
     pub(super) fn client_seen_here(&self, now: u64) -> Option<u32> {
         match self.get(word::CLIENT + half::LOCAL) {
             0 => None,
@@ -382,18 +381,18 @@ impl Record<'_> {
         }
     }
 
-    /// Table time of the last packet of either side that anybody saw, or of creation.
+    /// The table time of the last packet of either side that any director saw, or else of creation.
     pub(super) fn seen(&self) -> u64 {
         self.merged(word::CLIENT).0.max(self.merged(word::BACKEND).0).max(self.get(word::CREATED))
     }
 
-    /// Table time from which the session is forgotten if no packet comes.
+    /// The table time at which the session expires unless a packet arrives.
     pub(super) fn expires(&self) -> u64 {
         let limit = self.flags().idle_limit_ms(high(self.get(word::TIMES)));
         self.seen() + u64::from(limit)
     }
 
-    /// Takes over what another director saw of a direction, if it is not older than the last report.
+    /// Stores another director's report of a direction, unless it is older than the last report.
     pub(super) fn report(&self, first: usize, seen: &HalfSeen, now: u64) {
         let then = now.saturating_sub(u64::from(seen.age_ms)).max(1);
         if then >= self.get(first + half::REMOTE) {
@@ -402,17 +401,17 @@ impl Record<'_> {
         }
     }
 
-    /// One direction as it is told to others. A side never seen counts as seen at creation.
+    /// One direction as reported to other directors. A side that was never seen counts as seen at creation.
     pub(super) fn half_seen(&self, first: usize, now: u64) -> HalfSeen {
         let (then, numbers) = match self.merged(first) {
-            // Its words are those of the slot's session before.
+            // The sequence numbers are left over from the slot's previous session.
             (0, _) => (self.get(word::CREATED), 0),
             seen => seen,
         };
         HalfSeen { age_ms: age(now, then), seq: high(numbers), ack: low(numbers) }
     }
 
-    /// The session as it is told to others; ages relative to `now` (table time).
+    /// The session as a record for other directors, with ages relative to `now` (table time).
     pub(super) fn describe(&self, now: u64) -> SessionRecord {
         let target = self.get(word::TARGET);
         SessionRecord {

@@ -1,6 +1,6 @@
-//! Records of the store that found no place in the table: kept aside, so that a miss finds them, and
-//! offered to the table again. What is more than can be kept makes the table *incomplete*: it says of
-//! no key any more that nobody has it, until the store has told that shard anew.
+//! Keeps aside the store records that the table refused, so that queries still find them and their insertion can be
+//! retried. If there are too many to keep, the table becomes *incomplete*. It then denies no key until the store has
+//! done a full resync of the affected shards.
 #![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, HashMap};
@@ -14,15 +14,15 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::key::PackedKey;
 
-/// Most records kept aside, however large the table is.
+/// The maximum number of records kept aside, however large the table is.
 const MOST: u32 = 65_536;
 
 /// A record that is kept aside.
 struct Aside {
     record: SessionRecord,
-    /// Table time from which its ages count.
+    /// The table time to which the record's ages are relative.
     told: u64,
-    /// Another session has its reply key. Whoever got this record could not use it.
+    /// Another session holds its reply key, so a director that received this record could not use it.
     reply_taken: bool,
 }
 
@@ -46,11 +46,11 @@ pub(super) struct Records {
     most: usize,
     by_key: BTreeMap<PackedKey, Aside>,
     by_reply: HashMap<PackedKey, PackedKey, RandomState>,
-    /// The last one that was offered.
+    /// The key of the last record that was retried.
     cursor: Option<PackedKey>,
-    /// Shards of which records were forgotten: a bit each.
+    /// A bit mask of the shards that have had records discarded.
     forgotten: u64,
-    /// Shards that are being told anew.
+    /// A bit mask of the shards that are in a full resync.
     telling: u64,
 }
 
@@ -67,7 +67,7 @@ impl Records {
         }
     }
 
-    /// Takes out what a record of the store takes the place of. False: what is here prevails.
+    /// Removes the record that a store record supersedes. Returns false if the kept record takes precedence.
     pub(super) fn replace(&mut self, said: &SessionRecord) -> bool {
         let key = PackedKey::new(&said.key);
         let Some(Aside { record: kept, .. }) = self.by_key.get(&key) else { return true };
@@ -79,7 +79,7 @@ impl Records {
         replaced
     }
 
-    /// Takes out the records that `goes` names.
+    /// Removes the records for which `goes` returns true.
     pub(super) fn forget(&mut self, goes: impl Fn(&SessionRecord) -> bool) {
         let gone: Vec<(PackedKey, Incarnation)> = self
             .by_key
@@ -110,7 +110,7 @@ impl Records {
         self.by_key.insert(key, Aside { record: record.clone(), told, reply_taken });
     }
 
-    /// The next one to offer; `None` once after the last.
+    /// The next record to retry. Returns `None` once after the last record, and then starts over.
     pub(super) fn next(&mut self, now: u64) -> Option<(PackedKey, SessionRecord)> {
         let from = self.cursor.map_or(Bound::Unbounded, Bound::Excluded);
         let next = self.by_key.range((from, Bound::Unbounded)).next();
@@ -119,7 +119,7 @@ impl Records {
         next
     }
 
-    /// Why it was refused this time.
+    /// Records why the latest retry failed.
     pub(super) fn refused_again(&mut self, key: &PackedKey, reply_taken: bool) {
         if let Some(aside) = self.by_key.get_mut(key) {
             aside.reply_taken = reply_taken;
@@ -131,16 +131,16 @@ fn bit(shard: ShardId) -> u64 {
     1 << (shard.0 % 64)
 }
 
-/// What was refused.
+/// The refused records, with summaries that can be read without the lock.
 pub(super) struct Refused {
     records: Mutex<Records>,
-    /// How many there are: nobody takes the lock for none.
+    /// The number of records. Readers skip the lock when it is 0.
     waiting: AtomicUsize,
-    /// Shards of which not everything is here or in the table.
+    /// A bit mask of the shards that have records which are neither here nor in the table.
     incomplete: AtomicU64,
 }
 
-/// The records, locked. What changed is shown to those who look without the lock afterwards.
+/// A lock guard for the records. Dropping it updates the lock-free summaries.
 pub(super) struct Locked<'r> {
     records: MutexGuard<'r, Records>,
     of: &'r Refused,
@@ -187,7 +187,7 @@ impl Refused {
         (self.waiting.load(Ordering::Acquire) > 0).then(|| self.lock())
     }
 
-    /// News about a record.
+    /// Applies an update from the store to a kept record.
     pub(super) fn update(&self, update: &SessionUpdate, now: u64) {
         let Some(mut records) = self.some() else { return };
         let Some(aside) = records.by_key.get_mut(&PackedKey::new(&update.key)) else { return };
@@ -208,7 +208,7 @@ impl Refused {
         aside.told = now;
     }
 
-    /// A shard is told anew: forgets what `stays` does not name, and what was forgotten of it.
+    /// Starts a shard's full resync. Keeps only the records that `stays` selects, and clears the shard's discard flag.
     pub(super) fn begin_telling(&self, shard: ShardId, stays: impl Fn(&SessionRecord) -> bool) {
         let mut records = self.lock();
         records.forgotten &= !bit(shard);
@@ -216,13 +216,13 @@ impl Refused {
         records.forget(|record| !stays(record));
     }
 
-    /// The shard has been told.
+    /// Ends a shard's full resync.
     pub(super) fn end_telling(&self, shard: ShardId) {
         self.lock().telling &= !bit(shard);
     }
 
-    /// What is known of a key that the table does not have. To be asked before the table: a record
-    /// goes from here to there, never back.
+    /// Answers a query for a key that the table lacks. Call it before searching the table, because records move from
+    /// here to the table and never back.
     pub(super) fn find(&self, key: &PackedKey, now: u64) -> Known {
         let incomplete = self.incomplete.load(Ordering::Acquire) != 0;
         if let Some(records) = self.some() {
@@ -237,13 +237,13 @@ impl Refused {
         if incomplete { Known::Unsure } else { Known::Nobody }
     }
 
-    /// How many there are.
+    /// The number of records kept aside.
     #[cfg(feature = "simulation")]
     pub(super) fn len(&self) -> usize {
         self.lock().by_key.len()
     }
 
-    /// Whether records were forgotten, and most of those that were kept have found a place.
+    /// Whether records were discarded, and fewer than half the maximum are still kept aside.
     pub(super) fn wants_all(&self) -> bool {
         let records = self.lock();
         records.forgotten != 0 && records.by_key.len() * 2 < records.most

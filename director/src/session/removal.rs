@@ -1,10 +1,9 @@
-//! Removal with prejudice: sessions that end although their packets go on.
+//! Forced removal of sessions that are still carrying packets.
 //!
-//! A listener or backend that is drained stays in the configuration until its sessions are over. So
-//! when one of them goes while it has sessions, an operator has forced it, and the sessions go with it:
-//! another machine may have the backend's address tomorrow. Every director ends its own and takes none
-//! of them from others any more (a slower director tells of them, and the store keeps them until they
-//! expire there). Their next packets are those of unknown sessions.
+//! A draining listener or backend stays in the configuration until its sessions have ended. If it disappears earlier,
+//! an operator has forced the removal. Its sessions are then removed too, because another machine may get the backend's
+//! address. Every director frees its copies and refuses further ones, which slower directors may still report and which
+//! the store keeps until they expire. Later packets of those sessions are treated as unknown.
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
@@ -22,14 +21,15 @@ use super::table::SessionTable;
 use super::{Side, Slot};
 use crate::tables::Configured;
 
-/// How many records are looked at in one stay as a guest: freed slots cannot be used meanwhile.
+/// The number of records scanned per guest registration. Freed slots cannot be reused during that time.
 const STAY: u32 = 4_096;
 
 impl SessionTable {
-    /// Takes up which listeners and backends there are. Sessions of those that were removed end, and are
-    /// turned away from now on. To be called when the workers have been given the tables: an open by
-    /// older ones is refused, and tried again by the new ones. Walks the slab if anything was removed.
-    /// Returns how many ended.
+    /// Updates the set of listeners and backends. Sessions of removed ones are freed, and refused from now on. Returns
+    /// the number of sessions freed. Scans the slab if anything was removed.
+    ///
+    /// Call it after giving the workers the new tables. An open based on the old tables is then refused, and retried
+    /// with the new ones.
     pub fn configure(&self, configured: &Arc<Configured>) -> usize {
         let before = std::mem::replace(&mut *self.configured.write(), configured.clone());
         if !configured.removes_since(&before) {
@@ -38,8 +38,8 @@ impl SessionTable {
         }
         let removed = |listener, backend| configured.removed(listener, backend);
         self.refused.lock().forget(|record| removed(record.listener, record.backend));
-        // With the fence in `check_published`: whoever publishes a session sees that it is over, or we see
-        // the session.
+        // Pairs with the fence in `check_published`: either the thread that publishes a session sees the removal, or
+        // this scan sees the session.
         fence(Ordering::SeqCst);
         let ended = self.remove_where(|session| removed(session.listener(), session.backend()));
         self.counts.removed.fetch_add(ended as u64, Ordering::Relaxed);
@@ -47,7 +47,7 @@ impl SessionTable {
         ended
     }
 
-    /// Refuses what is of a listener or backend that was removed.
+    /// Fails if the listener or the backend was removed.
     pub(super) fn check_configured(
         &self,
         listener: ListenerId,
@@ -64,7 +64,7 @@ impl SessionTable {
         }
     }
 
-    /// The same about a session that was just published.
+    /// Like `check_configured`, for a session that was just published.
     pub(super) fn check_published(&self, slot: Slot, wait: Wait) -> Result<(), OpenError> {
         fence(Ordering::SeqCst);
         let session = self.session(slot);
@@ -79,7 +79,7 @@ impl SessionTable {
             && self.free(slot, version, Wait::Yes)
     }
 
-    /// Ends at once all sessions that `condemned` names. Returns how many.
+    /// Immediately ends all sessions for which `condemned` returns true, and returns their number.
     pub fn remove_where(&self, condemned: impl Fn(&Session<'_>) -> bool) -> usize {
         let end = self.slab.high_water();
         let mut removed = 0;

@@ -1,8 +1,8 @@
-//! The rest of a closed session: its local port is not used again while the backend may be in TIME_WAIT.
+//! Keeps a closed session, so that its local port is not reused while the backend may be in TIME_WAIT.
 //!
-//! That is for a new connection's comfort, which might be answered for the old one first and have to repeat its SYN. So
-//! it ends early when new sessions need the room, or else some thousand short connections a second would fill the
-//! table, and a thousand to one backend its ports.
+//! This is only an optimisation: a new connection on that port might first get a reply for the old one, and have to
+//! retransmit its SYN. So a closed session is freed early when new sessions need the room. Otherwise a few thousand
+//! short connections per second would fill the table, and a thousand per second would use up one backend's ports.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::session::{CLOSE_LINGER_MS, SessionFlags};
@@ -10,19 +10,19 @@ use holdfast_schema::session::{CLOSE_LINGER_MS, SessionFlags};
 use super::record::{Record, high, state, word};
 use super::table::SessionTable;
 
-/// How often it is seen whether a closed session is in the way.
+/// The interval for checking whether new sessions need a closed session's room.
 const LOOK_AGAIN_MS: u64 = 2_000;
 
-/// What a look at a closed session came to.
+/// The result of checking a closed session.
 pub(super) enum Rest {
-    /// New ones need the room.
+    /// Free it, because new sessions need the room.
     Over,
-    /// Look again at this time.
+    /// Check again at this time.
     Until(u64),
 }
 
 impl SessionTable {
-    /// When to look again at a closed session that is kept beyond its rest, if it is.
+    /// If a closed session is kept because it may be only half-closed, returns the time of the next check.
     ///
     /// With direct server return a session counts as closed from its client's FIN on, although the backend may still
     /// be preparing an answer. Such a session stays for its whole idle timeout, like an open one. Most of them are
@@ -39,15 +39,15 @@ impl SessionTable {
         kept.then(|| until.min(now + LOOK_AGAIN_MS))
     }
 
-    /// Whether a closed session rests on; none: it is open, or the store decides when it goes.
+    /// Decides whether to keep a closed session. Returns `None` if it is open, or if the store decides when it ends.
     pub(super) fn rest(&self, record: Record<'_>, bits: u64, now: u64) -> Option<Rest> {
         let stored = bits & (state::ACKED | state::PROPOSED) != 0;
         let detached = bits & state::DETACHED != 0;
         if !SessionFlags((bits & state::FLAGS) as u16).closing() || stored && !detached {
             return None;
         }
-        // Other directors hold a stored one as long, and would take packets of the port's next session for its. Nobody
-        // hears a backend that answers its client directly: it may be answering still.
+        // Other directors keep a stored session until it expires, and would match the port's next session against it.
+        // With direct server return, the backend may still be sending without any director seeing it.
         if stored || record.mode().is_direct() {
             return Some(Rest::Until(record.expires()));
         }

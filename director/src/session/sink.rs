@@ -1,7 +1,7 @@
-//! What the store says of sessions.
+//! Applies the store's session changes to the table, and answers its lookups.
 //!
-//! Its calls come from its apply threads (one at a time per shard) and its network tasks. They are guests of
-//! the quiescence protocol while they touch records.
+//! The calls come from the store's apply threads (one at a time per shard) and from its network tasks. They register as
+//! guests of the quiescence protocol while they access records.
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;
@@ -32,7 +32,7 @@ impl SessionSink for SessionTable {
             Err(error) => {
                 let shard = self.shard_of(self.bucket_of(record));
                 let mut refused = self.refused.lock();
-                // Under the lock under which a removal forgets those that are here.
+                // Check under the lock that a removal holds while it discards refused records.
                 let configured = self.check_configured(record.listener, record.backend, Wait::Yes);
                 if configured.is_ok() {
                     refused.keep(record, shard, now, error == OpenError::ReplyTaken);
@@ -52,7 +52,7 @@ impl SessionSink for SessionTable {
             self.stored(record, update.flags);
             let halves = [(word::CLIENT, &update.client), (word::BACKEND, &update.backend_seen)];
             for (first, seen) in halves {
-                // What this director has said itself is no news, but for one that has started again since.
+                // Ignore this director's own report, unless it has restarted and lost the local observation.
                 let own = update.from == self.me && record.get(first + half::LOCAL) != 0;
                 if let Some(seen) = seen.as_ref().filter(|_| !own) {
                     record.report(first, seen, now);
@@ -95,7 +95,7 @@ impl SessionSink for SessionTable {
             let Some(version) = record.live() else { continue };
             let (bits, bucket) = (record.get(word::STATE), record.bucket());
             let (key, incarnation) = (record.key(Side::Client), record.incarnation());
-            // What is read is one session's if the version still stands; `lost` checks it again.
+            // The values belong to one session if the version is unchanged. `lost` checks the session again.
             if !record.still(version)
                 || bits & state::ACKED == 0
                 || self.shard_of(bucket) != Some(shard)
@@ -130,7 +130,7 @@ impl SessionSink for SessionTable {
         let _guest = self.slab.epochs.guest();
         let found = self.with(&key, Wait::Yes, |record, _| {
             record.live()?;
-            // That the key has none would be a lie in any case.
+            // The session exists, so the answer must not be a denial even if the record cannot be reported.
             self.collect(record);
             let told = record.tell(now);
             Some(told.map_or(Known::Unsure, |told| Known::Session(Box::new(told))))
@@ -144,8 +144,8 @@ impl SessionSink for SessionTable {
 }
 
 impl SessionTable {
-    /// Whether what the store says of one use of a key concerns the session that is here. (A simulation
-    /// proves that it notices what comes of it otherwise.)
+    /// Whether a store change for incarnation `said` applies to this record. (A simulation disables the check to verify
+    /// that it detects the resulting failures.)
     pub(super) fn concerns(&self, said: &Incarnation, record: Record<'_>) -> bool {
         #[cfg(feature = "simulation")]
         if self.without_incarnations.load(std::sync::atomic::Ordering::Relaxed) {
@@ -154,7 +154,7 @@ impl SessionTable {
         record.incarnation() == *said
     }
 
-    /// Takes what the store says of any use of a key for news of the session that is here.
+    /// Applies store changes to the local session with the same key, whatever their incarnation.
     #[cfg(feature = "simulation")]
     pub fn set_without_incarnations(&self) {
         self.without_incarnations.store(true, std::sync::atomic::Ordering::Relaxed);
@@ -171,8 +171,8 @@ impl SessionTable {
         seen != 0 && age(now, seen) < limit
     }
 
-    /// Ends an acknowledged session that the store has not, unless it is alive here. `tell`: its ends
-    /// are to be told.
+    /// Ends an acknowledged session that the store no longer has, unless it is active at this director. With `tell`,
+    /// its ends are probed first.
     fn lost(&self, key: &PackedKey, tell: bool, is_lost: impl FnOnce(Record<'_>) -> bool) {
         let _guest = self.slab.epochs.guest();
         let now = self.now();

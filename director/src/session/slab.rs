@@ -1,9 +1,9 @@
 //! The slab: memory for all records, allocated once, and the lists of unused slots.
 //!
-//! A record is [`WORDS`] atomic words on four cache lines of its own. The memory comes zeroed from
-//! the kernel and is touched only when a slot is first used, so a large limit costs address
-//! space, not memory. It can outlive the process ([`super::former`]). Unused slots form two intrusive lists (no allocation, no bound to exceed):
-//! *free* ones, and ones in *limbo* that wait for the quiescence of all workers.
+//! A record is [`WORDS`] atomic words on four cache lines of its own. The memory comes zeroed from the kernel and is
+//! touched only when a slot is first used, so a large limit costs address space, not memory. It can outlive the process
+//! ([`super::former`]). Unused slots form two intrusive lists, which need no allocation and cannot overflow: the *free*
+//! list, and *limbo* for slots that wait until all workers have been quiescent.
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
@@ -17,29 +17,29 @@ use super::sync::{AtomicU32, AtomicU64, Mutex, Ordering, Words, nowhere, zeros};
 /// Words of a record: four cache lines of 64 bytes.
 pub(super) const WORDS: usize = 32;
 
-/// Words before the first record: a cache line that tells a later process what this is.
+/// The words of the header: one cache line before the first record, which describes the memory to a later process.
 pub(super) const HEAD: usize = 8;
 
-/// Words of the head.
+/// Indexes of the header's words.
 pub(super) mod head {
     /// Slots below this have been used at some time.
     pub const FRESH: usize = 0;
-    /// The other words are [`former`](super::super::former)'s.
+    /// The layout version. This and the following words belong to [`former`](super::super::former).
     pub const LAYOUT: usize = 1;
-    /// Whose sessions these are.
+    /// A hash of the director's and the cluster's identity.
     pub const WHOSE: usize = 2;
     /// When (ms, CLOCK_MONOTONIC) the process began.
     pub const BEGAN: usize = 3;
-    /// How many processes before it ended badly and soon, one after the other.
+    /// The number of consecutive earlier processes that crashed soon after starting.
     pub const FALLS: usize = 4;
-    /// How it ended.
+    /// Whether the process shut down cleanly.
     pub const END: usize = 5;
 }
 
 /// Records on a small page.
 const PAGE_RECORDS: usize = 4_096 / (WORDS * size_of::<u64>());
 
-/// How many slots ahead of those in use have their memory ready: two huge pages.
+/// The number of slots that are prefaulted beyond those in use: two huge pages.
 const WARM_AHEAD: u32 = 16_384;
 
 /// Slots that were taken out of limbo together, and the epoch they wait for.
@@ -67,7 +67,7 @@ impl Slab {
     /// Room for `capacity` records. Panics when the address space cannot hold them: at start only.
     pub(super) fn new(capacity: u32) -> Slab {
         let words = zeros(HEAD + capacity as usize * WORDS);
-        // Has an effect where the system grants them to shared memory (`shmem_enabled`).
+        // This takes effect only if the system allows huge pages for shared memory (`shmem_enabled`).
         let _ = prefer_huge_pages(&words);
         Slab {
             words,
@@ -94,19 +94,19 @@ impl Slab {
         &self.words[word]
     }
 
-    /// The memory of all that, for a process to come.
+    /// The slab's memory, which can be handed to a later process.
     #[cfg(not(all(test, feature = "loom")))]
     pub(super) fn words(&self) -> &Words {
         &self.words
     }
 
-    /// Touches memory a little ahead of the slots in use, so that the kernel clears pages (of 2 MB,
-    /// perhaps) on this thread's time and not on a worker's.
+    /// Prefaults memory beyond the slots in use, so that the kernel zeroes pages (possibly of 2 MB) on this thread and
+    /// not on a worker.
     pub(super) fn warm(&self) {
         let end = self.high_water().saturating_add(WARM_AHEAD).min(self.capacity);
         let from = self.warm.load(Ordering::Relaxed);
         for index in (from..end).step_by(PAGE_RECORDS) {
-            // A write that changes nothing, whoever uses the slot meanwhile.
+            // This write changes nothing, so it is safe even if another thread is using the slot.
             let version = &self.record(Slot(index)).0[word::VERSION];
             let _ = version.compare_exchange(0, 0, Ordering::Relaxed, Ordering::Relaxed);
         }
@@ -131,8 +131,7 @@ impl Slab {
     pub(super) fn take(&self) -> Option<Slot> {
         let mut head = self.free.load(Ordering::Acquire);
         while let Some(index) = (head as u32).checked_sub(1) {
-            // Another thread may have taken it already; then this word is anything and the
-            // exchange fails on the count.
+            // If another thread has taken the slot, this word is arbitrary, but the exchange fails on the ABA counter.
             let next = self.next(Slot(index)).load(Ordering::Relaxed);
             let new = (head >> 32).wrapping_add(1) << 32 | (next & u64::from(u32::MAX));
             match self.free.compare_exchange_weak(head, new, Ordering::AcqRel, Ordering::Acquire) {
@@ -148,7 +147,7 @@ impl Slab {
             .map(|n| Slot(n as u32))
     }
 
-    /// Makes a slot available that nobody can know.
+    /// Puts a slot on the free list. No thread may still hold it.
     pub(super) fn give(&self, slot: Slot) {
         let mut head = self.free.load(Ordering::Relaxed);
         loop {
@@ -161,7 +160,7 @@ impl Slab {
         }
     }
 
-    /// Puts a slot that nothing leads to any more into limbo.
+    /// Puts a slot into limbo. Its index entries must have been removed.
     pub(super) fn retire(&self, slot: Slot) {
         let mut head = self.limbo.load(Ordering::Relaxed);
         loop {
@@ -188,8 +187,8 @@ impl Slab {
         heads.into_iter().map(chain).sum()
     }
 
-    /// Moves up to `budget` slots from limbo to the free list, as far as workers have been quiescent.
-    /// Does nothing when another thread is at it. Returns how many it moved.
+    /// Moves up to `budget` slots from limbo to the free list, provided that all workers have been quiescent. Does
+    /// nothing if another thread is reclaiming. Returns the number of slots moved.
     pub(super) fn reclaim(&self, budget: usize) -> usize {
         let Some(mut pending) = self.pending.try_lock() else { return 0 };
         if pending.head == 0 {
@@ -227,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retired_slot_comes_back_after_quiescence_only() {
+    fn retired_slot_is_reused_only_after_quiescence() {
         let slab = Slab::new(2);
         let worker = slab.epochs.register();
         let (a, b) = (slab.take().unwrap(), slab.take().unwrap());

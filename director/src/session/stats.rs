@@ -1,9 +1,9 @@
-//! What the table counts.
+//! Statistics of the session table.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 
-/// What one whole pass of the sweep counted.
+/// Session counts from one complete pass of the sweep.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct PassCounts {
     /// Sessions whose owner is this director.
@@ -14,28 +14,28 @@ pub struct PassCounts {
     pub half_open: u64,
     /// Closing (both FINs, or reset).
     pub closing: u64,
-    /// Owned and not closing: what a drain still has to give away.
+    /// Owned and not closing. A drain still has to hand these over.
     pub owned_open: u64,
     /// Acknowledged by the store.
     pub replicated: u64,
-    /// Of listeners that want no replication.
+    /// Sessions of listeners that disable replication.
     pub never: u64,
-    /// Expired, and kept until their ends have been told.
+    /// Expired, and kept until their ends have been probed.
     pub expiring: u64,
 }
 
-/// The state of the table and what it counted since it was made.
+/// The table's gauges, and its counters since creation.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct TableStats {
-    /// Most sessions it can hold.
+    /// The maximum number of sessions.
     pub capacity: u32,
-    /// Sessions now.
+    /// The current number of sessions.
     pub sessions: u32,
     /// Slots ever used.
     pub high_water: u32,
-    /// Most half-open sessions it opens.
+    /// The maximum number of half-open sessions opened here.
     pub max_half_open: u32,
-    /// Half-open sessions of its own now.
+    /// The current number of half-open sessions opened here.
     pub half_open: u32,
     /// Sessions that a flush has to wait for now.
     pub unreplicated: u64,
@@ -49,7 +49,7 @@ pub struct TableStats {
     pub received: u64,
     /// Sessions freed.
     pub freed: u64,
-    /// Lookups and opens put off because another thread was writing.
+    /// Lookups and opens deferred because another thread held a lock.
     pub contended: u64,
     /// Opens refused because the table was full.
     pub full: u64,
@@ -62,26 +62,26 @@ pub struct TableStats {
     pub refused: u64,
     /// Sessions that ended with their listener or backend.
     pub removed: u64,
-    /// Sessions that gave way to a newer one, or to one with a better claim to a reply key.
+    /// Sessions replaced by a newer one, or by one with a better claim to the reply key.
     pub superseded: u64,
-    /// Expiries that were vetoed: this director saw a packet within the idle timeout, or an end
-    /// answered a probe with numbers that are not those of a connection at rest.
+    /// Expiries that were cancelled, because this director saw a packet within the idle timeout or a probe reply showed
+    /// that the connection is alive.
     pub vetoed: u64,
-    /// Open TCP sessions whose idle timeout was over, so that their ends are told.
+    /// Open TCP sessions that reached their idle timeout and were kept for probing.
     pub expired: u64,
     /// Ends of such sessions that answered no probe.
     pub ends_given_up: u64,
-    /// Ends of such sessions that were not probed, for want of room or of a turn.
+    /// Ends of such sessions that were not probed, for lack of table space or probe budget.
     pub ends_unprobed: u64,
     /// Sessions adopted from other directors.
     pub adopted: u64,
-    /// Half-open sessions that gave way to newer ones, because there were too many.
+    /// Half-open sessions evicted by newer ones because there were too many.
     pub gave_way: u64,
     /// Sessions taken over from a former process of this director.
     pub taken_over: u64,
-    /// Half-open sessions that gave way to another director's of the same opening.
+    /// Half-open sessions replaced by another director's duplicate session.
     pub twins_adopted: u64,
-    /// Sessions that stayed although another director had registered one of the same opening before.
+    /// Sessions that were kept although another director had registered a duplicate first.
     pub twins_kept: u64,
 }
 
@@ -90,7 +90,7 @@ pub(super) struct Counts {
     pub sessions: AtomicU32,
     pub half_open: AtomicU32,
     pub unreplicated: AtomicI64,
-    /// Half-open ones among them.
+    /// The unreplicated sessions that are half-open.
     pub unconfirmed: AtomicI64,
     pub passes: AtomicU64,
     pub opened: AtomicU64,

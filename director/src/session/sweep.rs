@@ -1,8 +1,8 @@
-//! The sweep: a walk over the slab in small steps that frees what is over and collects what the
-//! store must be told. It decides; sending is the caller's.
+//! The sweep scans the slab in small steps, frees ended sessions, and collects the changes to propose to the store. The
+//! caller sends them.
 //!
-//! Every record says from when on there is something to do (its *due* time), so that a pass over
-//! many quiet sessions reads one cache line of each. Whoever changes a record's flags makes it due.
+//! Every record stores the time at which it next needs attention (its *due* time), so a pass reads only one cache line
+//! of most sessions. Changing a record's flags makes it due at once.
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
@@ -27,49 +27,49 @@ use super::table::SessionTable;
 use super::transition::Transition;
 use crate::tables::ForwardingTables;
 
-/// A create or a closing that the store has not confirmed is said again after this time.
+/// A create or close that the store has not confirmed is proposed again after this time.
 const REPEAT_MS: u64 = 1_000;
 
-/// A session is adopted from a serving owner that was not heard to see the client for this long.
+/// A session is adopted from a serving owner that has reported no client packet for this long.
 const OWNER_SILENT_MS: u64 = 10_000;
 
-/// How long a session whose create was proposed, and neither confirmed nor used, is kept at the end.
+/// How long a session is kept beyond its expiry if its create was proposed but not confirmed.
 const UNCONFIRMED_MS: u64 = 5_000;
 
-/// How long, beyond a second idle limit, a session waits for the store to expire it. After that the
-/// store does not have it any more (a shard that was re-formed, say), and nobody would ever end it.
+/// How long, beyond a second idle limit, a session waits for the store to expire it. After that, the store is assumed
+/// to have lost it (for example when a shard was re-formed), and it is freed locally so that it does not leak.
 const FORGOTTEN_MS: u64 = 600_000;
 
-/// Adoptions of a departed owner's sessions are told at this rate at the most, sessions a second.
+/// The maximum rate, in sessions per second, at which adoptions from a departed owner are proposed.
 const ADOPTIONS_PER_S: u64 = 20_000;
 
 /// Replicate-after when the listener is gone.
 const DEFAULT_REPLICATE_AFTER_MS: u32 = 3_000;
 
-/// The state bits that other threads change and the sweep goes by.
+/// The state bits that other threads change and on which the sweep's decisions depend.
 const OTHERS: u64 = state::FLAGS | state::ACKED | state::DETACHED | state::EXPIRING;
 
-/// What the sweep goes by. Given anew at every step.
+/// The cluster state on which the sweep's decisions depend. It is passed in at every step.
 #[derive(Clone, Copy, Debug)]
 pub struct SweepPolicy<'a> {
     /// A change is planned: propose every session at once, half-open ones included.
     pub flush: bool,
-    /// The shards that have a quorum: to others nothing is proposed. Of those, sessions whose end the
-    /// store was told are freed here although it has them, and what else is no open connection if room
-    /// is needed. One that is without does not concern the others.
+    /// The shards that have a quorum. Nothing is proposed to the other shards. Their expired sessions are freed locally
+    /// if the store has recorded the close, or if they are not open connections and room is needed. A shard without a
+    /// quorum does not affect the others.
     pub quorum: ShardSet,
-    /// The shards that take nothing at the moment, because their changes pile up on the way: what is to be
-    /// said of their sessions waits for a later pass, and the others' does not.
+    /// The shards whose proposal queue is full. Changes to their sessions wait for a later pass, without delaying those
+    /// of other shards.
     pub full: ShardSet,
-    /// Directors whose sessions may be adopted at once: down, draining, drained, or removed. (All
-    /// numbers ever given away that do not serve, ascending.)
+    /// The directors whose sessions may be adopted at once: down, draining, drained or removed. The list is sorted, and
+    /// has every ID ever assigned that is not serving.
     pub departed: &'a [DirectorId],
-    /// Shards that this director leads: it tells the ends of their sessions when the owner cannot.
+    /// The shards that this director leads. It probes their expiring sessions when the owner cannot.
     pub leads: &'a [ShardId],
 }
 
 impl SweepPolicy<'static> {
-    /// Nothing is planned, everybody is there, the store takes everything, and others lead.
+    /// The steady state: no planned change, no departed director, all shards available, and none led by this director.
     pub const CALM: SweepPolicy<'static> = SweepPolicy {
         flush: false,
         quorum: ShardSet::ALL,
@@ -96,7 +96,7 @@ pub struct SweepProgress {
     pub freed: usize,
 }
 
-/// Walks one table. There is one per table: what was said to the store is noted in the records.
+/// Sweeps one table. There must be only one per table, because the records store what was proposed.
 pub struct Sweeper {
     handle: WorkerHandle,
     cursor: u32,
@@ -105,19 +105,19 @@ pub struct Sweeper {
     quorum_since: [Option<u64>; BUCKETS],
     probes: Vec<Probe>,
     probe_budget: ProbeBudget,
-    /// Since when (table time) passes wake no clients of dead backends; one a second does.
+    /// The table time of the last pass that probed clients of dead backends. One pass per second does that.
     woke: u64,
     wakes: bool,
 }
 
-/// One step's surroundings.
+/// The context of one step.
 pub(super) struct Step<'s> {
     pub(super) table: &'s SessionTable,
     pub(super) forwarding: &'s ForwardingTables,
     pub(super) policy: &'s SweepPolicy<'s>,
     pub(super) now: u64,
     quorum_since: &'s [Option<u64>; BUCKETS],
-    /// Whether every shard has a quorum: then nobody has to look which one a session belongs to.
+    /// Whether every shard has a quorum, which saves looking up each session's shard.
     quorum_everywhere: bool,
     pub(super) probes: &'s mut Vec<Probe>,
     pub(super) probe_budget: &'s mut ProbeBudget,
@@ -144,8 +144,8 @@ impl Sweeper {
         }
     }
 
-    /// The sessions whose ends the last step wants probed. Those not taken before the next one are
-    /// forgotten; they come again.
+    /// Takes the probes that the last step requested. Probes not taken before the next step are discarded, and are
+    /// requested again later.
     pub fn take_probes(&mut self) -> std::vec::Drain<'_, Probe> {
         self.probes.drain(..)
     }
@@ -259,9 +259,9 @@ impl Step<'_> {
         let said = self.progress.updated + self.progress.created;
         let next = self.examine(slot, record, version, bits, due);
         record.put(word::DUE, next);
-        // With the fence in `look_soon`: what others changed after we read it is not missed.
+        // Pairs with the fence in `look_soon`, so that no concurrent state change is missed.
         fence(Ordering::SeqCst);
-        // (What was far before this look may have been told by it, and be far again.)
+        // If this visit sent an update, `FAR` may have been cleared and set again meanwhile.
         let now = record.get(word::STATE);
         let told = self.progress.updated + self.progress.created > said;
         if (now ^ bits) & OTHERS != 0 || (told || bits & state::FAR == 0) && now & state::FAR != 0 {
@@ -279,12 +279,12 @@ impl Step<'_> {
             || foreign && !self.policy.departed.is_empty() && self.departed(record.owner())
     }
 
-    /// Whether a session is proposed whatever its age. (A flood is not.)
+    /// Whether a session is proposed regardless of its age. Half-open sessions are excluded during a flood.
     fn flushes(&self, bits: u64) -> bool {
         self.policy.flush && !(self.flooded && bits & state::HALF_OPEN != 0)
     }
 
-    /// Does what is to be done about a session and says when to look again.
+    /// Expires, adopts, refreshes or proposes a session as needed. Returns its next due time.
     fn examine(
         &mut self,
         slot: Slot,
@@ -341,9 +341,9 @@ impl Step<'_> {
             return false;
         }
         let departed = self.departed(record.owner());
-        // From a serving owner only when there is a refresh to ride on, and only if the owner had its
-        // turn to tell of a packet: two routers that hash differently send the client's packets to both,
-        // and must not make the session wander.
+        // Adopt from a serving owner only together with a refresh, and only after the owner has had time to report a
+        // packet. Two routers that hash differently send the client's packets to both directors, and the ownership must
+        // not flap.
         let refreshed = record.get(word::REFRESHED) + refresh_ms(record, slot);
         let told = elsewhere + u64::from(high(record.get(word::TIMES))) / 4 + OWNER_SILENT_MS;
         let silent =
@@ -358,8 +358,8 @@ impl Step<'_> {
         departed
     }
 
-    /// Whether this director can know that a session is over for everybody: it hears the others, or
-    /// nobody else has the session.
+    /// Whether this director can be sure that a session has expired everywhere: its shard has a quorum, or the session
+    /// is never replicated.
     fn knows_end(&self, record: Record<'_>, bits: u64) -> bool {
         bits & state::NEVER != 0 || self.has_quorum(record)
     }
@@ -374,7 +374,7 @@ impl Step<'_> {
         self.quorum_everywhere || self.quorum_since(record).is_some()
     }
 
-    /// Whether the store takes what it is to be told of a session.
+    /// Whether the session's shard accepts proposals now.
     fn is_heard(&self, record: Record<'_>) -> bool {
         let full = self.policy.full;
         let has_room = || !full.contains(self.forwarding.shard(record.bucket()));
@@ -393,23 +393,23 @@ impl Step<'_> {
         self.policy.departed.binary_search(&director).is_ok()
     }
 
-    /// How long an adoption waits to be told, so that a million of them are no storm.
+    /// The delay before an adoption is proposed, which spreads out the proposals when there are millions.
     fn adoption_delay(&self, slot: Slot, record: Record<'_>) -> u64 {
         let window = u64::from(self.table.sessions()) * 1_000 / ADOPTIONS_PER_S;
         window.min(refresh_ms(record, slot)) * u64::from(spread(slot)) / 256
     }
 
-    /// Whether a session past its idle limit is freed now and here.
+    /// Whether a session past its idle limit should be ended locally now.
     fn is_over(&self, record: Record<'_>, bits: u64, expires: u64) -> bool {
         let flags = SessionFlags((bits & state::FLAGS) as u16);
         let settled = flags.established() && !flags.closing();
         if bits & (state::DETACHED | state::NEVER) != 0 {
             true
         } else if bits & state::ACKED != 0 {
-            // The store's clock decides; without a quorum it stands still, and what is not an open
-            // connection need not wait for it. But an end that the store was not told has to be: or it
-            // holds the connection for open, and tells who asks so. And one that is half-open here may
-            // be established elsewhere, which who has forgotten it would not understand.
+            // The store expires the session, but its clock stops without a quorum. Sessions that are not open
+            // connections need not wait for it, with two exceptions that stay while there is room. A close must first
+            // reach the store, which would otherwise report the connection as open. And a session that is half-open
+            // here may be established elsewhere, and its later updates would find no record.
             let limit = u64::from(flags.idle_limit_ms(high(record.get(word::TIMES))));
             let stored = SessionFlags(record.get(word::SAID) as u16);
             let told = flags.closing() && stored.has(flags);
@@ -418,16 +418,16 @@ impl Step<'_> {
                 Some(since) => self.now >= expires.max(since) + limit + FORGOTTEN_MS,
             }
         } else if settled && !self.has_quorum(record) {
-            // Others may carry it on, and nobody can tell them. It waits for the quorum, while there is
-            // room, also among the ports that it takes one of.
+            // Another director may have taken the session over and cannot report it. Keep it until the quorum returns,
+            // as long as the table and its port class have room.
             self.table.is_in_the_way(record)
         } else {
-            // Perhaps its create is on its way: then the store expires it, but not here first.
+            // Its create may be in flight. The store then expires it, and this director must not do so first.
             bits & state::PROPOSED == 0 || self.now >= expires + UNCONFIRMED_MS
         }
     }
 
-    /// An acknowledged session: says what the store does not know yet.
+    /// Sends an update for an acknowledged session if the store lacks a change or a refresh is due.
     fn refresh(&mut self, slot: Slot, record: Record<'_>, due: u64) -> u64 {
         let bits = record.get(word::STATE);
         let flags = SessionFlags((bits & state::FLAGS) as u16);
@@ -459,11 +459,11 @@ impl Step<'_> {
         self.now + interval
     }
 
-    /// Hands out an update; returns when to repeat it if it brings no confirmation.
+    /// Emits an update. Returns the time at which to repeat it unless it is confirmed.
     fn update(&mut self, record: Record<'_>, flags: SessionFlags) -> u64 {
-        // What is seen from now on is told another time.
+        // Clear the pending bits first, so that later changes cause another update.
         self.table.change(record, Transition::Updated);
-        // Only what was seen here: repeating others' reports would make them a little younger each
+        // Report only local observations. Repeating other directors' reports would make them slightly younger each
         // time.
         let half = |first: usize| {
             let (then, numbers) =
@@ -488,7 +488,7 @@ impl Step<'_> {
         self.now + REPEAT_MS
     }
 
-    /// A session that the store is not known to have: proposes it when it is time.
+    /// Proposes a session that the store is not known to have, once it is old enough.
     fn promote(&mut self, record: Record<'_>, bits: u64, due: u64, expires: u64) -> u64 {
         if bits & state::UNREPLICATED == 0 {
             return expires;

@@ -1,6 +1,5 @@
-//! The atomics of slab, records and quiescence, and the map under L2: the real ones, or in the models of
-//! `tests/models` loom's and one built on loom's, whose loads and stores are tried in every order in which
-//! they may take effect.
+//! The synchronisation primitives of the slab, the records, the quiescence protocol and L2. The models in
+//! `tests/models` replace them with loom's, which explore every order in which loads and stores may take effect.
 #![forbid(unsafe_code)]
 
 pub(super) use real_or_model::*;
@@ -16,7 +15,7 @@ mod real_or_model {
     pub(in crate::session) use crate::session::mapping::Words;
     use crate::session::slab::WORDS;
 
-    /// How many threads can be guests at a time; one more has to wait a moment.
+    /// The maximum number of concurrent guests. Further threads wait briefly.
     pub(in crate::session) const GUESTS: usize = 64;
 
     /// Zeros that cost memory only when they are touched. Panics when the address space cannot hold them: at
@@ -25,7 +24,7 @@ mod real_or_model {
         Words::new(words).expect("memory for max_sessions records; choose a smaller max_sessions")
     }
 
-    /// What an index outside the slab reads: a record that is never live.
+    /// The record returned for an index outside the slab. It is never live.
     pub(in crate::session) fn nowhere() -> &'static [AtomicU64; WORDS] {
         static NOWHERE: [AtomicU64; WORDS] = [const { AtomicU64::new(0) }; WORDS];
         &NOWHERE

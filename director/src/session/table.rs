@@ -38,14 +38,14 @@ pub const CLASS_PORTS: u32 = (65_536 - 1_024) / BUCKETS as u32;
 /// A shard that is not known yet.
 const NO_SHARD: u16 = u16::MAX;
 
-/// What L2 says about a key.
+/// The result of a lookup in L2.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lookup {
     /// It belongs to this session, in this direction.
     Found(Slot, Side),
     /// It belongs to none.
     Absent,
-    /// Another thread was writing near it: again next batch.
+    /// Another thread held the lock for the key. Retry in the next batch.
     Contended,
 }
 
@@ -67,7 +67,7 @@ pub struct SessionTable {
     pub(super) max_half_open: u32,
     pub(super) next_counter: AtomicU64,
     pub(super) lane: OnceLock<Arc<FastLane>>,
-    /// How many places were drawn for sessions to give way.
+    /// The number of random draws made so far for evicting half-open sessions.
     pub(super) drawn: AtomicU64,
     now: AtomicU64,
     shards: Vec<AtomicU16>,
@@ -84,7 +84,7 @@ pub struct SessionTable {
 
 impl SessionTable {
     /// A table for `max_sessions` sessions (at most 2^31 - 1), `max_half_open` of them half-open.
-    /// `incarnation` is this director's count of starts. Allocates everything it will ever need.
+    /// `incarnation` is this director's boot count. All memory is allocated here.
     pub fn new(
         max_sessions: u32,
         max_half_open: u32,
@@ -95,7 +95,7 @@ impl SessionTable {
         SessionTable::hashed(max_sessions, max_half_open, me, incarnation, hashers)
     }
 
-    /// The same with hashes that a seed decides: what they do to each other repeats.
+    /// Like `new`, with seeded hashers, so that hash collisions are reproducible.
     #[cfg(any(feature = "simulation", all(test, feature = "loom")))]
     pub fn seeded(
         max_sessions: u32,
@@ -160,12 +160,12 @@ impl SessionTable {
         &self.reach
     }
 
-    /// Makes the calling thread's slots safe to hold between its quiescent points.
+    /// Registers a worker in the quiescence protocol, so that it can hold slots between its quiescent points.
     pub fn register_worker(self: &Arc<Self>) -> WorkerHandle {
         self.slab.epochs.register()
     }
 
-    /// Tells the table what time it is, for the store's calls. Called by workers once a batch.
+    /// Advances the table's clock, which the store's calls use. Workers call it once per batch.
     #[inline]
     pub fn tick(&self, now_ms: u64) {
         let now = now_ms + TIME_BASE_MS;
@@ -177,13 +177,13 @@ impl SessionTable {
         }
     }
 
-    /// The latest time the table was told, as table time.
+    /// The latest time passed to `tick`, as table time.
     pub(super) fn now(&self) -> u64 {
         self.now.load(Ordering::Relaxed)
     }
 
-    /// Tells the table which shard each bucket belongs to. (Both are fixed at `cluster init`; the
-    /// sweep passes them on from its forwarding tables.)
+    /// Sets the bucket key and the mapping from buckets to shards. Both are fixed at `cluster init`. The sweep passes
+    /// them on from its forwarding tables.
     pub fn set_cluster(&self, key: &BucketKey, table: &ShardTable) {
         if self.bucket_key.set(*key).is_ok() {
             #[cfg(not(all(test, feature = "loom")))]
@@ -220,7 +220,7 @@ impl SessionTable {
             if self.matches(target.slot(), target.side(), &key) {
                 return Lookup::Found(target.slot(), target.side());
             }
-            // An entry whose session is just being freed is about to go: next batch it is gone.
+            // The session is being freed, and its entry will be gone by the next batch.
             self.finish_free(target.slot(), Wait::No);
         }
         count(&self.counts.contended);
@@ -255,9 +255,9 @@ impl SessionTable {
         !detached && record.key(side) == *key && record.still(version)
     }
 
-    /// Makes the sweep look at a record when it comes by.
+    /// Makes a record due, so that the sweep examines it on its next visit.
     pub(super) fn look_soon(&self, record: Record<'_>) {
-        // With the fence in the sweep: either it sees the changed state, or this zero comes last.
+        // Pairs with the fence in the sweep: either the sweep sees the changed state, or this zero is written last.
         fence(Ordering::SeqCst);
         record.put(word::DUE, 0);
     }
@@ -270,9 +270,9 @@ impl SessionTable {
         }
     }
 
-    /// Ends the session that `version` names: its keys lead nowhere, its local port is free, its slot
-    /// waits for quiescence. (If the caller may not wait for the index, whoever meets the session next
-    /// finishes that, at the latest the sweep.) False if another thread was first.
+    /// Frees the session with this version: removes its keys, releases its local port and retires its slot. If the
+    /// index is locked and the caller may not wait, the next thread to find the session finishes the work, at the
+    /// latest the sweep. Returns false if another thread freed it first.
     pub(super) fn free(&self, slot: Slot, version: u64, wait: Wait) -> bool {
         let record = self.record(slot);
         if !record.end(version) {
@@ -285,8 +285,7 @@ impl SessionTable {
         true
     }
 
-    /// Finishes what `free` had to leave undone, if that is so: whoever meets it first, and for good if
-    /// it may wait.
+    /// Finishes any work that `free` had to leave undone. With `Wait::No`, the work may be left undone again.
     pub(super) fn finish_free(&self, slot: Slot, wait: Wait) {
         let record = self.record(slot);
         if record.live().is_none() && record.take_linked() {
@@ -294,8 +293,8 @@ impl SessionTable {
         }
     }
 
-    /// Removes the entries of a session that was ended, and its slot waits for quiescence. Only one
-    /// thread at a time is here: who ended it, and then who took back `LINKED`.
+    /// Removes the index entries of a freed session and retires its slot. Only one thread at a time runs this for a
+    /// slot: the one that freed it, and later the one that cleared `LINKED`.
     fn unlink_and_retire(&self, slot: Slot, wait: Wait) {
         let client = self.unlink(slot, Side::Client, wait);
         let backend = self.unlink(slot, Side::Backend, wait);
@@ -307,7 +306,7 @@ impl SessionTable {
         }
     }
 
-    /// Removes the L2 entry of one side; tells whether it was there.
+    /// Removes the L2 entry of one side, and returns whether it existed.
     pub(super) fn unlink(&self, slot: Slot, side: Side, wait: Wait) -> Result<bool, Busy> {
         let removed = self.l2.remove(&self.slab, Target::new(slot, side), wait)?;
         if removed && side == Side::Backend {
@@ -316,7 +315,7 @@ impl SessionTable {
         Ok(removed)
     }
 
-    /// A newer session takes this one's client key. Its port rests if the backend's TIME_WAIT needs it.
+    /// Frees this session's client key for a newer session. The port stays reserved if the backend is in TIME_WAIT.
     pub(super) fn supersede(&self, slot: Slot, version: u64, wait: Wait) -> Result<(), Busy> {
         // Otherwise another thread was first.
         if self.unlink(slot, Side::Client, wait)? {
@@ -325,7 +324,7 @@ impl SessionTable {
         Ok(())
     }
 
-    /// What becomes of a session that has lost its client key to a newer one.
+    /// Detaches or frees a session that has lost its client key to a newer one.
     pub(super) fn give_way(&self, slot: Slot, version: u64, wait: Wait) {
         let record = self.record(slot);
         count(&self.counts.superseded);
@@ -339,19 +338,19 @@ impl SessionTable {
         }
     }
 
-    /// Moves freed slots back into use, as far as all workers have been quiescent.
+    /// Makes freed slots available again, provided that all workers have been quiescent.
     pub fn reclaim(&self, budget: usize) -> usize {
         self.slab.reclaim(budget)
     }
 
-    /// Every session, as it is told to others, and whether the store is known to have it. For
-    /// operators; runs beside everything else and skips what changes under it.
+    /// Calls `visit` with each session's record and whether the store is known to have it. This serves operators'
+    /// requests. It runs concurrently with other threads and skips records that change while being read.
     pub fn for_each(&self, now_ms: u64, mut visit: impl FnMut(&SessionRecord, bool)) {
         self.for_each_seen(now_ms, |record, acknowledged, _| visit(record, acknowledged));
     }
 
-    /// The same, with how long ago (ms) a packet of the client came to this very director; none: it has
-    /// seen none itself.
+    /// Like `for_each`, and also passes the time (ms) since this director saw a packet of the client, or `None` if it
+    /// never did.
     pub fn for_each_seen(
         &self,
         now_ms: u64,
@@ -411,24 +410,24 @@ impl SessionTable {
         }
     }
 
-    /// Sessions now.
+    /// The current number of sessions.
     pub fn sessions(&self) -> u32 {
         self.counts.sessions.load(Ordering::Relaxed)
     }
 
-    /// Whether new sessions are confined to one half of the local ports.
+    /// Sets whether new sessions are confined to one half of the local ports.
     pub fn set_confined(&self, confined: bool) {
         self.classes.set_confined(confined);
     }
 
-    /// Whether little room is left: then nothing stays that could go.
+    /// Whether the table is nearly full, so that no session is kept longer than necessary.
     pub(super) fn crowded(&self) -> bool {
         let capacity = self.slab.capacity();
         self.sessions() >= capacity - capacity / 8
     }
 
-    /// Whether a session that waits for something takes room from new ones: little is left in the table,
-    /// or half is used of its port class or, if it counts there, of a pool of half-open sessions.
+    /// Whether a lingering session takes room that new ones need. It does if the table is nearly full or its port class
+    /// is half used. A half-open session also does if the half-open pool or its class's quota is half used.
     pub(super) fn is_in_the_way(&self, record: Record<'_>) -> bool {
         let reply = record.key(Side::Backend);
         let class = self.classes.place(&reply);
@@ -441,8 +440,8 @@ impl SessionTable {
                     || self.classes.half_open(half_open_class) >= CLASS_HALF_OPEN / 2)
     }
 
-    /// How many sessions a flush has to wait for now: neither acknowledged, nor closing, nor *never*; during a
-    /// flood not those either that no client has confirmed.
+    /// The number of sessions that a flush has to wait for: those that are not acknowledged, not closing and not
+    /// excluded from replication. During a flood, half-open sessions are not counted.
     pub fn unreplicated(&self) -> u64 {
         let all = self.counts.unreplicated.load(Ordering::Relaxed);
         let flooded = self.is_flooded();

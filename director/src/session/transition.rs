@@ -1,7 +1,7 @@
-//! How the state of a session changes. Every change has its name here, and nothing else writes a state word.
+//! Session state transitions. Every change is named here, and no other module writes a state word.
 //!
-//! A transition says what happened. What follows from that (whether a flush waits for the session, whether it counts
-//! as half-open, whether its packets need no thought) is derived in one place.
+//! A transition describes an event. Its consequences are derived in one place: whether a flush waits for the session,
+//! whether it counts as half-open, and whether it is eligible for the fast lane.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::session::SessionFlags;
@@ -14,41 +14,41 @@ use super::table::SessionTable;
 /// What can happen to a session after it has begun.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Transition {
-    /// Packets have shown this of it, to this director or to one that tells the store.
+    /// Packets have set these flags, at this director or at one that reported them to the store.
     Showed(SessionFlags),
     /// Another director has answered with its record.
     HeardOf(SessionFlags),
-    /// The store has its record: it is alive, whatever this director was about to do.
+    /// The store has applied its record. This cancels any local expiry.
     Stored(SessionFlags),
     /// It was proposed to the store.
     Proposed,
-    /// What is new of it was sent to the store.
+    /// Its changes were sent to the store.
     Updated,
     /// The store does not have it, or has lost it, and it is alive.
     NotStored,
-    /// Its owner is this director now, or another one.
+    /// Its owner has changed: true for this director, false for another.
     Owned(bool),
-    /// This director has made itself the owner, and the store is to be told.
+    /// This director has made itself the owner, and has yet to update the store.
     Adopted,
     /// The store has named an owner since.
     OwnerConfirmed,
-    /// What was seen here is far from what all know.
+    /// The local sequence numbers are far from the replicated ones.
     WentFar,
 
-    /// Whether the others were asked for another session of the same opening.
+    /// Sets whether the other directors were queried for a duplicate session.
     Asked(bool),
-    /// It was taken over from the memory of the daemon before; whether its listener wants no replication.
+    /// It was recovered from the previous process's memory. `never` is set if its listener disables replication.
     Reborn { never: bool },
-    /// Another director has a session of the same opening.
+    /// Another director has a duplicate session.
     TwinFound,
-    /// It is decided which of the two stays.
+    /// It was decided which of the two duplicate sessions stays.
     TwinSettled,
-    /// Its backend was asked for its numbers at this time (ms): what the others said before counts no more.
+    /// Its backend was probed at this time (ms). The other directors have to be queried again.
     BackendAsked(u64),
-    /// Its backend was sent a SYN of another opening; of an open session, when (ms).
+    /// Its backend was sent a SYN with a different ISN. For an established session, this includes the time (ms).
     ForeignSyn(Option<u64>),
 
-    /// Its time is over: its ends are told before it is freed.
+    /// It has timed out. Its ends are probed before it is freed.
     Expired,
     /// An end of an expiring session closed it by itself.
     Closed,
@@ -56,19 +56,19 @@ pub(super) enum Transition {
     Orphaned,
     /// The ends of an expiring session were probed.
     EndsProbed,
-    /// This end was sent the reset that ends it.
+    /// This end was sent a reset.
     Reset(Side),
 
     /// A newer session took its client key; it keeps its local port.
     Superseded,
     /// It was freed.
     Freed,
-    /// Something still leads to the freed session.
+    /// An index entry still points to the freed session.
     StillLinked,
 }
 
 impl Transition {
-    /// The state word after this transition, but for what follows from it.
+    /// The state word after this transition, without updating the derived bits.
     fn apply(self, bits: u64) -> u64 {
         match self {
             Transition::Showed(flags) => bits | u64::from(flags.0),
@@ -111,12 +111,11 @@ impl Transition {
     }
 }
 
-/// A backend counts as asked twice when there was this much time (ms) between, by the rough clock of
-/// [`PROBED_UNIT_MS`]: 65 at least, 192 at most. What is sent in one burst comes within a few; a client repeats what
-/// was lost after 200.
+/// The minimum interval (ms) for a second probe to count. It is measured in units of [`PROBED_UNIT_MS`], so the real
+/// threshold is between 65 and 192 ms. A burst arrives within a few milliseconds, and a client retransmits after 200.
 const ASKED_AGAIN_MS: u64 = 2 * PROBED_UNIT_MS;
 
-/// What is asked of one burst of packets may be lost together, so it counts once.
+/// Records a probe of the backend. Probes from one burst count once, because they may be lost together.
 fn backend_asked(bits: u64, now_ms: u64) -> u64 {
     if bits & state::PROBED == 0 {
         at(bits, now_ms) | state::PROBED
@@ -131,7 +130,7 @@ fn at(bits: u64, now_ms: u64) -> u64 {
     bits & !state::PROBED_AT | (now_ms / PROBED_UNIT_MS) << state::PROBED_AT_SHIFT
 }
 
-/// How long (ms) it is since the backend was asked, as far as that counts.
+/// The time (ms) since the last probe that counted.
 pub(super) fn since_asked_ms(bits: u64, now_ms: u64) -> u64 {
     let then = bits >> state::PROBED_AT_SHIFT;
     let since = (now_ms / PROBED_UNIT_MS).wrapping_sub(then) & 0xffff;
@@ -140,7 +139,7 @@ pub(super) fn since_asked_ms(bits: u64, now_ms: u64) -> u64 {
     since * PROBED_UNIT_MS
 }
 
-/// The bits of a state word that follow from the others.
+/// Recomputes the derived bits of a state word.
 fn derive(bits: u64) -> u64 {
     let flags = SessionFlags((bits & state::FLAGS) as u16);
     let settled = state::NEVER | state::ACKED | state::DETACHED | state::DEAD | state::EXPIRING;
@@ -152,7 +151,7 @@ fn derive(bits: u64) -> u64 {
         bits &= !state::HALF_OPEN;
     }
     let busy = state::EXPIRING | state::DETACHED | state::DEAD | state::TWIN;
-    // Until the backend has got its header, the client's first data need one.
+    // Until the backend has acknowledged the PROXY header, a worker must add it to the client's first data.
     let told = !flags.has(SessionFlags::PREFACED) || flags.has(SessionFlags::PREFACE_HEARD);
     let plain = flags.established() && !flags.ending() && told;
     if plain && bits & busy == 0 {
@@ -164,7 +163,7 @@ fn derive(bits: u64) -> u64 {
 }
 
 impl SessionTable {
-    /// Notes what happened to a session, and keeps the counts that depend on it.
+    /// Applies a transition to a session, and updates the counters that depend on its state.
     pub(super) fn change(&self, record: Record<'_>, transition: Transition) -> u64 {
         let cell = &record.0[word::STATE];
         let mut old = cell.load(Ordering::Relaxed);
@@ -187,7 +186,7 @@ impl SessionTable {
         new
     }
 
-    /// Writes the first state word of a record and counts it. (The half-open pool was asked before.)
+    /// Writes a record's initial state word and counts the session. The caller has reserved any half-open quota.
     pub(super) fn begin_state(&self, record: Record<'_>, bits: u64) {
         let bits = derive(bits);
         record.put(word::STATE, bits);
@@ -196,7 +195,7 @@ impl SessionTable {
         self.count_session(record, 0, bits);
     }
 
-    /// Keeps the counts of what a flush has to wait for.
+    /// Updates the counts of sessions that a flush has to wait for.
     fn count_unreplicated(&self, old: u64, new: u64) {
         const UNCONFIRMED: u64 = state::UNREPLICATED | state::HALF_OPEN;
         for (bits, counted) in [
@@ -213,7 +212,7 @@ impl SessionTable {
 
 /// Transitions that change no count.
 impl Record<'_> {
-    /// It enters the fast lane. False if it may not, or is in it.
+    /// Marks the session as in the fast lane. Returns false if it is not eligible or already marked.
     pub(super) fn enter_lane(&self) -> bool {
         let enters = |bits: u64| {
             let may = bits & (state::QUIET | state::IN_LANE) == state::QUIET;
@@ -227,7 +226,7 @@ impl Record<'_> {
         self.0[word::STATE].fetch_and(!state::IN_LANE, Ordering::AcqRel);
     }
 
-    /// A worker has carried a packet of it that the fast lane could have. Whether that was not the first one.
+    /// Records that a worker forwarded a packet eligible for the fast lane. Returns whether it had done so before.
     #[inline]
     pub(super) fn carried(&self) -> bool {
         let cell = &self.0[word::STATE];
@@ -238,7 +237,8 @@ impl Record<'_> {
         again
     }
 
-    /// The caller removes what still leads to a freed session. False if there is nothing, or another one does.
+    /// Claims the removal of a freed session's remaining index entries. Returns false if there are none, or if another
+    /// thread has claimed it.
     pub(super) fn take_linked(&self) -> bool {
         let cell = &self.0[word::STATE];
         let left = |bits: u64| bits & state::LINKED != 0;
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_open_session_that_needs_no_thought_is_quiet() {
+    fn only_open_sessions_are_fast_lane_eligible() {
         let quiet = |transitions: &[Transition]| after(OPEN, transitions) & state::QUIET != 0;
         assert!(quiet(&[]));
         assert_eq!(after(state::HALF_OPEN, &[]) & state::QUIET, 0);
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flush_waits_until_the_store_has_it() {
+    fn flush_waits_until_session_is_stored() {
         let waits =
             |transitions: &[Transition]| after(OPEN, transitions) & state::UNREPLICATED != 0;
         assert!(waits(&[]));
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_of_one_burst_count_once() {
+    fn probes_of_one_burst_count_once() {
         let asked = |times: &[u64]| {
             let transitions: Vec<_> =
                 times.iter().map(|at| Transition::BackendAsked(*at)).collect();
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_half_open_session_counts_until_it_is_established_or_freed() {
+    fn session_is_half_open_until_established_or_freed() {
         let counted = |next: Transition| after(state::HALF_OPEN, &[next]) & state::HALF_OPEN != 0;
         assert!(counted(Transition::Showed(SessionFlags::BACKEND_ANSWERED)));
         assert!(!counted(Transition::Showed(SessionFlags(OPEN as u16))));

@@ -1,23 +1,22 @@
-//! Twins: two sessions that one opening of a client has made at two directors, because its SYN came
-//! twice and the router sent the second one elsewhere. A home notices (`state-store`, homes) and tells
-//! both directors of the other's; or the client's segment comes first, and is in question here because it
-//! acknowledges a number that is not this backend's: then the others are asked for its session. What
-//! becomes of the one that is here depends on how far it is:
+//! Duplicate sessions. A retransmitted SYN opens a second session if the router sends it to another director.
 //!
-//! - Its backend has not answered: it gives way to an older one, at once.
-//! - Its backend has answered, the client not: the client's next segment decides, for it acknowledges
-//!   the number of one backend or of the other. Until then the other record is kept aside.
-//! - It is established: client and backend have agreed on it. It stays, and is said again, so that
-//!   everybody prefers it to the other.
-//! - The other is established: it gives way.
+//! Usually a witness detects this (see `state-store`) and notifies each director of the other's session. If the
+//! client's next segment arrives first and does not acknowledge the local backend's sequence number, the director
+//! queries the others for the segment's session. The fate of the local session depends on its progress:
 //!
-//! To one that has expired nothing gives way. (What a home keeps outlives a director that died.)
+//! - If its backend has not answered, an older duplicate replaces it at once.
+//! - If its backend has answered but the client has not, the client's next segment decides, because it acknowledges
+//!   the sequence number of one of the two backends. Until then the duplicate's record is kept aside.
+//! - If it is established, it stays. It is registered again, so that all directors prefer it to the duplicate.
+//! - If the duplicate is established, the duplicate replaces it.
 //!
-//! Which one is older both directors see alike ([`prevails`]): when they tell each other at the same time,
-//! only one gives way.
+//! An expired duplicate never replaces a session. (A witness's record can outlive the director that registered it.)
 //!
-//! The half-open connection of a backend whose session gave way is reset: left alone it would go on
-//! answering, and a client that takes its SYN-ACK for an old one would make it reset the client.
+//! Both directors agree on which session is older ([`prevails`]), so only one yields even if they are notified at the
+//! same time.
+//!
+//! The replaced session's half-open backend connection is reset. Otherwise the backend would keep retransmitting its
+//! SYN-ACK, and the client's response to that stray segment would make the backend reset the client.
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;
@@ -40,13 +39,13 @@ use super::transition::Transition;
 use super::{Side, Slot};
 use crate::accounts::Account;
 
-/// Resets, and sessions to be said again, that may wait.
+/// The capacity of the queues for resets and for sessions to register again.
 const QUEUE: usize = 1_024;
 
-/// Records of others that are kept aside. One that finds no room is forgotten: its twin stays, then.
+/// The maximum number of duplicates kept aside. Further ones are discarded, and the local session then stays.
 const ASIDE: usize = 1_024;
 
-/// How long (ms) one is kept aside.
+/// How long (ms) a duplicate is kept aside.
 const ASIDE_MS: u64 = 30_000;
 
 /// How long (ms) a half-open duplicate must still live to replace a session at once. If it expired right afterwards, a
@@ -56,15 +55,15 @@ const OUTLIVES_MS: u32 = 1_000;
 /// The backend's side of a half-open connection that is to be reset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HalfOpenReset {
-    /// Backend > LIP.
+    /// The flow key from the backend to the LIP.
     pub reply: FlowKey,
-    /// The number that the backend expects.
+    /// The sequence number that the backend expects.
     pub seq: u32,
-    /// What the session counted for.
+    /// The session's counter slot.
     pub(crate) account: Account,
 }
 
-/// What has to be done about twins.
+/// Pending work and counters for duplicate sessions.
 pub(super) struct Twins {
     aside: Mutex<HashMap<PackedKey, (u64, SessionRecord), RandomState>>,
     resets: ArrayQueue<HalfOpenReset>,
@@ -76,7 +75,7 @@ pub(super) struct Twins {
 impl Twins {
     pub(super) fn new() -> Twins {
         Twins {
-            // Twice the room: workers write here, and with less it might have to grow one day.
+            // Allocate twice the capacity, so that the map never grows. Workers insert here and must not allocate.
             aside: Mutex::new(HashMap::with_capacity_and_hasher(2 * ASIDE, RandomState::new())),
             resets: ArrayQueue::new(QUEUE),
             again: ArrayQueue::new(QUEUE),
@@ -85,7 +84,7 @@ impl Twins {
         }
     }
 
-    /// What is kept aside and not out of date, and what is queued.
+    /// The number of unexpired duplicates kept aside, and the number of queued items.
     #[cfg(feature = "simulation")]
     pub(super) fn waiting(&self, now: u64) -> (u64, u64) {
         let aside = self.aside.lock();
@@ -93,24 +92,24 @@ impl Twins {
         (aside as u64, (self.resets.len() + self.again.len()) as u64)
     }
 
-    /// Sessions that gave way to their twin, and sessions that did not.
+    /// The numbers of sessions that were replaced by their duplicate, and that were kept.
     pub(super) fn counts(&self) -> (u64, u64) {
         (self.adopted.load(Ordering::Relaxed), self.kept.load(Ordering::Relaxed))
     }
 }
 
-/// What the client's segment says about a session with a twin.
+/// The result of matching a client's segment against a session's duplicate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TwinVerdict {
-    /// It belongs to the other session, which has taken the place of this one.
+    /// The segment belongs to the duplicate, which has replaced the local session.
     Other(Slot),
-    /// There is nothing to decide any more.
+    /// The local session stays.
     Own,
-    /// Another thread is writing: again next batch.
+    /// Another thread holds a lock. Retry in the next batch.
     Contended,
 }
 
-/// A session of which another director has a twin.
+/// A local session of which another director has a duplicate.
 struct Own {
     slot: Slot,
     version: u64,
@@ -119,7 +118,7 @@ struct Own {
 }
 
 impl SessionTable {
-    /// Another director has `other`, and this one, perhaps, a session of the same opening.
+    /// Handles a notification that another director has `other`, which may duplicate a local session.
     pub fn adopt_twin(&self, other: &SessionRecord) {
         let _guest = self.slab.epochs.guest();
         if let Ok(Some(own)) = self.twin_here(other, Wait::Yes) {
@@ -127,8 +126,8 @@ impl SessionTable {
         }
     }
 
-    /// Takes what another director has answered to a question. For workers. What finds a session with a
-    /// better claim here, or no room, is not taken; false: it was the room, or another thread was writing.
+    /// Installs the record that another director returned for a query, unless a local session takes precedence. Called
+    /// by workers. Returns false if there was no room or another thread held a lock.
     pub fn learn(&self, said: &SessionRecord, now_ms: u64) -> bool {
         let _guest = self.slab.epochs.guest();
         match self.twin_here(said, Wait::No) {
@@ -140,7 +139,7 @@ impl SessionTable {
         }
     }
 
-    /// The session here that is not over and was made by the same opening as `other`.
+    /// Finds the local session that was opened by the same SYN as `other` and is not closed.
     fn twin_here(&self, other: &SessionRecord, wait: Wait) -> Result<Option<Own>, OpenError> {
         let own = self.with(&PackedKey::new(&other.key), wait, |record, target| {
             let version = record.live()?;
@@ -152,19 +151,19 @@ impl SessionTable {
         Ok(own.flatten())
     }
 
-    /// Decides between twins, or prepares the decision of the client's next segment. False: there is no room
-    /// for that, or another thread was writing.
+    /// Decides between two duplicates, or leaves the decision to the client's next segment. Returns false if there is
+    /// no room to keep `other` aside, or if another thread holds the lock.
     fn settle(&self, own: &Own, other: &SessionRecord, now: u64, wait: Wait) -> bool {
         let (flags, decided) = (own.flags, other.flags.established());
         if flags.established() {
-            // If both say that the client has agreed with them, the store decides.
+            // If both sessions are established, the store decides.
             if !decided {
                 count(&self.twins.kept);
                 self.say_again(own.slot);
             }
             return true;
         }
-        // It would be gone at the next look, and there would be none.
+        // The duplicate has expired. The next sweep would free it and leave no session at all.
         if other.idle_ms() >= other.idle_limit_ms() {
             return true;
         }
@@ -209,16 +208,16 @@ impl SessionTable {
         self.twins.aside.try_lock().is_some_and(|aside| aside.get(&key).is_some_and(expects))
     }
 
-    /// The client's segment with this acknowledgement does not fit the session in this slot, which has a
-    /// twin: if it is the twin's, that takes its place. One of the two backends' numbers has to tell;
-    /// `excluded`: that of this session's says that it is not of this one.
+    /// Replaces the session in `slot` with its duplicate if `ack`, which does not match the session, belongs to the
+    /// duplicate. That requires the sequence number of one of the two backends. `excluded` means that the local
+    /// backend's number rules out the local session.
     pub fn resolve_twin(&self, slot: Slot, now_ms: u64, excluded: bool, ack: u32) -> TwinVerdict {
         let record = self.record(slot);
         let key = record.key(Side::Client);
         let Some(mut aside) = self.twins.aside.try_lock() else { return TwinVerdict::Contended };
         let is_its = |other: &SessionRecord| match other.flags.has(SessionFlags::BACKEND_ANSWERED) {
             true => other.backend_seen.seq == ack,
-            // One that its backend has denied it is not: it is a third one's, or nobody's.
+            // If its backend has denied the connection, the segment belongs to a third session or to none.
             false => excluded && !other.flags.has(SessionFlags::DENIED),
         };
         if aside.get(&key).is_some_and(|(_, other)| !is_its(other)) {
@@ -236,20 +235,20 @@ impl SessionTable {
         other.client.age_ms = other.client.age_ms.saturating_add(aged);
         other.backend_seen.age_ms = other.backend_seen.age_ms.saturating_add(aged);
         if !other.flags.has(SessionFlags::BACKEND_ANSWERED) {
-            // The client has agreed with one of the two backends, and not with this director's.
+            // The client has completed its handshake with one of the two backends, and not with the local one.
             other.flags = other.flags.with(SessionFlags::BACKEND_ANSWERED);
             let acknowledged = other.incarnation.isn.wrapping_add(1);
             other.backend_seen = HalfSeen { age_ms: 0, seq: ack, ack: acknowledged };
         }
         match self.install(&other, now_ms) {
             Ok(slot) => TwinVerdict::Other(slot),
-            // The homes know it: its next packet asks them.
+            // The witnesses have the session, so the next packet's query finds it.
             Err(_) => TwinVerdict::Contended,
         }
     }
 
-    /// Whether a segment that does not fit its session is in question. (A simulation proves that it notices
-    /// what comes of it otherwise.)
+    /// Whether mismatching segments are checked for a duplicate session. Always true, except in a simulation that
+    /// verifies that it detects the resulting failures.
     #[inline]
     pub(crate) fn expects_twins(&self) -> bool {
         #[cfg(feature = "simulation")]
@@ -258,13 +257,13 @@ impl SessionTable {
         true
     }
 
-    /// Takes every segment for one of the session that is here.
+    /// Disables the check for duplicates, so that every segment is forwarded by the local session.
     #[cfg(feature = "simulation")]
     pub fn set_without_twins(&self) {
         self.without_twins.store(true, Ordering::Relaxed);
     }
 
-    /// A session with a twin is established: everybody should know.
+    /// Records that a session with a duplicate is now established, and queues it to be registered again.
     pub fn twin_won(&self, slot: Slot) {
         let record = self.record(slot);
         self.change(record, Transition::TwinSettled);
@@ -273,7 +272,7 @@ impl SessionTable {
     }
 
     fn say_again(&self, slot: Slot) {
-        // What finds no room is said with the next telling.
+        // If the queue is full, the next full resync registers the session.
         let _ = self.twins.again.push(slot);
     }
 
@@ -289,22 +288,22 @@ impl SessionTable {
         }
     }
 
-    /// Whether resets that are only a courtesy leave room for those of twins.
+    /// Whether an optional reset may be queued. Half of the queue is reserved for the resets of duplicates.
     pub(super) fn may_reset_more(&self) -> bool {
         self.twins.resets.len() < QUEUE / 2
     }
 
-    /// Has a half-open connection of a backend reset. One that finds no room is left to its own timer.
+    /// Queues the reset of a half-open backend connection. If the queue is full, the backend times it out itself.
     pub(super) fn reset_backend(&self, reset: HalfOpenReset) {
         let _ = self.twins.resets.push(reset);
     }
 
-    /// A backend's half-open connection that is to be reset now. For workers.
+    /// Takes the next half-open backend connection to reset. Called by workers.
     pub fn next_reset(&self) -> Option<HalfOpenReset> {
         self.twins.resets.pop()
     }
 
-    /// A session that homes have to be told of again.
+    /// Takes the next session to register with its witnesses again.
     pub fn next_said_again(&self) -> Option<Slot> {
         self.twins.again.pop()
     }

@@ -1,4 +1,4 @@
-//! Young sessions as their homes are told of them: each when it begins, and now and then all.
+//! Provides young sessions for registration with their witnesses: singly when they open, and all in a full resync.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::session::SessionRecord;
@@ -8,10 +8,10 @@ use super::record::{TIME_BASE_MS, state, word};
 use super::table::SessionTable;
 
 impl SessionTable {
-    /// The session in this slot as its homes are to be told of it: one that this director owns and the
-    /// store does not have, or has without knowing how far its handshake is; or any one whose backend has denied the
-    /// client: its owner may never hear of that, or be gone. Safe to call with any slot; it tells of whatever
-    /// session is there now.
+    /// The record to register with the witnesses for the session in this slot, if it needs registering. It does if this
+    /// director owns it and the store lacks it or its handshake state. It also does, whatever its owner, if the backend
+    /// has denied the connection, because the owner may be gone or may never see the reset. Safe to call with a stale
+    /// slot; the result then describes the slot's current session.
     pub fn young(&self, slot: Slot, now_ms: u64) -> Option<SessionRecord> {
         let record = self.record(slot);
         let version = record.live()?;
@@ -33,8 +33,8 @@ pub struct YoungWalk {
 }
 
 impl YoungWalk {
-    /// Looks at up to `slots` slots and hands out at most `most` sessions. Returns whether the walk is
-    /// complete. Sessions that begin behind its back are not its business.
+    /// Scans up to `slots` slots and visits at most `most` sessions. Returns whether the walk is complete. Sessions
+    /// that open in slots already scanned are not visited.
     pub fn step(
         &mut self,
         table: &SessionTable,
