@@ -1,108 +1,108 @@
-//! Where things lie in the memory that the XDP program shares: `bpf/lane.h` in words of eight bytes.
+//! The layout of the memory shared with the XDP program. It mirrors `bpf/lane.h`, in 64-bit words.
 #![forbid(unsafe_code)]
 
-/// Lines of a group.
+/// Flow entries per hash group.
 pub(super) const GROUP: usize = 16;
-/// Next hops of a generation.
+/// Next hops per generation.
 pub(crate) const HOPS: usize = 4_096;
 /// Generations of next hops that are kept.
 pub(super) const GENERATIONS: usize = 4;
 /// Receive queues.
 pub(super) const QUEUES: usize = 256;
-/// Marks the ticket in front of a frame.
+/// The magic number that marks a ticket in front of a frame.
 pub(super) const TICKET: u32 = 0x544b_4801;
 
-/// Words of a line: a direction of a session, on a cache line of its own.
+/// Words per flow entry. An entry describes one direction of a session and fills one cache line.
 pub(super) const LINE: usize = 8;
 /// Words of a next hop.
 pub(super) const HOP: usize = 2;
 /// Words of a queue.
 pub(super) const QUEUE: usize = 16;
-/// Where in a queue's words it says which packets have left.
+/// The index of the queue's word in which the worker reports which packets it has finished.
 pub(super) const DONE: usize = 8;
-/// Words of a processor's tally.
+/// Words of one CPU's counters.
 pub(super) const TALLY: usize = 16;
-/// Words of what the daemon tells.
+/// Words of the control block, which the daemon writes.
 pub(super) const CONTROL: usize = 8;
 
-/// Words of a line.
+/// Indexes of the words of a flow entry.
 pub(super) mod word {
-    /// State (low byte), generation of the next hops (32 bits), count of uses.
+    /// State (low byte), generation of the next hops (32 bits), reuse counter.
     pub const STATE: usize = 0;
     /// Source and destination address.
     pub const ADDRESSES: usize = 1;
-    /// Ports, [`way`](super::way), account.
+    /// Ports, the bits of [`way`](super::way), counter slot.
     pub const WAY: usize = 2;
-    /// Source and destination address afterwards.
+    /// Source and destination address after translation.
     pub const NEW_ADDRESSES: usize = 3;
-    /// Ports afterwards, and what that does to the checksums.
+    /// Ports after translation, and the checksum deltas.
     pub const NEW_PORTS: usize = 4;
     /// Sequence end and acknowledgement (high half) of the last segment.
     pub const NUMBERS: usize = 5;
-    /// When it came.
+    /// The time of the last packet.
     pub const SEEN: usize = 6;
-    /// Which packets are on their way through the worker.
+    /// Whether packets of this direction are in flight through the worker.
     pub const ORDER: usize = 7;
 }
 
-/// How a direction goes, in the third quarter of [`word::WAY`]: the next hop's number, and these.
+/// The upper half of [`word::WAY`]: the next hop's index, three flags and the counter slot.
 pub(super) mod way {
-    /// Where it begins.
+    /// The bit offset of the next hop's index.
     pub const SHIFT: u32 = 32;
     /// The packets are UDP.
     pub const IS_UDP: u64 = 1 << (SHIFT + 12);
-    /// They come from the backend.
+    /// The packets come from the backend.
     pub const FROM_BACKEND: u64 = 1 << (SHIFT + 13);
-    /// The backend has got a PROXY protocol header before the client's data.
+    /// The backend has received a PROXY header before the client's data.
     pub const PREFACED: u64 = 1 << (SHIFT + 14);
-    /// Where the account is.
+    /// The bit offset of the counter slot.
     pub const ACCOUNT_SHIFT: u32 = 48;
 }
 
-/// Bytes of the PROXY protocol header that a session of the lane has: its client has an IPv4 address.
+/// The length of the PROXY header in bytes. It is constant, because the fast lane handles only IPv4 clients.
 pub(crate) const PREFACE: u32 = 28;
 
-/// Words of what the daemon tells.
+/// Indexes of the words of the control block.
 pub(super) mod control {
     /// The first interface's MAC address.
     pub const STATION: usize = 0;
     /// The generation of the next hops.
     pub const GENERATION: usize = 1;
-    /// Until when sessions may be forwarded by the program.
+    /// The time until which the program may forward packets.
     pub const LEASE: usize = 2;
     /// The second interface's MAC address.
     pub const SECOND: usize = 3;
 }
 
-/// States of a line.
+/// States of a flow entry.
 pub(super) mod state {
-    /// It never was in use: nothing lies behind it.
+    /// Never used. A lookup stops here.
     pub const NEVER_USED: u64 = 0;
-    /// It is free.
+    /// Free, but a lookup continues past it (a tombstone).
     pub const LEFT: u64 = 1;
-    /// Somebody writes it.
+    /// A thread is writing it.
     pub const WRITING: u64 = 2;
     /// It is in use.
     pub const LIVE: u64 = 3;
-    /// Where the state is.
+    /// The mask of the state.
     pub const MASK: u64 = 0xff;
     /// The lowest bit of the generation.
     pub const GENERATION_SHIFT: u32 = 8;
-    /// One more use.
+    /// The increment of the reuse counter.
     pub const USE: u64 = 1 << 40;
 }
 
-/// What [`word::ORDER`] says, above the ticket, when that packet is the last one that went up. Above it stands how many
-/// went up in a row.
+/// A state of [`word::ORDER`]: the low half holds the ticket of the last packet passed to the worker. The bits above
+/// the state count the packets passed in a row.
 pub(super) const TICKETED: u64 = 1 << 32;
 
-/// What [`word::ORDER`] says when nothing of a direction is on its way through the worker.
+/// A state of [`word::ORDER`]: no packet of this direction is in flight through the worker.
 pub(super) const CLEAR: u64 = 2 << 32;
 
-/// What the program is told when it is loaded: `struct setup`.
+/// The program's load-time parameters: `struct setup`.
 pub(crate) type Setup = [u32; 8];
 
-/// So many packets of a direction in a row go up before one of them is overtaken.
+/// After this many consecutive packets of a direction were passed to the worker, the fast lane may overtake them.
 pub(super) const PATIENCE: u64 = 1_024;
 
 #[cfg(test)]
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_those_of_the_program() {
+    fn constants_match_the_xdp_program() {
         let source = include_str!("../../bpf/lane.h");
         let defined = |name: &str| -> Option<u64> {
             let line = source.lines().find_map(|l| l.strip_prefix(&format!("#define {name} ")))?;

@@ -4,17 +4,17 @@ use std::sync::atomic::AtomicU64;
 
 use crate::xdp::sys::Mapping;
 
-/// Memory of a BPF array, or the process's own where there is no program (simulations and tests). It begins at a page, so
-/// that a line is one cache line.
+/// The memory of a BPF array, or private memory if there is no program (simulations and tests). It is page-aligned, so
+/// that each flow entry is one cache line.
 #[derive(Debug)]
 pub(crate) struct Words(pub(crate) Mapping);
 
 impl Words {
-    /// Zeros of the process. Panics when the address space cannot hold them: at start only.
+    /// Allocates zeroed private memory. Panics if the address space is exhausted, which can happen only at startup.
     pub(crate) fn owned(count: usize) -> Words {
         let memory =
             Mapping::anonymous(count * size_of::<AtomicU64>()).expect("memory for the fast lane");
-        // Without them it is only slower.
+        // Huge pages only improve speed, so a failure is ignored.
         let _ = memory.advise_huge_pages();
         Words(memory)
     }
@@ -24,8 +24,8 @@ impl Words {
     #[inline]
     pub(crate) fn get(&self) -> &[AtomicU64] {
         let (first, bytes) = (self.0.address().as_ptr().cast::<AtomicU64>(), self.0.length());
-        // SAFETY: the mapping is as long, page-aligned, and lives as long as `self`. Everybody on this side uses it as
-        // atomics; the program on the other side reads and writes aligned words.
+        // SAFETY: the mapping is `bytes` long, page-aligned, and lives as long as `self`. This process accesses it only
+        // through atomics, and the XDP program reads and writes aligned words.
         unsafe { std::slice::from_raw_parts(first.cast_const(), bytes / size_of::<AtomicU64>()) }
     }
 }

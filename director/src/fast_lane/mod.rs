@@ -1,17 +1,17 @@
 //! The fast lane: the XDP program forwards packets of established sessions itself.
 //!
-//! A session is entered by a worker when its packets need no thought any more, and taken out as soon as they do
-//! ([`SessionTable`](crate::session::SessionTable) decides both). For each direction there is a *line*: what its
-//! packets look like, what becomes of them, and what was last seen of them. The program (`bpf/lane.h`) looks for a
-//! line first; a packet that it finds none for, or that is in any doubt, goes up to the worker as ever.
+//! A worker enters a session when it becomes eligible, and the session is removed as soon as it no longer is
+//! ([`SessionTable`](crate::session::SessionTable) decides both). Each direction has a *flow entry* with the key to
+//! match, the rewrite to apply, and the time and sequence numbers of the last packet. The program (`bpf/lane.h`) looks
+//! for a flow entry first. A packet that has none, or that fails any check, is passed to the worker.
 //!
-//! - A line has one owner. Its state word is taken by compare-and-swap, and its count of uses tells a reader that the
-//!   line was another one's meanwhile.
-//! - Next hops lie in an array of their own. When one changes, the array's *generation* does, and packets go by the
-//!   worker until their session was entered anew.
-//! - Packets keep their order: what goes up carries a ticket, and later packets of the direction follow it until the
-//!   worker says that it has left.
-//! - The program forwards only while a *lease* runs, which the workers renew.
+//! - A flow entry has one owner, which claims its state word by compare-and-swap. A reuse counter lets readers detect
+//!   that the entry changed while they read it.
+//! - Next hops are in a separate array. When one changes, the array's *generation* changes, and packets are passed to
+//!   the worker until it has entered their session again.
+//! - Packet order is preserved. A packet passed to the worker carries a *ticket*, and later packets of that direction
+//!   are passed too, until the worker reports that the ticket's packet has left.
+//! - The program forwards only while its *lease* is valid. The workers renew the lease.
 #![deny(unsafe_code)]
 
 pub(crate) mod layout;
@@ -37,19 +37,19 @@ pub(crate) use memory::Words;
 pub use model::Passage;
 pub(crate) use quick::Glance;
 
-/// How long (ms) the program goes on without its workers. As long as a guard may need to let go of the routes.
+/// How long (ms) the program keeps forwarding without its workers. The guard may need this long to withdraw the routes.
 const LEASE_MS: u64 = 1_000;
 
-/// 256 MiB. Sessions that find no place go by a worker.
+/// The maximum number of flow entries (256 MiB). Sessions that get no entry are forwarded by a worker.
 const MOST_LINES: usize = 1 << 22;
 
-/// Where a tally counts the packets that the second interface has sent.
+/// The index of the per-CPU counter of packets sent by the second interface.
 const SECOND: usize = 6;
 
 /// Bytes of a ticket.
 const TICKET_BYTES: usize = 8;
 
-/// What the kernel keeps free in front of a received frame.
+/// The bytes that the kernel keeps free in front of a received frame.
 const HEADROOM: u32 = 256;
 
 /// The memory that the program and the workers share.
@@ -63,7 +63,7 @@ pub(crate) struct Memory {
     pub(crate) accounts: Arc<Traffic>,
 }
 
-/// What the program has forwarded by itself.
+/// Counts of the packets that the XDP program has forwarded by itself.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Forwarded {
     /// Packets to backends.
@@ -76,55 +76,55 @@ pub struct Forwarded {
     pub to_client_bytes: u64,
 }
 
-/// What was last seen of a direction.
+/// The time and sequence numbers of a direction's last packet.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct News {
-    /// When (ms, CLOCK_MONOTONIC); 0: never.
+    /// The time (ms, CLOCK_MONOTONIC), or 0 if no packet was seen.
     pub(crate) seen_ms: u64,
     /// Sequence end and acknowledgement.
     pub(crate) numbers: (u32, u32),
 }
 
-/// One direction of a session as it is entered.
+/// The parameters of a new flow entry, for one direction of a session.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Way {
-    /// What its packets look like.
+    /// The flow key of its packets.
     pub(crate) key: FlowKey,
-    /// What the other direction's packets look like.
+    /// The flow key of the other direction's packets.
     pub(crate) other: FlowKey,
     /// Whether it comes from the backend.
     pub(crate) from_backend: bool,
-    /// Whether the backend has got a PROXY protocol header before the client's data.
+    /// Whether the backend has received a PROXY header before the client's data.
     pub(crate) prefaced: bool,
-    /// Number and generation of its next hop.
+    /// The index and generation of its next hop.
     pub(crate) hop: (u16, u32),
-    /// What its packets count for.
+    /// The counter slot for its packets.
     pub(crate) account: Account,
-    /// What was last seen of it.
+    /// The time and sequence numbers of its last packet.
     pub(crate) news: News,
-    /// Whether none of its packets can be on its way to a worker. Otherwise the next one goes up, too, unless its
-    /// queue is empty.
+    /// Set if none of its packets can be in flight to a worker. Otherwise the next packet is passed to the worker too,
+    /// unless the worker's queue is empty.
     pub(crate) clear: bool,
 }
 
-/// The lane.
+/// The daemon's side of the fast lane.
 #[derive(Debug)]
 pub struct FastLane {
     memory: Memory,
     setup: layout::Setup,
     closed: OnceLock<&'static str>,
-    /// For how long (ms) the program goes on without its workers.
+    /// How long (ms) the program keeps forwarding without its workers.
     lease_ms: AtomicU64,
     #[cfg(feature = "simulation")]
     blind: std::sync::atomic::AtomicBool,
 }
 
-/// Four bytes as the packet has them, in a word as the program reads it.
+/// Converts four packet bytes to a word in native byte order, as the program reads them.
 fn quad(bytes: [u8; 4]) -> u64 {
     u64::from(u32::from_ne_bytes(bytes))
 }
 
-/// Where an interface's MAC address is told.
+/// The index of the control word that holds an interface's MAC address.
 fn station_at(port: usize) -> usize {
     if port == 0 { control::STATION } else { control::SECOND }
 }
@@ -138,7 +138,7 @@ fn ports(key: &FlowKey) -> [u8; 4] {
     [a, b, c, d]
 }
 
-/// What changed bytes do to a checksum over them (RFC 1624), in the byte order of the packet.
+/// The checksum delta for these changes (RFC 1624), in the packet's byte order.
 fn delta(changes: &[([u8; 4], [u8; 4])]) -> u16 {
     let sum = |(old, new): &([u8; 4], [u8; 4])| {
         u64::from(!u32::from_ne_bytes(*old)) + u64::from(u32::from_ne_bytes(*new))
@@ -147,22 +147,22 @@ fn delta(changes: &[([u8; 4], [u8; 4])]) -> u16 {
 }
 
 impl FastLane {
-    /// How the program is to be set up for `max_sessions`. The key has to be random in production. Received frames lie
-    /// in chunks of so many bytes. `on`: whether the program forwards anything.
+    /// The program's load-time parameters for `max_sessions`. `key` must be random in production. `chunk_bytes` is the
+    /// size of a receive buffer, and `on` sets whether the program forwards anything.
     pub(crate) fn setup(
         max_sessions: u32,
         chunk_bytes: u32,
         key: [u32; 4],
         on: bool,
     ) -> layout::Setup {
-        // Half full when all sessions are there, which keeps a look at one or two lines.
+        // The table is half full at `max_sessions`, which keeps a lookup to one or two entries.
         let lines = (max_sessions as usize * 4).clamp(GROUP, MOST_LINES);
         let groups = (lines / GROUP).next_power_of_two();
         let room = chunk_bytes.saturating_sub(HEADROOM + TICKET_BYTES as u32);
         [key[0], key[1], key[2], key[3], groups as u32 - 1, room, on.into(), 0]
     }
 
-    /// The lane in memory that was set up like this.
+    /// Creates the fast lane over memory that was allocated for `setup`.
     pub(crate) fn new(memory: Memory, setup: layout::Setup) -> FastLane {
         FastLane {
             memory,
@@ -174,7 +174,7 @@ impl FastLane {
         }
     }
 
-    /// Where a direction's line lies; all as in the packet.
+    /// The hash that locates a flow entry. All arguments are in the packet's byte order.
     #[inline]
     fn hash(&self, source: u32, destination: u32, ports: u32, protocol: u8) -> u32 {
         let [k0, k1, k2, k3, ..] = self.setup;
@@ -193,16 +193,16 @@ impl FastLane {
         self.memory.lines.get().get(first..first + LINE)?.try_into().ok()
     }
 
-    /// The lines where a key may lie, in the order in which they are looked at.
+    /// The indexes of the flow entries that may hold a key, in lookup order.
     fn places(&self, hash: u32) -> impl Iterator<Item = u32> + use<> {
         let group = (hash >> 4 & self.setup[4]) * GROUP as u32;
         (0..GROUP as u32).map(move |i| group + (hash.wrapping_add(i) & (GROUP as u32 - 1)))
     }
 
-    /// Enters a direction. Returns its line, if there was one for it.
+    /// Adds a flow entry for one direction. Returns its index, or `None` if no entry is free or an address is not IPv4.
     pub(crate) fn enter(&self, way: &Way) -> Option<u32> {
         let (old, new) = (addresses(&way.key)?, addresses(&way.other)?);
-        // The packet goes from where the other direction ends to where it begins.
+        // The translated packet has the reverse of the other direction's key.
         let (new, old_ports) = ([new[1], new[0]], ports(&way.key));
         let [a, b, c, d] = ports(&way.other);
         let new_ports = [c, d, a, b];
@@ -249,19 +249,19 @@ impl FastLane {
         Some(index)
     }
 
-    /// Takes a direction out; its owner does, once. Returns what was last seen of it.
+    /// Removes a flow entry and returns the data of its last packet. Only its owner may call this, and only once.
     pub(crate) fn leave(&self, index: u32) -> News {
         let Some(line) = self.line(index) else { return News::default() };
         let before = line[word::STATE].load(Ordering::Relaxed);
-        // Nobody finds it from now on. A packet that is being forwarded may still leave its news.
+        // Lookups stop finding the entry. A packet that is already being forwarded may still update it.
         let news = self.news(index);
         line[word::STATE].store(before & !state::MASK | state::LEFT, Ordering::Release);
         self.tidy(index);
         news
     }
 
-    /// Lines that are free, with none behind them that was ever in use, are as new: a look ends there. (Somebody may take
-    /// one at this moment, behind which nobody would look for it. Its packets go by the worker then.)
+    /// Turns trailing tombstones back into never-used entries, so that lookups stop earlier. An entry that another
+    /// thread claims at the same moment may become unreachable. Its packets are then forwarded by the worker.
     fn tidy(&self, mut index: u32) {
         let near = |index: u32, by: u32| {
             index & !(GROUP as u32 - 1) | index.wrapping_add(by) & (GROUP as u32 - 1)
@@ -284,7 +284,7 @@ impl FastLane {
         }
     }
 
-    /// Whether a direction was entered with next hops of this generation.
+    /// Whether a flow entry uses the next hops of this generation.
     pub(crate) fn is_of(&self, index: u32, generation: u32) -> bool {
         self.line(index).is_some_and(|line| {
             (line[word::STATE].load(Ordering::Relaxed) >> state::GENERATION_SHIFT) as u32
@@ -292,7 +292,7 @@ impl FastLane {
         })
     }
 
-    /// What was last seen of a direction.
+    /// The time and sequence numbers of a flow entry's last packet.
     pub(crate) fn news(&self, index: u32) -> News {
         let Some(line) = self.line(index) else { return News::default() };
         let numbers = line[word::NUMBERS].load(Ordering::Relaxed);
@@ -302,7 +302,7 @@ impl FastLane {
         }
     }
 
-    /// Notes what a worker has seen of a direction.
+    /// Stores the time and sequence numbers of a packet that a worker forwarded.
     pub(crate) fn note(&self, index: u32, news: &News) {
         let Some(line) = self.line(index) else { return };
         let (end, ack) = news.numbers;
@@ -310,18 +310,18 @@ impl FastLane {
         line[word::SEEN].store(news.seen_ms, Ordering::Relaxed);
     }
 
-    /// Learns the next hops of tables that workers are about to go by.
+    /// Writes the next hops of new tables, before the workers switch to them.
     pub fn prepare(&self, tables: &ForwardingTables) {
         let ways = tables.ways();
         self.set_hops(ways.generation(), ways.hops().iter());
     }
 
-    /// The workers go by these tables: sessions that were entered with other next hops go by them, too.
+    /// Switches to the next hops of these tables. Sessions entered with another generation are passed to the workers.
     pub fn follow(&self, tables: &ForwardingTables) {
         self.set_generation(tables.ways().generation());
     }
 
-    /// Writes the next hops of a generation: the first twelve bytes of a frame, and its largest IP packet.
+    /// Writes the next hops of a generation. Each has the two MAC addresses of a frame, and the MTU.
     pub(crate) fn set_hops<'h>(&self, generation: u32, hops: impl Iterator<Item = &'h NextHop>) {
         let first = generation as usize % layout::GENERATIONS * HOPS * HOP;
         let cells = self.memory.hops.get().get(first..first + HOPS * HOP).unwrap_or(&[]);
@@ -338,12 +338,12 @@ impl FastLane {
         }
     }
 
-    /// From now on sessions that were entered with next hops of another generation go by the worker.
+    /// Sets the current generation of next hops. Sessions entered with another one are passed to the workers.
     pub(crate) fn set_generation(&self, generation: u32) {
         self.tell(control::GENERATION, generation.into());
     }
 
-    /// From now on frames that come in by an interface for another MAC address are the kernel's.
+    /// Sets an interface's MAC address. Frames that arrive there for another address are left to the kernel.
     pub(crate) fn set_station(&self, port: usize, [a, b, c, d, e, f]: [u8; 6]) {
         self.tell(station_at(port), u64::from_ne_bytes([a, b, c, d, e, f, 0, 0]));
     }
@@ -356,7 +356,7 @@ impl FastLane {
         [a, b, c, d, e, f]
     }
 
-    /// The workers live.
+    /// Renews the lease, which shows that the workers are running.
     #[inline]
     pub(crate) fn renew(&self, now_ms: u64) {
         if self.closed.get().is_none() {
@@ -364,38 +364,38 @@ impl FastLane {
         }
     }
 
-    /// For how long the program goes on when the workers do not: none, as long as a guard may need.
+    /// Sets how long the program keeps forwarding after the workers stop. `None` selects the default, `LEASE_MS`.
     pub(crate) fn outlive(&self, patience: Option<std::time::Duration>) {
         let lease_ms = patience.map_or(LEASE_MS, |p| p.as_millis() as u64);
         self.lease_ms.store(lease_ms, Ordering::Relaxed);
     }
 
-    /// Ends forwarding by the program for good: the workers carry everything.
+    /// Permanently stops forwarding by the XDP program. The workers then forward all packets.
     pub(crate) fn close(&self, why: &'static str) {
         let _ = self.closed.set(why);
         self.tell(control::LEASE, 0);
         tracing::warn!("the fast lane is closed, every packet goes by a worker: {why}");
     }
 
-    /// Forwards segments whatever their numbers are.
+    /// Disables the check of sequence numbers.
     #[cfg(feature = "simulation")]
     pub fn set_blind(&self) {
         self.blind.store(true, Ordering::Relaxed);
     }
 
-    /// Why it is closed, if it is.
+    /// Why the fast lane is closed, if it is.
     pub fn closed(&self) -> Option<&'static str> {
         self.closed.get().copied()
     }
 
-    /// The packets of a queue have left, up to the one with this ticket. `parked`: but for some in the waiting room.
+    /// Reports that a queue's packets up to `ticket` have left. `parked` means that some are in the waiting room.
     pub fn done(&self, queue: u32, ticket: u32, parked: bool) {
         if let Some(cell) = self.memory.queues.get().get(queue as usize * QUEUE + DONE) {
             cell.store(u64::from(parked) << 32 | u64::from(ticket), Ordering::Release);
         }
     }
 
-    /// The same by account.
+    /// The program's packet and byte counts by counter slot.
     pub(crate) fn traffic(&self) -> &Arc<Traffic> {
         &self.memory.accounts
     }
@@ -409,7 +409,7 @@ impl FastLane {
         if port == 0 { all.saturating_sub(second) } else { second }
     }
 
-    /// What the program has forwarded.
+    /// The program's packet and byte counts, summed over all CPUs.
     pub(crate) fn forwarded(&self) -> Forwarded {
         let mut sum = Forwarded::default();
         for of_one in self.memory.tallies.get().as_chunks::<TALLY>().0 {
@@ -423,7 +423,7 @@ impl FastLane {
     }
 }
 
-/// The ticket that a frame from the program begins with, in so many bytes.
+/// The ticket in front of a frame from the program, if any, and its length in bytes.
 #[inline]
 pub(crate) fn ticket(frame: &[u8]) -> Option<(u32, usize)> {
     let [a, b, c, d, e, f, g, h] = *frame.first_chunk::<TICKET_BYTES>()?;
@@ -432,7 +432,7 @@ pub(crate) fn ticket(frame: &[u8]) -> Option<(u32, usize)> {
 }
 
 impl Memory {
-    /// The memory of a lane that is set up like this, each part from `share` by its name in `bpf/lane.h`.
+    /// Allocates the memory for `setup`. `share` provides each part, given its map name in `bpf/lane.h`.
     pub(crate) fn of<E>(
         setup: &layout::Setup,
         processors: usize,
@@ -451,18 +451,18 @@ impl Memory {
 }
 
 impl FastLane {
-    /// A lane in ordinary memory, without a program.
+    /// Creates a fast lane in private memory, without an XDP program.
     pub fn without_program_for(max_sessions: u32, key: [u32; 4]) -> FastLane {
         FastLane::in_process(FastLane::setup(max_sessions, 2_048, key, true))
     }
 
-    /// The smallest one: a single group.
+    /// Creates the smallest fast lane, with a single group.
     #[cfg(test)]
     fn simulated_group() -> FastLane {
         FastLane::without_program_for(1, [7; 4])
     }
 
-    /// One that puts the same keys at the same places as another.
+    /// Creates a fast lane that hashes keys to the same entries as `other`.
     #[cfg(test)]
     fn simulated_as(other: &FastLane) -> FastLane {
         FastLane::in_process(other.setup)

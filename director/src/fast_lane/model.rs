@@ -1,4 +1,4 @@
-//! The whole program `bpf/lane.h` as a model, for simulations and to compare the two.
+//! A Rust model of the XDP program in `bpf/lane.h`, used in simulations and to test the program against it.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::Ordering;
@@ -10,14 +10,14 @@ use super::{FastLane, TICKETED};
 /// What the program does with a packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Passage {
-    /// It was rewritten, and is sent.
+    /// The packet was rewritten and is sent.
     Forwarded,
-    /// It is the worker's, with this ticket if its direction is in the lane or may enter it.
+    /// The packet is passed to the worker. It has a ticket if its direction has a flow entry or may get one.
     Up(Option<u32>),
 }
 
 impl FastLane {
-    /// What the program would do with a frame for a director that came in on a queue, and does.
+    /// Processes a frame for this director that arrived on `queue`, exactly as the XDP program would.
     pub fn pass(&self, queue: u32, frame: &mut [u8], now_ms: u64) -> Passage {
         self.try_pass(queue, frame, now_ms).unwrap_or(Passage::Up(None))
     }

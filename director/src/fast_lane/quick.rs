@@ -1,7 +1,7 @@
-//! Forwarding by a line alone: what `bpf/lane.h` does, for packets that reach a worker all the same, and where there is
-//! no program that could do it.
+//! Forwards packets by their flow entry alone, as `bpf/lane.h` does. Workers use this for eligible packets that reach
+//! them anyway, and for all eligible packets when the XDP program cannot forward.
 //!
-//! A worker looks at a whole batch in two passes, so that the cache misses of all packets overlap: [`Glance::at`] and
+//! A worker processes a batch in two passes, so that the cache misses of all packets overlap: first [`Glance::at`] and
 //! [`FastLane::prefetch`], then [`FastLane::translate`].
 #![forbid(unsafe_code)]
 
@@ -16,20 +16,20 @@ use crate::session::prefetch;
 use crate::wire::checksum::fold;
 use crate::wire::tcp::has_usual_options;
 
-/// How far from the last numbers of its direction a segment's may be. As in `bpf/lane.h`.
+/// How far a segment's sequence numbers may be from the last ones of its direction. Must match `bpf/lane.h`.
 const NEAR: u32 = 1 << 24;
 
-/// Ethernet and IPv4 without options.
+/// The length of the Ethernet header and an IPv4 header without options.
 const IP_END: usize = 34;
-/// Ethernet, IPv4 without options, and the ports with four bytes more: all of UDP's header.
+/// The length of those headers plus a UDP header.
 const HEAD: usize = 42;
-/// The same with TCP's header.
+/// The length of those headers plus a TCP header without options.
 const TCP_HEAD: usize = 54;
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
-/// A packet at first sight.
+/// The parsed header fields that the fast lane needs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Glance {
     source: u32,
@@ -38,11 +38,11 @@ pub(crate) struct Glance {
     hash: u32,
     seq: u32,
     ack: u32,
-    /// Sequence number behind it.
+    /// The sequence number that follows the segment.
     end: u32,
     length: u16,
     protocol: u8,
-    /// Nothing about it by itself asks for thought.
+    /// Whether the packet's TTL and TCP flags allow the fast lane.
     plain: bool,
 }
 
@@ -52,7 +52,7 @@ fn at32(head: &[u8; HEAD], at: usize) -> u32 {
 }
 
 impl Glance {
-    /// Of a frame whose direction may be in the lane.
+    /// Parses a frame. Returns `None` for packets that never use the fast lane.
     #[inline]
     pub(crate) fn at(frame: &[u8]) -> Option<Glance> {
         let head: &[u8; HEAD] = frame.first_chunk()?;
@@ -109,7 +109,7 @@ impl Glance {
         1 << (self.hash >> 26)
     }
 
-    /// Its flow.
+    /// The packet's flow key.
     pub(crate) fn key(&self) -> FlowKey {
         let [a, b, c, d] = self.ports.to_ne_bytes();
         FlowKey {
@@ -122,7 +122,7 @@ impl Glance {
     }
 }
 
-/// A direction's line as it was at one moment.
+/// A snapshot of a flow entry.
 #[derive(Clone, Copy)]
 pub(super) struct Line<'l> {
     pub(super) words: &'l [AtomicU64; LINE],
@@ -133,12 +133,12 @@ pub(super) struct Line<'l> {
 }
 
 impl Line<'_> {
-    /// Whether the backend counts more bytes of its client than that has sent: its header.
+    /// Whether the backend's sequence numbers for the client are shifted by a PROXY header.
     fn prefaced(&self) -> bool {
         self.way & way::PREFACED != 0
     }
 
-    /// What a segment acknowledges, in its client's count.
+    /// A segment's acknowledgement number, in the client's numbering.
     fn acked(&self, glance: &Glance) -> u32 {
         let by_backend = self.prefaced() && self.way & way::FROM_BACKEND != 0;
         glance.ack.wrapping_sub(if by_backend { PREFACE } else { 0 })
@@ -150,7 +150,7 @@ impl Line<'_> {
     }
 }
 
-/// Whether a segment has no options but perhaps timestamps, so no numbers in them.
+/// Whether a segment has no options, or only timestamps. Its options then hold no sequence numbers to translate.
 fn says_little(frame: &[u8]) -> bool {
     match frame.get(46).map(|offset| offset >> 4) {
         Some(5) => true,
@@ -160,18 +160,18 @@ fn says_little(frame: &[u8]) -> bool {
 }
 
 impl FastLane {
-    /// Begins to fetch what is known of a packet's direction.
+    /// Computes a packet's hash and prefetches its flow entry.
     #[inline]
     pub(crate) fn prefetch(&self, glance: &mut Glance) {
         let Glance { source, destination, ports, protocol, .. } = *glance;
         glance.hash = self.hash(source, destination, ports, protocol);
-        // One time in three it is the second one.
+        // Prefetch two entries, because the second is the right one in a third of the lookups.
         for line in self.places(glance.hash).take(2).filter_map(|index| self.line(index)) {
             prefetch(line);
         }
     }
 
-    /// The line of a packet.
+    /// Looks up a packet's flow entry.
     #[inline]
     pub(super) fn find(&self, glance: &Glance) -> Option<Line<'_>> {
         let addresses = u64::from(glance.source) | u64::from(glance.destination) << 32;
@@ -192,7 +192,7 @@ impl FastLane {
                 continue;
             }
             let (new_addresses, new_ports) = (get(word::NEW_ADDRESSES), get(word::NEW_PORTS));
-            // Another session's by now, if somebody was at it meanwhile.
+            // If the state word has changed meanwhile, the entry may belong to another session.
             fence(Ordering::Acquire);
             let still = get(word::STATE) == before;
             return still.then_some(Line { words, state: before, way, new_addresses, new_ports });
@@ -200,7 +200,7 @@ impl FastLane {
         None
     }
 
-    /// Whether a packet needs no thought, and then its next hop.
+    /// Returns the packet's next hop if the packet is eligible for the fast lane.
     #[inline]
     pub(super) fn fits(
         &self,
@@ -237,7 +237,7 @@ impl FastLane {
         fits.then_some(hop)
     }
 
-    /// Rewrites a packet and notes it. Returns whether it comes from the backend, and what it counts for.
+    /// Rewrites a packet and updates its flow entry. Returns whether it comes from the backend, and its counter slot.
     #[inline]
     pub(super) fn apply(
         glance: &Glance,
@@ -273,7 +273,7 @@ impl FastLane {
         }
         let bytes: &mut [u8; HEAD] = frame.first_chunk_mut()?;
         if glance.protocol == UDP && [bytes[40], bytes[41]] != [0, 0] {
-            // Zero would mean that there is none (RFC 768).
+            // A checksum of zero would mean that there is none (RFC 768).
             let new = match adjusted([bytes[40], bytes[41]], transport) {
                 0 => 0xffff,
                 new => new,
@@ -295,8 +295,8 @@ impl FastLane {
         Some((line.way & way::FROM_BACKEND != 0, account))
     }
 
-    /// Forwards a packet that needs no thought: rewrites it, and tells whether it comes from the backend, and what it
-    /// counts for. None: the packet is as it was.
+    /// Rewrites a packet that is eligible for the fast lane. Returns whether it comes from the backend, and its counter
+    /// slot. Returns `None`, with the packet unchanged, if it is not eligible.
     #[inline]
     pub(crate) fn translate(
         &self,

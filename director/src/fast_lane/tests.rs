@@ -1,4 +1,4 @@
-//! The program against its model: the same packets go the same way, and come out alike.
+//! Compares the XDP program with its model: both must give each packet the same verdict and the same bytes.
 
 mod run;
 mod speed;
@@ -57,12 +57,12 @@ fn protocol_of(n: u32) -> Protocol {
     if n.is_multiple_of(3) { Protocol::Udp } else { Protocol::Tcp }
 }
 
-/// Whether a session's backend has got a PROXY protocol header.
+/// Whether a session's backend has received a PROXY header.
 fn is_prefaced(n: u32) -> bool {
     n % 4 == 1 && protocol_of(n) == Protocol::Tcp
 }
 
-/// A frame of a flow, whole and plain, as an independent encoder makes it.
+/// Builds a valid frame of a flow with an independent encoder.
 fn frame(key: &FlowKey, rng: &mut SmallRng, numbers: (u32, u32)) -> Vec<u8> {
     let (src, dst) = (key.src.v4_octets().unwrap(), key.dst.v4_octets().unwrap());
     let packet = etherparse::PacketBuilder::ethernet2([2, 0, 0, 0, 0, 1], STATION).ipv4(
@@ -94,7 +94,7 @@ fn frame(key: &FlowKey, rng: &mut SmallRng, numbers: (u32, u32)) -> Vec<u8> {
     bytes
 }
 
-/// Changes something that may matter.
+/// Truncates the frame or flips a random bit.
 fn spoil(frame: &mut Vec<u8>, rng: &mut SmallRng) {
     let at = match rng.random_range(0..6) {
         0 => rng.random_range(0..14),
@@ -108,19 +108,19 @@ fn spoil(frame: &mut Vec<u8>, rng: &mut SmallRng) {
     }
 }
 
-/// Some of the lowest numbers, and of the highest. Each session has one of its own.
+/// A distinct counter slot for each session, from the lowest and the highest indexes.
 fn account_of(n: u32) -> Account {
     Account(if n.is_multiple_of(2) { n as u16 } else { (ACCOUNTS as u32 - n) as u16 })
 }
 
-/// Of every other session a worker, whose clock is ahead, has said when it came.
+/// For every other session, a last-packet time written by a worker whose clock is ahead.
 fn seen_by_worker(n: u32) -> u64 {
     if n.is_multiple_of(2) { 0 } else { u64::from(u32::MAX) << 8 }
 }
 
-/// Otherwise every look at a group where nothing is would go through all of its lines, some days after the start.
+/// Otherwise, after a few days, every lookup in an empty group would scan all of its entries.
 #[test]
-fn lines_that_were_left_are_as_new() {
+fn removed_entries_leave_no_tombstones() {
     let lane = FastLane::simulated_group();
     let mut rng = SmallRng::seed_from_u64(2);
     for _ in 0..100 {
@@ -151,13 +151,13 @@ fn lines_that_were_left_are_as_new() {
 }
 
 #[test]
-fn the_program_does_what_its_model_does() {
+fn xdp_program_matches_its_model() {
     if !privileged() {
         return;
     }
     let room = FrameRoom { chunk_bytes: 2_048, frame_bytes: 2_048 };
     let mut steering = Steering::load(SESSIONS, room, None).unwrap();
-    // Only what goes to a socket gets a ticket.
+    // Only packets that are redirected to a socket get a ticket.
     let _socket = steering.add_idle_socket();
     steering.set_addresses([], (0..2).map(|side| key(0, Protocol::Tcp)[side].dst)).unwrap();
     let program = steering.program_fd().unwrap();

@@ -1,18 +1,18 @@
-//! Running an XDP program over a frame, without an interface.
+//! Runs an XDP program on a frame, without an interface.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-/// What came of a run.
+/// The result of a run.
 pub(super) struct Ran {
     /// `XDP_DROP` and so on.
     pub(super) verdict: u32,
-    /// The frame, with what lies before it.
+    /// The resulting frame, including any bytes that the program prepended.
     pub(super) frame: Vec<u8>,
-    /// How long one time took (ns).
+    /// The mean duration (ns) of one repetition.
     pub(super) ns: u32,
 }
 
-/// Runs a program so many times over the same memory (`BPF_PROG_TEST_RUN`).
+/// Runs a program `times` times on the same buffer (`BPF_PROG_TEST_RUN`).
 #[allow(unsafe_code)]
 pub(super) fn run(program: BorrowedFd<'_>, frame: &[u8], times: u32) -> Ran {
     #[repr(C)]

@@ -1,4 +1,4 @@
-//! What the program takes for a packet. `tests/bench.sh` runs it.
+//! Measures the XDP program's time per packet. `tests/bench.sh` runs it.
 
 use aya::programs::Xdp;
 use aya::{Ebpf, EbpfLoader};
@@ -8,13 +8,13 @@ use crate::xdp::share;
 
 static PROGRAM: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/lane_bench.bpf.o"));
 
-/// Runs whose mean is one figure.
+/// The number of repetitions averaged for one measurement.
 const TIMES: u32 = 2_000_000;
 
-/// As good as any.
+/// An arbitrary hash key.
 const KEY: [u32; 4] = [0x9e37_79b9, 0x7f4a_7c15, 0x85eb_ca6b, 0xc2b2_ae35];
 
-/// Direction `side` of a session, as `make` in bpf/lane_bench.bpf.c has it.
+/// The key of direction `side` of session `n`. Must match `make` in `bpf/lane_bench.bpf.c`.
 fn packet_key(n: u32, side: usize) -> FlowKey {
     let (source, destination) = [(0x0a00_0000, 0xcb00_710a), (0x0b00_0000, 0xc633_6401)][side];
     let address = |number: u32| Addr::from_v4_octets(number.to_be_bytes());
