@@ -1,8 +1,8 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /*
- * The little of libbpf that these programs need: section and map macros, and helper functions by
- * their number (linux/bpf.h, __BPF_FUNC_MAPPER). So clang and the kernel's own headers are enough
- * to build them.
+ * The small part of libbpf that these programs need: section and map macros, and helper functions
+ * declared by number (linux/bpf.h, __BPF_FUNC_MAPPER). Building them therefore needs only clang and
+ * the kernel's headers.
  */
 #ifndef HOLDFAST_BPF_HELPERS_H
 #define HOLDFAST_BPF_HELPERS_H

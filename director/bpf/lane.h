@@ -1,15 +1,17 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /*
- * The fast lane: packets of established sessions that need no thought are translated and sent on right here.
- * Everything else, and everything in doubt, is left to the worker.
+ * The fast lane: eligible packets of established sessions are translated and forwarded by the XDP program itself. All
+ * other packets, including those that fail any check, are passed to the worker.
  *
- * The daemon enters sessions and takes them out (director/src/fast_lane), in memory that both sides see. A direction
- * of a session is one line: what its packets look like, what becomes of them, and what was last seen of them. A line
- * is in use by its owner or by nobody, and says so in its first word, which is read before and after the others.
+ * The daemon adds and removes sessions in shared memory (director/src/fast_lane). Each direction of a session has a
+ * flow entry (struct line) with the key to match, the rewrite to apply, and the time and sequence numbers of the last
+ * packet. An entry has at most one owner. Its first word holds its state, and is read before and after the other
+ * fields to detect a concurrent change.
  *
- * Order: what the worker has of a direction must leave before what comes later. So a packet that goes up carries a
- * number, the worker says up to which number it is done, and until then those behind it go up as well. A new
- * line does not know the number of its last packet, so it waits for all of its queue.
+ * Ordering: the fast lane must not overtake packets of the same direction that the worker still holds. So each packet
+ * passed to the worker carries a numbered ticket, and the worker reports the last ticket that it has finished. Until
+ * then, later packets of that direction are passed to the worker too. A new entry lacks the ticket of its last packet,
+ * so it waits until the worker has finished the whole queue.
  */
 #ifndef HOLDFAST_LANE_H
 #define HOLDFAST_LANE_H
@@ -17,43 +19,43 @@
 #include "helpers.h"
 
 /* All of this is mirrored by director/src/fast_lane/layout.rs. */
-#define GROUP 16          /* lines of a group: a key lies in one of them, from its own on, round */
-#define HOPS 4096         /* next hops of a generation */
-#define GENERATIONS 4     /* of next hops that are kept */
+#define GROUP 16          /* flow entries per hash group; a lookup probes linearly and wraps within the group */
+#define HOPS 4096         /* next hops per generation */
+#define GENERATIONS 4     /* generations of next hops that are kept */
 #define LANE_QUEUES 256
-#define ACCOUNTS 16384    /* of listeners and backends, by which packets are counted */
-#define NEAR (1u << 24)   /* how far from the last numbers of its direction a segment's may be */
-#define TICKET 0x544b4801 /* marks a ticket: no frame for us begins so, it would be to a multicast address */
+#define ACCOUNTS 16384    /* counter slots, for counting packets by listener and backend */
+#define NEAR (1u << 24)   /* how far a segment's sequence numbers may be from the last ones of its direction */
+#define TICKET 0x544b4801 /* marks a ticket; as a frame's first bytes it would be a multicast address */
 
 enum line_state { NEVER_USED, LEFT, WRITING, LIVE };
 
 struct line {
-	__u64 word;       /* state in the low byte, generation of the next hops in 32 bits, then a count of uses */
+	__u64 word;       /* state in the low byte, generation of the next hops in 32 bits, then a reuse counter */
 	__u32 source, destination;
-	__u32 ports;      /* source, destination; all three as in the packet */
-	__u16 way;        /* number of the next hop, and the bits below */
+	__u32 ports;      /* source, destination; addresses and ports are in the packet's byte order */
+	__u16 way;        /* index of the next hop, and the flags defined below */
 	__u16 account;
 	__u32 new_source, new_destination;
 	__u32 new_ports;
-	__u16 ip_delta;   /* what changes, to be added to a checksum's complement; for IP the TTL's step included */
+	__u16 ip_delta;   /* added to the checksum's complement; includes the TTL decrement */
 	__u16 l4_delta;
-	__u64 numbers;    /* of the last segment: its end, what it acknowledged (high half) */
-	__u64 seen;       /* when it came: ms, CLOCK_MONOTONIC */
-	__u64 order;      /* ticket, enum order (one byte), and how many packets in a row have gone up */
+	__u64 numbers;    /* the last segment's end sequence number and acknowledgement (high half) */
+	__u64 seen;       /* time of the last packet: ms, CLOCK_MONOTONIC */
+	__u64 order;      /* ticket, enum order (one byte), and the number of packets passed to the worker in a row */
 };
 
 #define HOP (HOPS - 1)
 #define IS_UDP (1u << 12)       /* else it is TCP */
 #define FROM_BACKEND (1u << 13)
-#define PREFACED (1u << 14)     /* the backend has got a PROXY protocol header before the client's data */
+#define PREFACED (1u << 14)     /* the backend has received a PROXY header before the client's data */
 #define PREFACE 28              /* its length for a client with an IPv4 address */
 
-#define PATIENCE 1024 /* so many packets of a direction in a row go up before one of them is overtaken */
+#define PATIENCE 1024 /* after this many packets in a row went to the worker, the fast lane may overtake them */
 
 enum order {
-	UNKNOWN,  /* any packet of its queue that is on its way may be its own */
-	TICKETED, /* the last one that went up has this ticket */
-	CLEAR,    /* nothing is on its way */
+	UNKNOWN,  /* any packet in flight on the queue may belong to this direction */
+	TICKETED, /* the last packet passed to the worker has this ticket */
+	CLEAR,    /* no packet of this direction is in flight through the worker */
 };
 
 struct group {
@@ -64,14 +66,14 @@ struct group {
 struct hop {
 	__u64 head;
 	__u32 tail;
-	__u32 mtu; /* 0: there is no way */
+	__u32 mtu; /* 0: no route */
 };
 
-/* What the daemon tells. */
+/* The control block, written by the daemon. */
 struct control {
 	__u64 station;    /* the first interface's MAC address in the first six bytes; 0: every frame is for us */
 	__u64 generation; /* of the next hops */
-	__u64 lease;      /* until when (ms) sessions may be forwarded here: a daemon that hangs renews it no more */
+	__u64 lease;      /* time (ms) until which packets may be forwarded here; a hung daemon stops renewing it */
 	__u64 second;     /* the second interface's MAC address */
 	__u64 unused[4];
 };
@@ -83,27 +85,27 @@ struct queue {
 	__u64 unused_too[7];
 };
 
-/* Of one processor. */
+/* The counters of one CPU. */
 struct tally {
 	__u64 packets[2], bytes[2]; /* from clients, from backends; with Ethernet headers */
-	__u64 jiffies, now;         /* the clock is asked once a tick */
-	__u64 second;               /* those of the packets that the second interface has sent */
+	__u64 jiffies, now;         /* the clock is read once per tick */
+	__u64 second;               /* how many of the packets the second interface has sent */
 	__u64 unused[9];
 };
 
-/* Of a processor and a listener with its backend. */
+/* A counter slot: one CPU's counters for one pair of listener and backend. */
 struct account {
 	struct {
 		__u64 packets, bytes;
-	} from[2]; /* as above */
+	} from[2]; /* from clients, from backends */
 };
 
 /* Set when the program is loaded. */
 struct setup {
-	__u32 key[4]; /* of the hash: clients choose what is hashed */
-	__u32 mask;   /* number of groups less one */
-	__u32 room;   /* longest frame that can carry a ticket up */
-	__u32 on;     /* 0: the program has no lane, and needs nothing of the kernel for it */
+	__u32 key[4]; /* hash key; needed because clients choose the hashed values */
+	__u32 mask;   /* number of groups minus one */
+	__u32 room;   /* length of the longest frame that has room for a ticket */
+	__u32 on;     /* 0: the fast lane is disabled, and needs no kernel features */
 	__u32 second; /* index of the second interface; 0: there is none */
 };
 const volatile struct setup setup = {};
@@ -121,10 +123,10 @@ SHARED(lines, 1, struct group); /* setup.mask + 1 */
 SHARED(hops, HOPS * GENERATIONS, struct hop);
 SHARED(control, 1, struct control);
 SHARED(queues, LANE_QUEUES, struct queue);
-SHARED(tallies, 1, struct tally); /* as many as processors */
-SHARED(accounts, ACCOUNTS, struct account); /* so many for each */
+SHARED(tallies, 1, struct tally); /* resized to one per CPU */
+SHARED(accounts, ACCOUNTS, struct account); /* resized to ACCOUNTS per CPU */
 
-/* Ethernet and IPv4 without options, in words that lie as they do in the packet. */
+/* The Ethernet header, an IPv4 header without options, and the ports, laid out as in the packet. */
 struct lane_frame {
 	__u16 stations[6];
 	__u16 type;
@@ -162,7 +164,7 @@ struct lane_udp { /* from the length on */
 #define ACK 0x10
 #define URG 0x20
 
-/* Packets may lie at any address, which every processor that matters reads as quickly. */
+/* Packets may be unaligned, which costs nothing on the relevant processors. */
 #define WORD32(at) (*(__u32 *)(at))
 #define ONCE(value) (*(volatile typeof(value) *)&(value))
 #define barrier() asm volatile("" ::: "memory")
@@ -205,7 +207,7 @@ static __always_inline struct line *lane_find(__u32 source, __u32 destination, _
 		__u8 state = ONCE(line->word);
 
 		if (state == NEVER_USED)
-			return 0; /* the key would lie here at the latest */
+			return 0; /* the key cannot be in a later entry */
 		if (state == LIVE && line->ports == ports && line->source == source &&
 		    line->destination == destination && (line->way & IS_UDP) == udp)
 			return line;
@@ -224,36 +226,36 @@ static __always_inline __u64 lane_now(struct tally *tally)
 	return tally->now;
 }
 
-/* Whether a frame has come in by the second interface. */
+/* Whether a frame arrived on the second interface. */
 static __always_inline int by_second(struct xdp_md *ctx)
 {
 	return setup.second && ctx->ingress_ifindex == setup.second;
 }
 
-/* The number of a frame's receive queue among those of both interfaces. */
+/* The index of a frame's receive queue among the queues of both interfaces. */
 static __always_inline __u32 queue_of(struct xdp_md *ctx)
 {
 	return ctx->rx_queue_index + (by_second(ctx) ? LANE_QUEUES / 2 : 0);
 }
 
-/* The MAC address of the interface that a frame has come in by. */
+/* The MAC address of the interface on which a frame arrived. */
 static __always_inline __u64 station_of(struct xdp_md *ctx, struct control *told)
 {
 	return by_second(ctx) ? told->second : told->station;
 }
 
-/* Whether a frame goes up whole with a ticket in front. */
+/* Whether a frame still reaches the worker intact with a ticket in front. */
 static __always_inline int has_room(struct xdp_md *ctx)
 {
 #ifdef IN_PIECES
-	/* One of two interfaces may take no pieces: a ticket must not split a frame that fills its chunk. */
+	/* One of two interfaces may lack multi-buffer support, so a ticket must not split a frame that fills a chunk. */
 	return !setup.second || bpf_xdp_get_buff_len(ctx) - setup.room - 1 >= 8;
 #else
 	return (void *)(long)ctx->data + (setup.room & 0xffff) >= (void *)(long)ctx->data_end;
 #endif
 }
 
-/* Whether a frame has an IP packet of this length. */
+/* Whether a frame is long enough for an IP packet of this length. */
 static __always_inline int holds(struct xdp_md *ctx, __u32 length)
 {
 #ifdef IN_PIECES
@@ -263,13 +265,13 @@ static __always_inline int holds(struct xdp_md *ctx, __u32 length)
 #endif
 }
 
-/* What the lane says of a packet that it leaves to the worker. */
+/* The fast lane's result for a packet that it passes to the worker. */
 struct left {
-	struct line *line; /* of its direction, if that has one */
-	int ordered;       /* its direction has a line or may get one, so it needs a ticket */
+	struct line *line; /* the flow entry of its direction, if any */
+	int ordered;       /* its direction has a flow entry or may get one, so it needs a ticket */
 };
 
-/* Gives a ticket to a packet that goes up: those of its direction that come soon follow it. */
+/* Gives a ticket to a packet passed to the worker, so that later packets of its direction do not overtake it. */
 static __always_inline void give_ticket(struct xdp_md *ctx, struct line *line, __u32 rx)
 {
 	struct queue *queue = bpf_map_lookup_elem(&queues, &rx);
@@ -285,9 +287,9 @@ static __always_inline void give_ticket(struct xdp_md *ctx, struct line *line, _
 	}
 	if (!queue)
 		return;
-	/* A packet without room for its ticket counts as on its way until a later one has left. */
+	/* A packet without room for its ticket counts as in flight until a later one has left. */
 	number = ++queue->sent;
-	/* (Pointers are compared and never subtracted: that would need a capability more.) */
+	/* Pointers are compared but never subtracted, because subtraction would need an additional capability. */
 	if (!has_room(ctx) || bpf_xdp_adjust_head(ctx, -8))
 		return;
 	ticket = (void *)(long)ctx->data;
@@ -299,7 +301,7 @@ static __always_inline void give_ticket(struct xdp_md *ctx, struct line *line, _
 		ONCE(line->order) = in_a_row << 40 | (__u64)TICKETED << 32 | number;
 }
 
-/* Whether a segment has no options but perhaps timestamps, so no numbers in them. */
+/* Whether a segment has no options, or only timestamps. Its options then hold no sequence numbers to translate. */
 static __always_inline int says_little(struct lane_tcp *tcp, void *end)
 {
 	__u8 *options = (void *)(tcp + 1);
@@ -329,7 +331,7 @@ static __always_inline int has_usual_options(struct lane_tcp *tcp, void *end)
 	return (void *)(options + 16) <= end && WORD32(options + 12) == hf_htonl(0x01010500 | (length - 14));
 }
 
-/* Writes a number of a segment. Returns what that does to its checksum. */
+/* Writes a sequence or acknowledgement number. Returns the checksum delta. */
 static __always_inline __u64 renumbered(__u16 *at, __u32 number)
 {
 	__u32 old = WORD32(at), new = hf_htonl(number);
@@ -338,14 +340,14 @@ static __always_inline __u64 renumbered(__u16 *at, __u32 number)
 	return (__u64)(__u32)~old + new;
 }
 
-/* A number of 16 bits. The compiler knows that it is one, but Linux 5.10 has to see it. */
+/* Masks a 16-bit number. The compiler would drop the mask as redundant, but the verifier of Linux 5.10 needs it. */
 static __always_inline __u32 sixteen_bits(__u32 number)
 {
 	asm volatile("%0 &= 0xffff" : "+r"(number));
 	return number;
 }
 
-/* Whether a packet is a segment. Its header's length was checked before, but Linux 5.10 has to see that again. */
+/* Whether a packet is a TCP segment. It repeats the header's bounds check for the verifier of Linux 5.10. */
 static __always_inline int is_segment(__u8 protocol, struct lane_tcp *tcp, void *end)
 {
 	asm volatile("" : "+r"(end));
@@ -429,7 +431,7 @@ static __always_inline int fast_lane(struct xdp_md *ctx, struct left *up)
 		__u64 last = ONCE(line->numbers);
 
 		if (way & PREFACED && side) {
-			/* What is known of a session is in its client's count. */
+			/* Sessions record sequence numbers in the client's numbering. */
 			ack -= PREFACE;
 			numbers = (__u64)ack << 32 | (__u32)numbers;
 			plain &= says_little(tcp, end);
@@ -449,7 +451,7 @@ static __always_inline int fast_lane(struct xdp_md *ctx, struct left *up)
 	own = station_of(ctx, told);
 	if (own && own != station)
 		return -1;
-	/* This program sends a frame back out only; the worker sends it out of another interface. */
+	/* This program sends only on the receiving interface. The worker handles packets for the other one. */
 	if (setup.second)
 		plain &= (hop->head >> 48 | (__u64)hop->tail << 16) == own;
 	plain &= length <= hop->mtu && (__u32)(word >> 8) == (__u32)ONCE(told->generation) &&
@@ -463,7 +465,7 @@ static __always_inline int fast_lane(struct xdp_md *ctx, struct left *up)
 			return -1;
 		done = ONCE(queue->done);
 		if ((__u8)(order >> 32) == UNKNOWN) {
-			/* Another worker may have entered the session for which this one has parked a packet. */
+			/* This queue's worker may have parked a packet of a session that another worker has entered. */
 			if (done >> 32)
 				return -1;
 			order = (__u32)queue->sent;
@@ -494,7 +496,7 @@ static __always_inline int fast_lane(struct xdp_md *ctx, struct left *up)
 
 		udp->checksum = sum ? sum : 0xffff;
 	}
-	/* This clock may be a tick behind the worker's, whose word would then count for more than what came after. */
+	/* This clock may be a tick behind the worker's. Setting the time back would make newer numbers look older. */
 	if (ONCE(line->seen) < now)
 		ONCE(line->seen) = now;
 	if (setup.second)

@@ -1,18 +1,18 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /*
- * What the fast lane takes for a packet, for benchmarks: each run makes one of a random session and direction.
- * `made` does only that, and `forwarded` has the lane forward it, too: the difference is what counts.
+ * Measures the fast lane's time per packet. Each run builds a packet of a random session and direction.
+ * `made` does only that, and `forwarded` also forwards it, so the difference is the cost of the fast lane.
  */
 #include "lane.h"
 
 char license_text[] SEC("license") = "Dual BSD/GPL";
 
-/* Sessions that were entered; set before it is loaded. */
+/* The number of sessions in the fast lane. Set before the program is loaded. */
 const volatile __u32 sessions = 1;
 
 static __u64 random = 0x1234567;
 
-/* As `key` in director/src/fast_lane/bench.rs has it. */
+/* Builds a packet whose key matches `packet_key` in director/src/fast_lane/tests/speed.rs. */
 static __always_inline int make(struct xdp_md *ctx)
 {
 	struct lane_frame *f = (void *)(long)ctx->data;

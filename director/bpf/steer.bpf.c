@@ -3,15 +3,15 @@
  * Steering: frames for a VIP or a LIP go to the AF_XDP socket of their receive queue, everything
  * else goes on to the kernel.
  *
- * What is addressed to a VIP or a LIP never reaches the kernel from here: without a socket on the
- * queue it is dropped and counted, and so it is behind a VLAN tag. The kernel would forward it or
- * answer the client with an ICMP error (docs/ARCHITECTURE.md).
+ * Packets for a VIP or a LIP never reach the kernel from here, because the kernel would forward them
+ * or answer the client with an ICMP error (docs/ARCHITECTURE.md). They are dropped and counted if
+ * their queue has no socket, or if they have a VLAN tag.
  *
- * Frames for another station are the kernel's, which drops them: a switch that floods, or a promiscuous
- * interface, must not have two directors forward one packet.
+ * Frames for another MAC address are passed to the kernel, which drops them. Otherwise a flooding switch or a
+ * promiscuous interface would make two directors forward the same packet.
  *
- * Fragments are steered too, as whole packets are. Only the first one of a packet has ports, so behind a backend's
- * address the others count as sent from port 0.
+ * Fragments are steered like whole packets. Only the first fragment has ports, so later fragments from a backend's
+ * address are looked up with source port 0.
  */
 #include "helpers.h"
 #include "lane.h"
@@ -26,7 +26,7 @@ enum counter {
 	PASSED,            /* to the kernel */
 	REDIRECTED,        /* to a socket */
 	DROPPED_NO_SOCKET, /* for a VIP or LIP, but no socket on this queue */
-	DROPPED_MALFORMED, /* too short for the header that its EtherType promises, or another version */
+	DROPPED_MALFORMED, /* too short for the header of its EtherType, or the wrong IP version */
 	DROPPED_VLAN,      /* for a VIP or LIP behind a VLAN tag */
 	COUNTERS,
 };
@@ -45,7 +45,7 @@ struct {
 	__type(value, __u32);
 } addresses SEC(".maps");
 
-/* Where a backend answers from that knows its client's own address: such answers go to clients, and come by here. */
+/* The source of a dnat backend's replies. They are addressed to clients, but pass through the directors. */
 struct source {
 	struct address address;
 	__u16 port; /* as in the packet */
@@ -80,7 +80,7 @@ struct {
 #define ICMP 1
 #define ICMPV6 58
 
-/* Own views of the headers: only what is looked at, so that nothing but linux/bpf.h is included. */
+/* Minimal header definitions with only the fields in use, so that linux/bpf.h is the only include needed. */
 struct ethernet {
 	__u8 destination[6];
 	__u8 source[6];
@@ -161,7 +161,7 @@ static __always_inline int for_another(struct xdp_md *ctx, const struct ethernet
 	return own && own != to;
 }
 
-/* Takes a single tag away. That fails unless the tag lies in the first buffer. */
+/* Removes a single VLAN tag. Fails unless the tag is in the first buffer. */
 static __always_inline int untag(struct xdp_md *ctx)
 {
 	struct ethernet *ethernet = (void *)(long)ctx->data;
@@ -180,8 +180,8 @@ static __always_inline int untag(struct xdp_md *ctx)
 }
 
 /*
- * What the way to such a backend has to say goes to its client's own address, too. Such an error is found by the
- * packet that it quotes. Returns whether the source is that of the backend that the quoted packet went to.
+ * ICMP errors from the path to a dnat backend are also addressed to the client, so they are matched by the packet
+ * that they quote. Sets `source` to the quoted packet's destination, and returns whether that succeeded.
  */
 static __always_inline int of_quoted(struct xdp_md *ctx, struct source *source, position message)
 {
@@ -233,7 +233,7 @@ int steer(struct xdp_md *ctx)
 	struct ethernet ethernet;
 	__u32 *kind;
 	__u16 type, vlans = 0;
-	__u16 offset = 0; /* of a fragment, but for the first one */
+	__u16 offset = 0; /* fragment offset; 0 for a first fragment or a whole packet */
 	__u32 queue;
 	int tags = 0;
 
@@ -244,7 +244,7 @@ int steer(struct xdp_md *ctx)
 	at += sizeof(ethernet);
 	type = ethernet.type;
 
-	/* At most two tags (QinQ); the kernel may have what lies deeper, it is not addressed to it. */
+	/* Parse at most two tags (QinQ). Frames with more are passed on, because the kernel will not accept them. */
 #pragma unroll
 	for (int i = 0; i < 2; i++) {
 		struct vlan vlan;
@@ -312,15 +312,15 @@ int steer(struct xdp_md *ctx)
 	}
 	if (for_another(ctx, &ethernet))
 		return count(PASSED, XDP_PASS);
-	/* VLAN 0 is none: such a tag only says how urgent the frame is. */
+	/* A tag with VLAN ID 0 only carries a priority, so the frame counts as untagged. */
 	if (tags > 1 || vlans || (tags && untag(ctx)))
 		return count(DROPPED_VLAN, XDP_DROP);
 
 	queue = queue_of(ctx);
-	/* Without its worker nobody would ever say that it has left. */
+	/* Without a socket, no worker would ever report the ticket as finished. */
 	if (up.ordered && bpf_map_lookup_elem(&sockets, &queue))
 		give_ticket(ctx, up.line, queue);
-	/* The low bits of the flags are what it returns when the queue has no socket. */
+	/* The low bits of the flags are the action to return if the queue has no socket. */
 	action = bpf_redirect_map(&sockets, queue, XDP_DROP);
 	return count(action == XDP_REDIRECT ? REDIRECTED : DROPPED_NO_SOCKET, action);
 }
