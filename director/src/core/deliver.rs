@@ -32,8 +32,9 @@ pub(super) fn too_big(meta: &Meta, hop: &NextHop, came: usize, leaves: usize) ->
 
 /// The next hop with the MTU that applies to a packet translated for `to`.
 ///
-/// IPv6 routers do not fragment, and an IPv4 sender that leaves DF clear does not expect "packet too big". So its packets
-/// are fragmented to fit every IPv6 link (RFC 7915 section 4.1). Packets with IPv4 options are never fragmented here.
+/// IPv6 routers do not fragment, and an IPv4 sender that leaves DF clear does not expect "packet too big". So its
+/// packets are fragmented to fit every IPv6 link (RFC 7915 section 4.1). Packets with IPv4 options are never fragmented
+/// here.
 pub(super) fn with_path_mtu(hop: NextHop, meta: &Meta, to: &Addr) -> NextHop {
     let divisible = !meta.dont_fragment && usize::from(meta.ip_header_len) == ipv4::HEADER_LEN;
     match divisible && !meta.six && !to.is_v4() {

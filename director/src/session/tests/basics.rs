@@ -1,4 +1,4 @@
-//! Opening, looking up, limits, and giving slots and ports back.
+//! Tests of opening and looking up sessions, of limits, and of releasing slots and ports.
 
 use holdfast_schema::session::{SessionFlags, SessionSink};
 
@@ -33,7 +33,7 @@ fn both_directions_lead_to_the_session() {
 }
 
 #[test]
-fn taken_keys_are_named_and_nothing_is_left_behind() {
+fn open_with_taken_key_fails_cleanly() {
     let (table, _handle) = table(8);
     let slot = table.open(new_session(1, 1, OPENED), 0).unwrap();
     assert_eq!(table.open(new_session(1, 2, OPENED), 0), Err(OpenError::Exists(slot)));
@@ -58,14 +58,14 @@ fn the_local_port_is_free_when_its_session_is_gone() {
 }
 
 #[test]
-fn a_full_table_refuses_and_comes_back_after_quiescence() {
+fn full_table_accepts_again_after_quiescence() {
     let (table, handle) = table(2);
     let slot = table.open(new_session(1, 1, established()), 0).unwrap();
     table.open(new_session(2, 2, established()), 0).unwrap();
     assert_eq!(table.open(new_session(3, 3, OPENED), 0), Err(OpenError::Full));
     assert!(table.remove(slot, &key(1)));
     assert_eq!(table.open(new_session(3, 3, OPENED), 0), Err(OpenError::Full), "we may hold it");
-    // What this worker looked up before stays readable although it was freed.
+    // A session that this worker looked up stays readable after it was freed.
     assert_eq!(table.session(slot).key(), key(1));
     assert!(table.verify(slot, Side::Client, &key(1)).is_none());
     handle.quiescent();
@@ -85,7 +85,7 @@ fn half_open_sessions_have_a_pool_of_their_own() {
     assert_eq!(table.stats().half_open, 2);
     assert!(table.open(new_session(9, 9, OPENED), 0).is_ok());
     assert_eq!((table.stats().half_open, table.stats().gave_way), (3, 0));
-    // A reset alone does not give the place back, or a SYN and a RST would be a way around the pool.
+    // A reset alone does not release the quota, or a SYN followed by a RST would bypass the pool.
     table.session(slots[1]).set_flags(SessionFlags::RESET);
     assert_eq!(table.stats().half_open, 3);
     table.remove(slots[1], &key(1));
@@ -123,10 +123,10 @@ fn a_syn_on_a_closing_session_begins_a_newer_one() {
     assert_eq!(table.stats().sessions, 1);
 }
 
-/// The old one comes from a director whose clock is ahead. If the new one were older than it, the store
-/// would turn it away.
+/// The old session comes from a director whose clock is ahead. The store would reject a new session with an earlier
+/// timestamp.
 #[test]
-fn a_session_that_fails_to_replace_another_is_newer_at_the_next_try() {
+fn retried_replacement_still_gets_newer_incarnation() {
     let (table, _handle) = table(64);
     let reset = established().with(SessionFlags::RESET);
     let said = record(1, 1, 5_000, reset);
@@ -136,7 +136,7 @@ fn a_session_that_fails_to_replace_another_is_newer_at_the_next_try() {
     let local = (2..60).find(|n| table.l2.apart(&packed(key(1)), &packed(reply(*n)))).unwrap();
     let again = || NewSession { replaces: Some(old), ..new_session(1, local, OPENED) };
     for changing in [reply(local), key(1)] {
-        // The keys can be looked up, but not be given away.
+        // The keys can be looked up, but not changed.
         let held = table.l2.hold_reading(&packed(changing));
         assert_eq!(table.open(again(), 10), Err(OpenError::Contended));
         drop(held);
@@ -152,7 +152,7 @@ fn a_session_that_fails_to_replace_another_is_newer_at_the_next_try() {
 }
 
 #[test]
-fn a_worker_does_not_wait_and_leaves_nothing_behind() {
+fn contended_open_fails_without_leaking() {
     let (table, _handle) = table(2);
     let old = table.open(new_session(1, 1, established()), 0).unwrap();
     table.session(old).set_flags(SessionFlags::RESET);
@@ -170,7 +170,7 @@ fn a_worker_does_not_wait_and_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_port_rests_when_the_backend_closed_first() {
+fn port_stays_reserved_if_backend_closed_first() {
     let (table, _handle) = table(8);
     let old = table.open(new_session(1, 1, established()), 0).unwrap();
     let fins = SessionFlags::CLIENT_FIN
@@ -189,7 +189,7 @@ fn a_port_rests_when_the_backend_closed_first() {
 }
 
 #[test]
-fn the_flow_cache_forgets_what_is_gone() {
+fn flow_cache_drops_entries_of_freed_sessions() {
     let (table, handle) = table(64);
     let mut cache = FlowCache::new(64, 1);
     let lookup = |cache: &mut FlowCache, keys: &[FlowKey]| {
@@ -212,9 +212,9 @@ fn the_flow_cache_forgets_what_is_gone() {
         assert!(pair[1].is_none_or(|found| found == (slots[n], Side::Backend)));
     }
     assert!(all.iter().flatten().count() >= 95);
-    // The slot gets another session; the cached entries of the old one must not lead to it.
+    // The slot is reused. The old session's cache entries must not match the new one.
     table.remove(slots[0], &key(0));
-    // The first call begins the epoch that the second finds passed.
+    // The first call starts an epoch, and the second finds that it has passed.
     assert_eq!(table.reclaim(64), 0);
     handle.quiescent();
     assert_eq!(table.reclaim(64), 1);
@@ -243,9 +243,9 @@ fn operators_can_list_and_remove() {
     assert_eq!(table.stats().sessions, 3);
 }
 
-/// Others take what is told for news of it.
+/// Other directors would take the reported numbers for the backend's real ones.
 #[test]
-fn a_backend_that_was_never_seen_has_no_numbers_of_the_slots_session_before() {
+fn reused_slot_reports_no_stale_backend_numbers() {
     let (table, handle) = table(2);
     let before = table.open(new_session(1, 1, established()), 0).unwrap();
     table.open(new_session(2, 2, established()), 0).unwrap();
@@ -263,7 +263,7 @@ fn a_backend_that_was_never_seen_has_no_numbers_of_the_slots_session_before() {
 }
 
 #[test]
-fn a_backend_is_given_time_to_deny_also_if_clocks_differ_a_little() {
+fn probe_age_tolerates_bursts_and_clock_skew() {
     let (table, _handle) = table(4);
     let slot = table.open(new_session(1, 1, OPENED), 0).unwrap();
     let session = table.session(slot);

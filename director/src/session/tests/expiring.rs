@@ -1,4 +1,4 @@
-//! The end of open connections that were idle for their whole timeout: who is told what, and when.
+//! Tests of expiring idle connections: which director probes which end, and when.
 
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::flow::Protocol;
@@ -9,12 +9,12 @@ use super::sweeping::{ALONE, Bench, CALM, FLUSH, OTHER_GONE};
 use super::*;
 use crate::session::Rest;
 
-/// The idle timeout of the sessions here, and a moment at which it is over.
+/// The idle timeout of these tests' sessions, and a time at which it has passed.
 const IDLE: u64 = 900_000;
 const END: u64 = IDLE + 10_000;
 
 impl Bench {
-    /// A pass; which ends it wants probed.
+    /// Runs one pass of the sweep and returns the probes that it requests.
     fn probes(&mut self, now_ms: u64, policy: SweepPolicy<'_>) -> Vec<Probe> {
         assert_eq!(self.pass(now_ms, policy), [], "the store has nothing to learn");
         self.sweeper.take_probes().collect()
@@ -36,7 +36,7 @@ impl Bench {
 }
 
 #[test]
-fn its_ends_are_probed_after_a_while_for_vetoes_and_given_up_after_three_seconds() {
+fn silent_ends_are_probed_thrice_then_dropped() {
     let mut bench = Bench::new();
     bench.expired(1);
     let table = bench.table.clone();
@@ -63,7 +63,7 @@ fn its_ends_are_probed_after_a_while_for_vetoes_and_given_up_after_three_seconds
 }
 
 #[test]
-fn what_is_told_is_not_probed_again() {
+fn reset_end_is_not_probed_again() {
     let mut bench = Bench::new();
     let slot = bench.expired(1);
     let table = bench.table.clone();
@@ -78,7 +78,7 @@ fn what_is_told_is_not_probed_again() {
 }
 
 #[test]
-fn the_owner_probes_or_whoever_leads_when_it_has_departed() {
+fn leader_probes_if_owner_has_departed() {
     let mut bench = Bench::new();
     bench.pass(1_000, CALM);
     bench.table.created(&record(1, 1, 1_000, established()));
@@ -90,14 +90,14 @@ fn the_owner_probes_or_whoever_leads_when_it_has_departed() {
     let heir = |leads| SweepPolicy { leads, ..OTHER_GONE };
     assert_eq!(bench.probes(END + 2_000, leads(&mine)), [], "the owner does");
     assert_eq!(bench.probes(END + 3_000, heir(&others)), [], "the leader does");
-    // The owner dies in between; so might the leader.
+    // The owner dies during the expiry. The leader could die, too.
     assert_eq!(bench.probes(END + 4_000, heir(&mine)).len(), 1);
     assert_eq!(bench.table.stats().expired, 1);
 }
 
-/// It comes back without a record of what expired meanwhile.
+/// The owner returns without the sessions that expired in its absence.
 #[test]
-fn an_owner_that_was_gone_meanwhile_is_not_waited_for() {
+fn leader_probes_even_if_departed_owner_returns() {
     let mut bench = Bench::new();
     bench.pass(1_000, CALM);
     bench.table.created(&record(1, 1, 1_000, established()));
@@ -108,17 +108,17 @@ fn an_owner_that_was_gone_meanwhile_is_not_waited_for() {
     assert_eq!(bench.probes(END + 1_000, OTHER_GONE), []);
     assert_eq!(bench.probes(END + 2_000, CALM), [], "the leader does");
     assert_eq!(bench.probes(END + 3_000, leads).len(), 1);
-    // At its next end it may be there.
+    // At the session's next expiry, the owner is responsible again.
     bench.table.session(slot).revive();
     bench.table.created(&record(1, 1, 1_000, established()));
     bench.expire(slot, END + 2 * IDLE);
     assert_eq!(bench.probes(END + 2 * IDLE + 2_000, leads), []);
 }
 
-/// It was not missed, so nobody took it for gone; but what expired while it was away it does not know.
+/// The owner restarted too quickly to be declared down, but has lost the sessions that expired meanwhile.
 #[test]
-fn who_leads_probes_if_an_owner_that_has_started_again_may_not_know_it() {
-    // (The cluster says that all live their first life.)
+fn leader_probes_if_owner_may_have_restarted() {
+    // In the test cluster, every director has boot count 1.
     for (life, probed) in [(0, true), (1, false), (2, true)] {
         let mut bench = Bench::new();
         bench.pass(1_000, CALM);
@@ -143,7 +143,7 @@ fn who_leads_probes_if_an_owner_that_has_started_again_may_not_know_it() {
         let given_up = if probed { (0, 2) } else { (1, 0) };
         assert_eq!((stats.sessions, stats.ends_given_up), given_up);
     }
-    // What somebody else took over from the one who made it, he may have taken over in an earlier life.
+    // An owner that adopted the session may have done so before its latest restart.
     let mut bench = Bench::new();
     bench.pass(1_000, CALM);
     let mut said = record(1, 1, 1_000, established());
@@ -155,7 +155,7 @@ fn who_leads_probes_if_an_owner_that_has_started_again_may_not_know_it() {
     let shard = [bench.forwarding.shard(Bucket::of_local_port(reply(1).dst_port))];
     let leads = SweepPolicy { leads: &shard, ..CALM };
     assert_eq!(bench.probes(END + 4_000, leads).len(), 1);
-    // What came of it is the owner's to count, who most likely has told the ends.
+    // The owner counts the outcome, because it has most likely probed the ends itself.
     for now in [END + 5_000, END + 6_000, END + 7_000] {
         bench.probes(now, leads);
     }
@@ -164,7 +164,7 @@ fn who_leads_probes_if_an_owner_that_has_started_again_may_not_know_it() {
 }
 
 #[test]
-fn who_asks_is_told_that_it_is_expiring_when_others_could_have_spoken() {
+fn query_returns_expiring_session_after_delay() {
     let mut bench = Bench::new();
     let slot = bench.expired(1);
     let told = |bench: &Bench, now_ms| {
@@ -181,7 +181,7 @@ fn who_asks_is_told_that_it_is_expiring_when_others_could_have_spoken() {
     // Idle beyond any timeout.
     assert_eq!(said.idle_ms(), u32::MAX);
 
-    // There it is what it is here, and judged at once.
+    // The querying director installs it as expiring, and accepts probe replies at once.
     let (other, worker) = table(256);
     let mut asker = Bench { table: other, worker, ..Bench::new() };
     asker.sweeper = super::super::Sweeper::new(&asker.table);
@@ -194,10 +194,10 @@ fn who_asks_is_told_that_it_is_expiring_when_others_could_have_spoken() {
     assert!(session.may_be_answered(END + 1_000));
     assert_eq!(session.numbers(Side::Client), Some((said.client.seq, said.client.ack)));
     assert_eq!((table.unreplicated(), table.stats().expired), (0, 1));
-    // It is the owner's, who had forgotten it.
+    // The querying director is the owner, which had lost the session.
     assert_eq!(asker.probes(END + 1_999, CALM), []);
     assert_eq!(asker.probes(END + 2_000, CALM).len(), 1);
-    // A sign of life brings it back, with ages that can be.
+    // A packet revives the session, with realistic ages.
     session.revive();
     session.touch(Side::Client, END + 2_100, 9, 9);
     let said = asker.creates(END + 2_100, FLUSH);
@@ -205,12 +205,12 @@ fn who_asks_is_told_that_it_is_expiring_when_others_could_have_spoken() {
 }
 
 #[test]
-fn an_expiring_session_changes_nothing_where_it_is_known_and_takes_no_scarce_room() {
+fn expiring_answer_spares_live_copy_and_crowded_table() {
     let mut bench = Bench::new();
     bench.expired(1);
     bench.table.tick(END + 1_000);
     let said = bench.table.find(&key(1)).session().unwrap();
-    // Who has it, goes by what its own store says.
+    // A director that already has the session follows its own replica of the store.
     let (other, _worker) = table(256);
     other.tick(END);
     other.created(&SessionRecord { client: HalfSeen { age_ms: 5, ..said.client }, ..said.clone() });
@@ -224,14 +224,14 @@ fn an_expiring_session_changes_nothing_where_it_is_known_and_takes_no_scarce_roo
     }
     assert!(!crowded.learn(&said, END + 1_000));
     assert_eq!(crowded.sessions(), 7);
-    // One that closes meanwhile is neither open nor over yet.
+    // A session that closes while expiring is neither reported nor denied.
     let (slot, _) = found(&bench.table, &key(1)).unwrap();
     bench.table.session(slot).set_flags(SessionFlags::RESET);
     assert_eq!(bench.table.find(&key(1)), Known::Unsure);
 }
 
 #[test]
-fn those_that_others_probe_do_not_stay_for_ever() {
+fn session_probed_by_another_director_is_eventually_freed() {
     let mut bench = Bench::new();
     bench.pass(1_000, CALM);
     bench.table.created(&record(1, 1, 1_000, established()));
@@ -244,9 +244,9 @@ fn those_that_others_probe_do_not_stay_for_ever() {
     assert_eq!((stats.sessions, stats.ends_unprobed, stats.ends_given_up), (0, 0, 0));
 }
 
-/// Another director forwarded it while it was cut off.
+/// Another director forwarded the session while that director was partitioned.
 #[test]
-fn the_veto_of_another_brings_it_back() {
+fn create_from_another_director_cancels_expiry() {
     let mut bench = Bench::new();
     let slot = bench.expired(1);
     let table = bench.table.clone();
@@ -260,7 +260,7 @@ fn the_veto_of_another_brings_it_back() {
     assert!(session.replicated());
     assert_eq!(bench.probes(END + 3_000, CALM), []);
     assert_eq!((table.stats().pass.expiring, table.stats().pass.established), (0, 1));
-    // Its next end begins anew.
+    // The next expiry starts from scratch.
     let end = END + 2 * IDLE;
     bench.expire(slot, end);
     assert_eq!(bench.probes(end + 1_999, CALM), []);
@@ -271,7 +271,7 @@ fn the_veto_of_another_brings_it_back() {
 }
 
 #[test]
-fn an_end_at_rest_waits_for_the_other_or_for_its_own_second_answer() {
+fn idle_end_waits_for_peer_or_second_probe() {
     for (side, other) in [(Side::Client, Side::Backend), (Side::Backend, Side::Client)] {
         let mut bench = Bench::new();
         let first = bench.expired(1);
@@ -285,14 +285,14 @@ fn an_end_at_rest_waits_for_the_other_or_for_its_own_second_answer() {
         session.note_reset(other);
         assert_eq!(session.shows_rest(side, END + 3_001), Rest::Alone);
         assert_eq!(session.describe(END).flags, said);
-        // Copies of an answer are none to a later probe, nor is one that another worker's clock puts
-        // before it; Linux answers every half a second at the most.
+        // A duplicated reply does not count as the reply to a later probe, nor does one that another worker's clock
+        // dates earlier. Linux replies at most every half second.
         let session = bench.table.session(second);
         for now in [2_001, 2_001, 2_380, 1_900, 2_200] {
             assert_eq!(session.shows_rest(side, END + now), Rest::One, "{now}");
         }
         assert_eq!(session.shows_rest(side, END + 2_500), Rest::Silent);
-        // Without a quorum it may take any time.
+        // Without a quorum, an expiry can last arbitrarily long.
         let session = bench.table.session(third);
         for late in [2_500_000, 4_194_000, 4_194_500, 5_000_000, 9_000_000, 90_000_000] {
             let mut again = [late, late + 1_000].map(|now| session.shows_rest(side, END + now));
@@ -303,7 +303,7 @@ fn an_end_at_rest_waits_for_the_other_or_for_its_own_second_answer() {
 }
 
 #[test]
-fn a_sign_of_life_brings_it_back() {
+fn packet_revives_expiring_session() {
     let mut bench = Bench::new();
     let slot = bench.expired(1);
     let table = bench.table.clone();
@@ -320,7 +320,7 @@ fn a_sign_of_life_brings_it_back() {
 }
 
 #[test]
-fn an_end_that_closes_makes_it_an_ordinary_closing() {
+fn reset_turns_expiry_into_normal_close() {
     let mut bench = Bench::new();
     let slot = bench.expired(1);
     let table = bench.table.clone();
@@ -336,35 +336,35 @@ fn an_end_that_closes_makes_it_an_ordinary_closing() {
 }
 
 #[test]
-fn without_a_quorum_nobody_is_told() {
+fn no_probes_are_sent_without_quorum() {
     let mut bench = Bench::new();
     bench.expired(1);
     let back = END + 500_000;
     for now in [END + 2_000, END + 40_000, back - 1] {
         assert_eq!(bench.probes(now, ALONE), []);
     }
-    // Vetoes of that time come first.
+    // After the quorum returns, other directors first get time to cancel the expiry.
     assert_eq!(bench.probes(back, CALM), []);
     assert_eq!(bench.probes(back + 1_999, CALM), []);
     assert_eq!(bench.probes(back + 2_000, CALM).len(), 1);
 }
 
 #[test]
-fn sessions_that_only_this_director_has_end_by_its_own_clock() {
+fn never_replicated_session_expires_without_quorum() {
     let mut bench = Bench::new();
     let never = ReplicateAfter::Never;
     let private = NewSession { replicate_after: never, ..new_session(1, 1, established()) };
     bench.table.open(private, 0).unwrap();
     bench.open(2, established(), 0);
     assert_eq!(bench.probes(IDLE, ALONE), []);
-    // The other one waits for a quorum: perhaps somebody carries it on.
+    // The other session waits for a quorum, because another director may have taken it over.
     assert_eq!(bench.table.stats().expired, 1);
     assert_eq!(bench.probes(IDLE + 2_000, ALONE).len(), 1);
     assert_eq!(bench.table.find(&key(1)), Known::Unsure);
 }
 
 #[test]
-fn what_is_not_an_open_connection_ends_in_silence() {
+fn only_open_tcp_sessions_are_probed() {
     let (table, _handle) = table(64);
     let mut datagrams = record(3, 3, 1_000, established());
     datagrams.key.protocol = Protocol::Udp;
@@ -379,7 +379,7 @@ fn what_is_not_an_open_connection_ends_in_silence() {
 }
 
 #[test]
-fn a_wave_is_spread_and_gives_way_to_new_sessions() {
+fn mass_expiry_limits_probe_rate_and_table_use() {
     let (table, worker) = table(10_000);
     let mut bench = Bench { table, worker, ..Bench::new() };
     bench.sweeper = super::super::Sweeper::new(&bench.table);
@@ -393,7 +393,7 @@ fn a_wave_is_spread_and_gives_way_to_new_sessions() {
     for n in 0..9_000 {
         bench.table.expired(&key(n), &record(n, n, 1_000, established()).incarnation);
     }
-    // A table with little room keeps nobody who could go.
+    // A nearly full table frees expired sessions without probing them.
     let stats = bench.table.stats();
     assert_eq!((stats.sessions, stats.expired, stats.ends_unprobed), (8_749, 8_749, 502));
     let (mut probed, mut most) = (0, 0);

@@ -1,14 +1,14 @@
-//! Floods of SYNs: newcomers find room, and who confirms in time keeps it.
+//! Tests of SYN floods: new sessions find room, and clients that complete their handshake in time keep theirs.
 
 use super::*;
 
-/// How many newcomers there are while a client takes to confirm: 100 ms of a flood of 10,000 a second.
+/// The sessions opened during one client's handshake: 100 ms of a flood of 10,000 per second.
 const ROUND_TRIP: u32 = 1_000;
 
 const HALF_OPEN: u32 = 16_384;
 
-/// A flood of so many sessions, `millis` apart every ten. Every hundredth is a client's, who confirms it after
-/// a round trip. Returns how many of these there were, and how many were lost.
+/// Opens `sessions` sessions, ten per millisecond. Every hundredth belongs to a real client, which completes its
+/// handshake after one round trip. Returns the number of real clients, and how many of them lost their session.
 fn flood(table: &SessionTable, sessions: u32, ports: impl Fn(u32) -> u32) -> (u32, u32) {
     let worker = table.slab.epochs.register();
     let (mut clients, mut lost) = (std::collections::VecDeque::new(), (0, 0));
@@ -34,7 +34,7 @@ fn flood(table: &SessionTable, sessions: u32, ports: impl Fn(u32) -> u32) -> (u3
 }
 
 #[test]
-fn a_client_confirms_before_its_session_gives_way() {
+fn real_clients_survive_a_syn_flood() {
     let table = SessionTable::new(4 * HALF_OPEN, HALF_OPEN, ME, 1);
     let (clients, lost) = flood(&table, 60_000, |n| n % 400_000);
     assert!(lost * 100 <= clients, "{lost} of {clients}");
@@ -44,7 +44,7 @@ fn a_client_confirms_before_its_session_gives_way() {
 }
 
 #[test]
-fn a_class_of_ports_makes_room_too() {
+fn full_port_class_evicts_half_open_sessions() {
     let table = SessionTable::new(4 * HALF_OPEN, HALF_OPEN, ME, 1);
     let worker = table.slab.epochs.register();
     // All of one bucket: 252 of the 1,008 ports may be half-open.
@@ -58,9 +58,9 @@ fn a_class_of_ports_makes_room_too() {
     assert_eq!(reset.seq, 8);
 }
 
-/// With DNAT and direct server return all connections of an address that many clients share are in a few classes.
+/// With DNAT and direct server return, all clients behind one shared address fall into a few port classes.
 #[test]
-fn a_clients_own_ports_are_not_shared_out() {
+fn dnat_sessions_have_no_class_quota() {
     let table = SessionTable::new(4 * HALF_OPEN, HALF_OPEN, ME, 1);
     for n in 0..900 {
         let new = NewSession { mode: ForwardingMode::Dnat, ..new_session(n, 64 * n, OPENED) };
@@ -70,7 +70,7 @@ fn a_clients_own_ports_are_not_shared_out() {
 }
 
 #[test]
-fn nobody_waits_for_a_flood_to_be_replicated() {
+fn flush_does_not_wait_for_flood() {
     let table = SessionTable::new(4 * HALF_OPEN, HALF_OPEN, ME, 1);
     table.tick(1_000);
     table.open(new_session(0, 0, established()), 1_000).unwrap();

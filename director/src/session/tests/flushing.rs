@@ -1,4 +1,4 @@
-//! What a planned change waits for, and what homes are told meanwhile.
+//! Tests of which sessions a planned change waits for, and which are registered with their witnesses meanwhile.
 
 use holdfast_schema::session::{SessionFlags, SessionSink};
 
@@ -7,7 +7,7 @@ use super::sweeping::{ALONE, Bench, CALM, FLUSH};
 use super::*;
 
 #[test]
-fn a_flush_waits_for_what_was_there() {
+fn flush_waits_only_for_earlier_sessions() {
     let mut bench = Bench::new();
     bench.open(1, OPENED, 100);
     bench.open(2, established(), 200);
@@ -22,9 +22,9 @@ fn a_flush_waits_for_what_was_there() {
     assert_eq!(table.unreplicated_before(300), 0);
 }
 
-/// Whoever carries it on sees no handshake.
+/// A director that takes the session over will not see the handshake.
 #[test]
-fn a_flush_waits_until_the_store_knows_how_far_a_handshake_is() {
+fn flush_waits_until_handshake_state_is_stored() {
     let mut bench = Bench::new();
     let answered = OPENED.with(SessionFlags::BACKEND_ANSWERED);
     for (n, after) in [(1, answered), (2, established())] {
@@ -54,9 +54,9 @@ fn a_flush_waits_until_the_store_knows_how_far_a_handshake_is() {
     }
 }
 
-/// The store had it before, so the homes are the first who hear of it.
+/// The store had the session before its handshake completed, so the witnesses learn of the handshake first.
 #[test]
-fn homes_are_told_of_a_handshake_that_the_store_does_not_know_yet() {
+fn unstored_handshake_is_registered_with_witnesses() {
     let mut bench = Bench::new();
     let slot = bench.open(1, OPENED, 0);
     let table = bench.table.clone();
@@ -75,7 +75,7 @@ fn homes_are_told_of_a_handshake_that_the_store_does_not_know_yet() {
         table.updated(&told[0]);
         assert_eq!(table.young(slot, 4), None);
     }
-    // What is another's he tells.
+    // Another director's session is registered by its owner.
     let theirs = record(2, 2, 1_000, OPENED);
     table.created(&theirs);
     let (slot, _) = found(&table, &key(2)).unwrap();
@@ -83,9 +83,9 @@ fn homes_are_told_of_a_handshake_that_the_store_does_not_know_yet() {
     assert_eq!(table.young(slot, 5), None);
 }
 
-/// Its answer may come to whom neither sees the client nor began the session, and whose owner is gone.
+/// The backend's reset may reach a director that neither sees the client nor opened the session, after the owner died.
 #[test]
-fn homes_are_told_of_a_denial_by_whoever_heard_it() {
+fn any_director_registers_a_backend_denial() {
     let bench = Bench::new();
     let table = bench.table.clone();
     let theirs = record(1, 1, 1_000, OPENED);
@@ -96,7 +96,7 @@ fn homes_are_told_of_a_denial_by_whoever_heard_it() {
     YoungWalk::default().step(&table, 2, 256, 256, |young| walked.push(young));
     assert_eq!(walked, [table.young(slot, 2).unwrap()]);
     assert_eq!((walked[0].owner, walked[0].flags), (OTHER, OPENED.with(SessionFlags::DENIED)));
-    // The store has the session: homes still hear of it before the store does.
+    // Even if the store has the session, the witnesses learn of the denial first.
     table.created(&theirs);
     assert!(table.young(slot, 3).is_some());
     table.created(&walked[0]);

@@ -1,4 +1,4 @@
-//! What the next process of a director finds in the memory of the one before.
+//! Tests of recovering sessions from the memory of a director's previous process.
 
 use holdfast_schema::bucket::{BucketKey, ShardTable};
 use holdfast_schema::session::SessionSink;
@@ -8,7 +8,7 @@ use crate::session::{Former, Unusable};
 
 const KEY: BucketKey = BucketKey([7; 16]);
 
-/// A process that begins now.
+/// The table of a process that starts at `now_ms`.
 fn begin(me: DirectorId, now_ms: u64) -> Arc<SessionTable> {
     let table = SessionTable::new(64, 64, me, 1);
     table.tick(now_ms);
@@ -16,12 +16,12 @@ fn begin(me: DirectorId, now_ms: u64) -> Arc<SessionTable> {
     Arc::new(table)
 }
 
-/// What is left of a process.
+/// The memory that a process leaves behind.
 fn left(table: &SessionTable) -> Former {
     Former::open(table.memory().try_clone_to_owned().unwrap()).unwrap()
 }
 
-/// The next process, and how many sessions it took over.
+/// The next process's table, and the number of sessions that it recovered.
 fn follow(before: &SessionTable, now_ms: u64) -> (Arc<SessionTable>, Result<usize, Unusable>) {
     let table = begin(ME, now_ms);
     let taken = table.take_over(&left(before), now_ms);
@@ -46,14 +46,14 @@ fn young_sessions_outlive_their_process() {
     assert_eq!(session.key(), key(1));
     assert_eq!((session.flags(), session.numbers(Side::Backend)), (established(), Some((500, 8))));
     assert_eq!(next.lookup(&key(3)), Lookup::Absent);
-    // It is told to its homes, and proposed when its time comes; the other one never is.
+    // The first session is registered with its witnesses and later proposed. The second is never replicated.
     assert!(next.young(slot, 3_000).is_some());
     let Lookup::Found(never, _) = next.lookup(&key(2)) else { panic!("forgotten") };
     assert!(next.young(never, 3_000).is_none());
 }
 
 #[test]
-fn what_is_over_or_half_written_stays_behind() {
+fn ended_or_half_written_sessions_are_skipped() {
     let table = begin(ME, 1_000);
     let [half, idle, freed] =
         [1, 2, 3].map(|n| table.open(new_session(n, n, OPENED), 1_000).unwrap());
@@ -65,18 +65,18 @@ fn what_is_over_or_half_written_stays_behind() {
 }
 
 #[test]
-fn memory_of_others_is_left_alone() {
+fn foreign_memory_is_rejected() {
     let table = begin(OTHER, 1_000);
     table.open(new_session(1, 1, OPENED), 1_000).unwrap();
     assert!(matches!(follow(&table, 1_000).1, Err(Unusable::Foreign)));
-    // Nobody has signed it.
+    // This table's header was never written.
     let unsigned = SessionTable::new(64, 64, ME, 1);
     let fd = unsigned.memory().try_clone_to_owned().unwrap();
     assert!(matches!(Former::open(fd), Err(Unusable::Layout)));
 }
 
 #[test]
-fn after_two_falls_within_a_minute_it_begins_with_nothing() {
+fn two_early_crashes_discard_the_memory() {
     let first = begin(ME, 0);
     first.open(new_session(1, 1, established()), 0).unwrap();
     let (second, taken) = follow(&first, 59_000);
@@ -84,7 +84,7 @@ fn after_two_falls_within_a_minute_it_begins_with_nothing() {
     let (third, taken) = follow(&second, 60_000);
     assert!(matches!(taken, Err(Unusable::Falls)));
     assert_eq!(third.sessions(), 0);
-    // One that has lived for long fell over something else, and one that ended in order over nothing.
+    // A crash after a long uptime is not attributed to the memory, and a clean shutdown is not a crash.
     assert_eq!(follow(&second, 59_000 + 60_000).1.unwrap(), 1);
     second.end_in_order();
     assert_eq!(follow(&second, 60_000).1.unwrap(), 1);

@@ -1,4 +1,4 @@
-//! How long what is no open connection stays, and what waits for the quorum.
+//! Tests of how long half-open and closed sessions are kept, and which sessions wait for a quorum.
 
 use holdfast_schema::bucket::{ShardId, ShardSet};
 use holdfast_schema::session::{
@@ -11,7 +11,7 @@ use super::sweeping::{ALONE, Bench, CALM, FLUSH};
 use super::*;
 
 #[test]
-fn half_open_sessions_do_not_last() {
+fn half_open_sessions_time_out() {
     let mut bench = Bench::new();
     let slot = bench.open(1, OPENED, 0);
     let table = bench.table.clone();
@@ -27,10 +27,10 @@ fn half_open_sessions_do_not_last() {
 }
 
 #[test]
-fn an_established_session_that_was_never_replicated_waits_while_there_is_room() {
+fn unreplicated_session_awaits_quorum_while_room_remains() {
     let mut bench = Bench::new();
     bench.open(1, established(), 0);
-    // Without a quorum it cannot be proposed, and nobody can be asked whether he carries it on.
+    // Without a quorum it cannot be proposed, and another director may have taken it over unnoticed.
     assert_eq!(bench.pass(4_000, ALONE), []);
     assert_eq!(bench.progress.unreplicated, 1);
     bench.pass(2_000_000, ALONE);
@@ -46,7 +46,7 @@ fn an_established_session_that_was_never_replicated_waits_while_there_is_room() 
     assert_eq!(bench.table.sessions(), 223);
 }
 
-/// Or else a thousand short connections a second would use up the ports to their backend.
+/// Otherwise a thousand short connections per second would use up the ports to their backend.
 #[test]
 fn closed_sessions_give_way_to_new_ones() {
     let closed = established()
@@ -54,7 +54,7 @@ fn closed_sessions_give_way_to_new_ones() {
         .with(SessionFlags::BACKEND_FIN)
         .with(SessionFlags::BACKEND_CLOSED_FIRST);
     let rested = u64::from(CLOSE_LINGER_MS);
-    // The table, and one class of ports.
+    // First the table fills up, then one port class.
     for (room, sessions, step) in [(256, 230, 1), (4_096, 510, 64)] {
         let (table, worker) = super::table(room);
         let mut bench = Bench { table, worker, ..Bench::new() };
@@ -79,9 +79,9 @@ fn closed_sessions_give_way_to_new_ones() {
     }
 }
 
-/// After an unclean end new sessions have half of the ports only.
+/// After an unclean shutdown, new sessions may use only half of the ports.
 #[test]
-fn half_of_the_ports_are_scarce_sooner() {
+fn confined_ports_evict_closed_sessions_sooner() {
     let closed = established()
         .with(SessionFlags::CLIENT_FIN)
         .with(SessionFlags::BACKEND_FIN)
@@ -100,9 +100,9 @@ fn half_of_the_ports_are_scarce_sooner() {
     assert_eq!(bench.progress.freed, 9, "as many as are in the way");
 }
 
-/// Other directors hold it as long, and would lead the next session's packets to its client.
+/// Other directors keep the session just as long, and would send the next session's packets to the old client.
 #[test]
-fn a_stored_session_does_not_give_way() {
+fn stored_closed_session_is_not_evicted() {
     let closed = SessionFlags::CLIENT_FIN
         .with(SessionFlags::BACKEND_FIN)
         .with(SessionFlags::BACKEND_CLOSED_FIRST);
@@ -113,7 +113,7 @@ fn a_stored_session_does_not_give_way() {
         table.session(slot).touch(Side::Backend, 10_000, 1, 1);
         table.session(slot).set_flags(closed);
     }
-    // The client of the second one has begun another connection already.
+    // The second session's client has already opened a new connection.
     table.open(NewSession { replaces: Some(left), ..new_session(2, 3, OPENED) }, 10_001).unwrap();
     for n in 10..250 {
         bench.open(n, established(), 10_000);
@@ -125,9 +125,9 @@ fn a_stored_session_does_not_give_way() {
     assert_eq!(found(&table, &reply(2)), None);
 }
 
-/// Nobody hears whether its backend has closed, too: it may be answering still.
+/// No director sees whether the backend has closed too, so it may still be sending.
 #[test]
-fn a_session_whose_backend_answers_directly_does_not_give_way() {
+fn closed_dsr_session_is_not_evicted() {
     let mut bench = Bench::new();
     let closed = established()
         .with(SessionFlags::CLIENT_FIN)
@@ -145,7 +145,7 @@ fn a_session_whose_backend_answers_directly_does_not_give_way() {
 }
 
 #[test]
-fn without_a_quorum_open_connections_wait_and_others_end_here() {
+fn without_quorum_only_closed_sessions_expire() {
     let mut bench = Bench::new();
     let open = bench.replicated(1);
     let closing = bench.replicated(2);
@@ -161,18 +161,18 @@ fn without_a_quorum_open_connections_wait_and_others_end_here() {
     assert_eq!(bench.pass(4_000, ALONE), [], "nothing is said");
     bench.pass(u64::from(TIME_WAIT_LINGER_MS) - 1, ALONE);
     assert_eq!(table.stats().sessions, 2);
-    // (A millisecond more: the ages in its own create passed through the store.)
+    // One extra millisecond, because the ages in its own create passed through the store.
     bench.pass(u64::from(TIME_WAIT_LINGER_MS) + 1, ALONE);
     assert_eq!(table.stats().sessions, 1);
     bench.pass(2_000_000, ALONE);
     assert_eq!(table.stats().sessions, 1, "the connection waits for the store");
-    // The quorum is back: what waited is said.
+    // The quorum is back, so the pending update is sent.
     assert_eq!(bench.updates(2_002_000, CALM).len(), 1);
 }
 
-/// Else the store holds it for open when the quorum is back, and so does whoever asks.
+/// Otherwise the store would still have the session as open when the quorum returns, and answer queries accordingly.
 #[test]
-fn an_end_that_the_store_was_not_told_waits_for_the_quorum() {
+fn unreported_close_waits_for_quorum() {
     let mut bench = Bench::new();
     let slot = bench.replicated(1);
     let table = bench.table.clone();
@@ -183,14 +183,14 @@ fn an_end_that_the_store_was_not_told_waits_for_the_quorum() {
     assert!(told[0].flags.has(SessionFlags::RESET));
     table.updated(&told[0]);
     assert_eq!(bench.pass(2_002_000, CALM), []);
-    // The store's clock would end it; without a quorum nobody has to wait for that.
+    // Normally the store would expire it. Without a quorum, the director frees it itself.
     bench.pass(2_003_000, ALONE);
     assert_eq!(table.sessions(), 0);
 }
 
-/// It may have been established elsewhere, before this director was cut off.
+/// It may have been established elsewhere before this director was partitioned.
 #[test]
-fn a_half_open_session_that_the_store_has_waits_for_the_quorum() {
+fn stored_half_open_session_waits_for_quorum() {
     let mut bench = Bench::new();
     bench.table.tick(1_000);
     bench.table.created(&record(1, 1, 1_000, OPENED));
@@ -214,12 +214,12 @@ fn a_half_open_session_that_the_store_has_waits_for_the_quorum() {
 }
 
 #[test]
-fn what_waits_for_the_quorum_gives_way_to_new_sessions() {
+fn sessions_awaiting_quorum_yield_to_new_ones() {
     let end = |bench: &mut Bench, n| {
         let slot = bench.replicated(n);
         bench.table.session(slot).set_flags(SessionFlags::RESET);
     };
-    // The table.
+    // The table fills up.
     let mut bench = Bench::new();
     end(&mut bench, 1);
     for n in 2..224 {
@@ -231,7 +231,7 @@ fn what_waits_for_the_quorum_gives_way_to_new_sessions() {
     bench.pass(2_000_002, ALONE);
     assert_eq!(bench.table.sessions(), 223, "the closed one is gone");
 
-    // The ports of its class.
+    // The session's port class fills up.
     let (table, worker) = table(4_096);
     let mut bench = Bench { table, worker, ..Bench::new() };
     bench.sweeper = Sweeper::new(&bench.table);
@@ -245,7 +245,7 @@ fn what_waits_for_the_quorum_gives_way_to_new_sessions() {
     bench.pass(2_000_002, ALONE);
     assert_eq!(bench.table.class_used(&reply(64)), 503);
 
-    // Those whose time is over though nobody could be told of them (all flows of a busy UDP service).
+    // Sessions time out without ever having been replicated, as all flows of a busy UDP service would.
     let (table, worker) = super::table(4_096);
     let mut bench = Bench { table, worker, ..Bench::new() };
     bench.sweeper = Sweeper::new(&bench.table);
@@ -258,7 +258,7 @@ fn what_waits_for_the_quorum_gives_way_to_new_sessions() {
     bench.pass(2_000_002, ALONE);
     assert_eq!(bench.table.class_used(&reply(64)), 503);
 
-    // The pool of half-open sessions, and its share of the class.
+    // The half-open pool fills up, and then the class's half-open quota.
     for (step, sessions, most) in [(1, 256, 128), (64, 4_096, 126)] {
         let (table, worker) = super::table(sessions);
         let mut bench = Bench { table, worker, ..Bench::new() };
@@ -278,12 +278,12 @@ fn what_waits_for_the_quorum_gives_way_to_new_sessions() {
 }
 
 #[test]
-fn what_the_store_has_forgotten_does_not_stay_for_ever() {
+fn session_lost_by_store_eventually_expires() {
     let mut bench = Bench::new();
     bench.replicated(1);
     let table = bench.table.clone();
     let (limit, more) = (900_000, 600_000);
-    // A quorum that comes back gives the store its time anew.
+    // When the quorum returns, the wait for the store starts again.
     bench.pass(10_000_000, ALONE);
     bench.pass(20_000_000, CALM);
     bench.pass(20_000_000 + limit + more - 1, CALM);
@@ -292,25 +292,25 @@ fn what_the_store_has_forgotten_does_not_stay_for_ever() {
     assert_eq!(table.stats().expired, 1);
 }
 
-/// The shard of the first session, and a session of another one.
+/// The shard of the first session, and the number of a session in another shard.
 fn apart(bench: &Bench) -> (ShardId, u32) {
     let shard = |n: u32| bench.forwarding.shard(Bucket::of_local_port(reply(n).dst_port));
     (shard(1), (2..64).find(|n| shard(*n) != shard(1)).unwrap())
 }
 
-/// Opens the first session and the other one. Under `cut` only the shard of the other one takes anything.
+/// Opens the first session and `other`, and checks that under the policy `cut` only `other` is proposed.
 fn the_other_is_told_of(bench: &mut Bench, other: u32, cut: SweepPolicy<'_>) -> [Slot; 2] {
     let flush = SweepPolicy { flush: true, ..cut };
     let table = bench.table.clone();
     let slots = [1, other].map(|n| bench.open(n, established(), 0));
-    // What is new is proposed where somebody takes it, by the clock and at a flush.
+    // New sessions are proposed only to the available shard, both by age and in a flush.
     let created = |said: Vec<SessionRecord>| said.into_iter().map(|r| r.key).collect::<Vec<_>>();
     assert_eq!(created(bench.creates(3_000, cut)), [key(other)]);
     assert_eq!(created(bench.creates(4_000, flush)), [key(other)]);
     let said = bench.creates(5_000, CALM);
     assert_eq!(said.len(), 2);
     said.iter().for_each(|record| table.created(record));
-    // So is what was seen since: the store would expire it.
+    // The same holds for refreshes, without which the store would expire the session.
     slots.iter().for_each(|slot| table.session(*slot).touch(Side::Client, 6_000, 1, 1));
     let told = bench.updates(300_000, cut);
     assert_eq!(told.iter().map(|u| u.key).collect::<Vec<_>>(), [key(other)]);
@@ -318,13 +318,13 @@ fn the_other_is_told_of(bench: &mut Bench, other: u32, cut: SweepPolicy<'_>) -> 
 }
 
 #[test]
-fn a_shard_without_room_does_not_hold_up_the_others() {
+fn full_shard_does_not_delay_other_shards() {
     let mut bench = Bench::new();
     let (shard, other) = apart(&bench);
     let full = SweepPolicy { full: ShardSet::NONE.with(shard), ..CALM };
     let [slot, _] = the_other_is_told_of(&mut bench, other, full);
     assert_eq!(bench.pass(300_999, full), []);
-    // It has not been lost, nor has its end.
+    // Neither the refresh nor the close is lost.
     let told = bench.updates(301_000, CALM);
     assert_eq!(told.iter().map(|u| u.key).collect::<Vec<_>>(), [key(1)]);
     bench.table.session(slot).set_flags(SessionFlags::RESET);
@@ -334,13 +334,13 @@ fn a_shard_without_room_does_not_hold_up_the_others() {
 }
 
 #[test]
-fn a_shard_without_a_quorum_does_not_concern_the_others() {
+fn shard_without_quorum_does_not_affect_others() {
     let mut bench = Bench::new();
     let (shard, other) = apart(&bench);
     let cut = SweepPolicy { quorum: ShardSet::ALL.without(shard), ..CALM };
     let slots = the_other_is_told_of(&mut bench, other, cut);
     let table = bench.table.clone();
-    // What ended is freed here only where no leader can have it expire.
+    // A closed session is freed locally only if its shard has no leader to expire it.
     let ended = SessionFlags::CLIENT_FIN
         .with(SessionFlags::BACKEND_FIN)
         .with(SessionFlags::BACKEND_CLOSED_FIRST);

@@ -49,7 +49,7 @@ fn key(n: u32) -> FlowKey {
     }
 }
 
-/// The reply key with the `n`th local port from 1024 on; every 64,512 another LIP.
+/// The reply key with the `n`th local port, counted from 1024. The LIP changes every 64,512 ports.
 fn reply(n: u32) -> FlowKey {
     FlowKey {
         src: Addr::from_v4_octets([198, 51, 100, 1]),
@@ -79,7 +79,7 @@ fn new_session(n: u32, local: u32, flags: SessionFlags) -> NewSession {
     }
 }
 
-/// What another director says of the `n`th flow.
+/// Another director's record of the `n`th flow.
 fn record(n: u32, local: u32, stamp: u64, flags: SessionFlags) -> SessionRecord {
     let seen = HalfSeen { age_ms: 100, seq: 11, ack: 12 };
     SessionRecord {

@@ -9,7 +9,7 @@ use super::super::key::PackedKey;
 use super::super::{OpenError, Side};
 use super::*;
 
-/// Flows and local ports: few, so that they collide.
+/// The number of flows and of local ports. It is small, so that they collide.
 const SPACE: u32 = 6;
 
 #[derive(Clone, Debug)]
@@ -55,7 +55,7 @@ impl Entry {
     }
 }
 
-/// What the table should hold: sessions by flow, and ports at rest.
+/// The table's expected contents: sessions by flow, and detached sessions that only reserve a port.
 #[derive(Default)]
 struct Model {
     sessions: HashMap<u32, Entry>,
@@ -100,12 +100,12 @@ impl Model {
                 _ => said.incarnation > entry.incarnation,
             };
             if !prevails {
-                // The store keeps the other one, so it has this one no more.
+                // The store keeps the other session, so it no longer has this one.
                 entry.acked &= !acked;
                 return;
             }
         }
-        // The one under the key goes first, even if the reply key then refuses the new one.
+        // The session under the client key is removed first, even if the reply key then rejects the new one.
         self.supersede(n);
         let resting = self.resting.iter().position(|entry| entry.local == local);
         let other = self.holder(local);
@@ -198,8 +198,8 @@ fn apply(table: &SessionTable, model: &mut Model, op: &Op) {
         Op::Expired { n } => {
             if let Some(entry) = model.sessions.get_mut(&n) {
                 table.expired(&key(n), &entry.incarnation);
-                // Its own sessions were seen here at 0, which is now: vetoed.
-                // Others that are open stay until their ends have been told.
+                // Local sessions saw a packet at time 0, which is now, so their expiry is cancelled.
+                // Other open sessions stay until their ends have been probed.
                 if entry.own || entry.open() {
                     (entry.acked, entry.expiring) = (false, !entry.own);
                 } else {
@@ -248,7 +248,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_000))]
 
     #[test]
-    fn the_table_does_what_the_model_does(ops in prop::collection::vec(op(), 1..80)) {
+    fn table_matches_the_model(ops in prop::collection::vec(op(), 1..80)) {
         run(&ops);
     }
 }

@@ -1,4 +1,4 @@
-//! A connection that takes the place of another one in the middle of a session.
+//! Tests of port reuse on a session that still looks open.
 
 use holdfast_schema::session::SessionSink;
 
@@ -10,7 +10,7 @@ use super::*;
 const ISN: u32 = 0x8000_0000;
 
 #[test]
-fn both_keys_go_over_to_the_new_use_as_soon_as_the_index_is_free() {
+fn port_reuse_moves_both_keys_after_contention() {
     let (table, handle) = table(8);
     let said = record(1, 1, 5_000, established());
     table.created(&said);
@@ -40,7 +40,7 @@ fn both_keys_go_over_to_the_new_use_as_soon_as_the_index_is_free() {
     let stats = table.stats();
     assert_eq!((stats.sessions, stats.half_open, table.class_used(&reply(1))), (1, 1, 1));
     assert_eq!(begin(), Err(OpenError::Contended), "once is enough");
-    // Nothing but the new one is left, and then nothing.
+    // Only the new session remains, and removing it leaves nothing behind.
     assert!(table.remove(new, &key(1)));
     handle.quiescent();
     table.reclaim(8);

@@ -1,4 +1,4 @@
-//! What becomes of the store's records that find no place, and what is said of their keys.
+//! Tests of store records that the table refuses, and of the answers to queries for their keys.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use holdfast_schema::session::{Known, SessionFlags, SessionSink, SessionUpdate};
 
 use super::*;
 
-/// A table whose only sessions are its own, as many as it can hold.
+/// A table that is full of its own sessions.
 fn full(max_sessions: u32) -> (Arc<SessionTable>, WorkerHandle) {
     let (table, handle) = table(max_sessions);
     table.set_cluster(&BucketKey([1; 16]), &ShardTable::spread(2));
@@ -18,7 +18,7 @@ fn full(max_sessions: u32) -> (Arc<SessionTable>, WorkerHandle) {
     (table, handle)
 }
 
-/// Two passes of the sweep, since one may end behind the last record.
+/// Retries the refused records twice, because the first round may start after the last record.
 fn offer(table: &SessionTable) {
     (0..2).for_each(|_| table.offer_refused());
 }
@@ -33,7 +33,7 @@ fn end(table: &SessionTable, handle: &WorkerHandle, n: u32) {
 }
 
 #[test]
-fn a_record_without_a_place_is_told_of_and_gets_the_next_one() {
+fn refused_record_is_findable_and_inserted_later() {
     let (table, handle) = full(8);
     let said = record(100, 100, 1_000, established());
     table.created(&said);
@@ -44,7 +44,7 @@ fn a_record_without_a_place_is_told_of_and_gets_the_next_one() {
         assert_eq!(told.incarnation, said.incarnation);
         assert_eq!(told.client.age_ms, said.client.age_ms + 1_000, "it has aged");
     }
-    // The second one forwards what the backend says, and has not heard of the adoption.
+    // The second director forwards the backend's packets, and has not learned of the adoption.
     for (from, owner) in [(DirectorId(3), DirectorId(3)), (DirectorId(4), said.owner)] {
         table.updated(&SessionUpdate {
             key: said.key,
@@ -69,7 +69,7 @@ fn a_record_without_a_place_is_told_of_and_gets_the_next_one() {
 }
 
 #[test]
-fn what_the_store_expires_or_replaces_is_not_offered_again() {
+fn expired_or_replaced_record_is_not_retried() {
     let (table, handle) = full(8);
     let (old, other) = (record(100, 100, 1, established()), record(101, 101, 1, established()));
     let new = record(100, 102, 2, established());
@@ -86,7 +86,7 @@ fn what_the_store_expires_or_replaces_is_not_offered_again() {
 }
 
 #[test]
-fn of_two_twins_without_a_place_the_established_one_is_kept() {
+fn refused_duplicates_keep_the_established_session() {
     let (table, handle) = full(8);
     let (half_open, open) = (record(100, 100, 2, OPENED), record(100, 101, 1, established()));
     table.created(&half_open);
@@ -100,7 +100,7 @@ fn of_two_twins_without_a_place_the_established_one_is_kept() {
 }
 
 #[test]
-fn a_record_whose_port_is_taken_is_neither_told_nor_denied_until_the_port_is_free() {
+fn record_with_taken_port_is_answered_unsure() {
     let (table, _handle) = table(8);
     table.tick(10_000);
     table.open(new_session(1, 1, established()), 10_000).unwrap();
@@ -116,7 +116,7 @@ fn a_record_whose_port_is_taken_is_neither_told_nor_denied_until_the_port_is_fre
 }
 
 #[test]
-fn nothing_is_denied_while_more_was_refused_than_is_kept() {
+fn overflow_suspends_denials_until_resync() {
     let (table, handle) = full(8);
     let shard_0 = |n: u32| record(n, n * 2, 1, established());
     let refused: Vec<_> = (100..110).map(shard_0).collect();
@@ -139,7 +139,7 @@ fn nothing_is_denied_while_more_was_refused_than_is_kept() {
 }
 
 #[test]
-fn a_detached_session_is_not_told_of_under_its_successors_key() {
+fn detached_session_is_not_reported() {
     let (table, _handle) = table(8);
     table.tick(10_000);
     let closed = established()

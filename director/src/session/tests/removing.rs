@@ -1,4 +1,4 @@
-//! Listeners and backends that go while they have sessions.
+//! Tests of removing listeners and backends that still have sessions.
 
 use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::session::{Known, SessionSink};
@@ -7,7 +7,7 @@ use super::super::{OpenError, Side};
 use super::*;
 use crate::tables::{Configured, fixture};
 
-/// Listener 1 in front of backends 1 to 3, changed.
+/// Listener 1 with backends 1 to 3, after applying `change`.
 fn configured(change: impl FnOnce(&mut ClusterState)) -> Arc<Configured> {
     let mut cluster = fixture::cluster(&[1, 1, 1]);
     change(&mut cluster);
@@ -20,20 +20,20 @@ fn without_backend_2() -> Arc<Configured> {
     })
 }
 
-/// A session of this backend, known by the number of its flow.
+/// Opens the session of flow `n` with this backend.
 fn open(table: &SessionTable, n: u32, backend: u32) -> Result<Slot, OpenError> {
     let backend = BackendId(backend);
     table.open(NewSession { backend, ..new_session(n, n, OPENED) }, 0)
 }
 
 #[test]
-fn a_removed_backend_takes_its_sessions_along() {
+fn removing_a_backend_ends_its_sessions() {
     let (table, handle) = table(8);
     assert_eq!(table.configure(&configured(|_| {})), 0);
     for backend in 1..4 {
         open(&table, backend, backend).unwrap();
     }
-    table.created(&record(5, 5, 1, established())); // of backend 2, and the store has it
+    table.created(&record(5, 5, 1, established())); // a stored session of backend 2
     assert_eq!(table.configure(&without_backend_2()), 2);
     for n in [2, 5] {
         assert_eq!((found(&table, &key(n)), found(&table, &reply(n))), (None, None));
@@ -46,7 +46,7 @@ fn a_removed_backend_takes_its_sessions_along() {
     assert_eq!((stats.sessions, stats.removed, stats.unreplicated, stats.half_open), (2, 2, 2, 2));
     assert_eq!(table.class_used(&reply(2)), 0);
     assert_eq!(table.configure(&without_backend_2()), 0);
-    // The slots are of use again.
+    // The slots can be reused.
     handle.quiescent();
     table.reclaim(8);
     handle.quiescent();
@@ -57,7 +57,7 @@ fn a_removed_backend_takes_its_sessions_along() {
 }
 
 #[test]
-fn a_removed_listener_takes_its_sessions_along() {
+fn removing_a_listener_ends_its_sessions() {
     let (table, _handle) = table(8);
     open(&table, 1, 1).unwrap();
     let other = NewSession { listener: ListenerId(2), ..new_session(2, 2, OPENED) };
@@ -68,7 +68,7 @@ fn a_removed_listener_takes_its_sessions_along() {
 }
 
 #[test]
-fn what_others_still_say_of_them_is_turned_away() {
+fn remote_records_of_removed_backend_are_rejected() {
     let (table, _handle) = table(8);
     table.configure(&without_backend_2());
     let said = record(1, 1, 1_000, established());
@@ -76,14 +76,14 @@ fn what_others_still_say_of_them_is_turned_away() {
     table.created(&said);
     table.offer_refused();
     assert_eq!((found(&table, &said.key), table.find(&said.key)), (None, Known::Nobody));
-    // A slower director's session of a backend that is newer than these tables is welcome.
+    // A session of a backend that is newer than this director's configuration is accepted.
     let newer = SessionRecord { backend: BackendId(4), ..record(2, 2, 1_000, established()) };
     assert!(table.install(&newer, 0).is_ok());
     assert_eq!(table.stats().sessions, 1);
 }
 
 #[test]
-fn records_without_a_place_go_too() {
+fn removal_also_discards_refused_records() {
     let (table, _handle) = table(8);
     for n in 0..8 {
         open(&table, n, 1).unwrap();
@@ -98,9 +98,9 @@ fn records_without_a_place_go_too() {
     assert!(table.find(&key(101)).session().is_some());
 }
 
-/// A worker that has not gone over to the new tables yet.
+/// The worker has not switched to the new tables yet.
 #[test]
-fn a_session_that_is_opened_by_older_tables_does_not_stay() {
+fn open_with_outdated_tables_is_rejected() {
     let (table, handle) = table(2);
     table.configure(&without_backend_2());
     for n in 0..8 {

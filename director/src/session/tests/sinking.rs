@@ -1,4 +1,4 @@
-//! What the store says, and what it is answered.
+//! Tests of applying the store's changes, and of answering its lookups.
 
 use holdfast_schema::bucket::{BucketKey, ShardId, ShardTable};
 use holdfast_schema::session::{Known, SessionFlags, SessionSink, SessionUpdate};
@@ -31,13 +31,13 @@ fn a_created_session_is_there_in_both_directions() {
     table.created(&said);
     let stats = table.stats();
     assert_eq!((stats.sessions, stats.unreplicated, stats.received), (1, 0, 1));
-    // Ages reach back before the clock began.
+    // Ages may reach back before the clock's start.
     table.created(&SessionRecord { created_age_ms: 60_000, ..record(2, 2, 1, established()) });
     assert_eq!(table.find(&key(2)).session().unwrap().created_age_ms, 60_000);
 }
 
 #[test]
-fn whose_packets_came_here_is_told_apart_from_hearsay() {
+fn listing_separates_local_from_remote_packets() {
     let (table, _handle) = table(8);
     table.tick(10_000);
     let slot = table.open(new_session(1, 1, established()), 9_000).unwrap();
@@ -53,7 +53,7 @@ fn whose_packets_came_here_is_told_apart_from_hearsay() {
 }
 
 #[test]
-fn the_stores_create_acknowledges_and_merges() {
+fn store_create_acknowledges_and_merges() {
     let (table, _handle) = table(8);
     table.tick(5_000);
     let slot = table.open(new_session(1, 1, established()), 0).unwrap();
@@ -72,9 +72,9 @@ fn the_stores_create_acknowledges_and_merges() {
     assert_eq!(session.numbers(Side::Backend), Some((5, 6)));
 }
 
-/// It was said before this director started again, and comes back to it with the store's log.
+/// The director sent the update before it restarted, and receives it again from the store's log.
 #[test]
-fn what_a_director_has_said_in_its_life_before_is_news() {
+fn own_update_from_before_restart_is_applied() {
     let (table, _handle) = table(8);
     table.tick(5_000);
     let mut said = record(1, 1, 1_000, established());
@@ -89,10 +89,10 @@ fn what_a_director_has_said_in_its_life_before_is_news() {
     let (slot, _) = found(&table, &key(1)).unwrap();
     let session = table.session(slot);
     assert_eq!(session.numbers(Side::Client), Some((100, 7)));
-    // Of two that were seen within a step of the store's clock, the one that was said later.
+    // Of two reports within one tick of the store's clock, the later one wins.
     table.updated(&told(200, 0));
     assert_eq!(session.numbers(Side::Client), Some((200, 7)));
-    // What it has seen since is its own.
+    // Once the director has seen a packet itself, it ignores its own reports.
     session.touch(Side::Client, 4_000, 300, 8);
     table.updated(&told(250, 0));
     assert_eq!(session.describe(5_000).client, HalfSeen { age_ms: 0, seq: 200, ack: 7 });
@@ -116,10 +116,10 @@ fn the_newer_incarnation_wins() {
     assert_eq!((stats.sessions, stats.superseded, stats.unreplicated), (1, 1, 0));
 }
 
-/// A SYN that was repeated at another director: the client and a backend have agreed on one of the two,
-/// and whichever comes later, it stays. The shard decides alike.
+/// A SYN was retransmitted to another director, and the client completed its handshake with one of the two sessions.
+/// That session stays, whichever record arrives first. The shard decides the same way.
 #[test]
-fn of_two_twins_the_established_one_stays() {
+fn established_duplicate_wins_in_any_order() {
     let closed = established().with(SessionFlags::RESET);
     let all_flags = [OPENED, established(), closed];
     let all = |local: u32| {
@@ -157,9 +157,9 @@ fn of_two_twins_the_established_one_stays() {
     }
 }
 
-/// What an ACK of the client is compared with has to be a number of the backend.
+/// A client's ACK must be compared only with a real sequence number of the backend.
 #[test]
-fn a_backend_that_nobody_has_heard_of_has_no_number() {
+fn unseen_backend_has_no_sequence_numbers() {
     let (table, _handle) = table(8);
     let said = record(1, 1, 1_000, OPENED);
     let slot = table.install(&said, 9_000).unwrap();
@@ -187,7 +187,7 @@ fn a_reply_key_goes_to_the_better_claim() {
 }
 
 #[test]
-fn an_answer_to_a_miss_is_installed_and_still_to_be_replicated() {
+fn query_answer_is_installed_as_unreplicated() {
     let (table, _handle) = table(8);
     let said = record(1, 1, 1_000, OPENED);
     let slot = table.install(&said, 9_000).unwrap();
@@ -241,7 +241,7 @@ fn an_expiry_frees_its_incarnation_only() {
     table.expired(&said.key, &said.incarnation);
     assert!(table.find(&said.key).session().is_none());
     assert_eq!(found(&table, &reply(1)), None);
-    // An open one stays until its ends have been told (tests/expiring.rs), but is not told of.
+    // An open session stays until its ends have been probed (tests/expiring.rs), but is not reported yet.
     let open = record(2, 2, 1_000, established());
     table.created(&open);
     table.expired(&open.key, &open.incarnation);
@@ -250,7 +250,7 @@ fn an_expiry_frees_its_incarnation_only() {
 }
 
 #[test]
-fn an_expiry_of_what_was_seen_here_is_vetoed() {
+fn recent_local_packet_cancels_expiry() {
     let (table, _handle) = table(8);
     let said = record(1, 1, 1_000, established());
     table.created(&said);
@@ -268,7 +268,7 @@ fn an_expiry_of_what_was_seen_here_is_vetoed() {
 }
 
 #[test]
-fn a_snapshot_is_a_difference() {
+fn snapshot_is_applied_as_a_diff() {
     let (table, _handle) = table(64);
     table.set_cluster(&BucketKey([1; 16]), &ShardTable::spread(2));
     table.tick(50_000);
@@ -308,7 +308,7 @@ fn sessions_of_listeners_that_never_replicate_are_private() {
 }
 
 #[test]
-fn others_half_open_sessions_leave_room_for_established_ones() {
+fn remote_half_open_sessions_cannot_fill_table() {
     let (table, _handle) = table(80);
     for n in 0..80 {
         table.created(&record(n, n, 1_000, OPENED));
@@ -321,9 +321,9 @@ fn others_half_open_sessions_leave_room_for_established_ones() {
     assert_eq!((stats.sessions, stats.refused), (80, 20));
 }
 
-/// It was made before the adoption was known where it was made.
+/// The reporting director had not yet learned of the adoption.
 #[test]
-fn a_report_of_the_backends_side_does_not_take_a_session_back() {
+fn stale_report_does_not_undo_adoption() {
     let (table, _handle) = table(8);
     let said = record(1, 1, 1_000, established());
     table.created(&said);

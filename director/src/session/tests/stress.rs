@@ -1,5 +1,5 @@
-//! Threads against each other: whatever happens, a slot that was looked up shows one session, the
-//! right one, until the worker's next quiescent point.
+//! A multi-threaded stress test. A slot that a worker looked up must hold the same, correct session until the worker's
+//! next quiescent point.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -12,21 +12,21 @@ use super::super::{FlowCache, SweepPolicy, Sweeper};
 use super::*;
 use crate::tables::fixture;
 
-/// Few flows, so that threads meet; few slots, so that each is used again and again.
+/// Few flows, so that threads collide, and few slots, so that each is reused often.
 const FLOWS: u32 = 48;
 const SLOTS: u32 = 512;
 
-/// Every session says in several words which one it is: flow and stamp decide them all.
+/// Derives the backend from flow and stamp, so that a record mixed from two sessions is detected.
 fn backend_of(n: u32, stamp: u64) -> BackendId {
     BackendId(n.wrapping_mul(2_654_435_761) ^ stamp as u32)
 }
 
-/// Its idle timeout does, too.
+/// Derives the idle timeout from the stamp, for the same purpose.
 fn idle(stamp: u64) -> u32 {
     1 << 30 | stamp as u32
 }
 
-/// Panics unless the slot shows one session, and one of flow `n`.
+/// Panics unless the slot holds one consistent session of flow `n`.
 fn check(table: &SessionTable, slot: Slot, n: u32) -> Incarnation {
     let session = table.session(slot);
     let incarnation = session.incarnation();
@@ -94,7 +94,7 @@ fn worker(shared: &Shared, seed: u64) {
         if rng.random_ratio(1, 8) {
             std::thread::yield_now();
         }
-        // Others have freed, and would have reused, some of these meanwhile.
+        // Other threads have freed some of these slots meanwhile, but must not have reused them.
         for (slot, n, incarnation) in held {
             assert_eq!(check(table, slot, n), incarnation, "it changed under a worker");
         }
@@ -124,7 +124,7 @@ fn store(shared: &Shared, seed: u64) {
     }
 }
 
-/// Ends sessions without a look at the index, also while they are only half known.
+/// Removes sessions without using the index, including sessions that are only partly inserted.
 fn remover(shared: &Shared, seed: u64) {
     let mut rng = SmallRng::seed_from_u64(seed);
     while !shared.stop.load(Ordering::Relaxed) {
@@ -162,7 +162,7 @@ fn a_slot_never_changes_its_session_under_a_worker() {
         };
         while !enough() && begun.elapsed() < Duration::from_secs(30) {
             if threads.iter().any(|thread| thread.is_finished()) {
-                break; // it failed; the scope will say how
+                break; // a thread failed, and the scope will report its panic
             }
             out.clear();
             let policy = SweepPolicy { flush: true, ..SweepPolicy::CALM };
@@ -176,13 +176,13 @@ fn a_slot_never_changes_its_session_under_a_worker() {
     assert!(shared.replaced.load(Ordering::Relaxed) > 100, "keys went from one to the next");
     // Nothing leaked: all sessions can be removed and all slots come back.
     let table = &shared.table;
-    // The sweep offers what was refused again.
+    // Otherwise the sweep would insert the refused records again.
     table.refused.lock().forget(|_| true);
     table.remove_where(|_| true);
     assert_eq!(table.sessions(), 0);
     assert_eq!(table.unreplicated(), 0);
     assert_eq!(table.stats().half_open, 0);
-    // What workers could not finish is finished by the sweep; each round ends an epoch.
+    // The sweep finishes what workers left undone. Each round ends one epoch.
     let mut sweeper = Sweeper::new(table);
     let policy = SweepPolicy::CALM;
     for _ in 0..4 {

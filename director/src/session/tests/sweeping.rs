@@ -1,4 +1,4 @@
-//! The sweep's behaviours, one by one. The "store" here is the test: it confirms what it wants to.
+//! Tests of the sweep. Each test plays the store, and chooses which proposals to confirm.
 
 use holdfast_schema::bucket::{ShardId, ShardSet};
 use holdfast_schema::session::{
@@ -16,7 +16,7 @@ pub(super) const FLUSH: SweepPolicy<'static> = SweepPolicy { flush: true, ..CALM
 pub(super) const ALONE: SweepPolicy<'static> = SweepPolicy { quorum: ShardSet::NONE, ..CALM };
 pub(super) const OTHER_GONE: SweepPolicy<'static> = SweepPolicy { departed: &[OTHER], ..CALM };
 
-/// A table with everything around it.
+/// A table with its worker, sweeper and forwarding tables.
 pub(super) struct Bench {
     pub(super) table: Arc<SessionTable>,
     pub(super) worker: WorkerHandle,
@@ -120,7 +120,7 @@ fn replicate_after_is_the_sessions_own_or_its_listeners() {
     };
     bench.table.open(at_once, 10).unwrap();
     assert_eq!(bench.creates(10, CALM).len(), 1);
-    // One that another director answered a miss with: the listener says three seconds.
+    // A session from a query's answer uses the listener's setting of three seconds.
     let found = SessionRecord { created_age_ms: 2_000, ..record(2, 2, 1, established()) };
     bench.table.install(&found, 20).unwrap();
     assert_eq!(bench.pass(900, CALM), []);
@@ -128,7 +128,7 @@ fn replicate_after_is_the_sessions_own_or_its_listeners() {
 }
 
 #[test]
-fn never_means_never() {
+fn replicate_never_is_not_proposed_by_flush() {
     let mut bench = Bench::new();
     let never = NewSession {
         replicate_after: ReplicateAfter::Never,
@@ -160,14 +160,14 @@ fn a_flush_proposes_everything_at_once() {
     bench.table.created(&said[1]);
     bench.pass(4, FLUSH);
     assert_eq!(bench.progress.unreplicated, 0);
-    // The half-open one becomes established: that is news.
+    // The half-open session becomes established, which causes an update.
     let (slot, _) = found(&bench.table, &key(1)).unwrap();
     bench.table.session(slot).set_flags(established());
     assert_eq!(bench.updates(5, CALM)[0].flags, established());
 }
 
 #[test]
-fn what_closes_before_its_promotion_is_never_proposed() {
+fn session_closed_early_is_never_proposed() {
     let mut bench = Bench::new();
     let slot = bench.open(1, established(), 0);
     bench.table.session(slot).set_flags(SessionFlags::CLIENT_FIN.with(SessionFlags::BACKEND_FIN));
@@ -182,7 +182,7 @@ fn what_closes_before_its_promotion_is_never_proposed() {
 }
 
 #[test]
-fn a_closing_is_told_at_once_and_repeated_until_confirmed() {
+fn close_is_proposed_until_confirmed() {
     let mut bench = Bench::new();
     let slot = bench.replicated(1);
     let session = bench.table.session(slot);
@@ -205,7 +205,7 @@ fn a_closing_is_told_at_once_and_repeated_until_confirmed() {
 }
 
 #[test]
-fn a_refresh_tells_ages_once_in_a_quarter_of_the_idle_timeout() {
+fn refresh_is_sent_every_quarter_timeout() {
     let mut bench = Bench::new();
     let slot = bench.replicated(1);
     let quarter = 900_000 / 4;
@@ -245,7 +245,7 @@ fn refreshes_are_spread() {
 }
 
 #[test]
-fn a_serving_owner_keeps_its_session_until_it_was_silent() {
+fn serving_owner_keeps_session_until_silent() {
     let mut bench = Bench::new();
     let said = record(1, 1, 1_000, established());
     bench.table.tick(1_000);
@@ -256,7 +256,7 @@ fn a_serving_owner_keeps_its_session_until_it_was_silent() {
     session.touch(Side::Client, 5_000, 1, 1);
     assert_eq!(bench.pass(60_000, CALM), []);
     assert_eq!(session.owner(), OTHER);
-    // At the refresh: five seconds after the owner's last word is not silence enough.
+    // At the refresh, the local packet is only five seconds later than the owner's last, which is too little.
     let told = bench.updates(226_000, CALM);
     assert_eq!((told[0].owner, told[0].from), (OTHER, ME));
     session.touch(Side::Client, 226_100, 1, 1);
@@ -279,7 +279,7 @@ fn a_serving_owner_keeps_its_session_until_it_was_silent() {
 
 /// Two routers that hash differently send a client's packets to both of two directors.
 #[test]
-fn a_session_that_two_directors_see_does_not_wander() {
+fn session_seen_by_two_directors_keeps_owner() {
     let mut bench = Bench::new();
     bench.table.tick(1_000);
     let said = record(1, 1, 1_000, established());
@@ -311,7 +311,7 @@ fn a_session_that_two_directors_see_does_not_wander() {
 }
 
 #[test]
-fn a_session_of_a_departed_owner_is_adopted_when_the_client_shows_up() {
+fn client_packet_adopts_session_of_departed_owner() {
     let mut bench = Bench::new();
     bench.table.tick(1_000);
     bench.table.created(&record(1, 1, 1_000, established()));
@@ -327,7 +327,7 @@ fn a_session_of_a_departed_owner_is_adopted_when_the_client_shows_up() {
     assert_eq!((told[0].key, told[0].owner), (key(1), ME));
     assert_eq!((session(1).owner(), session(2).owner()), (ME, OTHER));
     assert_eq!(bench.pass(2_502, OTHER_GONE), []);
-    // Our own word back from the store changes nothing.
+    // This director's own update, returned by the store, changes nothing.
     table.updated(&told[0]);
     assert_eq!(session(1).owner(), ME);
 }
@@ -345,7 +345,7 @@ fn a_departing_director_adopts_nothing() {
 }
 
 #[test]
-fn a_vetoed_session_is_proposed_again() {
+fn cancelled_expiry_proposes_session_again() {
     let mut bench = Bench::new();
     let slot = bench.replicated(1);
     let table = bench.table.clone();
@@ -357,9 +357,9 @@ fn a_vetoed_session_is_proposed_again() {
     assert_eq!(bench.creates(11_001, CALM).len(), 1);
 }
 
-/// Its twin was created in the store before the word that it is established.
+/// The store applied the duplicate's create before the update that this session is established.
 #[test]
-fn a_session_that_its_twin_has_replaced_in_the_store_is_proposed_again() {
+fn session_replaced_in_store_is_proposed_again() {
     let mut bench = Bench::new();
     let slot = bench.open(1, OPENED, 0);
     let said = bench.creates(1, FLUSH).remove(0);
@@ -377,22 +377,22 @@ fn a_session_that_its_twin_has_replaced_in_the_store_is_proposed_again() {
     let again = bench.creates(11, FLUSH).remove(0);
     assert_eq!(again.incarnation, said.incarnation);
     assert!(again.prevails_over(&twin), "now it does");
-    // The twin, said once more, has no claim to what is not in the store.
+    // A repeated create of the duplicate has no effect while the local session is not in the store.
     table.created(&twin);
     assert_eq!(bench.pass(12, FLUSH), []);
     table.created(&again);
     assert!(session.replicated());
     assert_eq!(bench.pass(1_011, FLUSH), [], "the store knows all of it");
-    // But if the twin is established, too, that is for ever.
+    // But a duplicate that is established too wins permanently.
     twin.flags = established();
     table.created(&twin);
     assert_eq!(table.find(&key(1)).session().unwrap().incarnation, twin.incarnation);
     assert_eq!((table.sessions(), bench.pass(1_012, FLUSH)), (1, vec![]));
 }
 
-/// When its time is over there is nothing to propose.
+/// A session that has timed out is not proposed again.
 #[test]
-fn an_idle_session_that_the_store_has_replaced_ends() {
+fn idle_session_replaced_in_store_expires() {
     let mut bench = Bench::new();
     let slot = bench.replicated(1);
     let table = bench.table.clone();
@@ -407,7 +407,7 @@ fn an_idle_session_that_the_store_has_replaced_ends() {
 }
 
 #[test]
-fn a_resting_port_is_free_after_its_linger() {
+fn reserved_port_is_freed_after_time_wait() {
     let mut bench = Bench::new();
     let old = bench.replicated(1);
     let table = bench.table.clone();
@@ -419,7 +419,7 @@ fn a_resting_port_is_free_after_its_linger() {
     let again = NewSession { replaces: Some(old), ..new_session(1, 2, OPENED) };
     table.open(again, 11_000).unwrap();
     let end = 10_000 + u64::from(TIME_WAIT_LINGER_MS);
-    // (The new one is half-open and ends before.)
+    // The new session is half-open and expires earlier.
     assert_eq!(bench.pass(end - 1, CALM), []);
     assert!(found(&table, &reply(1)).is_some());
     bench.pass(end, CALM);
@@ -427,7 +427,7 @@ fn a_resting_port_is_free_after_its_linger() {
 }
 
 #[test]
-fn what_a_worker_could_not_unlink_the_sweep_does() {
+fn sweep_finishes_a_deferred_unlink() {
     let mut bench = Bench::new();
     let slot = bench.open(1, established(), 0);
     let table = bench.table.clone();
@@ -436,7 +436,7 @@ fn what_a_worker_could_not_unlink_the_sweep_does() {
     assert!(table.free(slot, version, Wait::No));
     drop(held);
     assert_eq!(table.sessions(), 0);
-    // The key still leads to what is no session any more, and is not to be given away either.
+    // The key still maps to the freed session, so it cannot be reused yet.
     assert_eq!(table.open(new_session(2, 1, OPENED), 0), Err(OpenError::ReplyTaken));
     bench.pass(1, CALM);
     assert_eq!(table.lookup(&reply(1)), Lookup::Absent);
@@ -444,9 +444,9 @@ fn what_a_worker_could_not_unlink_the_sweep_does() {
     assert!(table.open(new_session(2, 1, OPENED), 0).is_ok());
 }
 
-/// Nor need others wait for the sweep.
+/// Other threads need not wait for the sweep.
 #[test]
-fn what_a_worker_could_not_unlink_the_next_one_who_meets_it_does() {
+fn next_access_finishes_a_deferred_unlink() {
     let freed = |held: FlowKey| {
         let bench = Bench::new();
         let slot = bench.open(1, established(), 0);
@@ -457,13 +457,13 @@ fn what_a_worker_could_not_unlink_the_next_one_who_meets_it_does() {
         bench
     };
     for held in [key(1), reply(1)] {
-        // The store, whose record has the same keys.
+        // The store finishes it when it inserts a record with the same keys.
         let table = freed(held).table;
         let said = record(1, 1, 5_000, established());
         table.created(&said);
         assert_eq!(table.find(&held).session().unwrap().incarnation, said.incarnation);
         assert_eq!((table.stats().refused, table.class_used(&reply(1))), (0, 1));
-        // A worker: next batch it is gone.
+        // A worker finishes it during a lookup, so the entry is gone in the next batch.
         let table = freed(held).table;
         let busy = table.l2.hold_reading(&PackedKey::new(&held));
         assert_eq!(table.lookup(&held), Lookup::Contended, "it may not wait either");
@@ -471,7 +471,7 @@ fn what_a_worker_could_not_unlink_the_next_one_who_meets_it_does() {
         assert_eq!(table.lookup(&held), Lookup::Contended);
         assert_eq!(table.lookup(&held), Lookup::Absent);
         assert_eq!(table.class_used(&reply(1)), 0);
-        // Its slot comes back once.
+        // The slot is released exactly once.
         let mut bench = freed(held);
         bench.table.lookup(&held);
         bench.pass(1, CALM);

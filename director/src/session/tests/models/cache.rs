@@ -1,10 +1,10 @@
-//! L1: what a worker's cache kept of sessions that other threads end.
+//! Models of L1: a worker's cache holds sessions that other threads free.
 
 use loom::thread;
 
 use super::*;
 
-/// Looks a key up as the packet core does: in L1, and then in L2, of which L1 learns.
+/// Looks up a key as the packet core does: first in L1, then in L2, whose result is cached in L1.
 pub(super) fn forward(table: &SessionTable, cache: &mut FlowCache, key: &FlowKey) -> Option<Slot> {
     let mut out = [None];
     cache.lookup_batch(table, std::slice::from_ref(key), &mut out);
@@ -16,9 +16,9 @@ pub(super) fn forward(table: &SessionTable, cache: &mut FlowCache, key: &FlowKey
     Some(slot)
 }
 
-/// The cache knows a session's slot, and the slot becomes another flow's.
+/// The cache holds a session's slot, and the slot is reused for another flow.
 #[test]
-fn models_a_cached_slot_that_was_used_again_is_noticed() {
+fn models_cache_detects_a_reused_slot() {
     let used_again = Mark::default();
     let mark = used_again.clone();
     check(move || {

@@ -1,4 +1,4 @@
-//! L2: what keys lead to while sessions begin, end, and give way to each other.
+//! Models of L2: lookups while sessions are opened, freed and replaced.
 
 use loom::thread;
 
@@ -6,8 +6,8 @@ use super::*;
 use crate::session::index::Wait;
 use crate::session::record::{state, word};
 
-/// A worker looks flows up while another thread ends the one, and begins the other in its slot as soon as
-/// that may be used again.
+/// A worker looks up two flows while another thread frees the first and opens the second in the same slot, as soon as
+/// the slot may be reused.
 #[test]
 fn models_a_lookup_yields_its_own_flow_or_none() {
     let used_again = Mark::default();
@@ -35,10 +35,9 @@ fn models_a_lookup_yields_its_own_flow_or_none() {
     used_again.assert_reached();
 }
 
-/// A client opens anew over a session of its key: that leads to the one or to the other, and at no time
-/// nowhere.
+/// A client's new session replaces its old one. The key always maps to one of the two, and is never absent.
 #[test]
-fn models_a_key_that_changes_hands_always_leads_somewhere() {
+fn models_key_is_never_absent_during_replacement() {
     let (before, after) = (Mark::default(), Mark::default());
     let marks = (before.clone(), after.clone());
     check(move || {
@@ -74,7 +73,7 @@ fn models_a_key_that_changes_hands_always_leads_somewhere() {
 
 /// Two workers get the first packet of one flow.
 #[test]
-fn models_a_flow_that_begins_twice_has_one_session() {
+fn models_concurrent_opens_create_one_session() {
     let (first, second) = (Mark::default(), Mark::default());
     let marks = (first.clone(), second.clone());
     check(move || {
@@ -101,10 +100,10 @@ fn models_a_flow_that_begins_twice_has_one_session() {
     second.assert_reached();
 }
 
-/// A worker ends a session while a lookup holds the index, and may not wait. Whoever meets it finishes that,
-/// once: the slot comes back for one session and not for two.
+/// A worker frees a session while a lookup holds the index lock, and may not wait. The next thread to find the session
+/// finishes the work exactly once, so the slot is released only once.
 #[test]
-fn models_what_a_worker_left_undone_is_done_once() {
+fn models_deferred_unlink_is_finished_once() {
     let left_undone = Mark::default();
     let mark = left_undone.clone();
     check(move || {
@@ -124,7 +123,7 @@ fn models_what_a_worker_left_undone_is_done_once() {
         mark.reached_if(record.get(word::STATE) & state::LINKED != 0);
         table.lookup(&key(1));
         looking.join().unwrap();
-        // As the sweep does when it comes by.
+        // The sweep would do this on its next visit.
         table.finish_free(slot, Wait::Yes);
         settle(&table, &worker);
         assert_eq!(leads(&table, &key(1)), None);

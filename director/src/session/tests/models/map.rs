@@ -1,9 +1,9 @@
 //! Stands in for dashmap, whose lock loom cannot see.
 //!
-//! One list behind one lock, however many shards are asked for, and every entry is compared, whatever its
-//! hash: all keys are in each other's way. The lock orders what dashmap's orders, and no more: acquire when it
-//! is taken, release when it is left, nothing when a try fails. (loom's own lock orders more, and takes leaving
-//! it for no step, so that no model would ever meet it taken.)
+//! The map is one list behind one lock, whatever the number of shards. Every entry is compared, whatever its hash, so
+//! all keys collide. The lock has exactly the ordering of dashmap's: acquire on lock, release on unlock, and none when
+//! a try fails. (loom's own lock orders more, and does not treat unlocking as a step, so no model would ever find it
+//! held.)
 #![forbid(unsafe_code)]
 
 use std::marker::PhantomData;
@@ -77,9 +77,9 @@ impl<T> Table<T> {
     }
 }
 
-/// A lock whose word is loom's. The inner lock only holds the data; it is free whenever the word says so.
+/// A lock built on a loom atomic. The inner lock only holds the data, and is free whenever the atomic is.
 pub(in crate::session) struct RwLock<T> {
-    /// How many read, or [`WRITER`].
+    /// The number of readers, or [`WRITER`].
     holders: AtomicU32,
     data: parking_lot::RwLock<T>,
 }
@@ -133,7 +133,7 @@ impl<T> RwLock<T> {
     }
 }
 
-/// The data first: it is let go before the word says so.
+/// `data` is declared first, so that the inner lock is released before the atomic.
 pub(in crate::session) struct Guard<'l, G> {
     data: G,
     _held: Held<'l>,

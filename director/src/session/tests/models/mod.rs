@@ -4,17 +4,17 @@
 //! - `slab`: records, versions and epochs by themselves.
 //! - `index`: [`SessionTable`] with its real L2 ([`Index`](super::super::index::Index)).
 //! - `cache`: the real L1 ([`FlowCache`]) over such a table.
-//! - `twins`: a session whose twin takes its place.
+//! - `twins`: a session that is replaced by its duplicate.
 //!
-//! What is not real: loom cannot look into dashmap, so [`map`] stands in for it, one list behind one lock of
-//! loom's atomics. All of ours around it (try or wait, comparing keys in the slab, what becomes of an entry
-//! whose session ends) is the code that runs in a director. Counts, and locks that are never held across a
-//! step of the protocol, are ordinary ones, whose orders are not tried.
+//! loom cannot instrument dashmap, so [`map`] replaces it with one list behind a lock made of loom's atomics. The code
+//! around it is the production code: trying or waiting for the lock, comparing keys in the slab, and removing the
+//! entries of freed sessions. Counters, and locks that are never held across a step of the protocol, are ordinary
+//! ones, whose orderings are not explored.
 //!
-//! What models do not show: loom lets a load see every store that it could see late, but none that comes
-//! after it. So nothing here fails without the release of `WorkerHandle::quiescent` and the acquire of
-//! `Epochs::passed`, which keep reads of a record from seeing the next session's words. And a model has few
-//! sessions, two threads, and so many preemptions; `tests/stress.rs` has many of each, in the orders that come.
+//! The models have limits. loom lets a load see any earlier store that it may legally see, but never a later one. So no
+//! model fails without the release in `WorkerHandle::quiescent` and the acquire in `Epochs::passed`, which keep reads
+//! of a record from seeing the next session's words. A model also has few sessions, two threads and a bounded number of
+//! preemptions. `tests/stress.rs` has many of each, but covers only the orders that happen to occur.
 
 mod cache;
 mod index;
@@ -30,11 +30,11 @@ use loom::model::Builder;
 use super::super::{FlowCache, OpenError};
 use super::*;
 
-/// The most steps of one order: to begin a session alone takes about a hundred.
+/// The maximum number of steps in one execution. Opening a session alone takes about a hundred.
 const STEPS: usize = 20_000;
 
-/// How often a thread may be held up at most where it could have gone on. (One is needed to begin, and one
-/// for each time that the other thread's next step has to come at a certain moment.)
+/// The maximum number of preemptions in one execution. One is needed to start, and one more for each point at which the
+/// other thread must run next.
 const PREEMPTIONS: usize = 4;
 
 /// Runs a model in all orders.
@@ -45,7 +45,7 @@ fn check(model: impl Fn() + Sync + Send + 'static) {
     builder.check(model);
 }
 
-/// Whether any order led to something: what a model never meets it does not hold.
+/// A coverage point: records whether any execution reached a condition. A model verifies only the cases it reaches.
 #[derive(Clone, Default)]
 struct Mark(Arc<AtomicBool>);
 
@@ -59,35 +59,35 @@ impl Mark {
     }
 }
 
-/// A table that hashes alike in every order, and a worker of it.
+/// A table with the same hashes in every execution, and a worker handle for it.
 fn table_of(max_sessions: u32) -> (Arc<SessionTable>, WorkerHandle) {
     let table = Arc::new(SessionTable::seeded(max_sessions, max_sessions, ME, 1, 7));
     let worker = table.register_worker();
     (table, worker)
 }
 
-/// Its idle timeout.
+/// The idle timeout of the `n`th flow.
 fn idle(n: u32) -> u32 {
     60_000 + n
 }
 
-/// The session of the `n`th flow: all its parts say `n`.
+/// The session of the `n`th flow. Its keys, backend and idle timeout all encode `n`.
 fn flow(n: u32) -> NewSession {
     let new = new_session(n, n, established());
     NewSession { backend: BackendId(n), idle_timeout_ms: idle(n), ..new }
 }
 
-/// The first flow ends, and the second one begins as soon as the slot may be used again. Whether it did.
+/// Removes the first flow, and opens the second if the slot can be reused by then. Returns whether it was opened.
 fn begins_in_its_place(table: &SessionTable, slot: Slot) -> bool {
     assert!(table.remove(slot, &key(1)));
-    // Twice: the epoch begins with the first.
+    // Reclaim twice, because the first call only starts the epoch.
     table.reclaim(1);
     table.reclaim(1);
     table.open(flow(2), 1).is_ok()
 }
 
-/// Panics unless the slot shows one session of the client key `client`, made by `flow` or like it. Returns
-/// which.
+/// Panics unless the slot holds one consistent session with the client key of flow `client`, built like those of
+/// `flow`. Returns the session's number.
 fn check_whole(table: &SessionTable, slot: Slot, client: u32) -> u32 {
     let shown = || {
         let session = table.session(slot);
@@ -102,7 +102,7 @@ fn check_whole(table: &SessionTable, slot: Slot, client: u32) -> u32 {
     n
 }
 
-/// Where a key leads when nobody else is here. The first look finishes what was left undone.
+/// Looks up a key while no other thread is running. The first lookup finishes any deferred unlink.
 fn leads(table: &SessionTable, key: &FlowKey) -> Option<Slot> {
     table.lookup(key);
     found(table, key).map(|(slot, _)| slot)

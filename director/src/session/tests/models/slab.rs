@@ -1,5 +1,5 @@
-//! The slab by itself: records, their versions, and epochs. Where keys lead is one atomic word here: which
-//! slot, or none. (Its protocol has to hold with less order than the index's locks give.)
+//! Models of the slab alone: records, versions and epochs. The index is reduced to one atomic word that holds a slot or
+//! none. The slab's protocol must hold with weaker ordering than the real index's locks provide.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::session::record::word;
 use crate::session::slab::Slab;
 use crate::session::sync::{AtomicU64, Ordering};
 
-/// What a director keeps: records, and where keys lead.
+/// A slab with a one-entry index.
 struct Bench {
     slab: Slab,
     entry: AtomicU64,
@@ -31,7 +31,7 @@ impl Bench {
         (bench, slot, version)
     }
 
-    /// Writes a session into a slot, and publishes it: its key is in all the words that say something.
+    /// Writes a session into a slot and publishes it. The key is stored in two words, so that torn reads are detected.
     fn open(&self, slot: Slot, key: u64) -> u64 {
         let record = self.slab.record(slot);
         record.begin();
@@ -58,7 +58,7 @@ impl Bench {
         assert!(self.slab.record(slot).end(version));
         self.entry.store(0, Ordering::Release);
         self.slab.retire(slot);
-        // Twice: the epoch begins with the first.
+        // Reclaim twice, because the first call only starts the epoch.
         self.slab.reclaim(1);
         self.slab.reclaim(1);
         if let Some(again) = self.slab.take() {
@@ -84,8 +84,8 @@ fn models_a_published_session_is_found_whole() {
     });
 }
 
-/// A worker uses a slot that it found, while another thread ends the session, and its slot is to be used
-/// again: not before the worker's next quiescent point.
+/// A worker uses a slot while another thread frees the session. The slot must not be reused before the worker's next
+/// quiescent point.
 #[test]
 fn models_a_slot_in_use_is_not_used_again() {
     check(|| {
@@ -109,10 +109,10 @@ fn models_a_slot_in_use_is_not_used_again() {
     });
 }
 
-/// A slot that a worker's own cache kept across quiescent points: its key tells whether it still is the
-/// session, and it stays that until the next one.
+/// A worker's cache keeps a slot across quiescent points. The key shows whether the slot still holds the session, and
+/// that result stays valid until the next quiescent point.
 #[test]
-fn models_a_stale_slot_never_passes_for_another_session() {
+fn models_stale_slot_never_matches_another_session() {
     check(|| {
         let (bench, slot, version) = Bench::with_session();
         let worker = bench.slab.epochs.register();
@@ -134,10 +134,10 @@ fn models_a_stale_slot_never_passes_for_another_session() {
     });
 }
 
-/// Nothing keeps the slot from being used again while a thread that is neither worker nor guest reads its
-/// record: the version alone tells whether what was read is one session's.
+/// A thread that is neither worker nor guest cannot keep a slot from being reused while it reads the record. The
+/// version alone must show whether the values belong to one session.
 #[test]
-fn models_what_is_read_outside_the_epochs_is_one_session_s_or_refused() {
+fn models_version_detects_torn_unguarded_read() {
     check(|| {
         let (bench, slot, version) = Bench::with_session();
         let other = bench.clone();
@@ -158,7 +158,7 @@ fn models_what_is_read_outside_the_epochs_is_one_session_s_or_refused() {
     });
 }
 
-/// Threads without a handle stay as guests.
+/// Threads without a worker handle register as guests.
 #[test]
 fn models_a_guest_keeps_slots_from_being_used_again() {
     check(|| {
@@ -197,7 +197,7 @@ fn models_one_of_two_threads_ends_a_session() {
     });
 }
 
-/// Two threads take and give slots: none gets one that the other has (the head's count is against ABA).
+/// Two threads take and release slots, and never hold the same one. The counter in the list's head prevents ABA.
 #[test]
 fn models_a_free_slot_is_taken_once() {
     check(|| {

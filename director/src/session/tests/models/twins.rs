@@ -1,4 +1,4 @@
-//! A session whose twin takes its place while a worker forwards by it.
+//! Models of a session that is replaced by its duplicate while a worker forwards its packets.
 
 use holdfast_schema::session::SessionSink;
 use loom::thread;
@@ -6,20 +6,20 @@ use loom::thread;
 use super::cache::forward;
 use super::*;
 
-/// What this director opened, and its backend has answered: backend 1.
+/// The local session, which backend 1 has answered.
 fn own() -> NewSession {
     let flags = OPENED.with(SessionFlags::BACKEND_ANSWERED);
     NewSession { flags, ..flow(1) }
 }
 
-/// What another director made of the same opening: backend 2, and the client has agreed with it.
+/// Another director's duplicate, which is established with backend 2.
 fn twin() -> SessionRecord {
     let said = record(1, 2, 1_000, established());
     let incarnation = Incarnation { isn: own().isn, ..said.incarnation };
     SessionRecord { incarnation, idle_timeout_ms: idle(2), ..said }
 }
 
-/// Has the store say it until there is room for it. Checks that it is all there is.
+/// Applies the duplicate's create until there is room for it, and checks that it is the only session.
 fn assert_replaced(table: &SessionTable, worker: &WorkerHandle) {
     let place = loop {
         worker.quiescent();
@@ -35,9 +35,9 @@ fn assert_replaced(table: &SessionTable, worker: &WorkerHandle) {
     assert_eq!(table.sessions(), 1);
 }
 
-/// The twin comes to a slot that the worker's cache knows as another flow's.
+/// The duplicate gets a slot that the worker's cache holds for another flow.
 #[test]
-fn models_a_twin_takes_a_session_s_place_whole() {
+fn models_duplicate_replaces_session_without_torn_reads() {
     let (before, after) = (Mark::default(), Mark::default());
     let marks = (before.clone(), after.clone());
     check(move || {
@@ -68,10 +68,10 @@ fn models_a_twin_takes_a_session_s_place_whole() {
     after.assert_reached();
 }
 
-/// There is no other slot: the twin comes to the very one whose session it replaces, and under the same key,
-/// so that what the worker's cache knows is right once more. By then the worker has let the old one go.
+/// The table has one slot, so the duplicate gets the slot and the key of the session that it replaces. The worker's
+/// cache entry thus becomes valid again, but only after the worker has released the old session.
 #[test]
-fn models_a_twin_in_the_same_slot_is_never_mixed_with_what_it_replaced() {
+fn models_duplicate_reuses_same_slot_without_mixing() {
     let (before, after) = (Mark::default(), Mark::default());
     let marks = (before.clone(), after.clone());
     check(move || {
@@ -82,7 +82,7 @@ fn models_a_twin_in_the_same_slot_is_never_mixed_with_what_it_replaced() {
         let other = table.clone();
         let telling = thread::spawn(move || {
             other.adopt_twin(&twin());
-            // Twice: the epoch begins with the first.
+            // Reclaim twice, because the first call only starts the epoch.
             other.reclaim(1);
             other.reclaim(1);
             other.created(&twin());
