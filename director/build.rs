@@ -4,7 +4,7 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-/// The programs, below `bpf/`: the director's, for short frames and for long ones, and two for benchmarks.
+/// The sources under `bpf/`: the director's programs for normal and for jumbo frames, and two for benchmarks.
 const PROGRAMS: [&str; 4] = ["steer.bpf.c", "jumbo.bpf.c", "sink.bpf.c", "lane_bench.bpf.c"];
 
 /// Where distributions keep `asm/types.h` besides `/usr/include` (Debian multiarch).
@@ -20,7 +20,7 @@ fn multiarch_include() -> Option<PathBuf> {
 fn compile(clang: &str, source: &Path, object: &Path) -> Result<(), String> {
     let mut command = Command::new(clang);
     command.args(["-O2", "-g", "-target", "bpf", "-Wall", "-Werror"]);
-    // Paths of the building machine have no place in the object's debug information.
+    // Keep the build machine's paths out of the object's debug information.
     command.arg(format!("-fdebug-prefix-map={}=.", source.parent().unwrap_or(source).display()));
     if let Some(folder) = multiarch_include() {
         command.arg("-I").arg(folder);

@@ -1,10 +1,10 @@
-//! The director as the daemon uses it: start it with tables, give it new ones, answer its questions.
+//! The director's API for the daemon: start it with forwarding tables, install new tables, and answer its queries.
 //!
 //! ```text
-//! Director::start(config, tables)   sessions allocated, XDP attached, one thread a receive queue
-//!   wait_for_questions(..), take_questions(..) ──▶ ask the others ──▶ answer(worker, answer)
-//!   take_young(..)     ──▶ tell the homes of new sessions
-//!   install(tables)                   between two batches every worker goes over to them
+//! Director::start(config, tables)   allocates sessions, attaches XDP, starts one thread per receive queue
+//!   wait_for_questions(..), take_questions(..) ──▶ query other directors ──▶ answer(worker, answer)
+//!   take_young(..)     ──▶ register new sessions with their witnesses
+//!   install(tables)                   every worker switches to the new tables between two batches
 //! ```
 
 use std::os::fd::OwnedFd;
@@ -28,53 +28,52 @@ use crate::worker::{
 };
 use crate::xdp::{AttachedMode, Interface, SteerCounters};
 
-/// Why a director could not start, or could not take new tables.
+/// Why a director could not start or could not install new tables.
 pub use crate::xdp::XdpError as DirectorError;
 
-/// Which worker: the number of its receive queue.
+/// Identifies a worker by the index of its receive queue.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub struct WorkerId(pub u16);
 
-/// What a director is made of.
+/// The configuration of a director.
 pub struct DirectorConfig {
     /// The interface that carries VIP and LIP traffic.
     pub interface: String,
-    /// A second one that does, such as that towards the backends.
+    /// A second interface for that traffic, for example one that faces the backends.
     pub second_interface: Option<String>,
-    /// How many workers, on the receive queues from 0 on.
+    /// Number of workers. They serve consecutive receive queues, starting at 0.
     pub workers: u16,
     /// How the XDP program is attached.
     pub mode: XdpMode,
-    /// Most sessions it can hold.
+    /// Maximum number of sessions.
     pub max_sessions: u32,
-    /// Most of them that may be half-open; by default a quarter.
+    /// Maximum number of half-open sessions; by default a quarter of `max_sessions`.
     pub max_half_open: u32,
-    /// This director.
+    /// This director's ID.
     pub me: DirectorId,
-    /// How often this director has started.
+    /// This director's boot count.
     pub incarnation: u64,
-    /// Frames of packet memory a worker (a power of two).
+    /// Frames of packet memory per worker (a power of two).
     pub frames: u32,
     /// Nice value of the workers' threads, if it is to be changed.
     pub worker_nice: Option<i32>,
-    /// Where workers leave their beats (the guard's memory), by worker. Those beyond its end beat
-    /// into memory of their own.
+    /// Each worker's heartbeat cell in the memory shared with the guard. Workers without an entry use a private cell.
     pub beats: Vec<&'static AtomicU64>,
-    /// How often others are asked about unknown sessions (unless `core` says so).
+    /// Rate limits for queries to other directors about unknown sessions. Ignored if `core` is set.
     pub asks: AskLimits,
     /// Whether the XDP program forwards established sessions by itself.
     pub fast_lane: bool,
     /// Limits of a worker's packet core; by default those of [`CoreConfig::for_workers`].
     pub core: Option<CoreConfig>,
-    /// What keeps a former process's XDP program attached by the driver: it forwards until this director's program
-    /// takes its place.
+    /// The link that keeps a previous process's XDP program attached in native mode. That program keeps forwarding
+    /// until this director's program replaces it.
     pub former: Option<OwnedFd>,
-    /// The session table, if it has to be there before the director; by default a new one.
+    /// An existing session table, for callers that need it before the director starts. By default a new one is created.
     pub sessions: Option<Arc<SessionTable>>,
 }
 
 impl DirectorConfig {
-    /// One worker on `interface` and a million sessions; everything else by default.
+    /// Creates a configuration with one worker on `interface`, a million sessions, and defaults for everything else.
     pub fn new(interface: impl Into<String>, me: DirectorId, incarnation: u64) -> DirectorConfig {
         DirectorConfig {
             interface: interface.into(),
@@ -96,7 +95,7 @@ impl DirectorConfig {
         }
     }
 
-    /// Sets the most sessions, and the most half-open ones to a quarter of them.
+    /// Sets the session limit, and sets the half-open limit to a quarter of it.
     #[must_use]
     pub fn with_max_sessions(mut self, max_sessions: u32) -> DirectorConfig {
         self.max_sessions = max_sessions;
@@ -105,22 +104,22 @@ impl DirectorConfig {
     }
 }
 
-/// Everything a director has counted.
+/// A snapshot of all counters of a director.
 #[derive(Clone, Debug, Default)]
 pub struct CounterSnapshot {
-    /// What was counted of packets, by all workers and in the fast lane together.
+    /// Packet counters, summed over all workers and the fast lane.
     pub packets: Counters,
-    /// What the packet cores counted, by worker.
+    /// The packet core's counters, per worker.
     pub by_worker: Vec<Counters>,
-    /// What the workers and the kernel counted about rings and sockets, by worker.
+    /// Ring and socket counters from the worker and the kernel, per worker.
     pub queues: Vec<QueueCounters>,
-    /// What the XDP program counted.
+    /// The XDP program's counters.
     pub steer: SteerCounters,
-    /// What the XDP program has forwarded by itself.
+    /// Traffic that the fast lane forwarded.
     pub fast_lane: Forwarded,
-    /// Answers that came when a worker's queue of answers was full.
+    /// Answers dropped because a worker's answer queue was full.
     pub answers_refused: u64,
-    /// Probes that came when a worker's queue of probes was full.
+    /// Probes dropped because a worker's probe queue was full.
     pub probes_refused: u64,
 }
 
@@ -131,7 +130,7 @@ pub struct Director {
     tables: Arc<ArcSwap<ForwardingTables>>,
     sessions: Arc<SessionTable>,
     workers: Vec<(Arc<Shared>, Waker)>,
-    /// What the workers have put down for others, by worker.
+    /// The consumer ends of each worker's rings of queries and young sessions.
     incoming: Mutex<Vec<Incoming>>,
     taker: Arc<Taker>,
     answers_refused: AtomicU64,
@@ -167,7 +166,7 @@ impl Director {
         let core = match config.core {
             Some(core) => core,
             None => CoreConfig {
-                // Whatever can be received can wait.
+                // The waiting room must be able to hold any frame that can be received.
                 waiting_bytes: longest_frame(
                     &config.interface,
                     config.second_interface.as_deref(),
@@ -219,10 +218,11 @@ impl Director {
         })
     }
 
-    /// Goes over to new tables: the workers between two batches, then the session table, where sessions
-    /// of removed listeners and backends end, then the XDP program (so no packet is steered to a worker
-    /// that does not know its address yet). On an error the workers have the new tables, and the XDP
-    /// program may lack new addresses.
+    /// Installs new tables. The workers switch first, between two batches. Then the session table ends the sessions of
+    /// removed listeners and backends. The XDP program is updated last, so that it never steers a packet to a worker
+    /// whose tables lack the packet's address.
+    ///
+    /// After an error the workers have the new tables, but the XDP program may lack new addresses.
     pub fn install(&self, tables: Arc<ForwardingTables>) -> Result<(), DirectorError> {
         let (vips, lips) = (tables.vips(), tables.lips());
         self.fast_lane.prepare(&tables);
@@ -233,36 +233,37 @@ impl Director {
         self.pool.set_sources(tables.dnat_sources())
     }
 
-    /// The tables it forwards by.
+    /// The current forwarding tables.
     pub fn tables(&self) -> Arc<ForwardingTables> {
         self.tables.load_full()
     }
 
-    /// Its sessions.
+    /// The session table.
     pub fn sessions(&self) -> &Arc<SessionTable> {
         &self.sessions
     }
 
-    /// Waits until a worker puts down a question, so long at the most; returns at once if one did since the last
-    /// time. Always to be called by the same thread. Young sessions wake nobody: they have to be taken often, and
-    /// what finds no room meanwhile is counted.
+    /// Waits until a worker queues a query, for at most `most`. Returns at once if a query was queued since the
+    /// previous call. Must always be called from the same thread.
+    ///
+    /// Young sessions do not wake the caller, so it must poll for them often. Those that overflow the ring are counted.
     pub fn wait_for_questions(&self, most: Duration) {
         self.taker.wait(most);
     }
 
-    /// Takes at most so many of the workers' questions. Returns whether there may be more. What finds no room
-    /// meanwhile comes again.
+    /// Takes up to `most` queries from the workers, and returns whether there may be more. A query that did not fit in
+    /// its ring is repeated later.
     pub fn take_questions(&self, most: usize, take: impl FnMut(WorkerId, MissQuestion)) -> bool {
         self.take(most, |from| &mut from.questions, take)
     }
 
-    /// Takes at most so many of the sessions whose homes are to be told of them. Returns whether there may be
+    /// Takes up to `most` young sessions that must be registered with their witnesses, and returns whether there may be
     /// more.
     pub fn take_young(&self, most: usize, mut take: impl FnMut(Slot)) -> bool {
         self.take(most, |from| &mut from.young, |_, slot| take(slot))
     }
 
-    /// Takes from one of the rings of each worker, from all of them alike.
+    /// Takes an equal share of items from each worker's `ring`.
     fn take<T>(
         &self,
         most: usize,
@@ -285,8 +286,8 @@ impl Director {
         more
     }
 
-    /// Answers a worker's question. False: the worker has too many answers waiting (or there is no
-    /// such worker), and this one was thrown away and counted. Never blocks.
+    /// Delivers the answer to a worker's query. Returns false, and drops and counts the answer, if the worker's queue
+    /// is full or the worker does not exist. Never blocks.
     pub fn answer(&self, worker: WorkerId, answer: MissAnswer) -> bool {
         let taken = match self.workers.get(usize::from(worker.0)) {
             Some((shared, waker)) => {
@@ -302,8 +303,8 @@ impl Director {
         taken
     }
 
-    /// Has the ends of an expired session probed by one of the workers. False: it has too many probes
-    /// waiting, and this one was thrown away and counted; the sweep wants it again. Never blocks.
+    /// Asks a worker to probe the endpoints of an expired session. Returns false, and drops and counts the probe, if
+    /// the worker's queue is full; the sweep then requests the probe again. Never blocks.
     pub fn probe(&self, probe: Probe) -> bool {
         let worker = probe.slot().index() as usize % self.workers.len().max(1);
         let taken = self.workers.get(worker).is_some_and(|(w, _)| w.probes.push(probe).is_ok());
@@ -313,8 +314,8 @@ impl Director {
         taken
     }
 
-    /// Has a backend that answers clients directly checked as they reach it. The answer shows in
-    /// [`SessionTable::reach`]. False: too many checks wait. Never blocks.
+    /// Asks a worker to check a direct-server-return backend over the path that clients use. The result appears in
+    /// [`SessionTable::reach`]. Returns false if the worker's queue of checks is full. Never blocks.
     pub fn check_reach(&self, check: ReachCheck) -> bool {
         let worker = usize::from(check.local_port()) % self.workers.len().max(1);
         let Some((shared, waker)) = self.workers.get(worker) else { return false };
@@ -323,31 +324,31 @@ impl Director {
         taken
     }
 
-    /// The workers' beats.
+    /// The workers' heartbeats.
     pub fn beats(&self) -> &[Arc<Beat>] {
         self.pool.beats()
     }
 
-    /// Throws away what waits in the receive rings. After a stall of the process the workers do so by
-    /// themselves; this is for whoever notices one that they did not.
+    /// Discards the frames in the receive rings. Workers do this themselves after the process stalls; this method is
+    /// for a caller that detects a stall that they missed.
     pub fn discard_rings(&self) {
         self.pool.discard_rings();
     }
 
-    /// Whether UDP misses ask the others in any case, for a while after a membership or
-    /// announcement change.
+    /// Sets whether every UDP miss queries the other directors. This is enabled for a while after a change of
+    /// membership or announcements.
     pub fn set_udp_ask(&self, ask: bool) {
         self.workers.iter().for_each(|(shared, _)| shared.set_udp_ask(ask));
     }
 
-    /// Whether new sessions are confined to this incarnation's half of the local ports. Kept by
-    /// tables that are built from the present ones.
+    /// Sets whether new sessions are confined to this incarnation's half of the local ports. Tables built from the
+    /// current ones inherit the setting.
     pub fn set_confined_ports(&self, confined: bool) {
         self.tables.load().ports().set_confined(confined);
         self.sessions.set_confined(confined);
     }
 
-    /// What has been counted of packets, by all workers and in the fast lane together. Cheap: no system call.
+    /// Returns the packet counters, summed over all workers and the fast lane. Cheap: it makes no system call.
     pub fn packets(&self) -> Counters {
         let mut packets = Counters::default();
         self.workers.iter().for_each(|(shared, _)| packets += &shared.counters.read());
@@ -355,17 +356,17 @@ impl Director {
         packets
     }
 
-    /// What the fast lane has forwarded, and why it is closed, if it is.
+    /// Returns the fast lane's traffic counters and, if the fast lane is closed, the reason.
     pub fn fast_lane(&self) -> (Forwarded, Option<&'static str>) {
         (self.fast_lane.forwarded(), self.fast_lane.closed())
     }
 
-    /// One of the packet cores' counts, all workers together. For those who look all the time.
+    /// Returns one packet core counter, summed over all workers. Intended for frequent polling.
     pub fn count(&self, count: Count) -> u64 {
         self.workers.iter().map(|(shared, _)| shared.counters.count(count)).sum()
     }
 
-    /// Everything it has counted.
+    /// Returns a snapshot of all counters.
     pub fn counters(&self) -> Result<CounterSnapshot, DirectorError> {
         let pool = self.pool.counters()?;
         let by_worker: Vec<Counters> =
@@ -385,14 +386,14 @@ impl Director {
         })
     }
 
-    /// A copy of what keeps the XDP program attached: who holds it lets the fast lane go on without this process,
-    /// until its lease ends.
+    /// Duplicates the descriptor of the link that keeps the XDP program attached. While another process holds it, the
+    /// fast lane keeps forwarding without this process until its lease expires.
     pub fn link(&self) -> Option<OwnedFd> {
         self.pool.link()
     }
 
-    /// For how long the fast lane goes on when the workers do not: none, as long as a guard may need to let go of the
-    /// routes.
+    /// Sets how long the fast lane keeps forwarding after the workers stop. `None` selects the default, which is as
+    /// long as the guard may need to withdraw the routes.
     pub fn outlive(&self, patience: Option<Duration>) {
         self.fast_lane.outlive(patience);
     }
@@ -402,22 +403,22 @@ impl Director {
         self.pool.mode()
     }
 
-    /// Receive queues without a worker: with any, this director is not ready.
+    /// Number of receive queues without a worker. The director is not ready unless this is 0.
     pub fn unserved_queues(&self) -> u32 {
         self.pool.unserved_queues()
     }
 
-    /// Workers without a queue to send on: with any, this director is not ready.
+    /// Number of workers without a transmit queue. The director is not ready unless this is 0.
     pub fn mute_workers(&self) -> u32 {
         self.pool.mute_workers()
     }
 
-    /// Why a worker has ended by itself, if one has. Its beats have ended too.
+    /// Why a worker exited on its own, if any did. That worker's heartbeats have stopped too.
     pub fn failure(&self) -> Option<String> {
         self.pool.failure()
     }
 
-    /// Ends the workers and detaches the XDP program.
+    /// Stops the workers and detaches the XDP program.
     pub fn stop(self) {
         drop(self);
     }
@@ -431,7 +432,7 @@ fn longest_frame(first: &str, second: Option<&str>) -> Result<u32, DirectorError
     Ok(longest)
 }
 
-/// Broken connections should be found in the log.
+/// Logs the sessions that a configuration change ended, so that operators can trace the broken connections.
 fn tell_ended(sessions: usize, revision: u64) {
     if sessions > 0 {
         tracing::warn!(sessions, revision, "sessions ended with their listener or backend");
@@ -443,14 +444,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_director_is_shared_between_threads() {
+    fn director_is_send_and_sync() {
         fn shared<T: Send + Sync>() {}
         shared::<Director>();
         shared::<DirectorConfig>();
     }
 
     #[test]
-    fn a_quarter_of_the_sessions_may_be_half_open() {
+    fn half_open_limit_defaults_to_a_quarter() {
         let config = DirectorConfig::new("eth0", DirectorId(1), 1);
         assert_eq!(config.max_half_open * 4, config.max_sessions);
         let small = config.with_max_sessions(2);

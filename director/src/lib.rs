@@ -1,6 +1,6 @@
-//! The packet forwarder: decides about frames ([`core`]) from tables ([`tables`]) and sessions
-//! ([`session`]), and moves them between AF_XDP rings ([`xdp`], [`worker`]). It knows nothing of Raft,
-//! RocksDB or tokio; the life of a packet is told in `docs/ARCHITECTURE.md`.
+//! The packet forwarder. It decides what to do with each frame ([`core`]) from the forwarding tables ([`tables`]) and
+//! the sessions ([`session`]), and moves frames between AF_XDP rings ([`xdp`], [`worker`]). It does not depend on Raft,
+//! RocksDB or tokio. `docs/ARCHITECTURE.md` describes the path of a packet.
 
 #![deny(unsafe_code)]
 

@@ -1,8 +1,8 @@
-//! Whether backends that answer clients directly can be reached as clients reach them.
+//! Checks that direct-server-return backends are reachable over the path that clients use.
 //!
-//! Such a backend may be well and yet useless: nothing there unwraps tunnels, or holds the VIP. So it is sent a SYN the
-//! way that its listener's clients go, from a LIP of this director, and its answer comes back to that LIP. Each check
-//! has a place here while it lasts, and its place is its local port.
+//! Such a backend can be healthy and still unusable, because it does not decapsulate the tunnel or does not have the
+//! VIP. The director therefore sends it a SYN from one of its own LIPs, forwarded like a packet from a client of the
+//! listener, and the reply returns to that LIP. Each running check occupies a slot, which determines its local port.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::Addr;
 
-/// How many checks may be under way.
+/// Maximum number of concurrent checks.
 const PLACES: usize = 1_024;
 
-/// The local port of the first place.
+/// The local port of the first slot.
 const FIRST_PORT: u16 = 60_000;
 
-/// What a place is, in the low bits of its state; the SYN's number is above them.
+/// Slot states, stored in the low bits of `Place::state`. The high bits hold the SYN's sequence number.
 const FREE: u64 = 0;
 const TAKEN: u64 = 1;
 const WAITING: u64 = 2;
@@ -28,24 +28,24 @@ const KIND: u64 = 7;
 #[derive(Debug, Default)]
 struct Place {
     state: AtomicU64,
-    /// Who was asked from here last, plus one.
+    /// The ID, plus one, of the backend that was last checked from this slot.
     backend: AtomicU32,
 }
 
-/// The checks that are under way, shared by all workers.
+/// The running checks, shared by all workers.
 #[derive(Debug)]
 pub struct Reach {
     places: Vec<Place>,
 }
 
-/// A check that is under way.
+/// A running check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReachCheck {
-    /// What clients connect to.
+    /// The address that clients connect to.
     pub vip: Addr,
-    /// Its port.
+    /// The listener's port.
     pub port: u16,
-    /// Who has to answer.
+    /// The backend being checked.
     pub backend: BackendId,
     /// The sequence number of the SYN.
     pub isn: u32,
@@ -53,20 +53,20 @@ pub struct ReachCheck {
 }
 
 impl ReachCheck {
-    /// The port from which it asks.
+    /// The source port of the check's SYN.
     pub fn local_port(&self) -> u16 {
         FIRST_PORT + self.place as u16
     }
 }
 
-/// What a backend has answered.
+/// The result of a check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reached {
-    /// It accepts connections to the VIP.
+    /// The backend accepts connections to the VIP.
     Accepts,
-    /// It refuses them.
+    /// The backend refuses connections to the VIP.
     Refuses,
-    /// Nothing could be sent: this director has no LIP of the VIP's family, or no way to the backend.
+    /// The SYN was not sent: this director has no LIP of the VIP's address family, or no route to the backend.
     Unsent,
 }
 
@@ -77,13 +77,13 @@ impl Default for Reach {
 }
 
 impl Reach {
-    /// Takes a place for a check. None: too many are under way.
+    /// Claims a slot for a new check. Returns `None` if all slots are in use.
     pub fn begin(&self, vip: (Addr, u16), backend: BackendId, isn: u32) -> Option<ReachCheck> {
         let take = |place: &Place| {
             let order = (Ordering::Acquire, Ordering::Relaxed);
             place.state.compare_exchange(FREE, TAKEN, order.0, order.1).is_ok()
         };
-        // From another port than the last one: what is left of that connection would be in the way.
+        // Vary the source port, because leftover state from the previous check's connection would interfere.
         let (later, first) = self.places.split_at(isn as usize % PLACES);
         let places = (later.len()..).zip(first).chain((0..).zip(later));
         let (place, taken) = places.into_iter().find(|(_, place)| take(place))?;
@@ -93,7 +93,7 @@ impl Reach {
         Some(ReachCheck { vip, port, backend, isn, place })
     }
 
-    /// What has come of a check, if anything.
+    /// Returns the result of a check, if there is one yet.
     pub fn answer(&self, check: &ReachCheck) -> Option<Reached> {
         match self.places.get(check.place)?.state.load(Ordering::Acquire) & KIND {
             ANSWERED => Some(Reached::Accepts),
@@ -110,12 +110,13 @@ impl Reach {
         }
     }
 
-    /// The SYN of a check could not be sent.
+    /// Records that the SYN of a check could not be sent.
     pub(crate) fn unsent(&self, check: &ReachCheck) {
         self.change(check.place, check.isn, UNSENT);
     }
 
-    /// An answer has come to this local port, which acknowledges `ack`. Who was asked from there last.
+    /// Records a reply to local port `port` with acknowledgement number `ack`. Returns the backend that was last
+    /// checked from that port.
     pub(crate) fn heard(&self, port: u16, ack: u32, refuses: bool) -> Option<BackendId> {
         let place = usize::from(port.checked_sub(FIRST_PORT)?);
         self.change(place, ack.wrapping_sub(1), if refuses { REFUSED } else { ANSWERED });
@@ -123,7 +124,7 @@ impl Reach {
         backend.checked_sub(1).map(BackendId)
     }
 
-    /// Notes what has come of the check that waits with this number, if one does.
+    /// Stores a result if the slot holds a waiting check with this sequence number.
     fn change(&self, place: usize, isn: u32, to: u64) {
         let (waiting, after) = (u64::from(isn) << 32 | WAITING, u64::from(isn) << 32 | to);
         if let Some(place) = self.places.get(place) {
@@ -142,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_answer_to_its_own_syn_counts() {
+    fn only_a_reply_acknowledging_the_syn_counts() {
         let reach = Reach::default();
         let check = reach.begin(vip(), BackendId(0), u32::MAX).unwrap();
         assert_eq!(reach.heard(check.local_port(), 5, false), Some(BackendId(0)));
@@ -163,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn places_are_bounded_and_used_again() {
+    fn slots_are_bounded_and_reused() {
         let reach = Reach::default();
         let all: Vec<ReachCheck> =
             std::iter::from_fn(|| reach.begin(vip(), BackendId(1), 9)).collect();

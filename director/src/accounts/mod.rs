@@ -1,12 +1,12 @@
-//! What is counted by listener and backend.
+//! Counters per listener and backend.
 //!
-//! Each pair of a listener and a backend that has had a session here has an *account*. Its number stands in the records of
-//! their sessions and in the lines of the fast lane, so that a packet is counted by one look at an array
-//! (`traffic`). What is rarer has counters that all threads share.
+//! Each (listener, backend) pair that has had a session on this director gets a *counter slot* (`Account`). The slot's
+//! index is stored in the pair's session records and in the fast lane's flow entries, so counting a packet takes one
+//! array access (`traffic`). Rarer events use counters that all threads share.
 //!
-//! There is an end to the accounts: sessions of pairs that find none count for `Account::OTHERS`. An account is closed
-//! when its listener or backend was removed from the configuration, and used again when nobody can count for the old
-//! pair any more. What it had counted for the one that stays is kept, so no sum ever goes backwards.
+//! The number of slots is limited: a pair that finds no free slot is counted in `Account::OTHERS`. A slot is closed
+//! when its listener or backend is removed from the configuration, and reused once no thread can still be counting for
+//! the old pair. Its totals are carried over to the listener or backend that remains, so no total ever decreases.
 #![forbid(unsafe_code)]
 
 mod sums;
@@ -27,59 +27,59 @@ use sums::{EVENTS, OPENED, REPLICATED, SESSIONS, UNREPLICATED};
 pub use sums::{Failure, Sender, Sums};
 use traffic::Traffic;
 
-/// How many accounts there are. As in `bpf/lane.h`.
+/// Number of counter slots. Must match `bpf/lane.h`.
 pub const ACCOUNTS: usize = 1 << 14;
 
-/// So many places are tried for a pair, from its own on.
+/// Number of slots probed for a pair, starting at the pair's hash position.
 const PLACES: usize = 64;
 
-/// How long (ms) a closed account rests: more than a worker needs for a batch.
+/// Delay (ms) before a closed slot is reused. It is longer than a worker needs for a batch.
 const REST_MS: u64 = 10_000;
 
-/// The number of an account.
+/// The index of a counter slot.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Account(pub(crate) u16);
 
 impl Account {
-    /// That of all pairs that found none of their own.
+    /// The slot shared by all pairs that found no free slot.
     pub(crate) const OTHERS: Account = Account(0);
 }
 
-/// What stands for a listener or a backend where there is none. It is not given away, and so never removed.
+/// Placeholder for "no listener" or "no backend". This ID is never allocated, so it never counts as removed.
 const NONE: u32 = u32::MAX;
 
-/// What was counted of a listener and a backend.
+/// The totals of a (listener, backend) pair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Counted {
-    /// The listener. None: of all that this backend had before.
+    /// The listener. `None` for the totals carried over from this backend's removed listeners.
     pub listener: Option<ListenerId>,
-    /// The backend. None: of no backend, or of all that this listener had before.
+    /// The backend. `None` if no backend was chosen, or for the totals of this listener's removed backends.
     pub backend: Option<BackendId>,
-    /// What.
+    /// The totals.
     pub sums: Sums,
 }
 
-/// What is only for those who read and close accounts.
+/// State needed only to read and close slots.
 #[derive(Default)]
 struct Books {
     traffic: Vec<Arc<Traffic>>,
-    /// What closed accounts have left, by what stays of their pair.
+    /// Totals carried over from closed slots, keyed by the listener or backend that remains.
     left: BTreeMap<(u32, u32), Sums>,
     resting: Vec<u16>,
-    /// Since when.
+    /// When the slots in `resting` were closed.
     since_ms: u64,
 }
 
-/// All accounts of a director.
+/// All counter slots of a director.
 pub(crate) struct Accounts {
-    /// Whose each one is. 0: nobody's.
+    /// The pair that owns each slot, or 0 if the slot is free.
     owners: Vec<AtomicU64>,
-    /// [`EVENTS`] an account.
+    /// [`EVENTS`] counters per slot.
     events: Vec<AtomicU64>,
     books: Mutex<Books>,
 }
 
-/// A pair as an owner. (All bits are turned, so that 0 is no pair.)
+/// Encodes a pair as a slot owner. All bits are inverted so that 0 can mean "free".
 fn owner(listener: u32, backend: u32) -> u64 {
     !(u64::from(listener) << 32 | u64::from(backend))
 }
@@ -93,7 +93,7 @@ fn removed(configured: &Configured, (listener, backend): (u32, u32)) -> bool {
 }
 
 impl Accounts {
-    /// Panics when the address space cannot hold them: at start only.
+    /// Panics if the counters cannot be allocated. Called only at startup.
     pub(crate) fn new() -> Accounts {
         let zeros = |words| AtomicU64::new_vec_zeroed(words).expect("memory for the accounts");
         Accounts {
@@ -103,10 +103,10 @@ impl Accounts {
         }
     }
 
-    /// The account of a listener and a backend, which is theirs from now on. Never waits.
+    /// Returns the slot of a (listener, backend) pair, claiming one if necessary. Never blocks.
     pub(crate) fn of(&self, listener: ListenerId, backend: Option<BackendId>) -> Account {
         let wanted = owner(listener.0, backend.map_or(NONE, |backend| backend.0));
-        // Fibonacci hashing; 0 is the others'.
+        // Fibonacci hashing. Slot 0 is reserved for `Account::OTHERS`.
         let first = (wanted.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40) as usize;
         let places = || (first..first + PLACES).map(|place| 1 + place % (ACCOUNTS - 1));
         let cell = |place: usize| self.owners.get(place);
@@ -118,7 +118,8 @@ impl Accounts {
                 taken.is_ok() || taken == Err(wanted)
             })
         };
-        // One that was closed may lie before theirs. (Should two threads take two for them, both count.)
+        // Search before claiming, because a freed slot may precede the pair's own. If two threads race and claim two
+        // slots for one pair, both slots are included in its totals.
         let place = places().find(is_theirs).or_else(|| places().find(take));
         place.map_or(Account::OTHERS, |place| Account(place as u16))
     }
@@ -133,22 +134,22 @@ impl Accounts {
         }
     }
 
-    /// A session began here.
+    /// Counts a session opened on this director.
     pub(crate) fn opened(&self, account: Account) {
         self.count(account, OPENED);
     }
 
-    /// There is one session more that this director owns, or one less.
+    /// Increments or decrements the number of sessions that this director owns.
     pub(crate) fn sessions(&self, account: Account, more: bool) {
         self.step_gauge(account, SESSIONS, more);
     }
 
-    /// Counts one open session more or less that the store has.
+    /// Increments or decrements the number of open sessions that are in the store.
     pub(crate) fn replicated(&self, account: Account, more: bool) {
         self.step_gauge(account, REPLICATED, more);
     }
 
-    /// Counts one open session more or less that this director owns and the store does not have.
+    /// Increments or decrements the number of open sessions that this director owns and that are not in the store.
     pub(crate) fn unreplicated(&self, account: Account, more: bool) {
         self.step_gauge(account, UNREPLICATED, more);
     }
@@ -160,24 +161,24 @@ impl Accounts {
         }
     }
 
-    /// A reset was sent on, or sent.
+    /// Counts a reset that was forwarded or generated.
     pub(crate) fn reset(&self, account: Account, by: Sender) {
         self.count(account, by.event());
     }
 
-    /// A connection failed.
+    /// Counts a failed connection.
     pub(crate) fn failed(&self, account: Account, why: Failure) {
         self.count(account, why.event());
     }
 
-    /// Where a thread is to count packets.
+    /// Creates and registers the packet counters for one worker thread.
     pub(crate) fn worker(&self) -> Arc<Traffic> {
         let traffic = Arc::new(Traffic::of_one());
         self.add(traffic.clone());
         traffic
     }
 
-    /// Packets are counted there, too.
+    /// Registers packet counters so that they are included in the totals.
     pub(crate) fn add(&self, traffic: Arc<Traffic>) {
         self.books.lock().traffic.push(traffic);
     }
@@ -191,7 +192,7 @@ impl Accounts {
         sums
     }
 
-    /// What was counted, by listener and backend; and for those without an account, together.
+    /// Returns the totals per listener and backend, and the combined totals of the pairs without a slot.
     pub(crate) fn read(&self) -> (Vec<Counted>, Sums) {
         let books = self.books.lock();
         let in_use = (0u16..).zip(&self.owners).filter_map(|(account, cell)| {
@@ -208,8 +209,8 @@ impl Accounts {
         (counted.collect(), self.sums(&books, Account::OTHERS))
     }
 
-    /// Closes the accounts of what was removed. Their sessions have ended. To be called with each configuration: those
-    /// closed before may be used again by then.
+    /// Closes the slots of removed listeners and backends, whose sessions have ended. Call this for every new
+    /// configuration: it also frees the slots that were closed at least `REST_MS` ago.
     pub(crate) fn close(&self, configured: &Configured, now_ms: u64) {
         let mut books = self.books.lock();
         if !books.resting.is_empty() && now_ms < books.since_ms + REST_MS {
@@ -230,7 +231,7 @@ impl Accounts {
     fn clear(&self, books: &mut Books, account: Account, configured: &Configured) {
         let Some(cell) = self.owners.get(usize::from(account.0)) else { return };
         let mut sums = self.sums(books, account);
-        // Sessions come and go by themselves; all others are sums.
+        // Gauges are not carried over; only cumulative counters are.
         for gauge in [SESSIONS, REPLICATED, UNREPLICATED] {
             sums.events[gauge] = 0;
         }

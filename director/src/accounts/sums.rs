@@ -1,4 +1,4 @@
-//! What is counted for an account.
+//! The counters in a counter slot.
 #![forbid(unsafe_code)]
 
 use std::ops::AddAssign;
@@ -6,20 +6,20 @@ use std::ops::AddAssign;
 use super::traffic::ACCOUNT;
 use crate::core::DropReason;
 
-/// Where the sessions stand among an account's events.
+/// Index of the session gauge among a slot's event counters.
 pub(super) const SESSIONS: usize = 0;
-/// Where those that began here do.
+/// Index of the counter of sessions opened on this director.
 pub(super) const OPENED: usize = 1;
-/// Open sessions that the store has, whichever director owns them.
+/// Index of the gauge of open sessions that are in the store, whichever director owns them.
 pub(super) const REPLICATED: usize = 2;
-/// Open sessions that this director owns and the store does not have.
+/// Index of the gauge of open sessions that this director owns and that are not in the store.
 pub(super) const UNREPLICATED: usize = 3;
 const RESETS: usize = 4;
 const FAILURES: usize = RESETS + Sender::ALL.len();
-/// Events of an account.
+/// Number of event counters per slot.
 pub(super) const EVENTS: usize = (FAILURES + Failure::ALL.len()).next_multiple_of(8);
 
-/// Who sent a packet.
+/// The sender of a packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Sender {
     /// The client.
@@ -31,10 +31,10 @@ pub enum Sender {
 }
 
 impl Sender {
-    /// All of them.
+    /// All senders.
     pub const ALL: &[Sender] = &[Sender::Client, Sender::Backend, Sender::Director];
 
-    /// As a metric label.
+    /// The metric label.
     pub const fn label(self) -> &'static str {
         match self {
             Sender::Client => "client",
@@ -48,18 +48,18 @@ impl Sender {
     }
 }
 
-/// Why a connection did not come about.
+/// Why a connection was not established.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Failure {
     /// The backend did not answer the client's SYN.
     Unanswered,
-    /// The backend answered it with a reset.
+    /// The backend answered the SYN with a reset.
     Refused,
-    /// The backend has answered, and the client did not say that it has heard so.
+    /// The backend answered, but the client did not complete the handshake.
     Unfinished,
     /// No backend takes new sessions.
     NoBackend,
-    /// There is no way to the backend.
+    /// There is no route to the backend.
     NoRoute,
     /// This director owns no LIP.
     NoLip,
@@ -67,12 +67,12 @@ pub enum Failure {
     NoFreePort,
     /// The session table is full.
     SessionTableFull,
-    /// As many sessions are half-open as may be.
+    /// The limit on half-open sessions was reached.
     HalfOpenFull,
 }
 
 impl Failure {
-    /// All of them.
+    /// All failures.
     pub const ALL: &[Failure] = &[
         Failure::Unanswered,
         Failure::Refused,
@@ -85,7 +85,7 @@ impl Failure {
         Failure::HalfOpenFull,
     ];
 
-    /// Those that can be a backend's.
+    /// The failures that can be attributed to a backend.
     pub const OF_BACKENDS: &[Failure] = &[
         Failure::Unanswered,
         Failure::Refused,
@@ -94,7 +94,7 @@ impl Failure {
         Failure::NoFreePort,
     ];
 
-    /// As a metric label. Where the packet is dropped, it is the reason that it is dropped for.
+    /// The metric label. A failure that drops the packet has the label of its drop reason.
     pub const fn label(self) -> &'static str {
         match self {
             Failure::Unanswered => "unanswered",
@@ -109,7 +109,7 @@ impl Failure {
         }
     }
 
-    /// What a packet that would have begun a session was dropped for.
+    /// Maps the drop reason of a session's first packet to a failure.
     pub(crate) fn of(reason: DropReason) -> Option<Failure> {
         Some(match reason {
             DropReason::NoBackend => Failure::NoBackend,
@@ -127,7 +127,7 @@ impl Failure {
     }
 }
 
-/// What was counted for an account, or several.
+/// The totals of one or more counter slots.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Sums {
     pub(super) traffic: [u64; ACCOUNT],
@@ -140,33 +140,33 @@ impl Sums {
         self.gauge(SESSIONS)
     }
 
-    /// Open sessions that the store has, whichever director owns them. All directors count the same sessions.
+    /// Open sessions that are in the store, whichever director owns them. All directors count the same sessions.
     pub fn replicated(&self) -> u64 {
         self.gauge(REPLICATED)
     }
 
-    /// Open sessions that this director owns and the store does not have.
+    /// Open sessions that this director owns and that are not in the store.
     pub fn unreplicated(&self) -> u64 {
         self.gauge(UNREPLICATED)
     }
 
     fn gauge(&self, event: usize) -> u64 {
-        // One that ends between two looks may be missing twice for a moment.
+        // The gauge can be negative for a moment: a session that ends between two reads may be subtracted twice.
         u64::try_from(self.events[event].cast_signed()).unwrap_or(0)
     }
 
-    /// Sessions that began here.
+    /// Sessions opened on this director.
     pub fn opened(&self) -> u64 {
         self.events[OPENED]
     }
 
-    /// Packets and bytes that clients sent, or backends.
+    /// Packets and bytes forwarded from clients, or from backends if `from_backend` is set.
     pub fn forwarded(&self, from_backend: bool) -> (u64, u64) {
         let first = 2 * usize::from(from_backend);
         (self.traffic[first], self.traffic[first + 1])
     }
 
-    /// Resets.
+    /// Resets from the given sender.
     pub fn resets(&self, by: Sender) -> u64 {
         self.events[by.event()]
     }

@@ -1,4 +1,4 @@
-//! Accounts are found again, closed without a trace in the next one, and no sum goes backwards.
+//! Tests that counter slots are stable, that a reused slot starts at zero, and that no total decreases.
 
 use super::*;
 use crate::core::DropReason;
@@ -10,7 +10,7 @@ fn backend(n: u32) -> Option<BackendId> {
     Some(BackendId(n))
 }
 
-/// With one listener and three backends, of which `gone` was removed.
+/// A configuration with one listener and three backends, from which the backend `gone` was removed.
 fn configured(gone: Option<&str>) -> Configured {
     let mut cluster = fixture::cluster(&[1, 1, 1]);
     if let Some(gone) = gone {
@@ -31,7 +31,7 @@ fn of(accounts: &Accounts, listener: Option<ListenerId>, backend: Option<Backend
 }
 
 #[test]
-fn a_pair_keeps_its_account_and_shares_it_with_nobody() {
+fn each_pair_keeps_its_own_slot() {
     let accounts = Accounts::new();
     let pairs = || (1..40).flat_map(|l| (0..40).map(move |b| (ListenerId(l), backend(b))));
     let all: Vec<Account> = pairs().map(|(l, b)| accounts.of(l, b)).collect();
@@ -45,7 +45,7 @@ fn a_pair_keeps_its_account_and_shares_it_with_nobody() {
 }
 
 #[test]
-fn who_finds_no_account_counts_with_the_others() {
+fn pairs_without_a_slot_share_the_overflow_slot() {
     let accounts = Accounts::new();
     for n in 0..2 * ACCOUNTS as u32 {
         accounts.opened(accounts.of(WEB, backend(n)));
@@ -56,7 +56,7 @@ fn who_finds_no_account_counts_with_the_others() {
 }
 
 #[test]
-fn a_closed_account_leaves_its_sums_to_who_stays_and_nothing_to_the_next() {
+fn closed_slot_carries_totals_over_and_restarts_at_zero() {
     let accounts = Accounts::new();
     let worker = accounts.worker();
     let closing = accounts.of(WEB, backend(2));
@@ -69,7 +69,7 @@ fn a_closed_account_leaves_its_sums_to_who_stays_and_nothing_to_the_next() {
 
     let less = configured(Some("b2"));
     accounts.close(&less, 5);
-    // A worker is still at it.
+    // A worker is still counting in the closed slot.
     worker.count(closing, false, 100);
     accounts.close(&less, 5 + REST_MS - 1);
     assert_eq!(accounts.of(WEB, backend(2)), closing, "it rests");
@@ -79,14 +79,14 @@ fn a_closed_account_leaves_its_sums_to_who_stays_and_nothing_to_the_next() {
     assert_eq!((after.opened(), after.resets(Sender::Backend)), (1, 1));
     assert_eq!(of(&accounts, None, backend(2)), Sums::default(), "nobody asks for it any more");
 
-    // Whoever gets its number begins with nothing.
+    // The next pair that gets this slot starts at zero.
     let next = (100..).find(|n| accounts.of(WEB, backend(*n)) == closing).unwrap();
     assert_eq!(of(&accounts, None, backend(next)), Sums::default());
     assert_eq!(of(&accounts, Some(WEB), None), after);
 }
 
 #[test]
-fn a_backend_keeps_its_sums_when_a_listener_goes() {
+fn backend_totals_survive_listener_removal() {
     let accounts = Accounts::new();
     accounts.opened(accounts.of(WEB, backend(1)));
     let mut cluster = fixture::cluster(&[1]);
@@ -101,7 +101,7 @@ fn a_backend_keeps_its_sums_when_a_listener_goes() {
 }
 
 #[test]
-fn labels_are_those_of_the_drops() {
+fn failure_labels_match_drop_labels() {
     for reason in DropReason::ALL {
         assert!(Failure::of(*reason).is_none_or(|failure| failure.label() == reason.label()));
     }

@@ -1,4 +1,4 @@
-//! Packets and bytes by account. Each row has one writer: a worker, or the XDP program on a processor.
+//! Packet and byte counters per counter slot. Each row has a single writer: a worker, or the XDP program on one CPU.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,15 +6,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::{ACCOUNTS, Account};
 use crate::fast_lane::Words;
 
-/// Words of an account: packets and bytes from clients, from backends. As in `bpf/lane.h`.
+/// Words per slot: packets and bytes from clients, then from backends. Must match `bpf/lane.h`.
 pub(crate) const ACCOUNT: usize = 4;
 
-/// Rows of accounts.
+/// One or more rows, each with the packet counters of all slots.
 #[derive(Debug)]
 pub(crate) struct Traffic(Words);
 
 impl Traffic {
-    /// In memory of so many times [`ACCOUNTS`] times [`ACCOUNT`] words.
+    /// Wraps memory that holds [`ACCOUNTS`] times [`ACCOUNT`] words per row.
     pub(crate) fn new(words: Words) -> Traffic {
         Traffic(words)
     }
@@ -24,7 +24,7 @@ impl Traffic {
         Traffic(Words::owned(ACCOUNTS * ACCOUNT))
     }
 
-    /// Counts a packet in the first row. For its writer only: plain loads and stores.
+    /// Counts a packet in the first row. Only the row's writer may call this, because it uses plain loads and stores.
     #[inline]
     pub(crate) fn count(&self, account: Account, from_backend: bool, bytes: u64) {
         let first = usize::from(account.0) * ACCOUNT + 2 * usize::from(from_backend);
@@ -42,7 +42,7 @@ impl Traffic {
         rows.filter_map(move |row| row.get(first..first + ACCOUNT))
     }
 
-    /// Adds what was counted for an account.
+    /// Adds a slot's counters from all rows to `sums`.
     pub(super) fn add_to(&self, account: Account, sums: &mut [u64; ACCOUNT]) {
         for row in self.rows(account) {
             for (sum, cell) in sums.iter_mut().zip(row) {
@@ -51,7 +51,7 @@ impl Traffic {
         }
     }
 
-    /// What was counted for one.
+    /// Returns the totals of one slot.
     #[cfg(test)]
     pub(crate) fn of(&self, account: Account) -> [u64; ACCOUNT] {
         let mut sums = [0; ACCOUNT];
@@ -59,7 +59,7 @@ impl Traffic {
         sums
     }
 
-    /// Begins anew. Nobody may be counting for this account.
+    /// Resets a slot's counters to zero. No thread may be counting in this slot.
     pub(super) fn clear(&self, account: Account) {
         self.rows(account).flatten().for_each(|cell| cell.store(0, Ordering::Relaxed));
     }

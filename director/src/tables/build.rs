@@ -1,4 +1,4 @@
-//! From the cluster's state to forwarding tables. Deterministic.
+//! Builds forwarding tables from the cluster state, deterministically.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::Hasher;
@@ -21,8 +21,8 @@ use super::ports::PortCursors;
 use super::ways::Ways;
 
 impl ForwardingTables {
-    /// Builds the tables of one director. `health` says whether a backend is healthy; `previous` gives
-    /// what survives a change (port cursors) and what need not be computed again.
+    /// Builds the tables of one director. `health` returns whether a backend is healthy. `previous` supplies the state
+    /// that survives a change (port cursors) and the results that need not be recomputed.
     pub fn build(
         cluster: &ClusterState,
         me: DirectorId,
@@ -104,7 +104,7 @@ impl ForwardingTables {
     }
 }
 
-/// Where the backends of listeners with mode `dnat` answer from; port 0 stands for the fragments that name none.
+/// The source addresses of replies from backends of `dnat` listeners. Port 0 matches fragments that carry no port.
 fn dnat(
     listeners: &[ListenerEntry],
     backends: &HashMap<BackendId, BackendEntry, RandomState>,
@@ -118,7 +118,7 @@ fn dnat(
     listeners.flat_map(of).collect()
 }
 
-/// The unhealthy backends of groups that have an eligible one.
+/// Returns the unhealthy backends whose group has an eligible backend.
 fn dead(
     backends: &HashMap<BackendId, BackendEntry, RandomState>,
 ) -> HashSet<BackendId, RandomState> {
@@ -128,7 +128,7 @@ fn dead(
     dead.map(|b| b.id).collect()
 }
 
-/// The scheduler of a group: the previous one if its backends are the same.
+/// Returns a group's scheduler, reusing the previous one if the eligible backends are unchanged.
 fn scheduler(
     cluster: &ClusterState,
     group: &Group,
@@ -181,10 +181,10 @@ fn listeners(
     all
 }
 
-/// The bytes that a listener's options add to the hash. Their spelling is frozen, whatever the Rust types are called.
+/// The bytes that a listener's options add to the hash. The text is frozen, even if the Rust types are renamed.
 ///
-/// A new option must add no bytes while it has its default value, and otherwise append its own behind these. Then every
-/// configuration that an older release can read keeps its hash.
+/// A new option must add no bytes while it has its default value, and must otherwise append its bytes after these.
+/// Every configuration that an older release can read then keeps its hash.
 fn option_bytes(options: &ListenerOptions) -> String {
     // No `..` here: a new field must not compile until it is handled.
     let ListenerOptions { fast_lane, reset_dead_after_ms, tunnel, client_address, mss } = *options;
@@ -212,8 +212,8 @@ fn option_bytes(options: &ListenerOptions) -> String {
     )
 }
 
-/// A hash over what decides about new sessions, independent of director and time. Directors of different releases
-/// compare it, so its input must not change for an existing configuration.
+/// Hashes everything that determines how new sessions are handled, independent of director and time. Directors of
+/// different releases compare this hash, so its input must not change for an existing configuration.
 fn content_hash(tables: &ForwardingTables) -> u64 {
     let mut hasher = SipHasher13::new_with_key(&tables.bucket_key.0);
     for shard in holdfast_schema::bucket::Bucket::all().map(|bucket| tables.shards.shard(bucket)) {

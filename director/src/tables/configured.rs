@@ -1,15 +1,15 @@
-//! Which listeners and backends there are, and which have been taken away.
+//! Tracks which listeners and backends exist and which were removed.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::cluster::{BackendId, ClusterState, ListenerId};
 
-/// Numbers of one kind. Each is given away once, in order, so one that is not in use was either taken
-/// away or comes with a configuration that is not known here yet.
+/// The IDs of listeners or of backends. IDs are allocated in order and never reused, so an ID that is not in use was
+/// either removed or belongs to a configuration that this director has not received yet.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 struct Numbers {
-    /// In order.
+    /// The IDs in use, sorted.
     used: Vec<u32>,
-    /// The next one to be given away.
+    /// The next ID to be allocated.
     next: u32,
 }
 
@@ -25,13 +25,13 @@ impl Numbers {
     }
 
     fn removes_since(&self, before: &Numbers) -> bool {
-        // What was given away and taken back in between may have sessions that came from others.
+        // An ID that was allocated and removed between the two configurations may have sessions from other directors.
         let in_between = before.next..self.next;
         before.used.iter().copied().chain(in_between).any(|number| self.removed(number))
     }
 }
 
-/// The listeners and backends of one configuration, by their numbers.
+/// The listener and backend IDs of one configuration.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Configured {
     listeners: Numbers,
@@ -39,7 +39,7 @@ pub struct Configured {
 }
 
 impl Configured {
-    /// Those of the cluster's configuration.
+    /// Collects the IDs from the cluster's configuration.
     pub fn of(cluster: &ClusterState) -> Configured {
         let listeners = cluster.listeners.values().map(|listener| listener.id.0);
         let backends = cluster.groups.values().flat_map(|group| group.backends.values());
@@ -49,13 +49,13 @@ impl Configured {
         }
     }
 
-    /// Whether sessions of this listener and backend are over, because one of the two was removed. (A
-    /// draining one is not. What is not known here yet is not either.)
+    /// Whether the listener or the backend was removed, which ends their sessions. A draining backend does not count as
+    /// removed, and neither does an ID that this director has not seen yet.
     pub fn removed(&self, listener: ListenerId, backend: BackendId) -> bool {
         self.listeners.removed(listener.0) || self.backends.removed(backend.0)
     }
 
-    /// Whether sessions may be over that were not `before`.
+    /// Whether any listener or backend was removed since `before`.
     pub(crate) fn removes_since(&self, before: &Configured) -> bool {
         self.listeners.removes_since(&before.listeners)
             || self.backends.removes_since(&before.backends)
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn removed_is_what_was_given_away_and_is_not_there() {
+    fn allocated_but_absent_id_counts_as_removed() {
         let all = configured(3, |_| {});
         let less = configured(3, |cluster| remove(cluster, "b2"));
         for backend in 1..5 {
@@ -107,13 +107,13 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_is_noticed_once_and_also_if_only_its_end_is_seen() {
+    fn removal_is_detected_once_even_if_addition_was_missed() {
         let (nothing, all) = (Configured::default(), configured(3, |_| {}));
         assert!(!configured(4, |_| {}).removes_since(&all), "one more");
         let less = configured(3, |cluster| remove(cluster, "b2"));
         assert!(less.removes_since(&all));
         assert!(!less.removes_since(&less.clone()));
-        // After a start, and when a backend came and went while this director looked away.
+        // After startup, and when a backend was added and removed between two configurations seen here.
         let came_and_went = configured(4, |cluster| remove(cluster, "b4"));
         assert!(less.removes_since(&nothing));
         assert!(came_and_went.removes_since(&all));

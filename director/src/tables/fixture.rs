@@ -34,8 +34,8 @@ fn member(id: u32) -> Member {
     }
 }
 
-/// Two directors with two LIPs each; one listener (TCP port 80, listener 1) over a group with these
-/// weights; backend numbers begin at 1.
+/// A cluster of two directors with two LIPs each, and one listener (ID 1, TCP port 80) whose backends have the given
+/// weights. Backend IDs start at 1.
 pub(crate) fn cluster(weights: &[u16]) -> ClusterState {
     let backends: BTreeMap<String, Backend> = weights
         .iter()

@@ -1,4 +1,4 @@
-//! The forwarding tables and how packets are looked up in them.
+//! The forwarding tables and their lookups.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::session::{CLASS_PORTS, SessionTable};
 /// A listener.
 #[derive(Clone, Debug)]
 pub struct ListenerEntry {
-    /// Its number.
+    /// Its ID.
     pub id: ListenerId,
     /// Its name.
     pub name: Arc<str>,
@@ -40,9 +40,9 @@ pub struct ListenerEntry {
     pub unknown_session: UnknownSession,
     /// What happens to the first datagram of an unknown UDP flow.
     pub new_udp: NewUdp,
-    /// Its server group; `None` if the configuration names one that is not there.
+    /// Its server group, or `None` if the configuration names a group that does not exist.
     pub group: Option<GroupId>,
-    /// What else it was told.
+    /// Its other options.
     pub options: ListenerOptions,
     /// The group's scheduler.
     pub(super) scheduler: Option<Arc<Scheduler>>,
@@ -51,7 +51,7 @@ pub struct ListenerEntry {
 /// A backend.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BackendEntry {
-    /// Its number.
+    /// Its ID.
     pub id: BackendId,
     /// Its name.
     pub name: Arc<str>,
@@ -63,9 +63,9 @@ pub struct BackendEntry {
     pub port: u16,
     /// Its share of new sessions.
     pub weight: u16,
-    /// It gets no new sessions.
+    /// Whether it is draining, and so gets no new sessions.
     pub draining: bool,
-    /// What the health version says.
+    /// Whether it is healthy in the health version that the tables were built from.
     pub healthy: bool,
 }
 
@@ -76,17 +76,17 @@ impl BackendEntry {
     }
 }
 
-/// How new sessions of a group are spread: the eligible backends by number, and the table over them.
+/// Distributes a group's new sessions: the eligible backends, sorted by ID, and their Maglev table.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Scheduler {
     pub(super) eligible: Vec<(BackendId, u16)>,
     pub(super) maglev: Maglev,
 }
 
-/// Local ports of a director's own LIPs, over all backends.
+/// Usage of the local ports on a director's own LIPs, summed over all backends.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct PortsFree {
-    /// Ports there are.
+    /// Total number of ports.
     pub total: u64,
     /// Ports that no session uses.
     pub free: u64,
@@ -94,18 +94,18 @@ pub struct PortsFree {
     pub least: u64,
 }
 
-/// Everything a director forwards by. Immutable.
+/// All the configuration that a director needs to forward packets. Immutable.
 pub struct ForwardingTables {
     /// Configuration revision it was built from.
     pub revision: u64,
     /// Health version it was built from ([`with_health_version`](Self::with_health_version)).
     pub health_version: u64,
-    /// Hash over what decides about new sessions: equal on all directors with the same revision and
-    /// health version. Who owns which LIP and the next hops are not part of it.
+    /// Hash of everything that determines how new sessions are handled. It is equal on all directors with the same
+    /// revision and health version. It does not cover LIP ownership or next hops.
     pub hash: u64,
     pub(super) bucket_key: BucketKey,
     pub(super) shards: ShardTable,
-    /// The members' numbers of starts.
+    /// Each member's boot count.
     pub(super) lives: BTreeMap<DirectorId, u64>,
     pub(super) vips: HashMap<Addr, bool, RandomState>,
     pub(super) lips: HashSet<Addr, RandomState>,
@@ -115,13 +115,13 @@ pub struct ForwardingTables {
     pub(super) by_address: HashMap<(Addr, u16, Protocol), usize, RandomState>,
     pub(super) by_id: HashMap<ListenerId, usize, RandomState>,
     pub(super) backends: HashMap<BackendId, BackendEntry, RandomState>,
-    /// Those that are unhealthy, while another one of their group gets new sessions.
+    /// Dead backends: those that are unhealthy while another backend of their group is eligible.
     pub(super) dead: HashSet<BackendId, RandomState>,
-    /// Whether a listener wants segments changed.
+    /// Whether any listener has an option that modifies TCP segments.
     pub(super) shapes: bool,
-    /// Where replies come from that are addressed to clients.
+    /// The source addresses of `dnat` replies, which are addressed to clients.
     pub(super) dnat: HashSet<(Addr, u16, Protocol), RandomState>,
-    /// Since when (ms, CLOCK_MONOTONIC) the dead ones are.
+    /// When each dead backend became dead (ms, CLOCK_MONOTONIC).
     pub(super) dead_since: HashMap<BackendId, u64, RandomState>,
     pub(super) schedulers: HashMap<GroupId, Arc<Scheduler>, RandomState>,
     pub(super) next_hops: Arc<NextHops>,
@@ -130,15 +130,15 @@ pub struct ForwardingTables {
 }
 
 impl ForwardingTables {
-    /// Notes the health version that the health closure stood for.
+    /// Records the health version that the `health` closure represented.
     #[must_use]
     pub fn with_health_version(mut self, version: u64) -> ForwardingTables {
         self.health_version = version;
         self
     }
 
-    /// Notes since when backends are dead: since now (ms, CLOCK_MONOTONIC), unless they were in the tables before. One
-    /// that health checks have not judged yet is not.
+    /// Records when each backend became dead: at `now_ms` (CLOCK_MONOTONIC), unless it was already dead in `previous`.
+    /// A backend without a health check result does not count as dead.
     #[must_use]
     pub fn dated(
         mut self,
@@ -152,12 +152,12 @@ impl ForwardingTables {
         self
     }
 
-    /// Whether a listener has given up connections to this backend: it has been dead for as long as the listener waits.
+    /// Whether the listener gives up on connections to this backend, which has been dead for its `reset-dead-after`.
     pub fn gives_up(&self, listener: ListenerId, backend: BackendId, now_ms: u64) -> bool {
         self.given_up_for(listener, backend, now_ms).is_some()
     }
 
-    /// For how long (ms) it has.
+    /// How long ago (ms) the listener gave up on this backend, if it has.
     pub fn given_up_for(
         &self,
         listener: ListenerId,
@@ -169,7 +169,7 @@ impl ForwardingTables {
         now_ms.checked_sub(since + u64::from(waits))
     }
 
-    /// The listeners and backends they were built from: for
+    /// The listeners and backends that the tables were built from, for
     /// [`SessionTable::configure`](crate::session::SessionTable::configure).
     pub fn configured(&self) -> &Arc<Configured> {
         &self.configured
@@ -187,45 +187,45 @@ impl ForwardingTables {
         self.lips.contains(addr)
     }
 
-    /// Whether any listener wants TCP segments changed on their way.
+    /// Whether any listener has an option that modifies TCP segments.
     #[inline]
     pub fn shapes(&self) -> bool {
         self.shapes
     }
 
-    /// Whether a backend behind a listener with mode `dnat` answers from here.
+    /// Whether this address, port and protocol belong to a backend of a `dnat` listener.
     #[inline]
     pub fn serves_by_dnat(&self, addr: &Addr, port: u16, protocol: Protocol) -> bool {
         !self.dnat.is_empty() && self.dnat.contains(&(*addr, port, protocol))
     }
 
-    /// All places that such backends answer from, in order.
+    /// The source addresses of replies from all backends of `dnat` listeners, sorted.
     pub fn dnat_sources(&self) -> Vec<(Addr, u16, Protocol)> {
         let mut all: Vec<_> = self.dnat.iter().copied().collect();
         all.sort();
         all
     }
 
-    /// All VIPs, in order.
+    /// All VIPs, sorted.
     pub fn vips(&self) -> Vec<Addr> {
         let mut all: Vec<Addr> = self.vips.keys().copied().collect();
         all.sort();
         all
     }
 
-    /// All LIPs, of any director, in order.
+    /// The LIPs of all directors, sorted.
     pub fn lips(&self) -> Vec<Addr> {
         let mut all: Vec<Addr> = self.lips.iter().copied().collect();
         all.sort();
         all
     }
 
-    /// The LIPs that this director opens sessions from, in order.
+    /// The LIPs that this director opens sessions from, sorted.
     pub fn own_lips(&self) -> &[Addr] {
         &self.own_lips
     }
 
-    /// Whether echo requests to a VIP are answered: a listener on it has a backend.
+    /// Whether echo requests to a VIP are answered. They are if a listener on the VIP has an eligible backend.
     pub fn vip_pingable(&self, addr: &Addr) -> bool {
         self.vips.get(addr).copied().unwrap_or(false)
     }
@@ -236,17 +236,17 @@ impl ForwardingTables {
         self.by_address.get(&(*vip, port, protocol)).and_then(|at| self.listeners.get(*at))
     }
 
-    /// The listener with a number.
+    /// The listener with this ID.
     pub fn listener_by_id(&self, id: ListenerId) -> Option<&ListenerEntry> {
         self.by_id.get(&id).and_then(|at| self.listeners.get(*at))
     }
 
-    /// All listeners, by number.
+    /// All listeners, sorted by ID.
     pub fn listeners(&self) -> &[ListenerEntry] {
         &self.listeners
     }
 
-    /// The backend with a number, whatever its state.
+    /// The backend with this ID, whatever its state.
     pub fn backend(&self, id: BackendId) -> Option<&BackendEntry> {
         self.backends.get(&id)
     }
@@ -257,18 +257,18 @@ impl ForwardingTables {
         !self.dead.is_empty()
     }
 
-    /// Whether a backend is unhealthy, while another one of its group gets new sessions.
+    /// Whether a backend is dead: it is unhealthy, and another backend of its group is eligible.
     #[inline]
     pub fn is_dead(&self, id: BackendId) -> bool {
         self.has_dead() && self.dead.contains(&id)
     }
 
-    /// All backends, in no order.
+    /// All backends, in no particular order.
     pub fn backends(&self) -> impl Iterator<Item = &BackendEntry> {
         self.backends.values()
     }
 
-    /// The backend for a new session; none if the group has no eligible one.
+    /// Chooses the backend for a new session. Returns `None` if the group has no eligible backend.
     pub fn schedule(
         &self,
         listener: &ListenerEntry,
@@ -278,8 +278,8 @@ impl ForwardingTables {
         self.schedule_nth(listener, client, client_port, 0)
     }
 
-    /// The `nth` choice (0: the first; up to 7) for a new session, all different: for when the ports
-    /// towards the ones before are used up.
+    /// Returns the `nth` choice of backend (0 to 7) for a new session. The choices are distinct. Later choices are used
+    /// when the local ports towards the earlier ones are exhausted.
     pub fn schedule_nth(
         &self,
         listener: &ListenerEntry,
@@ -310,7 +310,7 @@ impl ForwardingTables {
         (&self.bucket_key, &self.shards)
     }
 
-    /// How often a member has started, as far as the cluster knows.
+    /// A member's boot count, as recorded in the cluster state.
     pub fn life(&self, director: DirectorId) -> Option<u64> {
         self.lives.get(&director).copied()
     }
@@ -326,8 +326,8 @@ impl ForwardingTables {
         self.next_hops.get(dst)
     }
 
-    /// The next hop towards an address, unless it is provisional. The fast lane uses no others, because it would
-    /// keep using them after the neighbour is resolved.
+    /// The next hop towards an address, unless it is provisional. The fast lane must not use a provisional next hop,
+    /// because it would keep using it after the neighbour is resolved.
     pub fn resolved_hop(&self, dst: &Addr) -> Option<NextHop> {
         self.next_hops.resolved(dst)
     }
@@ -337,12 +337,12 @@ impl ForwardingTables {
         self.next_hops.neighbour(dst)
     }
 
-    /// The numbers of the next hops.
+    /// The next-hop IDs that the fast lane uses.
     pub(crate) fn ways(&self) -> &Ways {
         &self.ways
     }
 
-    /// How many ports of the own LIPs are free, over all backends. Walks all classes: for metrics.
+    /// Counts the free ports of this director's LIPs over all backends. Visits every port class; meant for metrics.
     pub fn ports_free(&self, table: &SessionTable) -> PortsFree {
         let mut free = PortsFree { least: u64::from(CLASS_PORTS), ..PortsFree::default() };
         let protocols = |id: GroupId| {

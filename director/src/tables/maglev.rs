@@ -1,8 +1,8 @@
 //! Maglev hashing (Eisenbud et al., NSDI 2016, section 3.4) with weights.
 //!
-//! Each backend has a permutation of the table's places that follows from its identity alone, and
-//! backends take turns at claiming the next free place of theirs. So every director builds the same
-//! table from the same backends, and removing one moves few flows of the others.
+//! Each backend has a permutation of the table's slots that is derived from its identity alone. Backends take turns
+//! claiming the next free slot in their permutation. Every director therefore builds the same table from the same
+//! backends, and removing a backend moves few flows of the other backends.
 
 use std::hash::Hasher;
 
@@ -11,27 +11,27 @@ use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::{Addr, Protocol};
 use siphasher::sip::SipHasher13;
 
-/// Table sizes: primes, so that every step width visits every place.
+/// Table sizes. They are prime, so that every step size visits every slot.
 const SMALL: usize = 16_381;
 const LARGE: usize = 65_521;
 
-/// Up to this many backends, the small table gives each at least 255 places of equal weight.
+/// With up to this many equally weighted backends, the small table gives each at least 255 slots.
 const FEW: usize = 64;
 
 /// A lookup table over the eligible backends of a group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Maglev {
-    /// Positions in the list of backends the table was built from.
+    /// For each slot, an index into the list of backends that the table was built from.
     places: Vec<u16>,
-    /// Those that have places, in the order in which they first got one.
+    /// The backends that own slots, in the order in which they claimed their first slot.
     holders: Vec<u16>,
 }
 
-/// How many places [`Maglev::lookup_nth`] looks at. Backends of equal weight are met after a few; one
-/// of little weight may be thousands of places away, and clients choose how often that is asked.
+/// Maximum number of slots that [`Maglev::lookup_nth`] scans. Equally weighted backends appear within a few slots, but
+/// a backend with a low weight may be thousands of slots away, and clients control how often this lookup runs.
 const MOST_STEPS: usize = 64;
 
-/// What separates this hash from the bucket hash, which uses the same key.
+/// Domain separators. They make these hashes independent of the bucket hash, which uses the same key.
 const DOMAIN_FLOW: u8 = 1;
 const DOMAIN_OFFSET: u8 = 2;
 const DOMAIN_STEP: u8 = 3;
@@ -43,7 +43,7 @@ fn hash_of_backend(key: &BucketKey, domain: u8, id: BackendId) -> u64 {
     hasher.finish()
 }
 
-/// One backend's walk over the table, and its claim to turns.
+/// One backend's position in its permutation, and its credit towards the next turn.
 struct Walk {
     at: usize,
     step: usize,
@@ -53,14 +53,14 @@ struct Walk {
 }
 
 impl Maglev {
-    /// The size for a group. It has to follow from the group's configuration, not from who is healthy:
-    /// tables of different sizes have nothing in common.
+    /// The table size for a group. It must depend on the group's configuration and not on backend health, because
+    /// tables of different sizes map flows in unrelated ways.
     pub fn size_for(configured_backends: usize) -> usize {
         if configured_backends <= FEW { SMALL } else { LARGE }
     }
 
-    /// A table of a (prime) size over backends by number and weight, in this order; weight 0 gets no
-    /// place. The order matters a little for who wins a place, so callers sort by number.
+    /// Builds a table of `size` slots (a prime) from (ID, weight) pairs. A backend with weight 0 gets no slot. The
+    /// order of the backends slightly affects which one wins a slot, so callers sort them by ID.
     pub fn build(key: &BucketKey, backends: &[(BackendId, u16)], size: usize) -> Maglev {
         debug_assert!(backends.len() <= usize::from(u16::MAX));
         let most = backends.iter().map(|(_, weight)| u64::from(*weight)).max().unwrap_or(0);
@@ -81,7 +81,7 @@ impl Maglev {
         let mut places = vec![FREE; size];
         let (mut filled, mut holders) = (0, Vec::new());
         while filled < size {
-            // The heaviest claims a place in every round, the others when their credit suffices.
+            // The heaviest backend claims a slot in every round, and the others when they have enough credit.
             for (position, walk) in walks.iter_mut().enumerate() {
                 walk.credit += walk.weight;
                 if walk.credit < most {
@@ -105,7 +105,7 @@ impl Maglev {
         Maglev { places, holders }
     }
 
-    /// The hash that a client's flow is looked up by: the same on all directors.
+    /// The lookup hash of a client's flow. It is the same on all directors.
     pub fn hash(key: &BucketKey, protocol: Protocol, client: &Addr, client_port: u16) -> u64 {
         let mut hasher = SipHasher13::new_with_key(&key.0);
         hasher.write_u8(DOMAIN_FLOW);
@@ -114,7 +114,7 @@ impl Maglev {
         hasher.finish()
     }
 
-    /// The position (in the list the table was built from) for a hash.
+    /// Maps a hash to an index into the list of backends that the table was built from.
     #[inline]
     pub fn lookup(&self, hash: u64) -> Option<usize> {
         if self.places.is_empty() {
@@ -124,15 +124,15 @@ impl Maglev {
         self.places.get(place).map(|position| usize::from(*position))
     }
 
-    /// The `nth` distinct position for a hash: 0 is that of [`lookup`](Self::lookup), the next ones
-    /// are met on the way from there on, or follow in turn if the way is long. None: there are no
-    /// more (or `nth` is above 7).
+    /// Returns the `nth` distinct backend index for a hash. Choice 0 is the result of [`lookup`](Self::lookup). Later
+    /// choices come from the following slots or, if a short scan finds too few, from the list of backends. Returns
+    /// `None` if there are no more backends or `nth` is above 7.
     pub fn lookup_nth(&self, hash: u64, nth: usize) -> Option<usize> {
         let first = self.lookup(hash)?;
         if nth == 0 {
             return Some(first);
         }
-        // Few are asked for (the packet path bounds it), so a short list on the stack will do.
+        // The packet path asks for only a few choices, so a short list on the stack is enough.
         const MOST: usize = 8;
         if nth >= self.holders.len().min(MOST) {
             return None;
@@ -152,8 +152,7 @@ impl Maglev {
         None
     }
 
-    /// Where the next choices for a hash are looked for: short, and it meets everybody who has a
-    /// place.
+    /// The search order for further choices. It is short, but includes every backend that owns a slot.
     fn way(&self, hash: u64) -> impl Iterator<Item = usize> {
         let from = |all: &'_ [u16]| (hash % all.len().max(1) as u64) as usize;
         let (start, turn) = (from(&self.places), from(&self.holders));
@@ -162,12 +161,12 @@ impl Maglev {
         places.chain(holders).map(|position| usize::from(*position))
     }
 
-    /// How many places there are.
+    /// The number of slots.
     pub fn size(&self) -> usize {
         self.places.len()
     }
 
-    /// The places, for hashing and tests.
+    /// The slots, for hashing and tests.
     pub fn places(&self) -> &[u16] {
         &self.places
     }
@@ -182,9 +181,9 @@ mod tests {
         Maglev::build(&BucketKey([9; 16]), &backends, SMALL)
     }
 
-    /// A SYN that finds no port asks for the next choices, and whoever floods decides how often.
+    /// A SYN that finds no free port looks up further choices, so an attacker controls how often this runs.
     #[test]
-    fn further_choices_are_near_however_few_or_light_the_backends_are() {
+    fn search_for_further_choices_is_bounded() {
         for (weights, there) in
             [(&[1][..], 1), (&[1, 1], 2), (&[9_000, 1], 2), (&[5_000, 1, 0, 1], 3), (&[1; 20], 8)]
         {

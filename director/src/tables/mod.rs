@@ -1,5 +1,5 @@
-//! What a director forwards by: listeners, backends, LIPs, next hops. Immutable; a change makes a new
-//! [`ForwardingTables`] that is swapped in between batches.
+//! The forwarding tables: listeners, backends, LIPs and next hops. They are immutable: a change builds a new
+//! [`ForwardingTables`], which is swapped in between batches.
 #![forbid(unsafe_code)]
 
 mod build;

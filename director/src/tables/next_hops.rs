@@ -1,4 +1,4 @@
-//! Next hops: which MAC address a packet for an address leaves to.
+//! Next hops: maps a destination address to the MAC address that its packets are sent to.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,14 +16,14 @@ pub struct NextHop {
     pub src_mac: [u8; 6],
     /// Destination MAC: the neighbour's.
     pub dst_mac: [u8; 6],
-    /// Largest IP packet that the way takes.
+    /// Largest IP packet that the route carries.
     pub mtu: u16,
 }
 
 /// How packets reach the addresses of a prefix.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Route {
-    /// They do not: the route leaves by another interface, or its gateway or backend does not answer.
+    /// Unreachable: the route uses another interface, or its gateway or backend does not answer.
     Unusable,
     /// Through a gateway.
     Gateway(NextHop),
@@ -86,8 +86,8 @@ impl NextHops {
         NextHops::from_routes(routes.into_iter().map(route), None)
     }
 
-    /// Next hops from routes. An unusable route hides shorter ones. Of two routes with the same prefix the first
-    /// counts. Lookups add unresolved on-link addresses to `requests`.
+    /// Builds the table from routes. An unusable route hides routes with shorter prefixes. If two routes have the same
+    /// prefix, the first wins. Lookups add unresolved on-link addresses to `requests`.
     pub fn from_routes(
         routes: impl IntoIterator<Item = (Prefix, Route)>,
         requests: Option<Arc<NeighbourRequests>>,
@@ -110,13 +110,13 @@ impl NextHops {
         NextHops { lengths: lengths.into_iter().map(|(_, length)| length).collect(), requests }
     }
 
-    /// The resolved next hop towards an address by routes at most as long as `mask`.
+    /// The resolved next hop towards an address, ignoring prefixes longer than `mask`.
     fn within(&self, addr: u128, mask: u128) -> Option<NextHop> {
         let mut lengths = self.lengths.iter().filter(|length| length.mask & !mask == 0);
         lengths.find_map(|l| l.routes.get(&(addr & l.mask)))?.resolved()
     }
 
-    /// Whether every IPv4 address that had a resolved next hop before still has that one.
+    /// Whether every IPv4 address that had a resolved next hop in `before` still has the same next hop.
     pub(super) fn keeps(&self, before: &NextHops) -> bool {
         let all = self.lengths.iter().chain(&before.lengths);
         let routes = all.flat_map(|l| l.routes.keys().map(|addr| (*addr, l.mask)));

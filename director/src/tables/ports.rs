@@ -1,12 +1,12 @@
-//! Local ports of FullNAT: which ones to try for a new session.
+//! Chooses the local ports that full NAT tries for a new session.
 //!
-//! A class is (LIP, backend, bucket): the ports from 1024 up whose low six bits are the bucket, about
-//! a thousand. Whether a port is free is decided by L2 (its reply key is there or not), so a cursor
-//! that goes round is all there is to keep: it makes a port that was just freed the last to be tried.
+//! A port class belongs to a (LIP, backend, bucket) triple. It contains the ports from 1024 up whose low six bits equal
+//! the bucket, about a thousand. A port is free if its reply key is not in the L2 session index. The only state kept
+//! here is therefore a rotating cursor, which makes a recently freed port the last to be tried.
 //!
-//! The ports of a class form two halves. After an unclean end a director does not know which ports of
-//! the half it used before are still in use, so it prefers the half of its incarnation's parity, and
-//! is confined to it until the old sessions are known or gone (PROTOCOLS, dying).
+//! Each class has two halves, and a director prefers the half that matches the parity of its incarnation. After an
+//! unclean shutdown it cannot determine which ports of its previous half are still in use, so it is confined to the new
+//! half until the old sessions are known or gone.
 
 use std::hash::Hasher;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -16,17 +16,17 @@ use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::Addr;
 use siphasher::sip::SipHasher13;
 
-/// How many ports are tried first for a session on one LIP, half of them from each half. Most often
-/// one of them is free, or the class is full; if not, the rest of the class follows.
+/// Number of ports tried first for a session on one LIP, taken equally from both halves. Usually one of them is free
+/// or the class is full. Otherwise the rest of the class is tried.
 pub const PORT_TRIES: usize = 64;
 
-/// Cursors; classes are hashed into them. Two classes that share one merely skip a port now and then.
+/// Number of cursors. Classes are hashed to cursors; two classes that share one merely skip a port now and then.
 const CURSORS: usize = 1 << 16;
 
-/// The first port that is given away, in steps of [`BUCKETS`].
+/// The first port that is allocated, in units of [`BUCKETS`].
 const FIRST: u32 = 1_024 / BUCKETS as u32;
 
-/// Ports of each half of a class.
+/// Number of ports in each half of a class.
 const HALF_PORTS: u32 = (65_536 / BUCKETS as u32 - FIRST) / 2;
 
 /// The rotating cursors of one director, shared by its workers and kept across table changes.
@@ -46,13 +46,13 @@ impl PortCursors {
         }
     }
 
-    /// Takes over the incarnation when it is known better. What the cluster knows may be of an earlier
-    /// start, until this one is committed: its half is the one to keep away from.
+    /// Raises the incarnation, but never lowers it. Until this start is committed, the cluster state may still hold an
+    /// earlier incarnation, whose half must be avoided.
     pub fn set_incarnation(&self, incarnation: u64) {
         self.incarnation.fetch_max(incarnation, Ordering::Relaxed);
     }
 
-    /// Whether only the preferred half may be used.
+    /// Sets whether only the preferred half may be used.
     pub fn set_confined(&self, confined: bool) {
         self.confined.store(confined, Ordering::Relaxed);
     }
@@ -65,7 +65,7 @@ impl PortCursors {
     /// The local ports to try for a new session, best first: the whole class, or the half this
     /// director is confined to.
     pub fn candidates(&self, lip: &Addr, backend: BackendId, bucket: Bucket) -> Candidates<'_> {
-        // Not attackable: LIPs and backends are configured and buckets are few.
+        // An unkeyed hash is safe here, because LIPs and backends come from the configuration and buckets are few.
         let mut hasher = SipHasher13::new();
         hasher.write(&lip.0);
         hasher.write_u32(backend.0);
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn the_candidates_of_one_session_are_the_whole_class() {
+    fn candidates_cover_the_whole_class() {
         let cursors = PortCursors::new(0);
         let lip = Addr::from_v4_octets([192, 0, 2, 1]);
         let all = || -> BTreeSet<u16> {
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn the_preferred_half_follows_the_incarnation_and_confines() {
+    fn incarnation_selects_preferred_and_confined_half() {
         let bucket = Bucket::of_local_port(5);
         let half = |port: u16| (u32::from(port) / BUCKETS as u32) % 2;
         for incarnation in [4, 5] {
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_known_of_an_earlier_start_does_not_bring_its_half_back() {
+    fn older_incarnation_does_not_restore_its_half() {
         let cursors = PortCursors::new(2);
         cursors.set_incarnation(3);
         cursors.set_incarnation(2);
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_just_given_is_the_last_to_come_again() {
+    fn allocated_port_is_retried_last() {
         let cursors = PortCursors::new(0);
         cursors.set_confined(true);
         let all = ports(&cursors, Bucket::of_local_port(1), 16);

@@ -1,4 +1,4 @@
-//! On-link addresses that workers need a MAC address for, on their way to the daemon's resolver.
+//! Passes on-link addresses whose MAC address a worker needs to the daemon's resolver.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -6,7 +6,7 @@ use ahash::RandomState;
 use crossbeam_queue::ArrayQueue;
 use holdfast_schema::flow::Addr;
 
-/// Requests that can wait. A request that finds no room is repeated by the next packet to its address.
+/// Queue capacity. If a request does not fit, the next packet to the same address repeats it.
 const CAPACITY: usize = 1_024;
 
 /// A bounded queue of addresses to resolve. Adding to it neither allocates nor waits.

@@ -1,4 +1,4 @@
-//! Tests of building and scheduling. Those of one part alone are beside it.
+//! Tests of table building and scheduling. Tests of a single module are in that module.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -33,7 +33,7 @@ fn with_health(state: &ClusterState, health: &dyn Fn(BackendId) -> bool) -> Forw
 }
 
 #[test]
-fn addresses_are_told_apart() {
+fn lookups_distinguish_vips_lips_and_listeners() {
     let tables = tables(&cluster(&[1, 1]), 1);
     assert!(tables.is_vip(&vip()));
     assert!(!tables.is_lip(&vip()));
@@ -48,7 +48,7 @@ fn addresses_are_told_apart() {
 }
 
 #[test]
-fn a_quarantined_lip_opens_nothing_but_is_known() {
+fn quarantined_lip_is_known_but_opens_no_sessions() {
     let mut state = cluster(&[1]);
     state.lips.values_mut().next().unwrap().quarantined = true;
     let tables = tables(&state, 1);
@@ -57,20 +57,20 @@ fn a_quarantined_lip_opens_nothing_but_is_known() {
 }
 
 #[test]
-fn all_directors_choose_alike_and_hash_alike() {
+fn directors_agree_on_backends_and_hash() {
     let state = cluster(&[1, 2, 3]);
     let (a, b) = (tables(&state, 1), tables(&state, 2));
     assert_eq!(a.hash, b.hash);
     assert_ne!(a.own_lips(), b.own_lips());
     assert_eq!(choices(&a, 1_000), choices(&b, 1_000));
-    // LIPs move with the membership, at the same revision.
+    // A membership change moves LIPs without changing the revision.
     let mut moved = state.clone();
     moved.lips.values_mut().for_each(|lip| lip.owner = None);
     assert_eq!(tables(&moved, 1).hash, a.hash);
 }
 
 #[test]
-fn the_hash_tells_contents_apart() {
+fn hash_changes_with_table_contents() {
     let state = cluster(&[1, 2, 3]);
     let base = tables(&state, 1).hash;
     assert_ne!(with_health(&state, &|id| id.0 != 2).hash, base);
@@ -122,7 +122,7 @@ fn hash_values_match_the_previous_release() {
 }
 
 #[test]
-fn what_cannot_serve_gets_no_new_sessions() {
+fn ineligible_backends_get_no_new_sessions() {
     let mut state = cluster(&[1, 1, 0, 1]);
     state.groups.get_mut("web").unwrap().backends.get_mut("b4").unwrap().spec.draining = true;
     let tables = with_health(&state, &|id| id.0 != 1);
@@ -169,7 +169,7 @@ fn a_rebuild_keeps_cursors_and_unchanged_tables() {
 }
 
 #[test]
-fn the_longest_prefix_wins_even_when_it_leads_nowhere() {
+fn longest_prefix_wins_even_if_unusable() {
     let hop = |n| NextHop { src_mac: [0; 6], dst_mac: [n; 6], mtu: 1_500 };
     let route = |text: &str, hop| (text.parse().unwrap(), hop);
     let hops = NextHops::new(vec![
@@ -204,13 +204,13 @@ proptest! {
         for (weight, id) in weights.iter().zip(1..) {
             let share = f64::from(counts.get(&BackendId(id)).copied().unwrap_or(0)) / f64::from(flows);
             let wanted = f64::from(*weight) / f64::from(total);
-            // A hundred places for the least backend, and the noise of 40,000 flows.
+            // The tolerance covers the lightest backend's hundred slots and the sampling noise of 40,000 flows.
             prop_assert!((share - wanted).abs() < 0.01 + wanted * 0.05, "{share} for {wanted}");
         }
     }
 
     #[test]
-    fn removing_a_backend_moves_few_others(count in 3usize..20, gone in 0usize..20) {
+    fn removing_a_backend_moves_few_other_flows(count in 3usize..20, gone in 0usize..20) {
         let gone = BackendId((gone % count) as u32 + 1);
         let state = cluster(&vec![1; count]);
         let (before, after) = (with_health(&state, &|_| true), with_health(&state, &|id| id != gone));
@@ -220,7 +220,7 @@ proptest! {
             prop_assert_ne!(new, Some(gone));
             moved += u32::from(old != Some(gone) && old != new);
         }
-        // Maglev's own figure for this ratio of places to backends is below 5%.
+        // The Maglev paper reports less than 5% for this ratio of slots to backends.
         prop_assert!(f64::from(moved) < 0.05 * f64::from(flows), "{moved} of {flows}");
     }
 
@@ -236,7 +236,7 @@ proptest! {
             routes.iter().map(|(n, length, mac)| (Prefix::holding(ip(*n), *length), hop(*mac))).collect();
         let hops = NextHops::new(routes.clone());
         for n in addresses {
-            // `max_by_key` takes the last of equals, so search backwards: the first route counts.
+            // `max_by_key` returns the last of equal elements, so search backwards to make the first route win.
             let best = routes.iter().rev().filter(|(p, _)| p.contains(ip(n))).max_by_key(|(p, _)| p.length());
             prop_assert_eq!(hops.get(&ip(n).into()), best.and_then(|(_, hop)| *hop));
         }

@@ -1,4 +1,4 @@
-//! Numbers for next hops, by which the fast lane knows them.
+//! Assigns the IDs by which the fast lane refers to next hops.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use ahash::RandomState;
 use super::next_hops::{NextHop, NextHops};
 use crate::fast_lane::layout::HOPS;
 
-/// The numbers of one generation. A next hop keeps its number as long as no way that was in use leads elsewhere.
+/// One generation of next-hop IDs. IDs stay valid until an address that had a resolved next hop gets a different one.
 #[derive(Debug)]
 pub(crate) struct Ways {
     generation: u32,
@@ -18,13 +18,13 @@ pub(crate) struct Ways {
 }
 
 impl Ways {
-    /// Numbers for `hops`, which take the place of those before.
+    /// Assigns IDs to `hops`, which replace the next hops in `before`.
     pub(super) fn new(hops: &NextHops, before: Option<(&NextHops, &Arc<Ways>)>) -> Arc<Ways> {
         let before = before.filter(|(old, _)| hops.keeps(old)).map(|(_, ways)| ways);
         let (mut all, generation) = match before {
             Some(ways) => (ways.hops.clone(), ways.generation),
             None => {
-                // One for each that was ever made, so that nobody takes one for another.
+                // Generation numbers are unique in the process, so two generations are never confused.
                 static NEXT: AtomicU32 = AtomicU32::new(1);
                 (Vec::new(), NEXT.fetch_add(1, Ordering::Relaxed))
             }
@@ -35,19 +35,19 @@ impl Ways {
         new.dedup();
         match before {
             Some(ways) if new.is_empty() => return ways.clone(),
-            // Numbers of hops that are gone are worth a new beginning.
+            // The IDs would overflow. Start a new generation to reclaim those of next hops that no longer exist.
             Some(_) if all.len() + new.len() > HOPS && known.len() > new.len() => {
                 return Ways::new(hops, None);
             }
             _ => all.extend(new),
         }
-        // Sessions whose next hop has no number go by the worker.
+        // A worker forwards the sessions whose next hop has no ID.
         all.truncate(HOPS);
         let numbers = all.iter().copied().zip(0..).collect();
         Arc::new(Ways { generation, numbers, hops: all })
     }
 
-    /// Number and generation of a next hop.
+    /// The ID and generation of a next hop.
     pub(crate) fn number(&self, hop: &NextHop) -> Option<(u16, u32)> {
         self.numbers.get(hop).map(|number| (*number, self.generation))
     }
@@ -57,7 +57,7 @@ impl Ways {
         self.generation
     }
 
-    /// The next hops, by number.
+    /// The next hops, indexed by ID.
     pub(crate) fn hops(&self) -> &[NextHop] {
         &self.hops
     }
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_way_that_leads_elsewhere_begins_a_generation() {
+    fn changed_next_hop_starts_a_new_generation() {
         let before =
             hops(&[("0.0.0.0/0", Some(1)), ("10.0.0.0/8", None), ("10.0.0.1/32", Some(2))]);
         let ways = Ways::new(&before, None);

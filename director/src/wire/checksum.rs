@@ -42,13 +42,13 @@ pub fn finish_udp(total: u64) -> u16 {
     }
 }
 
-/// Whether bytes that contain their own checksum sum up as they should.
+/// Whether `total`, a sum over bytes that include their checksum field, shows a valid checksum.
 #[inline]
 pub fn verifies(total: u64) -> bool {
     fold(total) == 0xffff
 }
 
-/// Whether the checksum of a whole TCP or UDP packet is right. UDP over IPv4 may do without one.
+/// Verifies the checksum of a complete TCP or UDP packet. UDP over IPv4 may omit the checksum.
 pub fn transport_ok(ip: &Ip<'_>) -> bool {
     let (bytes, protocol) = (ip.payload(), ip.protocol());
     let covered = match (protocol, Udp::parse(bytes)) {
@@ -62,8 +62,8 @@ pub fn transport_ok(ip: &Ip<'_>) -> bool {
     })
 }
 
-/// What a set of changed words does to a checksum over them (RFC 1624 equation 3:
-/// `HC' = ~(~HC + ~m + m')`), so that one set of changes can be applied to several checksums.
+/// The effect of changed words on a checksum (RFC 1624 equation 3: `HC' = ~(~HC + ~m + m')`). One set of changes can
+/// be applied to several checksums.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[must_use]
 pub struct Delta(u64);
@@ -72,25 +72,25 @@ impl Delta {
     /// No change.
     pub const NONE: Delta = Delta(0);
 
-    /// One 16-bit word changes. It must begin at an even offset of what the checksum covers.
+    /// Adds the change of a 16-bit word, which must start at an even offset in the checksummed data.
     #[inline]
     pub fn word(self, old: u16, new: u16) -> Delta {
         Delta(self.0 + u64::from(!old) + u64::from(new))
     }
 
-    /// Four bytes change. They must begin at an even offset of what the checksum covers.
+    /// Adds the change of four bytes, which must start at an even offset in the checksummed data.
     #[inline]
     pub fn quad(self, old: [u8; 4], new: [u8; 4]) -> Delta {
         Delta(self.0 + u64::from(!u32::from_be_bytes(old)) + u64::from(u32::from_be_bytes(new)))
     }
 
-    /// Words with the first sum become words with the second. All begin at even offsets of what the checksum covers.
+    /// Adds the replacement of words that sum to `old` by words that sum to `new`. All must start at even offsets.
     #[inline]
     pub fn sums(self, old: u64, new: u64) -> Delta {
         self.word(fold(old), fold(new))
     }
 
-    /// Both sets of changes.
+    /// Combines two sets of changes.
     #[inline]
     pub fn and(self, other: Delta) -> Delta {
         Delta(self.0 + other.0)
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// RFC 1071 written down word by word, as a reference.
+    /// A direct, word-by-word implementation of RFC 1071, as a reference.
     fn reference(bytes: &[u8]) -> u16 {
         let mut total = 0u32;
         for pair in bytes.chunks(2) {
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn fold_carries_from_everywhere() {
+    fn fold_propagates_all_carries() {
         for (total, folded) in [
             (0, 0),
             (0xffff, 0xffff),

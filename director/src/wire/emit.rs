@@ -1,14 +1,14 @@
-//! Headers that Holdfast writes itself: for resets and ICMP errors.
+//! Writes the headers of packets that Holdfast generates: resets and ICMP errors.
 
 use holdfast_schema::flow::Addr;
 
 use super::ip::{header_len_of, pseudo_header};
 use super::{TcpFlags, checksum, ethernet, icmp, ipv4, ipv6, tcp};
 
-/// Most bytes of a frame with a bare TCP segment.
+/// Maximum length of a frame with a bare TCP segment (no options and no data).
 pub const BARE_FRAME: usize = ethernet::HEADER_LEN + ipv6::HEADER_LEN + tcp::HEADER_LEN;
 
-/// Time to live of packets that begin here (RFC 1340's recommendation, still IANA's).
+/// Time to live of generated packets, as recommended by RFC 1340 and still by IANA.
 pub const DEFAULT_TTL: u8 = 64;
 
 /// Writes an IPv4 header without options, checksum included. DF is set and the identification is
@@ -48,7 +48,7 @@ pub fn ipv4_header(
     [header[10], header[11]] = checksum::finish(checksum::sum(header)).to_be_bytes();
 }
 
-/// Writes an IPv6 header without extensions, for so many bytes behind it.
+/// Writes an IPv6 header without extension headers.
 pub fn ipv6_header(
     header: &mut [u8; ipv6::HEADER_LEN],
     payload_len: u16,
@@ -62,8 +62,7 @@ pub fn ipv6_header(
     header.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
 }
 
-/// Writes a header without options for a packet from `src` to `dst`, in their family, with so many bytes behind it.
-/// `to` is as long as that header.
+/// Writes an IP header without options, in the address family of `src` and `dst`. `to` must have that header's length.
 pub fn ip_header(to: &mut [u8], payload_len: u16, protocol: u8, src: &Addr, dst: &Addr) {
     if let (Some(src), Some(dst)) = (src.v4_octets(), dst.v4_octets()) {
         if let Some(header) = to.first_chunk_mut() {
@@ -74,7 +73,7 @@ pub fn ip_header(to: &mut [u8], payload_len: u16, protocol: u8, src: &Addr, dst:
     }
 }
 
-/// What a bare TCP segment says.
+/// The fields of a TCP segment without options or data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BareSegment {
     /// Source address and port.
@@ -89,7 +88,7 @@ pub struct BareSegment {
     pub flags: TcpFlags,
 }
 
-/// Writes a TCP header without options, data and window, checksum included.
+/// Writes a TCP header, including its checksum, for a segment with no options, no data and a zero window.
 pub fn tcp_header(header: &mut [u8; tcp::HEADER_LEN], segment: &BareSegment) {
     let [a, b] = segment.src.1.to_be_bytes();
     let [c, d] = segment.dst.1.to_be_bytes();
@@ -101,7 +100,7 @@ pub fn tcp_header(header: &mut [u8; tcp::HEADER_LEN], segment: &BareSegment) {
     [header[16], header[17]] = checksum::finish(pseudo + checksum::sum(header)).to_be_bytes();
 }
 
-/// A whole frame with nothing but a bare TCP segment, and how many of the bytes it has.
+/// Builds a frame that contains a bare TCP segment. Returns the buffer and the frame's length.
 pub fn bare_frame(
     segment: &BareSegment,
     dst_mac: [u8; 6],
@@ -120,8 +119,8 @@ pub fn bare_frame(
     (bytes, len)
 }
 
-/// Writes the header of an ICMP error, checksum over the quote included. `mtu` goes into the place
-/// where "fragmentation needed" carries it (RFC 1191 section 4), 0 otherwise.
+/// Writes the header of an ICMP error, with a checksum that covers the quote. `mtu` is the next-hop MTU of a
+/// "fragmentation needed" error (RFC 1191 section 4), and 0 for other errors.
 pub fn icmp_error_header(
     header: &mut [u8; icmp::HEADER_LEN],
     icmp_type: u8,
@@ -141,7 +140,7 @@ mod tests {
     use etherparse::{Icmpv4Slice, Ipv4HeaderSlice, TcpHeaderSlice};
 
     #[test]
-    fn a_reset_verifies() {
+    fn reset_has_valid_checksums() {
         let mut bytes = [0xffu8; 40];
         let (ip, rest) = bytes.split_first_chunk_mut().unwrap();
         let segment = BareSegment {
@@ -163,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_is_of_the_family_of_its_addresses() {
+    fn frame_uses_the_family_of_its_addresses() {
         for (src, dst, len) in
             [("203.0.113.10", "192.0.2.1", 54), ("2001:db8::10", "2001:db8::1", 74)]
         {
@@ -189,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn an_icmp_error_verifies() {
+    fn icmp_error_has_valid_checksum() {
         for quote in [&b"even"[..], b"odd"] {
             let mut bytes = vec![0u8; 8];
             bytes.extend_from_slice(quote);

@@ -9,7 +9,7 @@ pub const TYPE_IPV4: u16 = 0x0800;
 /// EtherType of IPv6.
 pub const TYPE_IPV6: u16 = 0x86dd;
 
-/// What an Ethernet frame carries.
+/// The type of an Ethernet frame's payload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum EtherType {
     /// IPv4.
@@ -22,7 +22,7 @@ pub enum EtherType {
     Other(u16),
 }
 
-/// A frame whose header is there.
+/// A frame with a complete Ethernet header.
 #[derive(Clone, Copy, Debug)]
 pub struct Ethernet<'a> {
     header: &'a [u8; HEADER_LEN],
@@ -37,7 +37,7 @@ impl<'a> Ethernet<'a> {
         Ok(Ethernet { header, payload })
     }
 
-    /// What the frame carries.
+    /// The type of the payload.
     #[inline]
     pub fn ether_type(&self) -> EtherType {
         match be16!(self.header, 12) {
@@ -48,14 +48,14 @@ impl<'a> Ethernet<'a> {
         }
     }
 
-    /// Everything behind the header, padding included.
+    /// All bytes after the header, including padding.
     #[inline]
     pub fn payload(&self) -> &'a [u8] {
         self.payload
     }
 }
 
-/// Writes both MAC addresses; the type stays.
+/// Writes both MAC addresses and leaves the EtherType unchanged.
 #[inline]
 pub fn set_addresses(header: &mut [u8; HEADER_LEN], dst: [u8; 6], src: [u8; 6]) {
     let [d0, d1, d2, d3, d4, d5] = dst;
@@ -64,7 +64,7 @@ pub fn set_addresses(header: &mut [u8; HEADER_LEN], dst: [u8; 6], src: [u8; 6]) 
     *header = [d0, d1, d2, d3, d4, d5, s0, s1, s2, s3, s4, s5, t0, t1];
 }
 
-/// Writes a whole header, for IPv4 or else IPv6.
+/// Writes a complete header, for IPv4 if `v4` is set and for IPv6 otherwise.
 pub fn write(header: &mut [u8; HEADER_LEN], dst: [u8; 6], src: [u8; 6], v4: bool) {
     set_addresses(header, dst, src);
     let [.., high, low] = header;
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn types_are_told_apart() {
+    fn ether_types_are_recognised() {
         let mut frame = [0u8; 15];
         for (bytes, meant) in [
             ([0x08, 0x00], EtherType::Ipv4),

@@ -15,7 +15,7 @@ pub const CODE_FRAGMENTATION_NEEDED: u8 = 4;
 pub const ECHO_REQUEST: u8 = 8;
 /// Type of an echo request in ICMPv6 (RFC 4443).
 pub const ECHO_REQUEST_V6: u8 = 128;
-/// Type of its reply.
+/// Type of an echo reply in ICMPv6.
 pub const ECHO_REPLY_V6: u8 = 129;
 /// Type of time exceeded.
 pub const TIME_EXCEEDED: u8 = 11;
@@ -35,7 +35,7 @@ pub enum IcmpKind {
     Other,
 }
 
-/// An ICMP message whose header is there.
+/// An ICMP message with a complete header.
 #[derive(Clone, Copy, Debug)]
 pub struct Icmp<'a> {
     header: &'a [u8; HEADER_LEN],
@@ -43,7 +43,7 @@ pub struct Icmp<'a> {
 }
 
 impl<'a> Icmp<'a> {
-    /// Splits header and body. The checksum is checked apart.
+    /// Splits header and body. The checksum is verified separately.
     #[inline]
     pub fn parse(bytes: &'a [u8]) -> Result<Icmp<'a>, WireError> {
         let (header, body) = bytes.split_first_chunk().ok_or(WireError::IcmpShort)?;
@@ -68,12 +68,12 @@ impl<'a> Icmp<'a> {
             .then(|| be16!(self.header, 6))
     }
 
-    /// Whether the checksum is right.
+    /// Whether the checksum is valid.
     pub fn checksum_ok(&self) -> bool {
         checksum::verifies(checksum::sum(self.header) + checksum::sum(self.body))
     }
 
-    /// Everything behind the header; of an error: the quoted packet.
+    /// All bytes after the header. In an error message, this is the quoted packet.
     #[inline]
     pub fn body(&self) -> &'a [u8] {
         self.body

@@ -1,4 +1,4 @@
-//! Packets of either family, for all that is not in a hurry.
+//! A common view of IPv4 and IPv6 packets, for code outside the hot path.
 
 use holdfast_schema::flow::Addr;
 
@@ -7,28 +7,28 @@ use super::{EtherType, Ethernet, Ipv4, Ipv6, WireError, checksum, ipv4, ipv6};
 /// An IP packet.
 #[derive(Clone, Copy, Debug)]
 pub enum Ip<'a> {
-    /// Of version 4.
+    /// An IPv4 packet.
     V4(Ipv4<'a>),
-    /// Of version 6.
+    /// An IPv6 packet.
     V6(Ipv6<'a>),
 }
 
-/// Which part of a larger packet something is.
+/// The fragmentation fields of a fragment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Fragment {
-    /// What all parts of the packet have in common.
+    /// The identification, which all fragments of a packet share.
     pub id: u32,
-    /// Where that number lies, in bytes from the beginning of the IP header.
+    /// Offset of the identification field from the start of the IP header, in bytes.
     pub id_at: usize,
-    /// Where in the packet's payload this part begins, in bytes.
+    /// Offset of this fragment in the original payload, in bytes.
     pub offset: usize,
-    /// Whether it is not the last part.
+    /// Whether more fragments follow.
     pub more: bool,
 }
 
 impl Fragment {
-    /// What a fragment header (RFC 8200 section 4.5) says that begins so many bytes into its packet. None: the packet
-    /// is whole.
+    /// Parses an IPv6 fragment header (RFC 8200 section 4.5) that starts `at` bytes into its packet. Returns `None` if
+    /// the packet is not fragmented.
     pub(super) fn of_header(header: &[u8; 8], at: usize) -> Option<Fragment> {
         let [.., high, low, a, b, c, d] = *header;
         let part = u16::from_be_bytes([high, low]);
@@ -42,7 +42,7 @@ impl Fragment {
 }
 
 impl<'a> Ip<'a> {
-    /// The packet in a frame.
+    /// Parses the packet in an Ethernet frame.
     pub fn in_frame(frame: &'a [u8]) -> Result<Ip<'a>, WireError> {
         let ethernet = Ethernet::parse(frame)?;
         match ethernet.ether_type() {
@@ -51,7 +51,7 @@ impl<'a> Ip<'a> {
         }
     }
 
-    /// The beginning of a packet, as an ICMP error of its family quotes it.
+    /// Parses the start of a packet, as quoted by an ICMP error of the same address family.
     pub fn quoted(six: bool, bytes: &'a [u8]) -> Result<Ip<'a>, WireError> {
         match six {
             true => Ipv6::parse_beginning(bytes).map(Ip::V6),
@@ -59,7 +59,7 @@ impl<'a> Ip<'a> {
         }
     }
 
-    /// Which part of a larger packet this is, if it is one.
+    /// The fragmentation fields, if this is a fragment.
     pub fn fragment(&self) -> Option<Fragment> {
         match self {
             Ip::V4(ip) => ip.is_fragment().then(|| Fragment {
@@ -96,7 +96,7 @@ impl<'a> Ip<'a> {
         }
     }
 
-    /// What the packet carries.
+    /// The payload.
     pub fn payload(&self) -> &'a [u8] {
         match self {
             Ip::V4(ip) => ip.payload(),
@@ -128,7 +128,7 @@ impl<'a> Ip<'a> {
         }
     }
 
-    /// Bytes of the packet as its header has them.
+    /// The packet's length in bytes, according to its header.
     pub fn total_len(&self) -> u16 {
         match self {
             Ip::V4(ip) => ip.total_len(),
@@ -137,7 +137,7 @@ impl<'a> Ip<'a> {
     }
 }
 
-/// Bytes of the header without options of the family that an address is of.
+/// The length of an IP header without options, for the address family of `addr`.
 pub fn header_len_of(addr: &Addr) -> usize {
     if addr.is_v4() { ipv4::HEADER_LEN } else { ipv6::HEADER_LEN }
 }
@@ -155,7 +155,7 @@ pub fn sum_of_both(src: &Addr, dst: &Addr) -> u64 {
     sum_of(src) + sum_of(dst)
 }
 
-/// The sum of the pseudo header of either family (RFC 9293 section 3.1, RFC 8200 section 8.1): it adds up to the same.
+/// The sum of the pseudo header. One formula serves IPv4 (RFC 9293 section 3.1) and IPv6 (RFC 8200 section 8.1).
 pub fn pseudo_header(src: &Addr, dst: &Addr, protocol: u8, length: usize) -> u64 {
     sum_of_both(src, dst) + u64::from(protocol) + length as u64
 }

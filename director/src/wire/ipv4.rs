@@ -14,11 +14,11 @@ pub const PROTOCOL_TCP: u8 = 6;
 pub const PROTOCOL_UDP: u8 = 17;
 
 const DONT_FRAGMENT: u16 = 0x4000;
-/// The bit of a packet some of whose parts follow.
+/// The more-fragments flag.
 pub const MORE_FRAGMENTS: u16 = 0x2000;
 const OFFSET_MASK: u16 = 0x1fff;
 
-/// An IPv4 packet whose lengths agree with the bytes that are there.
+/// An IPv4 packet whose length fields were validated against the buffer.
 #[derive(Clone, Copy, Debug)]
 pub struct Ipv4<'a> {
     header: &'a [u8; HEADER_LEN],
@@ -27,8 +27,8 @@ pub struct Ipv4<'a> {
 }
 
 impl<'a> Ipv4<'a> {
-    /// Checks version, header length and total length; bytes behind the total length (Ethernet
-    /// padding) are left out of the payload. The checksum is checked apart.
+    /// Validates the version, header length and total length. Bytes beyond the total length (Ethernet padding) are
+    /// excluded from the payload. The checksum is verified separately.
     #[inline]
     pub fn parse(bytes: &'a [u8]) -> Result<Ipv4<'a>, WireError> {
         let (header, rest) = split(bytes)?;
@@ -41,8 +41,8 @@ impl<'a> Ipv4<'a> {
         Ok(Ipv4 { header, options, payload })
     }
 
-    /// Like [`Ipv4::parse`] for the beginning of a packet, as ICMP errors quote it: the total
-    /// length is not compared with what is there.
+    /// Like [`Ipv4::parse`], but for the start of a packet as quoted by an ICMP error. The total length is not
+    /// compared with the buffer's length.
     pub fn parse_beginning(bytes: &'a [u8]) -> Result<Ipv4<'a>, WireError> {
         let (header, rest) = split(bytes)?;
         let (options, payload) =
@@ -73,29 +73,29 @@ impl<'a> Ipv4<'a> {
         be16!(self.header, 6) & DONT_FRAGMENT != 0
     }
 
-    /// Whether this is a part of a larger packet.
+    /// Whether this is a fragment.
     #[inline]
     pub fn is_fragment(&self) -> bool {
         be16!(self.header, 6) & (MORE_FRAGMENTS | OFFSET_MASK) != 0
     }
 
-    /// Whether this is a part of a larger packet, and not its first.
+    /// Whether this is a fragment other than the first.
     #[inline]
     pub fn is_later_fragment(&self) -> bool {
         be16!(self.header, 6) & OFFSET_MASK != 0
     }
 
-    /// Whether more parts of the packet follow this one.
+    /// Whether more fragments follow.
     pub fn more_fragments(&self) -> bool {
         be16!(self.header, 6) & MORE_FRAGMENTS != 0
     }
 
-    /// The number that the fragments of a packet have in common.
+    /// The identification, which all fragments of a packet share.
     pub fn identification(&self) -> u16 {
         be16!(self.header, 4)
     }
 
-    /// Where in its packet's payload a fragment begins, in bytes.
+    /// Offset of this fragment in the original payload, in bytes.
     pub fn fragment_offset(&self) -> usize {
         usize::from(be16!(self.header, 6) & OFFSET_MASK) * 8
     }
@@ -124,13 +124,13 @@ impl<'a> Ipv4<'a> {
         [self.header[16], self.header[17], self.header[18], self.header[19]]
     }
 
-    /// Whether the header checksum is right.
+    /// Whether the header checksum is valid.
     #[inline]
     pub fn checksum_ok(&self) -> bool {
         checksum::verifies(checksum::sum(self.header) + checksum::sum(self.options))
     }
 
-    /// What the packet carries.
+    /// The payload.
     #[inline]
     pub fn payload(&self) -> &'a [u8] {
         self.payload
@@ -151,8 +151,8 @@ fn options_len(header: &[u8; HEADER_LEN]) -> Result<usize, WireError> {
     (usize::from(header[0] & 0x0f) * 4).checked_sub(HEADER_LEN).ok_or(WireError::Ipv4HeaderLength)
 }
 
-/// Writes both addresses and the time to live, keeps the header checksum right, and says what changed
-/// in the addresses, for the checksums of the layers above.
+/// Writes both addresses and the time to live, and updates the header checksum. Returns the change of the addresses,
+/// for updating upper-layer checksums.
 #[inline]
 pub fn rewrite(header: &mut [u8; HEADER_LEN], src: [u8; 4], dst: [u8; 4], ttl: u8) -> Delta {
     let [.., old_ttl, protocol, _, _, a, b, c, d, e, f, g, h] = *header;
@@ -166,7 +166,7 @@ pub fn rewrite(header: &mut [u8; HEADER_LEN], src: [u8; 4], dst: [u8; 4], ttl: u
     addresses
 }
 
-/// Writes another identification and keeps the header checksum right.
+/// Replaces the identification and updates the header checksum.
 pub fn renumber(header: &mut [u8; HEADER_LEN], identification: u16) {
     let changed = Delta::NONE.word(be16!(header, 4), identification);
     [header[4], header[5]] = identification.to_be_bytes();
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn options_and_padding_are_no_payload() {
+    fn payload_excludes_options_and_padding() {
         let mut bytes = encoded(&[1, 1, 1, 0], b"abc");
         bytes.extend_from_slice(&[0; 9]);
         let view = Ipv4::parse(&bytes).unwrap();
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn every_malformation_has_its_name() {
+    fn each_malformation_returns_its_error() {
         let good = encoded(&[], b"abcdefgh");
         let changed = |at: usize, value: u8| {
             let mut bytes = good.clone();
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn fragments_are_seen() {
+    fn fragments_are_recognised() {
         for (high, low, fragment, later) in [
             (0x00, 0x00, false, false),
             (0x40, 0x00, false, false),
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn rewriting_keeps_the_checksum_right() {
+    fn rewriting_keeps_the_checksum_valid() {
         let mut bytes = encoded(&[], b"");
         let header = bytes.first_chunk_mut().unwrap();
         let _ = rewrite(header, [1, 2, 3, 4], [250, 251, 252, 253], 63);

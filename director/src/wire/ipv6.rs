@@ -9,10 +9,10 @@ pub const HEADER_LEN: usize = 40;
 /// Next header number of ICMPv6.
 pub const ICMP: u8 = 58;
 
-/// Most bytes of all headers before the transport's. More than any sender needs; a packet with more is dropped.
+/// Maximum total length of the headers before the transport header. No sender needs more; such packets are dropped.
 const MOST_HEADERS: usize = 240;
 
-/// The smallest MTU there is (RFC 8200 section 5).
+/// The minimum IPv6 MTU (RFC 8200 section 5).
 pub const LEAST_MTU: u16 = 1_280;
 
 const HOP_BY_HOP: u8 = 0;
@@ -20,7 +20,7 @@ const ROUTING: u8 = 43;
 const FRAGMENT: u8 = 44;
 const DESTINATION: u8 = 60;
 
-/// An IPv6 packet whose lengths agree with the bytes that are there.
+/// An IPv6 packet whose length fields were validated against the buffer.
 #[derive(Clone, Copy, Debug)]
 pub struct Ipv6<'a> {
     header: &'a [u8; HEADER_LEN],
@@ -31,23 +31,23 @@ pub struct Ipv6<'a> {
 }
 
 impl<'a> Ipv6<'a> {
-    /// Checks version, payload length and extension headers; bytes behind the packet (Ethernet padding) are left out
-    /// of the payload.
+    /// Validates the version, payload length and extension headers. Bytes beyond the packet (Ethernet padding) are
+    /// excluded from the payload.
     pub fn parse(bytes: &'a [u8]) -> Result<Ipv6<'a>, WireError> {
         let (header, rest) = split(bytes)?;
         let body = rest.get(..usize::from(be16!(header, 4))).ok_or(WireError::Ipv6Malformed)?;
         Ipv6::with(header, body)
     }
 
-    /// Like [`Ipv6::parse`] for the beginning of a packet, as ICMP errors quote it.
+    /// Like [`Ipv6::parse`], but for the start of a packet as quoted by an ICMP error.
     pub fn parse_beginning(bytes: &'a [u8]) -> Result<Ipv6<'a>, WireError> {
         let (header, rest) = split(bytes)?;
         Ipv6::with(header, rest)
     }
 
-    /// Walks past the extension headers that say nothing to us: hop-by-hop and destination options, a routing header
-    /// that is done with, and the fragment header (that of a whole packet says nothing either, RFC 6946). What follows
-    /// it in a later fragment is no header, but the middle of something.
+    /// Skips the extension headers that do not affect forwarding: hop-by-hop and destination options, a routing header
+    /// with no segments left, and the fragment header. An atomic fragment counts as unfragmented (RFC 6946). In a
+    /// fragment other than the first, parsing stops after the fragment header, because the rest is data.
     fn with(header: &'a [u8; HEADER_LEN], body: &'a [u8]) -> Result<Ipv6<'a>, WireError> {
         let (mut next, mut payload) = (header[6], body);
         let mut fragment = None;
@@ -60,7 +60,7 @@ impl<'a> Ipv6<'a> {
                     8
                 }
                 ROUTING if start[3] != 0 => return Err(WireError::Ipv6Extension),
-                // Receivers refuse it anywhere but in front (RFC 8200 section 4.1).
+                // Receivers reject a hop-by-hop header that is not the first (RFC 8200 section 4.1).
                 HOP_BY_HOP if payload.len() < body.len() => return Err(WireError::Ipv6Extension),
                 _ => 8 + usize::from(start[1]) * 8,
             };
@@ -77,7 +77,7 @@ impl<'a> Ipv6<'a> {
         Ok(Ipv6 { header, extensions, protocol: next, payload, fragment })
     }
 
-    /// Which part of a larger packet this is, if it is one.
+    /// The fragmentation fields, if this is a fragment.
     pub fn fragment(&self) -> Option<Fragment> {
         self.fragment
     }
@@ -87,7 +87,7 @@ impl<'a> Ipv6<'a> {
         HEADER_LEN + self.extensions
     }
 
-    /// Bytes of the whole packet; none: more than a frame has.
+    /// The packet's length in bytes, or `None` if it exceeds 65,535, which is longer than any frame.
     pub fn total_len(&self) -> Option<u16> {
         be16!(self.header, 4).checked_add(HEADER_LEN as u16)
     }
@@ -117,7 +117,7 @@ impl<'a> Ipv6<'a> {
         *self.header[24..].first_chunk().unwrap_or(&[0; 16])
     }
 
-    /// What the packet carries.
+    /// The payload.
     pub fn payload(&self) -> &'a [u8] {
         self.payload
     }
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_where_the_rfc_has_them() {
+    fn fields_match_the_rfc_layout() {
         let mut bytes = packet(6, b"tcp");
         bytes.extend([0; 7]);
         let view = Ipv6::parse(&bytes).unwrap();
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn extension_headers_are_walked_past_or_refused() {
+    fn extension_headers_are_skipped_or_rejected() {
         let options =
             [60, 0, 1, 4, 0, 0, 0, 0, 17, 1, 1, 12, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 7];
         let bytes = packet(0, &options);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn fragments_are_seen_and_what_is_in_the_middle_of_one_is_no_header() {
+    fn later_fragment_data_is_not_parsed_as_headers() {
         let fragment = |body: &[u8]| {
             let bytes = packet(FRAGMENT, body);
             let view = Ipv6::parse(&bytes).unwrap();

@@ -1,10 +1,9 @@
 //! Bounds-checked views over packet bytes, and checksums.
 //!
-//! A view ([`Ethernet`], [`Ipv4`], [`Tcp`], [`Udp`], [`Icmp`], [`Quote`]) proves once, while
-//! parsing, that the fixed header is there; it then holds it as a reference to an array, so that
-//! its accessors cannot be out of bounds and nothing here can panic. Hostile bytes are data: every
-//! way to be malformed has its own [`WireError`]. Writing goes through small functions over the
-//! same arrays ([`ipv4::rewrite`], [`Delta`]).
+//! A view ([`Ethernet`], [`Ipv4`], [`Tcp`], [`Udp`], [`Icmp`], [`Quote`]) checks once, while parsing, that the fixed
+//! header is complete. It then holds the header as an array reference, so its accessors cannot go out of bounds and
+//! nothing here can panic. Malformed input is expected, and each kind of malformation has its own [`WireError`].
+//! Headers are modified by small functions over the same arrays ([`ipv4::rewrite`], [`Delta`]).
 #![forbid(unsafe_code)]
 
 pub mod checksum;
@@ -28,12 +27,12 @@ pub use quote::Quote;
 pub use tcp::{Tcp, TcpFlags};
 pub use udp::Udp;
 
-/// Every way in which bytes fail to be the packet they claim to be.
+/// Why a packet could not be parsed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum WireError {
     /// Shorter than an Ethernet header.
     EthernetShort,
-    /// Shorter than an IPv4 header, or than the header length says.
+    /// Shorter than an IPv4 header, or than its header length field.
     Ipv4Short,
     /// The version field is not 4.
     Ipv4Version,
@@ -43,15 +42,15 @@ pub enum WireError {
     Ipv4TotalLength,
     /// The header checksum is wrong.
     Ipv4Checksum,
-    /// The IPv6 header does not fit the packet.
+    /// The IPv6 headers are truncated or inconsistent with the packet.
     Ipv6Malformed,
-    /// The IPv6 packet has extension headers that are not passed on.
+    /// The IPv6 packet has extension headers that are not forwarded.
     Ipv6Extension,
-    /// Shorter than a TCP header, or than the data offset says.
+    /// Shorter than a TCP header, or than its data offset.
     TcpShort,
     /// The data offset is less than 20 bytes.
     TcpDataOffset,
-    /// An option's length is 0, 1, or reaches behind the header.
+    /// An option's length is 0 or 1, or extends past the header.
     TcpOption,
     /// Shorter than a UDP header.
     UdpShort,
@@ -65,17 +64,17 @@ pub enum WireError {
     QuoteMalformed,
     /// The quoted packet is neither TCP nor UDP.
     QuoteProtocol,
-    /// The quoted packet is a fragment behind the first, so it has no ports.
+    /// The quoted packet is a fragment other than the first, so it has no ports.
     QuoteFragment,
 }
 
-/// Reads a big-endian 16-bit number at a constant place of an array.
+/// Reads a big-endian 16-bit number at a constant offset in an array.
 macro_rules! be16 {
     ($bytes:expr, $at:literal) => {
         u16::from_be_bytes([$bytes[$at], $bytes[$at + 1]])
     };
 }
-/// Reads a big-endian 32-bit number at a constant place of an array.
+/// Reads a big-endian 32-bit number at a constant offset in an array.
 macro_rules! be32 {
     ($bytes:expr, $at:literal) => {
         u32::from_be_bytes([$bytes[$at], $bytes[$at + 1], $bytes[$at + 2], $bytes[$at + 3]])

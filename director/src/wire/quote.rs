@@ -8,7 +8,7 @@ use super::{Ipv4, WireError, ipv4};
 /// Bytes of a transport header that every quote has (RFC 792).
 const QUOTED_L4: usize = 8;
 
-/// A quoted packet whose ports are there.
+/// A quoted packet that is long enough to include its ports.
 #[derive(Clone, Copy, Debug)]
 pub struct Quote {
     /// The flow of the quoted packet, as it was on the wire: our address is its source.
@@ -31,8 +31,8 @@ pub struct Endpoints {
 }
 
 impl Quote {
-    /// Reads the body of an ICMP error. RFC 5508 REQ-3: the quoted IP checksum has to be right, IP
-    /// options are walked past, the quoted transport checksum is not judged.
+    /// Parses the body of an ICMP error. As RFC 5508 REQ-3 requires, the quoted IP checksum must be valid, IP options
+    /// are skipped, and the quoted transport checksum is not validated.
     pub fn parse(body: &[u8]) -> Result<Quote, WireError> {
         let ip = Ipv4::parse_beginning(body).map_err(|_| WireError::QuoteMalformed)?;
         if !ip.checksum_ok() {
@@ -55,9 +55,8 @@ impl Quote {
         })
     }
 
-    /// Rewrites the quoted packet in the body of an ICMP error, with all checksums in the quote,
-    /// and says what that changes in the checksum of the ICMP message. None: the body is not the
-    /// one that was parsed.
+    /// Rewrites the quoted packet, including its checksums, in the body of an ICMP error. Returns the resulting change
+    /// to the ICMP checksum, or `None` if `body` is not the body that was parsed.
     pub fn rewrite(&self, body: &mut [u8], to: &Endpoints) -> Option<Delta> {
         let (ip, l4) = body.split_at_mut_checked(self.header_len)?;
         let ip: &mut [u8; ipv4::HEADER_LEN] = ip.first_chunk_mut()?;
@@ -70,7 +69,7 @@ impl Quote {
         let changed = addresses.and(Delta::NONE.quad(*ports, new));
         *ports = new;
         let mut message = changed.word(old_check, super::be16!(ip, 10));
-        // A quote of 8 bytes ends before the TCP checksum: then there is none to correct.
+        // An 8-byte quote ends before the TCP checksum, so there may be no checksum to update.
         let place = match self.flow.protocol {
             Protocol::Tcp => 16..18,
             Protocol::Udp => 6..8,
@@ -115,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn every_malformation_has_its_name() {
+    fn each_malformation_returns_its_error() {
         let good = quoted(true, 1);
         assert_eq!(Quote::parse(&good[..27]).err(), Some(WireError::QuoteMalformed));
         let changed = |at: usize, value: u8| {

@@ -32,7 +32,7 @@ impl TcpFlags {
     }
 }
 
-/// A segment whose data offset agrees with the bytes that are there.
+/// A segment whose data offset was validated against the buffer.
 #[derive(Clone, Copy, Debug)]
 pub struct Tcp<'a> {
     header: &'a [u8; HEADER_LEN],
@@ -70,7 +70,7 @@ impl<'a> Tcp<'a> {
         be32!(self.header, 4)
     }
 
-    /// Acknowledgement number; it means something only with [`TcpFlags::ACK`].
+    /// Acknowledgement number. It is valid only if [`TcpFlags::ACK`] is set.
     #[inline]
     pub fn ack(&self) -> u32 {
         be32!(self.header, 8)
@@ -88,7 +88,7 @@ impl<'a> Tcp<'a> {
         self.payload
     }
 
-    /// SEG.LEN: what the segment occupies in sequence space, SYN and FIN included.
+    /// SEG.LEN: the segment's length in sequence space, including SYN and FIN.
     #[inline]
     pub fn sequence_len(&self) -> u32 {
         let flags = self.flags();
@@ -97,7 +97,7 @@ impl<'a> Tcp<'a> {
             + u32::from(flags.has(TcpFlags::FIN))
     }
 
-    /// The options, one after the other. The walk ends at the first malformed one, with an error.
+    /// Iterates over the options. The first malformed option yields an error and ends the iteration.
     pub fn options(&self) -> TcpOptions<'a> {
         TcpOptions { rest: self.options }
     }
@@ -119,16 +119,16 @@ pub fn has_usual_options(segment: &[u8]) -> bool {
     }
 }
 
-/// One option: its kind, and the bytes behind its length.
+/// A TCP option: its kind, and the bytes after its length field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TcpOption<'a> {
     /// Its kind (IANA).
     pub kind: u8,
-    /// What it says.
+    /// Its data.
     pub data: &'a [u8],
 }
 
-/// A walk over options (RFC 9293 section 3.2). No-operations are skipped; end-of-list ends it.
+/// An iterator over options (RFC 9293 section 3.2). It skips no-operation options and stops at end-of-list.
 #[derive(Clone, Debug)]
 pub struct TcpOptions<'a> {
     rest: &'a [u8],
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn every_malformation_has_its_name() {
+    fn each_malformation_returns_its_error() {
         let mut bytes = encoded(&TcpHeader::new(1, 2, 3, 4), b"");
         assert_eq!(Tcp::parse(&bytes[..19]).err(), Some(WireError::TcpShort));
         bytes[12] = 0x40;
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_options_end_the_walk() {
+    fn malformed_option_ends_iteration() {
         for (bytes, good) in [
             (&[2u8, 0, 1, 1][..], 0),
             (&[2, 1, 1, 1], 0),
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn what_opens_a_connection() {
+    fn only_syn_without_ack_rst_fin_opens() {
         for (flags, opens) in [
             (0x02, true),
             (0xc2, true), // ECN set-up (RFC 3168)

@@ -5,7 +5,7 @@ use super::{WireError, be16};
 /// Bytes of a UDP header.
 pub const HEADER_LEN: usize = 8;
 
-/// A datagram whose length agrees with the bytes that are there.
+/// A datagram whose length field was validated against the buffer.
 #[derive(Clone, Copy, Debug)]
 pub struct Udp<'a> {
     header: &'a [u8; HEADER_LEN],
@@ -13,7 +13,7 @@ pub struct Udp<'a> {
 }
 
 impl<'a> Udp<'a> {
-    /// Splits header and payload; bytes behind the UDP length are left out.
+    /// Splits header and payload. Bytes beyond the UDP length are excluded.
     #[inline]
     pub fn parse(bytes: &'a [u8]) -> Result<Udp<'a>, WireError> {
         let (header, rest) = bytes.split_first_chunk::<HEADER_LEN>().ok_or(WireError::UdpShort)?;
@@ -36,7 +36,7 @@ impl<'a> Udp<'a> {
         be16!(self.header, 2)
     }
 
-    /// The checksum; 0: none.
+    /// The checksum, or 0 if the sender omitted it.
     #[inline]
     pub fn checksum(&self) -> u16 {
         be16!(self.header, 6)

@@ -1,25 +1,25 @@
-//! Beats: proof that a thread still goes round.
+//! Heartbeats, which show that a thread's loop is still running.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// When a worker last went round, for the guard to watch.
+/// The time of a worker's last loop iteration. The guard monitors it.
 #[derive(Debug)]
 pub struct Beat(Cell);
 
 #[derive(Debug)]
 enum Cell {
     Own(AtomicU64),
-    /// Outside of this process' own memory: shared with the guard.
+    /// In memory shared with the guard.
     Shared(&'static AtomicU64),
 }
 
 impl Beat {
-    /// A beat in memory of its own.
+    /// Creates a heartbeat in private memory.
     pub fn new() -> Beat {
         Beat(Cell::Own(AtomicU64::new(0)))
     }
 
-    /// A beat into somebody else's memory.
+    /// Creates a heartbeat that is stored in `cell`, in shared memory.
     pub fn into_shared(cell: &'static AtomicU64) -> Beat {
         Beat(Cell::Shared(cell))
     }
@@ -31,13 +31,13 @@ impl Beat {
         }
     }
 
-    /// Leaves a beat: CLOCK_MONOTONIC in nanoseconds.
+    /// Records a heartbeat at `now_ns` (CLOCK_MONOTONIC).
     #[inline]
     pub fn stamp(&self, now_ns: u64) {
         self.cell().store(now_ns, Ordering::Release);
     }
 
-    /// The last beat (CLOCK_MONOTONIC, ns); 0: none yet.
+    /// The time of the last heartbeat (CLOCK_MONOTONIC, ns), or 0 if there was none yet.
     pub fn last_ns(&self) -> u64 {
         self.cell().load(Ordering::Acquire)
     }
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shared_beat_is_seen_outside() {
+    fn shared_heartbeat_is_written_to_its_cell() {
         static CELL: AtomicU64 = AtomicU64::new(0);
         let beat = Beat::into_shared(&CELL);
         assert_eq!(beat.last_ns(), 0);

@@ -1,19 +1,19 @@
-//! What a worker counts about its rings. (What the packet core decides is counted there.)
+//! A worker's ring I/O counters. The packet core counts its own verdicts.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// Counters of one worker; written by its thread alone, read by anyone.
+        /// The counters of one worker. Only its thread writes them; any thread may read them.
         #[derive(Debug, Default)]
         pub struct IoCounters { $($(#[$doc])* pub(crate) $name: AtomicU64,)* }
 
-        /// The counters of one moment.
+        /// A snapshot of the counters.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct IoSnapshot { $($(#[$doc])* pub $name: u64,)* }
 
         impl IoCounters {
-            /// What they stand at.
+            /// Reads the current values.
             pub fn snapshot(&self) -> IoSnapshot {
                 IoSnapshot { $($name: self.$name.load(Ordering::Relaxed),)* }
             }
@@ -32,25 +32,25 @@ counters! {
     received,
     /// Frames put into the transmit ring.
     transmitted,
-    /// Frames that were to be sent, dropped because the transmit ring was full.
+    /// Outgoing frames dropped because the transmit ring was full.
     tx_ring_full,
-    /// Frames that were to be sent, dropped because no chunk was free for them.
+    /// Outgoing frames dropped because no chunk was free.
     no_free_chunk,
-    /// Frames that were to be sent, dropped because they are longer than a chunk or empty.
+    /// Outgoing frames dropped because they were empty or longer than a chunk.
     bad_length,
-    /// Received frames thrown away because they had waited through a stall.
+    /// Received frames discarded because they were queued during a stall.
     stale,
-    /// Descriptors of the kernel that named memory it did not have.
+    /// Descriptors from the kernel that referred to memory not lent to it.
     bad_descriptor,
-    /// Rounds after a stall (300 ms without one).
+    /// Stalls: gaps of at least 300 ms between two loop iterations.
     stalls,
-    /// Wake-ups of the kernel's sending side.
+    /// Transmit wake-ups sent to the kernel.
     kicks,
     /// Wake-ups after which the kernel could not send more for the moment.
     kicks_busy,
     /// Wake-ups that failed (the interface is down).
     kicks_failed,
-    /// Rounds of the loop.
+    /// Loop iterations.
     rounds,
     /// Times the thread waited in poll().
     waits,

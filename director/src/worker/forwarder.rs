@@ -1,5 +1,4 @@
-//! The packet core as a worker drives it: with the current tables, with answers coming in and
-//! questions going out.
+//! Connects the packet core to a worker: supplies the current tables, delivers answers and passes queries on.
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
@@ -20,42 +19,42 @@ use crate::session::{Probe, SessionTable, Slot};
 use crate::tables::ForwardingTables;
 use crate::xdp::monotonic_ns;
 
-/// Answers taken in one turn: packets of known sessions must not wait for more.
+/// Maximum number of answers handled per turn under load, so that packets of known sessions are not delayed.
 const ANSWERS_A_TURN: usize = 64;
 
-/// Most answers that wait for a worker. More than there are questions on the way.
+/// Capacity of a worker's answer queue. It exceeds the number of queries that can be outstanding.
 const ANSWERS: usize = 4096;
 
-/// Most probes, and most health checks, that wait for a worker. There are never as many at once.
+/// Capacity of a worker's probe queue and of its health check queue. There are never this many at once.
 const PROBES: usize = 1024;
 
-/// How often the offset between the wall clock and the monotonic one is taken anew.
+/// How often the offset between the wall clock and the monotonic clock is refreshed.
 const CLOCK_INTERVAL_NS: u64 = 1_000_000_000;
 
-/// Most questions and most young sessions that wait until somebody takes them from a worker.
+/// Capacities of a worker's outgoing rings of queries and of young sessions.
 const QUESTIONS: usize = 4_096;
 const YOUNG: usize = 16_384;
 
-/// A worker's end of the rings to the node: it neither allocates nor waits.
+/// The worker's end of the rings to the node. Using it neither allocates nor blocks.
 pub(crate) struct Outgoing {
     questions: rtrb::Producer<MissQuestion>,
     young: rtrb::Producer<Slot>,
     taker: Arc<Taker>,
 }
 
-/// The thread that takes what workers put down.
+/// The thread that consumes the workers' outgoing rings.
 #[derive(Debug, Default)]
 pub(crate) struct Taker(OnceLock<Thread>);
 
 impl Taker {
-    /// Waits until a question is put down, so long at the most; returns at once if one was since the last time. For
-    /// one thread only, which is woken from the first time on.
+    /// Waits until a query is queued, for at most `most`. Returns at once if one was queued since the previous call.
+    /// Only one thread may call this; the first call registers it for wake-ups.
     pub(crate) fn wait(&self, most: Duration) {
         self.0.get_or_init(std::thread::current);
         std::thread::park_timeout(most);
     }
 
-    /// Wakes it, if it waits: a system call in that case only.
+    /// Wakes the thread. This makes a system call only if the thread is waiting.
     fn wake(&self) {
         if let Some(thread) = self.0.get() {
             thread.unpark();
@@ -63,20 +62,20 @@ impl Taker {
     }
 }
 
-/// The node's end of them.
+/// The node's end of a worker's rings.
 pub(crate) struct Incoming {
     pub(crate) questions: rtrb::Consumer<MissQuestion>,
     pub(crate) young: rtrb::Consumer<Slot>,
 }
 
-/// The rings of one worker.
+/// Creates the rings of one worker.
 pub(crate) fn rings(taker: Arc<Taker>) -> (Outgoing, Incoming) {
     let (ask, questions) = rtrb::RingBuffer::new(QUESTIONS);
     let (tell, young) = rtrb::RingBuffer::new(YOUNG);
     (Outgoing { questions: ask, young: tell, taker }, Incoming { questions, young })
 }
 
-/// What a worker's forwarder shares with other threads.
+/// The state that a worker's forwarder shares with other threads.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) answers: ArrayQueue<MissAnswer>,
@@ -97,7 +96,7 @@ impl Shared {
         }
     }
 
-    /// Whether UDP misses ask the others in any case.
+    /// Sets whether every UDP miss queries the other directors.
     pub(crate) fn set_udp_ask(&self, ask: bool) {
         self.udp_ask.store(ask, Ordering::Relaxed);
     }
@@ -115,7 +114,7 @@ pub(crate) struct Forwarder {
 
 /// The Unix time (ms) at which the monotonic clock was 0.
 fn unix_ms_at_zero(now_ns: u64) -> u64 {
-    // A wall clock before 1970 only orders new sessions behind everything else.
+    // A wall clock before 1970 only makes the stamps of new sessions older than all others.
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     (unix.as_millis() as u64).saturating_sub(now_ns / 1_000_000)
 }
@@ -175,7 +174,7 @@ impl PacketCore for Forwarder {
     fn turn(&mut self, now_ns: u64, received: usize, send: &mut SendPacket<'_>) {
         let mut unsent = [0; DropReason::COUNT];
         let parked = self.core.parked();
-        // Answers must not keep packets waiting; without any there is time for all of them.
+        // Answers must not delay received packets. If there were no packets, there is time for all answers.
         let most = if received == 0 { ANSWERS } else { ANSWERS_A_TURN };
         for _ in 0..self.shared.answers.len().min(most) {
             let Some(answer) = self.shared.answers.pop() else { break };
@@ -184,7 +183,7 @@ impl PacketCore for Forwarder {
             };
             self.core.answer(self.tables.load(), now_ns, &answer, release);
         }
-        // Processing a batch is a quiescent point; without one, this is.
+        // Processing a batch is a quiescent point. If there was no batch, this poll is the quiescent point.
         if self.core.parked() > 0 || received == 0 {
             let release = &mut |frame: &mut Frame<'_>, verdict| {
                 Self::send_released(send, &mut unsent, frame, verdict);
@@ -205,17 +204,17 @@ impl PacketCore for Forwarder {
                 Self::send_released(send, &mut unsent, frame, verdict);
             });
         }
-        // Nothing else is released that did not wait before.
+        // Only parked packets, probes and checks can have produced a frame above.
         if parked > 0 || probes > 0 || checks > 0 {
             self.count_unsent(&unsent);
         }
         self.core.reset_half_open(self.tables.load(), now_ns, &mut |frame, _| {
-            // One that cannot be sent is left to the backend's own timer.
+            // If a reset cannot be sent, the backend's own timer cleans up the connection.
             let _ = send(frame.packet());
         });
         if self.core.parked() > 0 {
             self.core.take_questions(now_ns, &mut self.questions);
-            // Packets wait for the answers. Nothing else that is put down has to be taken at once.
+            // Only queries wake the consumer, because packets are waiting for the answers.
             if !self.questions.is_empty() {
                 for question in self.questions.drain(..) {
                     if self.outgoing.questions.push(question).is_err() {
@@ -244,7 +243,7 @@ impl PacketCore for Forwarder {
 
     fn discarded(&mut self, frames: u64, bytes: u64) {
         self.core.count_discarded(DropReason::Stale, frames, bytes);
-        // Also what waited in here, and what others said before they took over.
+        // Also discard parked packets, and answers that other directors sent before they took over.
         self.core.discard_waiting(DropReason::Stale);
         for _ in 0..self.shared.answers.len() {
             if self.shared.answers.pop().is_none() {

@@ -1,8 +1,8 @@
-//! One receive queue's rings and packet memory, and how frames move through them.
+//! A queue pair: the rings and packet memory of one receive queue, and the movement of frames through them.
 //!
-//! A chunk is in one of four places: in the free list, lent to the kernel for receiving (fill ring,
-//! receive ring), in our hands during a batch, or lent to the kernel for sending (transmit ring,
-//! completion ring). A forwarded frame is rewritten where it lies and sent from there.
+//! A chunk is in one of four states: in the free list, lent to the kernel for receiving (fill ring, receive ring), held
+//! by the worker during a batch, or lent to the kernel for sending (transmit ring, completion ring). A forwarded frame
+//! is rewritten in place and sent from the same chunk.
 
 mod pieces;
 
@@ -18,20 +18,20 @@ use crate::xdp::Rings;
 use crate::xdp::ring::{CompletionRing, Descriptor, FillRing, RxRing, TxRing};
 use crate::xdp::umem::{Chunk, Umem};
 
-/// Sends a packet out of another interface, if it leaves by one.
+/// Sends a packet through another interface if it has to leave there. Returns `None` otherwise.
 pub(crate) type Elsewhere<'e> = dyn FnMut(&[u8]) -> Option<Result<(), DropReason>> + 'e;
 
-/// So many frames at once are usual. Arrays for a whole batch would cost them more than their own share.
+/// A typical small batch. It gets smaller arrays, because setting up full-size arrays would dominate its cost.
 const FEW: usize = 4;
 
-/// How often the kernel is told to send before the rest is left to the next round.
+/// Maximum number of transmit wake-ups per flush. Remaining frames wait for the next loop iteration.
 const MOST_KICKS: u32 = 32;
 
-/// A received frame in our hands.
+/// A received frame that the worker holds.
 #[derive(Debug)]
 struct Held {
     chunk: Chunk,
-    /// Where it lies, if it is longer than a chunk.
+    /// The reassembled frame, if it is longer than a chunk.
     whole: Option<Box<[u8]>>,
     start: usize,
     length: usize,
@@ -54,12 +54,12 @@ pub(crate) struct Lane {
 }
 
 impl Lane {
-    /// Takes the rings over and gives the kernel chunks to receive into.
+    /// Takes ownership of the rings and gives the kernel chunks to receive into.
     pub(crate) fn new(rings: Rings, counters: Arc<IoCounters>) -> Lane {
         let Rings { umem, frame_bytes, chunks: free, fill, completion, rx, tx } = rings;
         let held = [const { None }; BATCH];
         let pieces = match frame_bytes > umem.chunk_bytes() {
-            // One more than there are in our hands: the next one may have begun.
+            // One more than a full batch, because the next packet may be partly received.
             true => Pieces::new(BATCH + 1, frame_bytes as usize),
             false => Pieces::default(),
         };
@@ -69,7 +69,7 @@ impl Lane {
         lane
     }
 
-    /// Takes sent chunks back and gives the kernel free ones to receive into.
+    /// Reclaims the chunks of sent frames and gives the kernel free chunks to receive into.
     pub(crate) fn recycle(&mut self) {
         while let Some(address) = self.completion.pop() {
             match self.umem.reclaim(address) {
@@ -94,8 +94,8 @@ impl Lane {
         self.fill.publish();
     }
 
-    /// Receives a batch, has it judged, and puts what is to be sent into the transmit ring, unless `elsewhere` has sent it
-    /// out of another interface. Returns how many frames there were.
+    /// Receives a batch and passes it to the packet core. Frames to be sent go into the transmit ring, unless
+    /// `elsewhere` sends them through another interface. Returns the number of frames received.
     pub(crate) fn forward<C: PacketCore>(
         &mut self,
         now_ns: u64,
@@ -111,7 +111,7 @@ impl Lane {
         count
     }
 
-    /// Has the frames in our hands judged, of which there are `MOST` at the most.
+    /// Passes the held frames (at most `MOST`) to the packet core and carries out its verdicts.
     fn judge<C: PacketCore, const MOST: usize>(
         &mut self,
         count: usize,
@@ -119,7 +119,7 @@ impl Lane {
         core: &mut C,
         mut elsewhere: Option<&mut Elsewhere<'_>>,
     ) {
-        // The core gives every frame a verdict; one that it forgot would not be sent.
+        // The core sets a verdict for every frame. If it missed one, that frame would be dropped.
         let mut verdicts = [Verdict::Drop(DropReason::Internal); MOST];
         let umem = &self.umem;
         let Some(held) = self.held.first_chunk_mut::<MOST>() else { return };
@@ -148,7 +148,7 @@ impl Lane {
                     if let Err(reason) = sent {
                         core.unsent(reason);
                     }
-                    // Its memory is free again, as that of a dropped one.
+                    // The frame was copied, so free its memory as for a dropped frame.
                     verdict = Verdict::Parked;
                 }
             }
@@ -172,7 +172,7 @@ impl Lane {
         }
     }
 
-    /// Fills `held` from the receive ring, from its beginning.
+    /// Fills `held` from the receive ring, starting at index 0.
     fn receive(&mut self) -> usize {
         let mut count = 0;
         while count < BATCH {
@@ -201,7 +201,7 @@ impl Lane {
         count
     }
 
-    /// Notes the ticket that a frame begins with, if any. Returns its length.
+    /// Records the ticket at the start of a frame, if there is one. Returns the ticket's length in bytes.
     #[inline]
     fn note_ticket(&mut self, chunk: &mut Chunk, start: usize, length: usize) -> usize {
         let frame = self.umem.bytes(chunk).get(start..start + length);
@@ -210,7 +210,7 @@ impl Lane {
         bytes
     }
 
-    /// Adds a piece to a packet that is longer than a chunk: the packet, if that was its last one.
+    /// Appends a buffer to a multi-buffer packet. Returns the packet if this was its last buffer.
     #[cold]
     fn join(&mut self, chunk: Chunk, place: (usize, usize), goes_on: bool) -> Option<Held> {
         self.free.extend(self.pieces.add(&self.umem, chunk, place));
@@ -229,7 +229,7 @@ impl Lane {
         }
     }
 
-    /// Throws away what waits in the receive ring now: how many frames, how many bytes.
+    /// Discards the current contents of the receive ring. Returns the number of frames and of bytes.
     pub(crate) fn discard(&mut self) -> (u64, u64) {
         let (mut waiting, mut bytes) = (0, 0);
         let mut goes_on = self.pieces.has_begun();
@@ -272,7 +272,7 @@ impl Lane {
         Err(DropReason::TxRingFull)
     }
 
-    /// Sends a packet that may be longer than a chunk: the first piece in this one, the others in free ones.
+    /// Sends a packet that may be longer than a chunk. The first buffer uses `first`, and the others use free chunks.
     #[cold]
     fn transmit_in_pieces(&mut self, first: Chunk, packet: &[u8]) -> Result<(), DropReason> {
         let size = self.umem.chunk_bytes() as usize;
@@ -292,7 +292,7 @@ impl Lane {
             return Err(reason);
         }
         for (piece, number) in packet.chunks(size).zip(1..) {
-            // There are as many chunks and places as pieces.
+            // The checks above guarantee a chunk and a ring entry for every buffer.
             let Some(mut chunk) = self.free.pop() else { break };
             if let Some(to) = self.umem.bytes(&mut chunk).get_mut(..piece.len()) {
                 to.copy_from_slice(piece);
@@ -305,7 +305,7 @@ impl Lane {
         Ok(())
     }
 
-    /// Sends a copy of `packet`, or tells why it was dropped.
+    /// Sends a copy of `packet`, or returns the reason for dropping it.
     pub(crate) fn send_copy(&mut self, packet: &[u8]) -> Result<(), DropReason> {
         let Some(mut chunk) = self.free.pop() else {
             add(&self.counters.no_free_chunk, 1);
@@ -325,8 +325,8 @@ impl Lane {
         self.transmit(chunk, 0, packet.len())
     }
 
-    /// Makes the kernel send what is in the transmit ring; `kick` tells it to.
-    /// Returns whether something is left for the next round.
+    /// Publishes the transmit ring and calls `kick` to make the kernel send it. Returns whether frames remain for the
+    /// next loop iteration.
     pub(crate) fn flush(&mut self, mut kick: impl FnMut() -> io::Result<()>) -> bool {
         self.tx.publish();
         let mut left = self.tx.outstanding();
@@ -338,8 +338,8 @@ impl Lane {
             let result = kick();
             let before = std::mem::replace(&mut left, self.tx.outstanding());
             match result {
-                // EAGAIN after progress: its budget for one call is used up. The others: the
-                // driver's queue is full for the moment.
+                // EAGAIN after progress means that the kernel used up its budget for one call. In the other cases the
+                // driver's queue is temporarily full.
                 Err(e) if temporary(&e) => {
                     if left == before {
                         add(&self.counters.kicks_busy, 1);
@@ -350,7 +350,7 @@ impl Lane {
                     add(&self.counters.kicks_failed, 1);
                     break;
                 }
-                // A queue that the device does not use swallows the call.
+                // On a queue that the device does not use, the call succeeds but sends nothing.
                 Ok(()) if left == before => break,
                 Ok(()) => {}
             }
@@ -358,12 +358,12 @@ impl Lane {
         left > 0
     }
 
-    /// Whether all that was to be sent has left.
+    /// Whether the kernel has consumed the whole transmit ring.
     pub(crate) fn is_empty(&mut self) -> bool {
         self.tx.outstanding() == 0
     }
 
-    /// The last ticket of the packets that have come.
+    /// Takes the last ticket among the received packets.
     pub(crate) fn take_ticket(&mut self) -> Option<u32> {
         self.ticket.take()
     }
@@ -375,7 +375,7 @@ impl Lane {
     }
 }
 
-/// Whether the kernel will send later what it did not send now.
+/// Whether the error is temporary, so that the kernel will send the remaining frames later.
 fn temporary(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::EBUSY | libc::ENOBUFS | libc::EINTR))
 }

@@ -1,9 +1,9 @@
-//! Workers: one thread a receive queue, which moves packets between the rings and the packet core.
+//! Workers: one thread per receive queue, which moves packets between the rings and the packet core.
 //!
-//! A `Lane` owns the rings and the packet memory of one queue, a [`PacketCore`] decides what
-//! becomes of packets, and the thread in `run` drives both: receive a batch, have it judged,
-//! send, tell the kernel once, give chunks back. It waits in poll() only when there is nothing to
-//! do, and never longer than a few milliseconds, because every round leaves a [`Beat`].
+//! A queue pair (`Lane`) owns the rings and the packet memory of one queue, and a [`PacketCore`] decides what happens
+//! to each packet. The thread in `run` drives both: it receives a batch, gets the verdicts, queues the frames to send,
+//! wakes the kernel once, and recycles chunks. It waits in poll() only when idle, and never for more than a few
+//! milliseconds, because each loop iteration records a heartbeat ([`Beat`]).
 
 mod beat;
 mod counters;
@@ -21,27 +21,27 @@ pub use counters::{IoCounters, IoSnapshot};
 pub(crate) use forwarder::{Forwarder, Incoming, Shared, Taker, rings};
 pub use pool::{DEFAULT_CHUNKS, Pool, PoolConfig, PoolCounters, QueueCounters, Waker};
 
-/// Sends a packet; or tells why it could not be sent, as which it is to be counted.
+/// Sends a packet, or returns the drop reason to count.
 pub type SendPacket<'s> = dyn FnMut(&[u8]) -> Result<(), DropReason> + 's;
 
-/// What decides about packets. One per worker; called by that worker's thread only.
+/// Decides what happens to packets. Each worker has its own core and calls it only from its own thread.
 ///
-/// No method may wait, and none may allocate in the ordinary course of packets.
+/// No method may block, and none may allocate during normal packet processing.
 pub trait PacketCore: Send {
-    /// Judges frames, at most [`BATCH`](crate::core::BATCH). `verdicts` has their length.
+    /// Sets a verdict for each of at most [`BATCH`](crate::core::BATCH) frames. Both slices have the same length.
     fn process(&mut self, now_ns: u64, frames: &mut [Frame<'_>], verdicts: &mut [Verdict]);
 
-    /// Everything that is not a received packet: answers, questions, time limits. Called once a
-    /// round, after the round's `received` packets. `send` sends a packet.
+    /// Handles everything other than received packets: answers, queries and timeouts. Called once per loop iteration,
+    /// after that iteration's `received` packets. `send` sends a packet.
     fn turn(&mut self, now_ns: u64, received: usize, send: &mut SendPacket<'_>);
 
-    /// Whether packets wait in the core for an answer, so that it wants more frequent turns.
+    /// Whether packets are waiting in the core for an answer. If so, the core needs more frequent turns.
     fn waiting(&self) -> bool;
 
-    /// A frame with [`Verdict::Transmit`] could not be sent, for this reason.
+    /// Reports that a frame with [`Verdict::Transmit`] could not be sent.
     fn unsent(&mut self, reason: DropReason);
 
-    /// Received frames were thrown away unread, because they had waited through a stall. So is to be
-    /// whatever waits in the core.
+    /// Reports that received frames were discarded unread because they were queued during a stall. The core must also
+    /// discard everything that is waiting in it.
     fn discarded(&mut self, frames: u64, bytes: u64);
 }

@@ -1,32 +1,31 @@
-//! When a worker lets packets gather, as a card does with its interrupts.
+//! Wake-up moderation: decides when a worker lets packets accumulate, like interrupt moderation in a network card.
 //!
-//! A worker that wakes on a busy processor preempts what runs there, which is often what brings its packets. That is
-//! right for a single packet. Under load it keeps batches small and switches many, so the worker waits for its turn
-//! instead. On an idle processor it runs at once either way.
+//! A worker that wakes on a busy CPU preempts the running task, which is often the task that delivers its packets. That
+//! is best for a single packet. Under load it causes small batches and many context switches, so the worker waits for
+//! its time slice instead. On an idle CPU it runs at once in either case.
 
 use crate::core::BATCH;
 
-/// For so long the load is watched before each decision.
+/// How long the load is measured before each decision.
 const WINDOW_NS: u64 = 100_000_000;
 
-/// Below so many packets a second the switches cost little.
+/// Below this packet rate (per second), the context switches cost little.
 const LEAST_RATE: u64 = 20_000;
 
-/// With fewer packets for each wake-up the senders wait for answers, and nothing would gather.
+/// With fewer packets per wake-up than this, the senders are waiting for replies, so nothing would accumulate.
 const LEAST_BATCH: u64 = 3;
 
-/// The receive ring has to hold what comes in a hundredth of a second, which is some turns of a scheduler.
+/// The receive ring must hold the packets of a hundredth of a second, which is a few scheduler time slices.
 const MOST_RINGS_A_SECOND: u64 = 100;
 
-/// For so long nothing gathers after the ring was half full: the rate of what was received does not show bursts, nor
-/// what was dropped.
+/// How long moderation stays off after the ring was half full. The receive rate alone shows neither bursts nor drops.
 const WARY_NS: u64 = 10_000_000_000;
 
-/// Watches a worker's load.
+/// Measures a worker's load.
 #[derive(Default, Debug)]
 pub(crate) struct Moderation {
     ring: u64,
-    /// Packets of the full batches that came in a row.
+    /// Packets in the current run of consecutive full batches.
     backlog: u64,
     wary_until_ns: u64,
     since_ns: u64,
@@ -36,12 +35,13 @@ pub(crate) struct Moderation {
 }
 
 impl Moderation {
-    /// For a worker whose receive ring has so many entries.
+    /// Creates the state for a worker whose receive ring has `ring` entries.
     pub(crate) fn new(ring: u32) -> Moderation {
         Moderation { ring: ring.into(), ..Moderation::default() }
     }
 
-    /// Notes a round; after one without packets the worker waits. Returns whether packets are to gather, if that changes.
+    /// Records a loop iteration; one without packets counts as a wait. If the decision changes, returns whether packets
+    /// should now accumulate.
     #[inline]
     pub(crate) fn round(&mut self, now_ns: u64, received: usize) -> Option<bool> {
         self.packets += received as u64;
@@ -72,7 +72,7 @@ impl Moderation {
 mod tests {
     use super::*;
 
-    /// What is decided under a second each of these loads: wake-ups, and packets at each.
+    /// Runs each load (wake-ups, packets per wake-up) for one second and returns the decisions.
     fn decisions(loads: &[(u64, usize)]) -> Vec<bool> {
         let (mut moderation, mut now_ns, mut all) = (Moderation::new(2048), 0, Vec::new());
         for &(wakes, packets) in loads {
@@ -86,17 +86,17 @@ mod tests {
     }
 
     #[test]
-    fn packets_gather_while_there_is_load() {
+    fn moderation_is_on_only_under_load() {
         assert_eq!(decisions(&[(5_000, 10), (200, 0), (5_000, 10)]), [true, false, true]);
     }
 
     #[test]
-    fn few_packets_and_dialogues_never_wait() {
+    fn light_and_request_response_traffic_is_not_moderated() {
         assert!(decisions(&[(500, 10), (40_000, 1)]).is_empty());
     }
 
     #[test]
-    fn a_worker_that_finds_its_ring_full_preempts_again_for_a_while() {
+    fn full_ring_suspends_moderation() {
         let mut loads = vec![(5_000, 10), (80, 2048), (5_000, 10)];
         assert_eq!(decisions(&loads), [true, false]);
         loads.extend([(5_000, 10); 10]);
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_gathers_that_would_overflow_the_ring() {
+    fn rate_that_would_overflow_the_ring_disables_moderation() {
         assert_eq!(decisions(&[(5_000, 10), (5_000, 64)]), [true, false]);
     }
 }

@@ -21,32 +21,32 @@ use crate::xdp::{
     SteerCounters, Steering, XdpError, lift_memlock_limit,
 };
 
-/// Chunks of packet memory a worker has by default.
+/// Default number of packet memory chunks per worker.
 pub const DEFAULT_CHUNKS: u32 = 4096;
 
-/// What is needed to start workers.
+/// The configuration of a worker pool.
 #[derive(Clone, Debug)]
 pub struct PoolConfig {
     /// The interface.
     pub interface: String,
-    /// A second one: each worker has the receive queue with its number there, too.
+    /// A second interface. Each worker also serves the receive queue with its index there.
     pub second_interface: Option<String>,
-    /// How many workers, on the receive queues from 0 on.
+    /// Number of workers. They serve consecutive receive queues, starting at 0.
     pub workers: u16,
     /// How the XDP program is attached.
     pub mode: XdpMode,
-    /// Chunks of packet memory a worker, a power of two; see [`DEFAULT_CHUNKS`].
+    /// Chunks of packet memory per worker, a power of two; see [`DEFAULT_CHUNKS`].
     pub chunks: u32,
     /// Nice value of the workers' threads, if it is to be changed.
     pub nice: Option<i32>,
-    /// For how many sessions the fast lane has room.
+    /// The fast lane's capacity, in sessions.
     pub fast_lane_sessions: u32,
-    /// Where the workers leave their beats, by worker; those beyond its end have memory of their own.
+    /// Each worker's heartbeat cell. Workers without an entry use a private cell.
     pub beats: Vec<&'static AtomicU64>,
 }
 
 impl PoolConfig {
-    /// One worker on `interface`, everything else by default.
+    /// Creates a configuration with one worker on `interface` and defaults for everything else.
     pub fn new(interface: impl Into<String>) -> PoolConfig {
         PoolConfig {
             interface: interface.into(),
@@ -61,32 +61,32 @@ impl PoolConfig {
     }
 }
 
-/// Makes a worker go round at once, for instance because an answer lies in its core's queue.
+/// Wakes a worker at once, for example because an answer was queued for its core.
 #[derive(Clone, Debug)]
 pub struct Waker(Arc<Control>);
 
 impl Waker {
-    /// Never blocks.
+    /// Wakes the worker. Never blocks.
     pub fn wake(&self) {
         self.0.wake();
     }
 }
 
-/// What one worker and its socket have counted.
+/// The counters of one worker and its socket.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct QueueCounters {
-    /// What the worker counted.
+    /// The worker's counters.
     pub io: IoSnapshot,
-    /// What the kernel counted for its socket.
+    /// The kernel's counters for the worker's socket.
     pub kernel: KernelStatistics,
 }
 
-/// What all workers and the XDP program have counted.
+/// The counters of all workers and of the XDP program.
 #[derive(Clone, Debug, Default)]
 pub struct PoolCounters {
-    /// What the XDP program counted.
+    /// The XDP program's counters.
     pub steer: SteerCounters,
-    /// By worker, that is, by receive queue.
+    /// The counters of each worker, indexed by receive queue.
     pub queues: Vec<QueueCounters>,
 }
 
@@ -109,7 +109,7 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// [`Pool::start_after`] nobody.
+    /// Like [`Pool::start_after`], without a previous program to replace.
     pub fn start<C: PacketCore + 'static>(
         config: &PoolConfig,
         vips: impl IntoIterator<Item = Addr>,
@@ -119,9 +119,10 @@ impl Pool {
         Pool::start_after(None, config, vips, lips, core)
     }
 
-    /// Loads the XDP program, binds a socket to each queue, attaches the program, starts a thread
-    /// for each worker. `former` keeps a former process's program attached by the driver: this one takes its place.
-    /// `core` makes the packet core of a worker. On an error nothing is left behind.
+    /// Loads the XDP program, binds a socket to each queue, attaches the program, and starts a thread per worker.
+    ///
+    /// `former` is the link that keeps a previous process's program attached in native mode; the new program replaces
+    /// that program. `core` creates a worker's packet core. On an error nothing is left behind.
     pub fn start_after<C: PacketCore + 'static>(
         former: Option<OwnedFd>,
         config: &PoolConfig,
@@ -130,7 +131,7 @@ impl Pool {
         mut core: impl FnMut(u32, Waker) -> C,
     ) -> Result<Pool, XdpError> {
         let workers = u32::from(config.workers);
-        // Two interfaces share the numbers of queues.
+        // With two interfaces, each gets half of the queue indices.
         let most = if config.second_interface.is_some() { MAX_QUEUES / 2 } else { MAX_QUEUES };
         if workers == 0 || workers > most {
             return Err(XdpError::WorkerCount { workers, most });
@@ -186,11 +187,11 @@ impl Pool {
         for queue in 0..workers {
             ready.push(make(queue, &mut steering)?);
         }
-        // Every queue has its socket: only now may the program run.
+        // The program may be attached only now that every queue has a socket.
         let receive = |of: &Interface| of.queues().map_or(workers, |queues| queues.receive);
         let all_served = interfaces.iter().all(|of| receive(of) == workers);
         let mode = attach(&mut steering, &interfaces, config.mode, former)?;
-        // virtio_net takes spare queues into use for the program, and receives on them, too.
+        // Attaching makes virtio_net enable spare queues for the program, and it receives on those too.
         let queues = interfaces.iter().map(receive).min().filter(|_| all_served);
         for queue in workers..queues.unwrap_or(workers).min(most) {
             match make(queue, &mut steering) {
@@ -221,7 +222,7 @@ impl Pool {
         &self.mode
     }
 
-    /// A copy of what keeps its XDP program attached.
+    /// Duplicates the descriptor of the link that keeps the XDP program attached.
     pub fn link(&self) -> Option<OwnedFd> {
         self.steering.lock().link()
     }
@@ -231,25 +232,25 @@ impl Pool {
         self.steering.lock().fast_lane().clone()
     }
 
-    /// Receive queues of the interfaces beyond those of the workers: what they receive for VIPs and
-    /// LIPs is dropped. A director with such queues is not ready.
+    /// Number of receive queues without a worker. Packets for VIPs and LIPs on these queues are dropped, so a director
+    /// that has any is not ready.
     pub fn unserved_queues(&self) -> u32 {
         let workers = self.workers.len() as u32;
         self.watches.iter().map(|watch| watch.queues().receive.saturating_sub(workers)).sum()
     }
 
-    /// Workers that have no queue to send on: the kernel takes their packets and drops them.
+    /// Number of workers without a transmit queue. The kernel accepts their packets and drops them.
     pub fn mute_workers(&self) -> u32 {
         let workers = self.workers.len() as u32;
         self.watches.iter().map(|watch| workers.saturating_sub(watch.queues().send)).sum()
     }
 
-    /// How many workers there are.
+    /// The number of workers.
     pub fn workers(&self) -> usize {
         self.workers.len()
     }
 
-    /// The workers' beats.
+    /// The workers' heartbeats.
     pub fn beats(&self) -> &[Arc<Beat>] {
         &self.beats
     }
@@ -263,7 +264,7 @@ impl Pool {
         self.steering.lock().set_addresses(vips, lips)
     }
 
-    /// Replaces the places from which packets to anybody are steered.
+    /// Replaces the sources whose packets are steered to the workers whatever their destination.
     pub fn set_sources(
         &self,
         sources: impl IntoIterator<Item = (Addr, u16, Protocol)>,
@@ -271,14 +272,14 @@ impl Pool {
         self.steering.lock().set_sources(sources)
     }
 
-    /// Throws away what waits in the receive rings (after a stall of the process).
+    /// Discards the frames in the receive rings, for use after the process has stalled.
     pub fn discard_rings(&self) {
         self.workers.iter().for_each(|w| w.control.discard());
     }
 
-    /// Why a worker has ended by itself, if one has. Its beats have ended too.
+    /// Why a worker exited on its own, if any did. That worker's heartbeats have stopped too.
     pub fn failure(&self) -> Option<String> {
-        // Its sockets are just quiet, and the other interface keeps the workers going.
+        // Check for a removed interface: its sockets only go idle, and the other interface keeps the workers running.
         if let Some(gone) = self.watches.iter().find_map(Watch::gone) {
             return Some(format!("the interface {gone} is gone"));
         }
@@ -291,7 +292,7 @@ impl Pool {
         })
     }
 
-    /// What has been counted.
+    /// Returns a snapshot of the counters.
     pub fn counters(&self) -> Result<PoolCounters, XdpError> {
         let mut steer = self.steering.lock().counters()?;
         steer.unsent = self.watches.iter().map(Watch::unsent).sum();
@@ -310,7 +311,7 @@ impl Pool {
         Ok(PoolCounters { steer, queues })
     }
 
-    /// Ends the workers and detaches the program.
+    /// Stops the workers and detaches the program.
     pub fn stop(self) {
         drop(self);
     }
@@ -326,7 +327,7 @@ impl Drop for Pool {
     }
 }
 
-/// Attaches the program to all interfaces. How, is as the slowest has it.
+/// Attaches the program to all interfaces. Returns the slowest mode in use.
 fn attach(
     steering: &mut Steering,
     interfaces: &[Interface],
@@ -348,7 +349,7 @@ fn attach(
 
 /// Checks that there are queues for the workers.
 fn check_queues(interface: &Interface, workers: u32) -> Result<(), XdpError> {
-    // A driver that does not say has at least one; binding fails on a queue that is not there.
+    // A driver that reports no queue count has at least one queue. Binding to a missing queue fails later.
     let Some(queues) = interface.queues() else { return Ok(()) };
     let has = queues.receive.min(queues.send);
     if has < workers {

@@ -14,16 +14,16 @@ use crate::fast_lane::FastLane;
 use crate::xdp::Socket;
 use crate::xdp::sys::{self, EventFd, Ready};
 
-/// Longest wait without anything to do: the guard watches the beats.
+/// Longest wait when idle. It is short because the guard monitors the heartbeats.
 const IDLE_WAIT_MS: i32 = 5;
 
 /// Longest wait while packets wait for an answer or for the driver.
 const BUSY_WAIT_MS: i32 = 1;
 
-/// A worker that did not go round for this long was stalled; what waits for it is out of date.
+/// A gap this long between loop iterations is a stall, and everything queued for the worker is then stale.
 const STALL: Duration = Duration::from_millis(300);
 
-/// How others reach a worker.
+/// The handle through which other threads control a worker.
 #[derive(Debug)]
 pub(crate) struct Control {
     pub(crate) counters: Arc<IoCounters>,
@@ -46,24 +46,24 @@ impl Control {
         })
     }
 
-    /// Makes the worker go round at once.
+    /// Wakes the worker at once.
     pub(crate) fn wake(&self) {
         self.wake.signal();
     }
 
-    /// Ends the worker's thread after its current round.
+    /// Stops the worker's thread after its current loop iteration.
     pub(crate) fn stop(&self) {
         self.stop.store(true, Ordering::Release);
         self.wake();
     }
 
-    /// Makes the worker throw away what waits in its receive ring.
+    /// Makes the worker discard the frames in its receive ring.
     pub(crate) fn discard(&self) {
         self.discard.store(true, Ordering::Release);
         self.wake();
     }
 
-    /// Why the worker has ended by itself, if it has.
+    /// Why the worker exited on its own, if it did.
     pub(crate) fn failure(&self) -> Option<&str> {
         self.failure.get().map(String::as_str)
     }
@@ -75,13 +75,13 @@ pub(crate) struct Port {
     pub(crate) socket: Arc<Socket>,
 }
 
-/// One worker: the receive queue with its number at each interface, and a packet core.
+/// A worker: a packet core, and the receive queue with the worker's index on each interface.
 pub(crate) struct Worker<C> {
     pub(crate) queue: u32,
     pub(crate) ports: Vec<Port>,
     pub(crate) control: Arc<Control>,
     pub(crate) core: C,
-    /// Where others learn which packets have left.
+    /// The fast lane, to which the worker reports the tickets of sent packets.
     pub(crate) fast_lane: Arc<FastLane>,
     /// Nice value of the thread, if it is to be changed.
     pub(crate) nice: Option<i32>,
@@ -89,15 +89,15 @@ pub(crate) struct Worker<C> {
 }
 
 impl Port {
-    /// Whether a packet leaves by this interface: then it has its address.
+    /// Whether a packet leaves through this interface, that is, whether its source MAC address is the interface's.
     fn sends(&self, packet: &[u8], stations: &FastLane) -> bool {
         packet.get(6..12) == Some(&stations.station(self.socket.port())[..])
     }
 }
 
 impl<C: PacketCore> Worker<C> {
-    /// Goes round until it is told to stop, or until the socket fails for good: then the beats end,
-    /// and the guard lets go of the routes.
+    /// Loops until the worker is stopped or its socket fails permanently. The heartbeats then stop, and the guard
+    /// withdraws the routes.
     pub(crate) fn run(mut self) {
         if let Some(nice) = self.nice
             && let Err(e) = sys::set_thread_nice(nice)
@@ -120,14 +120,14 @@ impl<C: PacketCore> Worker<C> {
             if let Err(error) = self.round(now_ns) {
                 let queue = self.queue;
                 tracing::error!(queue, "the worker ends, its AF_XDP socket failed: {error}");
-                // Nobody else sets it.
+                // Cannot fail: only this thread sets the failure.
                 let _ = self.control.failure.set(format!("queue {queue}: {error}"));
                 return;
             }
         }
     }
 
-    /// What was received before a stall must not be acted upon: meanwhile others have taken over.
+    /// Discards packets received before a stall, because other directors have taken over in the meantime.
     fn throw_stale_away(&mut self, now_ns: u64, last_ns: u64) {
         let counters = &self.control.counters;
         let stalled = u128::from(now_ns - last_ns) >= STALL.as_nanos();
@@ -141,7 +141,7 @@ impl<C: PacketCore> Worker<C> {
         }
     }
 
-    /// One round; an error is final.
+    /// Runs one loop iteration. An error is fatal.
     fn round(&mut self, now_ns: u64) -> io::Result<()> {
         add(&self.control.counters.rounds, 1);
         self.ports.iter_mut().for_each(|port| port.lane.recycle());
@@ -155,7 +155,7 @@ impl<C: PacketCore> Worker<C> {
         for Port { lane, socket } in &mut self.ports {
             left |= lane.flush(|| socket.kick());
         }
-        // Packets may leave by another interface than they came in by.
+        // Check all transmit rings, because a packet may leave through a different interface than it arrived on.
         if self.ports.iter_mut().all(|port| port.lane.is_empty()) {
             for Port { lane, socket } in &mut self.ports {
                 if let Some(ticket) = lane.take_ticket() {
@@ -164,7 +164,7 @@ impl<C: PacketCore> Worker<C> {
             }
         }
         if let Some(gathers) = self.moderation.round(now_ns, received) {
-            // Where that is forbidden, the worker is only slower.
+            // If the call is not permitted, the worker is merely slower.
             let _ = sys::set_thread_preempts(!gathers);
         }
         if received > 0 {
@@ -177,7 +177,7 @@ impl<C: PacketCore> Worker<C> {
         self.after_wait(ready)
     }
 
-    /// Forwards what has come in by each interface.
+    /// Forwards the frames received on each interface.
     fn forward(&mut self, now_ns: u64) -> usize {
         if let [port] = &mut self.ports[..] {
             return port.lane.forward(now_ns, &mut self.core, None);
@@ -203,8 +203,8 @@ impl<C: PacketCore> Worker<C> {
         if ready.socket {
             return Ok(());
         }
-        // When the interface is unregistered its sockets get ENETDOWN, and for some kernels' poll()
-        // they are just quiet for ever after. It comes back, if ever, as another interface.
+        // When an interface is unregistered, its sockets get ENETDOWN, but on some kernels poll() never reports the
+        // error. If the device returns, it is a new interface.
         match self.ports.iter().find_map(|port| port.socket.take_error()) {
             Some(error) => Err(error),
             None if ready.failed => {

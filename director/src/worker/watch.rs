@@ -1,5 +1,5 @@
-//! What may change about the interface while workers run. Asking takes a lock of the kernel that may be taken for
-//! seconds (while a card resets), so a thread of its own asks.
+//! Monitors the interface properties that can change while workers run. Querying them takes a kernel lock that may be
+//! held for seconds while a card resets, so a dedicated thread does it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -9,10 +9,11 @@ use std::time::Duration;
 use crate::fast_lane::FastLane;
 use crate::xdp::{Interface, Queues};
 
-/// How often it asks.
+/// The polling interval.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// How often it looks whether the fast lane has begun to forward: what a driver does not send is lost.
+/// The polling interval until the fast lane starts to forward. It is short because packets that the driver fails to
+/// send are lost.
 const TRIAL: Duration = Duration::from_millis(10);
 
 /// Why the fast lane is closed when the driver does not send. It does not reopen by itself: the only test of the driver
@@ -20,30 +21,30 @@ const TRIAL: Duration = Duration::from_millis(10);
 const UNSENT: &str = "the driver does not send what the XDP program forwards (the other end of a veth device needs \
                       `ethtool -K ... gro on`); correct that, then restart holdfastd to reopen the fast lane";
 
-/// What the driver did not send of the fast lane's packets, by two counters that are read one after the other.
+/// Tracks the fast lane's packets that the driver did not send, from two counters that are not read atomically.
 #[derive(Default)]
 struct Unsent {
-    /// The driver's errors and what was forwarded, when both were last known.
+    /// The driver's error count and the forwarded count at the last successful reading.
     last: Option<(u64, u64)>,
     total: u64,
 }
 
 impl Unsent {
-    /// Takes a reading; tells whether the driver sends next to nothing. A card that is being reset does not say what it
-    /// counts, and may begin anew.
+    /// Records a reading, and returns whether the driver failed to send most packets. A card that is being reset
+    /// reports no counters, and may restart them from zero.
     fn read(&mut self, errors: Option<u64>, forwarded: u64) -> bool {
         let Some(errors) = errors else { return false };
         let last = self.last.replace((errors, forwarded));
-        // What the first reading finds may be of another program.
+        // The first reading may include the errors of an earlier program.
         let Some((errors_before, forwarded_before)) = last else { return false };
         let lost = errors.saturating_sub(errors_before);
         self.total += lost;
-        // Some are lost when a queue is full.
+        // Tolerate some loss, which is normal when a queue is full.
         lost * 2 > forwarded.saturating_sub(forwarded_before)
     }
 }
 
-/// What it has seen last.
+/// The monitor's latest observations.
 #[derive(Debug)]
 struct Seen {
     receive: AtomicU32,
@@ -53,7 +54,7 @@ struct Seen {
     unsent: AtomicU64,
 }
 
-/// A running watch. Dropping it ends it, without waiting for the kernel.
+/// A running interface monitor. Dropping it stops the thread without waiting for the kernel.
 #[derive(Debug)]
 pub(super) struct Watch {
     interface: String,
@@ -62,7 +63,7 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    /// Begins with what is there now. A driver that does not count its queues has enough of them.
+    /// Starts monitoring from the current state. A driver that reports no queue count is assumed to have enough queues.
     pub(super) fn start(
         (port, interface): (usize, Interface),
         workers: u32,
@@ -120,12 +121,12 @@ impl Watch {
         Ok(Watch { interface: name, seen, thread })
     }
 
-    /// The interface, if it is there no more.
+    /// The interface's name, if the interface no longer exists.
     pub(super) fn gone(&self) -> Option<&str> {
         self.seen.gone.load(Ordering::Relaxed).then_some(&self.interface)
     }
 
-    /// Packets of the fast lane that the driver did not send, as far as it counts them.
+    /// The fast lane's packets that the driver did not send, if the driver counts them.
     pub(super) fn unsent(&self) -> u64 {
         self.seen.unsent.load(Ordering::Relaxed)
     }
@@ -150,7 +151,7 @@ impl Drop for Watch {
 mod tests {
     use super::Unsent;
 
-    /// What each reading (the driver's errors, packets forwarded) says, and how many were lost in all.
+    /// Returns the result of each reading (driver errors, packets forwarded) and the total number of lost packets.
     fn judged(readings: &[(Option<u64>, u64)]) -> (Vec<bool>, u64) {
         let mut unsent = Unsent::default();
         let judged = readings.iter().map(|(errors, sent)| unsent.read(*errors, *sent)).collect();
@@ -158,14 +159,14 @@ mod tests {
     }
 
     #[test]
-    fn a_driver_that_sends_nothing_is_found_out() {
+    fn driver_that_sends_nothing_is_detected() {
         assert_eq!(judged(&[(Some(7), 0), (Some(17), 10)]), (vec![false, true], 10));
         assert_eq!(judged(&[(Some(7), 0), (Some(9), 10)]), (vec![false, false], 2));
         assert_eq!(judged(&[(None, 0), (None, 10)]), (vec![false, false], 0), "it does not count");
     }
 
     #[test]
-    fn a_card_that_is_reset_is_not_blamed() {
+    fn card_reset_is_not_counted_as_loss() {
         let silent_at_first = [(None, 0), (Some(5_000), 10), (Some(5_000), 20)];
         assert_eq!(judged(&silent_at_first), (vec![false; 3], 0));
         let reset = [(Some(5_000), 0), (None, 10), (Some(1), 20), (Some(1), 30)];

@@ -1,4 +1,4 @@
-//! What can go wrong between Holdfast and the kernel's XDP, with the remedy.
+//! Errors in setting up XDP. Their messages include the remedy.
 
 use std::io;
 
@@ -23,13 +23,13 @@ pub enum XdpError {
         /// The interface.
         interface: String,
     },
-    /// What comes in there is the bond's.
+    /// The interface is a member of a bond, which receives its packets.
     #[error("interface `{interface}` is part of a bond: name the bond itself in the node file")]
     PartOfBond {
         /// The interface.
         interface: String,
     },
-    /// Two interfaces have one MAC address.
+    /// Two interfaces have the same MAC address.
     #[error(
         "interfaces `{interface}` and `{other}` have the same MAC address, so nobody could tell which one a packet \
          leaves by; give one of them another with `ip link set {interface} address`"
@@ -54,15 +54,15 @@ pub enum XdpError {
         /// The workers that were configured.
         wanted: u32,
     },
-    /// A number of workers that cannot be.
+    /// The number of workers is out of range.
     #[error("{workers} workers: between 1 and {most} are possible; see `workers` in the node file")]
     WorkerCount {
         /// The workers that were configured.
         workers: u32,
-        /// The most there can be.
+        /// The maximum.
         most: u32,
     },
-    /// A packet of this MTU is too long.
+    /// The interface's MTU is too large.
     #[error(
         "interface `{interface}` has an MTU of {mtu}, the largest possible one is {most}; \
          `ip link set {interface} mtu {most}` (or less)"
@@ -72,7 +72,7 @@ pub enum XdpError {
         interface: String,
         /// Its MTU.
         mtu: u32,
-        /// The largest possible one.
+        /// The largest supported MTU.
         most: u32,
     },
     /// A system call on the interface failed.
@@ -80,12 +80,12 @@ pub enum XdpError {
     Query {
         /// The interface.
         interface: String,
-        /// What was asked of it.
+        /// The operation that failed.
         what: &'static str,
-        /// What the kernel said.
+        /// The kernel's error.
         source: io::Error,
     },
-    /// Another XDP program is there.
+    /// Another XDP program is attached.
     #[error(
         "interface `{interface}` has an XDP program of somebody else (or of a daemon that still runs); \
          `ip -details link show {interface}` names it, `ip link set {interface} xdp off` removes \
@@ -102,13 +102,13 @@ pub enum XdpError {
         interface: String,
         /// "native" or "SKB".
         mode: &'static str,
-        /// What the kernel said.
+        /// The kernel's error.
         reason: String,
     },
     /// Loading the program or its maps failed.
     #[error("loading the XDP program failed: {reason}; {REMEDY_PRIVILEGE}")]
     Load {
-        /// What the kernel or the loader said.
+        /// The kernel's or the loader's error.
         reason: String,
     },
     /// A map of the program could not be used.
@@ -116,7 +116,7 @@ pub enum XdpError {
     Map {
         /// The map.
         map: &'static str,
-        /// What the kernel said.
+        /// The kernel's error.
         reason: String,
     },
     /// More VIPs and LIPs than the program's map holds.
@@ -124,7 +124,7 @@ pub enum XdpError {
     TooManyAddresses {
         /// VIPs and LIPs together.
         wanted: usize,
-        /// The most there can be.
+        /// The maximum.
         most: usize,
     },
     /// An AF_XDP socket could not be set up.
@@ -134,15 +134,15 @@ pub enum XdpError {
         queue: u32,
         /// The step that failed.
         what: &'static str,
-        /// What the kernel said.
+        /// The kernel's error.
         source: io::Error,
     },
-    /// Packet memory could not be had.
+    /// Packet memory could not be allocated.
     #[error("packet memory of {bytes} bytes: {source}")]
     Memory {
-        /// How much was wanted.
+        /// The requested size.
         bytes: usize,
-        /// What the kernel said.
+        /// The kernel's error.
         source: io::Error,
     },
     /// A worker's thread could not be started.
@@ -150,14 +150,14 @@ pub enum XdpError {
     Thread {
         /// The worker.
         worker: u32,
-        /// What the kernel said.
+        /// The kernel's error.
         source: io::Error,
     },
 }
 
 const REMEDY_PRIVILEGE: &str = "root is needed, or CAP_NET_ADMIN, CAP_NET_RAW and CAP_BPF";
 
-/// The remedy for the errors whose number says enough.
+/// Returns the remedy for errors whose errno identifies the cause.
 fn remedy(error: &io::Error) -> String {
     match error.raw_os_error() {
         Some(libc::EPERM | libc::EACCES) => format!("; {REMEDY_PRIVILEGE}"),

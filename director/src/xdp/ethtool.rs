@@ -13,10 +13,10 @@ const ETHTOOL_GGRO: u32 = 0x2b;
 const ETHTOOL_SGRO: u32 = 0x2c;
 const ETHTOOL_GCHANNELS: u32 = 0x3c;
 
-/// What the device does with received frames by itself, and AF_XDP cannot have.
+/// Receive offloads that are incompatible with AF_XDP.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Offload {
-    /// Takes VLAN tags away: frames of all VLANs would look alike.
+    /// Strips VLAN tags, which would make the frames of all VLANs look alike.
     Untag = 1 << 8,
     /// Merges packets (LRO).
     Merge = 1 << 15,
@@ -45,9 +45,9 @@ struct Channels {
 /// How many queues an interface uses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Queues {
-    /// To receive.
+    /// Receive queues.
     pub receive: u32,
-    /// To send.
+    /// Transmit queues.
     pub send: u32,
 }
 
@@ -57,8 +57,8 @@ pub(super) struct Request {
     request: libc::ifreq,
 }
 
-/// A socket for requests. It belongs to the network namespace of the thread that opens it, and so
-/// do the requests, whichever thread makes them.
+/// Opens a socket for requests. Requests apply to the network namespace of the thread that opened the socket,
+/// whichever thread makes them.
 pub(super) fn control_socket() -> io::Result<Arc<OwnedFd>> {
     // SAFETY: takes integers, creates a descriptor.
     sys::owned(unsafe { libc::socket(libc::AF_INET, libc::SOCK_DGRAM | libc::SOCK_CLOEXEC, 0) })
@@ -88,7 +88,7 @@ impl Request {
         .map(drop)
     }
 
-    /// How many frames the driver did not send that an XDP program gave it (`XDP_TX`). None: it does not say.
+    /// The number of `XDP_TX` frames that the driver failed to send, or `None` if the driver does not report it.
     pub(super) fn program_errors(&mut self) -> io::Result<Option<u64>> {
         statistics::program_errors(|buffer| {
             self.request.ifr_ifru.ifru_data = buffer.bytes().as_mut_ptr().cast();
@@ -102,7 +102,7 @@ impl Request {
         self.call(SIOCETHTOOL)
     }
 
-    /// The interface's number.
+    /// The interface's index.
     pub(super) fn index(&mut self) -> io::Result<u32> {
         self.call(libc::SIOCGIFINDEX as _)?;
         // SAFETY: SIOCGIFINDEX fills this member.
@@ -137,14 +137,14 @@ impl Request {
         Ok(channels)
     }
 
-    /// How many queues are in use to receive, and how many to send.
+    /// The numbers of receive and transmit queues in use.
     pub(super) fn queues(&mut self) -> io::Result<Queues> {
-        // A card has either kind, or some of both.
+        // A card has dedicated queues, combined queues, or both.
         let Channels { rx, tx, combined, .. } = self.channels()?;
         Ok(Queues { receive: rx + combined, send: tx + combined })
     }
 
-    /// How many queues that do both are in use, and how many the card has.
+    /// The number of combined queues in use, and the card's maximum.
     pub(super) fn combined_queues(&mut self) -> io::Result<(u32, u32)> {
         let Channels { combined, max: [.., most], .. } = self.channels()?;
         Ok((combined, most))
@@ -161,7 +161,7 @@ impl Request {
         self.ethtool(&mut Value { command: ETHTOOL_SGRO, data: u32::from(on) })
     }
 
-    /// Whether the device does this.
+    /// Whether an offload is enabled.
     pub(super) fn has(&mut self, offload: Offload) -> io::Result<bool> {
         let mut value = Value { command: ETHTOOL_GFLAGS, data: 0 };
         self.ethtool(&mut value)?;
@@ -174,7 +174,7 @@ impl Request {
         value.command = ETHTOOL_SFLAGS;
         value.data = if on { value.data | offload as u32 } else { value.data & !(offload as u32) };
         self.ethtool(&mut value)?;
-        // The kernel may keep what the device cannot change, and say nothing.
+        // Read the flag back: the kernel may silently ignore a change that the device does not support.
         match self.has(offload)? == on {
             true => Ok(()),
             false => Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP)),

@@ -1,4 +1,4 @@
-//! A network interface, as far as XDP cares about it.
+//! The properties and settings of a network interface that matter to XDP.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -10,10 +10,10 @@ use super::ethtool::{Offload, Queues, Request, control_socket};
 /// Ethernet header, and a VLAN tag that a card may have left in.
 const LINK_HEADER: u32 = 18;
 
-/// What the kernel keeps free in front of every received packet (XDP_PACKET_HEADROOM).
+/// The headroom that the kernel reserves before every received packet (XDP_PACKET_HEADROOM).
 pub(crate) const KERNEL_HEADROOM: u32 = 256;
 
-/// The largest MTU that is possible; that of most switches is not larger.
+/// The largest supported MTU. Most switches support no more.
 const MOST_MTU: u32 = 9216;
 
 /// A network interface of the network namespace it was looked up in.
@@ -26,7 +26,7 @@ pub struct Interface {
 }
 
 impl Interface {
-    /// Looks an interface up and refuses what cannot carry an AF_XDP socket.
+    /// Looks up an interface, and rejects it if it cannot carry an AF_XDP socket.
     pub fn usable(name: &str) -> Result<Interface, XdpError> {
         let control = control_socket().map_err(|source| XdpError::Query {
             interface: name.to_owned(),
@@ -49,7 +49,7 @@ impl Interface {
         let mut all = vec![Interface::usable(first)?];
         if let Some(name) = second {
             let second = Interface::usable(name)?;
-            // By the address packets are known to leave there.
+            // The source MAC address selects a packet's outgoing interface, so the two addresses must differ.
             if second.station()? == all[0].station()? {
                 let (interface, other) = (name.to_owned(), first.to_owned());
                 return Err(XdpError::SameStation { interface, other });
@@ -69,12 +69,12 @@ impl Interface {
         Ok(Interface { name: name.to_owned(), index, is_bond, control })
     }
 
-    /// Whether it joins others: its packets come in at those, so that it has no XDP by the driver.
+    /// Whether this is a bond. A bond's packets arrive on its members, so it has no native XDP.
     pub fn is_bond(&self) -> bool {
         self.is_bond
     }
 
-    /// The interfaces that its packets come in at: the parts of a bond, or what a VLAN lies on.
+    /// The lower interfaces on which its packets arrive: the members of a bond, or the parent of a VLAN.
     fn below(&self) -> Vec<Interface> {
         let Ok(entries) = std::fs::read_dir(format!("/sys/class/net/{}", self.name)) else {
             return Vec::new();
@@ -90,12 +90,12 @@ impl Interface {
         &self.name
     }
 
-    /// Its number.
+    /// Its index.
     pub fn index(&self) -> u32 {
         self.index
     }
 
-    /// Whether another one has its name by now.
+    /// Whether its name now belongs to a different interface.
     pub fn replaced(&self) -> bool {
         self.ask("looking it up", Request::index).is_ok_and(|index| index != self.index)
     }
@@ -110,21 +110,21 @@ impl Interface {
             .map_err(|source| XdpError::Query { interface: self.name.clone(), what, source })
     }
 
-    /// How many queues it uses; none: its driver does not say.
+    /// The number of queues in use, or `None` if the driver does not report it.
     pub fn queues(&self) -> Option<Queues> {
         if self.is_bond {
-            // A packet keeps the number of the queue on which a part of the bond has received it.
+            // A packet keeps the index of the queue on which the bond's member received it.
             let parts = self.below();
             let of_parts = parts.iter().filter_map(|part| Some(part.queues()?.receive)).max()?;
-            // One that the bond does not have counts as its first.
+            // An index that the bond does not have maps to the bond's first queue.
             let receive = of_parts.min(self.listed_queues("rx-")?);
             return Some(Queues { receive, send: self.listed_queues("tx-")? });
         }
         let listed = self.listed_queues("rx-").zip(self.listed_queues("tx-"));
         let asked = self.ask("counting its queues", Request::queues).ok();
         match (asked.filter(|queues| queues.receive > 0), listed) {
-            // virtio_net counts those that it has taken into use for an XDP program. The kernel sends nothing of
-            // sockets there.
+            // virtio_net includes the queues that it enabled for an XDP program, but the kernel does not send from
+            // sockets on those.
             (Some(Queues { receive, send }), Some((_, listed))) => {
                 Some(Queues { receive, send: send.min(listed) })
             }
@@ -133,8 +133,8 @@ impl Interface {
         }
     }
 
-    /// Whether its driver would take the kernel down by sending for an XDP program. virtio_net does when it uses more
-    /// queues than there are processors, and has none to spare for each of these.
+    /// Whether `XDP_TX` would crash the kernel with this driver. virtio_net does so when it uses more queues than there
+    /// are CPUs and lacks a spare queue for each CPU.
     pub(super) fn crashes_by_sending(&self) -> bool {
         let driver = std::fs::read_link(format!("/sys/class/net/{}/device/driver", self.name));
         let is_virtio = driver.is_ok_and(|path| path.ends_with("virtio_net"));
@@ -143,7 +143,7 @@ impl Interface {
         is_virtio && queues.is_ok_and(|(used, most)| lacks_spare_queues(used, most, processors))
     }
 
-    /// How many queues whose names begin so the kernel lists; none: it does not say.
+    /// Counts the queues in sysfs whose names start with `kind`. Returns `None` if sysfs lists none.
     fn listed_queues(&self, kind: &str) -> Option<u32> {
         let queues = std::fs::read_dir(format!("/sys/class/net/{}/queues", self.name)).ok()?;
         let is_meant = |name: std::ffi::OsString| name.to_string_lossy().starts_with(kind);
@@ -161,7 +161,7 @@ impl Interface {
         self.ask("reading its MAC address", Request::station)
     }
 
-    /// How its packets lie in packet memory.
+    /// The layout of its packets in packet memory.
     pub fn room(&self) -> Result<FrameRoom, XdpError> {
         let mtu = self.ask("reading its MTU", Request::mtu)?;
         FrameRoom::of(mtu).ok_or_else(|| XdpError::MtuTooLarge {
@@ -171,10 +171,10 @@ impl Interface {
         })
     }
 
-    /// Has the device leave received packets as they were. Some drivers take no XDP program before that.
+    /// Disables the offloads that modify received packets. Some drivers accept no XDP program until then.
     pub(super) fn leave_packets_alone(&self) -> Changed {
         let mut changed = Changed::default();
-        // Before the interface itself, which may pass the change on to them, so that nobody knows what was before.
+        // Lower interfaces come first: a change to this interface may propagate to them and hide their old state.
         for part in self.below() {
             let mut of_part = Changed::default();
             part.turn_off(&mut of_part, Offload::Merge, "lro", "merged packets are dropped");
@@ -190,7 +190,7 @@ impl Interface {
     }
 
     fn turn_off(&self, changed: &mut Changed, offload: Offload, switch: &str, harm: &str) {
-        // A driver without it says that it is off; one that cannot even say has none.
+        // A driver that lacks the offload reports it as off. If the query fails, assume that it has none.
         if !matches!(self.ask("asking for offloads", |r| r.has(offload)), Ok(true)) {
             return;
         }
@@ -204,7 +204,7 @@ impl Interface {
         }
     }
 
-    /// Has the kernel not merge received packets (GRO), for SKB mode. It does that where they come in.
+    /// Disables GRO, for SKB mode. Lower interfaces are included, because the kernel merges packets where they arrive.
     pub(super) fn stop_merging(&self, changed: &mut Changed) {
         changed.below.iter_mut().for_each(|(part, changed)| part.stop_merging(changed));
         let warn = |e: XdpError| {
@@ -225,7 +225,7 @@ impl Interface {
         }
     }
 
-    /// Turns on again what was turned off.
+    /// Re-enables the features that were disabled.
     pub(super) fn restore(&self, changed: &Changed) {
         let say = |e: XdpError| tracing::warn!("left off on `{}`: {e}", self.name);
         if changed.gro {
@@ -248,26 +248,26 @@ fn lacks_spare_queues(used: u32, most: u32, processors: u32) -> bool {
     used > processors && used + processors > most
 }
 
-/// What was turned off.
+/// The features that were disabled on an interface.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Changed {
     gro: bool,
     offloads: Vec<Offload>,
-    /// At the interfaces below.
+    /// The changes to its lower interfaces.
     below: Vec<(Interface, Changed)>,
 }
 
-/// How the packets of an interface lie in packet memory.
+/// The layout of an interface's packets in packet memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FrameRoom {
     /// Size of a chunk, 2048 or 4096: it may not be larger than a page (xdp_umem_reg).
     pub chunk_bytes: u32,
-    /// The longest frame with what is free in front of it. More than a chunk: it comes in pieces.
+    /// The longest frame, including headroom. A frame longer than a chunk arrives in several buffers.
     pub frame_bytes: u32,
 }
 
 impl FrameRoom {
-    /// For an MTU; none: it is too large.
+    /// The layout for an MTU, or `None` if the MTU is too large.
     fn of(mtu: u32) -> Option<FrameRoom> {
         let frame_bytes = KERNEL_HEADROOM + LINK_HEADER + mtu;
         let whole = [2048, 4096].into_iter().find(|chunk| frame_bytes <= *chunk);
@@ -277,7 +277,7 @@ impl FrameRoom {
         }
     }
 
-    /// What a program has to reckon with that serves all of these.
+    /// The layout that one XDP program must assume to serve all of these interfaces.
     pub fn of_all(rooms: &[FrameRoom]) -> FrameRoom {
         let in_pieces = rooms.iter().find(|room| room.in_pieces());
         let smallest = || rooms.iter().min_by_key(|room| room.chunk_bytes);
@@ -296,7 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_follow_the_mtu() {
+    fn chunk_size_depends_on_the_mtu() {
         let of = |mtu| FrameRoom::of(mtu).map(|room| (room.chunk_bytes, room.in_pieces()));
         assert_eq!(of(1500), Some((2048, false)));
         assert_eq!(of(1774), Some((2048, false)));
@@ -307,14 +307,14 @@ mod tests {
     }
 
     #[test]
-    fn spare_queues_are_needed_by_those_beyond_the_processors() {
+    fn more_queues_than_cpus_requires_spare_queues() {
         let lacks = lacks_spare_queues;
         assert!(lacks(4, 4, 1) && lacks(8, 8, 4) && lacks(5, 8, 4));
         assert!(!lacks(4, 4, 4) && !lacks(1, 1, 4) && !lacks(4, 8, 4) && !lacks(2, 8, 1));
     }
 
     #[test]
-    fn a_missing_interface_is_named_with_the_remedy() {
+    fn missing_interface_error_includes_name_and_remedy() {
         let error = Interface::usable("hf-no-such-if").unwrap_err().to_string();
         assert!(error.contains("hf-no-such-if") && error.contains("ip -br link"), "{error}");
     }

@@ -2,7 +2,7 @@
 //!
 //! [`Steering`] is the XDP program and its maps, [`Socket`] an AF_XDP socket bound to one receive
 //! queue, `Umem` the packet memory it shares with the kernel, and `ring` the four rings between
-//! the two. [`Interface`] asks and tells the network interface what is needed for it.
+//! the two. [`Interface`] queries and configures the network interface.
 //!
 //! This module and the worker's system calls are the only places in this crate with `unsafe`.
 

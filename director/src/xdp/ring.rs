@@ -1,5 +1,5 @@
-//! The rings between us and the kernel: an array of entries, a producer index and a consumer index
-//! that count up for ever and wrap at 2^32.
+//! The rings shared with the kernel. Each is an array of entries with a producer index and a consumer index, which
+//! only increase and wrap at 2^32.
 //!
 //! One [`Cursor`] type does all the index work, for either role; [`FillRing`], [`CompletionRing`],
 //! [`RxRing`] and [`TxRing`] give it the right entry type and the right half of its methods.
@@ -24,11 +24,11 @@ pub(crate) struct Descriptor {
     pub(crate) address: u64,
     /// Its length in bytes.
     pub(crate) length: u32,
-    /// Flags: whether the packet goes on in the next one.
+    /// Flags: whether the packet continues in the next descriptor.
     pub(crate) options: u32,
 }
 
-/// Where the parts of a ring lie in its memory, in bytes.
+/// The byte offsets of a ring's fields in its memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Layout {
     pub(crate) producer: usize,
@@ -37,9 +37,9 @@ pub(crate) struct Layout {
     pub(crate) entries: usize,
 }
 
-/// Our end of a ring: the shared indices, our own index, and what we last knew of the other's.
+/// One end of a ring: the shared indices, this end's own index, and a cached copy of the other end's index.
 ///
-/// A producer's `own` is what it has written (published or not), a consumer's what it has read.
+/// For a producer, `own` counts the entries written, published or not. For a consumer, it counts the entries read.
 #[derive(Debug)]
 struct Cursor<T> {
     _memory: Arc<Mapping>,
@@ -57,7 +57,7 @@ struct Cursor<T> {
 unsafe impl<T: Send> Send for Cursor<T> {}
 
 impl<T: Copy> Cursor<T> {
-    /// A cursor over `memory`; `size` entries, a power of two. Takes its place from the shared indices.
+    /// Creates a cursor over `memory` with `size` entries (a power of two). It starts at the current shared indices.
     fn new(
         memory: Arc<Mapping>,
         layout: Layout,
@@ -99,7 +99,7 @@ impl<T: Copy> Cursor<T> {
         unsafe { self.entries.add((index & (self.size - 1)) as usize) }
     }
 
-    /// Producer: writes an entry that is not yet visible to the other side. False: the ring is full.
+    /// Producer: writes an entry without publishing it. Returns false if the ring is full.
     fn push(&mut self, value: T) -> bool {
         if self.own.wrapping_sub(self.other) >= self.size {
             self.other = self.load_consumer();
@@ -126,7 +126,7 @@ impl<T: Copy> Cursor<T> {
         self.own.wrapping_sub(self.other)
     }
 
-    /// Consumer: the next entry; its place is not given back before [`Cursor::release`].
+    /// Consumer: reads the next entry. The producer cannot reuse its slot until [`Cursor::release`].
     fn pop(&mut self) -> Option<T> {
         if self.own == self.other {
             self.other = self.load_producer();
@@ -141,13 +141,13 @@ impl<T: Copy> Cursor<T> {
         Some(value)
     }
 
-    /// Consumer: gives the places of everything read back.
+    /// Consumer: returns the slots of all entries read so far to the producer.
     fn release(&mut self) {
         // SAFETY: points to an aligned index inside `_memory` (checked in `new`).
         unsafe { self.consumer.as_ref() }.store(self.own, Ordering::Release);
     }
 
-    /// Consumer: entries that wait.
+    /// Consumer: the number of unread entries.
     fn waiting(&mut self) -> u32 {
         self.other = self.load_producer();
         self.other.wrapping_sub(self.own)
@@ -174,7 +174,7 @@ impl FillRing {
         self.0.push(address)
     }
 
-    /// How many more addresses it takes.
+    /// The number of free entries.
     pub(crate) fn room(&mut self) -> u32 {
         self.0.size - self.0.outstanding().min(self.0.size)
     }
@@ -223,7 +223,7 @@ impl RxRing {
         self.0.release();
     }
 
-    /// How many packets wait.
+    /// The number of unread packets.
     pub(crate) fn waiting(&mut self) -> u32 {
         self.0.waiting()
     }
@@ -238,7 +238,7 @@ impl TxRing {
         Cursor::new(memory, layout, size, true).map(TxRing)
     }
 
-    /// How many more packets it takes.
+    /// The number of free entries.
     pub(crate) fn room(&mut self) -> u32 {
         self.0.size - self.0.outstanding().min(self.0.size)
     }
@@ -257,7 +257,7 @@ impl TxRing {
         self.0.outstanding()
     }
 
-    /// Whether the kernel sends only when told to.
+    /// Whether the kernel needs a wake-up to send.
     pub(crate) fn needs_wakeup(&self) -> bool {
         self.0.needs_wakeup()
     }
@@ -276,7 +276,7 @@ pub(crate) mod testing {
         let mapping = Mapping::anonymous(bytes).expect("memory for a ring");
         let set = |offset: usize, value: u32| {
             let word = mapping.at::<AtomicU32>(offset, 1).expect("inside");
-            // SAFETY: aligned, inside the mapping, and nobody else knows it yet.
+            // SAFETY: aligned, inside the mapping, and not shared yet.
             unsafe { word.as_ref() }.store(value, Ordering::Relaxed);
         };
         set(LAYOUT.producer, start);
@@ -285,9 +285,9 @@ pub(crate) mod testing {
         Arc::new(mapping)
     }
 
-    /// What writes into a ring.
+    /// The writing end of a ring.
     pub(crate) struct Producer<T>(Cursor<T>);
-    /// What reads from a ring.
+    /// The reading end of a ring.
     pub(crate) struct Consumer<T>(Cursor<T>);
 
     impl<T: Copy> Producer<T> {
@@ -352,7 +352,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_seen_before_it_is_published_nor_reused_before_it_is_released() {
+    fn entries_need_publish_and_slots_need_release() {
         let (mut producer, mut consumer) = pair::<u64>(2, u32::MAX);
         assert!(producer.push(1));
         assert_eq!(consumer.pop(), None);
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn two_threads_pass_everything_on_in_order_across_the_wrap() {
+    fn two_threads_keep_order_across_index_wrap() {
         const COUNT: u64 = 100_000;
         let (mut producer, mut consumer) = pair::<u64>(64, u32::MAX - 1_000);
         let writer = std::thread::spawn(move || {
@@ -422,7 +422,7 @@ mod tests {
     }
 
     proptest! {
-        /// Against a queue that knows nothing of indices, from any start, most often near the wrap.
+        /// Compares the ring with a plain queue, from any start index, but most often from one near the wrap.
         #[test]
         fn a_ring_is_a_bounded_queue(
             start in prop_oneof![any::<u32>(), (0u32..64).prop_map(|n| u32::MAX - n)],

@@ -18,18 +18,18 @@ const XDP_MAX_TX_SKB_BUDGET: libc::c_int = 9;
 /// How many packets one wake-up may send; by default the kernel stops at 32.
 const TX_BUDGET: u32 = 128;
 
-/// Room for packets between our sending and the driver's completing; by default about 200 packets.
+/// Buffer space for packets that were sent but not yet completed by the driver. The default holds about 200 packets.
 const SEND_BUFFER_BYTES: libc::c_int = 8 << 20;
 
 /// How long a queue may stay busy after its last socket was closed.
 const RELEASE_PATIENCE: Duration = Duration::from_secs(1);
 
-/// How large a socket's memory is.
+/// The size of a socket's packet memory.
 #[derive(Clone, Copy, Debug)]
 pub struct SocketConfig {
     /// Chunks of packet memory, a power of two.
     pub chunks: u32,
-    /// How packets lie in it.
+    /// The layout of packets in that memory.
     pub room: FrameRoom,
 }
 
@@ -41,17 +41,17 @@ impl SocketConfig {
     }
 }
 
-/// Packets may lie in several chunks. Linux 6.6; linux/if_xdp.h.
+/// Bind flag that allows a packet to span several chunks (Linux 6.6, linux/if_xdp.h).
 const XDP_USE_SG: u16 = 1 << 4;
 
-/// What the kernel counts for a socket: `struct xdp_statistics`.
+/// The kernel's counters for a socket: `struct xdp_statistics`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KernelStatistics {
     /// Dropped on receive for another reason than a full ring (too long for a chunk).
     pub rx_dropped: u64,
-    /// Chunk addresses in the fill ring that made no sense.
+    /// Invalid chunk addresses in the fill ring.
     pub rx_invalid: u64,
-    /// Descriptors in the transmit ring that made no sense.
+    /// Invalid descriptors in the transmit ring.
     pub tx_invalid: u64,
     /// Dropped because the receive ring was full: the worker is too slow.
     pub rx_ring_full: u64,
@@ -76,7 +76,7 @@ impl std::ops::AddAssign for KernelStatistics {
 #[derive(Debug)]
 pub(crate) struct Rings {
     pub(crate) umem: Umem,
-    /// The longest frame, with what is free in front of it.
+    /// The longest frame, including headroom.
     pub(crate) frame_bytes: u32,
     /// All chunks, none of them lent.
     pub(crate) chunks: Vec<Chunk>,
@@ -86,18 +86,18 @@ pub(crate) struct Rings {
     pub(crate) tx: TxRing,
 }
 
-/// The socket itself: what is polled, kicked and asked for statistics, by any thread.
+/// The socket itself. Any thread may poll it, kick it or read its statistics.
 #[derive(Debug)]
 pub struct Socket {
     fd: OwnedFd,
     queue: u32,
-    /// Which of the interfaces it is at.
+    /// The director's interface that it is bound to: 0 or 1.
     port: u32,
 }
 
 impl Socket {
-    /// Opens a socket, registers new packet memory with it, and binds it to `queue`. `port`: which of the
-    /// interfaces that is, 0 or 1.
+    /// Opens a socket, registers new packet memory with it, and binds it to `queue`. `port` is 0 for the director's
+    /// first interface and 1 for its second.
     pub(crate) fn open(
         (port, interface): (u32, &Interface),
         queue: u32,
@@ -133,7 +133,7 @@ impl Socket {
         let entries = config.ring_entries();
         for (option, size, what) in [
             (libc::XDP_UMEM_FILL_RING, entries, "making the fill ring"),
-            // Room for every chunk, so that no completion is ever in want of it.
+            // One entry per chunk, so that the completion ring can never be full.
             (libc::XDP_UMEM_COMPLETION_RING, config.chunks, "making the completion ring"),
             (libc::XDP_RX_RING, entries, "making the receive ring"),
             (libc::XDP_TX_RING, entries, "making the transmit ring"),
@@ -148,12 +148,12 @@ impl Socket {
         self.queue
     }
 
-    /// Which of the interfaces it is at.
+    /// The director's interface that it is bound to: 0 or 1.
     pub(crate) fn port(&self) -> usize {
         self.port as usize
     }
 
-    /// Its queue's number among those of both interfaces.
+    /// Its queue's index among the queues of both interfaces.
     pub fn number(&self) -> u32 {
         self.queue + self.port * (MAX_QUEUES / 2)
     }
@@ -209,7 +209,7 @@ impl Socket {
         }
     }
 
-    /// Limits whose failure costs speed only.
+    /// Raises the send buffer size and the transmit budget. A failure only reduces speed.
     fn raise_limits(&self) {
         let forced = self.set(libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, &SEND_BUFFER_BYTES);
         if forced
@@ -255,8 +255,8 @@ impl Socket {
         Ok(Rings { umem, frame_bytes, chunks, fill, completion, rx, tx })
     }
 
-    /// The kernel lets go of a closed socket's queue a little later (xp_release_deferred), so a
-    /// daemon that is started again at once may find it busy for a moment.
+    /// Binds the socket, retrying while the queue is busy. The kernel releases a closed socket's queue with a short
+    /// delay (xp_release_deferred), so a daemon that restarts at once may find it busy.
     fn bind_patiently(&self, interface: &Interface, in_pieces: bool) -> io::Result<()> {
         let deadline = Instant::now() + RELEASE_PATIENCE;
         loop {
@@ -289,7 +289,7 @@ impl Socket {
         .map(drop)
     }
 
-    /// Tells the kernel to send what is in the transmit ring. Does not wait.
+    /// Wakes the kernel to send the frames in the transmit ring. Does not block.
     pub(crate) fn kick(&self) -> io::Result<()> {
         // SAFETY: no buffer and no address are passed.
         let result = unsafe {
@@ -305,7 +305,7 @@ impl Socket {
         if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
-    /// The error that the socket reports, taken from it; none: there was none.
+    /// Takes the socket's pending error, if it has one.
     pub(crate) fn take_error(&self) -> Option<io::Error> {
         // SAFETY: an integer.
         match unsafe { self.get::<libc::c_int>(libc::SOL_SOCKET, libc::SO_ERROR) } {
@@ -315,7 +315,7 @@ impl Socket {
         }
     }
 
-    /// What the kernel counted for this socket.
+    /// The kernel's counters for this socket.
     pub fn statistics(&self) -> io::Result<KernelStatistics> {
         // SAFETY: xdp_statistics consists of integers.
         let kernel: libc::xdp_statistics =

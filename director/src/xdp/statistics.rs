@@ -19,8 +19,8 @@ const NAME_BYTES: usize = 32;
 /// More counters than any driver has.
 const MOST_COUNTERS: u32 = 1 << 16;
 
-/// The sum of the driver's `XDP_TX` error counters. None: it has no such counter, or was reconfigured during the reading.
-/// `ethtool` sends the request in a buffer, and the reply overwrites it.
+/// Sums the driver's `XDP_TX` error counters. Returns `None` if the driver has no such counter or was reconfigured
+/// during the reading. `ethtool` sends the request in a buffer, and the reply overwrites it.
 pub(super) fn program_errors(
     mut ethtool: impl FnMut(&mut GuardedBuffer) -> io::Result<()>,
 ) -> io::Result<Option<u64>> {
@@ -76,7 +76,7 @@ mod tests {
         }
     }
 
-    /// Reads a driver that has these numbers of counters at the three requests. Every second one counts 5 errors.
+    /// Reads a mock driver that has `counts[i]` counters at request `i`. Every second counter reports 5 errors.
     fn reading(counts: [u32; 3]) -> io::Result<Option<u64>> {
         let mut counts = counts.into_iter();
         program_errors(|buffer| {

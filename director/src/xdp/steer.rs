@@ -25,43 +25,43 @@ use crate::fast_lane::{FastLane, Memory, Words};
 /// The compiled `bpf/steer.bpf.c`.
 static PROGRAM: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/steer.bpf.o"));
 
-/// The same for frames that come in pieces, which not every kernel has.
+/// The same program for multi-buffer frames, which not every kernel supports.
 static JUMBO_PROGRAM: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/jumbo.bpf.o"));
 
-/// The most VIPs and LIPs together; as in `bpf/steer.bpf.c`.
+/// Maximum number of VIPs and LIPs together. Must match `bpf/steer.bpf.c`.
 pub const MAX_ADDRESSES: usize = 16_384;
 
-/// The most queues; as in `bpf/steer.bpf.c`.
+/// Maximum number of queues. Must match `bpf/steer.bpf.c`.
 pub const MAX_QUEUES: u32 = 256;
 
-/// How long another program may still be attached.
+/// How long to wait for another program to be detached.
 const OCCUPIED: Duration = Duration::from_secs(2);
 
 /// Value of a VIP in the map of addresses.
 const KIND_VIP: u32 = 1;
 /// Value of a LIP in the map of addresses.
 const KIND_LIP: u32 = 2;
-/// Value of an address of this machine in the map of addresses: packets for it are never answers to clients.
+/// Value of this machine's own addresses in the map of addresses. Packets to them are never replies to clients.
 const KIND_OWN: u32 = 3;
 
 /// How the program is attached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AttachedMode {
-    /// By the driver.
+    /// Native mode: the driver runs the program.
     Native,
-    /// By the kernel, behind the driver: slower.
+    /// SKB mode: the kernel runs the program after the driver, which is slower.
     Skb {
-        /// Why not native.
+        /// Why native mode is not used.
         reason: String,
     },
 }
 
-/// What the program has counted, over all CPUs.
+/// The program's counters, summed over all CPUs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SteerCounters {
-    /// Frames given to the kernel.
+    /// Frames passed to the kernel.
     pub passed: u64,
-    /// Frames for a VIP or LIP, given to a socket. (What the socket had no room for is counted there.)
+    /// Frames for a VIP or LIP, redirected to a socket. The socket counts those that it had no room for.
     pub redirected: u64,
     /// Frames for a VIP or LIP on a queue without a socket, dropped.
     pub dropped_no_socket: u64,
@@ -69,7 +69,7 @@ pub struct SteerCounters {
     pub dropped_malformed: u64,
     /// Frames for a VIP or LIP behind a VLAN tag, dropped.
     pub dropped_vlan: u64,
-    /// Frames that the program forwarded and the driver did not send, as far as it counts them.
+    /// Frames that the program forwarded but the driver did not send, if the driver counts them.
     pub unsent: u64,
 }
 
@@ -98,7 +98,7 @@ impl std::fmt::Debug for Steering {
     }
 }
 
-/// Takes a map out of the object. It is there: the object is part of this binary.
+/// Takes a map out of the object. The map always exists, because the object is embedded in this binary.
 fn take<T>(ebpf: &mut Ebpf, name: &'static str) -> Result<T, XdpError>
 where
     T: TryFrom<Map>,
@@ -111,8 +111,8 @@ where
 }
 
 impl Steering {
-    /// Loads the program into the kernel, with a fast lane for so many sessions, for sockets in whose memory frames lie
-    /// like this. If it is for two interfaces, it has to know the second one's index. It is not attached yet.
+    /// Loads the program into the kernel without attaching it. `sessions` is the fast lane's capacity, `room` is the
+    /// frame layout of the sockets, and `second` is the index of the second interface, if there is one.
     pub fn load(sessions: u32, room: FrameRoom, second: Option<u32>) -> Result<Steering, XdpError> {
         let key = random_key();
         let (program, hint) = match room.in_pieces() {
@@ -127,13 +127,13 @@ impl Steering {
                 other => other,
             })
         };
-        // The program reads a line without barriers, which BPF lacks; other processors would need them.
+        // BPF has no memory barriers, so the program reads flow entries without them. That is safe only on x86-64.
         if !cfg!(target_arch = "x86_64") {
             let steering = load(sessions, false)?;
             steering.fast_lane.close("there is none for this kind of processor yet");
             return Ok(steering);
         }
-        // A kernel that refuses the lane, or has no memory for it, may take the program without.
+        // A kernel that rejects the fast lane, or has no memory for it, may accept the program without it.
         let error = match load(sessions, true) {
             Ok(steering) => return Ok(steering),
             Err(error) => error,
@@ -208,7 +208,7 @@ impl Steering {
         fd.as_fd().try_clone_to_owned().map_err(|e| failed(e.to_string()))
     }
 
-    /// Replaces the steered addresses. New ones come before old ones go.
+    /// Replaces the steered addresses. New addresses are added before old ones are removed.
     pub fn set_addresses(
         &mut self,
         vips: impl IntoIterator<Item = Addr>,
@@ -221,7 +221,7 @@ impl Steering {
         }
         let failed =
             |e: &dyn std::error::Error| XdpError::Map { map: "addresses", reason: chain(e) };
-        // Old and new together may not fit; then, and only then, the old ones make room first.
+        // Remove the old addresses first only if both sets might not fit in the map together.
         let remove_first = wanted.len() + self.installed.len() > MAX_ADDRESSES;
         if remove_first {
             self.remove_unwanted(&wanted)?;
@@ -235,7 +235,7 @@ impl Steering {
         self.remove_unwanted(&wanted)
     }
 
-    /// Replaces the places from which packets to anybody are steered: backends answer clients from there.
+    /// Replaces the sources whose packets are steered whatever their destination: backends that reply to clients.
     pub fn set_sources(
         &mut self,
         sources: impl IntoIterator<Item = (Addr, u16, Protocol)>,
@@ -248,11 +248,11 @@ impl Steering {
             key
         };
         let wanted: BTreeSet<[u8; 20]> = sources.into_iter().map(key).collect();
-        // Health checks of these places are answered to the machine itself.
+        // Replies to health checks come from the same sources, but go to this machine and must not be steered.
         let own = if wanted.is_empty() { Ok(Vec::new()) } else { sys::own_addresses() };
         let own = own.map_err(|e| XdpError::Map { map: "addresses", reason: e.to_string() })?;
         self.set_own(own.into_iter().collect())?;
-        // Each is there with port 0 as well, for fragments.
+        // Each source also has an entry with port 0, for fragments.
         let most = 2 * MAX_ADDRESSES;
         if wanted.len() > most {
             return Err(XdpError::TooManyAddresses { wanted: wanted.len(), most });
@@ -293,7 +293,7 @@ impl Steering {
         Ok(())
     }
 
-    /// From now on frames of the socket's queue go to it.
+    /// Steers the frames of the socket's queue to the socket.
     pub fn add_socket(&mut self, socket: &Socket) -> Result<(), XdpError> {
         self.sockets
             .set(socket.number(), socket.as_fd().as_raw_fd(), 0)
@@ -310,9 +310,9 @@ impl Steering {
         &self.fast_lane
     }
 
-    /// Attaches the program to an interface, the first one first; in `Auto` mode by the
-    /// driver, or else by the kernel. `former` is the attachment of a process that is gone, by the driver: it goes over to
-    /// this program at once.
+    /// Attaches the program to an interface. With two interfaces, attach the first one first. `Auto` mode tries native
+    /// mode and falls back to SKB mode. `former` is the native-mode link of a process that has exited; it is switched
+    /// to this program atomically.
     pub fn attach(
         &mut self,
         interface: &Interface,
@@ -337,7 +337,7 @@ impl Steering {
         former: Option<OwnedFd>,
     ) -> Result<AttachedMode, XdpError> {
         self.fast_lane.set_station(self.restore.len(), interface.station()?);
-        // Kept before anything can fail: dropping this takes it back.
+        // Record the changes before anything can fail, so that dropping `self` reverts them.
         let changed = interface.leave_packets_alone();
         self.restore.push((interface.clone(), changed));
         match former {
@@ -346,7 +346,7 @@ impl Steering {
                     return Ok(AttachedMode::Native);
                 }
             }
-            // It would keep the other mode out.
+            // The old native-mode link would prevent attaching in SKB mode.
             other => drop(other),
         }
         let reason = match mode {
@@ -376,7 +376,7 @@ impl Steering {
         Ok(AttachedMode::Skb { reason })
     }
 
-    /// Whether this attachment was one to the interface, and runs this program now.
+    /// Switches `link` to this program if it is attached to `interface`. Returns whether it was switched.
     fn take_over(&mut self, interface: &Interface, link: OwnedFd) -> Result<bool, XdpError> {
         let program = self.program()?.fd();
         let program = program.map_err(|e| XdpError::Load { reason: chain(&e) })?.as_fd();
@@ -397,7 +397,7 @@ impl Steering {
                 Ok(link) => break link,
                 // EEXIST: a program is attached in the other mode; EBUSY: in this one.
                 Err(e) if matches!(e.raw_os_error(), Some(libc::EBUSY | libc::EEXIST)) => {
-                    // A dead daemon's program goes on for a moment, held by its guard.
+                    // The guard of a dead daemon keeps that daemon's program attached for a moment.
                     if begun.elapsed() > OCCUPIED {
                         return Err(XdpError::Occupied { interface: interface.name().to_owned() });
                     }
@@ -410,12 +410,12 @@ impl Steering {
         Ok(())
     }
 
-    /// A copy of what keeps the program attached to the first interface.
+    /// Duplicates the descriptor of the link that keeps the program attached to the first interface.
     pub fn link(&self) -> Option<OwnedFd> {
         self.links.first()?.try_clone().ok()
     }
 
-    /// What the program has counted since it was loaded.
+    /// The program's counters since it was loaded.
     pub fn counters(&self) -> Result<SteerCounters, XdpError> {
         let sum = |index: u32| -> Result<u64, XdpError> {
             let values = self
@@ -475,7 +475,7 @@ fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// The kernel's answer in words, where its number says more than its text.
+/// Describes an attach error. For some errno values the likely cause is more useful than the standard text.
 fn explain(error: &io::Error) -> String {
     match error.raw_os_error() {
         Some(libc::EOPNOTSUPP) => {
@@ -497,7 +497,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_those_of_the_program() {
+    fn limits_match_the_bpf_source() {
         let source = include_str!("../../bpf/steer.bpf.c");
         assert!(source.contains(&format!("#define MAX_ADDRESSES {MAX_ADDRESSES}\n")));
         assert!(source.contains(&format!("#define MAX_QUEUES {MAX_QUEUES}\n")));

@@ -1,4 +1,4 @@
-//! The verdicts of both steering programs, by test runs in the kernel (`BPF_PROG_TEST_RUN`).
+//! Tests the verdicts of both steering programs by running them in the kernel (`BPF_PROG_TEST_RUN`).
 
 use std::io;
 use std::net::IpAddr;

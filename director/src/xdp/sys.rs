@@ -7,7 +7,7 @@ use std::ptr::NonNull;
 
 use holdfast_schema::flow::Addr;
 
-/// A piece of mapped memory; unmapped when dropped.
+/// A memory mapping, unmapped when dropped.
 #[derive(Debug)]
 pub(crate) struct Mapping {
     address: NonNull<u8>,
@@ -15,7 +15,7 @@ pub(crate) struct Mapping {
 }
 
 // SAFETY: a mapping belongs to the process, not to a thread. The type itself gives no access to
-// the bytes; whoever turns them into references answers for sharing them.
+// the bytes; code that turns its addresses into references is responsible for sharing them safely.
 unsafe impl Send for Mapping {}
 // SAFETY: as above; `&Mapping` gives addresses only.
 unsafe impl Sync for Mapping {}
@@ -37,7 +37,7 @@ impl Mapping {
         Mapping::checked(address, length)
     }
 
-    /// What `fd` offers at `offset`, shared with the kernel and faulted in at once.
+    /// Maps `fd` at `offset`. The memory is shared with the kernel and faulted in at once.
     pub(crate) fn shared(fd: BorrowedFd<'_>, length: usize, offset: i64) -> io::Result<Mapping> {
         // SAFETY: a new mapping at an address of the kernel's choice touches no existing memory.
         let address = unsafe {
@@ -71,7 +71,7 @@ impl Mapping {
         check(result).map(drop)
     }
 
-    /// How long it is, in bytes.
+    /// Its length in bytes.
     pub(crate) fn length(&self) -> usize {
         self.length
     }
@@ -81,7 +81,7 @@ impl Mapping {
         self.address
     }
 
-    /// Where `count` values of `T` lie at `offset`, if they lie inside and aligned.
+    /// A pointer to `count` values of `T` at `offset`, if they are in bounds and aligned.
     pub(crate) fn at<T>(&self, offset: usize, count: usize) -> Option<NonNull<T>> {
         let end = offset.checked_add(count.checked_mul(size_of::<T>())?)?;
         if end > self.length || !offset.is_multiple_of(align_of::<T>()) {
@@ -96,7 +96,7 @@ impl Mapping {
 impl Drop for Mapping {
     fn drop(&mut self) {
         // SAFETY: the range is exactly what mmap gave, and nothing borrows from a dropped mapping.
-        // A failure would leave it mapped, which harms nobody.
+        // A failure would only leave it mapped, which is harmless.
         unsafe { libc::munmap(self.address.as_ptr().cast(), self.length) };
     }
 }
@@ -134,18 +134,18 @@ pub(crate) fn check(result: libc::c_int) -> io::Result<libc::c_int> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
 
-/// A new descriptor out of a C result.
+/// Wraps the new descriptor that a C call returned.
 pub(crate) fn owned(result: libc::c_int) -> io::Result<OwnedFd> {
     let fd = check(result)?;
     // SAFETY: the caller passes the result of a call that creates a descriptor, so it is open and
-    // nobody else owns it.
+    // has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
 /// How an XDP program runs on an interface (linux/if_link.h).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum XdpFlags {
-    /// Behind the driver.
+    /// In the kernel, after the driver.
     Skb = 1 << 1,
     /// In the driver.
     Driver = 1 << 2,
@@ -168,7 +168,7 @@ pub(crate) fn xdp_link(
     owned(result as libc::c_int)
 }
 
-/// Has an attachment run another program from now on, without a packet between the two (`BPF_LINK_UPDATE`).
+/// Atomically replaces the program of a link, so that no packet is missed (`BPF_LINK_UPDATE`).
 pub(crate) fn replace_program(link: BorrowedFd<'_>, program: BorrowedFd<'_>) -> io::Result<()> {
     const BPF_LINK_UPDATE: libc::c_int = 29;
     let attributes = [link.as_raw_fd().cast_unsigned(), program.as_raw_fd().cast_unsigned(), 0, 0];
@@ -179,10 +179,10 @@ pub(crate) fn replace_program(link: BorrowedFd<'_>, program: BorrowedFd<'_>) -> 
     check(result as libc::c_int).map(drop)
 }
 
-/// The interface of an XDP program's attachment; 0 if it is gone (`BPF_OBJ_GET_INFO_BY_FD`).
+/// The interface index of an XDP link, or 0 if the interface is gone (`BPF_OBJ_GET_INFO_BY_FD`).
 pub(crate) fn link_interface(link: BorrowedFd<'_>) -> io::Result<u32> {
     const BPF_OBJ_GET_INFO_BY_FD: libc::c_int = 15;
-    /// `struct bpf_link_info` as far as XDP goes: type, id, program, (room), interface.
+    /// The start of `struct bpf_link_info` for XDP: type, ID, program, padding, interface index.
     type Info = [u32; 6];
     let mut info: Info = [0; 6];
     #[repr(C)]
@@ -232,11 +232,11 @@ impl EventFd {
     /// Makes the next (or current) wait return. Never blocks.
     pub(crate) fn signal(&self) {
         use io::Write;
-        // The only possible failure is a counter at its limit: then it is signalled already.
+        // The write fails only if the counter is at its limit, and then the event is already signalled.
         let _ = (&self.0).write(&1u64.to_ne_bytes());
     }
 
-    /// Takes the signal back.
+    /// Clears the signal.
     pub(crate) fn clear(&self) {
         use io::Read;
         // Nothing to read means nothing to clear.
@@ -249,7 +249,7 @@ impl EventFd {
     }
 }
 
-/// Most sockets that one thread waits for.
+/// Maximum number of sockets that one thread waits for.
 const MOST_WAITED: usize = 2;
 
 /// What ended a [`wait`].
@@ -259,21 +259,21 @@ pub(crate) struct Ready {
     pub(crate) socket: bool,
     /// One of the sockets reports an error.
     pub(crate) failed: bool,
-    /// Somebody wants the thread to go round.
+    /// Another thread signalled the wake-up event.
     pub(crate) woken: bool,
 }
 
-/// Waits until one of the sockets, or `wake`, can be read, `timeout_ms` at the most.
+/// Waits until one of the sockets or `wake` is readable, for at most `timeout_ms`.
 pub(crate) fn wait<'f>(
     sockets: impl Iterator<Item = BorrowedFd<'f>>,
     wake: BorrowedFd<'_>,
     timeout_ms: i32,
 ) -> io::Result<Ready> {
     let entry = |fd: i32| libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
-    let mut fds = [entry(-1); MOST_WAITED + 1]; // those below 0 are passed over
+    let mut fds = [entry(-1); MOST_WAITED + 1]; // poll() ignores negative descriptors
     fds[0] = entry(wake.as_raw_fd());
     fds[1..].iter_mut().zip(sockets).for_each(|(to, socket)| *to = entry(socket.as_raw_fd()));
-    // SAFETY: `fds` is a valid array of so many entries for the length of the call.
+    // SAFETY: `fds` is a valid array of `fds.len()` entries for the length of the call.
     let result =
         check(unsafe { libc::poll(fds.as_mut_ptr(), fds.len() as libc::nfds_t, timeout_ms) });
     let reports = |fd: &libc::pollfd, what: i16| fd.revents & what != 0;
@@ -296,8 +296,8 @@ pub(crate) fn set_thread_nice(nice: i32) -> io::Result<()> {
     check(unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, nice) }).map(drop)
 }
 
-/// Whether the calling thread preempts others when it wakes. It keeps its nice value, and a real-time policy that an
-/// operator has given it.
+/// Sets whether the calling thread preempts others when it wakes. The thread keeps its nice value and any real-time
+/// policy that an operator gave it.
 pub(crate) fn set_thread_preempts(preempts: bool) -> io::Result<()> {
     if !matches!(thread_policy()?, libc::SCHED_OTHER | libc::SCHED_BATCH) {
         return Ok(());
@@ -330,13 +330,13 @@ pub(crate) fn own_addresses() -> io::Result<Vec<Addr>> {
     check(unsafe { libc::getifaddrs(&raw mut first) })?;
     let (mut all, mut next) = (Vec::new(), first);
     while !next.is_null() {
-        // SAFETY: a link of that list, which nobody else changes.
+        // SAFETY: a node of that list, which nothing else modifies.
         let link = unsafe { &*next };
         next = link.ifa_next;
         if link.ifa_addr.is_null() {
             continue;
         }
-        // SAFETY: not null, so it is a socket address, of the kind that its family says.
+        // SAFETY: not null, so it is a socket address, and its family field gives its type.
         match i32::from(unsafe { (*link.ifa_addr).sa_family }) {
             libc::AF_INET => {
                 // SAFETY: as above; the list aligns its addresses for all kinds.
@@ -361,7 +361,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_stops_preempting_unless_it_was_given_another_policy() {
+    fn preemption_toggles_unless_another_policy_is_set() {
         let after =
             |preempts| set_thread_preempts(preempts).and_then(|()| thread_policy()).unwrap();
         let thread = std::thread::spawn(move || {
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mapping_gives_only_what_lies_inside() {
+    fn mapping_rejects_out_of_bounds_and_misaligned_access() {
         let mapping = Mapping::anonymous(4096).unwrap();
         assert!(mapping.at::<u64>(0, 512).is_some());
         assert!(mapping.at::<u64>(8, 512).is_none());

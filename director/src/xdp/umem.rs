@@ -1,13 +1,13 @@
 //! Packet memory shared with the kernel, cut into chunks of one size.
 //!
-//! A [`Chunk`] is the right to one piece of it. There is one per piece; lending a piece to the
-//! kernel consumes the chunk, and only a piece that was lent can be reclaimed. So two chunks never
-//! name the same bytes, whatever a descriptor says.
+//! A [`Chunk`] is an ownership token for one buffer, and each buffer has exactly one token. Lending a buffer to the
+//! kernel consumes its token, and only a lent buffer can be reclaimed. Two tokens therefore never refer to the same
+//! bytes, whatever a descriptor contains.
 
 use super::error::XdpError;
 use super::sys::Mapping;
 
-/// The right to the bytes of one piece of the packet memory. Not to be copied.
+/// Exclusive ownership of one buffer in the packet memory. It must not be copied.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Chunk(u32);
 
@@ -16,7 +16,7 @@ pub(crate) struct Chunk(u32);
 pub(crate) struct Umem {
     mapping: Mapping,
     chunk_bytes: u32,
-    /// By chunk: whether the kernel has it.
+    /// For each chunk, whether it is lent to the kernel.
     lent: Box<[bool]>,
 }
 
@@ -43,13 +43,13 @@ impl Umem {
         &self.mapping
     }
 
-    /// How many chunks there are.
+    /// The number of chunks.
     #[cfg(test)]
     pub(crate) fn count(&self) -> u32 {
         self.lent.len() as u32
     }
 
-    /// How large a chunk is.
+    /// The size of a chunk in bytes.
     pub(crate) fn chunk_bytes(&self) -> u32 {
         self.chunk_bytes
     }
@@ -63,11 +63,11 @@ impl Umem {
         // SAFETY: the range lies inside the mapping (asserted), which lives as long as `self`. The
         // chunk is exclusively borrowed and the only one of its index (module documentation), and
         // the kernel does not have it, since lending consumes the chunk. Chunks never leave the
-        // lane that owns their memory.
+        // queue pair that owns their memory.
         unsafe { std::slice::from_raw_parts_mut(self.mapping.address().as_ptr().add(start), size) }
     }
 
-    /// Lends a chunk to the kernel; the address names its first byte.
+    /// Lends a chunk to the kernel, and returns the address of its first byte.
     #[inline]
     pub(crate) fn lend(&mut self, chunk: Chunk) -> u64 {
         if let Some(lent) = self.lent.get_mut(chunk.0 as usize) {
@@ -83,15 +83,15 @@ impl Umem {
         self.mapping.address().as_ptr().wrapping_add(address as usize)
     }
 
-    /// What a test that plays the kernel does with a chunk that was lent to it.
+    /// Writes to a lent chunk, for tests that simulate the kernel.
     #[cfg(test)]
     pub(crate) fn kernel_writes(&self, address: u64, bytes: &[u8]) {
         let at = self.lent_to_kernel(address, bytes.len());
-        // SAFETY: the bytes lie inside a chunk that the kernel has (asserted), so nobody else uses them.
+        // SAFETY: the bytes lie inside a chunk that the kernel has (asserted), so nothing else uses them.
         unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), at, bytes.len()) };
     }
 
-    /// The same, reading.
+    /// Reads from a lent chunk, for tests that simulate the kernel.
     #[cfg(test)]
     pub(crate) fn kernel_reads(&self, address: u64, length: usize) -> Vec<u8> {
         let at = self.lent_to_kernel(address, length);
@@ -99,7 +99,7 @@ impl Umem {
         unsafe { std::slice::from_raw_parts(at, length) }.to_vec()
     }
 
-    /// Takes back the chunk that holds `address`, if it was lent, and where in it the address is.
+    /// Reclaims the chunk that contains `address`, if it was lent. Returns it with the address's offset in it.
     #[inline]
     pub(crate) fn reclaim(&mut self, address: u64) -> Option<(Chunk, usize)> {
         let index = usize::try_from(address / u64::from(self.chunk_bytes)).ok()?;
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chunk_is_either_ours_or_the_kernels() {
+    fn chunk_has_one_owner_at_a_time() {
         let (mut umem, mut chunks) = Umem::new(4, 2048).unwrap();
         assert_eq!(umem.count(), 4);
         let mut third = chunks.remove(2);

@@ -1,32 +1,33 @@
-//! Packets that are longer than a chunk: they come in pieces, lie in one for the packet core, and leave in pieces.
+//! Multi-buffer packets, which are longer than a chunk. They are received in several buffers, copied into contiguous
+//! memory for the packet core, and sent in several buffers.
 
 use crate::xdp::KERNEL_HEADROOM;
 use crate::xdp::umem::{Chunk, Umem};
 
-/// In a descriptor: its packet goes on in the next one (XDP_PKT_CONTD).
+/// Descriptor flag: the packet continues in the next descriptor (XDP_PKT_CONTD).
 pub(super) const GOES_ON: u32 = 1;
 
-/// A packet whose pieces are being put together.
+/// A packet that is being reassembled from its buffers.
 #[derive(Debug)]
 struct Begun {
     bytes: Box<[u8]>,
-    /// Beyond the last byte; beyond `bytes` if it is too long.
+    /// The offset after the last byte. It exceeds the length of `bytes` if the packet is too long.
     end: usize,
-    /// The chunk of its first piece. It stays with the packet, which leaves in it.
+    /// The chunk of the first buffer. The packet keeps it and is sent from it.
     chunk: Chunk,
 }
 
-/// A whole packet: its memory, its length, and the chunk that came with it.
+/// A reassembled packet: its memory, its length, and the chunk of its first buffer.
 pub(super) struct Joined {
     pub(super) bytes: Box<[u8]>,
     pub(super) length: usize,
     pub(super) chunk: Chunk,
 }
 
-/// Where a whole packet begins.
+/// The offset of a reassembled packet in its memory.
 pub(super) const START: usize = KERNEL_HEADROOM as usize;
 
-/// Memory for whole packets, made at the start.
+/// Preallocated memory for reassembled packets.
 #[derive(Debug, Default)]
 pub(super) struct Pieces {
     free: Vec<Box<[u8]>>,
@@ -34,19 +35,19 @@ pub(super) struct Pieces {
 }
 
 impl Pieces {
-    /// For so many packets at once, of so many bytes with the room in front.
+    /// Allocates memory for `packets` packets of `bytes` bytes each, including headroom.
     pub(super) fn new(packets: usize, bytes: usize) -> Pieces {
         let free = std::iter::repeat_with(|| vec![0; bytes].into_boxed_slice()).take(packets);
         Pieces { free: free.collect(), begun: None }
     }
 
-    /// Whether a packet's next piece is to come.
+    /// Whether a packet is partly received.
     #[inline]
     pub(super) fn has_begun(&self) -> bool {
         self.begun.is_some()
     }
 
-    /// Adds a piece, and gives the chunk back that is not needed any more.
+    /// Appends a buffer. Returns its chunk if that is no longer needed.
     pub(super) fn add(
         &mut self,
         umem: &Umem,
@@ -70,7 +71,7 @@ impl Pieces {
         back
     }
 
-    /// The packet, now that its last piece was added. Its chunk alone: it was longer than any can be.
+    /// Returns the packet after its last buffer was added. If the packet is too long, returns its chunk as the error.
     pub(super) fn join(&mut self) -> Option<Result<Joined, Chunk>> {
         let Begun { bytes, end, chunk } = self.begun.take()?;
         if end > bytes.len() {
@@ -80,7 +81,7 @@ impl Pieces {
         Some(Ok(Joined { bytes, length: end - START, chunk }))
     }
 
-    /// Forgets a packet that has only begun. Its chunk.
+    /// Discards a partly received packet and returns its chunk.
     pub(super) fn forget(&mut self) -> Option<Chunk> {
         let Begun { bytes, chunk, .. } = self.begun.take()?;
         self.give_back(bytes);
@@ -92,9 +93,9 @@ impl Pieces {
         !self.free.is_empty()
     }
 
-    /// Takes the memory of a packet back.
+    /// Returns a packet's memory to the pool.
     pub(super) fn give_back(&mut self, bytes: Box<[u8]>) {
-        // What was lent beyond the memory made at the start is empty.
+        // If the pool was exhausted, `add` used an empty placeholder, which must not enter the pool.
         if !bytes.is_empty() {
             self.free.push(bytes);
         }

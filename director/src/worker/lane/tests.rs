@@ -1,4 +1,4 @@
-//! The lane against a kernel played by the test, in memory.
+//! Tests the queue pair against a simulated kernel, in memory.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ fn lane(start: u32) -> (Lane, Kernel, Arc<IoCounters>) {
     lane_for(CHUNK_BYTES, start)
 }
 
-/// One whose frames may be so long.
+/// Creates a queue pair for frames of up to `frame_bytes` bytes.
 fn lane_for(frame_bytes: u32, start: u32) -> (Lane, Kernel, Arc<IoCounters>) {
     let (umem, chunks) = Umem::new(CHUNKS, CHUNK_BYTES).unwrap();
     let half = CHUNKS / 2;
@@ -51,7 +51,7 @@ impl Kernel {
         sent
     }
 
-    /// Receives a piece of a packet.
+    /// Receives one buffer of a packet.
     fn deliver_piece(&mut self, lane: &Lane, piece: &[u8], options: u32) {
         let address = self.fill.pop().expect("a chunk for it") + 256;
         self.fill.release();
@@ -86,7 +86,7 @@ impl Kernel {
     }
 }
 
-/// Sends frames of an even length back, two bytes shorter, and keeps the others.
+/// A core that forwards frames of even length, shortened by two bytes, and drops the others.
 #[derive(Default)]
 struct Even {
     unsent: u64,
@@ -118,7 +118,7 @@ fn never() -> io::Result<()> {
 }
 
 #[test]
-fn a_frame_is_sent_from_where_it_was_received() {
+fn frame_is_sent_from_its_receive_chunk() {
     let (mut lane, mut kernel, counters) = lane(u32::MAX - 3);
     assert!(kernel.deliver(60) && kernel.deliver(61));
     assert_eq!(lane.forward(0, &mut Even::default(), None), 2);
@@ -135,9 +135,9 @@ fn a_frame_is_sent_from_where_it_was_received() {
 }
 
 #[test]
-fn a_full_transmit_ring_is_a_counted_drop_and_loses_no_chunk() {
+fn full_transmit_ring_counts_drops_and_leaks_no_chunk() {
     let (mut lane, mut kernel, counters) = lane(7);
-    // The kernel's sending side stands still: 8 packets fit.
+    // The kernel sends nothing, so only 8 packets fit.
     let mut core = Even::default();
     for _ in 0..3 {
         while kernel.deliver(60) {}
@@ -174,7 +174,7 @@ fn copies_are_sent_or_counted() {
 }
 
 #[test]
-fn a_long_packet_comes_and_leaves_in_pieces() {
+fn long_packet_is_received_and_sent_in_several_buffers() {
     let (mut lane, mut kernel, counters) = lane_for(9_216, u32::MAX - 1);
     let packet: Vec<u8> = (0..4_500u32).map(|at| (at % 251) as u8).collect();
     assert!(kernel.deliver(60));
@@ -190,7 +190,7 @@ fn a_long_packet_comes_and_leaves_in_pieces() {
     lane.recycle();
     assert_eq!(lane.free_chunks() + kernel.fill.waiting() as usize, CHUNKS as usize);
 
-    // One of an odd length is kept, one that is too long is counted, one that has only begun is forgotten in a stall.
+    // An odd-length packet is dropped, an oversized one is counted, and a partial one is discarded after a stall.
     kernel.deliver_in_pieces(&lane, &packet[..4_499]);
     assert_eq!(lane.forward(0, &mut Even::default(), None), 1);
     lane.recycle();
@@ -209,7 +209,7 @@ fn a_long_packet_comes_and_leaves_in_pieces() {
     kernel.sent(9).iter().for_each(|piece| kernel.complete(piece.address));
     lane.recycle();
     assert_eq!(lane.free_chunks() + kernel.fill.waiting() as usize, CHUNKS as usize);
-    // What the core sends by itself may be as long.
+    // Packets that the core generates may also be longer than a chunk.
     assert_eq!(lane.send_copy(&packet), Ok(()));
     lane.flush(|| Ok(()));
     assert_eq!(kernel.sent(9).len(), 3);
@@ -227,10 +227,10 @@ fn discarding_empties_the_receive_ring() {
 }
 
 #[test]
-fn a_descriptor_that_makes_no_sense_is_counted() {
+fn invalid_descriptor_is_counted() {
     let (mut lane, mut kernel, counters) = lane(0);
     for address in [u64::MAX, u64::from(CHUNKS * CHUNK_BYTES), 15 * u64::from(CHUNK_BYTES)] {
-        // The last one is a chunk that was never lent, or was and comes twice.
+        // The last address is that of a chunk that was either never lent or is returned twice.
         kernel.rx.push(Descriptor { address, length: 60, options: 0 });
         kernel.rx.push(Descriptor { address, length: 60, options: 0 });
     }
@@ -263,7 +263,7 @@ fn kicking_stops_when_the_kernel_makes_no_progress() {
 proptest! {
     /// Whatever the order of events, every chunk is in one place, and every packet is accounted for.
     #[test]
-    fn chunks_are_neither_lost_nor_doubled(
+    fn chunks_are_neither_lost_nor_duplicated(
         start in prop_oneof![any::<u32>(), (0u32..64).prop_map(|n| u32::MAX - n)],
         events in proptest::collection::vec((0u8..6, 0u32..300), 0..300),
     ) {
@@ -286,7 +286,7 @@ proptest! {
                 _ => { let _ = lane.send_copy(&vec![0; value as usize]); }
             }
         }
-        // Let everything come to rest.
+        // Drain all rings.
         lane.forward(0, &mut Even::default(), None);
         lane.flush(|| Ok(()));
         in_flight.extend(kernel.sent(usize::MAX).iter().map(|d| d.address));
