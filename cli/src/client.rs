@@ -16,39 +16,39 @@ use tokio::net::UnixStream;
 
 use crate::failure::Failure;
 
-/// How long a director may take for an answer. It bounds its own work at a minute.
+/// How long to wait for a response. The director limits its own work on a request to a minute.
 const ANSWER_WITHIN: Duration = Duration::from_secs(65);
 
-/// Most bytes an answer may have.
+/// Maximum size of a response body.
 const MOST_BYTES: usize = 64 << 20;
 
-/// A director's admin API.
+/// A client of a director's admin API.
 #[derive(Clone, Debug)]
 pub struct Client {
     socket: PathBuf,
 }
 
-/// An answer: the JSON as it came, and what it means.
+/// A response, both as raw JSON and parsed.
 #[derive(Debug)]
 pub struct Answer<T> {
-    /// As it came; shown by `--output json`.
+    /// The raw JSON, which `--output json` prints.
     pub json: Value,
-    /// What it means.
+    /// The parsed value.
     pub value: T,
 }
 
 impl Client {
-    /// The admin API behind this socket.
+    /// Creates a client for the admin API at this socket.
     pub fn new(socket: PathBuf) -> Client {
         Client { socket }
     }
 
-    /// `GET`.
+    /// Sends a `GET` request.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Answer<T>, Failure> {
         self.ask(Method::GET, path, Bytes::new()).await
     }
 
-    /// Another method, with a body.
+    /// Sends a request with a JSON body.
     pub async fn send<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -117,7 +117,7 @@ impl Client {
     }
 }
 
-/// The director understood and refused, or something else answered.
+/// Converts an error response into a failure. The body is either the API's error object or arbitrary text.
 fn refusal(status: StatusCode, body: &[u8], what: &str) -> Failure {
     if let Ok(body) = serde_json::from_slice::<ErrorBody>(body) {
         return Failure::refused(body);
@@ -141,7 +141,7 @@ fn strange(what: &str, error: &serde_json::Error) -> Failure {
     )
 }
 
-/// The socket cannot be opened: says what is there, and what to do.
+/// Explains why the socket cannot be opened, and suggests a remedy.
 fn no_door(path: &Path, error: &std::io::Error) -> Failure {
     let shown = path.display();
     let name_it = "name its `admin-socket` with --socket or $HOLDFAST_SOCKET";

@@ -1,4 +1,4 @@
-//! The difference between two configurations, in words. Order does not matter in either.
+//! Describes the differences between two configurations. The order of their items is ignored.
 
 use std::collections::BTreeMap;
 
@@ -8,32 +8,32 @@ use holdfast_schema::config::{
 };
 use serde::Serialize;
 
-/// What happens to a thing.
+/// The kind of a change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verb {
-    /// It is new.
+    /// The item is new.
     Added,
-    /// It stays, but differs.
+    /// The item exists in both configurations, but differs.
     Changed,
-    /// It goes.
+    /// The item is removed.
     Removed,
 }
 
 /// One difference.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Change {
-    /// What happens to it.
+    /// The kind of change.
     pub change: Verb,
     /// `lip-pool`, `listener`, `group`, `backend`.
     pub what: &'static str,
-    /// Its name.
+    /// The item's name.
     pub name: String,
-    /// What it is, or what of it changes.
+    /// A description of the item, or of its changed fields.
     pub details: Vec<String>,
 }
 
-/// What has to be done to come from `old` to `new`.
+/// Lists the changes that turn `old` into `new`.
 pub fn changes(old: &ClusterSpec, new: &ClusterSpec) -> Vec<Change> {
     let mut found = Vec::new();
     let mut top = Vec::new();
@@ -64,7 +64,7 @@ pub fn changes(old: &ClusterSpec, new: &ClusterSpec) -> Vec<Change> {
     found
 }
 
-/// The differences for people, one a line, and a last line that counts them.
+/// Formats the changes as text, one per line, followed by a line that counts them.
 pub fn print(changes: &[Change]) -> String {
     let mut out = String::new();
     let width = changes.iter().map(|c| c.what.len() + c.name.len()).max().unwrap_or(0);
@@ -129,7 +129,7 @@ fn compare<T>(
     }
 }
 
-/// Notes `key: old -> new` if they differ.
+/// Appends `key: old -> new` if the values differ.
 fn differ<T: PartialEq + ToString>(details: &mut Vec<String>, key: &str, old: T, new: T) {
     if old != new {
         let key = if key.is_empty() { String::new() } else { format!("{key}: ") };
@@ -137,7 +137,7 @@ fn differ<T: PartialEq + ToString>(details: &mut Vec<String>, key: &str, old: T,
     }
 }
 
-/// A JSON word of an enum of the schema: `full-nat`.
+/// The JSON name of a schema enum's variant, such as `full-nat`.
 pub fn word<T: Serialize>(value: &T) -> String {
     match serde_json::to_value(value) {
         Ok(serde_json::Value::String(word)) => word,
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_configurations_have_no_difference_whatever_their_order() {
+    fn item_order_is_not_a_difference() {
         let mut other = example();
         other.groups[0].backends.reverse();
         assert_eq!(changes(&example(), &other), []);

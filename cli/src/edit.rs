@@ -1,4 +1,4 @@
-//! Changes of the configuration: read it, change it, write it back if nobody else did meanwhile.
+//! Configuration changes: read the configuration, modify it, and write it back unless it changed in the meantime.
 
 use std::time::Duration;
 
@@ -10,15 +10,15 @@ use crate::client::{Answer, Client};
 use crate::failure::Failure;
 use crate::output::Output;
 
-/// How often a change is tried when others change the configuration at the same time.
+/// Maximum number of attempts when other clients change the configuration concurrently.
 const TRIES: u32 = 5;
 
-/// The configuration as it is.
+/// Fetches the current configuration.
 pub async fn current(client: &Client) -> Result<Answer<ConfigDocument>, Failure> {
     client.get("/v1/config").await
 }
 
-/// Writes a configuration that was made against `revision`.
+/// Writes a configuration that is based on `revision`.
 pub async fn put(
     client: &Client,
     revision: u64,
@@ -29,8 +29,8 @@ pub async fn put(
     client.send(Method::PUT, "/v1/config", &change).await
 }
 
-/// Asks the cluster whether it would take this configuration; a refusal is the one that [`put`] would get. False:
-/// this director is of a release that cannot say.
+/// Asks the cluster whether it would accept this configuration. It fails with the same error as [`put`] would.
+/// Returns false if the director's release does not support this check.
 pub async fn judged(
     client: &Client,
     revision: u64,
@@ -45,8 +45,8 @@ pub async fn judged(
     }
 }
 
-/// Changes the configuration by `change` and says so. If somebody else changes it at the same
-/// time, `change` is applied to what they made of it.
+/// Applies `change` to the configuration and prints `said`. After a concurrent change by another client, `change` is
+/// applied again to the new configuration.
 pub async fn edit(
     client: &Client,
     output: Output,
@@ -85,8 +85,8 @@ pub async fn edit(
     unreachable!("the last try returns")
 }
 
-/// What a change brought in. What was wrong before is not this change's fault: a newer command
-/// must be able to mend what an older one allowed.
+/// Returns the errors that a change introduced. Existing errors are ignored, so that a newer CLI can still repair a
+/// configuration that an older one allowed.
 fn new_ones(before: &[SpecError], after: Vec<SpecError>) -> Vec<SpecError> {
     after.into_iter().filter(|e| !before.iter().any(|b| b.message == e.message)).collect()
 }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::args::Format;
 
-/// The exit codes and what they say, for `--help` and docs/cli.md.
+/// The exit codes and their meanings, for `--help` and docs/cli.md.
 pub const EXIT_CODES: [(u8, &str); 9] = [
     (0, "done"),
     (1, "error"),
@@ -24,7 +24,7 @@ pub const EXIT_CODES: [(u8, &str); 9] = [
     (130, "interrupted"),
 ];
 
-/// The class of what was called off when it was asked about.
+/// The error code of a command that the user declined at the confirmation prompt.
 const CANCELLED: &str = "cancelled";
 
 /// The exit codes as `holdfast --help` shows them.
@@ -33,18 +33,18 @@ pub fn exit_codes() -> String {
     format!("Exit codes:\n{}", lines.collect::<Vec<_>>().join("\n"))
 }
 
-/// Why a command ended without having done what it should.
+/// Why a command failed.
 #[derive(Debug)]
 pub struct Failure {
     /// The exit code.
     exit: u8,
-    /// Its class, for programs.
+    /// The machine-readable error code.
     code: &'static str,
-    /// Place and cause.
+    /// Where and why the command failed.
     message: String,
     /// The remedy; may be empty.
     hint: String,
-    /// More for programs, and its key: the single errors of a configuration, say.
+    /// Extra JSON output and its key, for example the individual errors of a configuration.
     details: (&'static str, Value),
 }
 
@@ -64,7 +64,7 @@ impl Failure {
         Failure::new(1, "error", message, hint)
     }
 
-    /// Exit 1: the named thing does not exist.
+    /// Exit 1: the named item does not exist.
     pub fn not_found(message: impl Into<String>, hint: impl Into<String>) -> Failure {
         Failure::new(1, "not-found", message, hint)
     }
@@ -101,7 +101,7 @@ impl Failure {
         failure
     }
 
-    /// Exit 1: whoever was asked said no. That is no error, but not what the command is for either.
+    /// Exit 1: the user declined the confirmation. This is not an error, but the command did not succeed either.
     pub fn cancelled(message: &str) -> Failure {
         Failure::new(1, CANCELLED, message, "")
     }
@@ -116,14 +116,14 @@ impl Failure {
         Failure::new(130, "interrupted", message, hint)
     }
 
-    /// A configuration file is wrong.
+    /// A configuration file is invalid.
     pub fn config(errors: &ConfigErrors) -> Failure {
         let mut failure = Failure::new(1, "invalid", errors.to_string(), "");
         failure.details.1 = serde_json::to_value(errors).unwrap_or_default();
         failure
     }
 
-    /// Several files are wrong, some of them so that they cannot even be read.
+    /// Several files are invalid or unreadable.
     pub fn files(unreadable: Vec<Failure>, errors: &ConfigErrors) -> Failure {
         let mut failure = Failure::config(errors);
         if errors.0.is_empty() {
@@ -143,7 +143,7 @@ impl Failure {
         failure
     }
 
-    /// A change would make the configuration contradict itself.
+    /// A change would make the configuration inconsistent.
     pub fn spec(errors: &[SpecError]) -> Failure {
         let code = if errors.iter().all(|e| e.unsupported) { "unsupported" } else { "invalid" };
         let told = |e: &SpecError| match e.hint.as_str() {
@@ -160,7 +160,7 @@ impl Failure {
         failure
     }
 
-    /// The director refused.
+    /// The director rejected the request.
     pub fn refused(body: ErrorBody) -> Failure {
         let code = match serde_json::to_value(body.code) {
             Ok(Value::String(code)) => Box::leak(code.into_boxed_str()),
@@ -169,8 +169,8 @@ impl Failure {
         Failure::new(body.code.exit_code(), code, body.message, body.hint)
     }
 
-    /// Standard output cannot be written. A reader that went away (`holdfast ... | head`) has all
-    /// it wanted: that is silent success.
+    /// Standard output cannot be written. A closed pipe (`holdfast ... | head`) counts as silent success, because the
+    /// reader has all that it wanted.
     pub fn stdout(error: &std::io::Error) -> Failure {
         match error.kind() {
             std::io::ErrorKind::BrokenPipe => Failure::new(0, "", "", ""),
@@ -178,30 +178,30 @@ impl Failure {
         }
     }
 
-    /// Its class, for programs.
+    /// The machine-readable error code.
     pub fn code(&self) -> &'static str {
         self.code
     }
 
-    /// The message with something before it.
+    /// Prefixes the message with `place`.
     pub fn within(mut self, place: &str) -> Failure {
         self.message = format!("{place}: {}", self.message);
         self
     }
 
-    /// With another hint.
+    /// Replaces the hint.
     pub fn hinting(mut self, hint: impl Into<String>) -> Failure {
         self.hint = hint.into();
         self
     }
 
-    /// Says it on standard error and gives the exit code back.
+    /// Prints the failure to standard error and returns the exit code.
     pub fn report(&self, format: Format) -> u8 {
         if self.message.is_empty() {
             return self.exit;
         }
         let mut err = std::io::stderr().lock();
-        // There is nobody left to tell if standard error is closed.
+        // If standard error is closed, there is nowhere to report that.
         let _ = match format {
             Format::Json => {
                 let mut body =

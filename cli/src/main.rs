@@ -1,7 +1,7 @@
-//! The command `holdfast`: talks to a director's admin API over its unix socket.
+//! The `holdfast` command, a client of a director's admin API on its unix socket.
 //!
-//! [`args`] is what may be typed, [`client`] speaks HTTP, [`commands`] holds a module for each
-//! family of commands, [`failure`] says how a command can fail and with which exit code.
+//! [`args`] defines the command line, [`client`] implements HTTP, [`commands`] has a module for each family of
+//! commands, and [`failure`] defines the errors and exit codes.
 #![forbid(unsafe_code)]
 
 mod args;
@@ -45,11 +45,11 @@ fn main() -> ExitCode {
     }
 }
 
-/// What was typed is no command, or asks for help or the version.
+/// Handles a command line that is invalid, or that asks for help or the version.
 fn usage(error: &clap::Error) -> ExitCode {
     let asked = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
     if asked || !wants_json() {
-        // A reader that went away does not want to hear about it.
+        // Ignore write errors, such as a closed pipe.
         let _ = error.print();
         return ExitCode::from(if asked { 0 } else { 2 });
     }
@@ -59,7 +59,7 @@ fn usage(error: &clap::Error) -> ExitCode {
     ExitCode::from(failure.report(Format::Json))
 }
 
-/// Whether `--output json` was typed, as far as one can see in what could not be parsed.
+/// Whether a command line that could not be parsed appears to contain `--output json`.
 fn wants_json() -> bool {
     let typed: Vec<_> = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
     typed.iter().any(|arg| matches!(arg.as_str(), "--output=json" | "-ojson" | "-o=json"))

@@ -1,5 +1,5 @@
-//! Where results go: standard output, as text for people or JSON for programs. Notes for people go
-//! to standard error, so that what is piped on is the result and nothing else.
+//! Prints results to standard output, as text or JSON. Notes for the user go to standard error, so that a pipe receives
+//! only the result.
 
 use std::io::{self, Write};
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::args::Format;
 use crate::failure::Failure;
 
-/// The way results are shown.
+/// Prints results in the selected format.
 #[derive(Clone, Copy, Debug)]
 pub struct Output {
     /// Text or JSON.
@@ -16,7 +16,7 @@ pub struct Output {
 }
 
 impl Output {
-    /// The result: `text` for people, `json` for programs.
+    /// Prints a result: `text` in table format, or `json` in JSON format.
     pub fn result(self, json: &Value, text: impl FnOnce() -> String) -> Result<(), Failure> {
         match self.format {
             Format::Json => self.json(json),
@@ -24,7 +24,7 @@ impl Output {
         }
     }
 
-    /// Text, ended by one newline.
+    /// Prints text that ends with exactly one newline.
     pub fn text(self, text: &str) -> Result<(), Failure> {
         let mut out = io::stdout().lock();
         out.write_all(text.trim_end_matches('\n').as_bytes())
@@ -33,18 +33,18 @@ impl Output {
             .map_err(|e| Failure::stdout(&e))
     }
 
-    /// JSON, indented.
+    /// Prints indented JSON.
     pub fn json(self, json: &Value) -> Result<(), Failure> {
         self.text(&format!("{json:#}"))
     }
 
-    /// A note for people.
+    /// Prints a note for the user to standard error.
     pub fn note(self, text: &str) {
-        // There is nobody left to tell if standard error is closed.
+        // If standard error is closed, there is nowhere to report that.
         let _ = writeln!(io::stderr().lock(), "{text}");
     }
 
-    /// Whether a program reads the result.
+    /// Whether the output format is JSON.
     pub fn for_programs(self) -> bool {
         self.format == Format::Json
     }

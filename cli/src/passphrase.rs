@@ -1,4 +1,4 @@
-//! Passphrases: from a file, or typed at the terminal without being shown.
+//! Reads passphrases from a file, or from the terminal without echo.
 
 use std::io::{self, IsTerminal, Read, Write};
 use std::path::Path;
@@ -9,10 +9,10 @@ use tokio::sync::oneshot;
 
 use crate::failure::Failure;
 
-/// Most bytes of a passphrase.
+/// Maximum length of a passphrase in bytes.
 const MOST_BYTES: u64 = 4_096;
 
-/// The passphrase for something new: typed twice.
+/// Reads the passphrase for a new backup. At a terminal it must be typed twice.
 pub async fn new(file: Option<&Path>) -> Result<Secret, Failure> {
     if let Some(file) = file {
         return read(file);
@@ -26,7 +26,7 @@ pub async fn new(file: Option<&Path>) -> Result<Secret, Failure> {
     }
 }
 
-/// The passphrase of something that exists.
+/// Reads the passphrase of an existing backup.
 pub async fn known(file: Option<&Path>) -> Result<Secret, Failure> {
     match file {
         Some(file) => read(file),
@@ -34,7 +34,7 @@ pub async fn known(file: Option<&Path>) -> Result<Secret, Failure> {
     }
 }
 
-/// A terminal that does not show what is typed, until this is dropped.
+/// Disables terminal echo until it is dropped.
 struct Quiet(Termios);
 
 impl Quiet {
@@ -49,7 +49,7 @@ impl Quiet {
 
 impl Drop for Quiet {
     fn drop(&mut self) {
-        // Of a terminal that is gone there is nothing to restore.
+        // If the terminal is gone, there is nothing to restore.
         let _ = tcsetattr(io::stdin(), SetArg::TCSANOW, &self.0);
         let _ = writeln!(io::stderr());
     }
@@ -64,14 +64,14 @@ async fn ask(question: &str) -> Result<Secret, Failure> {
     }
     let failed = |e: String| Failure::error(format!("the passphrase cannot be read: {e}"), "");
     let _quiet = Quiet::begin().map_err(|e| failed(e.to_string()))?;
-    // Whoever cannot see the question can still answer it.
+    // Ignore write errors: the user can answer even without seeing the prompt.
     let _ = write!(io::stderr(), "{question}");
     let (tell, told) = oneshot::channel();
-    // A thread of its own: it may be waiting still when the command has been interrupted.
+    // Read on a separate thread, because the read may still be blocked when the command is interrupted.
     std::thread::spawn(move || {
         let mut line = String::new();
         let read = io::stdin().read_line(&mut line).map(|_| line);
-        // Nobody listens after an interruption.
+        // After an interruption the receiver is gone.
         let _ = tell.send(read);
     });
     let line = tokio::select! {
@@ -82,7 +82,7 @@ async fn ask(question: &str) -> Result<Secret, Failure> {
     Ok(Secret(line.trim_end_matches(['\r', '\n']).to_owned()))
 }
 
-/// The file's text; the newline that editors put at its end is no part of it.
+/// Reads a passphrase file, without the trailing newline that editors add.
 fn read(path: &Path) -> Result<Secret, Failure> {
     let shown = path.display();
     let failed = |cause: String| Failure::error(format!("passphrase file {shown}: {cause}"), "");

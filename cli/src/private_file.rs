@@ -1,11 +1,11 @@
-//! A file that only its owner can read, and that is there as a whole or not at all.
+//! Atomically writes a file that only its owner can read.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// Writes it through to the disk. A file that was there before stays until the new one is whole.
+/// Writes the file and syncs it to disk. An existing file is replaced only when the new one is complete.
 pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let name = path.file_name().ok_or_else(|| io::Error::other("this names no file"))?;
     let folder = match path.parent() {
@@ -21,7 +21,7 @@ pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
         File::open(folder)?.sync_all()
     };
     written().inspect_err(|_| {
-        // What is left of it is worth nothing; it may not even have been made.
+        // Remove the temporary file. This may fail because it was never created.
         let _ = fs::remove_file(&fresh);
     })
 }
@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_private_and_replaces_the_old_one_as_a_whole() {
+    fn file_is_private_and_replaced_atomically() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backup");
         fs::write(&path, "old").unwrap();

@@ -1,4 +1,4 @@
-//! Prints docs/cli.md from the command line's own definition, and checks that it has not drifted.
+//! Generates docs/cli.md from the command-line definition, and checks that the committed file is up to date.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -63,7 +63,7 @@ fn is_help(arg: &Arg) -> bool {
     matches!(arg.get_id().as_str(), "help" | "version")
 }
 
-/// How an argument stands in the usage line.
+/// Formats an argument for the usage line.
 fn shape(arg: &Arg) -> String {
     let flag = flag(arg);
     if arg.is_required_set() { flag } else { format!("[{flag}]") }
@@ -107,7 +107,7 @@ fn arguments<'a>(out: &mut String, all: impl Iterator<Item = &'a Arg>) {
 }
 
 #[test]
-fn the_reference_has_not_drifted() {
+fn cli_reference_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/cli.md");
     let wanted = markdown();
     if std::env::var_os("HOLDFAST_WRITE_DOCS").is_some() {
@@ -122,6 +122,6 @@ fn the_reference_has_not_drifted() {
 }
 
 #[test]
-fn the_definition_is_sound() {
+fn clap_definition_is_valid() {
     Arguments::command().debug_assert();
 }

@@ -1,4 +1,4 @@
-//! A small table printer: columns as wide as their widest cell, numbers to the right.
+//! A small table printer. Each column is as wide as its widest cell, and numbers are aligned right.
 
 /// A table that grows row by row.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ impl Table {
         self.rows.push(shown.collect());
     }
 
-    /// The table as text, one line a row, without trailing spaces.
+    /// Formats the table with one line per row and no trailing spaces.
     pub fn print(&self) -> String {
         let width = |c: usize| self.rows.iter().map(|r| chars(&r[c])).max().unwrap_or(0);
         let widths: Vec<usize> = (0..self.columns).map(width).collect();

@@ -1,4 +1,4 @@
-//! Values on the command line that are keys of the cluster file: the key table judges both.
+//! Parsers for command-line values. Those that match cluster file keys are validated by the same key table.
 
 use std::ffi::OsStr;
 use std::net::{IpAddr, SocketAddr};
@@ -10,11 +10,11 @@ use holdfast_schema::config::{
     DurationError, check_name, parse_address, parse_millis, parse_socket,
 };
 
-/// One of the words that a key can be.
+/// Parses one of the words that a key allows.
 #[derive(Clone, Copy)]
 pub struct Word(&'static Key);
 
-/// The words of a key.
+/// Returns the parser for a key's allowed words.
 pub fn word(section: &'static Section, key: &str) -> Word {
     Word(key_of(section, key))
 }
@@ -47,7 +47,7 @@ impl TypedValueParser for Word {
     }
 }
 
-/// A duration that the key can be, in milliseconds.
+/// Returns a parser for a duration in the key's range, in milliseconds.
 pub fn millis(
     section: &'static Section,
     key: &str,
@@ -56,11 +56,11 @@ pub fn millis(
     move |text| key.millis(text)?.ok_or_else(|| "it must be a duration".to_owned())
 }
 
-/// A duration that the key can be, in milliseconds, or `never`.
+/// A duration in milliseconds, or `None` for `never`.
 #[derive(Clone, Copy, Debug)]
 pub struct MillisOrNever(pub Option<u32>);
 
-/// A duration or `never`.
+/// Returns a parser for a duration in the key's range, or `never`.
 pub fn millis_or_never(
     section: &'static Section,
     key: &str,
@@ -69,7 +69,7 @@ pub fn millis_or_never(
     move |text| key.millis(text).map(MillisOrNever)
 }
 
-/// A number that the key can be.
+/// Returns a parser for a number in the key's range.
 pub fn number<T: TryFrom<u32>>(
     section: &'static Section,
     key: &str,
@@ -78,22 +78,22 @@ pub fn number<T: TryFrom<u32>>(
     move |text| T::try_from(key.number(text)?).map_err(|_| "it is too large".to_owned())
 }
 
-/// A name, as all names of Holdfast are.
+/// Parses a name, by the rules for all names in Holdfast.
 pub fn name(text: &str) -> Result<String, String> {
     check_name(text).map(|()| text.to_owned())
 }
 
-/// An IP address, explained as in files.
+/// Parses an IP address, with the same error hints as in configuration files.
 pub fn address(text: &str) -> Result<IpAddr, String> {
     parse_address(text).map_err(|e| e.hint)
 }
 
-/// An address with its port, explained as in files.
+/// Parses an address and port, with the same error hints as in configuration files.
 pub fn socket(text: &str) -> Result<SocketAddr, String> {
     parse_socket(text).map_err(|e| e.hint)
 }
 
-/// The reason for forcing something.
+/// Parses the reason given with `--force`, which must not be empty.
 pub fn reason(text: &str) -> Result<String, String> {
     match text.trim() {
         "" => Err("the reason is recorded; give one".to_owned()),
@@ -101,7 +101,7 @@ pub fn reason(text: &str) -> Result<String, String> {
     }
 }
 
-/// How long something may take or lives, in milliseconds; not 0.
+/// Parses a non-zero timeout or lifetime, in milliseconds.
 pub fn time(text: &str) -> Result<u32, String> {
     match parse_millis(text).map_err(|e| e.to_string())? {
         0 => Err("it must be longer than 0".to_owned()),
@@ -109,7 +109,7 @@ pub fn time(text: &str) -> Result<u32, String> {
     }
 }
 
-/// How long a token lives: whole seconds, up to 31 days, as in the admin API.
+/// Parses a token's lifetime: whole seconds, up to 31 days, as in the admin API.
 pub fn expiry(text: &str) -> Result<u64, String> {
     match parse_millis(text) {
         Ok(millis) if millis > 0 && millis % 1_000 == 0 && millis <= 31 * 86_400_000 => {

@@ -1,4 +1,4 @@
-//! Commands that change something: what they ask of the director, and what they say.
+//! Tests the requests and the output of commands that change something.
 
 mod fake;
 
@@ -7,7 +7,7 @@ use holdfast_schema::admin::{ErrorCode, NodeAdded};
 use holdfast_schema::config::reference::EXAMPLE_CLUSTER;
 use serde_json::{Value, json};
 
-/// The configuration that the last PUT asked for.
+/// The body of the last request, which must be a configuration PUT.
 fn put(fake: &Fake) -> Value {
     let seen = fake.seen();
     let last = seen.last().unwrap();
@@ -16,7 +16,7 @@ fn put(fake: &Fake) -> Value {
 }
 
 #[test]
-fn a_cluster_is_begun() {
+fn cluster_init_sends_the_shard_count() {
     let fake = Fake::always(|| done(1, "cluster 0123 begun with 8 shards"));
     let out = fake.run(&["cluster", "init", "--shards", "8"]).ok();
     assert!(out.starts_with("cluster 0123 begun with 8 shards\nnext: "), "{out}");
@@ -27,7 +27,7 @@ fn a_cluster_is_begun() {
 }
 
 #[test]
-fn a_node_is_added_with_token_and_command() {
+fn node_add_prints_token_and_join_command() {
     let fake = Fake::always(|| {
         ok(&NodeAdded {
             name: "d2".into(),
@@ -174,7 +174,7 @@ fn groups_and_backends_are_added_changed_and_removed() {
 }
 
 #[test]
-fn what_does_not_exist_or_exists_already_is_said() {
+fn missing_and_duplicate_names_are_reported() {
     let fake = with_config(example(), 0);
     for (args, message) in [
         (
@@ -207,7 +207,7 @@ fn what_does_not_exist_or_exists_already_is_said() {
 }
 
 #[test]
-fn a_change_that_contradicts_the_rest_is_not_sent() {
+fn inconsistent_change_is_not_sent() {
     let fake = with_config(example(), 0);
     let add = |vip: &str, port: &str, group: &str| {
         fake.run(&["listener", "add", "two", "--vip", vip, "--port", port, "--group", group])
@@ -226,7 +226,7 @@ fn a_change_that_contradicts_the_rest_is_not_sent() {
 }
 
 #[test]
-fn old_mistakes_do_not_block_other_changes() {
+fn existing_errors_do_not_block_other_changes() {
     let mut spec = example();
     spec.lips_per_director = 0;
     let fake = with_config(spec, 0);
@@ -234,7 +234,7 @@ fn old_mistakes_do_not_block_other_changes() {
 }
 
 #[test]
-fn granular_changes_are_tried_again_when_somebody_else_was_faster() {
+fn single_change_is_retried_after_revision_conflict() {
     let fake = with_config(example(), 3);
     assert_eq!(
         fake.run(&["backend", "set", "web", "web-1", "--weight", "1"]).ok(),
@@ -276,7 +276,7 @@ fn apply(fake: &Fake, text: &str, more: &[&str]) -> fake::Ran {
 }
 
 #[test]
-fn apply_shows_the_difference_and_makes_it_so() {
+fn apply_shows_and_applies_the_difference() {
     let fake = with_config(example(), 0);
     let out = apply(&fake, OTHER, &["--force", "tested"]).ok();
     assert_eq!(out, format!("{DIFFERENCE}applied (revision 8)\n"));
@@ -297,13 +297,13 @@ fn many_notes_do_not_hide_the_difference() {
     let groups: String = (0..25).map(|n| format!("\n[[group]]\nname = \"g{n}\"\n")).collect();
     let fake = with_config(example(), 0);
     let ran = apply(&fake, &format!("{EXAMPLE_CLUSTER}{groups}"), &["--dry-run"]);
-    // Two for each: it has no backends, and no listener.
+    // Each group causes two notes: it has no backends and no listener.
     assert_eq!(ran.err.matches("  hint: ").count(), 10, "{}", ran.err);
     assert!(ran.err.contains("note: 40 more notes: `holdfast config check` shows"), "{}", ran.err);
 }
 
 #[test]
-fn a_dry_run_is_judged_by_the_cluster() {
+fn dry_run_is_validated_by_the_cluster() {
     let judging = |refuses: bool| {
         Fake::start(move |seen| match seen.line().as_str() {
             "GET /v1/config" => ok(&json!({ "revision": 7, "spec": example() })),
@@ -329,9 +329,9 @@ fn a_dry_run_is_judged_by_the_cluster() {
     assert_eq!(ran.err, "error: 12 live sessions\n hint: drain the backend first\n");
 }
 
-/// What is not said of a listener stays as it is, and a file means the default where it says nothing.
+/// The API keeps a listener option that a request omits, but a key omitted from a file means the default value.
 #[test]
-fn a_file_declares_also_what_it_leaves_out() {
+fn apply_sends_defaults_for_omitted_keys() {
     let mut told = example();
     told.listeners[0].options.mss = Some(1_400);
     told.listeners[0].options.fast_lane = false;
@@ -350,7 +350,7 @@ fn a_file_declares_also_what_it_leaves_out() {
 }
 
 #[test]
-fn an_older_director_cannot_judge_a_dry_run_and_that_is_said() {
+fn dry_run_notes_that_older_director_cannot_validate() {
     let fake = with_config(example(), 0);
     let ran = apply(&fake, OTHER, &["--dry-run"]);
     assert_eq!(ran.code, 0);
@@ -362,7 +362,7 @@ fn an_older_director_cannot_judge_a_dry_run_and_that_is_said() {
 }
 
 #[test]
-fn a_file_from_an_older_revision_does_not_undo_what_others_did() {
+fn stale_file_does_not_undo_later_changes() {
     let fake = with_config(example(), 0);
     // Two operators begin with the same file, and each changes something.
     let shown = fake.run(&["config", "show"]).ok();
@@ -388,14 +388,14 @@ fn a_file_from_an_older_revision_does_not_undo_what_others_did() {
     let ahead = apply(&fake, &second.replace("revision = 7", "revision = 70"), &[]);
     assert!(ahead.code == 6 && ahead.err.contains("another cluster"), "{ahead:?}");
     assert!(fake.lines().iter().filter(|line| line.starts_with("PUT")).count() == 1);
-    // Whoever means it says so: by the flag, or by a file without the key.
+    // Overwriting must be explicit: with the flag, or with a file that has no `revision` key.
     assert_eq!(apply(&fake, &second, &["--overwrite"]).code, 0);
     apply(&fake, &first.replace("revision = 7\n", ""), &[]).ok();
     assert_eq!(put(&fake)["expected_revision"], 9);
 }
 
 #[test]
-fn a_cluster_file_needs_no_flag_and_can_be_compared_only() {
+fn apply_and_diff_accept_a_positional_file() {
     let fake = with_config(example(), 0);
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("c.toml");
@@ -411,7 +411,7 @@ fn a_cluster_file_needs_no_flag_and_can_be_compared_only() {
 }
 
 #[test]
-fn apply_refuses_a_wrong_file_and_passes_refusals_on() {
+fn apply_reports_invalid_files_and_director_refusals() {
     let fake = with_config(example(), 0);
     let err = apply(&fake, &OTHER.replace("port = 80", "prot = 80"), &[]).failed(1);
     assert!(err.contains("c.toml:6:1: unknown key `prot`"), "{err}");

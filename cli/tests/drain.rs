@@ -28,7 +28,7 @@ fn at(step: &str, unreplicated: u64) -> Reply {
     Reply::Json(202, serde_json::to_value(status).unwrap())
 }
 
-/// A director that gives these answers one after another, the last one for ever.
+/// A fake director that gives these responses in order and then repeats the last one.
 fn steps(answers: &'static [fn() -> Reply]) -> Fake {
     let next = Mutex::new(0);
     Fake::start(move |seen| {
@@ -44,7 +44,7 @@ fn steps(answers: &'static [fn() -> Reply]) -> Fake {
 }
 
 #[test]
-fn a_drain_is_watched_to_its_end() {
+fn drain_is_watched_until_it_finishes() {
     let fake = steps(&[
         || at("flushing", 9),
         || at("flushing", 3),
@@ -74,7 +74,7 @@ d2: drained
 }
 
 #[test]
-fn programs_get_the_last_status_and_no_progress() {
+fn json_output_has_final_status_and_no_progress() {
     let fake = steps(&[|| at("flushing", 9), || at("drained", 0)]);
     let status = fake.json(&["node", "drain", "d2", "--force", "tested"]).value();
     assert_eq!((&status["state"], &status["step"]), (&json!("drained"), &json!("drained")));
@@ -82,7 +82,7 @@ fn programs_get_the_last_status_and_no_progress() {
 }
 
 #[test]
-fn without_waiting_it_only_starts() {
+fn no_wait_only_starts_the_drain() {
     let fake = steps(&[|| at("flushing", 9)]);
     let out = fake.run(&["node", "drain", "d2", "--no-wait"]).ok();
     assert_eq!(out, "d2 is draining; `holdfast node drain d2` watches it\n");
@@ -90,7 +90,7 @@ fn without_waiting_it_only_starts() {
 }
 
 #[test]
-fn the_deadline_has_an_exit_code_of_its_own() {
+fn timeout_exits_with_7() {
     let fake = steps(&[|| at("flushing", 9)]);
     let ran = fake.run(&["node", "drain", "d2", "--timeout", "600ms"]);
     assert_eq!((ran.code, ran.out.as_str()), (7, ""));
@@ -103,7 +103,7 @@ fn the_deadline_has_an_exit_code_of_its_own() {
 }
 
 #[test]
-fn interrupting_says_that_the_drain_goes_on() {
+fn interruption_reports_that_the_drain_continues() {
     for signal in ["-INT", "-TERM"] {
         let fake = steps(&[|| at("flushing", 9)]);
         let child = fake.command(&["--output", "json", "node", "drain", "d2"]).spawn().unwrap();
@@ -119,7 +119,7 @@ fn interrupting_says_that_the_drain_goes_on() {
 }
 
 #[test]
-fn a_refused_drain_shows_the_arithmetic() {
+fn refused_drain_shows_the_reason() {
     let fake = Fake::always(|| {
         error(
             ErrorCode::Precondition,
@@ -135,7 +135,7 @@ fn a_refused_drain_shows_the_arithmetic() {
 }
 
 #[test]
-fn somebody_else_may_end_it() {
+fn concurrent_undrain_or_removal_ends_the_watch() {
     let fake = steps(&[|| at("flushing", 9), || at("active", 0)]);
     let ran = fake.run(&["node", "drain", "d2"]);
     assert_eq!(ran.code, 6);

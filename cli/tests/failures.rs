@@ -43,7 +43,7 @@ fn an_unreachable_socket_is_explained() {
 }
 
 #[test]
-fn a_forbidden_socket_is_not_allowed() {
+fn forbidden_socket_exits_with_4() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("admin.sock");
     let _listener = UnixListener::bind(&socket).unwrap();
@@ -52,8 +52,8 @@ fn a_forbidden_socket_is_not_allowed() {
     };
     mode(dir.path(), 0o755);
     mode(&socket, 0o000);
-    // Root may open everything, so the command is copied and run as nobody. Another process copies it: a child that
-    // another test starts meanwhile would inherit the open file, and the program would be busy.
+    // Root may open any file, so the test runs a copy of the binary as user `nobody`. A separate process makes the
+    // copy. Otherwise a child started by another test could inherit the open file, and running the copy would fail.
     let program = dir.path().join("holdfast");
     let mut copy = std::process::Command::new("install");
     copy.args(["-m", "755", env!("CARGO_BIN_EXE_holdfast")]).arg(&program);
@@ -70,7 +70,7 @@ fn a_forbidden_socket_is_not_allowed() {
 }
 
 #[test]
-fn the_socket_comes_from_the_environment_if_it_is_not_named() {
+fn socket_defaults_to_the_environment_variable() {
     let fake = Fake::always(|| error(ErrorCode::Internal, "so be it", ""));
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_holdfast"));
     command.env("HOLDFAST_SOCKET", fake.socket()).arg("status");
@@ -78,7 +78,7 @@ fn the_socket_comes_from_the_environment_if_it_is_not_named() {
 }
 
 #[test]
-fn every_class_of_refusal_has_its_exit_code() {
+fn each_api_error_has_its_exit_code() {
     for (code, exit) in [
         (ErrorCode::BadRequest, 2),
         (ErrorCode::NotAllowed, 4),
@@ -103,7 +103,7 @@ fn every_class_of_refusal_has_its_exit_code() {
 }
 
 #[test]
-fn strange_answers_are_errors_not_panics() {
+fn malformed_responses_are_errors_not_panics() {
     let old = Fake::always(|| Reply::Text(404, "not found"));
     let err = old.run(&["status"]).failed(1);
     assert!(err.contains("the director does not know GET /v1/status"), "{err}");
@@ -189,7 +189,7 @@ fn wrong_usage_exits_with_2() {
 }
 
 #[test]
-fn values_a_listener_cannot_have_are_refused_by_name() {
+fn invalid_listener_values_are_rejected_with_a_reason() {
     let nowhere = Path::new("/nonexistent/admin.sock");
     let add = ["listener", "add", "x", "--vip", "203.0.113.1", "--port", "80", "--group", "g"];
     for (flag, value, why) in [
@@ -248,7 +248,7 @@ fn files_are_checked_offline() {
     let wide = file("wide.toml", &[&[0xff, 0xfe], wide.as_slice()].concat());
     let err = run(nowhere, &["config", "check", &wide]).failed(1);
     assert!(err.contains("wide.toml: the file is UTF-16 text, not UTF-8\n"), "{err}");
-    // What cannot be read does not hide what is wrong with the others.
+    // An unreadable file does not hide the errors in the other files.
     let missing = dir.path().join("missing.toml").display().to_string();
     let all = ["config", "check", &missing, &latin, &bad, &node];
     let err = run(nowhere, &all).failed(1);
@@ -276,7 +276,7 @@ fn files_are_checked_offline() {
 }
 
 #[test]
-fn a_reader_that_goes_away_is_no_error() {
+fn closed_pipe_is_not_an_error() {
     let fake = Fake::always(|| {
         let sessions = (1..5_000).map(session).collect();
         ok(&SessionList { sessions, truncated: false, missing: vec![] })
@@ -311,7 +311,7 @@ fn help_version_and_completions() {
     let help = run(none, &["--help"]).ok();
     assert!(help.contains("Exit codes:\n") && help.contains("130  interrupted"), "{help}");
     assert!(run(none, &["node", "drain", "--help"]).ok().contains("--no-wait"));
-    // What people type out of habit.
+    // `version` and `help` also work as subcommands, because users type them out of habit.
     assert_eq!(run(none, &["version"]).ok(), format!("holdfast {}\n", env!("CARGO_PKG_VERSION")));
     let version = run(none, &["-o", "json", "version"]).value();
     assert_eq!(version["version"], env!("CARGO_PKG_VERSION"));

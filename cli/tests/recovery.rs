@@ -1,4 +1,4 @@
-//! `cluster recover`, `backup` and `init --from`: what is asked, written and said.
+//! Tests the requests, files and output of `cluster recover`, `backup` and `init --from`.
 
 mod fake;
 
@@ -19,7 +19,7 @@ fn plan(lost: bool) -> RecoveryPlan {
 }
 
 #[test]
-fn recover_first_shows_who_answers_and_what_to_run() {
+fn recover_without_arguments_shows_the_plan() {
     let fake = Fake::always(|| ok(&plan(true)));
     let out = fake.run(&["cluster", "recover"]).ok();
     assert_eq!(
@@ -35,7 +35,7 @@ fn recover_first_shows_who_answers_and_what_to_run() {
 }
 
 #[test]
-fn recover_names_the_lost_and_the_reason() {
+fn recover_sends_lost_directors_and_reason() {
     let fake = Fake::always(|| done(7, "the control group works again"));
     let args = ["cluster", "recover", "--lost", "d2", "--lost", "d3", "--force", "burnt down"];
     let out = fake.run(&args).ok();
@@ -49,7 +49,7 @@ fn recover_names_the_lost_and_the_reason() {
 }
 
 #[test]
-fn a_backup_is_private_and_whole_and_its_passphrase_shows_nowhere() {
+fn backup_file_is_private_and_secrets_are_not_printed() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
     let (file, secret) = (path("backup"), path("secret"));
@@ -82,7 +82,7 @@ fn a_backup_is_private_and_whole_and_its_passphrase_shows_nowhere() {
 }
 
 #[test]
-fn init_from_a_backup_says_how_to_bring_the_others_back() {
+fn restore_explains_how_to_rejoin_other_directors() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
     let (file, secret) = (path("backup"), path("secret"));

@@ -1,4 +1,4 @@
-//! What the commands that only look show, as a whole.
+//! Tests the complete output of read-only commands.
 
 mod fake;
 
@@ -20,7 +20,7 @@ fn with_status(status: Status) -> Fake {
 }
 
 #[test]
-fn status_shows_members_groups_backends_and_what_is_wrong() {
+fn status_shows_members_groups_backends_and_problems() {
     let expected = "\
 director  d1, holdfastd 0.1.0, skb XDP, ready
 cluster   0123456789abcdef0123456789abcdef, revision 7, membership epoch 3, leader d1
@@ -53,7 +53,7 @@ warning: huge pages are not available
 }
 
 #[test]
-fn status_check_judges() {
+fn status_check_fails_unless_settled_and_ready() {
     let fake = with_status(status());
     let ran = fake.run(&["status", "--check"]);
     assert_eq!(ran.code, 5);
@@ -77,7 +77,7 @@ fn status_check_judges() {
     assert_eq!(error["message"], "d1 is not ready: kernel rules are missing");
 }
 
-/// The example with this word on its listener.
+/// A healthy status with one listener, which reports this problem, if any.
 fn serving(problem: Option<&str>) -> Status {
     let mut status = healthy();
     let listener = ListenerStatus {
@@ -93,7 +93,7 @@ fn serving(problem: Option<&str>) -> Status {
 }
 
 #[test]
-fn a_listener_that_nobody_serves_is_a_problem_of_its_own() {
+fn listener_without_backends_fails_only_the_service_check() {
     let fake = with_status(serving(Some("no backend of group web is healthy")));
     let problem = "listener web (tcp 203.0.113.10:443) takes no new connections: no backend of group web is healthy";
     assert!(fake.run(&["status"]).ok().contains(&format!("\nproblem: {problem}\n")));
@@ -105,7 +105,7 @@ fn a_listener_that_nobody_serves_is_a_problem_of_its_own() {
     }
     let fake = with_status(serving(None));
     fake.run(&["status", "--check", "--check-services"]).ok();
-    // One that is ill while others serve deserves a word.
+    // An unhealthy backend causes a warning if other backends still serve.
     let mut ill = serving(None);
     let backends = &mut ill.cluster.as_mut().unwrap().backends;
     backends[1].draining = false;
@@ -114,7 +114,7 @@ fn a_listener_that_nobody_serves_is_a_problem_of_its_own() {
     assert!(out.contains("warning: backend web/web-2 is unhealthy: connection refused\n"), "{out}");
     let lacks = "warning: backend web/web-1: it does not answer for 203.0.113.11\n";
     assert!(out.contains(lacks), "{out}");
-    // Who cannot know does not say that all is well.
+    // The check must not pass against a director that does not report listener health.
     let err = with_status(healthy()).run(&["status", "--check-services"]);
     assert_eq!(err.code, 1);
     assert!(err.err.contains("d1 runs holdfastd 0.1.0, which does not say"), "{}", err.err);
@@ -160,7 +160,7 @@ fn service_check_needs_an_announcement_but_no_leader() {
 }
 
 #[test]
-fn a_cause_is_said_once() {
+fn duplicate_problem_is_reported_once() {
     let mut removed = healthy();
     removed.not_ready = vec!["this director was removed from the cluster".into()];
     let cluster = removed.cluster.as_mut().unwrap();
@@ -175,7 +175,7 @@ fn a_cause_is_said_once() {
 }
 
 #[test]
-fn many_groups_without_a_leader_are_one_word() {
+fn many_leaderless_groups_are_summarised() {
     let groups = |without: usize| {
         let mut status = healthy();
         let cluster = status.cluster.as_mut().unwrap();
@@ -197,7 +197,7 @@ fn many_groups_without_a_leader_are_one_word() {
 }
 
 #[test]
-fn a_drained_director_says_whether_it_may_be_switched_off() {
+fn status_shows_whether_drained_director_may_be_switched_off() {
     let drained = |voters: &[&str], other_is_ready: bool| {
         let mut status = healthy();
         let cluster = status.cluster.as_mut().unwrap();
@@ -320,7 +320,7 @@ CLIENT            VIP               PROTOCOL  LISTENER  BACKEND    STATE        
 }
 
 #[test]
-fn a_session_is_shown_with_everything_known_of_it() {
+fn session_show_prints_all_details() {
     let fake = Fake::start(|_| {
         ok(&SessionList { sessions: vec![session(40_000)], truncated: false, missing: vec![] })
     });
@@ -340,7 +340,7 @@ tcp 192.0.2.77:40000 > 203.0.113.10:443
   incarnation  4294967301 by director 1
 ";
     assert_eq!(fake.run(&["session", "show", "192.0.2.77:40000"]).ok(), expected);
-    // Where the answers of `dnat` take a way around the directors, this says so.
+    // The output reveals when `dnat` replies bypass the directors.
     let unanswered = Fake::start(|_| {
         let mut session = session(40_000);
         session.record.mode = ForwardingMode::Dnat;
@@ -386,7 +386,7 @@ established      1234
 }
 
 #[test]
-fn fields_of_a_newer_director_are_passed_on() {
+fn json_output_keeps_unknown_fields() {
     let fake = Fake::start(|_| {
         let mut json = serde_json::to_value(healthy()).unwrap();
         json["moon"] = json!("full");

@@ -1,4 +1,4 @@
-//! At a terminal (made by script(1) of Debian's bsdutils): questions and overwritten lines.
+//! Tests prompts and progress lines on a terminal, which script(1) from Debian's bsdutils provides.
 
 mod fake;
 
@@ -10,13 +10,13 @@ use holdfast_schema::admin::{BackupMade, Blob, DrainStatus};
 use holdfast_schema::cluster::MemberState;
 use holdfast_schema::config::reference::EXAMPLE_CLUSTER;
 
-/// Runs a command at a terminal; answers `answer` when `question` is shown. Gives its exit code
-/// and all the terminal showed.
+/// Runs a command on a terminal and types `answer` when `question` appears. Returns the exit code and all terminal
+/// output.
 fn at_a_terminal(fake: &Fake, args: &str, question: &str, answer: &str) -> (i32, String) {
     conversation(fake, args, &[(question, answer)])
 }
 
-/// The same with several questions, one after the other.
+/// Like `at_a_terminal`, with several questions in order.
 fn conversation(fake: &Fake, args: &str, answers: &[(&str, &str)]) -> (i32, String) {
     let program = env!("CARGO_BIN_EXE_holdfast");
     let line = format!("'{program}' --socket '{}' {args}", fake.socket().display());
@@ -68,7 +68,7 @@ fn apply_asks_before_it_changes_anything() {
 }
 
 #[test]
-fn apply_for_programs_shows_what_it_asks_about() {
+fn json_apply_shows_the_difference_before_prompting() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("c.toml");
     std::fs::write(&file, EXAMPLE_CLUSTER.replace("port = 443", "port = 444")).unwrap();

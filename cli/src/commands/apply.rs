@@ -1,4 +1,4 @@
-//! `holdfast apply`: a cluster file becomes the configuration.
+//! `holdfast apply`: replaces the cluster's configuration with a cluster file.
 
 use std::io::{IsTerminal, Read, Write};
 use std::path::Path;
@@ -13,7 +13,7 @@ use crate::diff::{self, Change};
 use crate::edit;
 use crate::failure::Failure;
 
-/// More notes would hide what changes.
+/// Maximum number of notes shown. More would bury the list of changes.
 const MOST_NOTES: usize = 10;
 
 pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
@@ -40,7 +40,7 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
         }
         show(context, &changes)?;
     } else if asks {
-        // Standard output is for the program; whoever answers has to know what to.
+        // Standard output is reserved for JSON, but the user must see the changes before confirming them.
         output.note(&diff::print(&changes));
     }
     let nothing = || format!("nothing to change (revision {})", document.revision);
@@ -86,7 +86,7 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `holdfast config diff`: only compares.
+/// `holdfast config diff`: compares a file with the current configuration without applying it.
 pub async fn compare(context: &Context, path: &Path) -> Result<(), Failure> {
     let checked = check(path)?;
     let document = edit::current(&context.client).await?.value;
@@ -110,7 +110,7 @@ fn show(context: &Context, changes: &[Change]) -> Result<(), Failure> {
     context.output.text(&diff::print(changes))
 }
 
-/// The configuration has changed since the file was made: applying it would undo what others did.
+/// The error for a file made from another revision. Applying it would undo the changes made since.
 fn outdated(checked: &CheckedCluster, document: &ConfigDocument, changes: &[Change]) -> Failure {
     let (made, now) = (checked.revision.unwrap_or_default(), document.revision);
     let message = match made < now {
@@ -133,7 +133,7 @@ fn outdated(checked: &CheckedCluster, document: &ConfigDocument, changes: &[Chan
     )
 }
 
-/// The file's text and how errors name it.
+/// Returns the file's text and the name to use for it in error messages.
 fn read(path: &Path) -> Result<(String, String), Failure> {
     if path != Path::new("-") {
         return super::config::read(path).map(|text| (text, path.display().to_string()));

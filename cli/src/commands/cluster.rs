@@ -53,7 +53,7 @@ async fn certify_backend(context: &Context, name: String, folder: &Path) -> Resu
             .map_err(|e| Failure::error(format!("{}: {e}", file.display()), ""))?;
         written.push(file.display().to_string());
     }
-    // The key goes into its file only.
+    // The private key is written only to its file, never to the output.
     let shown = json!({ "files": written });
     context.output.result(&shown, || {
         format!(

@@ -14,7 +14,7 @@ use crate::args::ConfigCommand;
 use crate::edit;
 use crate::failure::Failure;
 
-/// Most bytes that are read of a file; one more than a configuration may have is enough to say so.
+/// Maximum size of a configuration file. One extra byte is read to detect a file that is too large.
 pub const MOST_BYTES: u64 = limits::FILE_BYTES as u64;
 
 pub async fn run(context: &Context, command: ConfigCommand) -> Result<(), Failure> {
@@ -29,7 +29,7 @@ pub async fn run(context: &Context, command: ConfigCommand) -> Result<(), Failur
     }
 }
 
-/// The text of a file.
+/// Reads a configuration file as text.
 pub fn read(path: &Path) -> Result<String, Failure> {
     let shown = path.display();
     let wrong = |e: std::io::Error| Failure::error(format!("cannot read {shown}: {e}"), "");
@@ -39,7 +39,7 @@ pub fn read(path: &Path) -> Result<String, Failure> {
     text(bytes, &shown.to_string())
 }
 
-/// The text in these bytes, which came from `name`.
+/// Decodes `bytes` as text. `name` identifies their source in error messages.
 pub fn text(bytes: Vec<u8>, name: &str) -> Result<String, Failure> {
     decode(bytes).map_err(|e| Failure::error(e.in_file(name), TextError::HINT))
 }
@@ -85,7 +85,7 @@ fn check_file(text: &str, name: &str) -> Result<Checked, ConfigErrors> {
             let summary = format!("the node file of director {}, no errors", node.id);
             Ok(Checked { kind: "node", summary, warnings: Vec::new() })
         }
-        // A file of no recognisable kind is read as a cluster file; the missing `kind` is among its errors.
+        // A file of unknown kind is checked as a cluster file, so that its errors include the missing `kind`.
         Some(FileKind::Cluster) | None => {
             let checked = check_cluster(text, name)?;
             let spec = checked.spec;

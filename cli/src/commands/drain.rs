@@ -14,16 +14,16 @@ use crate::client::Answer;
 use crate::failure::Failure;
 use crate::output::Output;
 
-/// How often the director is asked how far it is.
+/// How often the drain's progress is polled.
 const ASK_EVERY: Duration = Duration::from_millis(200);
 
-/// How long the director that is asked may be away (a leader is being elected, say).
+/// How long the polled director may be unavailable, for example during a leader election.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// How long to wait for the end.
+/// How long to wait for the drain to finish.
 #[derive(Clone, Copy, Debug)]
 pub struct Wait {
-    /// Then give up watching.
+    /// Stop watching after this time.
     pub timeout_ms: u32,
     /// Do not wait at all.
     pub no_wait: bool,
@@ -37,7 +37,7 @@ pub async fn run(
 ) -> Result<(), Failure> {
     let began = Instant::now();
     let path = format!("/v1/nodes/{name}/drain");
-    // Caught from here on: once the request is out, the drain goes on whatever happens to us.
+    // Catch signals before sending the request, because the drain continues even if this command is interrupted.
     let (mut interrupt, mut terminate) = signals()?;
     let request = ForceRequest { force };
     let watching = async {
@@ -79,7 +79,7 @@ pub async fn run(
     })
 }
 
-/// Whether it may be switched off now: a last line for people, if the director can say.
+/// Returns a final line of text output on whether the director may be switched off, if the status is available.
 async fn off(context: &Context, name: &str) -> String {
     if context.output.for_programs() {
         return String::new();
@@ -106,7 +106,7 @@ fn interrupted(name: &str) -> Failure {
     )
 }
 
-/// Asks until it is drained, and shows the progress.
+/// Polls until the director is drained, and shows the progress.
 async fn watch(
     context: &Context,
     name: &str,
@@ -131,7 +131,7 @@ async fn watch(
     }
 }
 
-/// The next answer; a director that is away for a moment is asked again.
+/// Polls for the next status, retrying while the director is briefly unavailable.
 async fn patiently(context: &Context, path: &str) -> Result<Answer<DrainStatus>, Failure> {
     let since = Instant::now();
     loop {
@@ -148,7 +148,7 @@ async fn patiently(context: &Context, path: &str) -> Result<Answer<DrainStatus>,
     }
 }
 
-/// Shows a line that is overwritten on a terminal, a line for each step elsewhere.
+/// Shows progress. On a terminal it overwrites one line; otherwise it prints a line per step.
 struct Progress {
     output: Output,
     terminal: bool,
@@ -166,7 +166,7 @@ impl Progress {
             return;
         }
         let line = line(status);
-        // Elsewhere than on a terminal, numbers that go down are no news; steps and notes are.
+        // When not on a terminal, print a new line only if the step or the notes change, not the counts.
         let news = if self.terminal {
             line.clone()
         } else {
@@ -195,7 +195,7 @@ impl Drop for Progress {
     }
 }
 
-/// One line: the step and what is left.
+/// Formats the current step and the remaining work as one line.
 fn line(status: &DrainStatus) -> String {
     let doing = match status.step.as_str() {
         "flushing" => "replicating every session",
@@ -208,7 +208,7 @@ fn line(status: &DrainStatus) -> String {
     };
     let DrainStatus { name, unreplicated, owned, votes, .. } = status;
     let mut line = match status.state {
-        // What it owns is idle and known to all; whether its votes matter is said with the result.
+        // Its remaining sessions are idle and known to all directors. The final result covers its votes.
         MemberState::Drained => return format!("{name}: drained"),
         _ => format!(
             "{name}: {doing} ({unreplicated} sessions only it knows, {owned} it still carries, {votes} votes)"
@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_says_the_step_and_what_is_left() {
+    fn progress_line_shows_step_and_remaining_work() {
         let status = DrainStatus {
             name: "d2".into(),
             state: MemberState::Draining,

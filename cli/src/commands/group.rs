@@ -58,7 +58,7 @@ pub async fn run(context: &Context, command: GroupCommand) -> Result<(), Failure
     }
 }
 
-/// The group of this name.
+/// Finds the group with this name.
 pub fn find<'s>(spec: &'s mut ClusterSpec, name: &str) -> Result<&'s mut GroupSpec, Failure> {
     match spec.groups.iter().position(|g| g.name == name) {
         Some(at) => Ok(&mut spec.groups[at]),
@@ -109,7 +109,7 @@ fn set(health: &mut HealthSpec, args: &HealthArgs) -> Result<(), Failure> {
     health.interval_ms = args.interval.unwrap_or(health.interval_ms);
     health.timeout_ms = match args.timeout {
         Some(timeout) => timeout,
-        // A shorter interval takes the timeout along, as it does in files.
+        // As in configuration files, a shorter interval also shortens the timeout.
         None if args.interval.is_some() => health.timeout_ms.min(health.interval_ms),
         None => health.timeout_ms,
     };

@@ -60,7 +60,7 @@ pub async fn run(context: &Context, command: ListenerCommand) -> Result<(), Fail
     }
 }
 
-/// A thing of this name is there already.
+/// The error for a name that is already in use.
 pub fn exists(what: &str, hint: impl Into<String>) -> Failure {
     Failure::error(format!("{what} already exists"), hint)
 }
@@ -73,7 +73,7 @@ fn find<'s>(spec: &'s mut ClusterSpec, name: &str) -> Result<&'s mut ListenerSpe
 }
 
 fn set(listener: &mut ListenerSpec, policy: &ListenerPolicy) -> Result<(), Failure> {
-    // `scheduler` has one value so far, which every listener has.
+    // `scheduler` has only one possible value so far, so there is nothing to set.
     let ListenerPolicy { scheduler: _, .. } = policy;
     match policy.mode {
         None => {}

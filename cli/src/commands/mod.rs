@@ -24,16 +24,16 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output::Output;
 
-/// What every command needs.
+/// The state shared by all commands.
 #[derive(Debug)]
 pub struct Context {
     /// Where results go.
     pub output: Output,
-    /// The director that is asked.
+    /// The client of the director's admin API.
     pub client: Client,
 }
 
-/// Runs what was typed.
+/// Runs the parsed command.
 pub async fn run(arguments: Arguments) -> Result<(), Failure> {
     let socket = arguments.socket.unwrap_or_else(|| {
         let named = std::env::var_os("HOLDFAST_SOCKET").filter(|path| !path.is_empty());
@@ -63,7 +63,7 @@ pub async fn run(arguments: Arguments) -> Result<(), Failure> {
     }
 }
 
-/// A thing of this name does not exist; names the one that was probably meant.
+/// The error for an unknown name. It suggests the closest existing name.
 fn no_such<'n>(what: &str, name: &str, all: impl Iterator<Item = &'n str> + Clone) -> Failure {
     let hint = match closest(name, all.clone()) {
         Some(meant) => format!("did you mean \"{meant}\"?"),

@@ -49,7 +49,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
     context.output.result(&json, || table(&cluster.nodes, &answer.value.director))
 }
 
-/// There is no cluster yet.
+/// The error for a director that belongs to no cluster yet.
 pub fn no_cluster(director: &str) -> Failure {
     Failure::unhealthy(
         format!("director {director} belongs to no cluster yet"),
@@ -57,7 +57,7 @@ pub fn no_cluster(director: &str) -> Failure {
     )
 }
 
-/// The members as a table; the director that answered is marked.
+/// Formats the members as a table, and marks the director that answered.
 pub fn table(nodes: &[NodeStatus], here: &str) -> String {
     let mut table = Table::new(&[
         "NODE",
@@ -87,7 +87,7 @@ pub fn table(nodes: &[NodeStatus], here: &str) -> String {
     table.print()
 }
 
-/// `yes`, `no`, or nothing if it is unknown.
+/// Returns `yes`, `no`, or an empty string if the value is unknown.
 pub fn yes(known: Option<bool>) -> String {
     match known {
         Some(true) => "yes".to_owned(),

@@ -1,17 +1,17 @@
-//! What `holdfast status` makes of a director's answer: problems, warnings, and whether a drained director may be
-//! switched off. Pure.
+//! Derives problems and warnings from a director's status, and decides whether a drained director may be switched off.
+//! This module does no I/O.
 
 use holdfast_schema::admin::{BackendStatus, ClusterStatus, ListenerStatus, NodeStatus, Status};
 use holdfast_schema::cluster::MemberState;
 
-/// More warnings about backends than this are only counted.
+/// Maximum number of backend warnings to list. Further warnings are only counted.
 const MOST_BACKENDS: usize = 5;
 
 /// Without a leader, a backend that fails stays in the forwarding tables.
 pub const FROZEN_HEALTH: &str =
     "backend health is not being updated: the control group has no leader";
 
-/// What is not as it should be with the directors.
+/// Lists the problems of the directors.
 pub fn of_directors(status: &Status) -> Vec<String> {
     let unready = format!("{} is not ready", status.director);
     let mut problems: Vec<String> =
@@ -19,7 +19,7 @@ pub fn of_directors(status: &Status) -> Vec<String> {
     match &status.cluster {
         None => problems.push(format!("{} belongs to no cluster yet", status.director)),
         Some(cluster) if !cluster.settled => {
-            // What this director says of itself is there already.
+            // Skip the reasons that this director's own `not_ready` list already contributed.
             let said = |why: &&String| {
                 !status.not_ready.is_empty() && why.starts_with(&unready)
                     || status.not_ready.contains(why)
@@ -34,7 +34,7 @@ pub fn of_directors(status: &Status) -> Vec<String> {
     problems
 }
 
-/// Listeners that take no new connections; none: the director is of a release that does not say.
+/// Lists the listeners that take no new connections. Returns `None` if the director's release does not report this.
 pub fn of_services(cluster: &ClusterStatus) -> Option<Vec<String>> {
     let say = |listener: &ListenerStatus| {
         let ListenerStatus { name, protocol, front, .. } = listener;
@@ -49,7 +49,8 @@ pub fn of_services(cluster: &ClusterStatus) -> Option<Vec<String>> {
     Some(unannounced.into_iter().chain(listeners.iter().filter_map(say)).collect())
 }
 
-/// Unhealthy backends whose listeners go on with others, and what healthy ones lack.
+/// Lists warnings about unhealthy backends whose listeners still have other backends, and about healthy backends that
+/// report a problem.
 pub fn of_backends(cluster: &ClusterStatus) -> Vec<String> {
     let listeners = cluster.listeners.as_deref().unwrap_or_default();
     let told = |group: &str| listeners.iter().any(|l| l.group == group && l.problem.is_some());
@@ -76,7 +77,7 @@ pub fn of_backends(cluster: &ClusterStatus) -> Vec<String> {
     warnings
 }
 
-/// Whether a drained director may be switched off, in a sentence.
+/// Returns a sentence on whether a drained director may be switched off.
 pub fn switch_off(cluster: &ClusterStatus, name: &str) -> String {
     let others = |n: &&NodeStatus| n.up && n.name != name;
     let up = |voter: &&String| cluster.nodes.iter().filter(others).any(|n| n.name == **voter);
@@ -88,7 +89,7 @@ pub fn switch_off(cluster: &ClusterStatus, name: &str) -> String {
     {
         return format!("{name} must not be switched off: no other director serves");
     }
-    // How many voters may still be lost in the group that is worst off.
+    // How many more voters a group can lose without this director. The group with the fewest decides.
     let spare = |voters: &Vec<String>| {
         let without = voters.iter().filter(up).count() as i64;
         without - (voters.len() / 2 + 1) as i64

@@ -15,10 +15,10 @@ use crate::{passphrase, private_file};
 
 const PATH: &str = "/v1/cluster/recover";
 
-/// The largest backup that is read.
+/// Maximum size of a backup file.
 const MOST_BYTES: u64 = 32 << 20;
 
-/// Shows who answers, or forms the control group anew without those named.
+/// Shows which directors respond or, if `lost` names any, re-creates the control group without them.
 pub async fn recover(
     context: &Context,
     lost: Vec<String>,
@@ -90,7 +90,7 @@ pub async fn back_up(
     })
 }
 
-/// Begins the cluster of a backup again.
+/// Restores a cluster from a backup.
 pub async fn restore(
     context: &Context,
     file: &Path,

@@ -35,7 +35,7 @@ fn path(path: &str, query: &SessionQuery) -> String {
     }
 }
 
-/// A list that lacks directors is not a whole one; people are told so.
+/// Warns in text output that the result is incomplete, because some directors did not answer.
 fn warn(output: Output, missing: &[String]) {
     if !missing.is_empty() && !output.for_programs() {
         output.note(&format!(
@@ -90,7 +90,7 @@ fn table(sessions: &[SessionEntry]) -> String {
     table.print()
 }
 
-/// A time to read at a glance: `250ms`, `12s`, `5m07s`, `3h20m`.
+/// Formats a duration compactly: `250ms`, `12s`, `5m07s`, `3h20m`.
 fn rough(millis: u32) -> String {
     let seconds = millis / 1_000;
     match seconds {
@@ -177,7 +177,7 @@ mod tests {
     use super::rough;
 
     #[test]
-    fn times_are_read_at_a_glance() {
+    fn durations_are_formatted_compactly() {
         let shown = [0, 999, 1_000, 59_999, 60_000, 427_000, 12_000_000].map(rough);
         assert_eq!(shown, ["0ms", "999ms", "1s", "59s", "1m00s", "7m07s", "3h20m"]);
     }

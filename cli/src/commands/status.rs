@@ -32,7 +32,7 @@ pub async fn run(context: &Context, args: &StatusArgs) -> Result<(), Failure> {
     }
 }
 
-/// What `--check-services` finds.
+/// Lists the problems for `--check-services`.
 fn services(status: &Status) -> Result<Vec<String>, Failure> {
     let Some(cluster) = &status.cluster else {
         return Err(node::no_cluster(&status.director));
@@ -92,7 +92,7 @@ fn text(status: &Status, all_groups: bool) -> String {
     out
 }
 
-/// How much of the traffic needs no worker.
+/// Describes the fast lane: its share of the traffic, or why it is closed.
 fn fast_lane_text(lane: &FastLaneStatus) -> String {
     match (&lane.closed, lane.of_packets) {
         (Some(why), _) => format!("closed: {why}"),
@@ -139,7 +139,7 @@ fn cluster_text(out: &mut String, cluster: &ClusterStatus, director: &str, all_g
     }
 }
 
-/// The director's certificate that ends first, and the CA's.
+/// Describes the director certificate that expires first, and the CA certificate.
 fn certificates_text(certificates: &[CertificateStatus]) -> String {
     let mut sorted: Vec<_> = certificates.iter().collect();
     sorted.sort_by_key(|c| (c.director.is_none(), c.ends_in_s));
@@ -152,7 +152,7 @@ fn certificates_text(certificates: &[CertificateStatus]) -> String {
     first.iter().chain(&authority).map(|c| say(c)).collect::<Vec<_>>().join(", ")
 }
 
-/// The format in use, and why a newer one is not.
+/// Describes the format in use, and why a newer one is not in use yet.
 fn format_text(format: &FormatStatus) -> String {
     let FormatStatus { in_use, newest, waits_for } = format;
     match (in_use < newest, waits_for.is_empty()) {
@@ -162,7 +162,7 @@ fn format_text(format: &FormatStatus) -> String {
     }
 }
 
-/// The Raft groups in a line: leaders, and who is without one or behind.
+/// Summarises the Raft groups in one line: their leaders, the groups without a leader, and the group furthest behind.
 fn groups_in_short(groups: &[RaftGroupStatus]) -> String {
     let mut leaders: BTreeMap<&str, usize> = BTreeMap::new();
     let mut orphans = Vec::new();

@@ -1,6 +1,6 @@
-//! A director's admin API that says what a test wants, and remembers what it was asked.
+//! A fake admin API that returns the responses that a test defines, and records the requests.
 //!
-//! It speaks HTTP/1.1 by hand, so that it shares no code with the command under test.
+//! It implements HTTP/1.1 by hand, so that it shares no code with the command under test.
 #![allow(dead_code)] // Every test file uses its own part of this module.
 
 use std::io::{BufRead, BufReader, Read, Write};
@@ -26,7 +26,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-/// What the command asked.
+/// A recorded request.
 #[derive(Clone, Debug)]
 pub struct Seen {
     pub method: String,
@@ -40,7 +40,7 @@ impl Seen {
     }
 }
 
-/// What it is answered.
+/// The response to a request.
 pub enum Reply {
     Json(u16, Value),
     Text(u16, &'static str),
@@ -61,7 +61,7 @@ pub fn done(revision: u64, message: &str) -> Reply {
     Reply::Json(200, json!({ "revision": revision, "message": message }))
 }
 
-/// A director.
+/// A fake director.
 pub struct Fake {
     dir: TempDir,
     seen: Arc<Mutex<Vec<Seen>>>,
@@ -82,7 +82,7 @@ impl Fake {
                 }
                 let Ok(stream) = stream else { return };
                 let Some(request) = read(&stream) else { continue };
-                // Logged before it is answered: who has the answer finds the question here.
+                // Log the request before responding, so that it is in the log once the command has the response.
                 log.lock().unwrap().push(request.clone());
                 write(&stream, answer(&request));
             }
@@ -90,7 +90,7 @@ impl Fake {
         Fake { dir, seen, stop, server: Some(server) }
     }
 
-    /// One that has no cluster to speak of: every request is answered with this.
+    /// Starts a fake director that gives the same response to every request.
     pub fn always(reply: impl Fn() -> Reply + Send + 'static) -> Fake {
         Fake::start(move |_| reply())
     }
@@ -121,7 +121,7 @@ impl Fake {
         command(&self.socket(), args)
     }
 
-    /// Waits until the command has asked this.
+    /// Waits until the command has sent this request.
     pub fn wait_for(&self, line: &str) {
         let deadline = Instant::now() + Duration::from_secs(20);
         while !self.lines().iter().any(|l| l == line) {
@@ -176,7 +176,7 @@ fn write(mut stream: &UnixStream, reply: Reply) {
     let _ = stream.write_all(head.as_bytes()).and_then(|()| stream.write_all(body.as_bytes()));
 }
 
-/// What came of a command.
+/// The exit code and output of a command.
 #[derive(Debug)]
 pub struct Ran {
     pub code: i32,
@@ -185,14 +185,14 @@ pub struct Ran {
 }
 
 impl Ran {
-    /// It succeeded and said nothing but its result.
+    /// Asserts success with nothing on standard error, and returns standard output.
     #[track_caller]
     pub fn ok(self) -> String {
         assert_eq!((self.code, self.err.as_str()), (0, ""), "{}", self.out);
         self.out
     }
 
-    /// It failed with this exit code, without a result.
+    /// Asserts this exit code with nothing on standard output, and returns standard error.
     #[track_caller]
     pub fn failed(self, code: i32) -> String {
         assert_eq!((self.code, self.out.as_str()), (code, ""), "{}", self.err);
@@ -228,13 +228,13 @@ pub fn ran(output: std::process::Output) -> Ran {
     Ran { code, out: text(output.stdout), err: text(output.stderr) }
 }
 
-/// The example of the reference: listener web, group web with two backends.
+/// The example from the configuration reference: listener `web`, and group `web` with two backends.
 pub fn example() -> ClusterSpec {
     parse_cluster(EXAMPLE_CLUSTER, "example").unwrap()
 }
 
-/// A director that keeps a configuration, refuses a wrong revision, and says so `conflicts` times
-/// in any case.
+/// A fake director that stores a configuration and rejects writes with a wrong revision. It also reports a conflict for
+/// the first `conflicts` writes.
 pub fn with_config(spec: ClusterSpec, conflicts: u32) -> Fake {
     let state = Mutex::new((7u64, serde_json::to_value(spec).unwrap(), conflicts));
     Fake::start(move |seen| {
@@ -260,7 +260,7 @@ pub fn with_config(spec: ClusterSpec, conflicts: u32) -> Fake {
     })
 }
 
-/// A cluster of two, one of them a little behind.
+/// The status of a two-director cluster that has not settled.
 pub fn status() -> Status {
     let node = |id: u32, name: &str, state, up: bool| NodeStatus {
         id,
@@ -339,7 +339,7 @@ pub fn status() -> Status {
     }
 }
 
-/// Everything as it should be.
+/// The status of a settled cluster.
 pub fn healthy() -> Status {
     let mut status = status();
     let cluster = status.cluster.as_mut().unwrap();
@@ -347,7 +347,7 @@ pub fn healthy() -> Status {
     status
 }
 
-/// A session of 192.0.2.77 to the web listener, carried by d1.
+/// A session from 192.0.2.77 to the `web` listener, owned by d1.
 pub fn session(port: u16) -> SessionEntry {
     let socket = |text: &str| text.parse().unwrap();
     let client = std::net::SocketAddr::new("192.0.2.77".parse().unwrap(), port);
