@@ -1,4 +1,4 @@
-//! How the XDP program comes to an interface, stays and goes, and what may change there meanwhile.
+//! Tests attaching and detaching the XDP program, and changes to the interface while it is attached.
 
 mod common;
 
@@ -14,7 +14,7 @@ use holdfast_schema::config::XdpMode;
 use holdfast_schema::flow::Addr;
 
 #[test]
-fn skb_mode_turns_merging_off_and_on_again() {
+fn skb_mode_disables_gro_and_restores_it() {
     if !privileged() {
         return;
     }
@@ -29,7 +29,7 @@ fn skb_mode_turns_merging_off_and_on_again() {
 }
 
 #[test]
-fn what_cannot_work_is_refused_with_the_remedy() {
+fn unusable_setups_are_refused_with_a_remedy() {
     if !privileged() {
         return;
     }
@@ -55,7 +55,7 @@ fn what_cannot_work_is_refused_with_the_remedy() {
 }
 
 #[test]
-fn a_bond_is_taken_whole() {
+fn bond_is_accepted_but_its_members_are_not() {
     if !privileged() {
         return;
     }
@@ -79,7 +79,7 @@ fn a_bond_is_taken_whole() {
 }
 
 #[test]
-fn a_removed_interface_ends_the_worker() {
+fn removing_the_interface_stops_the_worker() {
     if !privileged() {
         return;
     }
@@ -93,7 +93,7 @@ fn a_removed_interface_ends_the_worker() {
     assert_eq!(pool.beats()[0].last_ns(), last, "no beats after the end");
 }
 
-/// Not a test of its own: what `a_killed_process_takes_its_program_along` runs in another process.
+/// Not a real test: `killing_the_process_detaches_its_program` runs it in a child process.
 #[test]
 fn helper_that_holds_the_program_until_it_is_killed() {
     if std::env::var_os("HOLDFAST_TEST_HOLD").is_none() {
@@ -109,7 +109,7 @@ fn helper_that_holds_the_program_until_it_is_killed() {
 }
 
 #[test]
-fn a_killed_process_takes_its_program_along() {
+fn killing_the_process_detaches_its_program() {
     if !privileged() {
         return;
     }
@@ -135,7 +135,7 @@ fn a_killed_process_takes_its_program_along() {
 }
 
 #[test]
-fn a_program_takes_the_place_of_a_former_one() {
+fn new_program_replaces_the_previous_one() {
     if !privileged() {
         return;
     }
@@ -153,11 +153,11 @@ fn a_program_takes_the_place_of_a_former_one() {
     };
     let next = start_after(former, &link, &native).unwrap();
     reflects(&next);
-    // One by the driver keeps those in SKB mode out.
+    // A native-mode link would block SKB mode, so it must be released.
     let former = next.link();
     next.stop();
     start_after(former, &link, &config(1, XdpMode::Skb)).unwrap().stop();
-    // One that was attached to an interface that is gone is of no use, and no harm.
+    // A link to an interface that no longer exists is ignored.
     let elsewhere = Link::new(1);
     let foreign = start(&elsewhere, &native).unwrap().link();
     drop(elsewhere);
@@ -165,12 +165,12 @@ fn a_program_takes_the_place_of_a_former_one() {
 }
 
 #[test]
-fn queues_that_come_and_go_are_noticed() {
+fn queue_count_changes_are_detected() {
     if !privileged() {
         return;
     }
     let link = Link::new(2);
-    // With native XDP an end of a veth link receives on as many queues as the other one sends on.
+    // With native XDP, each end of a veth pair receives on as many queues as the other end sends on.
     link.peer.command("ethtool", "-L p0 rx 1 tx 1");
     link.director.command("ethtool", "-L d0 rx 1 tx 1");
     let pool = start(&link, &config(1, XdpMode::Native)).unwrap();
@@ -181,9 +181,9 @@ fn queues_that_come_and_go_are_noticed() {
     wait_for("one queue again", || pool.unserved_queues() == 0);
 }
 
-/// Whoever makes an interface anew quickly gives it the old name, and it is another one all the same.
+/// An interface that is quickly re-created under its old name is still a different interface.
 #[test]
-fn an_interface_made_anew_is_another_one() {
+fn recreated_interface_is_detected_as_replaced() {
     if !privileged() {
         return;
     }

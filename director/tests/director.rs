@@ -1,5 +1,5 @@
-//! A whole director on a veth pair: real TCP and UDP between sockets of the peer's kernel, through
-//! FullNAT in the director's workers.
+//! Tests a complete director on a veth pair. Real TCP and UDP traffic between sockets in the peer's namespace passes
+//! through full NAT in the director's workers.
 
 mod common;
 #[path = "common/cluster.rs"]
@@ -20,7 +20,7 @@ use testcluster::{ME, cluster, tables};
 
 const VIP: &str = "203.0.113.10:80";
 const LIP: &str = "198.51.100.1";
-/// An address of the peer; clients and backends are there.
+/// The peer's address, which both clients and backends use.
 const PEER: &str = "192.0.2.2";
 
 fn lips() -> Vec<IpAddr> {
@@ -51,7 +51,7 @@ fn start(link: &Link, workers: u16, tables: Arc<ForwardingTables>) -> Director {
     link.director.run(|| Director::start(config, tables)).unwrap()
 }
 
-/// The next question that a worker puts down.
+/// Waits for the next query from a worker.
 fn asked(director: &Director) -> (WorkerId, MissQuestion) {
     const PATIENCE: Duration = Duration::from_secs(20);
     let (begun, mut question) = (Instant::now(), None);
@@ -63,7 +63,7 @@ fn asked(director: &Director) -> (WorkerId, MissQuestion) {
     question.expect("it came")
 }
 
-/// Everything that was received is accounted for, once the workers are at rest.
+/// Waits until the workers are idle and the counters account for every received packet.
 fn accounted(director: &Director) {
     wait_for("every packet to be accounted for", || {
         director.counters().unwrap().packets.unaccounted() == 0
@@ -129,8 +129,8 @@ fn serves(workers: u16) {
     assert_eq!(counters.packets.count(Count::SessionsOpenedTcp), 8);
     assert_eq!(counters.packets.count(Count::SessionsOpenedUdp), 1);
     assert_eq!(counters.packets.dropped_packets(), 0, "{:?}", counters.packets);
-    // Each of them was put down for its homes: a TCP session at the beginning, when its backend had answered and
-    // when it was established; to a datagram the answer is both.
+    // Each session was queued for its witnesses. A TCP session is queued when it opens, when its backend answers and
+    // when it is established. For a UDP flow, the last two are one event.
     let mut opened = 0;
     assert!(!director.take_young(1_000, |slot| {
         opened += 1;
@@ -162,11 +162,11 @@ fn tcp_and_udp_through_two_workers() {
 }
 
 #[test]
-fn a_question_goes_out_and_its_answer_resets_or_releases() {
+fn query_answer_releases_or_resets_the_connection() {
     if !privileged() {
         return;
     }
-    // Two directors in turn on one link: the second knows nothing of what the first one opened.
+    // Two directors run one after the other on the same link. The second does not have the first one's sessions.
     let link = link(1);
     let server = link.peer.run(|| TcpListener::bind((PEER, 0)).unwrap());
     let tables = ready_tables(&[server.local_addr().unwrap()]);
@@ -191,17 +191,17 @@ fn a_question_goes_out_and_its_answer_resets_or_releases() {
     assert!(second.answer(worker, MissAnswer::Found { id: question.id, record }));
     accepted.read_exact(&mut heard).unwrap();
     assert_eq!(&heard, b"two");
-    // Both directions go on.
+    // Both directions still work.
     accepted.write_all(b"six").unwrap();
     client.read_exact(&mut heard).unwrap();
     assert_eq!(&heard, b"six");
 
-    // A session that everybody denies is reset when its client tries again, and they still do.
+    // A session that all directors deny is reset when its client retransmits and it is denied again.
     second.stop();
     let third = start(&link, 1, ready_tables(&[server.local_addr().unwrap()]));
     client.write_all(b"end").unwrap();
     let reading = std::thread::spawn(move || client.read(&mut [0; 3]).unwrap_err().kind());
-    // (A question is repeated after some milliseconds, whether its answer is on the way or not.)
+    // A query is repeated after a few milliseconds, even if its answer is on the way.
     wait_for("the reset", || {
         third.take_questions(1, |worker, question| {
             assert!(third.answer(worker, MissAnswer::NoWithAuthority { id: question.id }));
@@ -235,13 +235,13 @@ fn new_tables_change_what_is_steered_and_served() {
     let mut buffer = [0; 9];
     assert_eq!(server.recv_from(&mut buffer).unwrap().0, 1);
     assert_eq!(buffer[0], b'y');
-    // The backend goes, and its session with it.
+    // Removing the backend ends its session.
     assert_eq!(director.sessions().sessions(), 1);
     let mut without = cluster(VIP.parse().unwrap(), &lips(), &[]);
     without.next.backend = 1;
     director.install(tables(&without, DIRECTOR_MAC, PEER_MAC)).unwrap();
     assert_eq!(director.sessions().sessions(), 0);
-    // The VIP goes: its packets are the kernel's again.
+    // After the VIP is removed, its packets are passed to the kernel.
     let other = cluster("203.0.113.11:80".parse().unwrap(), &lips(), &[backend]);
     director.install(tables(&other, DIRECTOR_MAC, PEER_MAC)).unwrap();
     let passed = director.counters().unwrap().steer.passed;
@@ -251,7 +251,7 @@ fn new_tables_change_what_is_steered_and_served() {
 }
 
 #[test]
-fn closed_fast_lane_names_the_restart_that_reopens_it() {
+fn closed_fast_lane_advises_a_restart_which_reopens_it() {
     if !privileged() {
         return;
     }

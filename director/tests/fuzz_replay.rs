@@ -1,7 +1,7 @@
 //! Replays the fuzz corpus on the stable compiler: the same files through the same functions as the
 //! libFuzzer targets in director/fuzz.
 //!
-//! `HOLDFAST_WRITE_CORPUS=1 cargo test -p holdfast-director --test fuzz_replay` writes the seeds anew.
+//! `HOLDFAST_WRITE_CORPUS=1 cargo test -p holdfast-director --test fuzz_replay` regenerates the seeds.
 
 #[path = "../fuzz/checks/mod.rs"]
 mod checks;
@@ -32,7 +32,7 @@ fn replay(target: &str, check: fn(&[u8])) -> usize {
     for file in files {
         let path = file.unwrap().path();
         let data = std::fs::read(&path).unwrap();
-        // So that a failure names its file.
+        // Catch the panic so that the failure names the file.
         let outcome = std::panic::catch_unwind(|| check(&data));
         assert!(outcome.is_ok(), "{} fails", path.display());
         count += 1;
@@ -52,7 +52,7 @@ fn core_corpus() {
     assert!(replay("core", |data| _ = script::core(data)) >= 8);
 }
 
-/// A fuzzer that starts from seeds which stop at the first packet would check next to nothing.
+/// If the seeds stopped at the first packet, the fuzzer would check almost nothing.
 #[test]
 fn seeds_reach_established_sessions_in_every_setup() {
     for bytes in setups() {
@@ -67,7 +67,7 @@ fn seeds_reach_established_sessions_in_every_setup() {
     }
 }
 
-/// The bytes of every variant of listener, in every pairing of families that it supports.
+/// The encoded setup of every listener variant, with every pair of address families that it supports.
 fn setups() -> impl Iterator<Item = [u8; 3]> {
     (0..).zip(VARIANTS).flat_map(|(variant, (mode, ..))| {
         let same_only = matches!(mode, ForwardingMode::Dnat | ForwardingMode::DsrL2);
@@ -227,7 +227,7 @@ fn core_seeds() -> Vec<(String, Vec<u8>)> {
     seeds
 }
 
-/// The seeds of the corpus, written if that is asked for.
+/// Writes the seeds of the corpus if `HOLDFAST_WRITE_CORPUS` is set.
 fn write_seeds() {
     static ONCE: std::sync::Once = std::sync::Once::new();
     ONCE.call_once(|| {

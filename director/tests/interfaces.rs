@@ -46,7 +46,7 @@ impl PacketCore for Through {
     fn discarded(&mut self, _frames: u64, _bytes: u64) {}
 }
 
-/// The director's `d1` and its peer's `p1`, behind which the backends are.
+/// Creates the backend-side veth pair: `d1` at the director and `p1` in the returned namespace.
 fn inside(link: &Link, address: &str) -> Namespace {
     let peer = Namespace::new();
     link.director.ip(&format!(
@@ -78,7 +78,7 @@ fn datagram(to: Ipv4Addr, [from_mac, to_mac]: [[u8; 6]; 2], bytes: usize) -> Vec
 }
 
 #[test]
-fn packets_come_in_by_one_and_leave_by_the_other() {
+fn packets_are_forwarded_between_interfaces() {
     if !common::privileged() {
         return;
     }
@@ -96,7 +96,7 @@ fn packets_come_in_by_one_and_leave_by_the_other() {
         let back = [&PEER_MAC[..], &DIRECTOR_MAC, &answer[12..]].concat();
         clients.receive_such("the answer", |frame| frame == back);
     }
-    // What is for another station is the kernel's, at each of them.
+    // A frame that is not addressed to the receiving interface's MAC address is passed to the kernel.
     backends.send(&datagram(LIP, [INSIDE_MAC, DIRECTOR_MAC], 20));
     clients.send(&datagram(VIP, [PEER_MAC, DIRECTOR_MAC], 21));
     backends.receive_such("the last question", |frame| frame.len() == 14 + 28 + 21);
@@ -107,7 +107,7 @@ fn packets_come_in_by_one_and_leave_by_the_other() {
 }
 
 #[test]
-fn two_with_one_mac_address_are_refused() {
+fn interfaces_with_the_same_mac_are_refused() {
     if !common::privileged() {
         return;
     }
@@ -117,9 +117,9 @@ fn two_with_one_mac_address_are_refused() {
     assert!(error.contains("`d1` and `d0` have the same MAC address"), "{error}");
 }
 
-/// The other one keeps the workers busy, whose sockets at the first are just quiet.
+/// The remaining interface keeps the workers running, and their sockets on the removed one merely go idle.
 #[test]
-fn the_loss_of_one_is_a_failure() {
+fn losing_one_interface_is_a_failure() {
     if !common::privileged() {
         return;
     }

@@ -1,5 +1,5 @@
-//! In the path of a packet nothing is allocated after start (DESIGN rule 4): not for known sessions,
-//! not for new ones, not for what waits, not for what is dropped, and not for the ends of expired ones.
+//! The packet path must not allocate after startup. This covers known sessions, new sessions, parked packets, dropped
+//! packets, and the probes and resets of expired sessions.
 
 mod counting {
     #![allow(unsafe_code)] // a global allocator cannot be written otherwise
@@ -11,7 +11,7 @@ mod counting {
         static COUNT: Cell<u64> = const { Cell::new(0) };
     }
 
-    /// How often this thread allocated so far.
+    /// The number of allocations by this thread so far.
     pub fn count() -> u64 {
         COUNT.with(Cell::get)
     }
@@ -21,7 +21,7 @@ mod counting {
     // SAFETY: every call is handed to the system's allocator as it is.
     unsafe impl GlobalAlloc for Counting {
         unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-            // The counter may be gone while its thread ends; then nobody asks for it.
+            // The counter may already be destroyed while its thread exits. Nothing reads it then.
             let _ = COUNT.try_with(|count| count.set(count.get() + 1));
             // SAFETY: the caller keeps GlobalAlloc's contract, which is System's as well.
             unsafe { System.alloc(layout) }
@@ -51,7 +51,7 @@ use support::*;
 const CHUNK: usize = 2048;
 const FLOWS: u16 = 400;
 
-/// What another director has opened: flows that this one is told of, and flows that it opens as well.
+/// Sessions opened by another director. This director learns some of them and opens duplicates of the others.
 fn sessions_of_another() -> Vec<SessionRecord> {
     let mut other = Lab::new();
     let mut cluster = cluster();
@@ -70,7 +70,7 @@ fn sessions_of_another() -> Vec<SessionRecord> {
             let answered = record.flags.with(SessionFlags::BACKEND_ANSWERED);
             record.flags = answered.with(SessionFlags::ESTABLISHED);
         } else {
-            // A duplicate whose backend has answered with the number that the client will acknowledge.
+            // A duplicate whose backend answered with the sequence number that the client will acknowledge.
             record.flags = record.flags.with(SessionFlags::BACKEND_ANSWERED);
             (record.backend_seen.seq, record.backend_seen.ack) = (1 << 30, 101);
         }
@@ -101,7 +101,7 @@ impl Bench {
         }
     }
 
-    /// Processes packets and returns what was sent; counts only what the core allocates.
+    /// Processes packets and returns the frames that were sent. Only the core's allocations are counted.
     fn process(&mut self, packets: &[Vec<u8>]) -> Vec<Option<Vec<u8>>> {
         self.chunks = packets
             .iter()
@@ -137,7 +137,7 @@ impl Bench {
         self.questions.len()
     }
 
-    /// Answers every question with the record of its flow.
+    /// Answers every query with the record of its flow.
     fn tell_all(&mut self, known: &[SessionRecord]) -> usize {
         let answers: Vec<MissAnswer> = self
             .questions
@@ -150,23 +150,23 @@ impl Bench {
         let mut released = 0;
         let before = counting::count();
         let Lab { core, tables, now_ns, .. } = &mut self.lab;
-        // As a worker takes them from its queue: by value.
+        // Take the answers by value, as a worker takes them from its queue.
         for answer in answers {
             core.answer(tables, *now_ns, &answer, &mut |_, _| released += 1);
         }
-        // The vector itself is the test's.
+        // The vector was allocated by the test and is not counted.
         self.allocated += counting::count() - before;
         released
     }
 
-    /// Puts the new sessions into the ring to their homes, and the questions into theirs.
+    /// Moves the new sessions into the ring that leads to their witnesses.
     fn put_down(&mut self, opened: &mut rtrb::Producer<Slot>) {
         let before = counting::count();
         self.lab.core.take_young(|slot| opened.push(slot).is_ok());
         self.allocated += counting::count() - before;
     }
 
-    /// Sessions give way to twins, whose backends' connections are reset.
+    /// Resets the backend connections of sessions that were replaced by duplicates, and returns their number.
     fn reset_half_open(&mut self) -> usize {
         let mut sent = 0;
         let before = counting::count();
@@ -227,7 +227,7 @@ fn the_packet_path_allocates_nothing() {
             assert!(bench.process(&flows(&next)).iter().all(Option::is_some));
         }
         bench.put_down(&mut opened_ring);
-        // Those of another director: they wait, are asked about, and go on with what is told.
+        // Sessions of another director: their packets are parked, cause queries, and are forwarded after the answer.
         let moved = |port| Packet::tcp(at(CLIENT, port + 10_000), at(VIP, WEB), ACK, 1, 1);
         if round == 0 {
             bench.process(&flows(&moved));
@@ -235,8 +235,8 @@ fn the_packet_path_allocates_nothing() {
             assert_eq!(bench.tell_all(&known), usize::from(FLOWS));
         }
         assert!(bench.process(&flows(&moved)).iter().all(Option::is_some));
-        // Unknown ones: they wait, are asked about, and are reset when they are denied again, or dropped for their
-        // time.
+        // Unknown sessions: their packets are parked and cause queries. They are reset after a second denial, or
+        // dropped when they time out.
         let denied = |port| Packet::tcp(at(CLIENT, port + 30_000), at(VIP, WEB), ACK, 1, 1);
         for _ in 0..2 {
             bench.process(&flows(&denied));
@@ -253,13 +253,13 @@ fn the_packet_path_allocates_nothing() {
         bench.process(&flows(&unknown));
         bench.lab.pass(25);
         assert_eq!(bench.poll(), usize::from(FLOWS));
-        // Refused ones, and noise.
+        // Packets without a listener, and garbage.
         let nowhere = |port| Packet::tcp(at(CLIENT, port), at(VIP, 9), SYN, 1, 0);
         assert!(bench.process(&flows(&nowhere)).iter().all(Option::is_none));
         assert!(bench.process(&[vec![], vec![0; 60], vec![0xff; 200]]).iter().all(Option::is_none));
     }
-    // What does not fit a session waits, is asked about, and goes on, or makes its backend be asked; a SYN-ACK makes
-    // it another one.
+    // Packets that do not match their session are parked and cause queries. They are then forwarded, or trigger a probe
+    // of the backend. A SYN-ACK starts a new incarnation of the session.
     let of_known =
         |port, ack| Packet::tcp(at(CLIENT, port + 10_000), at(VIP, WEB), ACK, 1 << 30, ack);
     let far = |port| of_known(port, 1);
@@ -284,7 +284,7 @@ fn the_packet_path_allocates_nothing() {
     }
     assert_eq!(bench.lab.counters().count(Count::AnsweredProbe), u64::from(FLOWS));
     bench.put_down(&mut opened_ring);
-    // A twin takes the place of each of these, when the client shows that it is meant.
+    // Each of these sessions is replaced by a duplicate once the client's ACK selects the duplicate.
     let twin = |port| Packet::tcp(at(CLIENT, port + 20_000), at(VIP, WEB), SYN, 100, 0);
     let opened = bench.process(&flows(&twin));
     bench.put_down(&mut opened_ring);
@@ -297,7 +297,7 @@ fn the_packet_path_allocates_nothing() {
         .collect();
     bench.process(&replies);
     bench.put_down(&mut opened_ring);
-    // Half of them are told before, half only when that is asked.
+    // Half of the duplicates are reported in advance, and the other half only in answer to a query.
     known.iter().skip(known.len() / 2).for_each(|first| bench.lab.table.twin(first));
     let acked = |port| Packet::tcp(at(CLIENT, port + 20_000), at(VIP, WEB), ACK, 101, 1 << 30);
     let half = usize::from(FLOWS / 2);
@@ -312,14 +312,14 @@ fn the_packet_path_allocates_nothing() {
     }
     assert_eq!(told, 600, "as many as the ring holds");
     let lost = bench.lab.counters().count(Count::RegistrationsDropped);
-    // Three times with a whole handshake, and twice without its end.
+    // Three rounds had a complete handshake (three registrations), and two an incomplete one (two registrations).
     assert_eq!(lost, u64::from(FLOWS) * (3 * 3 + 2 * 2) - 600);
     assert_eq!(bench.lab.table.stats().opened, u64::from(FLOWS) * 5);
     assert_eq!(bench.allocated, 0);
     assert!(counting::count() > 0, "the allocator counts");
 }
 
-/// The second fragment of a datagram waits, the first one opens a session, and both go on.
+/// A datagram's second fragment is parked, its first fragment opens a session, and both are forwarded.
 #[test]
 fn fragments_allocate_nothing() {
     let mut bench = Bench::new();
@@ -349,7 +349,7 @@ fn fragments_allocate_nothing() {
 }
 
 #[test]
-fn telling_the_ends_of_expired_sessions_allocates_nothing() {
+fn probing_and_resetting_expired_sessions_allocates_nothing() {
     let mut bench = Bench::new();
     let client = |n: usize| at(CLIENT, 20_000 + n as u16);
     let vip = at(VIP, WEB);
@@ -384,7 +384,7 @@ fn telling_the_ends_of_expired_sessions_allocates_nothing() {
     bench.lab.pass(1_000);
     bench.process(&backends);
     assert_eq!(bench.ask(), ends.len());
-    // Nobody answers that other directors have heard the clients.
+    // No answer arrives to show that another director has received packets from the clients.
     bench.lab.pass(20);
     bench.poll();
     bench.process(&clients.collect::<Vec<_>>());

@@ -1,4 +1,4 @@
-//! The XDP program, sockets and workers against the kernel: which packets they take, on a veth pair.
+//! Tests which packets the XDP program, sockets and workers take from a real kernel, on a veth pair.
 
 mod common;
 
@@ -27,7 +27,7 @@ fn steers(mode: XdpMode) {
         raw.send(&frame);
         raw.receive_such("the reflected frame", |f| f == reflected(&frame));
     }
-    // The kernel still has its own traffic: ARP, and TCP to the interface's address.
+    // The kernel still receives its own traffic: ARP, and TCP to the interface's address.
     let listener = link.director.run(|| TcpListener::bind("192.0.2.1:80").unwrap());
     let mut client = link.peer.run(|| TcpStream::connect("192.0.2.1:80").unwrap());
     client.write_all(b"hello").unwrap();
@@ -57,7 +57,7 @@ fn skb_mode_steers_the_same() {
 }
 
 #[test]
-fn jumbo_frames_come_and_go_whole() {
+fn jumbo_frames_are_forwarded_intact() {
     if !privileged() {
         return;
     }
@@ -102,7 +102,7 @@ fn tags_fragments_and_broken_headers() {
     raw.send(&twice);
     wait_for("the twice tagged frame's drop", || pool.counters().unwrap().steer.dropped_vlan == 2);
 
-    // A fragment without ports is addressed to the VIP all the same.
+    // A fragment has no ports, but is still addressed to the VIP.
     let mut fragment = frame.clone();
     fragment[20..22].copy_from_slice(&[0x20, 0x10]);
     raw.send(&fragment);
@@ -134,13 +134,13 @@ fn ipv6_addresses_are_steered() {
     let raw = link.raw();
     raw.send(&frame);
     raw.receive_such("the reflected frame", |f| f == reflected(&frame));
-    // The old addresses are the kernel's again.
+    // Packets for the old addresses are passed to the kernel again.
     let passed = pool.counters().unwrap().steer.passed;
     raw.send(&datagram(VIP, 1000));
     wait_for("the old VIP's packet", || pool.counters().unwrap().steer.passed > passed);
 }
 
-/// An ICMP error of a router for a client, about its datagram to this port of a backend.
+/// A router's ICMP error for a client, about the client's datagram to this port of a backend.
 fn error_about_a_packet_to(port: u16, six: bool) -> Vec<u8> {
     let (mut quote, mut frame) = (Vec::new(), Vec::new());
     let link = PacketBuilder::ethernet2(PEER_MAC, DIRECTOR_MAC);
@@ -161,9 +161,9 @@ fn error_about_a_packet_to(port: u16, six: bool) -> Vec<u8> {
     frame
 }
 
-/// Answers of backends that know their clients' own addresses go to those, and come by here.
+/// Backends that see their clients' real addresses send replies to those addresses, through the director.
 #[test]
-fn answers_to_anybody_are_steered_by_where_they_come_from() {
+fn dnat_replies_are_steered_by_their_source() {
     if !privileged() {
         return;
     }
@@ -183,7 +183,7 @@ fn answers_to_anybody_are_steered_by_where_they_come_from() {
     let answer = |port, six| to([198, 51, 100, 9], port, six);
     let sources = [Addr::from_v4_octets([10, 1, 0, 7]), Addr([7; 16])];
     let sources = sources.map(|addr| [53, 0].map(|port| (addr, port, Protocol::Udp)));
-    // What has the place of ports in a later fragment is data.
+    // In a later fragment, the bytes at the position of the ports are data.
     let later_fragment = |six: bool| {
         let mut frame = answer(54, six);
         if six {
@@ -195,7 +195,7 @@ fn answers_to_anybody_are_steered_by_where_they_come_from() {
         frame
     };
     link.director.run(|| pool.set_sources(sources.into_iter().flatten()).unwrap());
-    // They answer the director's own questions, too.
+    // The same backends also reply to the director's own requests, and those replies belong to the kernel.
     let passed = pool.counters().unwrap().steer.passed;
     raw.send(&to([192, 0, 2, 1], 53, false));
     wait_for("the machine's own packet", || pool.counters().unwrap().steer.passed > passed);
@@ -208,7 +208,7 @@ fn answers_to_anybody_are_steered_by_where_they_come_from() {
             raw.receive_such("the reflected frame", |f| f == reflected(&frame));
         }
     }
-    // What a router says of the way to them is for the same clients.
+    // A router's errors about the path to these backends are addressed to the same clients, and are steered too.
     for (six, port, ours) in
         [(false, 53, true), (true, 53, true), (false, 54, false), (true, 54, false)]
     {
@@ -234,7 +234,7 @@ fn a_queue_without_a_socket_drops_and_counts() {
         return;
     }
     let link = Link::new(2);
-    // Were a packet for the VIP to reach the kernel, it would answer: port unreachable.
+    // If a packet for the VIP reached the kernel, the kernel would answer with "port unreachable".
     link.director.ip(&format!("address add {VIP}/32 dev lo"));
     let pool = start(&link, &config(1, XdpMode::Native)).unwrap();
     assert_eq!(pool.unserved_queues(), 1);
@@ -288,7 +288,7 @@ fn two_workers_serve_two_queues() {
 }
 
 #[test]
-fn a_core_sends_by_itself_and_beats_go_on() {
+fn idle_core_can_send_and_heartbeats_continue() {
     if !privileged() {
         return;
     }
@@ -312,7 +312,7 @@ fn a_core_sends_by_itself_and_beats_go_on() {
 }
 
 #[test]
-fn frames_for_another_station_are_the_kernels_and_a_new_address_counts_soon() {
+fn foreign_mac_is_passed_and_mac_change_is_detected() {
     if !privileged() {
         return;
     }
@@ -334,7 +334,7 @@ fn frames_for_another_station_are_the_kernels_and_a_new_address_counts_soon() {
 }
 
 #[test]
-fn a_priority_tag_is_no_vlan() {
+fn priority_tag_is_not_treated_as_a_vlan() {
     if !privileged() {
         return;
     }

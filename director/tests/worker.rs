@@ -1,5 +1,5 @@
-//! Workers in unusual moments: after a stall, with an interface that goes away for a while, without
-//! native XDP, with another priority.
+//! Tests workers in unusual situations: after a stall, when the interface goes down for a while, without native XDP,
+//! and with a changed priority.
 
 mod common;
 
@@ -17,14 +17,14 @@ use holdfast_schema::flow::Addr;
 
 const VIP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
 
-/// Sends frames back. Before the first batch of a round that it is told of, it waits to be let go.
+/// A core that reflects frames. Before each batch it notifies the test and blocks until the test releases it.
 struct Held {
     reached: mpsc::Sender<()>,
     go_on: mpsc::Receiver<()>,
     discarded: mpsc::Sender<(u64, u64)>,
 }
 
-/// The other ends.
+/// The test's ends of the channels.
 struct Holder {
     reached: mpsc::Receiver<()>,
     go_on: mpsc::Sender<()>,
@@ -44,7 +44,7 @@ fn held() -> (Held, Holder) {
 impl PacketCore for Held {
     fn process(&mut self, _now_ns: u64, frames: &mut [Frame<'_>], verdicts: &mut [Verdict]) {
         let _ = self.reached.send(());
-        // Fails when the test is over: then nothing holds it any more.
+        // This fails once the test has dropped its end, and the core then no longer blocks.
         let _ = self.go_on.recv();
         for (frame, verdict) in frames.iter_mut().zip(verdicts) {
             if let Some(macs) = frame.packet_mut().get_mut(..12) {
@@ -96,7 +96,8 @@ fn native() -> PoolConfig {
     PoolConfig { mode: XdpMode::Native, ..PoolConfig::new("d0") }
 }
 
-/// What waits in the ring while the worker stands still for `pause` is thrown away, `discard` or not.
+/// Blocks the worker for `pause`, optionally requests a discard, and checks that the queued packets are discarded.
+/// Returns the number of stalls.
 fn throws_away(pause: Duration, discard: bool) -> u64 {
     let link = Link::new(1);
     let (pool, holder) = start(&link, &native());
@@ -115,7 +116,7 @@ fn throws_away(pause: Duration, discard: bool) -> u64 {
     holder.go_on.send(()).unwrap();
     let discarded = holder.discarded.recv_timeout(Duration::from_secs(5)).unwrap();
     assert_eq!(discarded, (5, 5 * late.len() as u64));
-    // What comes afterwards is served.
+    // Later packets are forwarded.
     let fresh = datagram(DIRECTOR_MAC, 3);
     raw.send(&fresh);
     holder.reached.recv_timeout(Duration::from_secs(5)).unwrap();
@@ -127,9 +128,9 @@ fn throws_away(pause: Duration, discard: bool) -> u64 {
 }
 
 #[test]
-fn a_stalled_worker_throws_away_what_waited() {
+fn stalled_worker_discards_queued_packets() {
     if privileged() {
-        // The pause is what is tested: no condition to wait for.
+        // The pause itself is under test, so there is no condition to wait for.
         assert_eq!(throws_away(Duration::from_millis(350), false), 1);
     }
 }
@@ -163,11 +164,11 @@ fn an_interface_that_was_down_serves_again() {
 }
 
 #[test]
-fn without_native_xdp_the_mode_falls_back_and_says_why() {
+fn auto_mode_falls_back_to_skb_with_a_reason() {
     if !privileged() {
         return;
     }
-    // A macvlan has no XDP of its own.
+    // A macvlan device has no native XDP.
     const MACVLAN: [u8; 6] = [2, 0, 0, 0, 0, 0xcc];
     let link = Link::new(1);
     link.director.ip("link add m0 link d0 address 02:00:00:00:00:cc type macvlan mode bridge");
@@ -193,11 +194,11 @@ fn without_native_xdp_the_mode_falls_back_and_says_why() {
     raw.receive_such("the reflected frame", |f| f == reflected(&frame));
 }
 
-/// The nice value of this process' thread of that name.
+/// The nice value of this process's thread with that name.
 fn nice_of(name: &str) -> Option<i32> {
     std::fs::read_dir("/proc/self/task").unwrap().flatten().find_map(|task| {
         let stat = std::fs::read_to_string(task.path().join("stat")).ok()?;
-        // The name stands in parentheses; nice is the 17th field after it.
+        // The name is in parentheses, and the nice value is the 17th field after it.
         let (head, tail) = stat.rsplit_once(") ")?;
         let nice = tail.split(' ').nth(16)?.parse().ok()?;
         (head.ends_with(&format!("({name}")) && nice != 0).then_some(nice)

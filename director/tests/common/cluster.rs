@@ -18,10 +18,10 @@ use holdfast_schema::config::{
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::ForwardingMode;
 
-/// The one member.
+/// The only member.
 pub const ME: DirectorId = DirectorId(1);
 
-/// Listeners for TCP and UDP on `vip`, in front of these backends, with LIPs of its own.
+/// A cluster with TCP and UDP listeners on `vip` for these backends. The only member owns all LIPs.
 pub fn cluster(vip: SocketAddr, lips: &[IpAddr], backends: &[SocketAddr]) -> ClusterState {
     let backends: BTreeMap<String, Backend> = (0..)
         .zip(backends)
@@ -83,7 +83,7 @@ pub fn cluster(vip: SocketAddr, lips: &[IpAddr], backends: &[SocketAddr]) -> Clu
     }
 }
 
-/// Its tables, with every packet leaving to one neighbour.
+/// Builds the cluster's tables, with a single next hop for all packets.
 pub fn tables(cluster: &ClusterState, src_mac: [u8; 6], dst_mac: [u8; 6]) -> Arc<ForwardingTables> {
     let hop = NextHop { src_mac, dst_mac, mtu: 1500 };
     let everywhere = "0.0.0.0/0".parse().expect("a prefix");

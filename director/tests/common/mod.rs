@@ -1,7 +1,7 @@
 //! A link between two network namespaces, for tests and benchmarks that need the kernel.
 //!
-//! The namespaces have no names: the kernel takes them away with the last descriptor, also when
-//! the test is killed.
+//! The namespaces are unnamed, so the kernel removes them when their last descriptor is closed, even if the test is
+//! killed.
 #![allow(dead_code)] // every test binary uses its part
 
 pub mod reflector;
@@ -12,7 +12,7 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// Whether tests that need root may run. They fail without it, unless they are told to be skipped.
+/// Whether tests that need root can run. Without root they fail, unless `HOLDFAST_SKIP_PRIVILEGED` is set.
 pub fn privileged() -> bool {
     // SAFETY: no arguments, cannot fail.
     if unsafe { libc::geteuid() } == 0 {
@@ -31,7 +31,7 @@ fn check(result: libc::c_int) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// A network namespace, alive as long as this value (and whatever runs in it).
+/// A network namespace. It exists as long as this value does, or anything runs in it.
 pub struct Namespace(File);
 
 impl Namespace {
@@ -45,7 +45,7 @@ impl Namespace {
         .expect("a thread in a new network namespace")
     }
 
-    /// Runs `work` on a thread inside the namespace. What it spawns is inside too.
+    /// Runs `work` on a thread inside the namespace. Threads and processes that it spawns are inside too.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         std::thread::scope(|scope| {
             let inside = scope.spawn(|| {
@@ -66,7 +66,7 @@ impl Namespace {
         self.command("ip", arguments);
     }
 
-    /// Runs a program inside, and insists on its success.
+    /// Runs a program inside the namespace, and asserts that it succeeds.
     pub fn command(&self, program: &str, arguments: &str) {
         let output = self.run(|| {
             Command::new(program)
@@ -82,7 +82,7 @@ impl Namespace {
         );
     }
 
-    /// A path by which other programs find it.
+    /// A path by which other programs can refer to the namespace.
     pub fn path(&self) -> String {
         format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
     }
@@ -112,8 +112,8 @@ impl Namespace {
     }
 }
 
-/// `ETHTOOL_SGRO`: whether received packets are merged. On a veth device this also makes it take what an XDP program
-/// at the other end sends.
+/// `ETHTOOL_SGRO`: sets whether received packets are merged. A veth device also needs this to accept frames that an
+/// XDP program at the other end sends.
 pub const ETHTOOL_SGRO: u32 = 0x2c;
 
 /// `ETHTOOL_STXCSUM`: whether the stack leaves checksums to the device.
@@ -141,7 +141,7 @@ impl Link {
         link.peer.ethtool("p0", ETHTOOL_STXCSUM, 0);
         for (end, device, address) in [(&link.director, "d0", 1), (&link.peer, "p0", 2)] {
             end.run(|| {
-                // Otherwise routers are solicited while packets are being counted.
+                // Otherwise IPv6 router solicitations would disturb the packet counts.
                 let path = format!("/proc/sys/net/ipv6/conf/{device}/disable_ipv6");
                 let _ = std::fs::write(path, "1");
             });
@@ -209,7 +209,7 @@ impl RawSocket {
         assert_eq!(sent, frame.len() as isize, "{}", io::Error::last_os_error());
     }
 
-    /// The next frame that came in (not one of ours going out), if there is one.
+    /// The next incoming frame, if there is one. Outgoing frames are skipped.
     pub fn receive(&self) -> Option<Vec<u8>> {
         loop {
             let mut frame = vec![0u8; 16_384];
@@ -253,7 +253,7 @@ impl RawSocket {
     }
 }
 
-/// Waits until `condition` holds, five seconds at the most.
+/// Waits until `condition` holds, for at most five seconds.
 #[track_caller]
 pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(5);

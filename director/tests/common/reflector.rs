@@ -1,4 +1,4 @@
-//! A packet core that sends every frame back to where it came from, behind a real XDP program.
+//! A packet core that returns every frame to its sender, behind a real XDP program.
 
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
@@ -21,7 +21,7 @@ pub struct Reflector {
     pub announce: bool,
 }
 
-/// What the reflector sends by itself.
+/// The frame that the reflector sends on its own.
 pub const GREETING: [u8; 60] = {
     let mut frame = [0x5a; 60];
     let mut i = 0;

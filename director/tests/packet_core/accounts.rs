@@ -1,4 +1,4 @@
-//! What is counted by listener and backend. (That no packet is missing there, every test of the packet core checks.)
+//! Tests the counters per listener and backend. Every packet core test also checks that they miss no packet.
 
 use std::net::SocketAddrV4;
 
@@ -11,7 +11,7 @@ use super::full_nat::open;
 use super::support::packet::*;
 use super::support::*;
 
-/// What was counted for the listener of this name.
+/// The totals of the listener with this name.
 fn of(lab: &Lab, listener: &str) -> Sums {
     let id: ListenerId = cluster().listeners[listener].id;
     let mut sums = Sums::default();
@@ -20,7 +20,7 @@ fn of(lab: &Lab, listener: &str) -> Sums {
     sums
 }
 
-/// What was counted for the backend with this address.
+/// The totals of the backend with this address.
 fn of_backend(lab: &Lab, backend: SocketAddrV4) -> Sums {
     let name = backend.ip().to_string();
     let id = cluster().groups["web"].backends[&name].id;
@@ -42,7 +42,7 @@ fn sweep(lab: &Lab) {
     );
 }
 
-/// Nothing failed but this, and so often.
+/// Asserts that `why` was counted `times` times, and that no other failure was counted.
 #[track_caller]
 fn only(sums: &Sums, why: Failure, times: u64) {
     for failure in Failure::ALL {
@@ -66,7 +66,7 @@ fn a_connection_counts_for_its_listener_and_its_backend() {
     };
     send(&mut lab, Packet::tcp(backend, local, SYN | ACK, 500, 101));
     send(&mut lab, Packet::tcp(client, vip, ACK, 101, 501));
-    // Enough to get into the fast lane, and some in it.
+    // Enough packets to enter the fast lane and then use it.
     for _ in 0..20 {
         send(&mut lab, Packet::tcp(client, vip, ACK, 101, 501));
         send(&mut lab, Packet::tcp(backend, local, ACK, 501, 101).payload(b"more"));
@@ -94,7 +94,7 @@ fn failures_are_counted_by_their_cause() {
     let (local, backend) = open(&mut lab, &Packet::tcp(at(CLIENT, 1), vip, SYN, 100, 0));
     let refusal = Packet::tcp(backend, local, RST | ACK, 0, 101).bytes();
     lab.sent(&refusal);
-    lab.sent(&refusal); // a copy
+    lab.sent(&refusal); // a duplicate
     only(&of(&lab, "web"), Failure::Refused, 1);
     only(&of_backend(&lab, backend), Failure::Refused, 1);
     assert_eq!(of_backend(&lab, backend).resets(Sender::Backend), 2);
@@ -113,7 +113,7 @@ fn failures_are_counted_by_their_cause() {
     only(&of(&lab, "web"), Failure::Unfinished, 1);
     assert_eq!(of(&lab, "web").sessions(), 0);
 
-    // Never begun.
+    // No session was opened.
     let mut refused = |vip, listener: &str, reason, why| {
         let syn = Packet::tcp(at(CLIENT, 4), vip, SYN, 100, 0);
         assert_eq!(lab.one(&syn.bytes()).0, Verdict::Drop(reason));
@@ -124,7 +124,7 @@ fn failures_are_counted_by_their_cause() {
 }
 
 #[test]
-fn a_session_that_gives_way_has_failed() {
+fn evicted_half_open_session_counts_as_failed() {
     let mut lab = Lab::with(20, holdfast_director::core::CoreConfig::for_workers(20, 1));
     for port in 1..12 {
         lab.one(&Packet::tcp(at(CLIENT, port), at(VIP, WEB), SYN, 100, 0).bytes());
@@ -134,7 +134,7 @@ fn a_session_that_gives_way_has_failed() {
 }
 
 #[test]
-fn resets_of_unknown_connections_are_the_directors() {
+fn resets_of_unknown_connections_count_for_the_director() {
     let mut lab = Lab::new();
     let packet = Packet::tcp(at(CLIENT, 5), at(VIP, WEB), ACK, 101, 501).bytes();
     for _ in 0..2 {

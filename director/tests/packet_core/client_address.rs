@@ -1,4 +1,4 @@
-//! What a listener has changed in segments: the largest one, and how backends learn who their client is.
+//! Tests listener options that modify segments: the MSS limit, and passing the client's address to backends.
 
 use holdfast_director::core::{DropReason, Verdict};
 use holdfast_schema::config::{ClientAddress, ListenerOptions};
@@ -16,7 +16,7 @@ pub(super) fn case(client_address: ClientAddress, mss: Option<u16>, six: (bool, 
     Case::new(ForwardingMode::FullNat, six, options)
 }
 
-/// The options of the segment in a frame, without those that say nothing.
+/// The TCP options in a frame, without leading no-operation options.
 pub(super) fn options(frame: &[u8]) -> Vec<u8> {
     let sliced = etherparse::SlicedPacket::from_ethernet(frame).unwrap();
     let Some(etherparse::TransportSlice::Tcp(tcp)) = sliced.transport else { panic!() };
@@ -27,7 +27,7 @@ pub(super) fn options(frame: &[u8]) -> Vec<u8> {
 }
 
 impl Case {
-    /// A segment of the client, as its backend gets it.
+    /// Sends a client segment, and returns it as the backend receives it.
     #[track_caller]
     pub(super) fn client(&mut self, tcp: (u8, u32, u32), payload: &[u8]) -> (Seen, Vec<u8>) {
         let frame = write(&self.to_vip(TCP, tcp, payload));
@@ -36,7 +36,7 @@ impl Case {
         (read(&got), got)
     }
 
-    /// A segment of the backend, as the client gets it.
+    /// Sends a backend segment, and returns it as the client receives it.
     #[track_caller]
     pub(super) fn backend(
         &mut self,
@@ -53,7 +53,7 @@ impl Case {
 }
 
 #[test]
-fn the_client_is_told_by_an_option_until_data_are_acknowledged() {
+fn toa_is_added_until_data_is_acknowledged() {
     for (six, len) in [((false, false), 8), ((true, false), 20), ((false, true), 8)] {
         let mut case = case(ClientAddress::Toa, None, six);
         let (_, syn) = case.client((SYN, 100, 0), b"");
@@ -71,7 +71,7 @@ fn the_client_is_told_by_an_option_until_data_are_acknowledged() {
             let (seen, frame) = case.client(tcp, payload);
             assert_eq!((options(&frame), seen.payload), (expected.clone(), payload.to_vec()));
         }
-        // What the client says of itself does not pass, nor does it hide what we say, or leave no room for it.
+        // The client's own TOA option is removed, and its options can neither hide nor crowd out the director's.
         let forged = [254, 8, 0, 80, 1, 2, 3, 4];
         let stamps = [8, 10, 1, 2, 3, 4, 5, 6, 7, 8];
         for (said, left) in [
@@ -91,9 +91,9 @@ fn the_client_is_told_by_an_option_until_data_are_acknowledged() {
     }
 }
 
-/// A director may still have the record of a connection whose client has used its port again since.
+/// A director may still have the record of an earlier connection after the client has reused its port.
 #[test]
-fn the_client_of_a_later_connection_is_told_by_an_option_too() {
+fn toa_is_added_after_port_reuse() {
     for (isn, opens_here) in [(5_000, true), (2_000_000_000, false)] {
         let mut case = case(ClientAddress::Toa, None, (false, false));
         case.client((SYN, 100, 0), b"");
@@ -109,7 +109,7 @@ fn the_client_of_a_later_connection_is_told_by_an_option_too() {
 }
 
 #[test]
-fn full_option_space_gives_way_to_the_address() {
+fn toa_displaces_options_when_space_is_full() {
     let mut case = case(ClientAddress::Toa, None, (true, true));
     case.client((SYN, 100, 0), b"");
     case.backend((SYN | ACK, 900, 101), b"", &[]);
@@ -132,7 +132,7 @@ fn malformed_client_options_are_dropped() {
 }
 
 #[test]
-fn syn_loses_its_data_and_with_toa_multipath() {
+fn syn_data_is_removed_and_toa_removes_multipath() {
     let multipath = [30, 4, 1, 1];
     for (method, left) in [(ClientAddress::Toa, &[][..]), (ClientAddress::ProxyV2, &multipath)] {
         let mut case = case(method, None, (false, false));
@@ -142,9 +142,9 @@ fn syn_loses_its_data_and_with_toa_multipath() {
     }
 }
 
-/// Data in a SYN would come before the header that says who the client is.
+/// Data in a SYN would precede the PROXY header, so the Fast Open option is removed along with TOA.
 #[test]
-fn a_syn_says_nothing_of_its_client() {
+fn fast_open_and_toa_are_removed_from_syn() {
     for client_address in [ClientAddress::Toa, ClientAddress::ProxyV2] {
         let mut case = case(client_address, None, (false, false));
         let said = [&MSS[..], &[34, 2], &[254, 8, 0, 80, 1, 2, 3, 4], &[1, 1]].concat();
@@ -154,9 +154,9 @@ fn a_syn_says_nothing_of_its_client() {
     }
 }
 
-/// A port that rests answers a SYN with an acknowledgement of the connection before.
+/// A backend port in TIME_WAIT answers a SYN with an ACK that belongs to the previous connection.
 #[test]
-fn an_old_acknowledgement_is_not_one_of_the_header() {
+fn old_ack_does_not_acknowledge_the_proxy_header() {
     let mut case = case(ClientAddress::ProxyV2, None, (false, false));
     let header = proxy_header(&case);
     case.client((SYN, 100_000, 0), b"");
@@ -166,9 +166,9 @@ fn an_old_acknowledgement_is_not_one_of_the_header() {
     assert_eq!((seen.tcp.1, seen.payload), (100_001, header));
 }
 
-/// The client has to leave room for what is put in.
+/// The client must leave room for the bytes that the director inserts.
 #[test]
-fn a_client_is_told_of_an_mtu_that_leaves_room() {
+fn reported_mtu_leaves_room_for_toa() {
     let mut case = case(ClientAddress::Toa, None, (false, false));
     case.client((SYN, 100, 0), b"");
     case.backend((SYN | ACK, 900, 101), b"", &MSS);
@@ -183,7 +183,7 @@ fn a_client_is_told_of_an_mtu_that_leaves_room() {
 }
 
 #[test]
-fn segments_are_limited_as_the_listener_says() {
+fn mss_is_clamped_to_the_listener_limit() {
     let mut case = case(ClientAddress::None, Some(1_300), (false, false));
     let syn = write_with(&case.to_vip(TCP, (SYN, 100, 0), b""), &[1, 2, 4, 5, 180, 1, 1, 1]);
     let got = case.lab.sent(&syn);
@@ -209,7 +209,7 @@ pub(super) fn proxy_header(case: &Case) -> Vec<u8> {
 }
 
 #[test]
-fn a_header_goes_before_the_clients_data_and_moves_its_numbers() {
+fn proxy_header_precedes_data_and_shifts_sequence_numbers() {
     for six in [(false, false), (true, false), (true, true)] {
         let mut case = case(ClientAddress::ProxyV2, None, six);
         let header = proxy_header(&case);
@@ -220,7 +220,7 @@ fn a_header_goes_before_the_clients_data_and_moves_its_numbers() {
         assert_eq!(options(&answer)[2..], (1_460 - len as u16).to_be_bytes());
         let (seen, _) = case.client((ACK, 101, 901), b"");
         assert_eq!((seen.tcp, seen.payload), ((ACK, 101, 901), header.clone()));
-        // It may have been lost: the first data bring it again.
+        // The header may have been lost, so the first data segment carries it again.
         let (seen, _) = case.client((ACK, 101, 901), b"question");
         let both = [&header[..], b"question"].concat();
         assert_eq!((seen.tcp, seen.payload), ((ACK, 101, 901), both));
@@ -228,14 +228,14 @@ fn a_header_goes_before_the_clients_data_and_moves_its_numbers() {
         assert_eq!(seen.tcp, (ACK, 901, 101));
         let (seen, _) = case.client((ACK, 101, 901), b"question");
         assert_eq!((seen.tcp, &seen.payload[..]), ((ACK, 101 + len, 901), &b"question"[..]));
-        // Selective acknowledgements count as everything else of the backend.
+        // SACK edges are shifted like the backend's acknowledgement number.
         let edges = [120 + len, 130 + len].map(u32::to_be_bytes).concat();
         let sack = [&[1, 1, 5, 10][..], &edges].concat();
         let (seen, frame) = case.backend((ACK, 901, 109 + len), b"answer", &sack);
         assert_eq!(seen.tcp, (ACK, 901, 109));
         assert_eq!(options(&frame)[2..], [120u32, 130].map(u32::to_be_bytes).concat());
 
-        // Whoever takes the session over goes on counting.
+        // A director that takes over the session applies the same shift.
         let record = case.session(TCP).unwrap();
         assert!(record.flags.has(SessionFlags::PREFACED.with(SessionFlags::PREFACE_HEARD)));
         let mut next = self::case(ClientAddress::ProxyV2, None, six);
@@ -244,7 +244,7 @@ fn a_header_goes_before_the_clients_data_and_moves_its_numbers() {
         assert_eq!((seen.tcp, &seen.payload[..]), ((ACK, 109 + len, 907), &b"more"[..]));
         let (seen, _) = next.backend((ACK, 907, 113 + len), b"", &[]);
         assert_eq!(seen.tcp, (ACK, 907, 113));
-        // A reset has the number that the backend expects, and ends the session.
+        // A reset gets the sequence number that the backend expects, and ends the session.
         let (seen, _) = next.client((RST, 113, 0), b"");
         assert_eq!(seen.tcp.1, 113 + len);
         assert!(next.session(TCP).unwrap().flags.closing());
@@ -271,7 +271,7 @@ fn reused_port_gets_a_new_session_and_header() {
     assert_eq!((seen.tcp.1, seen.payload), (70_001, [&header[..], b"question"].concat()));
 }
 
-/// A connection with an acknowledged header, on which the client's next number is 101.
+/// A connection whose PROXY header was acknowledged, and whose client's next sequence number is 101.
 fn proxied() -> Case {
     let mut case = case(ClientAddress::ProxyV2, None, (false, false));
     case.client((SYN, 100, 0), b"");
@@ -328,9 +328,9 @@ fn lost_data_are_retransmitted_after_both_fins() {
     assert_eq!((seen.tcp.1, &seen.payload[..]), (129, &b"question"[..]));
 }
 
-/// The lane moves them as the worker does.
+/// The fast lane shifts sequence numbers in the same way as the worker.
 #[test]
-fn numbers_are_moved_in_the_fast_lane_too() {
+fn fast_lane_also_shifts_sequence_numbers() {
     let mut case = case(ClientAddress::ProxyV2, None, (false, false));
     case.client((SYN, 100, 0), b"");
     case.backend((SYN | ACK, 900, 101), b"", &[]);
@@ -349,7 +349,7 @@ fn numbers_are_moved_in_the_fast_lane_too() {
     }
     let key = FlowKey::new(TCP, case.client, case.vip);
     assert!(case.lab.table.is_in_lane(&key), "it is there");
-    // A SYN that may be forged leaves it there.
+    // A SYN may be forged, so it does not remove the session from the fast lane.
     case.client((SYN, 70_000, 0), b"");
     assert!(case.lab.table.is_in_lane(&key));
 }

@@ -8,13 +8,13 @@ use holdfast_schema::cluster::BackendId;
 use super::support::packet::*;
 use super::support::*;
 
-/// The backend of a packet's session dies, or recovers.
+/// Rebuilds the tables so that exactly the backends in `dead` are unhealthy.
 fn judge(lab: &mut Lab, dead: &[BackendId]) {
     let healthy = |id| !dead.contains(&id);
     lab.tables = ForwardingTables::build(&cluster(), ME, &healthy, next_hops(), None);
 }
 
-/// A lab with a session that began with this packet: its local end, its backend, and that one's number.
+/// Opens a session with this packet. Returns the lab, the local endpoint, and the backend's address and ID.
 fn begin(first: &Packet) -> (Lab, std::net::SocketAddrV4, std::net::SocketAddrV4, BackendId) {
     let mut lab = Lab::new();
     let (local, backend) = verified_endpoints(&lab.sent(&first.bytes()));
@@ -23,7 +23,7 @@ fn begin(first: &Packet) -> (Lab, std::net::SocketAddrV4, std::net::SocketAddrV4
 }
 
 #[test]
-fn a_syn_that_nobody_answered_goes_to_a_healthy_backend() {
+fn unanswered_syn_moves_to_a_healthy_backend() {
     let syn = Packet::tcp(at(CLIENT, 40_000), at(VIP, WEB), SYN, 100, 0);
     let (mut lab, _, dead, id) = begin(&syn);
     assert_eq!(verified_endpoints(&lab.sent(&syn.bytes())).1, dead, "nobody knows yet");
@@ -33,14 +33,14 @@ fn a_syn_that_nobody_answered_goes_to_a_healthy_backend() {
     assert_ne!(other, dead);
     lab.sent(&Packet::tcp(other, local, SYN | ACK, 7, 101).bytes());
     assert_eq!(lab.table.sessions(), 1);
-    // Answered, it stays, whatever becomes of its backend.
+    // Once the backend has answered, the session stays with it even if it dies.
     let id = lab.table.session_of(syn.src, syn.dst).backend;
     judge(&mut lab, &[id]);
     assert_eq!(verified_endpoints(&lab.sent(&syn.bytes())).1, other);
 }
 
 #[test]
-fn a_port_is_free_again_when_its_connection_has_died_with_the_backend() {
+fn client_port_is_reusable_after_backend_death() {
     let (client, vip) = (at(CLIENT, 40_000), at(VIP, WEB));
     let syn = Packet::tcp(client, vip, SYN, 100, 0);
     let (mut lab, local, dead, id) = begin(&syn);
@@ -50,7 +50,7 @@ fn a_port_is_free_again_when_its_connection_has_died_with_the_backend() {
     lab.pass(3_000);
     let again = Packet::tcp(client, vip, SYN, 900_000, 0);
     let goes_to = |lab: &mut Lab| {
-        // Others might know a later connection; nobody does.
+        // Other directors might know a later connection, so the SYN is parked. None does.
         assert_eq!(lab.one(&again.bytes()).0, Verdict::Parked);
         lab.pass(100);
         let (verdict, sent) = lab.poll().remove(0);
@@ -66,16 +66,16 @@ fn a_port_is_free_again_when_its_connection_has_died_with_the_backend() {
     assert_eq!(lab.table.session_of(client, vip).incarnation.isn, 900_000);
 }
 
-/// The client of an established connection hears of its backend's death when its listener has waited long enough.
+/// The client of an established connection is reset once its backend has been dead for `reset-dead-after`.
 #[test]
-fn connections_to_a_dead_backend_are_reset_when_their_listener_says_so() {
+fn dead_backend_connections_are_reset_after_configured_delay() {
     let (client, vip) = (at(CLIENT, 40_000), at(VIP, WEB));
     for waits in [None, Some(5_000)] {
         let syn = Packet::tcp(client, vip, SYN, 100, 0);
         let (mut lab, local, dead, id) = begin(&syn);
         lab.sent(&Packet::tcp(dead, local, SYN | ACK, 7, 101).bytes());
         let data = Packet::tcp(client, vip, ACK, 101, 8).payload(b"data");
-        // Many, so that the fast lane has it.
+        // Send enough packets for the session to enter the fast lane.
         for _ in 0..20 {
             assert_eq!(verified_endpoints(&lab.sent(&data.bytes())).1, dead);
         }
@@ -104,7 +104,7 @@ fn connections_to_a_dead_backend_are_reset_when_their_listener_says_so() {
         let late = |lab: &mut Lab| lab.sent(&data.bytes());
         assert_eq!(verified_endpoints(&late(&mut lab)).1, dead, "it may come back");
         lab.pass(1_000);
-        // A client that only listens is made to speak.
+        // A probe makes a client that only receives send a segment, which can then be reset.
         let questions = judge(&mut lab, false);
         let old = Packet::tcp(vip, client, ACK, 7, 105).own(true).bytes();
         assert_eq!(questions, waits.map(|_| old).into_iter().collect::<Vec<_>>());
@@ -121,11 +121,11 @@ fn connections_to_a_dead_backend_are_reset_when_their_listener_says_so() {
 }
 
 #[test]
-fn datagrams_leave_a_dead_backend() {
+fn udp_flow_moves_away_from_a_dead_backend() {
     let first = Packet::udp(at(CLIENT, 40_000), at(VIP, DNS));
     let (mut lab, local, dead, id) = begin(&first);
     lab.sent(&Packet::udp(dead, local).bytes());
-    // Many, so that the fast lane has them.
+    // Send enough packets for the flow to enter the fast lane.
     for _ in 0..20 {
         assert_eq!(verified_endpoints(&lab.sent(&first.bytes())).1, dead);
     }
@@ -142,7 +142,7 @@ fn datagrams_leave_a_dead_backend() {
 }
 
 #[test]
-fn where_no_backend_is_healthy_all_stays_as_it_is() {
+fn sessions_stay_when_no_backend_is_healthy() {
     for first in [
         Packet::udp(at(CLIENT, 40_000), at(VIP, DNS)),
         Packet::tcp(at(CLIENT, 40_000), at(VIP, WEB), SYN, 100, 0),

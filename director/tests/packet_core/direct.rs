@@ -1,4 +1,4 @@
-//! Direct server return: packets reach their backend whole, and its answers go past the directors.
+//! Direct server return: packets reach their backend untranslated, and its replies bypass the directors.
 
 use std::net::IpAddr;
 
@@ -17,14 +17,14 @@ use super::support::packet::{ACK, FIN, RST, SYN};
 use super::support::*;
 
 #[test]
-fn direct_server_return_carries_packets_whole() {
+fn direct_server_return_preserves_packets() {
     let tunnels = [Tunnel::Ipip, Tunnel::Gre, Tunnel::Gue];
     for (six, protocol) in pairings().flat_map(|six| [(six, Protocol::Tcp), (six, Protocol::Udp)]) {
         for tunnel in tunnels {
             let options = ListenerOptions { tunnel, ..Default::default() };
             let mut case = Case::new(ForwardingMode::DsrTunnel, six, options);
             let sent = case.to_vip(protocol, (SYN, 100, 0), b"payload");
-            // Ethernet padding stays behind.
+            // Ethernet padding is not encapsulated.
             let got = case.lab.sent(&[write(&sent), vec![0x5a; 5]].concat());
             let (src, dst, inner) = unwrap(&got, tunnel, six.0, CLASS);
             assert_eq!(dst, case.server.ip());
@@ -41,9 +41,9 @@ fn direct_server_return_carries_packets_whole() {
     }
 }
 
-/// The backend is never heard: what the client says shows how far the connection is.
+/// The director never sees the backend's packets, so it derives the connection's state from the client's.
 #[test]
-fn a_session_whose_replies_go_past_has_a_life_of_its_own() {
+fn dsr_session_state_follows_client_segments() {
     let mut case = Case::new(ForwardingMode::DsrTunnel, (false, false), ListenerOptions::default());
     let tcp = Protocol::Tcp;
     let say = |case: &mut Case, tcp_: (u8, u32, u32), payload: &[u8]| {
@@ -57,7 +57,7 @@ fn a_session_whose_replies_go_past_has_a_life_of_its_own() {
     let open = case.session(tcp).unwrap();
     assert!(open.flags.established() && !open.flags.closing());
     say(&mut case, (ACK, 101, 901), b"question");
-    // Anybody can make up an end of it.
+    // An attacker can forge a FIN or a reset.
     for (flags, seq) in [(FIN | ACK, 9_000_000), (RST, 9_000_000), (RST | ACK, 77)] {
         say(&mut case, (flags, seq, 4_000_000_000), b"");
         assert!(!case.session(tcp).unwrap().flags.closing(), "{seq}");
@@ -68,13 +68,13 @@ fn a_session_whose_replies_go_past_has_a_life_of_its_own() {
     assert_eq!(over.idle_limit_ms(), 60_000);
     say(&mut case, (ACK, 110, 900_000), b"");
     assert!(case.session(tcp).is_some(), "who still listens keeps it");
-    // The port is used again.
+    // The client reuses the port.
     say(&mut case, (SYN, 77_000, 0), b"");
     let next = case.session(tcp).unwrap();
     assert!(next.incarnation > open.incarnation && !next.flags.established());
     say(&mut case, (ACK, 77_001, 5), b"");
     assert!(case.session(tcp).unwrap().flags.established());
-    // A reply that comes this way all the same has nowhere to go.
+    // A reply that reaches the director anyway is dropped.
     let reply = Sent {
         src: case.vip,
         dst: case.client,
@@ -85,7 +85,7 @@ fn a_session_whose_replies_go_past_has_a_life_of_its_own() {
     assert_eq!(case.lab.one(&write(&reply)).0, Verdict::Drop(DropReason::DirectReply));
 }
 
-/// What becomes of a packet in the end, when nobody else knows anything.
+/// Returns a packet's final verdict when no other director answers the query.
 fn asked_in_vain(case: &mut Case, tcp: (u8, u32, u32), payload: &[u8]) -> Verdict {
     let frame = write(&case.to_vip(Protocol::Tcp, tcp, payload));
     let verdict = case.lab.one(&frame).0;
@@ -97,9 +97,9 @@ fn asked_in_vain(case: &mut Case, tcp: (u8, u32, u32), payload: &[u8]) -> Verdic
     case.lab.poll().pop().expect("it waits no longer").0
 }
 
-/// Another director saw the end of a connection, and cannot report it.
+/// Another director saw the end of a connection, but cannot report it.
 #[test]
-fn the_next_connection_of_a_port_has_a_session_of_its_own_where_replies_go_past() {
+fn dsr_port_reuse_gets_a_new_session() {
     let mut case = Case::new(ForwardingMode::DsrL2, (false, false), ListenerOptions::default());
     for tcp in [(SYN, 100, 0), (ACK, 101, 901)] {
         case.lab.sent(&write(&case.to_vip(Protocol::Tcp, tcp, b"")));
@@ -117,9 +117,9 @@ fn the_next_connection_of_a_port_has_a_session_of_its_own_where_replies_go_past(
     case.lab.check_counters();
 }
 
-/// Anybody can make up a SYN, and what follows it.
+/// An attacker can forge a SYN and the segments that follow it.
 #[test]
-fn a_connection_in_use_is_not_replaced_by_made_up_ones_where_replies_go_past() {
+fn active_dsr_session_is_not_replaced_by_forged_handshake() {
     let mut case = Case::new(ForwardingMode::DsrL2, (false, false), ListenerOptions::default());
     for tcp in [(SYN, 100, 0), (ACK, 101, 901)] {
         case.lab.sent(&write(&case.to_vip(Protocol::Tcp, tcp, b"")));
@@ -132,9 +132,9 @@ fn a_connection_in_use_is_not_replaced_by_made_up_ones_where_replies_go_past() {
     }
 }
 
-/// Two directors saw a SYN, and chose different backends: a change of these was on its way.
+/// Two directors saw the same SYN and chose different backends, because a backend change was propagating.
 #[test]
-fn the_backend_that_a_client_has_not_agreed_with_is_told_so_with_dnat_too() {
+fn losing_dnat_duplicate_resets_its_backend() {
     let mut case = Case::new(ForwardingMode::Dnat, (false, false), ListenerOptions::default());
     case.lab.sent(&write(&case.to_vip(Protocol::Tcp, (SYN, 100, 0), b"")));
     let mut first = case.session(Protocol::Tcp).unwrap();
@@ -149,9 +149,9 @@ fn the_backend_that_a_client_has_not_agreed_with_is_told_so_with_dnat_too() {
     assert_eq!((reset.src, reset.dst, reset.tcp), (case.client, case.server, (RST, 101, 0)));
 }
 
-/// A director that has heard nothing of a connection for a while knows little of its numbers.
+/// After a connection has been idle at a director, that director's sequence numbers for it may be out of date.
 #[test]
-fn an_end_that_is_made_up_and_comes_twice_ends_no_quiet_session() {
+fn repeated_forged_fin_does_not_close_idle_session() {
     let mut case = Case::new(ForwardingMode::DsrL2, (false, false), ListenerOptions::default());
     for tcp in [(SYN, 100, 0), (ACK, 101, 901)] {
         case.lab.sent(&write(&case.to_vip(Protocol::Tcp, tcp, b"")));
@@ -165,9 +165,9 @@ fn an_end_that_is_made_up_and_comes_twice_ends_no_quiet_session() {
     case.lab.sent(&write(&case.to_vip(Protocol::Tcp, (ACK, 101, 901), b"goes on")));
 }
 
-/// The network may have lost all acknowledgements of a window but the one that comes with the end.
+/// The network may have lost all acknowledgements of a window except the one in the FIN segment.
 #[test]
-fn a_download_ends_with_its_clients_last_segment() {
+fn fin_acknowledging_a_whole_window_closes_the_session() {
     let mut case = Case::new(ForwardingMode::DsrL2, (false, false), ListenerOptions::default());
     for tcp in [(SYN, 100, 0), (ACK, 101, 901), (FIN | ACK, 150, 901 + (6 << 20))] {
         case.lab.sent(&write(&case.to_vip(Protocol::Tcp, tcp, b"")));
@@ -176,7 +176,7 @@ fn a_download_ends_with_its_clients_last_segment() {
 }
 
 #[test]
-fn a_tunnel_takes_its_share_of_the_mtu() {
+fn tunnel_overhead_reduces_the_mtu() {
     let options = ListenerOptions { tunnel: Tunnel::Gue, ..Default::default() };
     let mut case = Case::new(ForwardingMode::DsrTunnel, (true, true), options);
     let payload = vec![7; 1_500];
@@ -189,9 +189,9 @@ fn a_tunnel_takes_its_share_of_the_mtu() {
     assert_eq!(icmp.icmp_type(), Icmpv6Type::PacketTooBig { mtu: 1_452 });
 }
 
-/// A router between a director and a backend has a smaller MTU than both.
+/// A router between the director and the backend has a smaller MTU than either of them.
 #[test]
-fn clients_are_told_what_a_tunnels_way_leaves_them() {
+fn tunnel_path_mtu_is_reported_to_clients() {
     let kinds = [(Tunnel::Ipip, 0), (Tunnel::Gre, 4), (Tunnel::Gue, 8)];
     for (six, (tunnel, shim)) in pairings().flat_map(|six| kinds.map(|kind| (six, kind))) {
         let options = ListenerOptions { tunnel, ..Default::default() };
@@ -230,15 +230,15 @@ fn clients_are_told_what_a_tunnels_way_leaves_them() {
             }
             other => panic!("{other:?}"),
         }
-        // What is said of a flow that nobody has is forged, or late.
+        // An error about an unknown flow is forged or late.
         let mut other = Case::new(ForwardingMode::DsrTunnel, six, options);
         assert_eq!(other.lab.one(&error).0, Verdict::Drop(DropReason::IcmpDenied));
     }
 }
 
-/// What a router on the client's side has to say of a backend's packet is the backend's.
+/// An ICMP error from a client-side router about a backend's packet must reach that backend.
 #[test]
-fn errors_about_direct_answers_reach_their_backend() {
+fn errors_about_direct_replies_reach_their_backend() {
     let options = ListenerOptions::default();
     let mut case = Case::new(ForwardingMode::DsrTunnel, (true, false), options);
     case.lab.sent(&write(&case.to_vip(Protocol::Tcp, (SYN, 100, 0), b"")));
@@ -271,9 +271,9 @@ fn errors_about_direct_answers_reach_their_backend() {
     }
 }
 
-/// Whether it unwraps tunnels and holds the VIP shows only there.
+/// Only a check over the clients' path shows whether the backend decapsulates the tunnel and has the VIP.
 #[test]
-fn a_health_check_goes_the_way_of_clients_and_its_connection_is_ended() {
+fn reach_check_uses_client_path_and_resets_its_connection() {
     for six in pairings() {
         let mut case = Case::new(ForwardingMode::DsrTunnel, six, ListenerOptions::default());
         let service = (case.vip.ip().into(), case.vip.port());
@@ -305,7 +305,7 @@ fn a_health_check_goes_the_way_of_clients_and_its_connection_is_ended() {
             tcp: (SYN | ACK, 40, ack),
             payload: b"",
         };
-        // Left of an earlier check, it would answer in the place of this one.
+        // A connection left from an earlier check is reset. Otherwise it would answer instead of this one.
         let reset = case.lab.sent(&write(&answer(9)));
         assert_eq!((arrives(&reset).dst, arrives(&reset).tcp), (case.vip, (RST, 9, 0)));
         assert_eq!(case.lab.table.reach().answer(&check), None);

@@ -1,4 +1,4 @@
-//! Packets that may be of a later connection than the record that this director has of their key.
+//! Tests packets that may belong to a later connection than this director's possibly stale record for their key.
 
 use std::net::SocketAddrV4;
 
@@ -12,8 +12,8 @@ use super::misses::{Foreign, foreign, found};
 use super::support::packet::*;
 use super::support::*;
 
-/// An open session of another director, of which this one has only been told; and the next use of its
-/// client's port, of which it has not.
+/// A director with a remotely learned record of an open session. The client has since reused its port, but this
+/// director has no record of the new connection.
 struct Stale {
     lab: Lab,
     f: Foreign,
@@ -21,7 +21,7 @@ struct Stale {
     new_local: SocketAddrV4,
 }
 
-/// The numbers of both connections: the client's and the backend's next.
+/// The next sequence numbers (client, backend) of the old and of the new connection.
 const OLD: (u32, u32) = (101, 501);
 const NEW: (u32, u32) = (0x9000_0001, 0x5000_0001);
 
@@ -54,18 +54,18 @@ impl Stale {
         Stale { lab, f, new, new_local }
     }
 
-    /// Data of the client with these numbers.
+    /// A client data segment with these sequence and acknowledgement numbers.
     fn data(&self, (seq, ack): (u32, u32)) -> Packet {
         Packet::tcp(self.f.client, self.f.vip, ACK, seq, ack).payload(b"data")
     }
 
-    /// What asks the old connection's backend for its numbers.
+    /// The probe that asks the old connection's backend for its sequence numbers.
     fn probe(&self) -> Vec<u8> {
         let old = (OLD.0.wrapping_sub(1), OLD.1);
         Packet::tcp(self.f.local, self.f.backend, ACK, old.0, old.1).own(false).bytes()
     }
 
-    /// What a pass of the sweep has to tell.
+    /// The changes that one pass of the sweep proposes.
     fn updates(&mut self) -> Vec<SessionChange> {
         let policy = SweepPolicy::CALM;
         let mut told = Vec::new();
@@ -81,14 +81,14 @@ impl Stale {
         told.into_iter().map(|(_, change)| change).collect()
     }
 
-    /// It goes to the old connection's backend at once.
+    /// Asserts that the packet is forwarded at once to the old connection's backend.
     #[track_caller]
     fn goes_on(&mut self, packet: &Packet) {
         let sent = self.lab.sent(&packet.bytes());
         assert_eq!(sent, packet.forwarded(self.f.local, self.f.backend).bytes());
     }
 
-    /// Data of the next connection is asked about, and goes the way that its director tells.
+    /// Asserts that data of the new connection causes a query, and is forwarded by the record in the answer.
     #[track_caller]
     fn begins_anew(&mut self) {
         let data = self.data(NEW);
@@ -98,7 +98,7 @@ impl Stale {
         assert_eq!(self.lab.answer(found(&question, &self.new)), [(Verdict::Transmit, to)]);
     }
 
-    /// What waits is released because nobody knows about it.
+    /// Answers the query with "don't know", and returns the released packets.
     fn nobody_knows(&mut self) -> Vec<(Verdict, Vec<u8>)> {
         let id = self.lab.questions()[0].id;
         self.lab.answer(MissAnswer::DontKnow { id })
@@ -106,7 +106,7 @@ impl Stale {
 }
 
 #[test]
-fn an_open_session_keeps_what_fits_it() {
+fn only_segments_within_the_window_skip_revalidation() {
     const WINDOW: u32 = 1 << 24;
     for (seq, ack) in [
         OLD,
@@ -124,9 +124,9 @@ fn an_open_session_keeps_what_fits_it() {
     }
 }
 
-/// A director that was out of touch still has the last connection of this port, open.
+/// A director that was out of contact still has the port's previous connection as an open session.
 #[test]
-fn what_does_not_fit_an_open_session_is_asked_about() {
+fn mismatching_segment_triggers_revalidation() {
     type Answer = fn(u64) -> MissAnswer;
     let nobody: [Option<Answer>; 3] = [
         Some(|id| MissAnswer::DontKnow { id }),
@@ -156,16 +156,16 @@ fn what_does_not_fit_an_open_session_is_asked_about() {
         if n == 0 {
             let to = data.forwarded(stale.new_local, stale.f.backend).bytes();
             assert_eq!(released, [(Verdict::Transmit, to)]);
-            // Those behind it need not ask.
+            // Later packets need no query.
             let more = stale.data((NEW.0 + 4, NEW.1));
             let to = more.forwarded(stale.new_local, stale.f.backend).bytes();
             assert_eq!(stale.lab.sent(&more.bytes()), to);
         } else {
-            // The old backend would reset the connection: it is asked for its numbers. The client tries again,
-            // and is asked about again.
+            // The old backend would reset the connection, so it gets a probe for its sequence numbers instead. The
+            // client's retransmission causes another query.
             assert_eq!(released, [(Verdict::Transmit, stale.probe())], "{n}");
             assert_eq!(stale.lab.one(&data.bytes()).0, Verdict::Parked);
-            // Whoever has seen more of the connection shows that the segment fits.
+            // A director with more recent sequence numbers confirms that the segment matches.
             let id = stale.lab.questions()[0].id;
             let mut fresh = stale.f.record.clone();
             (fresh.client, fresh.backend_seen) = (seen(NEW.0, NEW.1), seen(NEW.1, NEW.0));
@@ -179,9 +179,9 @@ fn what_does_not_fit_an_open_session_is_asked_about() {
     }
 }
 
-/// Much was sent since anybody told of the connection, which nobody needs to know.
+/// A fast connection has sent much data since its record was last updated, and no director need have seen it.
 #[test]
-fn a_fast_session_goes_on_whoever_answers() {
+fn fast_session_continues_without_an_answer() {
     const FAR: u32 = 1 << 25;
     for (upload, other_way, goes_on) in [
         (true, 0, true),
@@ -191,7 +191,7 @@ fn a_fast_session_goes_on_whoever_answers() {
         (false, 0, true),
         (false, 1 << 19, true),
         (false, 1 << 21, false),
-        // It repeats what got lost.
+        // The client retransmits lost data.
         (false, u32::MAX - 1_000, true),
     ] {
         let mut stale = Stale::new(44_208);
@@ -203,14 +203,14 @@ fn a_fast_session_goes_on_whoever_answers() {
         let expected = if goes_on { to } else { stale.probe() };
         assert_eq!(released, [(Verdict::Transmit, expected)], "{upload} {other_way}");
         if !goes_on {
-            // The backend answers the probe with its numbers. It is never held to be refuted.
+            // The backend answers the probe with its sequence numbers. A backend's segment is never treated as refuted.
             let reply = (OLD.1.wrapping_add(down), OLD.0.wrapping_add(up));
             let reply = Packet::tcp(stale.f.backend, stale.f.local, ACK, reply.0, reply.1);
             assert_eq!(stale.lab.one(&reply.bytes()).0, Verdict::Parked);
             let released = stale.nobody_knows();
             let to = reply.forwarded(stale.f.vip, stale.f.client).bytes();
             assert_eq!(released, [(Verdict::Transmit, to)]);
-            // All hear of it at once: the client's next try may come to another director.
+            // The update is proposed at once, because the client's retransmission may reach another director.
             let told = stale.updates();
             let [SessionChange::Update(update)] = &told[..] else { panic!("{told:?}") };
             let half = update.backend_seen.as_ref().map(|half| (half.seq, half.ack));
@@ -223,13 +223,13 @@ fn a_fast_session_goes_on_whoever_answers() {
 }
 
 #[test]
-fn so_is_what_comes_from_the_backend() {
+fn mismatching_backend_segment_triggers_revalidation() {
     let mut stale = Stale::new(44_202);
     let reply = Packet::tcp(stale.f.backend, stale.f.local, ACK, NEW.1, NEW.0).payload(b"reply");
     assert_eq!(stale.lab.one(&reply.bytes()).0, Verdict::Parked);
     let question = stale.lab.questions()[0];
     assert_eq!((question.key, question.kind), (stale.f.record.reply, MissKind::LipReply));
-    // The local port was taken again for another client.
+    // The local port was reused for another client.
     let other = at(*stale.f.client.ip(), 999);
     let mut new = stale.new.clone();
     (new.key.src_port, new.reply) = (other.port(), stale.f.record.reply);
@@ -238,10 +238,10 @@ fn so_is_what_comes_from_the_backend() {
 }
 
 #[test]
-fn what_was_seen_here_is_not_asked_about() {
+fn locally_seen_session_is_not_revalidated() {
     let mut stale = Stale::new(44_203);
     stale.goes_on(&stale.data(OLD));
-    // A jump too soon to have come from elsewhere: it goes on, and nothing is noted of it.
+    // This jump comes too soon to be due to traffic through another director. It is forwarded but not recorded.
     stale.lab.pass(199);
     stale.goes_on(&stale.data(NEW));
     stale.lab.pass(5_000);
@@ -252,7 +252,7 @@ fn what_was_seen_here_is_not_asked_about() {
 }
 
 #[test]
-fn a_syn_of_another_opening_is_asked_about_and_then_its_backends_business() {
+fn syn_with_new_isn_is_revalidated_then_forwarded() {
     for told in [true, false] {
         let mut stale = Stale::new(44_204);
         let again = Packet::tcp(stale.f.client, stale.f.vip, SYN, OLD.0 - 1, 0);
@@ -272,9 +272,9 @@ fn a_syn_of_another_opening_is_asked_about_and_then_its_backends_business() {
     }
 }
 
-/// The old connection has ended at another director; its backend's end of it can take the next one.
+/// The old connection ended at another director, so its backend can accept a new connection on the same ports.
 #[test]
-fn a_connection_that_the_old_backend_accepts_gets_a_record_of_its_own() {
+fn new_connection_accepted_by_old_backend_gets_new_record() {
     let mut stale = Stale::new(44_207);
     let f = &stale.f;
     let syn = Packet::tcp(f.client, f.vip, SYN, NEW.0 - 1, 0);
@@ -299,20 +299,20 @@ fn a_connection_that_the_old_backend_accepts_gets_a_record_of_its_own() {
         true
     });
     assert_eq!(young.len(), 3, "its homes are told that it is there, answered, and established");
-    // The same SYN has opened a session at the other director, before it was stopped.
+    // The same SYN opened a session at the other director before that director was stopped.
     let mut twin = stale.new.clone();
     (twin.incarnation.stamp, twin.flags) = (reborn.incarnation.stamp + 1, F::CLIENT_OPENED);
     stale.lab.table.created(&twin);
     stale.goes_on(&stale.data(NEW));
-    // Late news of the old connection is no news of this one.
+    // A late expiry of the old connection does not affect the new one.
     stale.lab.table.expired(&stale.f.record.key, &stale.f.record.incarnation);
     stale.goes_on(&stale.data(NEW));
     assert_eq!(stale.lab.table.class_used(&stale.f.record.reply), 1);
 }
 
-/// What a backend's SYN-ACK of another opening makes of the session it comes over.
+/// Tests when a backend's SYN-ACK for a different SYN starts a new incarnation of the session that it matches.
 #[test]
-fn a_backends_answer_to_another_opening_is_no_stray_one() {
+fn syn_ack_for_another_syn_can_signal_port_reuse() {
     let closed = [F::CLIENT_FIN, F::BACKEND_FIN];
     for (flags, seen_here, foreign_syn, reborn) in [
         (&[][..], true, false, false),
@@ -356,9 +356,9 @@ fn a_backends_answer_to_another_opening_is_no_stray_one() {
     }
 }
 
-/// The SYN-ACK to a SYN with data (RFC 7413) acknowledges these as well.
+/// The SYN-ACK for a SYN with data (RFC 7413) may acknowledge the data as well.
 #[test]
-fn the_answer_to_an_opening_with_data_is_of_that_opening() {
+fn syn_ack_acknowledging_syn_data_keeps_the_session() {
     let mut lab = Lab::new();
     let syn = Packet::tcp(at(CLIENT, 44_210), at(VIP, WEB), SYN, 100, 0).payload(b"early");
     let (local, backend) = super::full_nat::open(&mut lab, &syn);
@@ -374,7 +374,7 @@ fn the_answer_to_an_opening_with_data_is_of_that_opening() {
 }
 
 #[test]
-fn a_later_use_that_finds_no_place_does_not_go_by_the_earlier() {
+fn rejected_newer_record_does_not_fall_back_to_older() {
     let mut stale = Stale::new(44_205);
     let mut cluster = cluster();
     let backends = &mut cluster.groups.get_mut("web").unwrap().backends;
@@ -389,9 +389,9 @@ fn a_later_use_that_finds_no_place_does_not_go_by_the_earlier() {
     assert_eq!(stale.lab.answer(found(&question, &stale.new)), dropped);
 }
 
-/// Those whose session is not known at all need the questions more.
+/// The remaining query budget is reserved for packets whose session is completely unknown.
 #[test]
-fn without_means_to_ask_an_open_session_goes_on_by_what_does_not_refute_it() {
+fn without_query_budget_unrefuted_segments_are_forwarded() {
     let config = CoreConfig { ask_burst: 4, ..CoreConfig::for_workers(1_000, 1) };
     let mut stale = Stale::with(44_206, config);
     for port in 1..4 {
@@ -402,17 +402,17 @@ fn without_means_to_ask_an_open_session_goes_on_by_what_does_not_refute_it() {
     assert_eq!(stale.lab.sent(&refuted), stale.probe());
     stale.lab.check_counters();
     stale.goes_on(&stale.data((NEW.0, OLD.1)));
-    // Nor does one that cannot wait.
+    // A packet that is too large to be parked is also forwarded without a query.
     let config = CoreConfig { waiting_bytes: 200, ..CoreConfig::for_workers(1_000, 1) };
     let mut stale = Stale::with(44_206, config);
     stale.goes_on(&Packet { payload: vec![1; 1_000], ..stale.data((NEW.0, OLD.1)) });
     assert_eq!(stale.lab.counters().count(Count::Parked), 0);
 }
 
-/// The client took its port again at another director, which died before it could tell: by the record
-/// of the old connection the packets of the new one would go to a backend that resets it.
+/// The client reused its port at another director, which died before it could report that. By the old connection's
+/// record, the new connection's packets would go to a backend that resets it.
 #[test]
-fn packets_of_a_later_connection_do_not_go_by_the_record_of_an_earlier_one() {
+fn new_connection_is_not_forwarded_by_closed_record() {
     let f = foreign(44_100, false);
     let mut old = f.record.clone();
     for flag in [F::BACKEND_ANSWERED, F::ESTABLISHED, F::CLIENT_FIN, F::BACKEND_FIN] {
@@ -437,20 +437,20 @@ fn packets_of_a_later_connection_do_not_go_by_the_record_of_an_earlier_one() {
         assert_eq!(lab.poll(), [], "the old record answers nothing");
         let released = lab.answer(found(&question, told));
         if told == &old {
-            // That others have the same record proves nothing.
+            // It proves nothing that other directors have the same old record.
             assert_eq!(released, [(Verdict::Drop(DropReason::MissUnknown), data.bytes())]);
             continue;
         }
         assert_eq!(released, [(Verdict::Transmit, data.forwarded(new_local, f.backend).bytes())]);
-        // Those behind it need not ask.
+        // Later packets need no query.
         let more = Packet::tcp(f.client, f.vip, ACK, NEW.0 + 3, NEW.1).payload(b"more");
         assert_eq!(lab.sent(&more.bytes()), more.forwarded(new_local, f.backend).bytes());
     }
 }
 
-/// A client takes its port again within milliseconds, at another director, and comes back here.
+/// A client reuses its port within milliseconds at another director, and its packets then return to this one.
 #[test]
-fn what_comes_right_behind_the_end_of_a_connection_may_be_of_the_next_one() {
+fn port_reuse_right_after_close_is_revalidated() {
     let mut stale = Stale::new(44_211);
     stale.goes_on(&stale.data(OLD));
     let mut over = stale.f.record.clone();
@@ -460,9 +460,9 @@ fn what_comes_right_behind_the_end_of_a_connection_may_be_of_the_next_one() {
     stale.begins_anew();
 }
 
-/// One end of a connection is seen to close here, the other one elsewhere.
+/// This director sees one side's FIN, and another director sees the other side's.
 #[test]
-fn what_comes_right_behind_one_end_of_a_connection_may_be_of_the_next_one() {
+fn port_reuse_right_after_half_close_is_revalidated() {
     for client_closes in [true, false] {
         let half_closed = |port| {
             let mut stale = Stale::new(port);
@@ -479,7 +479,7 @@ fn what_comes_right_behind_one_end_of_a_connection_may_be_of_the_next_one() {
         };
         let mut stale = half_closed(44_212);
         stale.begins_anew();
-        // Nor does it go to the old backend if nobody knows.
+        // The data does not go to the old backend even if no director knows the new connection.
         let mut stale = half_closed(44_213);
         assert_eq!(stale.lab.one(&stale.data(NEW).bytes()).0, Verdict::Parked);
         let released = stale.nobody_knows();
@@ -490,23 +490,23 @@ fn what_comes_right_behind_one_end_of_a_connection_may_be_of_the_next_one() {
     }
 }
 
-/// A connection lives on for as long as one end still sends.
+/// A connection stays alive as long as one side still sends.
 #[test]
-fn a_half_closed_connection_goes_on() {
+fn half_closed_connection_keeps_forwarding() {
     const FAR: u32 = (1 << 24) + 1;
     let mut stale = Stale::new(44_214);
     let (client, vip) = (stale.f.client, stale.f.vip);
     stale.goes_on(&stale.data(OLD));
     stale.goes_on(&Packet::tcp(client, vip, FIN | ACK, OLD.0 + 4, OLD.1));
     let acked = |ack| Packet::tcp(client, vip, ACK, OLD.0 + 5, ack);
-    // What its backend sends is forwarded at once, whatever came by other directors meanwhile.
+    // The backend's segments are forwarded at once, however much data passed through other directors meanwhile.
     let (local, backend) = (stale.f.local, stale.f.backend);
     for seq in [OLD.1, OLD.1 + 1_000, OLD.1 + 1_000 + FAR] {
         let down = Packet::tcp(backend, local, ACK, seq, OLD.0 + 5).payload(b"more");
         assert_eq!(stale.lab.sent(&down.bytes()), down.forwarded(vip, client).bytes());
         stale.goes_on(&acked(seq + 4));
     }
-    // Its client acknowledges what nobody told of: that is asked about once, and goes on.
+    // The client acknowledges data that no director reported. That causes one query, and is then forwarded.
     let far = acked(OLD.1 + 1_000 + 3 * FAR);
     assert_eq!(stale.lab.one(&far.bytes()).0, Verdict::Parked);
     let to = far.forwarded(local, backend).bytes();
@@ -515,9 +515,9 @@ fn a_half_closed_connection_goes_on() {
     stale.lab.check_counters();
 }
 
-/// A client acknowledges late what came with the backend's FIN; a director that nobody answers forwards it.
+/// A client's late ACK for the data that came with the backend's FIN is forwarded even if no director answers queries.
 #[test]
-fn the_last_segments_of_a_connection_are_not_asked_about() {
+fn final_ack_is_not_revalidated() {
     let f = foreign(44_101, false);
     let mut over = opened(&f.record, OLD);
     over.flags = over.flags.with(F::CLIENT_FIN).with(F::BACKEND_FIN);
@@ -526,7 +526,7 @@ fn the_last_segments_of_a_connection_are_not_asked_about() {
     lab.table.created(&over);
     let last = Packet::tcp(f.client, f.vip, ACK, OLD.0 + 1, OLD.1 + 1_000);
     assert_eq!(lab.sent(&last.bytes()), last.forwarded(f.local, f.backend).bytes());
-    // Without numbers nobody can tell.
+    // Without sequence numbers in the record, the segment cannot be matched to the connection.
     (over.client, over.backend_seen) = (seen(0, 0), seen(0, 0));
     over.flags = f.record.flags.with(F::CLIENT_FIN).with(F::BACKEND_FIN);
     let mut lab = Lab::new();

@@ -1,4 +1,4 @@
-//! What is dropped, and under which name.
+//! Tests which packets are dropped, and with which reason.
 
 use holdfast_director::core::{CoreConfig, Count, DropReason, Verdict};
 
@@ -12,7 +12,7 @@ fn syn(port: u16) -> Packet {
     Packet::tcp(at(CLIENT, port), at(VIP, WEB), SYN, 1, 0)
 }
 
-/// A frame with bytes of its IP header changed and the checksum right again.
+/// A frame with one byte of its IP header changed and the header checksum recomputed.
 fn with_ip_byte(packet: &Packet, offset: usize, value: u8) -> Vec<u8> {
     with_ip_bytes(packet, &[(offset, value)])
 }
@@ -33,7 +33,7 @@ fn with_ip_bytes(packet: &Packet, changes: &[(usize, u8)]) -> Vec<u8> {
 }
 
 #[test]
-fn every_malformation_is_dropped_by_name() {
+fn each_malformation_has_its_drop_reason() {
     let tcp = syn(1000);
     let udp = Packet::udp(at(CLIENT, 1000), at(VIP, DNS)).payload(b"abc");
     let changed = |packet: &Packet, at: usize, value: u8| {
@@ -83,7 +83,7 @@ fn every_malformation_is_dropped_by_name() {
 }
 
 #[test]
-fn what_cannot_be_opened_is_dropped_by_name() {
+fn each_failed_open_has_its_drop_reason() {
     let from = |a, b, c, d| at(std::net::Ipv4Addr::new(a, b, c, d), 999);
     let flags = |flags| Packet::tcp(at(CLIENT, 7), at(VIP, WEB), flags, 1, 0);
     for (name, packet, reason) in [
@@ -182,8 +182,8 @@ fn a_full_table_refuses_new_sessions_and_keeps_the_old() {
 }
 
 #[test]
-fn exhausted_ports_go_to_the_next_lip_then_to_the_next_backend_then_are_named() {
-    // One bucket, so that one class is used up quickly: clients whose flows all hash to it.
+fn port_exhaustion_tries_next_lip_then_next_backend() {
+    // Use only clients whose flows hash to one bucket, so that its port class is exhausted quickly.
     let target = KEY.bucket(holdfast_schema::flow::Protocol::Udp, &CLIENT.into(), 1);
     let clients = (1..=255u8)
         .flat_map(|host| (1..=u16::MAX).map(move |port| (host, port)))
@@ -209,16 +209,16 @@ fn exhausted_ports_go_to_the_next_lip_then_to_the_next_backend_then_are_named() 
             }
         }
     }
-    // 2 LIPs x 3 backends x 1008 ports of a class; classes that share a count leave a few.
+    // 2 LIPs x 3 backends x 1008 ports per class. Classes that share a usage counter leave a few ports unused.
     assert!((6_000..=6_048).contains(&opened), "{opened}");
     assert_eq!(refused, 50);
     assert!(lab.counters().count(Count::OpenedNextLip) > 0);
     assert!(lab.counters().count(Count::OpenedNextBackend) > 0);
 }
 
-/// Sessions that live long hold ports next to each other, and the cursor comes back to them.
+/// Long-lived sessions hold adjacent ports, and the cursor eventually returns to them.
 #[test]
-fn a_run_of_taken_ports_hides_no_free_one() {
+fn free_port_is_found_after_long_run_of_used_ports() {
     const RUN: u16 = 800;
     let (client, vip) = (at(CLIENT, 1), at(VIP, DNS));
     let mut source = Lab::new();
@@ -245,7 +245,7 @@ fn a_run_of_taken_ports_hides_no_free_one() {
     assert!(local.port() >= 1_024 + RUN * 64);
 }
 
-/// Nothing is held for a packet that goes nowhere.
+/// A packet that cannot be forwarded must not allocate a session.
 #[test]
 fn no_session_is_opened_for_a_packet_that_cannot_be_sent() {
     let mut lab = Lab::new();
@@ -255,7 +255,7 @@ fn no_session_is_opened_for_a_packet_that_cannot_be_sent() {
     lab.sent(&expired.bytes());
     assert_eq!(lab.counters().count(Count::AnsweredTtl), 1);
     assert_eq!(lab.table.stats().sessions, 0);
-    // A backend without a next hop does not take its clients with it.
+    // Clients of a backend without a next hop are scheduled to another backend.
     let mut cluster = cluster();
     let web = cluster.groups.get_mut("web").unwrap();
     let first = web.backends.values_mut().next().unwrap();
@@ -268,7 +268,7 @@ fn no_session_is_opened_for_a_packet_that_cannot_be_sent() {
 }
 
 #[test]
-fn a_packet_too_big_without_df_goes_on_in_parts_unless_it_has_options() {
+fn oversized_packet_without_df_is_fragmented_unless_it_has_options() {
     let mut lab = Lab::new();
     let (client, vip) = (at(CLIENT, 50), at(VIP, NARROW_WEB));
     open_answered(&mut lab, &Packet::tcp(client, vip, SYN, 1, 0), 1);
@@ -279,7 +279,7 @@ fn a_packet_too_big_without_df_goes_on_in_parts_unless_it_has_options() {
     assert_eq!((verdict, rest.len(), rest[0].0), (Verdict::Transmit, 1, Verdict::Transmit));
     assert_eq!(first.len() + rest[0].1.len(), whole + 34, "each has its own headers");
     let mut bytes = big.bytes();
-    // Four bytes of data become an option: no-ops.
+    // Insert four bytes of no-operation IP options.
     bytes[14] = 0x46;
     bytes.splice(34..34, [1; 4]);
     let total = u16::from_be_bytes([bytes[16], bytes[17]]) + 4;

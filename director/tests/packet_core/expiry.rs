@@ -1,4 +1,4 @@
-//! The ends of an expired connection: probes, their answers, resets, and signs of life.
+//! Tests the expiry of idle connections: probes of both endpoints, their answers, resets, and signs of life.
 
 use holdfast_director::core::{Count, DropReason, MissAnswer, Verdict};
 use holdfast_director::session::{SweepPolicy, Sweeper};
@@ -17,7 +17,7 @@ mod others;
 
 const IDLE_MS: u64 = 900_000;
 
-/// Every shard: whoever leads them probes for owners that have departed.
+/// All shards. A shard's leader sends the probes for sessions whose owner has departed.
 const ALL: [ShardId; 16] = {
     let mut all = [ShardId(0); 16];
     let mut at = 0;
@@ -28,7 +28,7 @@ const ALL: [ShardId; 16] = {
     all
 };
 
-/// A director with a connection through it, and its sweep.
+/// A director with one connection and a sweeper.
 struct Case {
     lab: Lab,
     sweeper: Sweeper,
@@ -37,16 +37,16 @@ struct Case {
     vip: SocketAddrV4,
     local: SocketAddrV4,
     backend: SocketAddrV4,
-    /// What the ends send next.
+    /// The next sequence numbers of the two endpoints.
     client_next: u32,
     backend_next: u32,
 }
 
-/// The sequence numbers at which a connection begins.
+/// The initial sequence numbers of a connection.
 type Isns = (u32, u32);
 
 impl Case {
-    /// A connection on which both sides have sent something, and come to rest.
+    /// A connection on which both sides have sent data and are now idle.
     fn new((client_isn, backend_isn): Isns) -> Case {
         let mut lab = Lab::new();
         let (client, vip) = (at(CLIENT, 44_000), at(VIP, WEB));
@@ -93,7 +93,7 @@ impl Case {
         self.lab.table.session_of(self.client, self.vip)
     }
 
-    /// One pass of the sweep; the frames of the probes that it wants.
+    /// Runs one pass of the sweep, and returns the frames of the probes that it requested.
     fn sweep(&mut self) -> Vec<Vec<u8>> {
         let policy = SweepPolicy { departed: &self.departed, leads: &ALL, ..SweepPolicy::CALM };
         let lab = &mut self.lab;
@@ -118,7 +118,7 @@ impl Case {
         frames
     }
 
-    /// The idle timeout passes, and the store lets the session expire.
+    /// Lets the idle timeout pass and the store expire the session.
     fn expire(&mut self) {
         let (key, incarnation) = (self.key(), self.record().incarnation);
         self.lab.pass(4_000);
@@ -128,7 +128,7 @@ impl Case {
         self.lab.table.expired(&key, &incarnation);
     }
 
-    /// It expires, others had their time for a veto, and the probes are sent.
+    /// Expires the session, waits for the time in which others may cancel the expiry, and returns the probes.
     fn probed(&mut self) -> Vec<Vec<u8>> {
         self.expire();
         self.lab.pass(1_999);
@@ -141,7 +141,7 @@ impl Case {
         FlowKey::new(Protocol::Tcp, self.client.into(), self.vip.into())
     }
 
-    /// What an end at rest answers to an old segment.
+    /// The answers of the idle client and the idle backend to a probe.
     fn answers(&self) -> [Packet; 2] {
         let (c, b) = (self.client_next, self.backend_next);
         [
@@ -150,20 +150,20 @@ impl Case {
         ]
     }
 
-    /// The first answer of an end at rest ends here.
+    /// Asserts that the director consumes an idle endpoint's answer instead of forwarding it.
     #[track_caller]
     fn keeps_to_itself(&mut self, answer: &Packet) {
         let verdict = self.lab.one(&answer.bytes()).0;
         assert_eq!(verdict, Verdict::Drop(DropReason::EndAtRest));
     }
 
-    /// Resets that clients and backends were sent.
+    /// The numbers of resets sent to clients and to backends.
     fn resets(&self) -> (u64, u64) {
         let count = |count| self.lab.counters().count(count);
         (count(Count::ExpiredClientsReset), count(Count::ExpiredBackendsReset))
     }
 
-    /// What becomes of an answer about which the others were asked, who know nothing of the other end.
+    /// Returns the frame sent for an answer after a query shows that no director knows about the other endpoint.
     #[track_caller]
     fn sent_unless_others_know(&mut self, answer: &Packet) -> Vec<u8> {
         sent_unless_others_know(&mut self.lab, answer)
@@ -191,8 +191,8 @@ fn sent_unless_others_know(lab: &mut Lab, answer: &Packet) -> Vec<u8> {
 }
 
 #[test]
-fn a_connection_whose_two_ends_answer_stays() {
-    // Numbers anywhere, and numbers that wrap between the handshake and the end.
+fn connection_is_kept_when_both_endpoints_answer() {
+    // Ordinary sequence numbers, and ones that wrap during the connection.
     for isns in [(100, 5_000), (u32::MAX - 20, u32::MAX - 500), (u32::MAX, u32::MAX - 1_001)] {
         let mut case = Case::new(isns);
         let (c, b) = (case.client_next, case.backend_next);
@@ -211,16 +211,16 @@ fn a_connection_whose_two_ends_answer_stays() {
         assert_eq!(case.lab.counters().count(Count::IdleKept), 1);
         case.lab.pass(1_000);
         assert_eq!(case.sweep(), Vec::<Vec<u8>>::new());
-        // Until the next time.
+        // The probes are repeated at the next expiry.
         assert_eq!(case.probed(), expected, "{isns:?}");
         assert_eq!(case.resets(), (0, 0));
     }
 }
 
-/// It says that it is at rest before the other says that it lives: that one has sent something that is
-/// lost, or on its way, or went over a director that this one knew nothing of.
+/// One endpoint answers as idle before the other shows a sign of life. The other has sent data that was lost, is still
+/// in flight, or passed through a director that this one did not know about.
 #[test]
-fn who_answers_first_is_not_reset_before_the_other_is_heard() {
+fn first_responder_is_not_reset_before_its_peer_answers() {
     for backend_first in [true, false] {
         let mut case = Case::new((100, 5_000));
         assert_eq!(case.probed().len(), 2);
@@ -229,7 +229,7 @@ fn who_answers_first_is_not_reset_before_the_other_is_heard() {
             std::mem::swap(&mut rests, &mut lives);
         }
         case.keeps_to_itself(&rests);
-        // What the network repeats is no second answer.
+        // A duplicate made by the network does not count as a second answer.
         case.lab.pass(300);
         case.keeps_to_itself(&rests);
         let lives = with_numbers(lives, 582, 0);
@@ -245,10 +245,10 @@ fn who_answers_first_is_not_reset_before_the_other_is_heard() {
     }
 }
 
-/// It is dead.
+/// The silent endpoint is dead.
 #[test]
-fn an_end_whose_other_one_is_silent_is_reset_at_its_second_answer() {
-    // Numbers anywhere, and numbers that wrap between the handshake and the end.
+fn endpoint_with_silent_peer_is_reset_at_second_answer() {
+    // Ordinary sequence numbers, and ones that wrap during the connection.
     let isns = [(100, 5_000), (u32::MAX - 20, u32::MAX - 500), (u32::MAX, u32::MAX - 1_001)];
     for (isns, of_client) in isns.into_iter().flat_map(|isns| [(isns, true), (isns, false)]) {
         for lost in [false, true] {
@@ -268,7 +268,7 @@ fn an_end_whose_other_one_is_silent_is_reset_at_its_second_answer() {
             let reset = Packet::tcp(src, dst, RST, number, 0).own(of_client);
             assert_eq!(case.sent_unless_others_know(&answer), reset.bytes());
             assert_eq!(case.resets(), if of_client { (1, 0) } else { (0, 1) });
-            // The other one is probed in vain, three times in all.
+            // The silent endpoint is probed three times in total.
             if !lost {
                 case.lab.pass(1_000);
                 assert_eq!(case.sweep().len(), 1);
@@ -282,9 +282,9 @@ fn an_end_whose_other_one_is_silent_is_reset_at_its_second_answer() {
     }
 }
 
-/// What an end showed once says nothing when the session's time is over again.
+/// An endpoint's earlier answer does not count when the session expires again.
 #[test]
-fn what_was_shown_before_a_sign_of_life_does_not_count() {
+fn answers_before_a_sign_of_life_are_forgotten() {
     let mut case = Case::new((100, 5_000));
     case.probed();
     let [from_client, from_backend] = case.answers();
@@ -308,13 +308,13 @@ impl Case {
     }
 }
 
-/// A packet of an end that is alive.
+/// Builds a packet from an active endpoint.
 type Sign = fn(&Case) -> Packet;
 
-/// Whatever shows that something was sent since the last packet known here, or that an end speaks by
-/// itself, is life: over another director that was cut off, perhaps.
+/// A packet is a sign of life if the endpoint sent it unprompted, or if it shows traffic since the last packet seen
+/// here. That traffic may have passed through a partitioned director.
 #[test]
-fn a_sign_of_life_is_forwarded_and_the_session_goes_on() {
+fn sign_of_life_is_forwarded_and_cancels_expiry() {
     for isns in [(100, 5_000), (u32::MAX - 20, u32::MAX - 500)] {
         let signs: [(&str, Sign); 8] = [
             ("the client sent something since", |case| {
@@ -370,7 +370,7 @@ fn a_sign_of_life_is_forwarded_and_the_session_goes_on() {
             let slot = case.lab.table.lookup(&case.key());
             let holdfast_director::session::Lookup::Found(slot, _) = slot else { panic!("{name}") };
             assert!(case.lab.table.session(slot).replicated(), "{name}");
-            // And the other end's answer, which may be that of a connection at rest, goes its way.
+            // The other endpoint's answer is now forwarded too, even if it looks idle.
             let [from_client, from_backend] = case.answers();
             let late = if packet.src == case.client { from_backend } else { from_client };
             let (src, dst) = match late.src == case.client {
@@ -395,11 +395,11 @@ fn with_flags(packet: Packet, flags: u8) -> Packet {
 }
 
 #[test]
-fn nobody_is_reset_before_others_had_time_for_a_veto() {
+fn no_reset_while_others_may_still_cancel_expiry() {
     let mut case = Case::new((100, 5_000));
     case.expire();
     case.lab.pass(500);
-    // An ACK like that comes by itself when an application reads after a long time.
+    // An endpoint sends such an ACK unprompted when its application reads after a long pause.
     let [from_client, _] = case.answers();
     let forwarded = from_client.forwarded(case.local, case.backend).bytes();
     assert_eq!(case.lab.sent(&from_client.bytes()), forwarded);
@@ -412,7 +412,7 @@ fn a_packet_within_the_timeout_keeps_the_session() {
     let (key, incarnation) = (case.key(), case.record().incarnation);
     case.lab.pass(4_000);
     case.sweep();
-    // Almost at the end of its time, and the store does not hear of it before it decides.
+    // A packet arrives just before the timeout, and the store decides without learning of it.
     case.lab.pass(IDLE_MS - 4_001);
     let [from_client, _] = case.answers();
     case.lab.sent(&from_client.bytes());
@@ -426,13 +426,13 @@ fn a_packet_within_the_timeout_keeps_the_session() {
     assert!(case.record().flags.established());
 }
 
-/// The machine of one end forgot the connection: it answers the probe with a reset, which is what the
-/// other end needs to hear.
+/// One endpoint's host has lost the connection. It answers the probe with a reset, which must reach the other
+/// endpoint.
 #[test]
-fn an_end_that_is_gone_resets_the_other() {
+fn reset_in_answer_to_a_probe_is_forwarded() {
     let mut case = Case::new((100, 5_000));
     case.probed();
-    // The number of a reset is the acknowledgement of what it answers (RFC 9293 section 3.10.7.1).
+    // A reset's sequence number is the acknowledgement number of the segment it answers (RFC 9293 section 3.10.7.1).
     let reset = Packet::tcp(case.client, case.vip, RST, case.client_next, 0);
     let forwarded = reset.forwarded(case.local, case.backend).bytes();
     assert_eq!(case.lab.sent(&reset.bytes()), forwarded);
@@ -443,7 +443,7 @@ fn an_end_that_is_gone_resets_the_other() {
 }
 
 #[test]
-fn a_syn_begins_a_new_connection_in_place_of_an_expired_one() {
+fn syn_replaces_an_expired_session() {
     let mut case = Case::new((100, 5_000));
     case.expire();
     let first = case.record_while_expiring().incarnation;
@@ -455,9 +455,9 @@ fn a_syn_begins_a_new_connection_in_place_of_an_expired_one() {
     assert_eq!(case.lab.sent(&answer.bytes()), answer.forwarded(case.vip, case.client).bytes());
 }
 
-/// Of a direction that nobody saw, only the other end's acknowledgements tell.
+/// If no director saw one direction, its sequence numbers come only from the other endpoint's acknowledgements.
 #[test]
-fn ends_whose_numbers_nobody_knows_are_not_probed() {
+fn no_probes_without_known_sequence_numbers() {
     let mut case = Case::new((100, 5_000));
     let mut said = case.record();
     let unseen = |mut record: SessionRecord, client: bool| {
@@ -485,9 +485,9 @@ fn ends_whose_numbers_nobody_knows_are_not_probed() {
     assert_eq!(probes_with(&neither, &case), Vec::<Vec<u8>>::new());
 }
 
-/// What is seen of a session in the fast lane gets into its record only when somebody goes by that.
+/// The fast lane's observations are copied into the session's record only when something needs them.
 #[test]
-fn a_packet_in_the_fast_lane_vetoes_an_expiry() {
+fn fast_lane_packet_cancels_expiry() {
     let mut case = Case::new((100, 5_000));
     let [packet, _] = case.answers();
     for _ in 0..12 {

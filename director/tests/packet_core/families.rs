@@ -1,4 +1,4 @@
-//! Packets of both families, written and read by etherparse, and a director with one listener for them.
+//! Test support: IPv4 and IPv6 packets built and parsed by etherparse, and a director with a listener for them.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -21,13 +21,13 @@ pub(super) fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-/// What a packet says, after etherparse has found lengths and checksums right.
+/// A packet's fields, after etherparse has verified its lengths and checksums.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Seen {
     pub(super) src: SocketAddr,
     pub(super) dst: SocketAddr,
     pub(super) protocol: Protocol,
-    /// Flags, number, acknowledgement.
+    /// Flags, sequence number and acknowledgement number.
     pub(super) tcp: (u8, u32, u32),
     pub(super) payload: Vec<u8>,
     pub(super) ttl: u8,
@@ -44,14 +44,14 @@ pub(super) struct Sent<'p> {
     pub(super) payload: &'p [u8],
 }
 
-/// DSCP and ECN of everything that is written here.
+/// DSCP and ECN of all packets built here.
 pub(super) const CLASS: u8 = 0xb9;
 
 pub(super) fn write(sent: &Sent<'_>) -> Vec<u8> {
     write_with(sent, &[])
 }
 
-/// The same with TCP options.
+/// Like `write`, with TCP options.
 pub(super) fn write_with(sent: &Sent<'_>, options: &[u8]) -> Vec<u8> {
     let link = PacketBuilder::ethernet2(MAC_ROUTER, MAC_ME);
     let net = match (sent.src.ip(), sent.dst.ip()) {
@@ -203,12 +203,12 @@ impl Case {
     }
 }
 
-/// The families outside and inside.
+/// All pairs of client-side and backend-side address families, where `true` means IPv6.
 pub(super) fn pairings() -> impl Iterator<Item = (bool, bool)> {
     [(false, false), (false, true), (true, false), (true, true)].into_iter()
 }
 
-/// What arrives is what was sent, with other addresses and one hop less.
+/// Asserts that the received packet equals the sent one, except for the endpoints and a TTL that is lower by one.
 #[track_caller]
 pub(super) fn same_but_for_ends(sent: &Sent<'_>, got: &Seen, src: SocketAddr, dst: SocketAddr) {
     let expected = Seen {
@@ -223,7 +223,7 @@ pub(super) fn same_but_for_ends(sent: &Sent<'_>, got: &Seen, src: SocketAddr, ds
     assert_eq!(*got, expected);
 }
 
-/// The packet in a tunnel, as a frame, and the ends of the tunnel.
+/// Decapsulates a frame. Returns the tunnel's endpoints and the inner packet as a frame.
 #[track_caller]
 pub(super) fn unwrap(
     frame: &[u8],

@@ -1,4 +1,4 @@
-//! Floods of new sessions and of unknown packets: known sessions do not notice.
+//! Floods of new sessions and of unknown packets must not affect known sessions.
 
 use holdfast_director::core::{BATCH, CoreConfig, Count, DropReason, Verdict};
 
@@ -17,7 +17,7 @@ fn with_session(config: CoreConfig) -> (Lab, Vec<u8>) {
     (lab, known)
 }
 
-/// A batch of one packet of the session among many others; what became of the others.
+/// Processes a batch with one packet of the known session among many others. Returns the others' verdicts.
 fn batch_with(lab: &mut Lab, known: &[u8], other: impl Fn(u16) -> Vec<u8>) -> Vec<Verdict> {
     let mut packets: Vec<Vec<u8>> = (1..BATCH as u16).map(other).collect();
     packets.push(known.to_vec());
@@ -27,7 +27,7 @@ fn batch_with(lab: &mut Lab, known: &[u8], other: impl Fn(u16) -> Vec<u8>) -> Ve
 }
 
 #[test]
-fn unknown_packets_are_asked_about_within_the_budget_and_delay_nobody() {
+fn unknown_packet_flood_respects_budget_and_spares_known_sessions() {
     let config = CoreConfig {
         waiting_packets: 256,
         waiting_flows: 256,
@@ -57,7 +57,7 @@ fn unknown_packets_are_asked_about_within_the_budget_and_delay_nobody() {
             lab.poll();
             assert!(lab.core.parked() <= 256);
         }
-        // A second's budget and the burst, all of it, and nothing beyond.
+        // The queries use one second's budget plus the burst, and no more.
         let counters = lab.counters();
         let questions = counters.count(Count::Questions);
         assert!(budget.contains(&questions), "{questions} questions");
@@ -67,7 +67,7 @@ fn unknown_packets_are_asked_about_within_the_budget_and_delay_nobody() {
 }
 
 #[test]
-fn new_sessions_beyond_every_limit_delay_nobody() {
+fn syn_flood_does_not_delay_known_sessions() {
     let (mut lab, known) = with_session(CoreConfig::for_workers(4_000, 1));
     let (mut put_down, mut room) = (0, 500);
     for step in 0..200u16 {
@@ -80,7 +80,7 @@ fn new_sessions_beyond_every_limit_delay_nobody() {
         let hindered = verdicts.iter().find(|v| !matches!(v, Verdict::Transmit));
         assert_eq!(hindered, None);
         lab.table.reclaim(1_024); // as the sweep does
-        // The homes' thread does not keep up.
+        // The thread that registers sessions with their witnesses does not keep up.
         lab.core.take_young(|_| {
             let fits = room > 0;
             put_down += u64::from(fits);
@@ -92,7 +92,7 @@ fn new_sessions_beyond_every_limit_delay_nobody() {
     let opened = counters.count(Count::SessionsOpenedTcp);
     assert_eq!(opened, 12_600 + 1, "the newest take the places of others");
     assert_eq!(lab.table.stats().half_open, 2_000);
-    // The known one was put down thrice: at its beginning, when it was answered and when it was established.
+    // The known session was queued three times: when it was opened, answered and established.
     let counted = put_down + counters.count(Count::RegistrationsDropped);
     assert_eq!(counted, opened + 2, "each is counted");
     assert_eq!(counters.count(Count::ToBackendPackets), 12_600 + 202);

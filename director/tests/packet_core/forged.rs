@@ -1,4 +1,4 @@
-//! Segments that somebody makes up: the right addresses and ports, all numbers random. A quiet connection outlives them.
+//! An idle connection must survive forged segments with the right addresses and ports but random sequence numbers.
 
 use std::net::SocketAddrV4;
 
@@ -12,7 +12,7 @@ use super::support::*;
 
 const CONNECTIONS: u16 = 200;
 
-/// An established connection, and the numbers that its ends go on with.
+/// An established connection, and the next sequence numbers of its endpoints.
 struct Connection {
     client: SocketAddrV4,
     local: SocketAddrV4,
@@ -33,7 +33,7 @@ impl Connection {
         connection
     }
 
-    /// One packet of each end; both arrive. The client's may have to be repeated, when its backend was asked.
+    /// Asserts that a packet from each endpoint arrives. The client may have to retransmit if its backend was probed.
     #[track_caller]
     fn goes_on(&self, lab: &mut Lab) {
         let (ours, theirs) = self.numbers;
@@ -55,7 +55,7 @@ impl Connection {
     }
 }
 
-/// What becomes of a packet in the end, when nobody else knows anything.
+/// Returns a packet's final verdict and frame when no other director answers the query.
 fn pass_on(lab: &mut Lab, packet: &Packet) -> (Verdict, Vec<u8>) {
     let (verdict, bytes) = lab.one(&packet.bytes());
     if verdict != Verdict::Parked {
@@ -66,7 +66,7 @@ fn pass_on(lab: &mut Lab, packet: &Packet) -> (Verdict, Vec<u8>) {
     lab.poll().pop().expect("it waits no longer")
 }
 
-/// What an attacker sends, from these ends; then the connections rest for so long, and go on.
+/// Forges segments from these endpoints, idles for `rest_ms`, and checks that the connections still work.
 fn attack(ends: &[bool], flags: [u8; 2], rest_ms: u64) {
     let mut random = StdRng::seed_from_u64(7);
     let mut lab = Lab::new();
@@ -95,7 +95,7 @@ fn attack(ends: &[bool], flags: [u8; 2], rest_ms: u64) {
 }
 
 #[test]
-fn forged_segments_end_no_connection() {
+fn forged_segments_do_not_end_connections() {
     for ends in [&[true][..], &[false], &[true, false]] {
         for flags in [[ACK, RST], [ACK, RST | ACK], [ACK, FIN | ACK], [FIN | ACK, ACK], [RST, RST]]
         {

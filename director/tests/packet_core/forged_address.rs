@@ -22,7 +22,7 @@ const SEEDS: u64 = 100;
 const CONNECTIONS: u16 = 40;
 const STEPS: usize = 30;
 
-/// What the client writes wherever it can. No true header or option contains this byte more than twice in a row.
+/// The byte that the client writes wherever it can. No genuine header or option has it more than twice in a row.
 const FORGED: u8 = 0x66;
 
 /// One director between a hostile client and a backend.
@@ -47,7 +47,7 @@ impl Attack {
         Attack { case, backend, rng, isns: Vec::new(), replies: Vec::new(), sent: Vec::new() }
     }
 
-    /// Runs the attack from many ports. `check` sees the backend after each port.
+    /// Runs the attack from many ports, and calls `check` with the backend after each port.
     fn run(&mut self, mut check: impl FnMut(&Case, &Backend)) {
         for port in 0..CONNECTIONS {
             self.case.client.set_port(20_000 + port);
@@ -67,7 +67,7 @@ impl Attack {
         }
     }
 
-    /// The client knows everything about the backend's connection, and aims at its edges.
+    /// Generates the client's next frames. It has full knowledge of the backend's connection and targets edge cases.
     fn next_frames(&mut self) -> Vec<Vec<u8>> {
         let shift = proxy_header(&self.case).len() as u32;
         let first = self.isns.choose(&mut self.rng).unwrap().wrapping_add(1);

@@ -1,4 +1,4 @@
-//! Datagrams in fragments, in any order: etherparse takes them apart and looks at what arrives.
+//! Tests fragmented datagrams in any order. etherparse builds the fragments and checks the output.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -22,7 +22,7 @@ use super::support::*;
 /// Bytes of a packet's payload in each fragment.
 const PART: usize = 1_400;
 
-/// Takes a frame apart.
+/// Splits a frame into fragments.
 pub(super) fn split(frame: &[u8], id: u32, part: usize) -> Vec<Vec<u8>> {
     let (ethernet, packet) = frame.split_at(14);
     let six = packet[0] >> 4 == 6;
@@ -58,15 +58,15 @@ pub(super) fn split(frame: &[u8], id: u32, part: usize) -> Vec<Vec<u8>> {
     parts.collect()
 }
 
-/// What the receiver of fragments puts together, by addresses and identification.
+/// Reassembles fragments, keyed by addresses and identification.
 #[derive(Default)]
 struct Receiver(BTreeMap<(IpAddr, IpAddr, u32), Pieces>);
 
-/// The parts of a packet by their offset: whether more follow, the header, the data.
+/// A packet's fragments by offset: the more-fragments flag, the data and the headers.
 type Pieces = BTreeMap<usize, (bool, Vec<u8>, Vec<u8>)>;
 
 impl Receiver {
-    /// Takes a frame; returns the packet that is whole by it.
+    /// Adds a fragment, and returns the packet if it is now complete.
     fn take(&mut self, frame: &[u8]) -> Option<Seen> {
         let (ethernet, packet) = frame.split_at(14);
         let (ends, id, offset, more, payload, mut whole) = if packet[0] >> 4 == 6 {
@@ -123,7 +123,7 @@ impl Receiver {
     }
 }
 
-/// Everything that leaves when these frames come in, one by one.
+/// Passes these frames in one at a time, and returns all frames that are sent.
 fn pass(lab: &mut Lab, frames: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut out = Vec::new();
     for frame in frames {
@@ -132,7 +132,7 @@ fn pass(lab: &mut Lab, frames: &[Vec<u8>]) -> Vec<Vec<u8>> {
     out.into_iter().filter(|(verdict, _)| *verdict == Verdict::Transmit).map(|(_, f)| f).collect()
 }
 
-/// The one packet that arrives when these frames come in.
+/// Passes these fragments in, and returns the single packet that is reassembled from the output.
 #[track_caller]
 fn arrives(lab: &mut Lab, frames: &[Vec<u8>]) -> Seen {
     let (out, mut receiver) = (pass(lab, frames), Receiver::default());
@@ -149,7 +149,7 @@ fn dropped(lab: &mut Lab, frame: &[u8]) -> DropReason {
     }
 }
 
-/// A client begins a connection, and its backend accepts it.
+/// Opens a connection, and lets its backend accept it.
 fn accepted(case: &mut Case) {
     let syn = case.to_vip(Protocol::Tcp, (SYN, 100, 0), b"");
     let accepts = Sent {
@@ -168,8 +168,8 @@ fn payload() -> Vec<u8> {
 }
 
 #[test]
-fn datagrams_arrive_whole_in_any_order_and_both_ways() {
-    // Fragments of this size fit the smallest IPv6 MTU, so none is divided.
+fn datagrams_reassemble_in_any_order_and_both_directions() {
+    // Fragments of this size fit the minimum IPv6 MTU, so none is fragmented again.
     const PART: usize = 1_232;
     let payload = payload()[..3_500].to_vec();
     let modes = [ForwardingMode::FullNat, ForwardingMode::Dnat];
@@ -206,9 +206,9 @@ fn datagrams_arrive_whole_in_any_order_and_both_ways() {
     }
 }
 
-/// In one batch, too, and a segment as well as a datagram.
+/// The fragments of a TCP segment arrive in reverse order within one batch.
 #[test]
-fn segments_arrive_whole_in_one_batch() {
+fn segment_fragments_in_one_batch_reassemble() {
     let payload = payload();
     let mut case = Case::new(ForwardingMode::FullNat, (false, false), ListenerOptions::default());
     accepted(&mut case);
@@ -225,7 +225,7 @@ fn segments_arrive_whole_in_one_batch() {
 }
 
 #[test]
-fn whole_packets_keep_their_fragments_as_they_are() {
+fn direct_server_return_preserves_fragments() {
     let payload = payload();
     let tunnels = [Tunnel::Ipip, Tunnel::Gre, Tunnel::Gue].map(Some);
     for (tunnel, six) in [None].into_iter().chain(tunnels).flat_map(|t| [(t, false), (t, true)]) {
@@ -255,9 +255,9 @@ fn whole_packets_keep_their_fragments_as_they_are() {
     }
 }
 
-/// IPv6 routers take nothing apart, and its headers are longer: so full packets of IPv4 do not fit.
+/// IPv6 routers do not fragment, and IPv6 headers are longer, so a full-sized IPv4 packet does not fit.
 #[test]
-fn what_is_too_large_for_the_way_on_goes_there_in_parts() {
+fn packet_too_large_for_next_hop_is_fragmented() {
     let payload = payload();
     let tunnel = ListenerOptions { tunnel: Tunnel::Gue, ..ListenerOptions::default() };
     for (mode, six, options) in [
@@ -266,7 +266,7 @@ fn what_is_too_large_for_the_way_on_goes_there_in_parts() {
     ] {
         let mut case = Case::new(mode, six, options);
         let full = write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload));
-        // One that is whole, and each of the largest fragments.
+        // First a full-sized unfragmented packet, then full-sized fragments.
         let whole = write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload[..1_472]));
         let whole = split(&whole, 5, 1_480);
         assert_eq!((whole.len(), whole[0].len()), (1, 1_514));
@@ -292,7 +292,7 @@ fn what_is_too_large_for_the_way_on_goes_there_in_parts() {
     }
 }
 
-/// A narrower IPv6 link may lie behind the next hop, and a sender that leaves DF clear does not adapt to it.
+/// A link beyond the next hop may have a smaller IPv6 MTU, and a sender that leaves DF clear does not adapt to it.
 #[test]
 fn ipv4_without_df_is_fragmented_at_1280_for_ipv6() {
     let payload = payload();
@@ -329,9 +329,9 @@ fn edited_segments_without_df_use_the_next_hops_mtu() {
     }
 }
 
-/// Only the whole datagram shows what its checksum is, which IPv6 asks for.
+/// IPv6 requires a UDP checksum, which can be computed only from the complete datagram.
 #[test]
-fn a_datagram_gets_its_checksum_before_it_is_taken_apart() {
+fn missing_udp_checksum_is_computed_before_fragmenting() {
     let payload = payload();
     let mut case = Case::new(ForwardingMode::FullNat, (false, true), ListenerOptions::default());
     let whole = write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload[..1_472]));
@@ -340,7 +340,7 @@ fn a_datagram_gets_its_checksum_before_it_is_taken_apart() {
     let (came, mut receiver) = (pass(&mut case.lab, &whole), Receiver::default());
     let got: Vec<Seen> = came.iter().filter_map(|frame| receiver.take(frame)).collect();
     assert_eq!((came.len(), &got[0].payload[..]), (2, &payload[..1_472]));
-    // Nothing is left waiting of what cannot go on.
+    // A fragment that cannot be forwarded leaves nothing parked.
     let mut parts = split(&write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload)), 6, 1_480);
     parts[0][40..42].fill(0);
     assert_eq!(dropped(&mut case.lab, &parts[0]), DropReason::FragmentGrows);
@@ -348,7 +348,7 @@ fn a_datagram_gets_its_checksum_before_it_is_taken_apart() {
 }
 
 #[test]
-fn a_fragment_beyond_the_longest_packet_is_not_taken_apart() {
+fn fragment_beyond_maximum_packet_length_is_not_refragmented() {
     let payload = payload();
     let mut case = Case::new(ForwardingMode::FullNat, (false, true), ListenerOptions::default());
     let mut parts = split(&write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload)), 6, 1_480);
@@ -361,7 +361,7 @@ fn a_fragment_beyond_the_longest_packet_is_not_taken_apart() {
 }
 
 #[test]
-fn fragments_that_cannot_be_told_are_dropped() {
+fn untranslatable_fragments_are_dropped() {
     let payload = payload();
     let mut case = Case::new(ForwardingMode::FullNat, (false, true), ListenerOptions::default());
     let mut parts = split(&write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload)), 9, PART);
@@ -396,9 +396,9 @@ fn a_fragment_that_hides_a_header_is_dropped() {
     }
 }
 
-/// Anybody can send fragments whose first one never comes.
+/// An attacker can send later fragments without ever sending the first.
 #[test]
-fn lone_fragments_wait_for_a_while_and_take_a_part_of_the_room() {
+fn orphan_fragments_are_limited_in_time_and_space() {
     let mut lab = Lab::new();
     let datagram = |client: u8, len: usize| {
         let src = ([198, 51, 100, client], 4_000).into();
@@ -416,7 +416,7 @@ fn lone_fragments_wait_for_a_while_and_take_a_part_of_the_room() {
     assert_eq!(gone.len(), 64);
     assert!(gone.iter().all(|(verdict, _)| *verdict == Verdict::Drop(DropReason::FragmentAlone)));
     assert_eq!(lab.one(&last(7, 64)).0, Verdict::Parked);
-    // The budget of one prefix.
+    // Each source prefix has a budget.
     let config = CoreConfig {
         prefix_asks_per_second: 1,
         prefix_ask_burst: 2,
@@ -431,7 +431,7 @@ fn lone_fragments_wait_for_a_while_and_take_a_part_of_the_room() {
 }
 
 #[test]
-fn fragments_that_are_nobodys_are_dropped() {
+fn fragments_for_foreign_addresses_are_dropped() {
     let mut lab = Lab::new();
     let src = (CLIENT, 4_000).into();
     let stray = Sent {
@@ -446,9 +446,9 @@ fn fragments_that_are_nobodys_are_dropped() {
     assert_eq!(reasons, [DropReason::NotOurs; 2]);
 }
 
-/// The first fragment comes to one director, the others to another one.
+/// The first fragment arrives at one director, and the remaining fragments at another.
 #[test]
-fn the_others_are_asked_for_the_first_fragment() {
+fn later_fragments_query_other_directors() {
     let payload = payload();
     let mut first = Lab::new();
     let table = Arc::new(SessionTable::new(10_000, 5_000, OTHER, 1));
@@ -464,7 +464,7 @@ fn the_others_are_asked_for_the_first_fragment() {
     let asked = second.questions();
     let key = FlowKey::of_fragment(src.ip().into(), dst.ip().into(), Protocol::Udp, 77);
     assert_eq!((asked.len(), asked[0].key, asked[0].kind), (1, key, MissKind::Fragment));
-    // Nobody has it yet.
+    // No director has seen the first fragment yet.
     assert_eq!(first.table.find(&key).session(), None);
     let id = asked[0].id;
     assert!(second.answer(MissAnswer::DontKnow { id }).is_empty());
@@ -478,13 +478,13 @@ fn the_others_are_asked_for_the_first_fragment() {
     assert_eq!(receiver.take(&begins), None);
     let whole: Vec<Seen> = rest.iter().filter_map(|(_, frame)| receiver.take(frame)).collect();
     assert_eq!((whole.len(), &whole[0].payload), (1, &payload));
-    // What comes later finds its way at once.
+    // Further fragments are forwarded at once.
     assert_eq!(second.one(&parts[2]).0, Verdict::Transmit);
 }
 
-/// Datagrams of all sizes, of clients that number them alike, with their fragments mixed.
+/// Clients that use the same identification send datagrams of many sizes, and their fragments are interleaved.
 #[test]
-fn mixed_fragments_of_many_flows_arrive_whole() {
+fn interleaved_fragments_of_many_flows_reassemble() {
     let mut state = 0x5eed_u64;
     let mut random = move |below: usize| {
         state =
@@ -524,9 +524,9 @@ fn mixed_fragments_of_many_flows_arrive_whole() {
     }
 }
 
-/// Two clients with one identification, behind one local address.
+/// Clients that use the same identification share one local address.
 #[test]
-fn one_identification_of_two_clients_becomes_two() {
+fn colliding_identifications_are_made_distinct() {
     let mut lab = Lab::new();
     let payload = payload();
     let mut receiver = Receiver::default();

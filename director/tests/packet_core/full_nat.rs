@@ -1,4 +1,4 @@
-//! FullNAT, both directions, byte by byte.
+//! Tests full NAT in both directions, byte for byte.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -82,7 +82,7 @@ fn tcp_options_pass_untouched() {
 }
 
 #[test]
-fn a_udp_checksum_of_none_stays_none() {
+fn absent_udp_checksum_stays_absent() {
     let mut lab = Lab::new();
     let datagram = |src, dst| Packet {
         l4: L4::Udp { checksum: false },
@@ -96,7 +96,7 @@ fn a_udp_checksum_of_none_stays_none() {
 
 #[test]
 fn a_computed_udp_checksum_of_zero_becomes_ones() {
-    // Try payloads until the checksum after translation is all ones; etherparse knows the rule.
+    // Try payloads until the translated checksum is all ones. etherparse implements the same rule.
     let mut lab = Lab::new();
     let (client, vip) = (at(CLIENT, 40_003), at(VIP, DNS));
     let (local, backend) = open(&mut lab, &Packet::udp(client, vip));
@@ -163,7 +163,7 @@ fn one_batch_holds_many_flows_in_order() {
     for port in 30_000..30_100 {
         let (client, vip) = (at(CLIENT, port), at(VIP, WEB));
         packets.push(Packet::tcp(client, vip, SYN, 7, 0));
-        // Nobody sends this so soon, but it must find the session that its SYN just opened.
+        // No real client sends data this early, but it must find the session that its SYN just opened.
         packets.push(Packet::tcp(client, vip, PSH, 8, 0).payload(b"first data"));
     }
     let bytes: Vec<_> = packets.iter().map(Packet::bytes).collect();
@@ -197,7 +197,7 @@ fn two_workers_share_sessions() {
 }
 
 #[test]
-fn a_new_next_hop_counts_from_the_next_batch_on() {
+fn new_next_hop_applies_from_the_next_batch() {
     let mut lab = Lab::new();
     let (client, vip) = (at(CLIENT, 40_007), at(VIP, WEB));
     let (local, backend) = open_answered(&mut lab, &Packet::tcp(client, vip, SYN, 1, 0), 1);
@@ -214,10 +214,10 @@ fn a_new_next_hop_counts_from_the_next_batch_on() {
     assert_eq!(lab.sent(&up.bytes()), expected.bytes());
 }
 
-/// Workers meet each other's and the store's locks. Whoever meets one waits; nothing is lost but
-/// what waits for longer than a packet may (the thread with the lock may be preempted).
+/// Workers contend for locks with each other and with the store. A packet that meets a held lock is parked. It is lost
+/// only if it exceeds its waiting time, which can happen when the lock's holder is preempted.
 #[test]
-fn taken_locks_lose_no_packet() {
+fn lock_contention_parks_packets() {
     const SYNS: u16 = 4_000;
     let mut source = Lab::new();
     let mut records = Vec::new();
@@ -232,7 +232,7 @@ fn taken_locks_lose_no_packet() {
     let (begin, stop) = (Instant::now(), AtomicBool::new(false));
     let (mut sent, mut dropped) = (0, 0);
     std::thread::scope(|scope| {
-        // Ends the other thread in any case, or a failure here would wait for it for ever.
+        // Stops the other thread even on a panic. Otherwise a failing test would wait for it forever.
         struct Stop<'s>(&'s AtomicBool);
         impl Drop for Stop<'_> {
             fn drop(&mut self) {
@@ -276,7 +276,7 @@ fn taken_locks_lose_no_packet() {
 }
 
 #[test]
-fn a_packet_for_nobody_is_not_ours() {
+fn packet_for_foreign_address_is_dropped() {
     let mut lab = Lab::new();
     let stray = Packet::tcp(at(CLIENT, 1), at(std::net::Ipv4Addr::new(8, 8, 8, 8), 80), SYN, 1, 0);
     assert_eq!(lab.one(&stray.bytes()).0, Verdict::Drop(DropReason::NotOurs));

@@ -26,7 +26,7 @@ fn half_close(case: &mut Case) {
     }
 }
 
-/// Lets time pass, and returns what one pass of the sweep proposes.
+/// Advances the time, and returns the changes that one pass of the sweep proposes.
 fn sweep_after(case: &mut Case, ms: u64) -> Vec<SessionChange> {
     let (lab, mut out) = (&mut case.lab, Vec::new());
     lab.pass(ms);
@@ -66,7 +66,7 @@ fn replicated_session_outlives_its_expiry_in_the_store() {
 }
 
 #[test]
-fn session_with_a_running_answer_is_replicated() {
+fn half_closed_session_with_ongoing_reply_is_replicated() {
     let mut case = director();
     half_close(&mut case);
     let closed = case.session(TCP).unwrap();
@@ -90,7 +90,7 @@ fn acknowledged_backend_fin_leaves_the_session_closed() {
 }
 
 #[test]
-fn closed_sessions_give_way_in_a_half_full_table() {
+fn closed_sessions_are_evicted_from_a_half_full_table() {
     let mut case = director();
     case.lab.skip_account_checks();
     for port in 1..=6_000 {

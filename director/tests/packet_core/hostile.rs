@@ -1,5 +1,5 @@
-//! Whatever comes, in every mode and for both families: nothing panics, and what is sent is a packet for etherparse, as
-//! right or as damaged as it came.
+//! Sends arbitrary input in every mode and for both address families. Nothing may panic, etherparse must be able to
+//! parse every frame that is sent, and a valid checksum must stay valid.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -17,7 +17,7 @@ use super::properties::checksum;
 use super::support::packet::{ACK, FIN, RST, SYN};
 use super::support::*;
 
-/// A listener's mode, the families outside and inside, and its options.
+/// A listener's mode, its client-side and backend-side address families, and its options.
 fn listeners() -> impl Strategy<Value = (ForwardingMode, (bool, bool), ListenerOptions)> {
     let modes = vec![
         ForwardingMode::FullNat,
@@ -32,7 +32,7 @@ fn listeners() -> impl Strategy<Value = (ForwardingMode, (bool, bool), ListenerO
     (select(modes), any::<(bool, bool)>(), options, tunnels).prop_map(
         |(mode, (outside, inside), (client_address, mss), tunnel)| {
             let both = matches!(mode, ForwardingMode::FullNat | ForwardingMode::DsrTunnel);
-            // The client's address is told where the backend does not see it.
+            // Only full NAT hides the client's address, so only it passes the address to the backend.
             let client_address = match mode {
                 ForwardingMode::FullNat => client_address,
                 _ => ClientAddress::None,
@@ -43,20 +43,20 @@ fn listeners() -> impl Strategy<Value = (ForwardingMode, (bool, bool), ListenerO
     )
 }
 
-/// What somebody sends.
+/// One input to the director.
 #[derive(Clone, Debug)]
 enum Said {
-    /// A client, or a backend, a packet of the flow.
+    /// A packet of the flow, from the client or the backend.
     Packet { by_backend: bool, protocol: Protocol, tcp: (u8, u32, u32), options: Vec<u8>, len: u16 },
-    /// A router, an error about something that was sent before.
+    /// An ICMP error from a router about an earlier packet.
     Error { about: Index, kind: u8, code: u8, word: u32, quoted: u16 },
-    /// Anybody, anything.
+    /// Arbitrary bytes.
     Noise(Vec<u8>),
-    /// Questions are answered: nobody knows.
+    /// All pending queries are denied.
     Denied,
 }
 
-/// How it is damaged, and whether its checksums are made right afterwards.
+/// How a frame is damaged, and whether its checksums are recomputed afterwards.
 #[derive(Clone, Debug)]
 struct Damage {
     bytes: Vec<(Index, u8)>,
@@ -68,7 +68,7 @@ struct Damage {
 
 fn said() -> impl Strategy<Value = Said> {
     let flags = vec![SYN, SYN | ACK, ACK, ACK, ACK, FIN | ACK, RST, RST | ACK, 0xff];
-    // Numbers that belong to one connection, mostly.
+    // Most sequence numbers belong to the same connection.
     let number = || prop_oneof![6 => 100u32..140, 1 => any::<u32>()];
     let known = vec![
         vec![2, 4, 5, 180],
@@ -126,7 +126,7 @@ fn damage() -> impl Strategy<Value = Damage> {
     )
 }
 
-/// Puts extension headers of these kinds and lengths between an IPv6 header and what follows.
+/// Inserts extension headers of these kinds and lengths after the IPv6 header.
 fn extend(frame: &mut Vec<u8>, extensions: &[(u8, u8)]) {
     if frame.get(12..15).is_none_or(|b| b[..2] != [0x86, 0xdd]) || frame.len() < 54 {
         return;
@@ -151,7 +151,7 @@ impl Damage {
         extend(&mut frame, &self.extensions);
         if !frame.is_empty() {
             for (at, value) in &self.bytes {
-                // Headers are what matters.
+                // Damage only the first bytes, where the headers are.
                 let at = at.index(frame.len().min(110));
                 frame[at] = *value;
             }
@@ -167,7 +167,7 @@ impl Damage {
     }
 }
 
-/// Makes the checksums right that etherparse finds a place for.
+/// Recomputes the checksums that etherparse can locate.
 fn mend(frame: &mut [u8]) {
     if let Some(header) = ipv4_header_of(frame) {
         frame[24..26].fill(0);
@@ -179,14 +179,14 @@ fn mend(frame: &mut [u8]) {
     }
 }
 
-/// Bytes of the IPv4 header in a frame, if it has a whole one.
+/// The length of the IPv4 header in a frame, if the header is complete.
 fn ipv4_header_of(frame: &[u8]) -> Option<usize> {
     let ip = frame.get(14..).filter(|_| frame[12..14] == [8, 0])?;
     let header = usize::from(ip.first()? & 15) * 4;
     (header >= 20 && ip.len() >= header).then_some(header)
 }
 
-/// Where the checksum of a frame's segment, datagram or message lies, and what it has to be.
+/// The offset of a frame's transport checksum, and its correct value.
 fn transport_sum(frame: &[u8]) -> Option<(usize, u16)> {
     let sliced = SlicedPacket::from_ethernet(frame).ok()?;
     let (ends, body) = match sliced.net.as_ref()? {
@@ -207,7 +207,7 @@ fn transport_sum(frame: &[u8]) -> Option<(usize, u16)> {
     };
     let mut covered = body[..length].to_vec();
     covered.get_mut(place..place + 2)?.fill(0);
-    // An IPv4 and an IPv6 pseudo header add up to the same; ICMP has none.
+    // One formula serves the IPv4 and IPv6 pseudo headers. ICMP for IPv4 has none.
     let [high, low] = (length as u16).to_be_bytes();
     let pseudo =
         if protocol == 1 { Vec::new() } else { [&ends[..], &[0, protocol, high, low]].concat() };
@@ -218,18 +218,18 @@ fn transport_sum(frame: &[u8]) -> Option<(usize, u16)> {
     Some((body.as_ptr() as usize - frame.as_ptr() as usize + place, sum))
 }
 
-/// Whether the transport's checksum is right. None: there is none, or nothing that has one.
+/// Whether the transport checksum is valid, or `None` if the frame has no such checksum.
 fn is_right(frame: &[u8]) -> Option<bool> {
     let (at, sum) = transport_sum(frame)?;
     let there = u16::from_be_bytes([frame[at], frame[at + 1]]);
     let udp =
         matches!(SlicedPacket::from_ethernet(frame).ok()?.transport, Some(TransportSlice::Udp(_)));
-    // Zero has two forms, but a datagram's 0 says that there is no checksum.
+    // Ones' complement zero has two forms, but in UDP 0 means that there is no checksum.
     let same = there == sum || !udp && [there, sum].iter().all(|n| matches!(n, 0 | 0xffff));
     (!udp || there != 0).then_some(same)
 }
 
-/// Holds what was sent against what came in its place.
+/// Validates a sent frame against the received frame that caused it.
 fn judge(
     case: &Case,
     tunnel: Option<Tunnel>,
@@ -267,7 +267,7 @@ fn judge(
     Ok(())
 }
 
-/// The frame that somebody sends; `all` are those before it.
+/// Builds the frame for an input. `all` holds the earlier frames.
 fn frame(case: &Case, said: &Said, all: &[Vec<u8>]) -> Vec<u8> {
     match said {
         Said::Packet { by_backend, protocol, tcp, options, len } => {
@@ -290,7 +290,7 @@ fn frame(case: &Case, said: &Said, all: &[Vec<u8>]) -> Vec<u8> {
             let quote = packet.get(14..packet.len().min(14 + usize::from(*quoted))).unwrap_or(&[]);
             let head = [&[*kind, *code, 0, 0][..], &word.to_be_bytes()].concat();
             let mut frame = [&MAC_ME[..], &MAC_ROUTER].concat();
-            // Back to where the packet came from.
+            // Address the error to the source of the quoted packet.
             match (packet.get(12..14), packet.len()) {
                 (Some([8, 0]), 34..) => {
                     let length = 28 + quote.len() as u16;
@@ -322,7 +322,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn what_is_sent_is_a_packet(
+    fn every_sent_frame_is_well_formed(
         (mode, six, options) in listeners(),
         script in vec((said(), damage()), 1..25),
     ) {
@@ -331,7 +331,7 @@ proptest! {
         let mut all = Vec::<Vec<u8>>::new();
         for (said, damage) in script {
             if matches!(said, Said::Denied) {
-                // What is released now may be as damaged as any that came.
+                // A released packet may be any earlier frame, including a damaged one.
                 let damaged = all.iter().find(|frame| is_right(frame) == Some(false));
                 let before = damaged.cloned().unwrap_or_default();
                 for question in case.lab.questions() {

@@ -1,4 +1,4 @@
-//! ICMP: echo, errors of our own, and errors translated in both directions.
+//! Tests ICMP: echo, errors that the director generates, and errors translated in both directions.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
@@ -47,7 +47,7 @@ fn echo_to_a_served_vip_is_answered() {
 }
 
 #[test]
-fn echo_elsewhere_is_dropped_by_name() {
+fn unserved_echo_is_dropped_with_its_reason() {
     let echo = Icmpv4Type::EchoRequest(IcmpEchoHeader { id: 1, seq: 1 });
     for (src, dst, reason) in [
         (CLIENT, DARK_VIP, DropReason::EchoUnserved),
@@ -61,7 +61,7 @@ fn echo_elsewhere_is_dropped_by_name() {
     }
 }
 
-/// One flow, opened; a packet of each direction as it left the director.
+/// An open flow, for building its packets in either direction as they leave the director.
 struct Flow {
     lab: Lab,
     client: SocketAddrV4,
@@ -90,8 +90,8 @@ impl Flow {
     }
 }
 
-/// Every error about every flow, quoting from the least that RFC 792 allows to everything, is
-/// translated to exactly what the other side would see if there were no director.
+/// Each kind of error is translated to exactly what the other side would receive without a director. The quotes range
+/// from the RFC 792 minimum to the whole packet.
 #[test]
 fn errors_are_translated_in_both_directions() {
     for udp in [false, true] {
@@ -158,7 +158,7 @@ fn a_quote_with_ip_options_and_without_udp_checksum_is_translated() {
 }
 
 #[test]
-fn padding_behind_a_short_quote_is_no_checksum() {
+fn padding_after_short_quote_is_not_treated_as_checksum() {
     let mut f = Flow::new(false, 0);
     let (vip, client, local, backend) = (f.vip, f.client, f.local, f.backend);
     let error = errors()[0].clone();
@@ -191,7 +191,7 @@ fn an_error_does_not_touch_its_session() {
 }
 
 #[test]
-fn bad_errors_are_dropped_by_name() {
+fn bad_errors_are_dropped_with_their_reason() {
     let mut f = Flow::new(false, 20);
     let (vip, client) = (f.vip, f.client);
     let error = errors()[0].clone();
@@ -265,7 +265,7 @@ fn bad_errors_are_dropped_by_name() {
 }
 
 #[test]
-fn an_error_about_an_unknown_flow_is_asked_about_and_never_reset() {
+fn error_about_unknown_flow_causes_query_but_no_reset() {
     let mut lab = Lab::new();
     let (client, vip) = (at(CLIENT, 41_001), at(VIP, WEB));
     let quote = Packet::tcp(vip, client, ACK, 1, 1).ip_bytes();
@@ -278,7 +278,7 @@ fn an_error_about_an_unknown_flow_is_asked_about_and_never_reset() {
     let released = lab.answer(MissAnswer::NoWithAuthority { id: questions[0].id });
     assert_eq!(released.len(), 1);
     assert_eq!(released[0].0, Verdict::Drop(DropReason::IcmpDenied));
-    // The denial is remembered: no second question.
+    // The denial is cached, so there is no second query.
     assert_eq!(lab.one(&error).0, Verdict::Drop(DropReason::IcmpDenied));
 }
 
@@ -302,7 +302,7 @@ fn a_packet_too_big_with_df_is_answered() {
     );
     assert_eq!(lab.sent(&big.bytes()), expected);
     assert_eq!(lab.counters().count(Count::AnsweredTooBig), 1);
-    // 576 bytes are the most (RFC 1812).
+    // An ICMP error has at most 576 bytes (RFC 1812).
     assert_eq!(expected.len(), 14 + 576);
 }
 

@@ -1,4 +1,4 @@
-//! When the XDP program begins to forward a session, as its model shows it.
+//! Tests when the fast lane starts to forward a session, using the model of the XDP program.
 
 use holdfast_director::core::Count;
 use holdfast_director::fast_lane::Passage;
@@ -8,7 +8,7 @@ use super::misses::foreign;
 use super::support::packet::*;
 use super::support::*;
 
-/// How far the worker is with the last segment of a handshake.
+/// The worker's progress with the last segment of a handshake.
 #[derive(PartialEq)]
 enum Worker {
     Sending,
@@ -16,7 +16,7 @@ enum Worker {
     Done,
 }
 
-/// What the program does with the client's and the backend's first segment after a handshake whose SYN had these data.
+/// How the program handles the client's and the backend's first segment after a handshake whose SYN carried `early`.
 fn after_handshake(early: &[u8], worker: Worker) -> [Passage; 2] {
     let mut lab = Lab::new();
     let (client, vip) = (at(CLIENT, 20_000), at(VIP, WEB));
@@ -40,13 +40,13 @@ fn after_handshake(early: &[u8], worker: Worker) -> [Passage; 2] {
 }
 
 #[test]
-fn the_first_answer_of_a_backend_takes_the_lane() {
-    // The client may have sent more behind its handshake, which must not be overtaken.
+fn first_backend_reply_uses_the_fast_lane() {
+    // The client may have sent more segments after its handshake, and those must not be overtaken.
     assert_eq!(after_handshake(b"", Worker::Sending), [Passage::Up(Some(2)), Passage::Forwarded]);
 }
 
 #[test]
-fn an_answer_to_data_in_the_syn_is_not_overtaken() {
+fn reply_to_syn_data_is_not_overtaken() {
     assert_eq!(
         after_handshake(b"fast open", Worker::Sending),
         [Passage::Up(Some(2)), Passage::Up(Some(3))]
@@ -54,13 +54,13 @@ fn an_answer_to_data_in_the_syn_is_not_overtaken() {
 }
 
 #[test]
-fn a_new_line_forwards_at_once_when_the_worker_holds_nothing() {
+fn new_flow_entry_forwards_at_once_if_worker_is_idle() {
     assert_eq!(after_handshake(b"fast open", Worker::Done), [Passage::Forwarded; 2]);
     assert_eq!(after_handshake(b"", Worker::DoneWithParked)[0], Passage::Up(Some(2)));
 }
 
 #[test]
-fn after_a_takeover_tcp_enters_with_its_first_packet_and_udp_with_its_second() {
+fn takeover_enters_fast_lane_on_first_tcp_or_second_udp_packet() {
     for udp in [false, true] {
         let (f, mut lab) = (foreign(44_000, udp), Lab::new());
         let mut record = f.record.clone();

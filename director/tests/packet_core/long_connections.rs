@@ -10,8 +10,8 @@ use super::support::packet::{ACK, FIN, SYN};
 
 const TCP: Protocol = Protocol::Tcp;
 
-/// The bytes between two segments that the test sends. Directors keep only the last numbers of each direction, so
-/// the segments in between change nothing.
+/// The distance in bytes between two segments that the test sends. Directors keep only the latest sequence numbers of
+/// each direction, so the omitted segments would change nothing.
 const STEP: u32 = 1 << 19;
 
 /// Enough steps for 4.5 GiB.
@@ -60,7 +60,7 @@ fn carry_past_the_wrap(mode: ForwardingMode, six: (bool, bool), listener: Listen
         let (seen, options) = upload(&mut case, mode, (flags, sent, received));
         assert_eq!(seen.tcp, (flags, sent.wrapping_add(shift), received), "{name}, step {step}");
         assert_eq!(seen.payload, [], "{name}, step {step}");
-        // The option returns only while the numbers are about to reach their start again.
+        // The option reappears only while the sequence numbers are about to wrap to their initial value.
         let near_start = (step + 33) % (1 << 13) < 34;
         assert!(options.is_empty() || near_start, "{name}, step {step}");
         if step % 3_000 == 2_999 {

@@ -11,7 +11,7 @@ use super::full_nat::{open, open_answered};
 use super::support::packet::*;
 use super::support::*;
 
-/// A session that another director opened, as it would tell it, and its endpoints.
+/// A session that another director opened: the record that it would report, and the endpoints.
 pub(super) struct Foreign {
     pub(super) record: SessionRecord,
     pub(super) client: std::net::SocketAddrV4,
@@ -24,7 +24,7 @@ pub(super) fn foreign(port: u16, udp: bool) -> Foreign {
     begun(port, udp, true)
 }
 
-/// A connection that another director has only seen the SYN of.
+/// A connection of which another director has seen only the SYN.
 pub(super) fn half_open(port: u16) -> Foreign {
     begun(port, false, false)
 }
@@ -39,7 +39,7 @@ fn begun(port: u16, udp: bool, answered: bool) -> Foreign {
     let (client, vip) = (at(CLIENT, port), at(VIP, if udp { GAME } else { WEB }));
     let first = if udp { Packet::udp(client, vip) } else { Packet::tcp(client, vip, SYN, 100, 0) };
     if udp {
-        // Ask mode: nobody else is there to know it.
+        // The listener has `new-udp = "ask"`, and no other director has the flow.
         assert_eq!(other.one(&first.bytes()).0, Verdict::Parked);
         let id = other.questions()[0].id;
         other.answer(MissAnswer::NoWithAuthority { id });
@@ -55,7 +55,7 @@ fn begun(port: u16, udp: bool, answered: bool) -> Foreign {
     Foreign { record, client, vip, local, backend }
 }
 
-/// Where the packets of a session go, and come back from.
+/// A session's local and backend endpoints.
 fn ends(record: &SessionRecord) -> (SocketAddrV4, SocketAddrV4) {
     let v4 = |a: std::net::SocketAddr| match a {
         std::net::SocketAddr::V4(a) => a,
@@ -68,9 +68,9 @@ pub(super) fn found(question: &MissQuestion, record: &SessionRecord) -> MissAnsw
     MissAnswer::Found { id: question.id, record: record.clone() }
 }
 
-/// Packets may come faster than anybody looks whether their session has become known.
+/// Packets may arrive faster than the core polls for parked flows whose session has become known.
 #[test]
-fn a_full_queue_of_a_session_that_has_come_loses_nothing() {
+fn full_flow_queue_drops_nothing_once_session_is_known() {
     let f = foreign(44_030, false);
     let config = CoreConfig { waiting_packets_a_flow: 2, ..CoreConfig::for_workers(1_000, 1) };
     let mut lab = Lab::with(1_000, config);
@@ -129,7 +129,7 @@ fn packets_wait_for_the_answer_and_leave_in_order() {
 }
 
 #[test]
-fn questions_are_repeated_until_the_time_is_over() {
+fn queries_are_repeated_until_the_timeout() {
     let mut lab = Lab::new();
     let packet = Packet::tcp(at(CLIENT, 44_001), at(VIP, WEB), ACK, 1, 1).bytes();
     assert_eq!(lab.one(&packet).0, Verdict::Parked);
@@ -152,7 +152,7 @@ fn questions_are_repeated_until_the_time_is_over() {
 }
 
 #[test]
-fn a_late_answer_is_of_use_all_the_same() {
+fn late_answer_still_installs_the_session() {
     let f = foreign(44_002, false);
     let mut lab = Lab::new();
     let up = Packet::tcp(f.client, f.vip, ACK, 101, 501);
@@ -165,8 +165,8 @@ fn a_late_answer_is_of_use_all_the_same() {
     assert_eq!(lab.sent(&up.bytes()), up.forwarded(f.local, f.backend).bytes());
 }
 
-/// A worker that was stopped finds answers that are as old as its packets. Others carry those sessions
-/// by now, and a reset would end a living one.
+/// After a stall, a worker finds answers that are as old as its parked packets. Other directors have taken over those
+/// sessions by now, so a reset would end a live connection.
 #[test]
 fn an_answer_after_a_stall_resets_nothing() {
     let f = foreign(44_020, false);
@@ -186,12 +186,12 @@ fn an_answer_after_a_stall_resets_nothing() {
     let question = ask(&mut lab);
     assert_eq!(lab.answer(found(&question, &f.record)), expired);
     assert_eq!(lab.counters().count(Count::AnswersLate), 3);
-    // The session itself is of use.
+    // The session's record was still installed.
     assert_eq!(lab.sent(&up.bytes()), up.forwarded(f.local, f.backend).bytes());
 }
 
 #[test]
-fn what_waits_through_a_stall_is_thrown_away() {
+fn parked_packets_are_discarded_after_a_stall() {
     let mut lab = Lab::new();
     for port in 1..4 {
         let packet = Packet::tcp(at(CLIENT, port), at(VIP, WEB), ACK, 1, 1).bytes();
@@ -204,9 +204,9 @@ fn what_waits_through_a_stall_is_thrown_away() {
     assert_eq!(lab.answer(MissAnswer::NoWithAuthority { id: asked[0].id }), []);
 }
 
-/// Rounds come much more often than anything changes.
+/// The worker's loop runs much more often than sessions change.
 #[test]
-fn waiting_flows_are_looked_for_once_a_millisecond() {
+fn parked_flows_are_looked_up_once_per_millisecond() {
     let mut f = foreign(44_021, false);
     f.record.flags = SessionFlags::CLIENT_OPENED.with(SessionFlags::ESTABLISHED);
     let mut lab = Lab::new();
@@ -221,27 +221,27 @@ fn waiting_flows_are_looked_for_once_a_millisecond() {
 }
 
 #[test]
-fn a_datagram_that_cannot_wait_is_scheduled() {
+fn datagram_too_large_to_park_is_scheduled() {
     let config = CoreConfig { waiting_bytes: 200, ..CoreConfig::for_workers(1_000, 1) };
     let mut lab = Lab::with(1_000, config);
     let game = |port, size| Packet::udp(at(CLIENT, port), at(VIP, GAME)).payload(&vec![1; size]);
     open(&mut lab, &game(1, 1_000));
     assert_eq!(lab.counters().count(Count::UdpScheduledUnasked), 1);
-    // Not if it is asked about already: that session may be told any moment.
+    // It is not scheduled if a query for its flow is pending, because the answer may arrive at any moment.
     assert_eq!(lab.one(&game(2, 10).bytes()).0, Verdict::Parked);
     let large = lab.one(&game(2, 1_000).bytes()).0;
     assert_eq!(large, Verdict::Drop(DropReason::ParkTooLarge));
 }
 
 #[test]
-fn a_session_that_the_store_brings_releases_its_packets() {
+fn session_from_the_store_releases_parked_packets() {
     let mut f = foreign(44_003, false);
     f.record.flags = SessionFlags::CLIENT_OPENED.with(SessionFlags::ESTABLISHED);
     let mut lab = Lab::new();
     let up = Packet::tcp(f.client, f.vip, ACK, 101, 501);
     assert_eq!(lab.one(&up.bytes()).0, Verdict::Parked);
     lab.table.created(&f.record);
-    // One that comes now does not overtake the one that waits.
+    // A new packet does not overtake the parked one.
     let second = Packet { id: 2, ..up.clone() };
     assert_eq!(lab.one(&second.bytes()).0, Verdict::Parked);
     let released = lab.poll();
@@ -250,16 +250,16 @@ fn a_session_that_the_store_brings_releases_its_packets() {
     assert_eq!(released, expected);
 }
 
-/// What becomes of a packet that nobody here knows, when everybody denies its session.
+/// Sends a packet of an unknown session, denies the query with authority, and returns the released packets.
 pub(super) fn is_denied(lab: &mut Lab, packet: &[u8]) -> Vec<(Verdict, Vec<u8>)> {
     assert_eq!(lab.one(packet).0, Verdict::Parked);
     let id = lab.questions()[0].id;
     lab.answer(MissAnswer::NoWithAuthority { id })
 }
 
-/// What a denied TCP segment gets (RFC 9293 section 3.10.7.1).
+/// Tests the reset for each kind of denied TCP segment (RFC 9293 section 3.10.7.1).
 #[test]
-fn a_denied_session_is_reset_when_it_is_denied_again() {
+fn second_denial_resets_the_connection() {
     let (client, vip) = (at(CLIENT, 44_004), at(VIP, WEB));
     for (flags, seq, ack, payload, answer) in [
         (ACK, 1_000, 2_000, 0, Some((RST, 2_000, 0))),
@@ -305,7 +305,7 @@ fn a_denied_session_is_reset_when_it_is_denied_again() {
 }
 
 #[test]
-fn a_denial_is_remembered_for_100_ms_and_forgotten_for_a_new_session() {
+fn denial_is_cached_for_100_ms_or_until_a_new_session() {
     let (client, vip) = (at(CLIENT, 44_005), at(VIP, WEB));
     let packet = Packet::tcp(client, vip, ACK, 1, 1).bytes();
     let mut lab = Lab::new();
@@ -318,14 +318,14 @@ fn a_denial_is_remembered_for_100_ms_and_forgotten_for_a_new_session() {
     assert_eq!(lab.one(&packet).0, Verdict::Parked, "asked again");
     let id = lab.questions()[0].id;
     lab.answer(MissAnswer::NoWithAuthority { id });
-    // A SYN opens a session at once; its packets are not those of the denied one.
+    // A SYN opens a session at once, and the cached denial does not apply to that session.
     let (local, backend) = open_answered(&mut lab, &Packet::tcp(client, vip, SYN, 9, 0), 0);
     let up = Packet::tcp(client, vip, ACK, 10, 1);
     assert_eq!(lab.sent(&up.bytes()), up.forwarded(local, backend).bytes());
 }
 
 #[test]
-fn a_denial_is_forgotten_when_a_registration_comes() {
+fn registration_clears_a_cached_denial() {
     let f = foreign(44_014, false);
     let packet = Packet::tcp(f.client, f.vip, ACK, 1, 1).bytes();
     let mut lab = Lab::new();
@@ -336,7 +336,7 @@ fn a_denial_is_forgotten_when_a_registration_comes() {
     assert_eq!(lab.one(&packet).0, Verdict::Transmit, "remembered");
     lab.table.registered(std::slice::from_ref(&f.record));
     assert_eq!(lab.one(&packet).0, Verdict::Parked, "asked again");
-    // So is one that was on its way while the registration came.
+    // A denial that was in flight when the registration arrived is ignored too.
     let id = lab.questions()[0].id;
     lab.pass(1);
     lab.table.tick(lab.now_ns / MS);
@@ -347,15 +347,15 @@ fn a_denial_is_forgotten_when_a_registration_comes() {
     assert_eq!(is_denied(&mut lab, &packet)[0].0, Verdict::Transmit);
 }
 
-/// A connection's first packets came here while its registration was on its way: everybody denied it.
+/// A connection's first packets arrived here while its registration was in flight, so all directors denied it.
 #[test]
-fn one_denial_resets_nobody() {
+fn single_denial_causes_no_reset() {
     let f = foreign(44_015, false);
     let up = Packet::tcp(f.client, f.vip, ACK, 101, 501).payload(b"one");
     let once = Verdict::Drop(DropReason::DeniedOnce);
     let mut lab = Lab::new();
     assert_eq!(is_denied(&mut lab, &up.bytes()), [(once, up.bytes())]);
-    // Nor do others that come as fast, or that are denied again soon.
+    // Packets that follow closely cause no reset either, even if they are denied again.
     for ms in [1, 98, 1, 49] {
         lab.pass(ms);
         let verdict = lab.one(&up.bytes()).0;
@@ -368,7 +368,7 @@ fn one_denial_resets_nobody() {
         }
     }
     assert_eq!(lab.counters().count(Count::AnswersDenied), 2);
-    // The client tries again, and by now others know.
+    // The client retransmits, and by now the other directors have the session.
     lab.pass(100);
     assert_eq!(lab.one(&up.bytes()).0, Verdict::Parked);
     let question = lab.questions()[0];
@@ -378,9 +378,9 @@ fn one_denial_resets_nobody() {
     lab.check_counters();
 }
 
-/// A late segment of a connection that is over was denied, and then the first one of the port's next connection is.
+/// A late segment of a finished connection is denied, and then the first segment of the port's next connection.
 #[test]
-fn a_denial_of_one_connection_is_not_the_first_one_of_the_next() {
+fn denial_does_not_carry_over_to_the_next_connection() {
     let (client, vip) = (at(CLIENT, 44_016), at(VIP, WEB));
     let last = Packet::tcp(client, vip, ACK, 1_000, 1 << 30).bytes();
     let next = Packet::tcp(client, vip, ACK, 2_000, 1 << 31).bytes();
@@ -394,7 +394,7 @@ fn a_denial_of_one_connection_is_not_the_first_one_of_the_next() {
 }
 
 #[test]
-fn a_quiet_listener_and_replies_are_dropped_when_denied() {
+fn denied_replies_and_drop_policy_packets_are_dropped() {
     for (packet, reason) in [
         (Packet::tcp(at(CLIENT, 44_006), at(VIP, QUIET), ACK, 1, 1), DropReason::SessionDenied),
         (
@@ -416,7 +416,7 @@ fn a_quiet_listener_and_replies_are_dropped_when_denied() {
 }
 
 #[test]
-fn who_does_not_know_never_causes_a_reset() {
+fn dont_know_answer_never_causes_a_reset() {
     let mut lab = Lab::new();
     let packet = Packet::tcp(at(CLIENT, 44_007), at(VIP, WEB), ACK, 1, 1).bytes();
     lab.one(&packet);
@@ -427,7 +427,7 @@ fn who_does_not_know_never_causes_a_reset() {
 }
 
 #[test]
-fn udp_is_asked_about_where_the_listener_or_the_time_wants_it() {
+fn udp_queries_in_ask_mode_or_after_a_change() {
     let mut lab = Lab::new();
     let dns = |port| Packet::udp(at(CLIENT, port), at(VIP, DNS));
     let game = |port| Packet::udp(at(CLIENT, port), at(VIP, GAME));
@@ -445,7 +445,7 @@ fn udp_is_asked_about_where_the_listener_or_the_time_wants_it() {
         assert_eq!(released[0], (Verdict::Transmit, packet.forwarded(local, backend).bytes()));
     }
     assert_eq!(lab.counters().count(Count::SessionsOpenedUdp), 3);
-    // Found elsewhere: goes where it went.
+    // A flow that is found elsewhere keeps its backend.
     let f = foreign(2, true);
     let packet = Packet::udp(f.client, f.vip);
     assert_eq!(lab.one(&packet.bytes()).0, Verdict::Parked);
@@ -455,7 +455,7 @@ fn udp_is_asked_about_where_the_listener_or_the_time_wants_it() {
 }
 
 #[test]
-fn the_asking_budget_bounds_questions_and_schedules_udp() {
+fn query_budget_limits_queries_and_schedules_udp() {
     let config = CoreConfig {
         asks_per_second: 1_000,
         ask_burst: 10,
@@ -478,9 +478,9 @@ fn the_asking_budget_bounds_questions_and_schedules_udp() {
     let third = ends(&mut lab, 3);
     assert_eq!(third[..2], [Verdict::Parked; 2]);
     assert_eq!(third[2..4], [Verdict::Drop(DropReason::AskBudget); 2], "the whole is bounded, too");
-    // More packets of a flow that is asked about cost nothing.
+    // Further packets of a flow with a pending query use no budget.
     assert_eq!(lab.one(&ack(1, 0)).0, Verdict::Parked);
-    // Known sessions and new ones are untouched.
+    // Known and new sessions are unaffected.
     open(&mut lab, &Packet::tcp(at(CLIENT, 1), at(VIP, WEB), SYN, 1, 0));
     // UDP is scheduled rather than dropped.
     open(&mut lab, &Packet::udp(at(CLIENT, 1), at(VIP, GAME)));
@@ -490,10 +490,10 @@ fn the_asking_budget_bounds_questions_and_schedules_udp() {
     assert_eq!(lab.one(&reply.bytes()).0, Verdict::Parked, "a millisecond brings one question");
 }
 
-/// Another session here has a better claim to the local port that the answer tells: the packets ask
-/// again, as one flow, until their time is over.
+/// A local session has a better claim to the local port in the answer. The parked packets then repeat the query, as one
+/// flow, until their original timeout.
 #[test]
-fn a_refused_record_is_asked_about_again_within_the_same_time() {
+fn rejected_record_is_queried_again_within_original_timeout() {
     let config = CoreConfig { ask_burst: 2, ..CoreConfig::for_workers(1_000, 1) };
     let mut lab = Lab::with(1_000, config);
     let holder = Packet::tcp(at(CLIENT, 44_010), at(VIP, WEB), SYN, 1, 0);

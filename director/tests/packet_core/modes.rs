@@ -1,4 +1,4 @@
-//! Every forwarding mode that changes addresses, in every pairing of families, for TCP and UDP: packets in, packets out.
+//! Tests every forwarding mode that translates addresses, for TCP and UDP and for every pair of address families.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -53,9 +53,9 @@ fn a_datagram_without_checksum_gets_one_for_ipv6() {
     same_but_for_ends(&sent, &got, got.src, case.server);
 }
 
-/// Packets of all sizes that fit, around the difference between the two headers.
+/// The packet sizes are at the limit set by the difference between the IPv4 and IPv6 header lengths.
 #[test]
-fn who_sends_too_much_for_the_other_family_is_told_how_much_fits() {
+fn too_big_after_translation_reports_the_adjusted_mtu() {
     for (six, largest, told) in [((false, true), 1_480, 1_480), ((true, false), 1_520, 1_500)] {
         let mut case = Case::new(ForwardingMode::FullNat, six, ListenerOptions::default());
         let headers = if six.0 { 48 } else { 28 };
@@ -89,7 +89,7 @@ fn who_sends_too_much_for_the_other_family_is_told_how_much_fits() {
     }
 }
 
-/// An ICMP error about a packet, from a router on the way.
+/// An ICMP error about a packet, from a router on its path.
 fn error_about(packet: &[u8], router: IpAddr, told: (Icmpv4Type, Icmpv6Type)) -> Vec<u8> {
     let quote = &packet[14..];
     let link = PacketBuilder::ethernet2(MAC_ROUTER, MAC_ME);
@@ -109,7 +109,7 @@ fn error_about(packet: &[u8], router: IpAddr, told: (Icmpv4Type, Icmpv6Type)) ->
 }
 
 #[test]
-fn errors_are_told_in_the_words_of_the_other_family() {
+fn icmp_errors_are_translated_between_families() {
     for six in pairings().filter(|six| *six != (false, false)) {
         let mut case = Case::new(ForwardingMode::FullNat, six, ListenerOptions::default());
         let syn = case.to_vip(Protocol::Tcp, (SYN, 100, 0), b"");
@@ -123,7 +123,7 @@ fn errors_are_told_in_the_words_of_the_other_family() {
             payload: &[5; 600],
         };
         let back = case.lab.sent(&write(&answer));
-        // On the way to the client, told to the backend; and the other way round.
+        // An error on the path to the client is delivered to the backend, and vice versa.
         for (hindered, router, sender, its_peer, six_there, six_here) in [
             (&back, six.0, case.server, lip, six.1, six.0),
             (&there, six.1, case.client, case.vip, six.0, six.1),
@@ -178,9 +178,10 @@ fn errors_are_told_in_the_words_of_the_other_family() {
     }
 }
 
-/// With `dnat` a router on the way to a backend tells the client itself, of a packet to somebody it does not know.
+/// With `dnat`, a router on the path to a backend addresses its error to the client, but quotes the backend's address,
+/// which the client does not know.
 #[test]
-fn errors_about_the_way_to_a_dnat_backend_reach_the_client() {
+fn errors_on_dnat_backend_path_reach_the_client() {
     for (six, protocol) in
         [false, true].into_iter().flat_map(|six| [(six, Protocol::Tcp), (six, Protocol::Udp)])
     {
@@ -211,14 +212,14 @@ fn errors_about_the_way_to_a_dnat_backend_reach_the_client() {
         let kind = if six { [0x86, 0xdd] } else { [8, 0] };
         let quoted = read(&[&[0; 12], &kind[..], &quote].concat());
         assert_eq!((quoted.src, quoted.dst), (case.client, case.vip), "as its client sent it");
-        // Of a session that is known elsewhere, it is asked about.
+        // An error about a session that this director does not have causes a query.
         let mut other = Case::new(ForwardingMode::Dnat, (six, six), ListenerOptions::default());
         assert_eq!(other.lab.one(&error).0, Verdict::Parked);
     }
 }
 
 #[test]
-fn a_vip_of_ipv6_answers_echo_and_resets_what_nobody_knows() {
+fn ipv6_vip_answers_echo_and_resets_unknown_sessions() {
     let mut case = Case::new(ForwardingMode::FullNat, (true, true), ListenerOptions::default());
     let (IpAddr::V6(client), IpAddr::V6(vip)) = (case.client.ip(), case.vip.ip()) else { panic!() };
     let echo = IcmpEchoHeader { id: 7, seq: 9 };
@@ -268,7 +269,7 @@ fn dnat_keeps_the_clients_address() {
         };
         let got = read(&case.lab.sent(&write(&answer)));
         same_but_for_ends(&answer, &got, case.vip, case.client);
-        // A reply of a session that is known elsewhere is asked about, and so is nothing else of the backend's.
+        // A reply of an unknown session causes a query, but traffic from the backend's other ports does not.
         let other = SocketAddr::new(case.client.ip(), 41_001);
         let stray = Sent { dst: other, tcp: (ACK, 1, 1), ..answer };
         assert_eq!(case.lab.one(&write(&stray)).0, Verdict::Parked);
@@ -315,7 +316,7 @@ fn dnat_backend_is_never_scheduled_to_itself() {
     }
 }
 
-/// A `dnat` director with a second VIP in front of the same backend, and that VIP.
+/// Returns a `dnat` director with a second VIP for the same backend, and that VIP.
 fn dnat_with_two_vips(six: bool) -> (Case, SocketAddr) {
     let mut case = Case::new(ForwardingMode::Dnat, (six, six), ListenerOptions::default());
     let mut spec = case.cluster.listeners["modes-tcp"].spec.clone();
@@ -392,7 +393,7 @@ fn tunnels_over_ipv6_have_one_flow_label_per_flow() {
     }
 }
 
-/// The SYN for the second VIP reaches another director than the backend's answer does.
+/// The SYN for the second VIP and the backend's answer reach different directors.
 #[test]
 fn dnat_answer_on_a_closed_session_follows_the_new_vip() {
     let ((mut case, second), (mut other, _)) =

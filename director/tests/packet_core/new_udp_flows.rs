@@ -15,7 +15,7 @@ fn datagram(from: u16, to: u16) -> Vec<u8> {
     Packet::udp(SocketAddrV4::new(CLIENT, from), SocketAddrV4::new(VIP, to)).bytes()
 }
 
-/// A director after a change, whose two UDP listeners both schedule new flows in calm times.
+/// A director just after a cluster change. Both of its UDP listeners normally schedule new flows without a query.
 fn after_a_change(change: impl FnOnce(&mut ClusterState)) -> Lab {
     let (mut lab, mut cluster) = (Lab::new(), cluster());
     cluster.listeners.get_mut("game").unwrap().spec.new_udp = NewUdp::Schedule;

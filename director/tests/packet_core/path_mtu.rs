@@ -42,7 +42,7 @@ fn too_big(frame: &[u8], mtu: u16) -> Vec<u8> {
     bytes
 }
 
-/// The MTU and the quoted sequence number of a packet-too-big message, whose checksum must be right.
+/// Verifies the checksum of a packet-too-big message, and returns its MTU and quoted sequence number.
 fn reported(frame: &[u8], (vip, client): (SocketAddr, SocketAddr)) -> (u16, u32) {
     let (mtu, quote) =
         match (SlicedPacket::from_ethernet(frame).unwrap().transport, vip.ip(), client.ip()) {
@@ -123,7 +123,7 @@ fn later_proxied_segment_is_fragmented_and_shifted_once() {
 }
 
 #[test]
-fn other_errors_and_other_clients_leave_too_big_its_budget() {
+fn too_big_budget_is_isolated_from_other_errors_and_clients() {
     let mut lab = Lab::with(10_000, CoreConfig::for_workers(10_000, 1));
     lab.skip_account_checks();
     let syn = |host: u8, port: u16| {

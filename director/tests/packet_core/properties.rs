@@ -1,4 +1,4 @@
-//! What holds for all packets.
+//! Property tests that hold for all packets.
 
 use etherparse::Icmpv4Type;
 use etherparse::icmpv4::DestUnreachableHeader;
@@ -9,13 +9,13 @@ use proptest::prelude::*;
 use super::support::packet::*;
 use super::support::*;
 
-/// Any packet between two endpoints that a session can have.
+/// Generates any packet that can belong to a session.
 fn packet() -> impl Strategy<Value = Packet> {
     let header = (any::<u8>(), any::<u16>(), 3u8.., vec(Just(1u8), 0..10), any::<bool>());
     let tcp = (any::<u8>(), any::<u32>(), any::<u32>(), vec(any::<u8>(), 0..10));
     let l4 = prop_oneof![
         tcp.prop_map(|(flags, seq, ack, options)| {
-            // One well-formed option of an unassigned kind: malformed options and TOA do not pass.
+            // Use one well-formed option of an unassigned kind, because malformed options and TOA are not forwarded.
             let head = if options.is_empty() { vec![] } else { vec![200, options.len() as u8 + 2] };
             let mut options = [head, options].concat();
             options.resize(options.len().div_ceil(4) * 4, 1);
@@ -48,10 +48,10 @@ fn packet() -> impl Strategy<Value = Packet> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
-    /// What the client sends and the backend sends back unchanged arrives as it was sent, with
-    /// source and destination exchanged; in between it verifies.
+    /// A client's packet that the backend echoes unchanged returns as it was sent, with source and destination
+    /// swapped. The packet is also valid between the director and the backend.
     #[test]
-    fn there_and_back_is_the_identity(packet in packet()) {
+    fn round_trip_preserves_the_packet(packet in packet()) {
         let mut lab = Lab::new();
         let opener = match packet.l4 {
             L4::Tcp { .. } => Packet::tcp(packet.src, packet.dst, SYN, 1, 0),
@@ -59,20 +59,20 @@ proptest! {
         };
         let (local, backend) = verified_endpoints(&lab.sent(&opener.bytes()));
         if let L4::Tcp { .. } = packet.l4 {
-            // Of an established connection: what does not fit a half-open one is asked about.
+            // Establish the connection, because a segment that does not match a half-open one causes a query.
             lab.sent(&Packet::tcp(backend, local, SYN | ACK, 1, 2).bytes());
             lab.sent(&Packet::tcp(packet.src, packet.dst, ACK, 2, 2).bytes());
         }
         let there = lab.sent(&packet.bytes());
         prop_assert_eq!(&there, &packet.forwarded(local, backend).bytes());
-        // The backend echoes: endpoints exchanged, all else as it came.
+        // The backend echoes the packet, with the endpoints swapped and everything else unchanged.
         let echoed = Packet { src: backend, dst: local, ttl: packet.ttl - 1, ..packet.clone() };
         let back = lab.sent(&echoed.bytes());
         prop_assert_eq!(back, echoed.forwarded(packet.dst, packet.src).bytes());
     }
 
-    /// An ICMP error about a packet in the middle, translated, is the error about the packet at the
-    /// end; and through the other direction it comes back to where it was.
+    /// An ICMP error about a translated packet becomes the error about the original packet. This holds in both
+    /// directions.
     #[test]
     fn errors_about_any_packet_are_translated(packet in packet(), quoted in 28usize..700, mtu: u16) {
         let mut lab = Lab::new();
@@ -83,7 +83,7 @@ proptest! {
         let (local, backend) = verified_endpoints(&lab.sent(&opener.bytes()));
         let header = 20 + packet.ip_options.len();
         let quoted = match quoted.max(header + 8) {
-            // Half a checksum is not a number; it is left as it is.
+            // Do not cut the quote inside the TCP checksum. Half a checksum cannot be updated and is left unchanged.
             half if half == header + 17 => half + 1,
             other => other,
         };
@@ -109,11 +109,10 @@ proptest! {
         prop_assert_eq!(out, expected);
     }
 
-    /// Whatever comes, in whatever order with answers and time: nothing panics, every packet is
-    /// counted once (the lab checks that after each step), and what is sent verifies if it did
-    /// before.
+    /// For any sequence of packets, answers and delays, nothing panics, every packet is counted exactly once (the lab
+    /// checks this after each step), and a valid checksum stays valid.
     #[test]
-    fn any_bytes_are_counted(steps in vec(step(), 1..60)) {
+    fn arbitrary_input_is_counted_exactly_once(steps in vec(step(), 1..60)) {
         let mut lab = Lab::new();
         for step in steps {
             match step {
@@ -148,7 +147,7 @@ proptest! {
     }
 }
 
-/// The Internet checksum (RFC 1071) over these bytes, by the book: 0 if the checksum among them is right.
+/// A reference implementation of the Internet checksum (RFC 1071). Returns 0 if the bytes include a valid checksum.
 pub(super) fn checksum(parts: &[&[u8]]) -> u16 {
     let bytes = parts.concat();
     let words =
@@ -160,8 +159,8 @@ pub(super) fn checksum(parts: &[&[u8]]) -> u16 {
     !(sum as u16)
 }
 
-/// Source, destination, and whether the checksum of what an IPv4 packet carries is right; after its own was
-/// found right.
+/// Asserts that the IPv4 header checksum is valid. Returns the source, the destination, and whether the transport
+/// checksum is valid.
 fn judged(frame: &[u8]) -> ([u8; 4], [u8; 4], bool) {
     let ip = &frame[14..];
     let header = usize::from(ip[0] & 15) * 4;
@@ -180,7 +179,8 @@ fn judged(frame: &[u8]) -> ([u8; 4], [u8; 4], bool) {
     (src, dst, right)
 }
 
-/// What is forwarded is as right or as damaged as it came; an answer of the director's own is right.
+/// Checks that forwarding neither damages nor repairs a checksum. Only the director's own replies may differ, by being
+/// valid.
 fn verifies_as_before(before: &[u8], after: &[u8]) -> Result<(), TestCaseError> {
     let (from, _, was_right) = judged(before);
     let (_, to, is_right) = judged(after);
@@ -197,7 +197,7 @@ enum Step {
     Answer(bool),
 }
 
-/// Valid packets, packets with some bytes changed or cut off, and noise.
+/// Generates valid packets, packets that are modified or truncated, and random bytes.
 fn bytes() -> impl Strategy<Value = Vec<u8>> {
     let hurt = (packet(), vec((any::<u16>(), any::<u8>()), 0..4), any::<u16>(), any::<bool>());
     prop_oneof![

@@ -1,4 +1,4 @@
-//! What packets tell about their session, and SYNs on sessions that are there already.
+//! Tests how packets update their session's state, and how SYNs on existing sessions are handled.
 
 use holdfast_director::core::{CoreConfig, Count, DropReason, MissAnswer, Verdict};
 use holdfast_director::session::{Lookup, Side};
@@ -17,7 +17,7 @@ fn flags(all: &[F]) -> u16 {
 }
 
 #[test]
-fn a_connection_from_syn_to_last_fin() {
+fn state_is_tracked_from_syn_to_last_fin() {
     let mut lab = Lab::new();
     let (client, vip) = (at(CLIENT, 43_000), at(VIP, WEB));
     let (local, backend) = open(&mut lab, &Packet::tcp(client, vip, SYN, 100, 0));
@@ -49,8 +49,8 @@ fn a_connection_from_syn_to_last_fin() {
     assert_eq!(lab.table.session_of(client, vip).flags.state_name(), "closed");
 }
 
-/// Anybody can send a RST with the right addresses and ports. The endpoint judges it by its number,
-/// and so does the director.
+/// An attacker can send a RST with the right addresses and ports. Like the endpoint, the director validates its
+/// sequence number.
 #[test]
 fn a_blind_reset_is_forwarded_and_ends_nothing() {
     for from_backend in [false, true] {
@@ -65,7 +65,7 @@ fn a_blind_reset_is_forwarded_and_ends_nothing() {
             true => (backend, local, vip, client),
         };
         lab.pass(50);
-        // Twice: the first one must not make its number that of the sender.
+        // Repeat the reset, because the first one must not update the sender's recorded sequence number.
         for seq in [7_000, 7_000, 7_001] {
             let blind = Packet::tcp(src, dst, RST, seq, 0);
             assert_eq!(lab.sent(&blind.bytes()), blind.forwarded(to_src, to_dst).bytes());
@@ -99,7 +99,7 @@ fn a_retransmitted_syn_reuses_its_session() {
     let (local, backend) = open(&mut lab, &syn);
     let again = Packet { id: 0x9999, ..syn.clone() };
     assert_eq!(lab.sent(&again.bytes()), again.forwarded(local, backend).bytes());
-    // Even if the backend refused meanwhile: it is the same attempt.
+    // This holds even if the backend has refused in the meantime, because it is the same attempt.
     lab.sent(&Packet::tcp(backend, local, RST | ACK, 0, 101).bytes());
     assert_eq!(lab.sent(&again.bytes()), again.forwarded(local, backend).bytes());
     assert_eq!(lab.table.stats().opened, 1);
@@ -120,9 +120,9 @@ fn a_syn_on_a_live_session_passes_through() {
     assert_eq!(lab.table.stats().opened, 1);
 }
 
-/// The local port is that of an older connection, which nobody knows any more but its backend.
+/// The local port was used by an older connection, which only the backend still has.
 #[test]
-fn a_client_that_resets_an_older_connection_at_its_backend_goes_on_opening_its_own() {
+fn resetting_an_older_backend_connection_keeps_the_new_session() {
     let mut lab = Lab::new();
     let (client, vip) = (at(CLIENT, 43_013), at(VIP, WEB));
     let syn = Packet::tcp(client, vip, SYN, 100, 0);
@@ -156,7 +156,7 @@ fn a_syn_on_a_closing_session_opens_a_new_one() {
             lab.sent(&Packet::tcp(client, vip, FIN | ACK, 101, 502).bytes());
         }
         let old = lab.table.session_of(client, vip).incarnation;
-        // The very SYN of the old connection, late: not a new one.
+        // A late copy of the old connection's SYN does not open a new session.
         let late = Packet::tcp(client, vip, SYN, 100, 0);
         assert_eq!(lab.sent(&late.bytes()), late.forwarded(local, backend).bytes());
 
@@ -175,9 +175,9 @@ fn a_syn_on_a_closing_session_opens_a_new_one() {
     }
 }
 
-/// Fast open: the data come right behind the SYN that opens their session.
+/// With Fast Open, data directly follows the SYN that opens its session.
 #[test]
-fn data_behind_a_reopening_syn_go_with_it() {
+fn data_after_a_reopening_syn_uses_the_new_session() {
     let mut lab = Lab::new();
     let (client, vip) = (at(CLIENT, 43_011), at(VIP, WEB));
     let (local, backend) = open(&mut lab, &Packet::tcp(client, vip, SYN, 100, 0));
@@ -209,7 +209,7 @@ fn sessions_keep_their_backend_when_the_tables_change() {
         change(group.backends.get_mut(&name).expect("the backend of the session"));
     };
     let mut cluster = cluster();
-    // It weighs less than others, then nothing; it is drained.
+    // The backend gets a lower weight than the others, then weight 0, and is then drained.
     for (weight, draining) in [(1, false), (0, false), (0, true), (1, true)] {
         web(&mut cluster, &|backend| {
             (backend.spec.weight, backend.spec.draining) = (weight, draining);
@@ -222,7 +222,7 @@ fn sessions_keep_their_backend_when_the_tables_change() {
         lab.install(&cluster);
         stays(&mut lab);
     }
-    // Others come, and go; so do other listeners.
+    // Other backends are added and removed, and other listeners are removed.
     cluster.next.backend += 1;
     let mut new = cluster.groups["web"].backends[&name].clone();
     new.id = BackendId(cluster.next.backend - 1);
@@ -236,12 +236,12 @@ fn sessions_keep_their_backend_when_the_tables_change() {
     cluster.listeners.retain(|listener, _| listener == "web");
     lab.install(&cluster);
     stays(&mut lab);
-    // It is unhealthy, as all of them are.
+    // All backends are unhealthy, including this one.
     lab.tables = ForwardingTables::build(&cluster, ME, &|_| false, next_hops(), None);
     lab.table.configure(lab.tables.configured());
     stays(&mut lab);
     assert_eq!(lab.table.stats().removed, 0);
-    // It goes, and its session with it.
+    // Removing the backend ends its session.
     cluster.groups.get_mut("web").unwrap().backends.clear();
     lab.install(&cluster);
     assert_eq!((lab.table.sessions(), lab.table.stats().removed), (0, 1));
@@ -249,13 +249,13 @@ fn sessions_keep_their_backend_when_the_tables_change() {
     assert_eq!(lab.one(&down.bytes()).0, Verdict::Parked, "it is unknown now");
 }
 
-/// What is left of a session after a forced removal: packets of unknown sessions.
+/// After a backend's forced removal, the packets of its sessions are treated as those of unknown sessions.
 #[test]
-fn packets_of_a_removed_backend_are_those_of_unknown_sessions() {
+fn sessions_of_a_removed_backend_become_unknown() {
     let mut lab = Lab::new();
     let (web, dns) = (at(VIP, WEB), at(VIP, DNS));
     let client = |n: u16| at(CLIENT, 43_100 + n);
-    // Until there is one of each kind at the same backend.
+    // Open UDP flows until one has the same backend as the TCP connection.
     let (local, backend) = open(&mut lab, &Packet::tcp(client(0), web, SYN, 100, 0));
     let datagram = (1..200)
         .map(|n| Packet::udp(client(n), dns))
@@ -265,10 +265,10 @@ fn packets_of_a_removed_backend_are_those_of_unknown_sessions() {
     let mut cluster = cluster();
     cluster.groups.get_mut("web").unwrap().backends.remove(&backend.ip().to_string()).unwrap();
     lab.install(&cluster);
-    // The client's segments are denied by all, and get what the listener wants.
+    // All directors deny the client's segments, so the listener's `unknown-session` policy applies.
     let up = Packet::tcp(client(0), web, ACK, 101, 501);
     assert_eq!(lab.one(&up.bytes()).0, Verdict::Parked);
-    // A director that has not come that far tells of it. That neither brings it back nor denies it.
+    // A director with an older configuration reports the session. That neither restores nor denies it.
     let question = lab.questions()[0];
     let told = MissAnswer::Found { id: question.id, record: record.clone() };
     assert_eq!(lab.answer(told), []);
@@ -289,10 +289,10 @@ fn packets_of_a_removed_backend_are_those_of_unknown_sessions() {
         ..Packet::tcp(web, client(0), RST, 501, 0)
     };
     assert_eq!(released, [(Verdict::Transmit, reset.bytes())]);
-    // A datagram begins anew elsewhere.
+    // A datagram opens a new session with another backend.
     let (_, other) = open(&mut lab, &datagram);
     assert_ne!(other, backend);
-    // What the backend still sends goes nowhere.
+    // The removed backend's packets are dropped.
     let down = Packet::tcp(backend, local, ACK, 501, 101).bytes();
     assert_eq!(lab.one(&down).0, Verdict::Parked);
     let question = lab.questions()[0];
@@ -303,7 +303,7 @@ fn packets_of_a_removed_backend_are_those_of_unknown_sessions() {
     assert_ne!(other, backend);
 }
 
-/// Its tables are a moment older than the session table's: the SYN waits for the new ones.
+/// The worker's tables are slightly older than the session table's configuration, so the SYN waits for the new tables.
 #[test]
 fn a_syn_for_a_backend_that_was_just_removed_goes_to_another() {
     let mut lab = Lab::new();
@@ -325,7 +325,7 @@ fn a_syn_for_a_backend_that_was_just_removed_goes_to_another() {
     let (local, backend) = verified_endpoints(&released[0].1);
     assert_ne!(backend.ip().to_string(), name);
     assert_eq!(released[0], (Verdict::Transmit, syn.forwarded(local, backend).bytes()));
-    // A listener that goes in that moment has nothing to say any more.
+    // If the listener is removed in that moment, the SYN is dropped.
     cluster.listeners.remove("web");
     let newer = tables_of(&cluster);
     lab.table.configure(newer.configured());
@@ -359,10 +359,10 @@ fn a_session_freed_by_another_thread_is_not_used_again() {
     assert_eq!(lab.one(&up.bytes()).0, Verdict::Parked, "it is unknown now");
 }
 
-/// A sender that leaves checksums to a device that never sees the packet (a neighbour on the same hypervisor): the
-/// backend would drop what is forwarded, and nobody would know why.
+/// A sender may offload checksums to a device that never sees the packet, as between guests on one hypervisor. The
+/// backend would drop the forwarded packet, and the operator could not see why.
 #[test]
-fn a_packet_with_a_wrong_checksum_opens_nothing_and_is_named() {
+fn bad_checksum_is_counted_and_opens_no_session() {
     let mut lab = Lab::new();
     let (client, vip) = (at(CLIENT, 43_020), at(VIP, WEB));
     for (packet, checksum_at) in [

@@ -1,4 +1,4 @@
-//! A SYN came twice, and two directors have opened a session for it.
+//! Tests duplicate sessions, which arise when a retransmitted SYN opens a session on a second director.
 
 mod agreement;
 
@@ -12,11 +12,11 @@ use super::misses::{Foreign, half_open};
 use super::support::packet::*;
 use super::support::*;
 
-/// The initial sequence number of this director's backend, and of the first director's.
+/// The initial sequence numbers of this director's backend and of the first director's backend.
 const OWN_ISN: u32 = 5_000;
 const FIRST_ISN: u32 = 0x9000_0000;
 
-/// A director that got the repeated SYN.
+/// The director that received the retransmitted SYN.
 struct Second {
     lab: Lab,
     first: Foreign,
@@ -42,7 +42,7 @@ impl Second {
         second
     }
 
-    /// What becomes of a segment when nobody knows more.
+    /// Returns a segment's verdicts and frames when no other director has more information.
     fn asked_in_vain(&mut self, segment: &Packet) -> Vec<(Verdict, Vec<u8>)> {
         let sent = self.lab.one(&segment.bytes());
         if sent.0 != Verdict::Parked {
@@ -55,14 +55,14 @@ impl Second {
         left
     }
 
-    /// What comes of the question to the own backend.
+    /// Delivers the local backend's reply to a probe. `shown` selects the kind of reply.
     fn hears(&mut self, shown: &str) {
         let reply = match shown {
-            // It has sent something since.
+            // The backend has sent data since the handshake.
             "number" => reply_of(self, ACK, FIRST_ISN + 1 + 700, 101),
-            // Its port is in TIME_WAIT.
+            // The backend's port is in TIME_WAIT.
             "earlier" => reply_of(self, ACK, 0x3000_0000, 0x4000_0000),
-            // With the number that the client expects of the other backend.
+            // The reset has the sequence number that the client expects from the other backend.
             "reset" => reply_of(self, RST, FIRST_ISN + 1, 0),
             _ => return,
         };
@@ -74,7 +74,7 @@ impl Second {
         }
     }
 
-    /// A segment of the client that acknowledges this number of its backend.
+    /// A client segment that acknowledges this initial sequence number of a backend.
     fn ack(&self, isn: u32) -> Packet {
         Packet::tcp(self.first.client, self.first.vip, ACK, 101, isn + 1)
     }
@@ -83,7 +83,7 @@ impl Second {
         self.lab.table.session_of(self.first.client, self.first.vip)
     }
 
-    /// The first director's record since its backend has answered.
+    /// The first director's record after its backend has answered.
     fn first_answered(&self) -> SessionRecord {
         let mut first = self.first.record.clone();
         first.flags = first.flags.with(SessionFlags::BACKEND_ANSWERED);
@@ -98,7 +98,7 @@ impl Second {
         sent
     }
 
-    /// The own backend is told that its half-open connection is over, and nobody else anything.
+    /// Asserts that the local backend's half-open connection is reset, and that nothing else is sent.
     fn own_backend_is_reset(&mut self) {
         let resets = self.resets();
         assert_eq!(resets.len(), 1);
@@ -114,7 +114,7 @@ impl Second {
         self.lab.check_counters();
     }
 
-    /// The client's segment waits, and one question about it is on its way.
+    /// Asserts that the client's segment is parked and causes exactly one query.
     fn is_asked_about(&mut self, segment: &Packet) -> MissQuestion {
         assert_eq!(self.lab.one(&segment.bytes()).0, Verdict::Parked);
         let questions = self.lab.questions();
@@ -146,12 +146,12 @@ impl Second {
 }
 
 #[test]
-fn one_whose_backend_is_silent_gives_way_at_once() {
+fn unanswered_session_yields_to_older_duplicate_at_once() {
     let mut second = Second::new(46_000);
     second.lab.table.twin(&second.first.record);
     assert_eq!(second.record().incarnation, second.first.record.incarnation);
     second.own_backend_is_reset();
-    // The client's packets go where the first director sends them, if they are its backend's.
+    // The client's packets follow the first director's session if they match that session's backend.
     let ack = second.ack(FIRST_ISN);
     let id = second.is_asked_about(&ack).id;
     let answered = second.first_answered();
@@ -161,14 +161,14 @@ fn one_whose_backend_is_silent_gives_way_at_once() {
     assert_eq!(second.lab.sent(&ack.bytes()), to.bytes());
     assert_eq!((second.lab.table.stats().twins_adopted, second.says_again()), (1, false));
     assert_eq!(second.lab.table.stats().half_open, 0, "the pool is for its own");
-    // Told once more, it has nothing to do.
+    // A repeated notification has no effect.
     second.lab.table.twin(&second.first.record);
     assert!(second.resets().is_empty());
 }
 
-/// Both would be gone at the next look, and the client's next segment would find nothing.
+/// Otherwise both sessions would be gone after the next sweep, and the client's next segment would find neither.
 #[test]
-fn one_that_has_expired_takes_nobodys_place() {
+fn expired_duplicate_does_not_replace_the_session() {
     let mut second = Second::new(46_020);
     let own = second.record().incarnation;
     let mut expired = second.first.record.clone();
@@ -182,16 +182,16 @@ fn one_that_has_expired_takes_nobodys_place() {
     expired.client.age_ms -= 1_000;
     second.lab.table.twin(&expired);
     assert_eq!(second.record().incarnation, own);
-    // Its half-open limit counts, and its last packet of either side.
+    // Expiry is measured by the half-open limit, from the latest packet of either side.
     expired.client.age_ms -= 1;
     second.lab.table.twin(&expired);
     assert_eq!(second.record().incarnation, expired.incarnation);
     second.own_backend_is_reset();
 }
 
-/// Nor is it kept for the client to decide.
+/// An expired duplicate is also not kept as a candidate for the client's ACK to select.
 #[test]
-fn one_that_has_expired_is_no_choice() {
+fn expired_duplicate_is_not_a_candidate() {
     let mut second = Second::answered(46_021);
     let own = second.record().incarnation;
     let mut expired = second.first.record.clone();
@@ -206,13 +206,13 @@ fn one_that_has_expired_is_no_choice() {
 }
 
 #[test]
-fn when_both_backends_have_answered_the_client_decides() {
+fn client_ack_decides_when_both_backends_answered() {
     for own in [true, false] {
         let mut second = Second::answered(46_001);
         let before = second.record().incarnation;
         second.lab.table.twin(&second.first_answered());
         assert_eq!(second.record().incarnation, before, "not decided yet");
-        // A repeated SYN decides nothing.
+        // A retransmitted SYN decides nothing.
         let syn = Packet::tcp(second.first.client, second.first.vip, SYN, 100, 0);
         let to = syn.forwarded(second.local, second.backend);
         assert_eq!(second.lab.sent(&syn.bytes()), to.bytes());
@@ -234,9 +234,9 @@ fn when_both_backends_have_answered_the_client_decides() {
     }
 }
 
-/// There may be a third one.
+/// The client may belong to a third duplicate, so a mismatch with the local session does not select the denied one.
 #[test]
-fn a_twin_whose_backend_denies_the_client_is_not_chosen_because_the_other_is_not_either() {
+fn denied_duplicate_is_not_chosen_by_elimination() {
     let mut second = Second::answered(46_028);
     let own = second.record().incarnation;
     let mut denied = second.first.record.clone();
@@ -251,9 +251,9 @@ fn a_twin_whose_backend_denies_the_client_is_not_chosen_because_the_other_is_not
     second.lab.check_counters();
 }
 
-/// A client sends its request right behind its ACK: both come in one batch.
+/// A client sends its request directly after its ACK, and both arrive in one batch.
 #[test]
-fn what_comes_right_behind_the_deciding_segment_goes_the_same_way() {
+fn segment_after_the_deciding_ack_uses_the_same_session() {
     let mut second = Second::answered(46_013);
     second.lab.table.twin(&second.first_answered());
     let ack = second.ack(FIRST_ISN);
@@ -264,7 +264,7 @@ fn what_comes_right_behind_the_deciding_segment_goes_the_same_way() {
 }
 
 #[test]
-fn an_established_one_stays_and_is_said_again() {
+fn established_session_wins_and_is_registered_again() {
     let mut second = Second::answered(46_002);
     second.lab.sent(&second.ack(OWN_ISN).bytes());
     let mine = second.record().incarnation;
@@ -274,7 +274,7 @@ fn an_established_one_stays_and_is_said_again() {
 }
 
 #[test]
-fn a_half_open_one_gives_way_to_what_the_client_has_agreed_on_elsewhere() {
+fn half_open_session_yields_to_established_duplicate() {
     let mut second = Second::answered(46_003);
     let mut agreed = second.first.record.clone();
     agreed.flags =
@@ -285,7 +285,7 @@ fn a_half_open_one_gives_way_to_what_the_client_has_agreed_on_elsewhere() {
 }
 
 #[test]
-fn another_opening_is_no_twin() {
+fn different_isn_is_not_a_duplicate() {
     let mut second = Second::new(46_004);
     let mine = second.record().incarnation;
     let mut other = second.first.record.clone();
@@ -296,7 +296,7 @@ fn another_opening_is_no_twin() {
 }
 
 #[test]
-fn an_answer_to_another_backend_waits_until_its_session_is_told() {
+fn ack_for_another_backend_waits_for_its_session() {
     let mut second = Second::answered(46_005);
     let ack = second.ack(FIRST_ISN);
     let question = second.is_asked_about(&ack);
@@ -305,9 +305,9 @@ fn an_answer_to_another_backend_waits_until_its_session_is_told() {
     assert_eq!(second.record().incarnation, first.incarnation);
     second.own_backend_is_reset();
     assert_eq!(second.lab.core.parked(), 0);
-    // Nobody is asked any more.
+    // Later packets need no query.
     assert_eq!(second.lab.sent(&ack.bytes()), second.to_first(&ack)[0].1);
-    // The first director's is the newer one by its clock: the client has spoken all the same.
+    // The client's ACK decides even if the first director's session has the newer timestamp.
     let mut second = Second::answered(46_006);
     second.first.record.incarnation.stamp += 5_000;
     let ack = second.ack(FIRST_ISN);
@@ -318,7 +318,7 @@ fn an_answer_to_another_backend_waits_until_its_session_is_told() {
 }
 
 #[test]
-fn an_answer_to_another_backend_never_goes_to_the_own() {
+fn ack_for_another_backend_never_reaches_the_local_one() {
     for answer in ["own", "no", "unknown", "nothing"] {
         let mut second = Second::answered(46_007);
         let ack = second.ack(FIRST_ISN);
@@ -341,7 +341,7 @@ fn an_answer_to_another_backend_never_goes_to_the_own() {
         assert!((1..=3).contains(&asked), "{answer}: again each 5 ms, not more: {asked}");
         assert_eq!(second.lab.core.parked(), 0);
         assert_eq!(second.record().incarnation, own.incarnation);
-        // What belongs to the own session passes.
+        // A segment that matches the local session is forwarded.
         let ack = second.ack(OWN_ISN);
         assert_eq!(second.lab.sent(&ack.bytes()), second.to_own(&ack)[0].1);
         assert!(second.record().flags.has(SessionFlags::ESTABLISHED));
@@ -353,9 +353,9 @@ fn reply_of(second: &Second, bits: u8, seq: u32, ack: u32) -> Packet {
     Packet::tcp(second.backend, second.local, bits, seq, ack)
 }
 
-/// The handshake was completed at a director that died before it could tell.
+/// The handshake was completed at a director that died before it could report that.
 #[test]
-fn an_answer_a_little_further_on_is_of_the_own_backend_if_nobody_knows_another_session() {
+fn slightly_advanced_ack_matches_local_session_without_duplicate() {
     const SENT: u32 = 100_000;
     for (isn, own) in [(OWN_ISN + SENT, true), (OWN_ISN - 1, false), (OWN_ISN + (1 << 21), false)] {
         let mut second = Second::answered(46_014);
@@ -380,9 +380,9 @@ fn an_answer_a_little_further_on_is_of_the_own_backend_if_nobody_knows_another_s
     }
 }
 
-/// One blind segment must not decide which of two connections goes on.
+/// A single blind segment must not decide which of two connections survives.
 #[test]
-fn a_segment_that_fits_neither_twin_decides_nothing() {
+fn segment_matching_neither_duplicate_decides_nothing() {
     let mut second = Second::answered(46_015);
     let mine = second.record().incarnation;
     second.lab.table.twin(&second.first_answered());
@@ -396,9 +396,9 @@ fn a_segment_that_fits_neither_twin_decides_nothing() {
     assert_eq!(second.lab.sent(&ack.bytes()), second.to_first(&ack)[0].1);
 }
 
-/// Numbers of two backends are near each other once in 4,096 times.
+/// The sequence numbers of two backends are close to each other in one of 4,096 cases.
 #[test]
-fn the_exact_number_of_the_other_backend_decides_if_the_own_one_is_near() {
+fn exact_match_of_duplicate_beats_near_local_match() {
     let mut second = Second::answered(46_018);
     let mut first = second.first_answered();
     first.backend_seen.seq = OWN_ISN + 500;
@@ -407,9 +407,9 @@ fn the_exact_number_of_the_other_backend_decides_if_the_own_one_is_near() {
     assert_eq!(second.lab.sent(&ack.bytes()), second.to_first(&ack)[0].1);
 }
 
-/// The client's answer to the own SYN-ACK was lost, and it has got the backend's first words.
+/// The client's ACK for the local backend's SYN-ACK was lost, and the client has received that backend's first data.
 #[test]
-fn what_is_a_little_further_on_than_the_own_number_is_not_its_twins() {
+fn slightly_advanced_ack_does_not_select_unanswered_duplicate() {
     let mut second = Second::answered(46_016);
     second.lab.table.twin(&second.first.record);
     let later = second.ack(OWN_ISN + 500);
@@ -418,7 +418,7 @@ fn what_is_a_little_further_on_than_the_own_number_is_not_its_twins() {
 }
 
 #[test]
-fn the_number_of_the_others_backend_may_be_told_before_the_own_one_is_known() {
+fn answered_duplicate_is_adopted_before_local_backend_answers() {
     let mut second = Second::new(46_009);
     let ack = second.ack(FIRST_ISN);
     let question = second.is_asked_about(&ack);
@@ -428,7 +428,7 @@ fn the_number_of_the_others_backend_may_be_told_before_the_own_one_is_known() {
 }
 
 #[test]
-fn a_notice_of_the_twin_ends_the_waiting() {
+fn duplicate_notification_releases_parked_packets() {
     let mut second = Second::answered(46_010);
     let ack = second.ack(FIRST_ISN);
     second.is_asked_about(&ack);
@@ -438,9 +438,9 @@ fn a_notice_of_the_twin_ends_the_waiting() {
     second.own_backend_is_reset();
 }
 
-/// Two directors that tell each other at the same time must not take each other's session.
+/// Two directors that notify each other at the same time must not adopt each other's session.
 #[test]
-fn the_older_one_does_not_give_way_before_the_client_has_spoken() {
+fn older_session_does_not_yield_before_client_ack() {
     for answered in [false, true] {
         let mut older = if answered { Second::answered(46_011) } else { Second::new(46_011) };
         older.first.record.incarnation.stamp += 5_000;
@@ -459,7 +459,7 @@ fn the_older_one_does_not_give_way_before_the_client_has_spoken() {
 }
 
 #[test]
-fn the_number_of_the_other_backend_decides_if_the_own_one_is_silent() {
+fn ack_selects_duplicate_when_local_backend_is_silent() {
     let mut older = Second::new(46_012);
     older.first.record.incarnation.stamp += 5_000;
     older.lab.table.twin(&older.first_answered());
@@ -470,7 +470,7 @@ fn the_number_of_the_other_backend_decides_if_the_own_one_is_silent() {
 
 /// The ACK reaches a director without a session, and the witnesses return the older duplicate first.
 #[test]
-fn third_director_asks_again_with_the_ack_number() {
+fn third_director_queries_again_with_the_ack_number() {
     let mut second = Second::answered(46_030);
     let (older, newer) = (second.first_answered(), second.record());
     let ack = second.ack(OWN_ISN);

@@ -1,6 +1,6 @@
-//! A small cluster in memory, and packets written by etherparse, an encoder that shares nothing
-//! with Holdfast. Used by the tests of the packet core, its fuzz targets and its benchmark.
-#![allow(dead_code, missing_docs)] // not everybody uses everything; not an API
+//! A small in-memory cluster, and packets built by etherparse, an encoder that shares no code with Holdfast. Used by
+//! the packet core's tests, fuzz targets and benchmark.
+#![allow(dead_code, missing_docs)] // each user needs only a part, and this is not an API
 
 pub mod packet;
 
@@ -49,18 +49,18 @@ pub const MAC_BACKENDS: [u8; 6] = [2, 0, 0, 0, 0, 0xb];
 pub const WEB: u16 = 80;
 /// TCP, unknown sessions are dropped.
 pub const QUIET: u16 = 81;
-/// TCP, backends behind a narrow way.
+/// TCP, backends behind a next hop with a small MTU.
 pub const NARROW_WEB: u16 = 82;
 /// TCP, a backend whose next hop is not resolved.
 pub const LOST: u16 = 83;
 /// UDP, new flows are scheduled.
 pub const DNS: u16 = 53;
-/// UDP, new flows are asked about.
+/// UDP, new flows cause a query.
 pub const GAME: u16 = 5000;
 
 pub const BACKEND_PORT: u16 = 8080;
 
-/// The first moment of a test (ns).
+/// The start time of a test (ns).
 pub const START: u64 = 1_000_000_000_000;
 pub const MS: u64 = 1_000_000;
 
@@ -173,7 +173,7 @@ pub fn next_hops() -> Arc<NextHops> {
     next_hops_with(MAC_BACKENDS)
 }
 
-/// All backends are healthy but the one of `dark` (the last number given).
+/// Builds tables in which all backends are healthy except that of group `dark`, which has the highest ID.
 pub fn tables_of(cluster: &ClusterState) -> ForwardingTables {
     ForwardingTables::build(cluster, ME, &|id| id != BackendId(6), next_hops(), None)
 }
@@ -196,20 +196,20 @@ impl SessionOf for SessionTable {
     }
 }
 
-/// A director without anything around it.
+/// A director's packet core and tables, without I/O.
 pub struct Lab {
     pub core: Core,
     pub table: Arc<SessionTable>,
     pub tables: ForwardingTables,
     pub shared: Arc<SharedCounters>,
     pub now_ns: u64,
-    /// No other worker counts in the same table.
+    /// Whether this is the only worker that counts in the session table.
     pub alone: bool,
 }
 
 impl Lab {
     pub fn new() -> Lab {
-        // A smaller waiting room than in production: it is made anew for each of many cases.
+        // The waiting room is smaller than in production, because it is re-created for each of many cases.
         let config = CoreConfig { waiting_packets: 256, ..CoreConfig::for_workers(10_000, 1) };
         Lab::with(10_000, config)
     }
@@ -232,13 +232,13 @@ impl Lab {
         Lab { core, table, tables, shared, now_ns: START, alone: true }
     }
 
-    /// One packet in; what becomes of it.
+    /// Processes one packet, and returns its verdict and the resulting frame.
     pub fn one(&mut self, packet: &[u8]) -> (Verdict, Vec<u8>) {
         let mut all = self.batch(&[packet.to_vec()]);
         all.remove(0)
     }
 
-    /// One packet in, which must be sent on.
+    /// Processes one packet, asserts that a frame is sent, and returns that frame.
     #[track_caller]
     pub fn sent(&mut self, packet: &[u8]) -> Vec<u8> {
         let (verdict, bytes) = self.one(packet);
@@ -246,7 +246,7 @@ impl Lab {
         bytes
     }
 
-    /// Packets in, in one batch. Each lies in a chunk with room around it.
+    /// Processes packets in one batch. Each is placed in a chunk with headroom and tailroom.
     pub fn batch(&mut self, packets: &[Vec<u8>]) -> Vec<(Verdict, Vec<u8>)> {
         const HEADROOM: usize = 100;
         // A test may have replaced the tables.
@@ -272,7 +272,7 @@ impl Lab {
         verdicts.into_iter().zip(frames.iter().map(|frame| frame.packet().to_vec())).collect()
     }
 
-    /// Goes over to new tables, as the director does.
+    /// Installs new tables, as the director does.
     pub fn install(&mut self, cluster: &ClusterState) {
         self.tables = tables_of(cluster);
         self.table.configure(self.tables.configured());
@@ -302,7 +302,7 @@ impl Lab {
         released
     }
 
-    /// For tests with many packets: summing all accounts after every batch would take most of their time.
+    /// For tests with many packets, where summing all counter slots after every batch would take most of the time.
     pub fn skip_account_checks(&mut self) {
         self.alone = false;
     }
@@ -315,14 +315,14 @@ impl Lab {
         self.core.counters()
     }
 
-    /// What was counted by listener and backend, all together.
+    /// The sum of the counters of all listeners and backends.
     pub fn sums(&self) -> Sums {
         let (counted, mut sums) = self.table.counted();
         counted.iter().for_each(|counted| sums += &counted.sums);
         sums
     }
 
-    /// Every packet is accounted for, also by listener and backend, and readers see the same.
+    /// Asserts that every packet is counted, also per listener and backend, and that other threads read the same values.
     #[track_caller]
     pub fn check_counters(&self) {
         let counters = self.core.counters();

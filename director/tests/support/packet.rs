@@ -1,4 +1,4 @@
-//! Packets in words, written and read by etherparse.
+//! Packet descriptions, encoded and parsed by etherparse.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
@@ -69,13 +69,13 @@ impl Packet {
         self
     }
 
-    /// This as a segment of the director's own.
+    /// This segment with the header fields that the director uses for segments it generates.
     pub fn own(self, to_client: bool) -> Packet {
         let dst_mac = if to_client { MAC_ROUTER } else { MAC_BACKENDS };
         Packet { src_mac: MAC_ME, dst_mac, ttl: 64, id: 0, window: 0, ..self }
     }
 
-    /// What it looks like one hop further, with other endpoints.
+    /// This packet as it looks one hop later, with these endpoints.
     pub fn forwarded(&self, src: SocketAddrV4, dst: SocketAddrV4) -> Packet {
         let to_backend = dst.ip().octets()[..2] == [10, 1];
         Packet {
@@ -192,7 +192,7 @@ pub fn icmp_frame(
     ethernet(src_mac, dst_mac, &bytes)
 }
 
-/// The endpoints of a frame, after etherparse has found its lengths and checksums right.
+/// The endpoints of a frame, after etherparse has verified its lengths and checksums.
 #[track_caller]
 pub fn verified_endpoints(frame: &[u8]) -> (SocketAddrV4, SocketAddrV4) {
     let sliced = SlicedPacket::from_ethernet(frame).expect("lengths fit");

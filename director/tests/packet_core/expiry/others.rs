@@ -1,11 +1,11 @@
-//! The ends of an expired connection may answer other directors than the one that probes them.
+//! The endpoints of an expired connection may answer a director other than the one that probed them.
 
 use super::*;
 
-/// The director that created the session has died; this one knows of it by the store only. Its numbers
-/// may be a packet old, as those of a refresh are.
+/// The director that created the session has died, and this one has the session only from the store. Its sequence
+/// numbers may be one packet old, like those of a refresh.
 #[test]
-fn after_a_takeover_the_leader_asks_both_ends() {
+fn leader_probes_both_endpoints_after_owner_departs() {
     let mut case = Case::new((100, 5_000));
     let mut said = case.record();
     said.owner = OTHER;
@@ -29,10 +29,10 @@ fn after_a_takeover_the_leader_asks_both_ends() {
 }
 
 #[test]
-fn an_answer_at_another_director_is_good_as_well() {
+fn probe_answer_is_accepted_at_another_director() {
     let mut case = Case::new((100, 5_000));
     case.probed();
-    // This one knows the same, is not the owner, and has sent no probe.
+    // This director has the same record, but is not the owner and has sent no probe.
     let mut other = Lab::new();
     let mut said = case.record_while_expiring();
     said.owner = OTHER;
@@ -42,7 +42,7 @@ fn an_answer_at_another_director_is_good_as_well() {
     other.table.expired(&said.key, &said.incarnation);
     let [from_client, _] = case.answers();
     assert_eq!(other.one(&from_client.bytes()).0, Verdict::Drop(DropReason::EndAtRest));
-    // The other end's answer came elsewhere, so it takes a second one of this end.
+    // The other endpoint's answer may have arrived elsewhere, so a reset needs a second answer from this endpoint.
     other.pass(1_000);
     let reset = Packet::tcp(case.vip, case.client, RST, case.backend_next, 0).own(true);
     assert_eq!(sent_unless_others_know(&mut other, &from_client), reset.bytes());
@@ -50,7 +50,7 @@ fn an_answer_at_another_director_is_good_as_well() {
 
 /// The router sends the client's packets to one director and the backend's to another one.
 #[test]
-fn ends_that_answer_different_directors_keep_their_connection() {
+fn connection_survives_answers_at_different_directors() {
     let mut case = Case::new((100, 5_000));
     let mut said = case.record();
     said.owner = OTHER;
@@ -65,7 +65,7 @@ fn ends_that_answer_different_directors_keep_their_connection() {
     assert_eq!(other.one(&from_backend.bytes()).0, Verdict::Drop(DropReason::EndAtRest));
     case.lab.pass(1_000);
     other.pass(1_000);
-    // Each asks the other.
+    // Each director queries the other.
     let ask = |lab: &mut Lab, answer: &Packet| {
         assert_eq!(lab.one(&answer.bytes()).0, Verdict::Parked);
         let question = lab.questions()[0];
@@ -88,9 +88,9 @@ fn ends_that_answer_different_directors_keep_their_connection() {
     assert!(!case.expiring());
 }
 
-/// It is told which end has answered elsewhere, and that the session is about to end all the same.
+/// The record that a director receives shows which endpoint answered elsewhere, and that the session is still expiring.
 #[test]
-fn who_is_told_that_one_end_rests_needs_to_hear_the_other_only() {
+fn remote_and_local_probe_answers_are_combined() {
     for hears_other in [true, false] {
         let mut case = Case::new((100, 5_000));
         case.probed();
@@ -111,9 +111,9 @@ fn who_is_told_that_one_end_rests_needs_to_hear_the_other_only() {
     }
 }
 
-/// One that was away when it expired has to ask, and judges what it asked about like those who knew it.
+/// A director that missed the expiry has to query, and then treats the packet as the other directors would.
 #[test]
-fn who_is_told_of_an_expiring_session_judges_its_packets() {
+fn queried_expiring_session_classifies_parked_packets() {
     for lives in [true, false] {
         let mut case = Case::new((100, 5_000));
         case.expire();

@@ -21,7 +21,7 @@ const MSS_CLASSES: u32 = 4;
 struct Connection {
     /// The sequence number of the first byte.
     first: u32,
-    /// Received bytes by offset. The first copy of a byte stays.
+    /// Received bytes by offset. The first copy of a byte wins.
     bytes: BTreeMap<u32, u8>,
     /// Offsets of urgent bytes.
     urgent: Vec<u32>,
@@ -30,7 +30,7 @@ struct Connection {
     next: u32,
     established: bool,
     fin_sent: bool,
-    /// The backend sent its FIN before it had the client's, so it ends in TIME_WAIT.
+    /// The backend sent its FIN before it received the client's, so it ends in TIME_WAIT.
     closed_first: bool,
 }
 
@@ -72,7 +72,7 @@ pub(super) struct Backend {
     ended: Vec<Vec<u8>>,
     /// Fragments by identification, in order of arrival: offset, whether more follow, and data.
     fragments: BTreeMap<u32, Vec<(usize, bool, Vec<u8>)>>,
-    /// The ends of the last segment: peer and backend.
+    /// The endpoints of the last segment: peer and backend.
     last: Option<(SocketAddr, SocketAddr)>,
     /// The client's first sequence number in the latest SYN.
     offered: Option<u32>,
@@ -88,12 +88,12 @@ impl Backend {
         *self = Backend::new(self.cookies);
     }
 
-    /// What the server has read from each connection.
+    /// The bytes that the server has read from each connection.
     pub(super) fn streams(&self) -> impl Iterator<Item = Vec<u8>> {
         self.ended.iter().cloned().chain(self.connections.values().map(Connection::stream))
     }
 
-    /// The numbers that the latest connection expects and sends next.
+    /// The sequence numbers that the latest connection expects next and sends next.
     pub(super) fn numbers(&self) -> Option<(u32, u32)> {
         let (peer, _) = self.last?;
         match self.connections.get(&peer) {
@@ -168,7 +168,7 @@ impl Backend {
         Some((src, whole))
     }
 
-    /// Records options of kind 254. Unlike Linux, it goes on behind a malformed option.
+    /// Records options of kind 254. Unlike Linux, it continues after a malformed option.
     fn record_options(&mut self, mut options: &[u8]) {
         while let [kind @ 1..=255, rest @ ..] = options {
             let len = if *kind == 1 { 1 } else { rest.first().map_or(1, |len| usize::from(*len)) };

@@ -1,4 +1,4 @@
-//! What a client acknowledges of a backend whose number nobody knows: that one is asked.
+//! Tests client ACKs for a backend whose sequence number no director knows. The director then probes that backend.
 
 use holdfast_director::core::{DropReason, MissAnswer, Verdict};
 use holdfast_schema::session::{SessionFlags, SessionRecord};
@@ -7,9 +7,9 @@ use super::super::support::Lab;
 use super::super::support::packet::*;
 use super::{FIRST_ISN, OWN_ISN, Second, reply_of};
 
-/// The SYN was lost on its way to the own backend, or its answer went by another director.
+/// The SYN was lost on its way to the local backend, or the SYN-ACK passed through another director.
 #[test]
-fn an_answer_to_a_backend_whose_number_is_not_known_asks_for_it() {
+fn ack_for_unknown_backend_isn_triggers_a_probe() {
     for answer in ["own", "no", "unknown", "nothing"] {
         for shown in ["number", "earlier", "reset", "nothing"] {
             let mut second = Second::new(46_008);
@@ -23,7 +23,7 @@ fn an_answer_to_a_backend_whose_number_is_not_known_asks_for_it() {
             };
             second.lab.pass(20);
             left.extend(second.lab.poll());
-            // Linux looks at the acknowledgement of a handshake's end before it looks at the window.
+            // For the last segment of a handshake, Linux checks the acknowledgement number before the window.
             let probe = Packet::tcp(second.local, second.backend, ACK, 100, FIRST_ISN + 1);
             let probe = vec![(Verdict::Transmit, probe.own(false).bytes())];
             assert_eq!(left, probe, "{answer}");
@@ -35,7 +35,7 @@ fn an_answer_to_a_backend_whose_number_is_not_known_asks_for_it() {
             assert_eq!(left, if agreed { second.to_own(&bare) } else { to_nobody }, "{shown}");
             assert_eq!(second.record().flags.has(SessionFlags::ESTABLISHED), agreed, "{shown}");
             if shown == "reset" {
-                // Its own SYN-ACK may still be on its way: whom the client has agreed with, it will say.
+                // The backend's own SYN-ACK may still be in flight. The client's ACK will show which backend it chose.
                 let syn_ack = reply_of(&second, SYN | ACK, OWN_ISN, 101);
                 let to_client = syn_ack.forwarded(second.first.vip, second.first.client).bytes();
                 assert_eq!(second.lab.sent(&syn_ack.bytes()), to_client);
@@ -47,10 +47,10 @@ fn an_answer_to_a_backend_whose_number_is_not_known_asks_for_it() {
     }
 }
 
-/// By then its backend would have repeated the SYN-ACK, had the client not answered it: most likely all that it
-/// says comes through another director. But one that denies the connection never gets the client's data.
+/// By then the backend would have retransmitted its SYN-ACK if the client had not answered it, so its packets most
+/// likely pass through another director. But a backend that denies the connection never gets the client's data.
 #[test]
-fn a_backend_that_was_asked_twice_is_believed_to_be_the_right_one_unless_it_denies() {
+fn twice_probed_backend_is_accepted_unless_it_denies() {
     for (early, late) in [
         ("nothing", "nothing"),
         ("earlier", "nothing"),
@@ -80,9 +80,9 @@ fn a_backend_that_was_asked_twice_is_believed_to_be_the_right_one_unless_it_deni
     }
 }
 
-/// It has repeated its data since it began, each time farther apart: no more time is lost.
+/// The client has retransmitted its data from the start, at growing intervals, so no further time may be lost.
 #[test]
-fn a_backend_that_was_asked_from_the_beginning_is_believed_as_soon_as_it_can_be() {
+fn backend_probed_from_the_start_is_accepted_without_extra_delay() {
     let mut second = Second::new(46_026);
     let data = second.ack(FIRST_ISN).payload(b"data");
     for pause in [200, 400, 800, 1_600, 3_200] {
@@ -94,9 +94,9 @@ fn a_backend_that_was_asked_from_the_beginning_is_believed_as_soon_as_it_can_be(
     second.lab.check_counters();
 }
 
-/// The client has sent much at once: what comes behind the segment that made its backend be asked.
+/// The client sent a burst. Tests the segments that follow the one that triggered the probe.
 #[test]
-fn a_backend_has_time_to_deny_before_anything_goes_to_it() {
+fn data_waits_until_backend_had_time_to_deny() {
     let mut second = Second::new(46_022);
     second.lab.pass(7_500);
     let data = [b"more", b"data"].map(|bytes| second.ack(FIRST_ISN).payload(bytes));
@@ -110,7 +110,7 @@ fn a_backend_has_time_to_deny_before_anything_goes_to_it() {
     let probe = Packet::tcp(second.local, second.backend, ACK, 100, FIRST_ISN + 1);
     let probe = (Verdict::Transmit, probe.own(false).bytes());
     assert_eq!(left, [probe.clone(), probe]);
-    // Both may have been lost, as one.
+    // Both probes may have been lost together.
     second.lab.pass(600);
     assert_ne!(second.asked_in_vain(&data[0]), second.to_own(&data[0]));
     second.hears("reset");
@@ -118,7 +118,7 @@ fn a_backend_has_time_to_deny_before_anything_goes_to_it() {
     second.lab.check_counters();
 }
 
-/// The one that denies was sent data all the same: it was silent for too long.
+/// The denying backend has already been sent data, because it was silent for too long.
 #[test]
 fn a_denial_never_reaches_the_client() {
     let mut second = Second::new(46_023);
@@ -137,9 +137,9 @@ fn a_denial_never_reaches_the_client() {
     second.lab.check_counters();
 }
 
-/// The client waits for its backend's first words, and only acknowledges its SYN-ACKs.
+/// The client waits for the backend's first data, and only acknowledges its SYN-ACKs.
 #[test]
-fn a_backend_is_asked_once_for_what_only_acknowledges() {
+fn bare_acks_trigger_only_one_probe() {
     for (shown, then_ms, to_own) in
         [("nothing", 7_500, true), ("nothing", 6_000, false), ("reset", 7_500, false)]
     {
@@ -158,10 +158,10 @@ fn a_backend_is_asked_once_for_what_only_acknowledges() {
     }
 }
 
-/// The router sends the client's packets to a third director, and the replies still to the one that opened the
-/// session: that one hears the denial of what the other has asked.
+/// The router sends the client's packets to a third director, but the replies still go to the director that opened the
+/// session. That director therefore receives the backend's denial of the third director's probe.
 #[test]
-fn what_a_backend_denies_to_one_director_it_denies_to_all() {
+fn backend_denial_is_shared_between_directors() {
     for bare in [false, true] {
         for told in [false, true] {
             let mut second = Second::new(46_027);
@@ -207,9 +207,9 @@ fn what_a_backend_denies_to_one_director_it_denies_to_all() {
     }
 }
 
-/// A backend that is known only by what it was asked ends its connection.
+/// A backend whose sequence number is known only from a probe resets its connection.
 #[test]
-fn a_reset_with_the_number_that_was_shown_ends_the_session() {
+fn reset_with_probed_sequence_number_ends_the_session() {
     let mut second = Second::new(46_025);
     let data = second.ack(FIRST_ISN).payload(b"data");
     second.asked_in_vain(&data);
