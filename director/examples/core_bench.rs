@@ -1,9 +1,9 @@
-//! How long the packet core takes for a packet of an established session: FullNAT of TCP, both
-//! directions in equal parts, sessions in random order (the worst case for caches).
+//! Measures the packet core's time per packet of an established session. The load is TCP with full NAT, in both
+//! directions equally, with the sessions in random order (the worst case for caches).
 //!
-//! `core_bench [--sessions N] [--packets N]`: ns a packet, median and quartiles over rounds. Without
-//! `--sessions`: 1k, 100k and 1M. `--callgrind N` processes exactly N packets, each once, for
-//! counting instructions: everything else is the same whatever N is (200,000 at the most).
+//! `core_bench [--sessions N] [--packets N]` prints the median and quartiles over all rounds, in ns per packet. Without
+//! `--sessions` it measures 1k, 100k and 1M sessions. `--callgrind N` is for counting instructions: it processes
+//! exactly N packets (at most 200,000) once each, and all its other work is independent of N.
 #![forbid(unsafe_code)]
 
 #[path = "../tests/support/mod.rs"]
@@ -26,17 +26,17 @@ use rand::seq::SliceRandom;
 use support::packet::{ACK, Packet, at};
 use support::{BACKEND_PORT, Lab, ME, START, VIP, WEB, cluster, tables_of};
 
-/// Bytes of a chunk of packet memory, as in a UMEM, and where a frame begins in it.
+/// The size of a chunk of packet memory, as in a UMEM, and the offset of a frame in it.
 const CHUNK: usize = 2048;
 const HEADROOM: usize = 256;
 
-/// Bytes of a frame: a bare ACK, as Ethernet pads it.
+/// The length of a frame: a bare ACK with Ethernet padding.
 const FRAME: usize = 60;
 
-/// Packets of a round.
+/// Packets per round.
 const ROUND: usize = 64 * BATCH;
 
-/// Most packets of a callgrind run; that many are made in any case.
+/// Maximum number of packets in a callgrind run. This many are always generated.
 const CALLGRIND_MOST: usize = 200_000;
 
 struct Options {
@@ -141,7 +141,7 @@ fn frames(sessions: u32, least: usize) -> Vec<[u8; FRAME]> {
     flows.iter().cycle().take(count).map(|(n, reply)| frame(*n, *reply)).collect()
 }
 
-/// Processes one batch that lies in `chunks`; returns how long it took (ns).
+/// Processes the batch in `chunks`, and returns the elapsed time (ns).
 fn process(lab: &mut Lab, chunks: &mut [u8], chunk: usize, headroom: usize) -> u64 {
     let mut verdicts = [Verdict::Parked; BATCH];
     let mut frames: Vec<Frame<'_>> =
@@ -168,7 +168,7 @@ fn measure(sessions: u32, packets: usize) {
     let mut umem = vec![0u8; CHUNK * 4096];
     let mut batches = umem.chunks_mut(CHUNK * BATCH).collect::<Vec<_>>();
     let (mut rounds, mut spent, mut in_round, mut done) = (Vec::new(), 0, 0, 0);
-    // Three times round to fill the flow cache and to enter all sessions into the lane; they are not counted.
+    // Three unmeasured passes fill the flow cache and enter all sessions into the fast lane.
     let warm_up = frames.len() * 3;
     let mut place = 0;
     for batch in frames.chunks_exact(BATCH).cycle() {
@@ -204,12 +204,12 @@ fn measure(sessions: u32, packets: usize) {
 
 fn count(sessions: u32, packets: usize) {
     let mut lab = lab(sessions);
-    // Under callgrind the packets are few, so no more flows than this have any: the table is as large
-    // as it is told, but its lookups are those of so many flows.
+    // A callgrind run has few packets, so only this many flows get any. The table has the requested size, but lookups
+    // touch only these flows.
     let flows = sessions.min(CALLGRIND_MOST as u32 / 2);
     let all = frames(flows, CALLGRIND_MOST);
-    // Twice the same packets, close together: once for the flow cache, once to be counted. All are
-    // copied whatever is processed of the second half.
+    // Process the same packets twice, from densely packed memory: once to fill the flow cache and once to be counted.
+    // All packets are copied both times, however many the second pass processes.
     for keep in [CALLGRIND_MOST, packets] {
         let mut memory = vec![0u8; FRAME * CALLGRIND_MOST];
         receive(&mut memory, &all, FRAME, 0);

@@ -1,14 +1,16 @@
-//! What forwarding costs: Holdfast's director, the kernel's NAT, and two that do the least possible, on one veth pair, by
-//! turns.
+//! Compares the CPU cost of forwarding by Holdfast's director, by the kernel's NAT, and by two minimal forwarders. They
+//! take turns on one veth pair.
 //!
 //! ```text
 //! lab_rate [--flows N[,N...]] [--rounds N] [--seconds N]      (as root)
 //! ```
 //!
-//! A packet socket sends 64-byte UDP packets of N clients; an XDP program counts what comes back, and drops it. The bare
-//! XDP program swaps MAC addresses, and the bare forwarder does it on the worker's rings; Holdfast and the kernel translate both addresses and ports. One CPU
-//! has sender and sink, the other one the forwarder with all that the kernel does for it: that time is what compares.
-//! The rate is that of the whole chain, which ends at what the sender can do.
+//! A packet socket sends 64-byte UDP packets from N clients, and an XDP program counts and drops the packets that
+//! return. The bare XDP program swaps MAC addresses, and the bare forwarder does the same on a worker's rings. Holdfast
+//! and the kernel translate both addresses and ports.
+//!
+//! One CPU runs the sender and the sink. The other runs the forwarder and all kernel work for it, and its time is the
+//! figure to compare. The packet rate is that of the whole chain, and is limited by the sender.
 
 mod support;
 
@@ -32,10 +34,10 @@ use support::traffic::{self, Flow, Traffic};
 
 const VIP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
 const PORT: u16 = 53;
-/// The forwarder's CPU; sender and sink have the other one.
+/// The forwarder's CPU. The sender and the sink use the other one.
 const FORWARDER_CPU: usize = 1;
 const SENDER_CPU: usize = 0;
-/// Packets between two looks at the clock.
+/// Packets sent between two reads of the clock.
 const RUN: u64 = 100_000;
 /// Enough pairs of LIP and backend for a million flows that are all new at once.
 const PLACES: u8 = 16;
@@ -78,7 +80,7 @@ fn forwarding_tables(mode: ForwardingMode) -> Arc<ForwardingTables> {
     let mut cluster = cluster((VIP, PORT).into(), &lips, &backends);
     cluster.listeners.values_mut().for_each(|listener| listener.spec.mode = mode);
     let hop = Some(NextHop { src_mac: DIRECTOR_MAC, dst_mac: PEER_MAC, mtu: 1_500 });
-    // Backends are neighbours, as `dsr-l2` wants them.
+    // `dsr-l2` requires the backends to be neighbours.
     let hosts = backends.iter().map(|backend| format!("{}/32", backend.ip()));
     let prefixes = hosts.chain(["0.0.0.0/0".to_owned()]);
     let hops = prefixes.map(|prefix| (prefix.parse().expect("a prefix"), hop)).collect();
@@ -90,14 +92,14 @@ fn forwarding_tables(mode: ForwardingMode) -> Arc<ForwardingTables> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Way {
     Nat,
-    /// An XDP program that only sends back.
+    /// An XDP program that only reflects frames.
     Program,
-    /// The same by a worker's rings.
+    /// A worker that only reflects frames, through its rings.
     Bare,
     Holdfast,
     /// Without the fast lane.
     Worker,
-    /// In another mode than full NAT.
+    /// In a mode other than full NAT.
     Mode(ForwardingMode),
 }
 
@@ -115,9 +117,9 @@ const WAYS: [(Way, &str); 8] = [
 /// One measurement.
 #[derive(Clone, Copy)]
 struct Rate {
-    /// Packets a second that come back, in millions.
+    /// The rate of returning packets, in millions per second.
     mpps: f64,
-    /// Time on its CPU that the forwarder takes for each, in ns.
+    /// The forwarder's CPU time per packet, in ns.
     cpu_ns: f64,
 }
 
@@ -128,11 +130,11 @@ struct Bench {
 }
 
 impl Bench {
-    /// A link whose ends take packets in on threads of their own, so that their time can be told apart.
+    /// Creates a link whose ends receive on dedicated threads, so that their CPU time can be measured separately.
     fn new() -> Result<Bench> {
         let link = Link::new(1);
         for (end, interface) in [(&link.director, "d0"), (&link.peer, "p0")] {
-            // veth takes packets in by NAPI only with this or an XDP program.
+            // veth receives through NAPI only with GRO or an XDP program.
             end.command("ethtool", &format!("-K {interface} gro on"));
             let threaded =
                 format!("mount -t sysfs none /sys && echo 1 > /sys/class/net/{interface}/threaded");
@@ -157,7 +159,7 @@ impl Bench {
         Ok(Bench { link, traffic, flows: Vec::new() })
     }
 
-    /// From now on the traffic is that of so many clients.
+    /// Sets the number of clients whose traffic is sent.
     fn set_flows(&mut self, flows: usize) -> Result<()> {
         self.flows = (0..flows).map(|n| (client(n), (VIP, PORT))).collect();
         self.traffic.set_flows(&self.flows)
@@ -239,7 +241,7 @@ impl Bench {
         Ok(rate)
     }
 
-    /// Opens a session for each flow, and has its backend answer: then it is established.
+    /// Opens a session for each flow, and establishes it with a reply from its backend.
     fn answer(&mut self, director: &Director) -> Result<()> {
         self.traffic.send(self.flows.len() as u64)?;
         let mut answers: Vec<Flow> = Vec::new();
@@ -252,14 +254,14 @@ impl Bench {
         self.traffic.set_flows(&answers)?;
         self.traffic.send(answers.len() as u64)?;
         self.traffic.set_flows(&self.flows)?;
-        // With the second one each enters the fast lane.
+        // Each flow enters the fast lane with its second packet.
         for _ in 0..3 {
             self.traffic.send(self.flows.len() as u64)?;
         }
         Ok(())
     }
 
-    /// Sends two packets of each flow, so that all are known, and measures what follows.
+    /// Sends two packets of each flow so that all flows are known, and then measures.
     fn settled(&mut self, seconds: u64) -> Result<Rate> {
         wait_for("the link takes packets in", || !cpu::receiving("d0").is_empty());
         let mut forwarder = cpu::receiving("d0");

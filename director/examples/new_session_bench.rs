@@ -1,7 +1,8 @@
-//! What telling the homes of new sessions costs the packet core: new sessions a second, with a thread that
-//! takes them from the ring and describes them as the daemon's does, and with nobody told. Both in turn in
-//! one run; medians over rounds. The worker's processor time counts: on a machine with few processors the
-//! other thread takes its turn, which is not what is asked here.
+//! Measures what registering new sessions with their witnesses costs the packet core. Rounds alternate between two
+//! setups: one with a thread that takes sessions from the ring and reads their records as the daemon's thread does, and
+//! one without registration. The results are medians over all rounds.
+//!
+//! Only the worker's CPU time is measured. On a machine with few CPUs the other thread would otherwise distort it.
 //!
 //! `new_session_bench [ROUNDS]`
 
@@ -18,7 +19,7 @@ use holdfast_director::session::{SessionTable, Slot};
 use support::packet::{Packet, SYN, at};
 use support::{Lab, ME, START, VIP, WEB, cluster, tables_of};
 
-/// Sessions of a round.
+/// Sessions per round.
 const SESSIONS: u32 = 64 * BATCH as u32;
 
 /// Bytes of a chunk of packet memory.
@@ -39,7 +40,7 @@ fn syn(n: u32) -> Vec<u8> {
     Packet::tcp(client, at(VIP, WEB), SYN, n, 0).bytes()
 }
 
-/// Opens all sessions of a round; ns a session.
+/// Opens all sessions of a round, and returns the time per session (ns).
 fn round(syns: &[Vec<u8>], tell: bool) -> f64 {
     let table = Arc::new(SessionTable::new(SESSIONS + 1_000, SESSIONS + 1_000, ME, 1));
     let mut lab =

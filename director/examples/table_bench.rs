@@ -1,6 +1,6 @@
-//! Figures of the session table: `cargo run --release --example table_bench -- [SESSIONS]`.
+//! Benchmarks the session table: `cargo run --release --example table_bench -- [SESSIONS]`.
 //!
-//! One thread, nothing else at work: opens, lookups in L1 and L2, the store's creates, sweep passes.
+//! On one thread without contention, it measures opens, lookups in L1 and L2, creates from the store, and sweep passes.
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
@@ -70,8 +70,8 @@ fn resident_mb() -> u64 {
     pages * 4 / 1024
 }
 
-/// A stopwatch of this thread's processor time, so that other work on the machine hardly counts; of
-/// the wall's for times that are too short for the kernel's accounting.
+/// A stopwatch for this thread's CPU time, so that other work on the machine has little effect. It uses wall-clock time
+/// for intervals that are too short for the kernel's accounting.
 struct Cpu(Duration, Instant);
 
 fn cpu_time() -> Duration {
@@ -126,7 +126,7 @@ fn main() {
     }
     each("open", sessions, begun.elapsed());
 
-    // Visit in an order the hardware cannot guess (an odd step is a permutation).
+    // Visit in an order that the hardware cannot predict (an odd step gives a permutation).
     let at = |i: u32| (u64::from(i) * 7_368_787 % u64::from(sessions)) as u32;
     let begun = Cpu::now();
     let mut cache = FlowCache::new(sessions, 42);

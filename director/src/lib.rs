@@ -13,5 +13,5 @@ pub mod session;
 pub mod tables;
 pub mod wire;
 pub mod worker;
-#[allow(unsafe_code)] // rings, packet memory, system calls; every block says why it holds
+#[allow(unsafe_code)] // rings, packet memory, system calls; every block has a safety comment
 pub mod xdp;

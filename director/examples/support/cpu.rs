@@ -1,9 +1,9 @@
-//! Which processor does what, and how long it takes for it.
+//! CPU affinity and CPU time of threads.
 
 use std::fs;
 
-/// Binds a thread of this machine to one CPU; on a machine with one, nothing. 0: the calling thread, and those that
-/// it starts.
+/// Binds a thread to one CPU. Thread 0 means the calling thread and the threads that it starts later; on a machine with
+/// one CPU, that thread is left unbound.
 pub fn bind(thread: i32, cpu: usize) {
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     if cpus < 2 && thread == 0 {
@@ -20,7 +20,7 @@ pub fn bind(thread: i32, cpu: usize) {
     }
 }
 
-/// The kernel's threads that take packets in at an interface (threaded NAPI).
+/// The kernel threads that receive packets on an interface (threaded NAPI).
 pub fn receiving(interface: &str) -> Vec<i32> {
     let prefix = format!("napi/{interface}-");
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
@@ -31,7 +31,7 @@ pub fn receiving(interface: &str) -> Vec<i32> {
     pids.filter(ours).collect()
 }
 
-/// The threads of this process whose name begins like this.
+/// The threads of this process whose name starts with `prefix`.
 pub fn threads(prefix: &str) -> Vec<i32> {
     let tasks = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
     let named = |task: &fs::DirEntry| {
@@ -40,7 +40,7 @@ pub fn threads(prefix: &str) -> Vec<i32> {
     tasks.filter(named).filter_map(|task| task.file_name().to_str()?.parse().ok()).collect()
 }
 
-/// The time that these threads have spent on a CPU (ns), with what softirqs did on their behalf.
+/// The CPU time (ns) of these threads, including softirq work on their behalf.
 pub fn spent_ns(threads: &[i32]) -> u64 {
     let one = |thread: &i32| -> Option<u64> {
         let times = fs::read_to_string(format!("/proc/{thread}/schedstat")).ok()?;

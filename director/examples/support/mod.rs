@@ -1,4 +1,4 @@
-//! What the benchmarks on a veth pair share.
+//! Code shared by the benchmarks that run on a veth pair.
 
 #[path = "../../tests/common/cluster.rs"]
 pub mod cluster;

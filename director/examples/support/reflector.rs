@@ -1,4 +1,4 @@
-//! The least that a forwarder can do: swap the MAC addresses and send the frame back.
+//! A minimal forwarder, which swaps the MAC addresses and sends the frame back.
 
 use holdfast_director::core::{DropReason, Frame, Verdict};
 use holdfast_director::worker::{PacketCore, SendPacket};

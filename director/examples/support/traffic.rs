@@ -1,4 +1,4 @@
-//! Packets of many flows into a veth pair, by an ordinary packet socket, and the count of what comes back.
+//! Sends packets of many flows into a veth pair through an ordinary packet socket, and counts those that return.
 
 use std::net::Ipv4Addr;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -22,16 +22,16 @@ const PAYLOAD: usize = FRAME - 14 - 20 - 8;
 /// Frames handed to the kernel at once.
 const BATCH: usize = 64;
 
-/// Packets on their way at most: the queue of a veth link has room for 256.
+/// Maximum number of packets in flight. The queue of a veth link holds 256.
 const UNDER_WAY: u64 = 192;
 
-/// What has not come back by then is lost.
+/// A packet that has not returned after this time counts as lost.
 const LOST: Duration = Duration::from_millis(20);
 
 /// Source and destination of a flow's packets (UDP).
 pub type Flow = ((Ipv4Addr, u16), (Ipv4Addr, u16));
 
-/// A source at the peer's end of a link, and the sink that counts there.
+/// A traffic source and a counting sink, both at the peer's end of a link.
 pub struct Traffic {
     socket: OwnedFd,
     frames: Vec<[u8; FRAME]>,
@@ -40,7 +40,7 @@ pub struct Traffic {
     _sink: Ebpf,
 }
 
-/// Attaches one of the programs, until it is dropped.
+/// Attaches one of the programs. It stays attached until the result is dropped.
 fn attached(name: &str, interface: &str) -> Result<Ebpf> {
     let mut ebpf = EbpfLoader::new().load(PROGRAMS).context("loading the benchmarks' programs")?;
     let program: &mut Xdp = ebpf.program_mut(name).context("it is not there")?.try_into()?;
@@ -50,7 +50,7 @@ fn attached(name: &str, interface: &str) -> Result<Ebpf> {
     Ok(ebpf)
 }
 
-/// Has the director's end of a link send every frame back, by an XDP program that does nothing else.
+/// Attaches an XDP program that reflects every frame at the director's end of a link.
 pub fn reflect(link: &Link) -> Result<Ebpf> {
     link.director.run(|| attached("reflect", "d0"))
 }
@@ -64,7 +64,7 @@ impl Traffic {
         Ok(Traffic { socket, frames: Vec::new(), next: 0, arrived, _sink: ebpf })
     }
 
-    /// From now on the packets are those of these flows, in turn.
+    /// Sets the flows whose packets are sent, in rotation.
     pub fn set_flows(&mut self, flows: &[Flow]) -> Result<()> {
         ensure!(!flows.is_empty(), "no flows");
         self.frames.clear();
@@ -80,7 +80,7 @@ impl Traffic {
         Ok(())
     }
 
-    /// Sends this many packets, as fast as they come back. How many did not.
+    /// Sends this many packets, as fast as they return. Returns the number that did not return.
     pub fn send(&mut self, packets: u64) -> Result<u64> {
         let (mut sent, mut lost, before) = (0, 0, self.arrived()?);
         while sent < packets {
@@ -119,13 +119,13 @@ impl Traffic {
             message.msg_hdr.msg_iov = part;
             message.msg_hdr.msg_iovlen = 1;
         }
-        // SAFETY: the first `count` messages have a part each, which is a frame of ours.
+        // SAFETY: each of the first `count` messages has one buffer, which is a frame in `self.frames`.
         let sent = unsafe {
             libc::sendmmsg(self.socket.as_raw_fd(), messages.as_mut_ptr(), count as u32, 0)
         };
         if sent < 0 {
             let error = std::io::Error::last_os_error();
-            // The link's queue is full, because something else had the other processor.
+            // The link's queue is full, because another task was running on the other CPU.
             ensure!(error.raw_os_error() == Some(libc::ENOBUFS), "sending: {error}");
             return Ok(0);
         }

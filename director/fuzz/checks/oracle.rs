@@ -31,7 +31,7 @@ type Fragments = BTreeMap<usize, (bool, Vec<u8>)>;
 
 pub struct Oracle {
     setup: Setup,
-    /// Whether every packet received so far had a valid checksum. A packet that has waited cannot be matched with the
+    /// Whether every packet received so far had a valid checksum. A packet that was parked cannot be matched with the
     /// received one, so its checksum is checked only while this holds.
     all_valid: bool,
     fragments: BTreeMap<(IpAddr, IpAddr, u8, u32), Fragments>,
@@ -62,7 +62,7 @@ impl Oracle {
         Oracle { setup, all_valid: true, fragments: BTreeMap::new(), reached: Reached::default() }
     }
 
-    /// Notes a received frame that may be damaged.
+    /// Records a received frame that may be damaged.
     pub fn note_arbitrary(&mut self, frame: &[u8]) {
         self.all_valid &= has_valid_checksum(frame);
     }
@@ -72,7 +72,7 @@ impl Oracle {
         self.fragments.clear();
     }
 
-    /// Checks a sent frame. `received` is the frame that it was made from, unless that has waited.
+    /// Checks a sent frame. `received` is the frame that it was made from, or `None` if that frame was parked.
     pub fn check(&mut self, table: &SessionTable, received: Option<&[u8]>, sent: &[u8]) {
         let packet = Packet::in_frame(sent).unwrap_or_else(|| panic!("malformed: {sent:02x?}"));
         assert_eq!(sent[6..12], MAC_ME);
@@ -135,8 +135,8 @@ impl Oracle {
         }
     }
 
-    /// With full NAT, a backend receives option 254 only from the director: on a `toa` listener, in first place, with
-    /// the session's client.
+    /// With full NAT, a backend may receive option 254 only from the director: on a `toa` listener, as the first
+    /// option, and with the address of the session's client.
     fn check_toa(&mut self, table: &SessionTable, packet: &Packet<'_>) {
         if let Some((id, ..)) = packet.fragment.filter(|_| Setup::is_own_lip(packet.src)) {
             let parts = &self.fragments[&(packet.src, packet.dst, TCP, id)];

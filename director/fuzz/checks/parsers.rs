@@ -31,7 +31,7 @@ pub fn wire(data: &[u8]) {
     agrees_with_reference(data);
 }
 
-/// Any IP packet that the director accepts has the same headers and checksum for the reference parser.
+/// Checks that the reference parser finds the same headers and checksum in any IP packet that the director accepts.
 fn agrees_with_reference(data: &[u8]) {
     for six in [false, true] {
         if let Ok(quoted) = Ip::quoted(six, data) {
@@ -53,7 +53,7 @@ fn agrees_with_reference(data: &[u8]) {
     }
 }
 
-/// Rewriting a quote and rewriting it back is the identity, and the change of the sum is told right.
+/// Checks that rewriting a quote and rewriting it back restores it, and that the reported checksum change is correct.
 fn quote(data: &[u8]) {
     let Ok(quote) = Quote::parse(data) else { return };
     let v4 = |addr: holdfast_schema::flow::Addr| addr.v4_octets().expect("quotes are IPv4");
@@ -75,7 +75,7 @@ fn quote(data: &[u8]) {
     let middle = Quote::parse(&bytes).expect("it is as valid as before");
     assert_eq!((middle.flow.src_port, middle.flow.dst_port), (2048, 8080));
     let _ = middle.rewrite(&mut bytes, &before).expect("it was parsed");
-    // Zero has two forms in ones' complement; a checksum may come back in the other one.
+    // Zero has two forms in ones' complement, so a checksum may come back in the other form.
     let places = [10, quote.header_len + 6, quote.header_len + 16];
     for (at, (left, right)) in data.iter().zip(&bytes).enumerate() {
         let zero = places.iter().any(|place| at == *place || at == place + 1);

@@ -109,15 +109,15 @@ impl<'a> Packet<'a> {
         Some(((self.src, be16(l4, 0)?).into(), (self.dst, be16(l4, 2)?).into()))
     }
 
-    /// The whole TCP header, and the data behind it.
+    /// The complete TCP header, and the data after it.
     pub fn tcp(&self) -> Option<(&'a [u8], &'a [u8])> {
         let l4 = self.transport()?;
         let length = usize::from(l4.get(12)? >> 4) * 4;
         l4.split_at_checked(length).filter(|_| length >= 20)
     }
 
-    /// The offset of the transport checksum in the payload, and the checksum over all that it covers (0 if it is
-    /// valid). None: the packet is a fragment, or has no such header.
+    /// The offset of the transport checksum in the payload, and the checksum over the bytes that it covers (0 if it is
+    /// valid). Returns `None` if the packet is a fragment or has no such header.
     pub fn transport_checksum(&self) -> Option<(usize, u16)> {
         let (at, least, length) = match (self.protocol, self.src) {
             (TCP, _) => (16, 20, self.payload.len()),

@@ -21,11 +21,11 @@ use super::reference::{Packet, TCP};
 use super::setup::Setup;
 use super::traffic::{self, Input, Spec};
 
-/// A frame as it is.
+/// A frame, used unchanged.
 pub const RAW: u8 = 0;
 /// An IP packet of either family. Its length and checksums are corrected.
 pub const PACKET: u8 = 1;
-/// As many milliseconds pass as the first byte gives.
+/// Advances the time. The first byte gives the milliseconds.
 pub const PASS: u8 = 2;
 /// All queries are answered. The first byte selects the answer: denied, unknown or found.
 pub const ANSWER: u8 = 3;
@@ -33,7 +33,8 @@ pub const ANSWER: u8 = 3;
 pub const UDP_ASK: u8 = 4;
 /// Selects the listener of the following steps ([`Setup`]). Only the first step of a script can do so.
 pub const SETUP: u8 = 5;
-/// A TCP handshake, or a datagram and its reply. The first byte is [`Spec::who`]; four more give the initial number.
+/// A TCP handshake, or a datagram and its reply. The first byte is [`Spec::who`]; the next four give the initial
+/// sequence number.
 pub const OPEN: u8 = 6;
 /// A segment or datagram of a flow, whole or in fragments ([`Spec`]).
 pub const SEND: u8 = 7;
@@ -68,13 +69,13 @@ pub fn core(data: &[u8]) -> Reached {
         run.step(kind, bytes);
     }
     run.drain();
-    // Once for the whole script, because summing the accounts takes longer than running it.
+    // Check once per script, because summing the counter slots takes longer than running the script.
     run.lab.alone = true;
     run.lab.check_counters();
     run.oracle.reached
 }
 
-/// What the two ends of a flow know.
+/// The state of a flow's two endpoints.
 #[derive(Clone, Copy, Default)]
 struct Flow {
     /// The next sequence number of the client and of the backend.
@@ -284,7 +285,7 @@ impl Run {
 
     /// Lets every waiting packet time out.
     fn drain(&mut self) {
-        // A released packet may be divided, and its remainder waits again.
+        // A released packet may be fragmented, and its remainder is then parked again.
         for _ in 0..8 {
             self.lab.pass(100);
             self.poll();
@@ -293,7 +294,7 @@ impl Run {
     }
 }
 
-/// An invented record of another director for this key, of either direction.
+/// Makes up another director's record for this key, which may be of either direction.
 fn invented_record(asked: &FlowKey) -> SessionRecord {
     let backend = (BACKENDS[0], BACKEND_PORT).into();
     let bucket = asked.src_port & 0x3f;

@@ -8,7 +8,7 @@ use super::super::support::packet::{ACK, FIN, SYN};
 use super::super::support::{MAC_ME, MAC_ROUTER};
 use super::reference::{FRAGMENT, ICMP, ICMPV6, Packet, UDP, checksum, octets};
 
-/// The bytes of a step. Zeros follow their end.
+/// The bytes of a step. Reads past the end return zeros.
 pub struct Input<'a>(pub &'a [u8]);
 
 impl Input<'_> {
@@ -29,15 +29,16 @@ pub struct Spec<'a> {
     pub flags: u8,
     /// The distance from the sender's next sequence number.
     pub seq: i16,
-    /// The distance from the number that the sender would acknowledge.
+    /// The distance from the sender's current acknowledgement number.
     pub ack: i16,
     /// Bytes of data.
     pub len: u16,
-    /// An eighth of the size of the first fragment; 0: the packet stays whole.
+    /// An eighth of the size of the first fragment, or 0 for an unfragmented packet.
     pub first_fragment: u8,
     /// The low four bits rotate the fragments. The others are [`Spec::REVERSED`] to [`Spec::OVERLAPPING`].
     pub order: u8,
-    /// The low four bits give the words of IPv4 options, or the size of an IPv6 extension header; the high ones its kind.
+    /// The low four bits give the number of IPv4 option words or the size of an IPv6 extension header. The high bits
+    /// give that header's kind.
     pub extension: u8,
     /// TCP options; at most 40 bytes are used.
     pub options: &'a [u8],
@@ -169,7 +170,7 @@ impl Spec<'_> {
     }
 }
 
-/// The sequence numbers that a segment occupies.
+/// A segment's length in sequence space.
 pub fn sequence_len(flags: u8, data: usize) -> u32 {
     data as u32 + (flags & (SYN | FIN)).count_ones()
 }
@@ -238,7 +239,7 @@ fn set_header_checksum(ip: &mut [u8]) {
     }
 }
 
-/// Sets the packet's length field to the bytes that it has, and the header checksum of IPv4.
+/// Sets the packet's length field to its actual length, and recomputes the IPv4 header checksum.
 fn set_length(ip: &mut [u8]) {
     let length = ip.len() as u16;
     match (ip.first().map(|byte| byte >> 4), length) {

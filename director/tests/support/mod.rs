@@ -322,7 +322,7 @@ impl Lab {
         sums
     }
 
-    /// Asserts that every packet is counted, also per listener and backend, and that other threads read the same values.
+    /// Asserts that every packet is counted, also per listener and backend, and that readers see the same values.
     #[track_caller]
     pub fn check_counters(&self) {
         let counters = self.core.counters();
