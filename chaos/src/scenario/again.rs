@@ -2,11 +2,11 @@
 
 use std::fmt::Write as _;
 
-/// What `make` gives by itself or has a variable for, and where files are put. Each has a value.
+/// Options that `make` sets itself or has a variable for, and output paths. Each option takes a value.
 const NOT_REPEATED: [&str; 8] =
     ["--bin-dir", "--commit", "--report", "--html", "--keep-logs", "--seed", "--seeds", "--faults"];
 
-/// A target of the Makefile, and what else its program was told.
+/// A Makefile target and the additional arguments of its program.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Again {
     target: &'static str,
@@ -14,7 +14,7 @@ pub struct Again {
 }
 
 impl Again {
-    /// Of a run whose program was given these arguments, its own name and the subcommand first.
+    /// Builds the command from a run's arguments, which start with the program name and the subcommand.
     pub fn of(target: &'static str, arguments: impl Iterator<Item = String>) -> Again {
         let mut others = Vec::new();
         let mut arguments = arguments.skip(2);
@@ -36,14 +36,14 @@ impl Again {
             write!(text, " {name}={}", quoted(value)).ok();
         }
         if !self.others.is_empty() {
-            // To make a dollar sign is the beginning of a variable.
+            // `make` treats a dollar sign as the start of a variable.
             write!(text, " ARGS={}", quoted(&self.others.replace('$', "$$"))).ok();
         }
         text
     }
 }
 
-/// Where the command has to be run, for people.
+/// Describes the checkout in which the command has to be run.
 pub fn checkout(commit: &str) -> String {
     match commit.strip_suffix("-dirty") {
         Some(commit) => {
@@ -56,7 +56,7 @@ pub fn checkout(commit: &str) -> String {
     }
 }
 
-/// A line that a shell reads as these words.
+/// Joins `words` into a shell command line, with quoting.
 fn words(words: &[String]) -> String {
     words.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ")
 }
@@ -79,14 +79,14 @@ mod tests {
     }
 
     #[test]
-    fn what_make_gives_by_itself_is_not_repeated() {
+    fn options_set_by_make_are_omitted() {
         let text = again("--bin-dir /x/release --seed 7 --commit=abc --report r.json")
             .command(&[("SEED", "7".into()), ("FAULTS", String::new())]);
         assert_eq!(text, "make demo SEED=7");
     }
 
     #[test]
-    fn what_it_does_not_give_is() {
+    fn other_options_are_repeated() {
         let of = |text| again(text).command(&[("SEED", "7".into())]);
         assert_eq!(of("--no-inject --seed=7"), "make demo SEED=7 ARGS=--no-inject");
         let two = of("--seed 7 --steps kill-daemon,add-node --young 420");
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shell_and_make_read_it_as_it_was() {
+    fn quoting_survives_shell_and_make() {
         let line = ["--seed", "7", "it's here", "$x", ""].map(str::to_owned);
         assert_eq!(words(&line), r"--seed 7 'it'\''s here' '$x' ''");
         let odd = Again { target: "demo", others: words(&line[3..4]) };
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_with_changes_is_not_the_commit() {
+    fn dirty_tree_is_distinguished_from_commit() {
         assert_eq!(checkout("0123456789ab"), "in a checkout of commit 0123456789ab");
         let dirty = checkout("0123456789ab-dirty");
         assert!(dirty.ends_with("commit 0123456789ab with the changes that were not committed"));

@@ -1,4 +1,4 @@
-//! Connections by their age when the fault came, and what is known of those that were lost. Pure.
+//! Groups connections by their age at the fault, and describes the lost connections. Pure.
 
 use super::facts::Facts;
 use super::faults::{Loss, Refusal, Rule, rule};
@@ -6,11 +6,11 @@ use super::judge::{MARGIN_MS, Terms, is_over};
 use super::report::{Age, AgeReport, How, LostConnection};
 use crate::workload::record::{Patience, Record};
 
-/// Younger ones are newborn (ms).
+/// Connections younger than this are newborn (ms).
 pub const NEWBORN_MS: u64 = 50;
 
-/// How old a connection was when the step began; none: it was over then, or is opened after the step, which
-/// answers until `until`.
+/// A connection's age at the start of the step. `None` if it had already ended or was opened after the step, whose
+/// responsibility ends at `until`.
 pub fn age(
     record: &Record,
     facts: &Facts,
@@ -32,7 +32,7 @@ pub fn age(
     })
 }
 
-/// Counts a step's connections by age, and lists those that were lost; the step answers until `until`.
+/// Counts a step's connections by age and lists the lost ones. The step's responsibility ends at `until`.
 pub fn tell(
     records: &[Record],
     facts: &Facts,
@@ -75,7 +75,7 @@ pub fn tell(
             continue;
         };
         let rule = rule(facts.name, age);
-        // What was opened when all was over has no excuse.
+        // No loss is permitted for a connection opened after the step was evaluated.
         let due = record.opened_ms > facts.judged_ms;
         let spared = !due && rule.spares(loss(record, facts, at_ms));
         let excused = spared && matches!(rule, Rule::Excused(_));
@@ -92,25 +92,26 @@ pub fn tell(
         cohort.bound();
         let excess = rule(facts.name, cohort.age).excess(cohort);
         cohort.excess = Some(excess);
-        // Which of them were too many nobody can say: so none has the excuse.
+        // The excess cannot be attributed to particular connections, so none is marked as permitted.
         let of_it = |l: &&mut LostConnection| l.age == cohort.age && l.how != How::NotOpened;
         if excess > cohort.not_spared {
             losses.iter_mut().filter(of_it).for_each(|l| l.excused = false);
         }
     }
-    // What had no excuse is listed first.
+    // List the losses that are not permitted first.
     losses.sort_by_key(|l| (l.excused, l.age, l.at_ms));
     (ages.into(), losses)
 }
 
 /// Whether the fault made it unavoidable that a connection could not be opened (in time).
 fn may_be_refused(record: &Record, facts: &Facts, terms: &Terms) -> bool {
-    // Who is dead does not say no, and a router without a route says something else.
+    // The fault cannot explain ECONNREFUSED: a dead director sends no reset, and a router without a route causes a
+    // different error.
     let refused = record.ended.as_ref().is_some_and(|e| e.errno == Some(libc::ECONNREFUSED));
     if refused && record.connected_ms.is_none() {
         return false;
     }
-    // A SYN that nobody answered is repeated, first after a second.
+    // An unanswered SYN is retransmitted, first after one second.
     let tried_ms = record.connected_ms.or(record.ended_ms()).unwrap_or(terms.taken_ms);
     let hit = || facts.before.get(&record.id).is_none_or(|d| facts.failed.contains(d));
     match facts.refusal() {
@@ -118,8 +119,8 @@ fn may_be_refused(record: &Record, facts: &Facts, terms: &Terms) -> bool {
         Refusal::UntilLeft => {
             !facts.failed.is_empty() && tried_ms <= facts.done_ms + MARGIN_MS && hit()
         }
-        // The gaps between two SYNs double: one that went out just before the repair is followed by the
-        // next when twice as long has passed, and a second.
+        // The gap between SYNs doubles, so a SYN sent just before the repair is followed by the next one at twice
+        // the elapsed time plus one second.
         Refusal::UntilRepaired => facts
             .repaired_ms
             .checked_sub(record.opened_ms)
@@ -149,13 +150,13 @@ fn describe(record: &Record, facts: &Facts, age: Age, at_ms: u64) -> LostConnect
     }
 }
 
-/// What is worth knowing of an opening that took longer than a second.
+/// A note on the connect time if it was at least one second, otherwise empty.
 fn opened_late(record: &Record) -> String {
     let took = record.connected_ms.map_or(0, |at| at.saturating_sub(record.opened_ms));
     if took >= 1_000 { format!(" (opened after {took} ms)") } else { String::new() }
 }
 
-/// What the judgement has to know of a loss.
+/// The properties of a loss that the rules evaluate.
 fn loss(record: &Record, facts: &Facts, lost_ms: u64) -> Loss {
     Loss {
         moved: facts.before.contains_key(&record.id).then(|| facts.moved(record)),
@@ -171,7 +172,7 @@ fn how(record: &Record, lost_ms: u64) -> How {
     let Some(ended) = record.ended.as_ref().filter(|e| e.error.is_some()) else {
         return How::Silence;
     };
-    // It was lost by its silence then; what the kernel said later is no other fate.
+    // The connection was already lost by silence. A later error from the kernel does not change the cause.
     let late = ended.at_ms > lost_ms;
     match ended.errno {
         Some(libc::ECONNRESET | libc::EPIPE) if late => How::SilentThenReset,
@@ -183,7 +184,7 @@ fn how(record: &Record, lost_ms: u64) -> How {
     }
 }
 
-/// An end of file in the midst of things is no error of the system.
+/// Whether the error is an unexpected end of file, which is not an OS error.
 fn is_close(error: &str) -> bool {
     error.contains("early eof") || error.contains("closed")
 }
@@ -220,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn ages_begin_where_they_are_said_to() {
+    fn age_boundaries_match_their_definitions() {
         let facts = facts(StepName::KillDaemon);
         let of = |r: &Record| age(r, &facts, 30_000, &TERMS, &Patience::default());
         for (opened, expected) in [
@@ -247,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_ones_are_counted_by_age_with_what_is_known_of_them() {
+    fn losses_are_counted_by_age_with_details() {
         let mut records: Vec<Record> = (1..=3).map(|id| record(id, 9_000)).collect();
         records[0].failed(10_400, "exchanging: reset", Some(libc::ECONNRESET));
         records[1].finished(10_500);
@@ -277,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_opened_too_late_counts_once() {
+    fn late_connect_counts_once() {
         let vip = "203.0.113.10:7001".parse().unwrap();
         let mut late = Record::new(9, Cohort::Young, Transport::Tcp, vip, 10_050);
         late.connected(30_050);
@@ -306,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn how_it_was_lost_is_told_by_what_came_first() {
+    fn first_event_determines_cause_of_loss() {
         let ended = |error: &str, errno, at| {
             let mut r = record(1, 9_000);
             r.failed(at, error, errno);
@@ -322,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reset_after_the_silence_that_lost_it_is_no_loss_by_a_reset() {
+    fn reset_after_fatal_silence_counts_as_silence() {
         let mut records = [record(1, 9_000), record(2, 9_000)];
         // Silent from 9,500 on: lost when 10 s were over.
         records[0].failed(19_499, "exchanging: reset", Some(libc::ECONNRESET));
@@ -337,8 +338,8 @@ mod tests {
     }
 
     #[test]
-    fn every_lost_one_is_listed_those_without_an_excuse_first() {
-        // One in five newborn ones may be lost, whose director nobody asked for.
+    fn all_losses_are_listed_unpermitted_first() {
+        // One in five newborn connections whose director is unknown may be lost.
         let told = |newborn: u64| {
             let mut records: Vec<Record> = (11..=2_011).map(|id| record(id, 9_990)).collect();
             records[2_000] = record(2_011, 9_000);

@@ -1,24 +1,24 @@
-//! Which ports a burst of young connections uses: enough on the directors that the fault is about.
+//! Chooses the ports for a burst of young connections, so that enough of them reach the targeted directors.
 
 use std::collections::BTreeSet;
 
 use super::clients::Port;
 use super::judge::ENOUGH_YOUNG;
 
-/// The burst begins this long before the fault (ms): all of it is younger than `replicate-after`.
+/// The burst starts this long before the fault (ms), so all its connections are younger than `replicate-after`.
 pub const BEFORE_MS: u64 = 2_900;
-/// And goes on for this long in all (ms): past the fault, so that some are newborn then.
+/// The duration of the burst (ms). It extends past the fault, so that some connections are newborn at the fault.
 pub const OVER_MS: u64 = 3_400;
 
-/// More sockets than these are not bound at a time.
+/// The maximum number of sockets bound at a time.
 const MOST_SOCKETS: u32 = 16_000;
 
 /// How many connections a burst has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Size {
-    /// Those that sit on a director that the fault is about.
+    /// Connections on a targeted director.
     pub hit: usize,
-    /// Others.
+    /// Connections on other directors.
     pub bystanders: usize,
 }
 
@@ -27,27 +27,27 @@ pub struct Size {
 pub struct Young {
     /// The burst of each fault.
     pub burst: Size,
-    /// The same of planned changes, and of faults that end nobody.
+    /// The burst of planned changes and of faults that stop no director.
     pub planned: Size,
     /// How many have to change director in a crash for it to prove something.
     pub needed: u64,
-    /// How many come and go at all times, a second.
+    /// The background rate of young connections per second.
     pub per_second: u32,
 }
 
 impl Young {
-    /// Those of the demo: `crowd` of them on the director that fails.
+    /// The demo's settings, with `crowd` connections on the failing director.
     pub fn of_demo(crowd: u32) -> Young {
         Young { planned: Size { hit: 0, bystanders: 0 }, per_second: 20, ..Young::of_matrix(crowd) }
     }
 
-    /// Those of the matrix, where planned changes have their share, too.
+    /// The matrix's settings, in which planned changes also get a burst.
     pub fn of_matrix(crowd: u32) -> Young {
         let size = crowd as usize;
         Young {
             burst: Size { hit: size, bystanders: size / 4 },
             planned: Size { hit: size / 4, bystanders: size / 4 },
-            // A seventh comes after the fault, and some are newborn then.
+            // A seventh of the burst is opened after the fault, and some connections are newborn at the fault.
             needed: (u64::from(crowd) * 5 / 7).min(ENOUGH_YOUNG),
             per_second: 40,
         }
@@ -58,18 +58,18 @@ impl Size {
     /// How many ports have to be tried, so that enough of them lead to those directors.
     pub fn candidates(&self, targets: usize, serving: usize) -> u32 {
         let hit = if targets == 0 { self.hit } else { (self.hit * serving).div_ceil(targets) };
-        // Others are among those already, but where all are hit; a tenth more than is to be expected.
+        // The candidates already include bystanders, unless all directors are hit. Add a margin of one tenth.
         (hit.max(self.hit + self.bystanders) * 11 / 10 + 16) as u32
     }
 }
 
-/// How many of these ports lead to such a director.
+/// How many of `ports` are routed to a targeted director.
 fn hits(ports: &[Port], targets: &BTreeSet<String>) -> usize {
     ports.iter().filter(|p| targets.contains(&p.director)).count()
 }
 
-/// How many ports have to be tried instead of these, if too few of them lead to those directors: the ports
-/// of earlier bursts rest for a minute, and if the same director was hit, most of them were its own.
+/// How many ports to try next if too few of `ports` reach the targets. The ports of earlier bursts are unavailable
+/// for a minute, and most of them led to the same director if it was also the target then.
 pub fn more(ports: &[Port], targets: &BTreeSet<String>, size: Size) -> Option<u32> {
     let (tried, hit) = (ports.len(), hits(ports, targets));
     let wanted = tried * size.hit * 11 / 10 / hit.max(1) + 16;
@@ -77,16 +77,15 @@ pub fn more(ports: &[Port], targets: &BTreeSet<String>, size: Size) -> Option<u3
     few.then_some((wanted as u32).min(MOST_SOCKETS))
 }
 
-/// Takes as many as are wished for, in the order of the ports: which ones a hash put first is no
-/// pattern that a hash would know.
+/// Picks the requested number of ports, taking them in their given order, which is unrelated to the router's hash.
 pub fn pick(ports: Vec<Port>, targets: &BTreeSet<String>, size: Size) -> Vec<Port> {
     let (hit, others): (Vec<Port>, Vec<Port>) =
         ports.into_iter().partition(|p| targets.contains(&p.director));
-    // Where the fault is about nobody, all are others.
+    // If the fault has no target, all connections are bystanders.
     let bystanders = if targets.is_empty() { size.hit + size.bystanders } else { size.bystanders };
     let mut chosen: Vec<Port> =
         hit.into_iter().take(size.hit).chain(others.into_iter().take(bystanders)).collect();
-    // Both kinds at all ages.
+    // Shuffle, so that both targeted connections and bystanders occur at all ages.
     chosen.sort_by_key(|p| u32::from(p.local.port()).wrapping_mul(0x9e37_79b9));
     chosen
 }
@@ -105,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn enough_sit_on_the_directors_that_are_hit() {
+    fn enough_ports_reach_targeted_directors() {
         let size = Size { hit: 100, bystanders: 50 };
         for (targets, serving) in [(1, 3), (1, 4), (2, 5), (3, 3)] {
             let candidates = size.candidates(targets, serving) as u16;
@@ -125,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn more_ports_are_tried_where_earlier_bursts_had_them() {
+    fn more_ports_are_tried_after_earlier_bursts() {
         let size = Size { hit: 1_000, bystanders: 250 };
         let names = BTreeSet::from(["d1".to_owned()]);
         assert_eq!(more(&ports(4_000, 4), &names, size), None, "enough");
@@ -136,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn both_kinds_come_at_all_times() {
+    fn targeted_and_bystander_ports_are_interleaved() {
         let size = Size { hit: 100, bystanders: 100 };
         let names = BTreeSet::from(["d1".to_owned()]);
         let chosen = pick(ports(600, 3), &names, size);
@@ -145,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_about_nobody_takes_any() {
+    fn fault_without_target_accepts_any_port() {
         let size = Size { hit: 40, bystanders: 80 };
         let chosen = pick(ports(size.candidates(0, 3) as u16, 3), &BTreeSet::new(), size);
         assert_eq!(chosen.len(), 120);

@@ -1,4 +1,4 @@
-//! The client processes of a run: one in each client namespace, obeying orders.
+//! Controls the client processes of a run. There is one process in each client namespace.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -21,7 +21,7 @@ use crate::workload::messages::{Answer, Command, Flow, Look, Order, Said};
 use crate::workload::queries::QueryLog;
 use crate::workload::record::{Cohort, Record, Transport};
 
-/// The numbers of each client's records begin at a multiple of this.
+/// Each client's record IDs start at a multiple of this.
 const BASE: u64 = 10_000_000;
 const DEADLINE: Duration = Duration::from_secs(30);
 
@@ -29,11 +29,11 @@ const DEADLINE: Duration = Duration::from_secs(30);
 #[derive(Clone, Copy, Debug)]
 struct Ways {
     families: Families,
-    /// Whether there are some for every way to forward.
+    /// Whether the lab has VIPs for every forwarding mode.
     modes: bool,
 }
 
-/// Where connections of a kind go: they take turns.
+/// The destinations of a cohort's connections, used round-robin.
 fn targets(ways: Ways, cohort: Cohort) -> Vec<SocketAddr> {
     let (place, port) = match cohort {
         Cohort::Drip => (0, DRIP_PORT),
@@ -43,7 +43,7 @@ fn targets(ways: Ways, cohort: Cohort) -> Vec<SocketAddr> {
     };
     let turns = ways.families.turns(place);
     let turns = match cohort {
-        // Every other one.
+        // Every second connection uses a mode other than full NAT.
         Cohort::Echo | Cohort::Udp if ways.modes => {
             let others = WAYS.iter().filter(|way| cohort == Cohort::Echo || !way.names_clients);
             let others: Vec<IpAddr> = others.map(|way| way.vip.into()).collect();
@@ -58,7 +58,7 @@ fn targets(ways: Ways, cohort: Cohort) -> Vec<SocketAddr> {
 /// A port that is reserved for a burst.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Port {
-    /// Which client process has it.
+    /// The index of the client process that holds the port.
     pub client: usize,
     /// The address it is bound to.
     pub local: SocketAddr,
@@ -76,12 +76,12 @@ pub struct Clients {
 }
 
 struct ClientProcess {
-    /// Its name: the router's interface towards it has it too.
+    /// The client's name, which is also the name of the router's interface towards it.
     name: String,
     stdin: ChildStdin,
     lines: Lines<BufReader<ChildStdout>>,
     number: u64,
-    // Ends with us.
+    // Held so that the process ends with this one.
     _child: Child,
 }
 
@@ -91,7 +91,7 @@ impl ClientProcess {
         let base = (index * BASE).to_string();
         let complaints =
             std::fs::File::create(log).with_context(|| format!("making {}", log.display()))?;
-        // In a session of its own (so without a process group of ours), as everything of the lab is.
+        // Like every lab process, the client runs in its own session, outside our process group.
         let mut argv = OWN_SHARE.map(str::to_owned).to_vec();
         argv.extend(in_netns(&machine.netns, &[&me, "client", "--base", &base]));
         let mut child = command(&argv)
@@ -122,7 +122,7 @@ impl ClientProcess {
                     answer.with_context(|| format!("the client {} has ended", self.name))?;
                 let answer: Answer =
                     serde_json::from_str(&answer).context("the client's answer")?;
-                // An answer to an earlier order came after its deadline.
+                // Skip replies to earlier commands that arrived after their deadline.
                 if answer.number >= self.number {
                     return Ok(answer.said);
                 }
@@ -136,7 +136,7 @@ impl ClientProcess {
 }
 
 impl Clients {
-    /// Starts one in each client namespace; what they complain about goes to the lab's folder.
+    /// Starts a process in each client namespace. Error output is logged in the lab's directory.
     pub fn start(machines: &[Machine], plan: &Plan) -> Result<Clients> {
         let start = |(index, machine): (usize, &Machine)| {
             let dir = plan.dir().join(&machine.name);
@@ -148,7 +148,7 @@ impl Clients {
         Ok(Clients { all, ways })
     }
 
-    /// Opens connections of a kind, shared among the clients.
+    /// Opens `count` connections of a cohort, divided among the clients.
     pub async fn open(
         &mut self,
         cohort: Cohort,
@@ -166,7 +166,7 @@ impl Clients {
         Ok(())
     }
 
-    /// From now on opens so many young connections a second, all clients together.
+    /// Sets how many young connections all clients together open per second.
     pub async fn young(&mut self, per_second: u32) -> Result<()> {
         let each = per_second.div_ceil(self.all.len() as u32);
         for client in &mut self.all {
@@ -232,7 +232,7 @@ impl Clients {
         Ok(())
     }
 
-    /// Makes idle connections speak that have not since then.
+    /// Triggers an exchange on the idle connections that have had none since `since_ms`.
     pub async fn speak(&mut self, since_ms: u64, over_ms: u64) -> Result<()> {
         for client in &mut self.all {
             client.ask(Command::Speak { since_ms, over_ms }).await?;
@@ -240,7 +240,7 @@ impl Clients {
         Ok(())
     }
 
-    /// How things are, all clients together.
+    /// Returns the current connection counts, summed over all clients.
     pub async fn look(
         &mut self,
         since_ms: u64,
@@ -265,7 +265,7 @@ impl Clients {
         Ok(all)
     }
 
-    /// The connections that are open, or have ended since then.
+    /// The connections that are open or have ended since `since_ms`.
     pub async fn flows(&mut self, since_ms: u64) -> Result<Flows> {
         let mut all = Flows::new();
         for (client, process) in self.all.iter_mut().enumerate() {
@@ -277,14 +277,14 @@ impl Clients {
         Ok(all)
     }
 
-    /// These by the router's interface that they come in by.
+    /// Groups `flows` by their ingress interface on the router.
     pub fn incoming(&self, flows: &Flows) -> Incoming {
         let of = |client| flows.iter().filter(move |(of, _)| *of == client).map(|(_, flow)| *flow);
         let each = self.all.iter().enumerate();
         each.map(|(client, process)| (process.name.clone(), of(client).collect())).collect()
     }
 
-    /// The router's choice of path for each of these.
+    /// Queries the router for the path of each flow.
     pub async fn paths(&self, router: &str, flows: &Flows) -> Result<Paths> {
         let mut all = Paths::new();
         for (interface, flows) in self.incoming(flows) {
@@ -293,7 +293,7 @@ impl Clients {
         Ok(all)
     }
 
-    /// Everything that is remembered, and when it was told.
+    /// Returns the time of the snapshot and all connection records.
     pub async fn records(&mut self) -> Result<(u64, Vec<Record>)> {
         let (mut at, mut all) = (0, Vec::new());
         for client in &mut self.all {
@@ -314,7 +314,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_way_and_every_family_gets_connections() {
+    fn every_mode_and_family_gets_connections() {
         for families in [Families::Ipv4, Families::Both, Families::Ipv6] {
             let targets = |modes, cohort| targets(Ways { families, modes }, cohort);
             for cohort in [Cohort::Echo, Cohort::Udp] {
@@ -329,7 +329,7 @@ mod tests {
                     assert!(to(target.ip()) * 8 >= all.len(), "{target}");
                 }
             }
-            // Young ones are judged by the thousand, and have one way only.
+            // Young connections are evaluated by the thousand, so they use a single mode.
             assert_eq!(targets(true, Cohort::Young), targets(false, Cohort::Young));
         }
     }

@@ -1,8 +1,8 @@
-//! Whom a step hits: by chance, as the seed decides. Pure.
+//! Chooses the targets of a step pseudo-randomly from the seed. Pure.
 //!
-//! A draw follows from the seed, from the step, and from how often that step was done before; never from
-//! what other steps draw. So a fault that is injected alone hits whom it hits in the whole matrix. Every
-//! director has a number of its own in it: one more or less to choose from changes nothing among the others.
+//! A draw depends only on the seed, the step, and how often that step ran before. It never depends on other steps'
+//! draws, so a fault injected alone hits the same directors as in the full matrix. Each director gets an independent
+//! sort key, so adding or removing a candidate does not change the order of the others.
 
 use super::steps::StepName;
 use crate::lab::plan::Site;
@@ -19,14 +19,14 @@ pub struct Draw {
 }
 
 impl Draw {
-    /// These directors in the order in which they are hit.
+    /// Sorts the candidates into the order in which they are hit.
     pub fn order(self, among: impl IntoIterator<Item = Site>) -> Vec<Site> {
         let mut order: Vec<Site> = among.into_iter().collect();
         order.sort_by_cached_key(|site| (self.number(*site), *site));
         order
     }
 
-    /// The director's number.
+    /// The director's sort key.
     fn number(self, site: Site) -> u64 {
         let parts = [
             &self.seed.to_le_bytes()[..],
@@ -38,7 +38,7 @@ impl Draw {
         let hash = parts.concat().iter().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
             (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
         });
-        // Its last byte, the director, has not reached all bits yet (finisher of SplitMix64).
+        // The SplitMix64 finalizer spreads the last byte, which identifies the director, over all bits.
         let hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         hash ^ (hash >> 31)
@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_there_besides_changes_nothing_among_the_others() {
+    fn extra_candidate_keeps_order_of_others() {
         for seed in 1..100 {
             let mut of_six = order(seed, StepName::DrainTwo, 0, 6);
             of_six.retain(|number| *number <= 3);
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn everybody_has_the_same_chance_in_every_step() {
+    fn directors_are_equally_likely_targets() {
         let first = |seed, step, nth| order(seed, step, nth, 3)[0];
         let a_third = |hit: &dyn Fn(u64) -> bool| {
             let count = (0..3_000).filter(|seed| hit(*seed)).count();
@@ -75,14 +75,14 @@ mod tests {
             a_third(&|seed| first(seed, StepName::CutOff, 0) == number);
             a_third(&|seed| first(seed, StepName::KillDaemon, 1) == number);
         }
-        // Neither the next step nor the same one done again hits whom the first one did.
+        // The target of another step, or of a repetition, is independent of the first step's target.
         let killed = |seed, nth| first(seed, StepName::KillDaemon, nth);
         a_third(&|seed| killed(seed, 0) == first(seed, StepName::HangDaemon, 0));
         a_third(&|seed| killed(seed, 0) == killed(seed, 1));
     }
 
     #[test]
-    fn a_seed_hits_the_same_ones_for_ever() {
+    fn targets_of_a_seed_are_stable() {
         let first = |step| order(1, step, 0, 3)[0];
         let hit = [StepName::KillDaemon, StepName::HangDaemon, StepName::LoseMachine].map(first);
         assert_eq!(hit, [2, 1, 3]);

@@ -1,4 +1,4 @@
-//! Where a run is made: what the report says of the machine.
+//! Collects the report's description of the machine.
 
 use nix::sys::utsname::uname;
 
@@ -6,7 +6,7 @@ use super::report::Environment;
 use crate::clock::unix_ms;
 use crate::lab::plan::Plan;
 
-/// What is known when a run begins that `command` repeats.
+/// Describes the environment at the start of a run. `command` is the command that repeats the run.
 pub fn now(plan: &Plan, commit: Option<&str>, command: String) -> Environment {
     let read = |file: &str| std::fs::read_to_string(file).unwrap_or_default();
     let kernel = uname().map_or_else(
@@ -36,7 +36,7 @@ pub fn now(plan: &Plan, commit: Option<&str>, command: String) -> Environment {
     }
 }
 
-/// How many processes wanted to run in the last minute (hundredths).
+/// The one-minute load average, in hundredths.
 pub fn load() -> u64 {
     load_of(&std::fs::read_to_string("/proc/loadavg").unwrap_or_default())
 }
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_the_kernel_are_read() {
+    fn proc_files_are_parsed() {
         assert_eq!(load_of("1.25 0.80 0.40 2/300 1234\n"), 125);
         assert_eq!(load_of(""), 0);
         assert_eq!(

@@ -1,4 +1,4 @@
-//! What was measured of a step, and what follows from it for a connection. Pure.
+//! The measurements of a step, and their consequences for a connection. Pure.
 
 use std::collections::BTreeSet;
 
@@ -9,12 +9,12 @@ use crate::router::paths::Paths;
 use crate::router::trace::Moves;
 use crate::workload::record::Record;
 
-/// What was measured of a step, the connections apart.
+/// The measurements of a step, excluding the connection records.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Facts {
     /// The step.
     pub name: StepName,
-    /// The directors it concerned.
+    /// The directors that the step targeted.
     pub directors: Vec<String>,
     /// When it began: just before the fault or the command.
     pub begin_ms: u64,
@@ -22,39 +22,39 @@ pub struct Facts {
     pub done_ms: u64,
     /// When everything was restored and settled.
     pub repaired_ms: u64,
-    /// When it was judged: every eligible connection had exchanged something, or was lost.
+    /// When it was evaluated: every eligible connection had exchanged data or was lost.
     pub judged_ms: u64,
-    /// Why it did not really happen; empty: it did.
+    /// Reasons why the step did not take effect. Empty if it did.
     pub missing: Vec<String>,
-    /// What else is worth knowing.
+    /// Additional notes for the report.
     pub notes: Vec<String>,
     /// See [`StepReport::routes_moved_ms`](super::report::StepReport::routes_moved_ms).
     pub routes_moved_ms: Option<u64>,
     /// See [`StepReport::bfd_ms`](super::report::StepReport::bfd_ms).
     pub bfd_ms: Option<u64>,
-    /// The directors that failed, or were restarted: nothing stays on them.
+    /// The directors that failed or were restarted. No connection stays on them.
     pub failed: BTreeSet<String>,
     /// Whether no other director was left to serve.
     pub alone: bool,
-    /// The router's choice of path for each connection, just before it.
+    /// The router's path for each connection just before the step.
     pub before: Paths,
-    /// The same when it had taken effect.
+    /// The router's path for each connection once the step had taken effect.
     pub after: Paths,
-    /// Those that were sent to another director than at first at some time of it.
+    /// The connections that were routed to a different director at any time during the step.
     pub moves: Moves,
     /// How often the router changed its routes from its beginning until its repair.
     pub routes_changed: u64,
     /// How long connections may be silent beyond their gap in this step (ms).
     pub patience_ms: u64,
-    /// Guards that let go without an injected reason.
+    /// Guard releases that the injected fault does not explain.
     pub guard_releases: u64,
-    /// Guards that let go because of the fault.
+    /// Guard releases caused by the fault.
     pub guard_releases_injected: u64,
 }
 
 #[cfg(test)]
 impl Facts {
-    /// A step about d1 whose effect was there after 100 ms, repaired after 10 s and judged 2 s later.
+    /// A step on d1 that takes effect after 100 ms, is repaired after 10 s and is evaluated 2 s later.
     pub fn of_a_test(name: StepName, begin_ms: u64) -> Facts {
         Facts {
             name,
@@ -81,8 +81,8 @@ impl Facts {
 }
 
 impl Facts {
-    /// Whether a connection changed director while it lived: its own failed, or the router sent it elsewhere, be
-    /// it for a moment.
+    /// Whether a connection changed director while it was open, because its director failed or because the router
+    /// sent it elsewhere, even briefly.
     pub fn moved(&self, record: &Record) -> bool {
         let lived = |at_ms| record.ended_ms().is_none_or(|ended| ended >= at_ms);
         let elsewhere = self.moves.get(&record.id).is_some_and(|to| lived(to.at_ms));
@@ -91,8 +91,8 @@ impl Facts {
         self.failed.contains(before) || after && lived(self.done_ms) || elsewhere
     }
 
-    /// The director that the router sent a connection to when the step had taken effect; if it was the same as
-    /// before, the next one.
+    /// The connection's director once the step had taken effect or, if that was unchanged, the next director it
+    /// moved to.
     pub fn then(&self, record: &Record) -> Option<&String> {
         let after = self.after.get(&record.id);
         let stayed = after == self.before.get(&record.id);
@@ -100,24 +100,23 @@ impl Facts {
         other.map(|to| &to.director).or(after)
     }
 
-    /// Whether a connection is one of this step's: one that was opened after its judgement, when all was
-    /// over and the next had not begun, only if it came to harm. The others say nothing of the fault.
+    /// Whether a connection counts for this step. A connection opened between the evaluation and the next step counts
+    /// only if it was harmed, because a healthy one is no evidence about the fault.
     pub fn concerns(&self, record: &Record, harmed: bool) -> bool {
         record.opened_ms <= self.judged_ms || harmed
     }
 
-    /// Who may be refused.
+    /// Which connection attempts may fail in this step.
     pub fn refusal(&self) -> Refusal {
         if self.alone { Refusal::UntilRepaired } else { refusal(self.name) }
     }
 
-    /// Whether a director that the fault is about had this connection, or may have had it. Which director a
-    /// connection had that was opened about the time of the fault is known of those only whose port was
-    /// asked for beforehand. Whatever was connected a while after the router had left the director was not
-    /// there.
+    /// Whether a director that the fault hit had, or may have had, this connection. For a connection opened around
+    /// the time of the fault, the director is known only if the path of its port was queried in advance. A connection
+    /// established well after the router stopped using the director cannot have been on it.
     pub fn may_have_hit(&self, record: &Record) -> bool {
         let hit = |director: &String| match self.name {
-            // It lives, and cannot be asked.
+            // The director is still running, but its peers cannot query it.
             StepName::CutOff => self.directors.contains(director),
             _ => self.failed.contains(director),
         };
@@ -125,7 +124,7 @@ impl Facts {
             && self.before.get(&record.id).is_none_or(hit)
     }
 
-    /// Whether another director has to carry it on: crash: its own failed.
+    /// Whether another director has to take the connection over. In a crash, this means that its director failed.
     pub fn taken_over(&self, record: &Record) -> bool {
         if self.name.is_crash() {
             self.before.get(&record.id).is_some_and(|before| self.failed.contains(before))
@@ -150,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_elsewhere_for_a_while_has_moved_if_it_lived_then() {
+    fn brief_reroute_moves_only_open_connections() {
         let paths = |list: &[(u64, &str)]| -> Paths {
             list.iter().map(|(id, director)| (*id, (*director).to_owned())).collect()
         };

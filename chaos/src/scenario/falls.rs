@@ -1,10 +1,10 @@
-//! A director whose daemon falls twice in a row, each time within a minute of its start, begins with empty session
-//! tables (docs/ARCHITECTURE.md): it might have fallen over them. That is no fault of this matrix, so the second fall
-//! waits until the daemon has run for long enough.
+//! A daemon that crashes twice in a row, each time within a minute of its start, restarts with empty session tables,
+//! because the tables may have caused the crashes (docs/ARCHITECTURE.md). The matrix does not test that case, so it
+//! delays the second crash until the daemon has run for long enough.
 
 use super::facts::Facts;
 
-/// A daemon that has run for this long did not fall over its tables (ms), with a little more.
+/// The uptime after which a crash is not attributed to the session tables, plus a margin (ms).
 const SOON_MS: u64 = 62_000;
 
 /// How long (ms) the next crash of these directors has to wait, if their first daemons had all started at `began_ms`.
@@ -27,7 +27,7 @@ mod tests {
     use crate::scenario::steps::StepName;
 
     #[test]
-    fn the_second_fall_in_a_row_waits() {
+    fn second_consecutive_crash_is_delayed() {
         let fall = |name, failed: &str, begin_ms, repaired_ms| Facts {
             failed: [failed.to_owned()].into(),
             repaired_ms,
@@ -40,7 +40,7 @@ mod tests {
         assert_eq!(wait(std::slice::from_ref(&early), 120_000), 0);
         assert_eq!(wait(&[fall(StepName::KillDaemon, "d3", 40_000, 45_000)], 60_000), 0);
         assert_eq!(wait(&[fall(StepName::HangDaemon, "d2", 40_000, 45_000)], 60_000), 0);
-        // The first one had run for long enough.
+        // The first daemon had run for long enough.
         assert_eq!(wait(&[fall(StepName::KillDaemon, "d2", 90_000, 95_000)], 99_000), 0);
         let late = fall(StepName::DamageLog, "d2", 200_000, 205_000);
         assert_eq!(wait(&[early, late], 210_000), 0);

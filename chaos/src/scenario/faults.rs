@@ -1,48 +1,49 @@
-//! What each fault is, and what it may cost: nothing, a stated share, or what could not live, and why.
+//! Describes each fault and the losses that it permits: none, a fixed share, or unavoidable losses with a reason.
 
 use super::report::{Age, AgeReport};
 use super::steps::StepName;
 
-/// What a fault may cost connections of one age.
+/// The losses that a fault permits among connections of one age.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Rule {
-    /// Nothing.
+    /// No loss is permitted.
     Nothing,
-    /// At most so many of a thousand that changed director, and none by a reset; the others nothing.
+    /// At most this many per thousand connections that changed director may be lost, and none by a reset. No other
+    /// connection may be lost.
     AtMost(u64),
-    /// Some of those that may not have been able to live, and nothing else.
+    /// Only a share of the connections whose loss may be unavoidable may be lost.
     Excused(Excuse),
 }
 
-/// Why connections may not have been able to live, which, and how many of them at the most.
+/// A permitted loss: its reason, the connections that it applies to, and its limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Excuse {
     /// The reason.
     pub why: &'static str,
-    /// It holds for all, and not only for those that a director had that was hit, or may have had.
+    /// Whether it applies to all connections, rather than only to those that may have been on an affected director.
     pub all: bool,
-    /// It holds for a reset, too. Elsewhere nobody may say no for a director that cannot be asked.
+    /// Whether it also covers resets. Otherwise, no director may deny a session while its owner is unreachable.
     pub reset: bool,
-    /// It covers one in so many of those that it holds for. A build that loses more has a fault that only looks
-    /// like this.
+    /// One in this many of the applicable connections may be lost. A build that loses more has a bug that only
+    /// resembles the permitted loss.
     pub one_in: u64,
 }
 
-/// Of a few connections a share says nothing: an excuse covers half of them, but no more than this.
+/// A share is meaningless for a few connections, so half of them may be lost, up to this number.
 const FEW: u64 = 3;
 
 /// What is known of a connection that was lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Loss {
-    /// Whether it changed director; none: nobody had asked the router by then which one it had.
+    /// Whether it changed director. `None` if its path had not been queried yet.
     pub moved: Option<bool>,
-    /// Whether a director that was hit had it, or may have had it.
+    /// Whether it was, or may have been, on an affected director.
     pub maybe_hit: bool,
     /// Whether it was reset, and had not been silent for too long before.
     pub reset: bool,
 }
 
-/// The newest ones of a director that goes.
+/// The rule for the newest connections of a director that fails.
 const fn on_its_way(one_in: u64) -> Rule {
     Rule::Excused(Excuse {
         why: "what is known of them may still be on its way to the other directors",
@@ -122,7 +123,7 @@ pub fn what(step: StepName) -> &'static str {
 /// What a step may cost connections of an age.
 pub fn rule(step: StepName, age: Age) -> Rule {
     match (step, age) {
-        // Nobody fails, so nobody's knowledge is lost.
+        // No director fails, so no session state is lost.
         (_, _) if step.is_planned() => Rule::Nothing,
         (
             StepName::OneWay
@@ -133,7 +134,7 @@ pub fn rule(step: StepName, age: Age) -> Rule {
             _,
         ) => Rule::Nothing,
         (_, Age::Long) => Rule::Nothing,
-        // The memory of each daemon outlives it, and what little is not in it the next ones deny with good reason.
+        // Session memory survives each daemon. The new daemons correctly deny the few sessions that it lacks.
         (StepName::KillAll, _) => Rule::Excused(Excuse {
             why: "no daemon lives on, and the next ones know what was in the memory of their predecessors",
             all: false,
@@ -147,8 +148,8 @@ pub fn rule(step: StepName, age: Age) -> Rule {
             reset: false,
             one_in: 3,
         }),
-        // Who was sent elsewhere is known of what clients send only: answers come by the LIPs, whose routes move,
-        // too.
+        // Path changes are known only for the clients' packets. Replies arrive through the LIPs, whose routes also
+        // move.
         (StepName::BlockedLinks, _) => Rule::Excused(Excuse {
             why: "directors that hear nobody say so to the router one after another, which moves paths to \
                   others; and nobody can ask who knows the session",
@@ -163,18 +164,18 @@ pub fn rule(step: StepName, age: Age) -> Rule {
     }
 }
 
-/// For whom a fault makes it unavoidable that a connection cannot be opened.
+/// The connection attempts that a fault unavoidably causes to fail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refusal {
-    /// Nobody: some director serves all the time, and whoever is asked lives.
+    /// None: some director serves at all times, and every director that receives an attempt is alive.
     Never,
-    /// Those that a director may have had that was hit, and that were begun before the router had left it.
+    /// Attempts that may have reached an affected director and started before the router stopped using it.
     UntilLeft,
-    /// Those that were begun before all was repaired: no director serves.
+    /// Attempts that started before the repair, while no director served.
     UntilRepaired,
 }
 
-/// Who may be refused in a step.
+/// Which connection attempts may fail in a step.
 pub fn refusal(step: StepName) -> Refusal {
     match step {
         StepName::KillAll => Refusal::UntilRepaired,
@@ -185,7 +186,7 @@ pub fn refusal(step: StepName) -> Refusal {
 }
 
 impl Refusal {
-    /// For people.
+    /// The reason as human-readable text.
     pub fn why(self) -> &'static str {
         match self {
             Refusal::Never => "some director serves all the time",
@@ -196,7 +197,7 @@ impl Refusal {
 }
 
 impl Rule {
-    /// For people.
+    /// The rule as human-readable text.
     pub fn text(self) -> String {
         match self {
             Rule::Nothing => "none may be lost".into(),
@@ -220,7 +221,7 @@ impl Rule {
         }
     }
 
-    /// Why it has room for losses. What has none today may have had some when a report was written.
+    /// Why the rule permits losses. A rule that permits none today may have permitted some in an older report.
     pub fn why(self) -> String {
         match self {
             Rule::Nothing => "by the rules of then".into(),
@@ -231,7 +232,7 @@ impl Rule {
         }
     }
 
-    /// Whether it has room for such a loss.
+    /// Whether the rule permits this kind of loss.
     pub fn spares(self, loss: Loss) -> bool {
         match self {
             Rule::Nothing => false,
@@ -242,7 +243,7 @@ impl Rule {
         }
     }
 
-    /// How many more were lost than may be.
+    /// The number of losses beyond the permitted number.
     pub fn excess(self, cohort: &AgeReport) -> u64 {
         let allowed = match self {
             Rule::Nothing => 0,
@@ -255,14 +256,14 @@ impl Rule {
 }
 
 impl Excuse {
-    /// How many of them it covers.
+    /// The maximum number of permitted losses in `cohort`.
     pub fn most(self, cohort: &AgeReport) -> u64 {
         let of = if self.all { cohort.eligible } else { cohort.maybe_hit };
         (of / self.one_in).max(of.div_ceil(2).min(FEW))
     }
 }
 
-/// How many are held against a run: what its report says, else what the rule says.
+/// The losses that count against a run, taken from its report or, if absent there, computed from the rule.
 pub fn excess(step: StepName, cohort: &AgeReport) -> u64 {
     cohort.excess.unwrap_or_else(|| rule(step, cohort.age).excess(cohort))
 }
@@ -278,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_is_of_those_that_changed_director() {
+    fn share_applies_to_moved_connections() {
         assert_eq!(Rule::AtMost(1).excess(&cohort(1_000, 1, 1)), 0);
         assert_eq!(Rule::AtMost(1).excess(&cohort(999, 1, 1)), 1, "a share is not rounded up");
         assert_eq!(Rule::AtMost(1).excess(&cohort(1_000, 2, 2)), 1);
@@ -287,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn an_excuse_covers_a_share_and_of_a_few_half() {
+    fn limit_is_share_or_half_of_small_cohort() {
         let excess = |rule: Rule, maybe_hit, lost| {
             rule.excess(&AgeReport { maybe_hit, ..cohort(1_000, lost, lost) })
         };
@@ -312,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn an_excuse_is_for_those_that_could_not_live() {
+    fn only_unavoidable_losses_are_permitted() {
         let loss = |maybe_hit, reset| Loss { moved: None, maybe_hit, reset };
         let spared = |step, age| {
             [(true, false), (true, true), (false, false), (false, true)]
@@ -333,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn the_words_say_what_is_excused() {
+    fn rule_text_describes_permitted_losses() {
         let text = |step, age| rule(step, age).text();
         let share = text(StepName::KillDaemon, Age::Young);
         assert!(
@@ -360,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn long_ones_are_never_excused_and_planned_changes_never_excuse() {
+    fn long_connections_and_planned_changes_permit_no_loss() {
         use clap::ValueEnum;
         for step in StepName::value_variants() {
             assert_eq!(rule(*step, Age::Long), Rule::Nothing, "{}", step.name());

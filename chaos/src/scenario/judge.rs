@@ -1,4 +1,4 @@
-//! The judgement: from the records of all connections and the facts of each step to a report.
+//! Computes the report and its verdict from the connection records and the facts of each step.
 //!
 //! Pure. The verdict depends on loss, moved backends, damage and takeovers, never on time.
 
@@ -15,17 +15,17 @@ use crate::workload::record::{Cohort, Patience, Record, Transport};
 
 /// Fewer takeovers prove nothing in a step that has to move connections.
 pub const ENOUGH_TAKEOVERS: u64 = 40;
-/// Fewer young connections that changed director say nothing of one in a thousand.
+/// The number of young connections that must change director to measure a loss rate of one in a thousand.
 pub const ENOUGH_YOUNG: u64 = 1_000;
 /// Added to `replicate-after` until a connection counts as old enough.
 pub const MARGIN_MS: u64 = 1_000;
-/// What was due this long before a step is still under way in it: a SYN that nobody answers is repeated after
-/// one second, and then after three (ms).
+/// An exchange due this long before a step may still be pending during it (ms), because an unanswered SYN is
+/// retransmitted after one second and again after three.
 const UNDER_WAY_MS: u64 = 3_000;
-/// How many losses are told one by one.
+/// How many losses are described individually.
 const TOLD: usize = 8;
 
-/// How a run was made.
+/// The parameters of a run that its evaluation needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Terms {
     /// The seed.
@@ -36,7 +36,7 @@ pub struct Terms {
     pub began_ms: u64,
     /// When the records were taken.
     pub taken_ms: u64,
-    /// Guards that let go before the first step.
+    /// Guard releases before the first step.
     pub releases_before: u64,
     /// How many young connections have to change director in a crash for it to prove something.
     pub young_needed: u64,
@@ -52,8 +52,8 @@ pub fn patience(facts: &[Facts]) -> Patience {
     patience
 }
 
-/// Whether a step, which answers until `until`, has no right to lose this connection. One that was lost
-/// before is not judged again, and one that could not be opened in time is judged apart.
+/// Whether this connection must survive the step, whose responsibility ends at `until`. A connection that was lost
+/// earlier is not evaluated again, and one that could not be opened in time is evaluated separately.
 pub fn eligible(
     record: &Record,
     facts: &Facts,
@@ -66,7 +66,7 @@ pub fn eligible(
         return false;
     }
     if facts.name.is_planned() {
-        // Of any age, also those that were opened while the change was under way.
+        // Connections of any age are eligible, including those opened during the change.
         record.opened_ms < until
     } else {
         connected + terms.replicate_after_ms + MARGIN_MS <= facts.begin_ms
@@ -79,7 +79,7 @@ pub fn is_over(record: &Record, facts: &Facts, terms: &Terms, patience: &Patienc
     ends.into_iter().flatten().any(|at| at < facts.begin_ms)
 }
 
-/// Judges a run. A step answers for what happens from its beginning until the next one begins.
+/// Evaluates a run. A step is responsible for everything from its start until the next step starts.
 pub fn judge(records: &[Record], facts: &[Facts], terms: &Terms) -> Report {
     let patience = patience(facts);
     let steps: Vec<StepReport> = facts
@@ -97,7 +97,7 @@ pub fn judge(records: &[Record], facts: &[Facts], terms: &Terms) -> Report {
     Report { verdict, reason, seed: terms.seed, took_ms, steps, ..Report::default() }
 }
 
-/// What happened before the first step, where nothing has an excuse.
+/// Problems before the first step, where no loss is permitted.
 #[derive(Default)]
 struct Before {
     failures: Vec<String>,
@@ -108,7 +108,7 @@ fn before(records: &[Record], first_ms: u64, terms: &Terms, patience: &Patience)
     let early = |at: &u64| *at < first_ms;
     let lost: Vec<&Record> = records
         .iter()
-        // Whoever had no connection yet cannot lose one; young ones are opened all the time.
+        // A connection that is not established yet cannot be lost. Young ones count, as they are opened continuously.
         .filter(|r| r.cohort == Cohort::Young || r.connected_ms.is_some())
         .filter(|r| r.lost_with(patience, terms.taken_ms).is_some_and(|at| early(&at)))
         .collect();
@@ -200,7 +200,7 @@ pub fn judge_step(
                     losses.push(tell(record, at, facts));
                 }
             }
-            // Whatever it stalls, it was not there while the step went on.
+            // The connection was established after the step, so its stalls do not count.
             None if record.connected_ms.is_some_and(|at| at > facts.judged_ms) => {}
             None => {
                 let stall = record.worst_stall_ms(facts.begin_ms, facts.judged_ms, terms.taken_ms);
@@ -257,13 +257,13 @@ pub fn judge_step(
     }
 }
 
-/// How long a connection took to be opened, if any of that was in a step.
+/// How long a connect took, if it overlapped the step.
 fn opening_ms(record: &Record, facts: &Facts) -> Option<u64> {
     let connected = record.connected_ms.filter(|at| *at >= facts.begin_ms)?;
     (record.opened_ms <= facts.judged_ms).then(|| connected.saturating_sub(record.opened_ms))
 }
 
-/// Judges those that are not eligible yet by what the step may cost them.
+/// Checks the connections that are too young to be eligible against the step's rules for permitted losses.
 fn judge_ages(
     step: &StepReport,
     needed: u64,
@@ -273,7 +273,7 @@ fn judge_ages(
     let name = step.name.name();
     for cohort in &step.ages {
         let (age, rule) = (cohort.age.name(), rule(step.name, cohort.age));
-        // In planned changes all ages are eligible; long ones always are.
+        // Skip what was already evaluated as eligible: all ages in planned changes, and long connections always.
         if !step.name.is_planned() && cohort.age != Age::Long && rule.excess(cohort) > 0 {
             let (lost, all, text) = (cohort.lost, cohort.eligible, rule.text());
             let of_them = match rule {
@@ -292,7 +292,7 @@ fn judge_ages(
                 .push(format!("{name} lost {lost} of {all} {age} connections{of_them} ({text})"));
         }
     }
-    // Where some director serves, it takes new connections all the time.
+    // New connections must succeed as long as any director serves.
     let refused: u64 = step.ages.iter().map(|a| a.refused).sum();
     if refused > 0 {
         let why = refusal(step.name).why();
@@ -310,7 +310,7 @@ fn judge_ages(
     }
 }
 
-/// How many young connections changed director in a crash, which is what their share is judged by.
+/// How many young connections changed director in a crash. This is the denominator of their loss rate.
 fn young_moved(step: &StepReport) -> Option<u64> {
     let judged = !matches!(rule(step.name, Age::Young), Rule::Excused(_));
     let young = step.ages.iter().find(|a| a.age == Age::Young);
@@ -328,7 +328,7 @@ fn tell(record: &Record, at: u64, facts: &Facts) -> String {
     )
 }
 
-/// The verdict over all steps: a loss is a loss whatever else is unknown.
+/// The verdict over all steps. A loss fails the run even if other results are inconclusive.
 fn verdict(before: &Before, steps: &[StepReport], terms: &Terms) -> (Verdict, String) {
     let (mut failures, mut doubts) = (before.failures.clone(), before.doubts.clone());
     for step in steps {
@@ -336,8 +336,8 @@ fn verdict(before: &Before, steps: &[StepReport], terms: &Terms) -> (Verdict, St
         let sum = |field: fn(&CohortReport) -> u64| step.cohorts.iter().map(field).sum::<u64>();
         let eligible = sum(|c| c.eligible);
         let lost = sum(|c| c.eligible - c.survived);
-        // By age each connection is there once; by kind young ones are missing in a crash, and in a planned
-        // change they are there beside `young`.
+        // Sum by age, which counts each connection once. The cohorts omit young connections in a crash, and
+        // duplicate `young` in a planned change.
         let moved: u64 = step.ages.iter().map(|a| a.wrong_backend).sum();
         let corrupt: u64 = step.ages.iter().map(|a| a.corrupt).sum();
         if lost > 0 {

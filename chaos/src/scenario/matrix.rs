@@ -1,4 +1,4 @@
-//! The fault matrix: every fault in a lab that suits it, for each seed, and all of it together.
+//! The fault matrix: runs every fault in a suitable lab for each seed, and combines the results.
 
 use std::cell::RefCell;
 use std::fmt::Write as _;
@@ -31,14 +31,14 @@ use crate::{doctor, files, html};
 struct Bed {
     name: &'static str,
     directors: u8,
-    /// Whether clocks can be set there, and which director has a disk of its own.
+    /// If set, the lab has adjustable clocks, and the director with this number has its own disk.
     machines: Option<u8>,
     /// Whether all machines share one bridge. Faults between directors need the router between them.
     bridge: bool,
     faults: &'static [StepName],
 }
 
-/// Few directors cost little; those that need more have a lab of their own.
+/// Small labs are cheap, so faults that need more directors run in separate labs.
 const BEDS: [Bed; 4] = [
     Bed {
         name: "three",
@@ -54,7 +54,7 @@ const BEDS: [Bed; 4] = [
             StepName::Reshuffle,
             StepName::BadLinks,
             StepName::BlockedLinks,
-            // Until no director heard another one, one of them led everything.
+            // Until the links between all directors were blocked, one director led every group.
             StepName::FreezeFollower,
             StepName::DamageLog,
             StepName::KillAll,
@@ -91,7 +91,7 @@ const BEDS: [Bed; 4] = [
     },
 ];
 
-/// A lab that is to be raised, and what is to happen in it.
+/// A lab to create and the faults to inject in it.
 struct Job {
     seed: u64,
     bed: &'static Bed,
@@ -99,15 +99,15 @@ struct Job {
     faults: Vec<StepName>,
 }
 
-/// What has to be done for these faults (none: all) and seeds.
+/// The jobs for `faults` (all faults if empty) and `seeds`.
 fn jobs(faults: &[StepName], seeds: impl Iterator<Item = u64> + Clone) -> Result<Vec<Job>> {
     let mut all = Vec::new();
     for bed in &BEDS {
         let wanted = |f: &&StepName| faults.is_empty() || faults.contains(f);
         let chosen: Vec<StepName> = bed.faults.iter().filter(wanted).copied().collect();
         let left_out = bed.faults.iter().take_while(|f| !wanted(f));
-        // Whoever they would have brought is there from the beginning: as many may be hit as in the
-        // whole matrix, and the same ones are.
+        // Directors that the skipped steps would have added are present from the start, so that a fault has the
+        // same candidates and hits the same directors as in the full matrix.
         let directors = bed.directors + left_out.map(|f| f.newcomers() as u8).sum::<u8>();
         if !chosen.is_empty() {
             steps::check("--faults", &chosen, directors.into())?;
@@ -131,7 +131,7 @@ fn jobs(faults: &[StepName], seeds: impl Iterator<Item = u64> + Clone) -> Result
     Ok(jobs.collect())
 }
 
-/// Runs the matrix, says what survived, cleans up.
+/// Runs the matrix, reports the results and cleans up.
 pub async fn chaos(chaos: Chaos) -> Result<ExitCode> {
     let began_ms = now_ms();
     ensure!(chaos.seeds > 0, "--seeds has to be 1 or more");
@@ -199,7 +199,7 @@ pub async fn chaos(chaos: Chaos) -> Result<ExitCode> {
     }
 }
 
-/// One lab from its raising to its removal.
+/// Runs one job, from creating its lab to removing it.
 async fn one(
     chaos: &Chaos,
     job: Job,
@@ -246,7 +246,7 @@ fn write(chaos: &Chaos, report: &MatrixReport) -> Result<()> {
     page(chaos).map_or(Ok(()), |page| files::write_for_caller(&page, &html::of_matrix(report)))
 }
 
-/// Where the page of the report is written, if anywhere.
+/// The path of the HTML report, if one is written.
 fn page(chaos: &Chaos) -> Option<PathBuf> {
     chaos.html.clone().or_else(|| chaos.report.as_deref().map(html::beside))
 }
@@ -255,12 +255,12 @@ fn list(faults: &[StepName]) -> String {
     faults.iter().map(|f| f.name()).collect::<Vec<_>>().join(", ")
 }
 
-/// The same for a command line.
+/// Like `list`, but formatted for a command line.
 fn joined(faults: &[StepName]) -> String {
     list(faults).replace(", ", ",")
 }
 
-/// The command that does the same again.
+/// The command that repeats the matrix.
 fn command(chaos: &Chaos, again: &Again) -> String {
     let seeds = match chaos.seed {
         Some(seed) => ("SEED", seed.to_string()),
@@ -269,7 +269,7 @@ fn command(chaos: &Chaos, again: &Again) -> String {
     again.command(&[seeds, ("FAULTS", joined(&chaos.faults))])
 }
 
-/// All runs together.
+/// Combines the reports of all runs.
 fn combine(command: &str, runs: &[Report], took_ms: u64) -> MatrixReport {
     let mut faults: Vec<FaultReport> = Vec::new();
     for step in runs.iter().flat_map(|r| &r.steps) {
@@ -352,7 +352,7 @@ fn render(report: &MatrixReport) -> String {
     writeln!(text, "\n{}: {} ({took} s)", word(report.verdict), report.reason).ok();
     let commit = report.runs.first().map_or("", |r| r.environment.commit.as_str());
     writeln!(text, "Again, {}: {}", checkout(commit), report.command).ok();
-    // One lab of many takes minutes, all of them hours.
+    // Repeating one lab takes minutes, while repeating all of them takes hours.
     for bad in report.runs.iter().filter(|r| r.verdict != Verdict::Pass && report.runs.len() > 1) {
         let Report { seed, lab, environment, .. } = bad;
         writeln!(text, "Only lab {lab} of seed {seed}: {}", environment.command).ok();
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn labs_are_raised_only_for_what_is_asked_for() {
+    fn only_labs_for_requested_faults_are_created() {
         let some = jobs(&[StepName::OneWay, StepName::KillDaemon], std::iter::once(7)).unwrap();
         assert_eq!(some.len(), 1);
         assert_eq!(some[0].faults, [StepName::KillDaemon, StepName::OneWay], "in the lab's order");
@@ -401,13 +401,13 @@ mod tests {
         assert!(error.to_string().contains("--faults: at step 1"), "{error}");
     }
 
-    /// So it hits the same one there ([`super::super::draws`]).
+    /// This makes the fault hit the same director as in the full matrix ([`super::super::draws`]).
     #[test]
-    fn a_fault_alone_finds_as_many_directors_as_in_the_whole_matrix() {
+    fn single_fault_gets_director_count_of_full_matrix() {
         for bed in &BEDS {
             let mut there = bed.directors;
             for fault in bed.faults {
-                // What is drained is drained by the step before.
+                // An undrain depends on the preceding drain step.
                 if *fault != StepName::UndrainNode {
                     let alone = jobs(&[*fault], std::iter::once(7)).unwrap();
                     assert_eq!(alone.len(), 1);
@@ -418,13 +418,13 @@ mod tests {
         }
     }
 
-    /// The program's arguments as `make` would give them, without doing anything.
+    /// The arguments that `make` would pass to the program, taken from a dry run.
     fn made(command: &str) -> Vec<String> {
         let words = command.strip_prefix("make ").unwrap();
         let mut make = std::process::Command::new("sh");
         make.arg("-c").arg(format!("make --dry-run {words}"));
         make.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
-        // What another make was told, which may be running us.
+        // Clear the variables inherited from a `make` that may be running this test.
         for variable in ["MAKEFLAGS", "MFLAGS", "MAKELEVEL", "SEED", "SEEDS", "FAULTS", "ARGS"] {
             make.env_remove(variable);
         }
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_that_repeats_it_is_understood_by_make() {
+    fn make_accepts_the_repeat_command() {
         for given in [
             &["--faults", "one-way,kill-all", "--seed", "3", "--young", "200"][..],
             &["--seeds", "5", "--report", "elsewhere.json"],
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_line_that_makes_no_sense_is_refused() {
+    fn invalid_command_line_is_rejected() {
         for wrong in
             [&["--seed", "1", "--seeds", "2"][..], &["--faults", "flood"], &["--seeds", "x"]]
         {
@@ -495,7 +495,7 @@ mod tests {
         assert_eq!(order.reason, "seed 2, three: FAIL: so; seed 1, three: UNKNOWN: so");
         let passed = combine(given, &[run(1, Verdict::Pass, 0)], 5);
         assert_eq!(passed.reason, "1 faults, and nothing was lost that had to survive");
-        // One in a thousand is too many where fewer moved, whatever the other seeds had.
+        // One loss exceeds the limit if fewer than a thousand connections moved, regardless of the other seeds.
         let share = |seed, moved, lost, excess| {
             let mut run = run(seed, Verdict::Fail, lost);
             run.steps[0].ages[0].excess = Some(0);

@@ -48,11 +48,11 @@ use report::{Environment, Report, Timeline, Verdict};
 use run::{Ended, Run, Settings};
 use steps::StepName;
 
-/// Raises a lab, runs the scenario, says what survived, cleans up.
+/// Creates a lab, runs the scenario, reports the results and cleans up.
 pub async fn demo(demo: Demo) -> Result<ExitCode> {
     let began_ms = now_ms();
     if let Some(file) = &demo.report {
-        // Whatever becomes of this run, an older one does not speak for it.
+        // Remove an old report first, so that it cannot be mistaken for the result of this run.
         files::remove(file)?;
     }
     let page = demo.html.clone().or_else(|| demo.report.as_deref().map(html::beside));
@@ -115,7 +115,7 @@ pub async fn demo(demo: Demo) -> Result<ExitCode> {
     let removed = down::remove(&plan.run).await;
     let told =
         report.map_or(Ok(()), |report| tell(&report, demo.report.as_deref(), page.as_deref()));
-    // A verdict is not taken back; but a run that leaves something behind has not passed.
+    // A cleanup error does not replace a failing verdict, but a run that leaves resources behind does not pass.
     match removed.and(told) {
         Err(error) if code != 0 => eprintln!("error: {error:#}"),
         result => result?,
@@ -136,8 +136,8 @@ fn tell(report: &Report, file: Option<&Path>, page: Option<&Path>) -> Result<()>
     Ok(())
 }
 
-/// The age from which a crash must not cost a connection. Where nothing is replicated, it is the one
-/// that people expect: the control shall show that such connections are lost.
+/// The age from which a connection must survive a crash. With replication disabled, the usual value applies, because
+/// the control run is meant to show that such connections are lost.
 fn replicate_after_ms(text: &str) -> Result<u64> {
     if text == "never" {
         return Ok(3_000);
@@ -184,7 +184,7 @@ async fn whole_run(
     run.read_releases_to_the_end().await;
     let mut report = judged(run.end().await?);
     if let Some(error) = broken {
-        // What was lost before stays lost; else nothing is known.
+        // Earlier losses still fail the run. Otherwise the result is unknown.
         if report.verdict == Verdict::Pass {
             report.verdict = Verdict::Unknown;
         }
@@ -239,7 +239,7 @@ fn write_records(file: &Path, records: &[crate::workload::record::Record]) -> Re
     files::write_for_caller(file, &serde_json::to_string(records)?)
 }
 
-/// Tells how the connections fared; gives how many were lost.
+/// Prints a summary of the connections and returns the number lost.
 fn tell_records(records: &[crate::workload::record::Record], now: u64) -> usize {
     let lost: Vec<_> = records.iter().filter(|r| r.lost_ms(now).is_some()).collect();
     let stalls = records.iter().map(|r| r.worst_stall_ms(0, u64::MAX, now)).collect();

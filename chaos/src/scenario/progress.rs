@@ -1,4 +1,4 @@
-//! Telling what goes on: one line that changes on a terminal, plain lines elsewhere.
+//! Progress output: a single updating line on a terminal, plain lines otherwise.
 
 use std::cell::Cell;
 use std::io::IsTerminal;
@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// How often a plain line tells of progress within a step.
+/// How often progress within a step is printed when there is no terminal.
 const PLAIN_EVERY: Duration = Duration::from_secs(5);
 
-/// Tells people how far the run is.
+/// Displays the progress of a run.
 pub struct Progress {
     bar: Option<ProgressBar>,
     began: Instant,
@@ -17,7 +17,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Begins.
+    /// Starts the display and its clock.
     pub fn new() -> Progress {
         let bar = std::io::stdout().is_terminal().then(|| {
             let bar = ProgressBar::new_spinner();
@@ -31,7 +31,7 @@ impl Progress {
         Progress { bar, began, told: Cell::new(began) }
     }
 
-    /// Something that stays on the screen.
+    /// Prints a permanent line.
     pub fn say(&self, text: &str) {
         let line = format!("[{:6.1} s] {text}", self.began.elapsed().as_secs_f64());
         match &self.bar {
@@ -41,7 +41,7 @@ impl Progress {
         self.told.set(Instant::now());
     }
 
-    /// How things are right now.
+    /// Updates the status line.
     pub fn now(&self, text: &str) {
         match &self.bar {
             Some(bar) => bar.set_message(text.to_owned()),
@@ -50,7 +50,7 @@ impl Progress {
         }
     }
 
-    /// Leaves the screen to the table.
+    /// Clears the status line so that the result table can be printed.
     pub fn end(&self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();

@@ -1,14 +1,14 @@
-//! How often guards let go, from the beginning of a run to its end: every release between two readings
-//! is counted once, whatever was going on meanwhile.
+//! Counts guard releases over a whole run. Every release between two readings is counted exactly once, regardless of
+//! what happened in between.
 
 use std::collections::BTreeMap;
 
 use crate::lab::plan::Site;
 
-/// A reading: how often each guard has let go so far, commands left out; none: it cannot be read.
+/// Each guard's release count so far, excluding commanded releases. `None` if the count could not be read.
 pub type Reading = BTreeMap<Site, Option<u64>>;
 
-/// What was read last.
+/// The most recent release count of each guard.
 #[derive(Clone, Debug, Default)]
 pub struct Releases {
     last: BTreeMap<Site, u64>,
@@ -17,9 +17,9 @@ pub struct Releases {
 /// What happened between two readings.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Since {
-    /// How often each guard let go.
+    /// The number of releases of each guard.
     pub count: BTreeMap<Site, u64>,
-    /// What makes the count doubtful.
+    /// Reasons why the count may be wrong.
     pub doubts: Vec<String>,
 }
 
@@ -29,8 +29,8 @@ impl Releases {
         self.last.contains_key(&site)
     }
 
-    /// Takes a reading in. `restarted`: directors whose daemons were started anew since the last one,
-    /// so that they count from zero.
+    /// Processes a reading. `restarted` lists the directors whose daemons were restarted since the previous reading,
+    /// so their counters start from zero.
     pub fn since(&mut self, now: &Reading, restarted: &[Site]) -> Since {
         let mut since = Since::default();
         for site in restarted {
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_daemon_that_was_started_anew_counts_from_zero() {
+    fn restarted_daemon_counts_from_zero() {
         let mut releases = Releases::default();
         releases.since(&reading([Some(1), Some(0)]), &[]);
         // One release before the restart and one after it: the readings are equal.
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_that_nobody_asked_for_is_a_doubt() {
+    fn unexpected_restart_makes_count_unreliable() {
         let mut releases = Releases::default();
         releases.since(&reading([Some(3), Some(0)]), &[]);
         let since = releases.since(&reading([Some(1), Some(0)]), &[]);
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_not_be_read_is_counted_with_the_next_reading() {
+    fn failed_reading_is_covered_by_next_one() {
         let mut releases = Releases::default();
         releases.since(&reading([Some(1), Some(0)]), &[]);
         let blind = releases.since(&reading([None, Some(0)]), &[]);

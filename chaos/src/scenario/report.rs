@@ -1,4 +1,4 @@
-//! The report of a run: what programs read.
+//! The machine-readable report of a run.
 
 mod environment;
 mod lost;
@@ -17,13 +17,13 @@ pub use timeline::{Alive, Busy, Change, Fault, Lane, Said, StallSeries, Timeline
 
 use super::steps::StepName;
 
-/// What a run says.
+/// The outcome of a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
     /// Nothing was lost, moved or damaged, and every step really happened.
     Pass,
-    /// Something was.
+    /// A connection was lost, moved to another backend or corrupted.
     Fail,
     /// The run proves nothing.
     #[default]
@@ -40,7 +40,7 @@ impl Verdict {
         }
     }
 
-    /// Of two runs, what both say together: a failure counts more than what proves nothing.
+    /// Combines two verdicts. `Fail` overrides `Unknown`, which overrides `Pass`.
     pub fn worse(self, other: Verdict) -> Verdict {
         match (self, other) {
             (Verdict::Fail, _) | (_, Verdict::Fail) => Verdict::Fail,
@@ -59,9 +59,9 @@ pub struct Report {
     pub reason: String,
     /// The seed.
     pub seed: u64,
-    /// How long the whole took (ms), from the first namespace to the last judgement.
+    /// The total duration (ms), from creating the first namespace to the last evaluation.
     pub took_ms: u64,
-    /// Which lab of the matrix it was; empty: the demo's.
+    /// The name of the matrix lab. Empty for the demo.
     #[serde(default)]
     pub lab: String,
     /// Where and how it was run.
@@ -97,7 +97,7 @@ pub struct MatrixReport {
     pub verdict: Verdict,
     /// Why, in a sentence.
     pub reason: String,
-    /// The command that repeats it, in a checkout of the commit that its runs name. Each of them has its own.
+    /// The command that repeats the matrix in a checkout of the runs' commit. Each run also has its own command.
     pub command: String,
     /// How long the whole took (ms).
     pub took_ms: u64,
@@ -120,10 +120,9 @@ pub struct FaultReport {
     pub happened: u64,
     /// By age, added up.
     pub ages: Vec<AgeReport>,
-    /// By kind of connection, as far as the fault had no right to lose them: how many, and how many of
-    /// them were lost.
+    /// The number of connections that had to survive the fault, summed over all cohorts.
     pub eligible: u64,
-    /// See `eligible`.
+    /// How many of the eligible connections were lost.
     pub lost: u64,
     /// The same by forwarding mode; empty: all had full NAT.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -139,26 +138,26 @@ pub struct StepReport {
     pub director: String,
     /// Whether it really happened, as measured at the router.
     pub happened: bool,
-    /// Why not, or what else is worth knowing.
+    /// Reasons why the step did not take effect, and other notes.
     pub notes: Vec<String>,
     /// From its beginning until it had taken effect (s).
     pub took_s: Seconds,
     /// From then until everything was restored and settled (s).
     pub repair_s: Seconds,
-    /// From the fault until the router had left the director's routes (ms). Planned steps and `clock-jump`:
+    /// From the fault until the router had dropped the director's routes (ms). For planned steps and `clock-jump`,
     /// from the first to the last route change.
     pub routes_moved_ms: Option<u64>,
-    /// How often the router changed its routes while it went on; none: an older program wrote the report.
+    /// The number of route changes during the step. `None` in reports from older versions.
     #[serde(default)]
     pub routes_changed: Option<u64>,
-    /// When the router's BFD gave the director up (ms after the fault); only when a machine is lost.
+    /// When the router's BFD declared the director down (ms after the fault). Set only when a machine is lost.
     pub bfd_ms: Option<u64>,
-    /// Eligible connections that the router sent to another director, be it for a while. Crash steps: those
-    /// that sat on the failed one.
+    /// Eligible connections that the router sent to another director, even temporarily. For crash steps, the
+    /// eligible connections on the failed director.
     pub eligible_taken_over: u64,
-    /// How often guards let go without an injected reason.
+    /// Guard releases that the injected fault does not explain.
     pub guard_releases: u64,
-    /// How often they did so because of the fault.
+    /// Guard releases caused by the fault.
     pub guard_releases_injected: u64,
     /// Connections that lived for a few seconds only.
     pub young: Young,
@@ -172,22 +171,22 @@ pub struct StepReport {
     pub queries: Option<QueryReport>,
     /// The stalls of all eligible connections together.
     pub stall_ms: Stalls,
-    /// How long the slowest connection took to be opened of those that were, while it went on (ms).
+    /// The longest time that a successful connect took during the step (ms).
     #[serde(default)]
     pub slowest_opening_ms: Option<u64>,
-    /// Losses, for people: a few of them.
+    /// Human-readable descriptions of a few of the losses.
     pub losses: Vec<String>,
     /// All connections by their age when the fault came.
     #[serde(default)]
     pub ages: Vec<AgeReport>,
-    /// What became of each of those that were lost or could not be opened, those without an excuse first.
+    /// Details of every lost connection and failed connect. Losses that are not permitted come first.
     #[serde(default)]
     pub lost: Vec<LostConnection>,
 }
 
 #[cfg(test)]
 impl StepReport {
-    /// A crash that cost nobody and of which nothing else is known; tests fill in what they are about.
+    /// A crash without losses or other details. Tests override the fields that they need.
     pub fn of_a_crash() -> StepReport {
         StepReport {
             name: StepName::KillDaemon,
@@ -217,7 +216,7 @@ impl StepReport {
 
 #[cfg(test)]
 impl CohortReport {
-    /// Connections of one kind that nobody moved or damaged.
+    /// A cohort without backend changes or corruption.
     pub fn echo(eligible: u64, survived: u64, stall_ms: Stalls) -> CohortReport {
         let (moved_backend, corrupt) = (0, 0);
         CohortReport { name: "echo".into(), eligible, survived, moved_backend, corrupt, stall_ms }
@@ -234,7 +233,7 @@ pub enum Age {
     Young,
     /// Begun, and not older than 50 ms.
     Newborn,
-    /// Opened later, while the fault and its repair went on; until the next step if it came to harm.
+    /// Opened during the fault or its repair. A harmed connection counts if it was opened before the next step.
     Later,
 }
 
@@ -258,52 +257,52 @@ impl Age {
 pub struct AgeReport {
     /// How old they were.
     pub age: Age,
-    /// What the fault may cost them.
+    /// The rule for permitted losses, as text.
     pub rule: String,
-    /// Those that were connected.
+    /// The number of established connections.
     pub eligible: u64,
-    /// Of those, those that changed director: their director failed, or the router sent them elsewhere, be it
-    /// for a while.
+    /// Connections that changed director because their director failed or the router sent them elsewhere, even
+    /// temporarily.
     pub moved: u64,
-    /// Those that a director had that was hit, or may have had.
+    /// Connections that were, or may have been, on an affected director.
     #[serde(default)]
     pub maybe_hit: u64,
-    /// Those that were not lost.
+    /// Connections that were not lost.
     pub survived: u64,
-    /// Those that were.
+    /// Connections that were lost.
     pub lost: u64,
-    /// Of the lost ones, those that changed director.
+    /// Lost connections that changed director.
     pub moved_lost: u64,
-    /// Of the lost ones, those that were lost by a reset.
+    /// Connections that were lost by a reset.
     pub reset: u64,
-    /// Of the lost ones, those that were lost by silence, and got a reset later; none: an older program
-    /// wrote the report, and they are among `reset`.
+    /// Connections that were lost by silence and reset later. `None` in reports from older versions, which count
+    /// them in `reset`.
     #[serde(default)]
     pub silent_reset: Option<u64>,
-    /// Of the lost ones, those that the rule has no room for, whatever became of the others.
+    /// Losses of a kind that the rule never permits, regardless of their number.
     #[serde(default)]
     pub not_spared: u64,
-    /// Of the lost ones, those that are held against the run; none: an older program wrote the report.
+    /// Losses that count against the run. `None` in reports from older versions.
     #[serde(default)]
     pub excess: Option<u64>,
-    /// Those that another backend answered.
+    /// Connections that a different backend answered.
     pub wrong_backend: u64,
-    /// Those that got damaged data.
+    /// Connections that received corrupt data.
     pub corrupt: u64,
-    /// Those whose connect() failed, never returned or took too long: they are in none of the numbers of
-    /// connected ones.
+    /// Attempts whose connect() failed, never returned or took too long. The counts of established connections
+    /// exclude them.
     pub unconnected: u64,
-    /// Of the unconnected, those that the fault does not excuse.
+    /// Failed attempts that the fault does not permit.
     #[serde(default)]
     pub refused: u64,
-    /// Where none was lost: the share that may be lost at the most, with 95 % confidence (rule of three).
+    /// If no connection was lost, the upper bound of the loss rate with 95 % confidence (rule of three).
     pub bound: Option<f64>,
-    /// The same of those that changed director.
+    /// Like `bound`, for the connections that changed director.
     pub moved_bound: Option<f64>,
 }
 
 impl AgeReport {
-    /// Nobody yet.
+    /// Creates a report with all counts zero.
     pub fn new(age: Age, rule: String) -> AgeReport {
         AgeReport {
             age,
@@ -327,7 +326,7 @@ impl AgeReport {
         }
     }
 
-    /// Adds those of another run.
+    /// Adds the counts of another run.
     pub fn add(&mut self, other: &AgeReport) {
         self.eligible += other.eligible;
         self.moved += other.moved;
@@ -346,7 +345,7 @@ impl AgeReport {
         self.bound();
     }
 
-    /// Says how small a loss the numbers speak for.
+    /// Computes the upper bounds of the loss rate from the counts.
     pub fn bound(&mut self) {
         self.bound = rule_of_three(self.eligible, self.lost);
         self.moved_bound = rule_of_three(self.moved, self.moved_lost);
@@ -380,13 +379,13 @@ impl<'de> Deserialize<'de> for Seconds {
 /// Young connections.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Young {
-    /// Those that lived in the step.
+    /// Connections that were open during the step.
     pub total: u64,
-    /// Those that came to their proper end.
+    /// Connections that ended normally.
     pub survived: u64,
-    /// Those that another backend answered.
+    /// Connections that a different backend answered.
     pub moved_backend: u64,
-    /// Those that got damaged data.
+    /// Connections that received corrupt data.
     pub corrupt: u64,
 }
 
@@ -403,16 +402,16 @@ pub struct CohortReport {
     pub moved_backend: u64,
     /// How many got damaged data.
     pub corrupt: u64,
-    /// Excess over the expected gap, the worst of each connection.
+    /// The distribution of each connection's worst delay beyond its expected gap.
     pub stall_ms: Stalls,
 }
 
 /// A distribution of stalls (ms).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Stalls {
-    /// Half of the connections stalled no longer.
+    /// The median.
     pub p50: u64,
-    /// 99 of 100 did not.
+    /// The 99th percentile.
     pub p99: u64,
     /// The longest.
     pub max: u64,
@@ -444,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn with_none_lost_the_rule_of_three_tells_what_that_is_worth() {
+    fn zero_losses_give_rule_of_three_bound() {
         let mut runs = AgeReport::new(Age::Young, String::new());
         let one = AgeReport { eligible: 1_500, moved: 1_000, survived: 1_500, ..runs.clone() };
         runs.add(&one);

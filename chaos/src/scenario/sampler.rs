@@ -1,5 +1,5 @@
-//! Watches the directors while a run goes on: what each says of itself whenever that has changed, and
-//! how busy the machine is. Bounded, however long the run takes.
+//! Samples the directors during a run: records each change of their status, and the machine's CPU utilization.
+//! Memory use is bounded regardless of the length of the run.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,28 +17,28 @@ use crate::admin;
 use crate::clock::now_ms;
 use crate::lab::plan::{Plan, Site};
 
-/// How often a director is asked.
+/// How often a director is polled.
 const EVERY: Duration = Duration::from_millis(200);
-/// A director that takes longer to answer than this does not answer.
+/// A director that takes longer than this to reply counts as unresponsive.
 const ANSWERS_WITHIN: Duration = Duration::from_millis(500);
 /// How many changes of one director are kept.
 const MOST_CHANGES: usize = 4_000;
-/// How often it is looked how busy the machine is, at first.
+/// The initial interval between samples of CPU utilization.
 const BUSY_EVERY: Duration = Duration::from_millis(500);
-/// When there are so many of these numbers, every two become one.
+/// At this many CPU samples, adjacent pairs are merged.
 const MOST_BUSY: usize = 2_400;
 
-/// Watches.
+/// Samples the status of the directors and the CPU utilization in the background.
 pub struct Sampler {
     began_ms: u64,
     lanes: BTreeMap<Site, Rc<RefCell<Lane>>>,
     busy: Rc<RefCell<Busy>>,
-    // They end with us.
+    // The tasks are aborted when the sampler is dropped.
     tasks: JoinSet<()>,
 }
 
 impl Sampler {
-    /// Begins to watch the machine. Runs in a `LocalSet`. Times are told since `began_ms`.
+    /// Starts sampling the CPU. Must run in a `LocalSet`. Times are reported relative to `began_ms`.
     pub fn start(began_ms: u64) -> Sampler {
         let busy = Busy {
             from_ms: now_ms().saturating_sub(began_ms),
@@ -51,7 +51,7 @@ impl Sampler {
         Sampler { began_ms, lanes: BTreeMap::new(), busy, tasks }
     }
 
-    /// From now on watches the directors of this plan as well, those that are not watched yet.
+    /// Starts sampling the directors of `plan` that are not sampled yet.
     pub fn follow(&mut self, plan: &Plan) {
         for site in plan.directors() {
             if self.lanes.contains_key(&site) {
@@ -63,7 +63,7 @@ impl Sampler {
         }
     }
 
-    /// What was seen so far.
+    /// Returns the samples collected so far.
     pub fn seen(&self) -> (Vec<Lane>, Busy) {
         let lanes = self.lanes.values().map(|lane| lane.borrow().clone()).collect();
         (lanes, self.busy.borrow().clone())
@@ -97,7 +97,7 @@ fn note(lane: &mut Lane, change: Change) {
     lane.changes.push(change);
 }
 
-/// What a status says of the director that gave it.
+/// Extracts the reporting director's own state from its status.
 fn said(status: &Status) -> Said {
     let cluster = status.cluster.as_ref();
     let me = cluster.and_then(|c| c.nodes.iter().find(|n| n.name == status.director));
@@ -126,7 +126,7 @@ fn said(status: &Status) -> Said {
     said
 }
 
-/// The word that JSON has for a value.
+/// The string that `value` serializes to in JSON.
 fn word(value: &impl serde::Serialize) -> Option<String> {
     match serde_json::to_value(value) {
         Ok(Value::String(word)) => Some(word),
@@ -148,7 +148,7 @@ async fn watch_machine(busy: Rc<RefCell<Busy>>, began_ms: u64) {
     }
 }
 
-/// Adds what was seen until `at_ms`. A busy machine lets us look late: then it counts for longer.
+/// Records the utilization up to `at_ms`. A sample that is late, as on a busy machine, fills several intervals.
 fn add(busy: &mut Busy, percent: u8, at_ms: u64) {
     while busy.from_ms + (busy.percent.len() as u64 + 1) * busy.every_ms <= at_ms {
         busy.percent.push(percent);
@@ -164,7 +164,7 @@ fn mean(of: &[u8]) -> u8 {
     (sum / of.len().max(1)) as u8
 }
 
-/// Time of all processors so far: idle, and whole.
+/// Cumulative idle and total time of all CPUs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Processors {
     idle: u64,
@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_changes_are_kept_and_not_without_end() {
+    fn only_changes_are_stored_up_to_limit() {
         let mut lane = Lane::default();
         let say = |ready| Some(Said { ready, ..Said::default() });
         for (at_ms, said) in [(0, None), (200, None), (400, say(false)), (600, say(true))] {
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn long_runs_are_looked_at_less_often() {
+    fn long_runs_get_coarser_samples() {
         let mut busy = Busy { from_ms: 100, every_ms: 500, ..Busy::default() };
         for i in 0..MOST_BUSY as u64 {
             add(&mut busy, if i % 2 == 0 { 20 } else { 40 }, 100 + (i + 1) * 500);
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn who_looks_late_has_seen_more() {
+    fn late_sample_fills_several_intervals() {
         let mut busy = Busy { from_ms: 100, every_ms: 500, ..Busy::default() };
         for (percent, at_ms) in [(20, 601), (40, 1_900), (60, 2_099), (80, 2_100)] {
             add(&mut busy, percent, at_ms);
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn busy_is_what_is_not_idle() {
+    fn utilization_excludes_idle_time() {
         let then = processors_of("cpu  10 0 10 70 10 0 0 0 5 0\ncpu0 1 2 3").unwrap();
         assert_eq!(then, Processors { idle: 80, whole: 100 });
         assert_eq!(percent(then, Processors { idle: 90, whole: 140 }), 75);
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_is_read_from_the_side_of_the_director_that_gave_it() {
+    fn status_yields_reporting_directors_own_state() {
         let group = |name: &str, leader: &str, term: u64| {
             serde_json::json!({"name": name, "leader": leader, "term": term, "committed": 1,
                 "applied": 1, "voters": [], "learners": [], "sessions": 0})
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_director_that_is_not_there_does_not_answer() {
+    async fn missing_director_counts_as_unresponsive() {
         assert_eq!(ask(Path::new("/nonexistent/admin.sock")).await, None);
     }
 }

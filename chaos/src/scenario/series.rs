@@ -1,5 +1,5 @@
-//! From the records of all connections to what the report shows of them over time: how many were alive,
-//! how long they were overdue, how long they stalled in each phase. Pure.
+//! Computes the report's time series from the connection records: how many connections were alive, how long they
+//! were overdue, and how long they stalled in each phase. Pure.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +10,9 @@ use super::report::{
 };
 use crate::workload::record::{Cohort, Patience, Record, Stall};
 
-/// How long an interval of the time line is at least.
+/// The minimum length of a timeline interval.
 const EVERY_MS: u64 = 250;
-/// How many intervals there are at most.
+/// The maximum number of intervals.
 const MOST: u64 = 1_200;
 
 /// The phase without faults, before the first step (ms of the monotonic clock, like all times of records and
@@ -21,13 +21,13 @@ const MOST: u64 = 1_200;
 pub struct Calm {
     /// When the first connection was opened.
     pub opened_ms: u64,
-    /// When the fault would have come, were it a step.
+    /// When the fault would have been injected if this phase were a step.
     pub from_ms: u64,
     /// When it ended.
     pub until_ms: u64,
 }
 
-/// The time line, as far as the connections and the steps make it.
+/// Builds the parts of the timeline that derive from connections and steps.
 pub fn timeline(records: &[Record], facts: &[Facts], terms: &Terms, calm: &Calm) -> Timeline {
     let (grid, patience) = (Grid::over(calm.opened_ms, terms.taken_ms), patience(facts));
     let mut alive: BTreeMap<Cohort, Vec<i64>> = BTreeMap::new();
@@ -60,7 +60,7 @@ pub fn timeline(records: &[Record], facts: &[Facts], terms: &Terms, calm: &Calm)
     for (index, mut overdue) in overdue.into_iter().enumerate() {
         let there: usize = alive.iter().map(|a| a.count[index] as usize).sum();
         overdue.sort_unstable_by(|a, b| b.cmp(a));
-        // Nearest rank from above; whoever is not overdue counts as 0.
+        // Nearest rank, counted from the top. Connections that are not overdue count as 0.
         let p99 = there - (there * 99).div_ceil(100);
         stalls.p99_ms.push(overdue.get(p99).copied().unwrap_or(0));
         stalls.max_ms.push(overdue.first().copied().unwrap_or(0));
@@ -83,7 +83,7 @@ pub fn timeline(records: &[Record], facts: &[Facts], terms: &Terms, calm: &Calm)
     }
 }
 
-/// When a connection was over: it had come to its end, or was lost.
+/// When a connection ended or was lost, whichever came first.
 fn over_ms(record: &Record, patience: &Patience, taken_ms: u64) -> Option<u64> {
     record.ended_ms().into_iter().chain(record.lost_with(patience, taken_ms)).min()
 }
@@ -95,7 +95,7 @@ fn note_overdue(
     grid: &Grid,
     overdue: &mut [Vec<u32>],
 ) {
-    // The longest of each interval; stalls follow one another, so only the last can be added to.
+    // Keep the longest stall per interval. Stalls are sequential, so only the latest interval can get another one.
     let mut last: Option<(usize, u32)> = None;
     for stall in record.waits(taken_ms) {
         let until = stall.came_ms.min(over.unwrap_or(u64::MAX));
@@ -136,7 +136,7 @@ impl Grid {
         Grid { from_ms, every_ms, count: span.div_ceil(every_ms) as usize }
     }
 
-    /// The interval of a time; the first if it was before, none if it is after the last.
+    /// The interval that contains `at`. Earlier times map to the first interval, later times to `None`.
     fn index(&self, at: u64) -> Option<usize> {
         let index = (at.saturating_sub(self.from_ms) / self.every_ms) as usize;
         (index < self.count).then_some(index)
@@ -174,13 +174,13 @@ pub fn stalls(records: &[Record], facts: &[Facts], terms: &Terms, calm: &Calm) -
     StallPhases { calm: phase(calm.from_ms, calm.until_ms, &all), steps: steps.collect() }
 }
 
-/// The longest part of a stall that lies in a phase: what was due at its very end is the next one's.
+/// The longest overlap of a stall with a phase. A stall that starts at the phase's end belongs to the next phase.
 fn felt_ms(record: &Record, from: u64, until: u64, taken_ms: u64) -> u64 {
     let felt = |s: Stall| s.came_ms.min(until).saturating_sub(s.due_ms.max(from));
     record.waits(taken_ms).map(felt).max().unwrap_or(0)
 }
 
-/// Whether a connection was there when a phase began, and was not lost in it.
+/// Whether a connection was open at the start of a phase and was not lost during it.
 fn there(record: &Record, from: u64, until: u64, patience: &Patience, taken_ms: u64) -> bool {
     let connected = record.connected_ms.is_some_and(|at| at <= from);
     let over = over_ms(record, patience, taken_ms).is_some_and(|at| at < from);
@@ -211,7 +211,7 @@ mod tests {
         record
     }
 
-    /// Is always on time, but for these stalls (due, came).
+    /// Makes `record` progress on time except for `stalls`, given as (due time, arrival time).
     fn stalls_at(mut record: Record, stalls: &[(u64, u64)]) -> Record {
         for (due, came) in stalls {
             record.due_ms = *due;
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_shows_in_every_interval_with_what_it_had_come_to() {
+    fn stall_accumulates_across_intervals() {
         let stalled = stalls_at(connection(1, Cohort::Echo), &[(10_100, 10_600)]);
         let mut records = vec![stalled];
         records.extend((2..=100).map(|id| stalls_at(connection(id, Cohort::Echo), &[])));
@@ -276,10 +276,10 @@ mod tests {
     }
 
     #[test]
-    fn each_phase_has_the_stalls_that_were_felt_in_it() {
+    fn stalls_are_split_between_phases() {
         let records = [
             stalls_at(connection(1, Cohort::Echo), &[(4_000, 4_020), (10_100, 10_600)]),
-            // Until long after the fault, but only a little before it.
+            // Starts shortly before the fault and lasts long after it.
             stalls_at(connection(2, Cohort::Echo), &[(9_970, 10_200)]),
             stalls_at(connection(3, Cohort::Echo), &[(16_000, 16_040)]),
         ];
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_all_daemons_to_come_back_is_not_lost() {
+    fn connection_waiting_for_full_restart_is_not_lost() {
         let waits = [stalls_at(connection(1, Cohort::Echo), &[(10_000, 20_500)])];
         let all = Facts { judged_ms: 20_900, ..facts() };
         let of = |facts: Facts| {
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_connections_are_in_no_distribution_of_their_phase() {
+    fn lost_connections_are_excluded_from_phase_stalls() {
         let mut lost = connection(1, Cohort::Echo);
         lost.progress(9_900, 10_150);
         lost.failed(12_000, "reset", None);

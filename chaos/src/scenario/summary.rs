@@ -1,4 +1,4 @@
-//! Several runs side by side: survivors added up, the worst stall of each step beside its bound.
+//! Summarizes several runs: total survivors, and each step's worst stall next to its bound.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn survivors_are_added_and_the_worst_stall_stands_beside_its_bound() {
+    fn summary_sums_survivors_and_shows_worst_stall() {
         let runs = [report(1, Verdict::Pass, 100, 400), report(2, Verdict::Fail, 99, 900)];
         let text = render(&runs);
         for part in ["199 of 200", "18 of 20", "80", "90 (< 100)", "900", "< 800 !"] {
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_no_report_is_named() {
+    fn error_names_invalid_report_file() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let path = file.path().to_owned();
         let error = of_files(std::slice::from_ref(&path)).unwrap_err().to_string();

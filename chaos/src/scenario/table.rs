@@ -1,4 +1,4 @@
-//! The report as people read it.
+//! Renders the report as text.
 
 use std::fmt::Write as _;
 
@@ -139,7 +139,7 @@ pub const AGE_HEAD: [&str; 10] = [
     "bound",
 ];
 
-/// What a table of ages is about.
+/// The introduction to a table of ages.
 pub const AGE_INTRO: &str = "\nBy age when the fault came: long, young (from 50 ms), newborn, opened \
     later. Reset: lost by a reset, not by\nsilence that a reset came after. Bound: where none was lost, the \
     share that is lost at the most, with 95 %\nconfidence (3/n).\n\n";
@@ -203,7 +203,7 @@ pub fn queries<'a>(steps: impl IntoIterator<Item = &'a StepReport>) -> String {
     format!("{intro}{}", aligned(&rows))
 }
 
-/// Those that never came to be connections, and are in no row of a table of ages; none: all did.
+/// Describes the failed connects, which appear in no row of a table of ages. `None` if there were none.
 pub fn unconnected(ages: &[AgeReport]) -> Option<String> {
     let count: u64 = ages.iter().map(|a| a.unconnected).sum();
     let held = match ages.iter().map(|a| a.refused).sum::<u64>() {
@@ -247,7 +247,7 @@ mod tests {
     use crate::scenario::report::{Age, CohortReport, Stalls};
 
     #[test]
-    fn bounds_stand_beside_what_was_measured() {
+    fn bounds_are_shown_next_to_measurements() {
         let stalls = Stalls { p50: 12, p99: 900, max: 950 };
         let report = Report {
             verdict: Verdict::Pass,
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn modes_are_told_apart_where_there_are_several() {
+    fn multiple_modes_are_listed_separately() {
         let of =
             |mode: &str, lost| ModeReport { mode: mode.into(), eligible: 27, taken_over: 9, lost };
         let modes = [of("full-nat", 0), of("dsr-l2", 2)];

@@ -1,26 +1,26 @@
-//! What a run cost beside what it is judged by: whoever reads PASS has to see how many were lost all the
-//! same, in which fault, and why they may be. Pure.
+//! Totals the losses of a run, including permitted ones. Even a PASS must show how many connections were lost, in
+//! which fault, and why that is permitted. Pure.
 
 use super::faults::{Rule, excess, refusal, rule};
 use super::report::AgeReport;
 use super::steps::StepName;
 
-/// What faults cost.
+/// The losses caused by faults.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Toll {
     /// Connections that had to survive; each counts once for every fault it lived through.
     pub all: u64,
     /// How many of them changed director.
     pub moved: u64,
-    /// How many were lost that must not be.
+    /// The number of losses that are not permitted.
     pub lost: u64,
-    /// How many of them were lost within the share that may be.
+    /// How many of the connections were lost within the permitted share.
     pub within: u64,
-    /// Those that may be lost and were, by reason.
+    /// Permitted losses, by reason.
     allowed: Vec<Allowed>,
-    /// Those that could not be opened where that may be, by fault.
+    /// Permitted connect failures, by fault.
     unopened: Vec<(StepName, u64)>,
-    /// How many could not be opened that had to be.
+    /// The number of connect failures that are not permitted.
     pub refused: u64,
 }
 
@@ -33,14 +33,14 @@ struct Allowed {
 
 #[cfg(test)]
 impl Toll {
-    /// One of which nothing else is told.
+    /// A value with only these counts set.
     pub fn of_a_test(all: u64, moved: u64, lost: u64, within: u64) -> Toll {
         Toll { all, moved, lost, within, ..Toll::default() }
     }
 }
 
 impl Toll {
-    /// Adds those of a fault.
+    /// Adds the counts of a fault.
     pub fn add(&mut self, fault: StepName, ages: &[AgeReport]) {
         let unopened = ages.iter().map(|a| a.unconnected.saturating_sub(a.refused)).sum();
         if unopened > 0 {
@@ -63,7 +63,7 @@ impl Toll {
         }
     }
 
-    /// Those that could not be opened, and may be; empty: none.
+    /// Describes the permitted connect failures. Empty if there are none.
     pub fn unopened(&self, reasons: bool, number: fn(u64) -> String) -> String {
         let told = self.unopened.iter().map(|(name, count)| {
             let why = if reasons { format!(" ({})", refusal(*name).why()) } else { String::new() };
@@ -88,7 +88,7 @@ impl Toll {
         }
     }
 
-    /// How many were lost that may be, and in which faults, with the reasons or without them; empty: none.
+    /// Describes the permitted losses by fault, optionally with reasons. Empty if there are none.
     pub fn allowed(&self, reasons: bool, number: fn(u64) -> String) -> String {
         if self.allowed.is_empty() {
             return String::new();
@@ -107,7 +107,7 @@ impl Toll {
         format!("{} more were lost that may be: {}", number(all), told.join(", "))
     }
 
-    /// The same as the end of a verdict's reason.
+    /// Formats the permitted losses and connect failures as a suffix for the verdict's reason.
     pub fn ending(&self) -> String {
         let plain = |n: u64| n.to_string();
         let told = [self.allowed(true, plain), self.unopened(true, plain)];
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_of_what_is_judged() {
+    fn totals_cover_only_evaluated_connections() {
         let young = AgeReport { lost: 2, moved_lost: 2, ..of(Age::Young) };
         let newborn = AgeReport { lost: 9, moved_lost: 9, not_spared: 3, ..of(Age::Newborn) };
         let mut toll = Toll::default();
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_excused_is_told_with_its_number_and_its_reason() {
+    fn permitted_losses_show_count_and_reason() {
         let mut toll = Toll::default();
         assert_eq!(toll.ending(), "");
         let lost = |age, lost| AgeReport { lost, moved_lost: lost, ..of(age) };

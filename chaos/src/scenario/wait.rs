@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use tokio::time::Instant;
 
-/// Waits until `condition` gives something; fails with its last complaint after `deadline`.
+/// Polls `condition` until it succeeds. Fails with its last error after `deadline`.
 pub async fn until<T>(
     what: &str,
     deadline: Duration,
@@ -14,7 +14,7 @@ pub async fn until<T>(
     until_every(what, deadline, Duration::from_millis(50), condition).await
 }
 
-/// [`until`], looking at intervals of `every`.
+/// Like [`until`], but polls at intervals of `every`.
 pub async fn until_every<T>(
     what: &str,
     deadline: Duration,

@@ -1,5 +1,5 @@
-//! The router hashes by other fields while backends leave: one is drained and comes back, and one that joined
-//! just before is drained and removed.
+//! Changes the router's hash fields while backends leave. One backend is drained and later undrained. Another,
+//! added just before, is drained and removed.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,21 +15,21 @@ use crate::lab::{backends, cluster, down, links};
 use crate::scenario::run::Run;
 use crate::scenario::wait::{until, until_every};
 
-/// The group that the newcomer serves: that of young connections, which come to their end soon.
+/// The new backend's group. It serves the young connections, which end soon.
 const GROUP: &str = backends::GROUPS[0];
 /// How long it may take until every director sends connections to the newcomer.
 const JOINS: Duration = Duration::from_secs(30);
-/// How long it may take until nobody uses it any more: young connections live for some ten seconds.
+/// The deadline for the new backend to become unused. Young connections live for about ten seconds.
 const LEAVES: Duration = Duration::from_secs(45);
-/// How often it is tried to remove it.
+/// The interval between removal attempts.
 const EVERY: Duration = Duration::from_millis(500);
 
-/// The backend that is removed: one more than the lab was raised with.
+/// The backend to remove, which is added after the lab's initial backends.
 fn newcomer(plan: &Plan) -> Site {
     backend(plan.backends + 1)
 }
 
-/// The one that is drained only: the last that the lab was raised with.
+/// The backend that is only drained: the last of the lab's initial backends.
 fn drained(plan: &Plan) -> Site {
     backend(plan.backends)
 }
@@ -38,7 +38,7 @@ async fn ask(run: &Run, words: &[&str]) -> Result<String> {
     cluster::holdfast(&run.plan, any_other(run, &[]), words).await
 }
 
-/// A backend joins, so that it can be removed: the others have connections that last.
+/// Adds a backend to remove later. The existing backends cannot be removed, as they have long-lived connections.
 pub async fn add(run: &mut Run) -> Result<()> {
     let site = newcomer(&run.plan);
     let name = site.name();
@@ -62,7 +62,7 @@ pub async fn add(run: &mut Run) -> Result<()> {
     .await
 }
 
-/// The hash of a director's tables, once they are of the newest revision and it takes the backend for healthy.
+/// The hash of a director's tables. Fails until they have the newest revision and the backend is healthy.
 fn hash_with(status: &Status, name: &str) -> Result<u64> {
     let cluster = status.cluster.as_ref().context("it belongs to no cluster")?;
     let known = cluster.backends.iter().find(|b| b.group == GROUP && b.name == name);
@@ -73,7 +73,7 @@ fn hash_with(status: &Status, name: &str) -> Result<u64> {
     Ok(tables.hash)
 }
 
-/// Both get no new connections from now on, and the router hashes by other fields.
+/// Drains both backends and changes the router's hash fields.
 pub async fn reshuffle(run: &mut Run) -> Result<Effect> {
     let (leaves, stays) = (newcomer(&run.plan).name(), drained(&run.plan).name());
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
@@ -101,8 +101,8 @@ async fn count(run: &Run, name: &str) -> Result<u64> {
     Ok(open.map(|(_, n)| n).sum())
 }
 
-/// The newcomer is removed as soon as nobody uses it, and at once the router hashes as before. A removal that
-/// would end a connection is refused.
+/// Removes the new backend as soon as it is unused, then immediately restores the router's hash fields. The cluster
+/// refuses a removal that would end a connection.
 pub async fn remove(run: &mut Run, effect: &mut Effect) -> Result<()> {
     let (leaves, stays) = (newcomer(&run.plan).name(), drained(&run.plan).name());
     let removed = until_every("it is removed", LEAVES, EVERY, async || {

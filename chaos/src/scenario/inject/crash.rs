@@ -1,4 +1,4 @@
-//! Directors that stop to forward: killed, frozen, lost.
+//! Faults that stop a director from forwarding: a killed or frozen daemon, or a lost machine.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::scenario::run::Run;
 use crate::scenario::steps::StepName;
 use crate::scenario::wait::{until, until_every};
 
-/// The director that leads most shards, and another one by chance: that one first.
+/// Chooses the director that leads the most shards and a random other director. The random one comes first.
 pub async fn with_leader(run: &Run, serving: &[Site]) -> Result<Vec<Site>> {
     let mut leads: BTreeMap<String, usize> = BTreeMap::new();
     for group in ask(run, &[]).await?.groups {
@@ -32,7 +32,7 @@ pub async fn with_leader(run: &Run, serving: &[Site]) -> Result<Vec<Site>> {
     Ok(vec![*others.first().context("a second director is needed")?, leader])
 }
 
-/// A crash has its effect when the router has left every route of the directors.
+/// Waits for a crash to take effect, which is when the router has dropped every route through the targets.
 pub async fn router_leaves(run: &Run, targets: &[Site], effect: &mut Effect) {
     effect.failed = targets.to_vec();
     effect.done_ms = effect.begin_ms;
@@ -75,14 +75,14 @@ pub async fn kill(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     Ok(effect)
 }
 
-/// `kill -9`, and a byte of its control log changes.
+/// Kills the daemon with SIGKILL and corrupts one byte of its control log.
 pub async fn kill_and_damage(run: &mut Run, target: Site) -> Result<Effect> {
     let effect = kill(run, &[target]).await?;
     disks::damage_log(&run.plan, target)?;
     Ok(effect)
 }
 
-/// Whether the damage was noticed, and made up for.
+/// Verifies that the director detected the damage and recovered from it.
 pub async fn has_its_vote_back(run: &Run, target: Site, effect: &mut Effect) -> Result<()> {
     let status = admin::status(&run.plan.admin_socket(target)).await?;
     if !status.warnings.iter().any(|w| w.contains("control log of this director was damaged")) {
@@ -109,7 +109,7 @@ pub async fn freeze(run: &mut Run, target: Site, for_ms: u64) -> Result<Effect> 
     Ok(effect)
 }
 
-/// No frame in or out, and everything on it stopped.
+/// Cuts the machine's link and stops all its processes.
 pub async fn lose_machine(run: &mut Run, target: Site) -> Result<Effect> {
     let begin_unix_ms = unix_ms();
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
@@ -130,7 +130,7 @@ pub async fn lose_machine(run: &mut Run, target: Site) -> Result<Effect> {
     Ok(effect)
 }
 
-/// The machine is there again, with the same disk and nothing in its memory.
+/// Brings the machine back with the same disk and empty memory.
 pub async fn replace_machine(run: &mut Run, target: Site) -> Result<()> {
     run.progress.say(&format!("{} is started anew on the same disk", target.name()));
     spawn::kill_all(&run.plan.netns(target)).await?;

@@ -1,5 +1,5 @@
-//! A follower of the control group that stands still for long: what it led before, what became of that, and
-//! what it wakes up to.
+//! Freezes a follower of the control group for a long time, and records its role before, during and after the
+//! freeze.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,17 +14,17 @@ use crate::scenario::run::Run;
 use crate::scenario::steps::StepName;
 use crate::scenario::wait::until;
 
-/// How long it stands still (ms).
+/// How long the follower is frozen (ms).
 const LASTS_MS: u64 = 30_000;
 /// Within this time the others declare it down.
 const DECLARED_DOWN: Duration = Duration::from_secs(12);
-/// And within this one what it led has another leader: both are over before it goes on.
+/// Within this time its groups get new leaders. Both deadlines expire before it resumes.
 const LED_BY_OTHERS: Duration = Duration::from_secs(12);
 
 /// The control group among the groups of a status.
 const CONTROL: &str = "control";
 
-/// What a director is to the cluster, as one of its members sees it.
+/// A director's Raft roles, as reported by one cluster member.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Standing {
     /// The session groups that it leads.
@@ -47,16 +47,16 @@ impl Standing {
     }
 }
 
-/// A director that stands still, and what it was.
+/// A frozen director and its roles before the freeze.
 #[derive(Clone, Debug)]
 pub struct Frozen {
     site: Site,
     before: Standing,
-    /// The same just before it goes on.
+    /// Its roles just before it resumes.
     last: Option<Standing>,
 }
 
-/// A director that serves and does not lead the control group: of those, one that leads most session groups.
+/// Chooses the serving director that leads the most session groups, excluding the control group's leader.
 pub async fn choose(run: &Run, serving: &[Site]) -> Result<Vec<Site>> {
     let status = ask(run, &[]).await?;
     let leader = status.leader.as_deref().context("the control group has no leader")?;
@@ -68,7 +68,7 @@ pub async fn choose(run: &Run, serving: &[Site]) -> Result<Vec<Site>> {
     Ok(vec![*followers.first().context("nobody leads most")?])
 }
 
-/// SIGSTOP, until the others have declared it down, and lead what it led.
+/// Sends SIGSTOP and waits until the other directors have declared the target down and lead its groups.
 pub async fn freeze(run: &mut Run, target: Site) -> Result<Effect> {
     let (name, only) = (target.name(), [target]);
     let before = Standing::of(&name, &ask(run, &only).await?);
@@ -92,7 +92,7 @@ pub async fn freeze(run: &mut Run, target: Site) -> Result<Effect> {
     Ok(effect)
 }
 
-/// Whether all that a director led has another leader, in a later term.
+/// Checks that every group that the director led has a different leader in a later term.
 fn led_by_others(name: &str, before: &Standing, now: &ClusterStatus) -> Result<()> {
     for led in &before.led {
         let group = now.groups.iter().find(|g| g.name == *led).context("a group is gone")?;
@@ -103,7 +103,7 @@ fn led_by_others(name: &str, before: &Standing, now: &ClusterStatus) -> Result<(
     Ok(())
 }
 
-/// The last look at it before it goes on, if one stands still.
+/// Records the roles of the frozen director, if any, just before it resumes.
 pub async fn last_look(run: &mut Run) {
     let Some(mut frozen) = run.frozen.take() else { return };
     let name = frozen.site.name();
@@ -111,7 +111,7 @@ pub async fn last_look(run: &mut Run) {
     run.frozen = Some(frozen);
 }
 
-/// Tells what became of it, now that all has settled.
+/// Reports the frozen director's roles after the cluster has settled.
 pub async fn tell(run: &mut Run, effect: &mut Effect) -> Result<()> {
     let Some(Frozen { site, before, last }) = run.frozen.take() else { return Ok(()) };
     let status = admin::status(&run.plan.admin_socket(site)).await?;
@@ -121,7 +121,7 @@ pub async fn tell(run: &mut Run, effect: &mut Effect) -> Result<()> {
     Ok(())
 }
 
-/// What it was before, what it was while it stood still, and what it woke up to.
+/// Describes the director's roles before, during and after the freeze.
 fn story(name: &str, before: &Standing, last: Option<&Standing>, woken: &Standing) -> String {
     let led = match before.led.len() {
         0 => format!("{name} led no session group"),
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_it_led_has_others_in_later_terms() {
+    fn led_groups_need_new_leaders_in_later_terms() {
         let before = cluster(
             &[("control", Some("d1"), 2), ("shard-0", Some("d3"), 4), ("shard-1", Some("d1"), 4)],
             3,
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn its_story_says_what_was_seen() {
+    fn description_matches_observed_roles() {
         let of = |terms: [u64; 2], leader, votes| {
             let [control, shard] = terms;
             let groups = [("control", Some("d1"), control), ("shard-0", leader, shard)];

@@ -11,10 +11,10 @@ use crate::lab::{clocks, cluster, disks, links, spawn};
 use crate::scenario::run::Run;
 use crate::scenario::wait::until;
 
-/// How long a disk is full, or stands still (ms).
+/// How long a disk stays full or stalled (ms).
 const LASTS_MS: u64 = 12_000;
-/// Within this time a daemon has something to write. All the while: one that ended in the last seconds of a
-/// fault would have failed, and nobody would know.
+/// How long to wait for a daemon to attempt a write. The wait covers the whole fault, because a daemon that exited
+/// in the last seconds would otherwise fail unnoticed.
 const WRITES: Duration = Duration::from_millis(LASTS_MS);
 /// How far the clocks of two directors jump (s).
 const JUMPS: [i64; 2] = [-300, 420];
@@ -25,7 +25,7 @@ pub fn with_own_disk(run: &Run) -> Result<Vec<Site>> {
     Ok(vec![director(number)])
 }
 
-/// No free byte is left on its disk.
+/// Fills the director's disk completely.
 pub async fn disk_full(run: &mut Run, target: Site) -> Result<Effect> {
     let pid = cluster::daemon_pid(&run.plan, target).await?;
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
@@ -45,7 +45,7 @@ pub async fn disk_full(run: &mut Run, target: Site) -> Result<Effect> {
         crash::router_leaves(run, &[target], &mut effect).await;
         return Ok(effect);
     }
-    // Not later: it might end unseen.
+    // Free the space now, because the daemon could otherwise exit unnoticed.
     disks::empty(&run.plan, target)?;
     run.lasting = None;
     run.progress.say("there is room on the disk again");
@@ -57,14 +57,14 @@ pub async fn disk_full(run: &mut Run, target: Site) -> Result<Effect> {
     Ok(effect)
 }
 
-/// Whether a daemon's log tells of a full disk.
+/// Whether a daemon's log reports a full disk.
 fn says_no_space(run: &Run, site: Site) -> bool {
     let log = std::fs::read_to_string(run.plan.file(&site.name(), "holdfastd.log"));
     log.is_ok_and(|text| text.contains("No space left"))
 }
 
-/// Whoever writes to its disk waits; and since the router hashes by other fields from then on, most connections
-/// change director while it does.
+/// Blocks all writes to the director's disk. The router also switches to other hash fields, so most connections
+/// change director during the stall.
 pub async fn disk_stall(run: &mut Run, target: Site) -> Result<Effect> {
     let pid = cluster::daemon_pid(&run.plan, target).await?;
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
@@ -83,7 +83,7 @@ pub async fn disk_stall(run: &mut Run, target: Site) -> Result<Effect> {
     Ok(effect)
 }
 
-/// There is room again. A daemon that has ended meanwhile is started, as a service manager would.
+/// Restarts the daemon if it exited while the disk was full, as a service manager would.
 pub async fn room_again(run: &mut Run, target: Site) -> Result<()> {
     if cluster::daemon_pid(&run.plan, target).await.is_err() {
         run.progress.say(&format!("{} is started anew", target.name()));
@@ -93,7 +93,7 @@ pub async fn room_again(run: &mut Run, target: Site) -> Result<()> {
     Ok(())
 }
 
-/// Two clocks jump, and one of these directors is restarted, so that it stamps its sessions by that clock.
+/// Shifts two directors' clocks and restarts one of them, so that it timestamps its sessions with the shifted clock.
 pub async fn clock_jump(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     let [first, _] = targets else { bail!("two directors are needed") };
     let begin_ms = now_ms();
@@ -115,20 +115,20 @@ pub async fn clock_jump(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     Ok(effect)
 }
 
-/// How far the last line of a daemon's log is from now (s).
+/// The offset of the last timestamp in a daemon's log from the real time (s).
 fn clock_in_log(run: &Run, site: Site) -> Result<i64> {
     let text = std::fs::read_to_string(run.plan.file(&site.name(), "holdfastd.log"))?;
     let stamp = text.lines().rev().find_map(stamp).context("no line begins with a time")?;
     Ok((stamp - unix_ms()) / 1000)
 }
 
-/// The time that a line of a log begins with (colours apart), as Unix ms.
+/// Parses the timestamp at the start of a log line as Unix ms, ignoring colour codes.
 fn stamp(line: &str) -> Option<i64> {
     let from = line.find("20")?;
     parse_utc(line.get(from..from + 23)?)
 }
 
-/// The clocks jump back.
+/// Restores the clocks.
 pub fn right_the_clocks(run: &Run, targets: &[Site]) -> Result<()> {
     targets.iter().try_for_each(|target| clocks::set(&run.plan, *target, 0))
 }
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_of_logs() {
+    fn log_timestamps_are_parsed() {
         let at = parse_utc("2026-11-21 11:45:10.092");
         assert_eq!(stamp("2026-11-21T11:45:10.092123Z  INFO holdfast: x"), at);
         assert_eq!(stamp("\u{1b}[2m2026-11-21T11:45:10.092123Z\u{1b}[0m INFO x"), at);

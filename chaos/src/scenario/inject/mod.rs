@@ -1,4 +1,4 @@
-//! What each step does to the cluster, and how the router shows that it happened.
+//! Injects each step into the cluster and verifies its effect at the router.
 
 mod backend;
 mod crash;
@@ -27,26 +27,26 @@ use crate::router::monitor::History;
 /// How long a step may take to have its effect.
 const EFFECT: Duration = Duration::from_secs(30);
 
-/// What came of an injection.
+/// The result of an injection.
 #[derive(Clone, Debug, Default)]
 pub struct Effect {
     /// When it was injected.
     pub begin_ms: u64,
     /// When it had taken effect.
     pub done_ms: u64,
-    /// Why it did not really happen; empty: it did.
+    /// Reasons why the step did not take effect. Empty if it did.
     pub missing: Vec<String>,
-    /// What else is worth knowing.
+    /// Additional notes for the report.
     pub notes: Vec<String>,
     /// How long the router took to move its routes.
     pub routes_moved_ms: Option<u64>,
-    /// How long the router's BFD took to give the director up.
+    /// How long the router's BFD took to declare the director down.
     pub bfd_ms: Option<u64>,
-    /// The directors that failed, or were restarted: nothing stays on them.
+    /// The directors that failed or were restarted. No connection stays on them.
     pub failed: Vec<Site>,
 }
 
-/// A fault that lasts: what ends it, and when.
+/// An ongoing fault, with its end time and the action that ends it.
 #[derive(Clone, Debug)]
 pub struct Lasting {
     until_ms: u64,
@@ -55,19 +55,19 @@ pub struct Lasting {
 
 #[derive(Clone, Debug)]
 enum End {
-    /// A frozen process goes on.
+    /// Resume a frozen process.
     Thaw(u32),
-    /// The router lets packets through again.
+    /// Remove the router's drop rules.
     Pass,
-    /// The relay that makes the network bad is taken away: its process.
+    /// Remove the relay that impairs the network. The value is its PID.
     BypassRelay(u32),
-    /// There is room on a disk again.
+    /// Free the space on a disk.
     MakeRoom(Site),
-    /// A disk moves again.
+    /// Unfreeze a disk.
     Unfreeze(Site),
 }
 
-/// The processes that a crash is about, looked up beforehand: at the moment itself every millisecond counts.
+/// The processes that a crash targets. They are looked up in advance because the injection is time-critical.
 #[derive(Clone, Debug, Default)]
 pub struct Victims {
     /// The directors' daemons.
@@ -76,8 +76,8 @@ pub struct Victims {
     pub all: Vec<u32>,
 }
 
-/// Everything short of the step itself: machines for newcomers, a backend that will be removed, victims for a
-/// crash.
+/// Prepares a step: creates machines for new directors, adds the backend that will be removed, or looks up the
+/// processes to crash.
 pub async fn prepare(run: &mut Run, step: StepName, targets: &[Site]) -> Result<()> {
     if step.newcomers() > 0 {
         planned::machines(run, targets).await?;
@@ -94,7 +94,7 @@ pub async fn prepare(run: &mut Run, step: StepName, targets: &[Site]) -> Result<
     Ok(())
 }
 
-/// The directors that a step is about.
+/// Chooses the directors that a step targets.
 pub async fn choose(run: &Run, step: StepName) -> Result<Vec<Site>> {
     let serving: Vec<Site> = run.serving().collect();
     let count = match step {
@@ -102,7 +102,7 @@ pub async fn choose(run: &Run, step: StepName) -> Result<Vec<Site>> {
             let last = run.plan.directors.iter().max().copied().unwrap_or(0);
             return Ok((1..=step.newcomers() as u8).map(|n| director(last + n)).collect());
         }
-        // It has to be one that is drained; without a drain before, there is nothing to undo.
+        // The target must be drained. Without an earlier drain there is nothing to undo.
         StepName::UndrainNode => {
             return Ok(vec![run.drained.first().copied().unwrap_or(director(1))]);
         }
@@ -122,7 +122,7 @@ pub async fn choose(run: &Run, step: StepName) -> Result<Vec<Site>> {
     Ok(chosen)
 }
 
-/// Does it. Errors are those of the lab; what merely did not happen is told in the effect.
+/// Injects the step. An error means that the lab failed. A step that had no effect is reported in the `Effect`.
 pub async fn inject(run: &mut Run, step: StepName, targets: &[Site]) -> Result<Effect> {
     match step {
         StepName::AddNode | StepName::AddThree => planned::add(run, targets).await,
@@ -154,7 +154,7 @@ fn first(targets: &[Site]) -> Result<Site> {
     targets.first().copied().context("a step of this kind is about somebody")
 }
 
-/// Lets a fault that lasts come to its end, at the time that was set; without one, nothing.
+/// Waits until the ongoing fault's end time and ends it. Does nothing if there is no such fault.
 pub async fn outlast(run: &mut Run) -> Result<()> {
     let Some(Lasting { until_ms, end }) = run.lasting.take() else { return Ok(()) };
     while now_ms() < until_ms {
@@ -188,7 +188,7 @@ pub async fn outlast(run: &mut Run) -> Result<()> {
     Ok(())
 }
 
-/// Restores what was lost and waits until the cluster has settled. What is seen then is told in the effect.
+/// Restores what the step removed and waits until the cluster has settled. Adds observations to `effect`.
 pub async fn repair(
     run: &mut Run,
     step: StepName,
@@ -270,13 +270,13 @@ fn vips(run: &Run) -> Vec<String> {
     run.plan.vips().iter().map(ToString::to_string).collect()
 }
 
-/// One that can be asked while these are busy.
+/// A director other than `targets` that can be queried during the step.
 fn any_other(run: &Run, targets: &[Site]) -> Site {
     let others = run.serving().find(|d| !targets.contains(d));
     others.or(run.plan.directors().find(|d| !targets.contains(d))).unwrap_or(director(1))
 }
 
-/// What a director that is not concerned says of the cluster.
+/// The cluster status as reported by a director other than `targets`.
 async fn ask(run: &Run, targets: &[Site]) -> Result<holdfast_schema::admin::ClusterStatus> {
     let status = admin::status(&run.plan.admin_socket(any_other(run, targets))).await?;
     status.cluster.context("it belongs to no cluster")

@@ -16,14 +16,14 @@ use crate::lab::{links, relay};
 use crate::scenario::run::Run;
 use crate::scenario::wait::until;
 
-/// How long such a fault lasts (ms): longer than it takes to be declared down, or cut off.
+/// The duration of a network fault (ms). It exceeds the time needed to declare a director down or cut off.
 const LASTS_MS: u64 = 12_000;
-/// Within this time directors say something to each other that can be dropped.
+/// Directors exchange at least one packet, which can be dropped, within this time.
 const HEARTBEAT: Duration = Duration::from_secs(5);
-/// A director that is cut off announces worse after 4 s.
+/// A director that is cut off announces less preferred routes after 4 s.
 const ANNOUNCES_WORSE: Duration = Duration::from_secs(12);
 
-/// What the first says does not reach the second.
+/// Drops peer traffic from the first target to the second.
 pub async fn one_way(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     let [from, to] = targets else { bail!("two directors are needed") };
     let rule = format!("ip saddr {} ip daddr {} udp dport {PEER_PORT}", from.addr(), to.addr());
@@ -32,7 +32,7 @@ pub async fn one_way(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     Ok(effect)
 }
 
-/// The director and its peers do not hear each other.
+/// Drops all traffic between the director and its peers.
 pub async fn cut_off(run: &mut Run, target: Site) -> Result<Effect> {
     let addr = target.addr();
     let rules = ["saddr", "daddr"].map(|side| format!("ip {side} {addr} udp dport {PEER_PORT}"));
@@ -50,7 +50,7 @@ async fn drop_until_later(run: &mut Run, rules: &[String]) -> Result<Effect> {
     Ok(Effect { begin_ms, done_ms: begin_ms, ..Effect::default() })
 }
 
-/// The router has to show that there was something to drop.
+/// Verifies from the router's counters that packets were actually dropped.
 async fn packets_are_dropped(run: &Run, effect: &mut Effect) {
     let dropped = until("the router drops packets", HEARTBEAT, async || {
         let dropped = links::blocked(&run.plan).await?;
@@ -63,15 +63,15 @@ async fn packets_are_dropped(run: &Run, effect: &mut Effect) {
     effect.done_ms = now_ms();
 }
 
-/// No director hears any other.
+/// Drops all traffic between directors.
 pub async fn blocked_links(run: &mut Run) -> Result<Effect> {
     let mut effect = drop_until_later(run, &[format!("udp dport {PEER_PORT}")]).await?;
     packets_are_dropped(run, &mut effect).await;
     Ok(effect)
 }
 
-/// What directors say to each other is late, out of order, and lost now and then; and since most connections
-/// change director meanwhile, they have a lot to say.
+/// Delays, reorders and occasionally drops the traffic between directors. Most connections change director
+/// meanwhile, so there is a lot of such traffic.
 pub async fn bad_links(run: &mut Run) -> Result<Effect> {
     links::peers_are_routed(&run.plan)?;
     let directors: Vec<(String, Ipv4Addr, Ipv4Addr)> =
@@ -113,7 +113,7 @@ async fn start_relay(run: &Run, directors: &[(String, Ipv4Addr, Ipv4Addr)]) -> R
     Ok(pid)
 }
 
-/// Directors speak to each other without it again.
+/// Removes the relay, so that the directors communicate directly again.
 pub async fn bypass_relay(run: &Run, pid: u32) -> Result<()> {
     run_in(&run.plan.router(), &["nft", "delete", "table", "ip", "relay"]).await?;
     signal(pid, Signal::SIGKILL)

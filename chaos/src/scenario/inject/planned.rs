@@ -20,7 +20,7 @@ const DRAIN: Duration = Duration::from_secs(60);
 /// How long a daemon may take to end.
 const STOP: Duration = Duration::from_secs(20);
 
-/// Machines for newcomers.
+/// Creates the machines for new directors.
 pub async fn machines(run: &mut Run, newcomers: &[Site]) -> Result<()> {
     for site in newcomers {
         run.plan.directors.push(site.number);
@@ -32,7 +32,7 @@ pub async fn machines(run: &mut Run, newcomers: &[Site]) -> Result<()> {
     bird::reconfigure_router(&run.plan).await
 }
 
-/// They join, all at once.
+/// Joins the new directors concurrently.
 pub async fn add(run: &mut Run, newcomers: &[Site]) -> Result<Effect> {
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
     let at = any_other(run, newcomers);
@@ -50,7 +50,7 @@ pub async fn add(run: &mut Run, newcomers: &[Site]) -> Result<Effect> {
     Ok(effect)
 }
 
-/// They are told to drain, all at once.
+/// Drains the targets concurrently.
 pub async fn drain(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
     let at = any_other(run, targets);
@@ -72,7 +72,7 @@ pub async fn drain(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     Ok(effect)
 }
 
-/// They come back.
+/// Undrains the targets.
 pub async fn undrain(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
     for site in targets {
@@ -89,8 +89,8 @@ pub async fn undrain(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     Ok(effect)
 }
 
-/// As operators are told to do it, but nobody waits between one director and the next: drain, end, start,
-/// undrain. A drain that is refused, because nobody else would serve yet, is asked for again at once.
+/// Follows the documented procedure (drain, stop, start, undrain) without pausing between directors. A drain that
+/// is refused because no other director would serve yet is retried at once.
 pub async fn rolling_restart(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     let failed = targets.to_vec();
     let mut effect = Effect { begin_ms: now_ms(), failed, ..Effect::default() };
@@ -129,7 +129,7 @@ pub async fn restart(
     Ok(())
 }
 
-/// SIGTERM, without a drain before. It has its effect when the daemon has ended.
+/// Sends SIGTERM without draining first. The step has taken effect when the daemon has exited.
 pub async fn end(run: &mut Run, target: Site) -> Result<Effect> {
     let pid = cluster::daemon_pid(&run.plan, target).await?;
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
@@ -148,7 +148,7 @@ pub async fn end(run: &mut Run, target: Site) -> Result<Effect> {
     Ok(effect)
 }
 
-/// Gives how often it was refused.
+/// Retries the drain until it is accepted. Returns the number of refusals.
 async fn drain_as_soon_as_possible(run: &Run, site: Site) -> Result<u32> {
     let (at, name) = (any_other(run, &[site]), site.name());
     let mut refused = 0;

@@ -10,7 +10,7 @@ use crate::lab::cluster;
 use crate::lab::plan::Site;
 use crate::scenario::run::Run;
 
-/// To this release. The first director that has it holds the cluster at its format, so that the others can go back.
+/// Upgrades to this release. The first upgraded director pins the cluster's format, so that a downgrade is possible.
 pub async fn upgrade(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     let mut effect = begin(targets);
     let before = configuration(run).await?;
@@ -26,7 +26,7 @@ pub async fn upgrade(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     ended(run, targets, &before, effect).await
 }
 
-/// To the older release.
+/// Downgrades to the older release.
 pub async fn downgrade(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     let mut effect = begin(targets);
     let before = configuration(run).await?;

@@ -1,4 +1,4 @@
-//! Before the first step and between two of them nothing has an excuse.
+//! No loss is permitted before the first step or between steps.
 
 use clap::ValueEnum;
 
@@ -8,7 +8,7 @@ use super::super::steps::StepName;
 use super::{TERMS, facts, fifty, talking};
 use crate::workload::record::{Cohort, Record, Transport};
 
-/// What can become of a connection that is opened at a time.
+/// The kinds of harm, each as a function from the opening time to a connection record.
 const HARM: [fn(u64) -> Record; 7] = [
     |at| talking(60, Cohort::Young, at, at + 200),
     |at| failing(talking(60, Cohort::Young, at, at + 200), at + 300, Some(libc::ECONNRESET)),
@@ -41,7 +41,7 @@ fn failing(mut record: Record, at: u64, errno: Option<i32>) -> Record {
 }
 
 #[test]
-fn between_two_steps_and_before_the_first_nothing_has_an_excuse() {
+fn no_harm_is_permitted_outside_steps() {
     for name in StepName::value_variants() {
         // Judged at 22,000 and 52,000.
         let steps = [facts(*name, 10_000), facts(StepName::KillDaemon, 40_000)];
@@ -69,7 +69,7 @@ fn between_two_steps_and_before_the_first_nothing_has_an_excuse() {
 }
 
 #[test]
-fn what_is_opened_between_two_steps_and_comes_to_no_harm_says_nothing_of_them() {
+fn healthy_connections_between_steps_are_not_counted() {
     for name in [StepName::DrainNode, StepName::KillDaemon] {
         let mut records = fifty(1_000);
         let mut one = talking(60, Cohort::Young, 22_001, 23_000);
@@ -83,7 +83,7 @@ fn what_is_opened_between_two_steps_and_comes_to_no_harm_says_nothing_of_them() 
 }
 
 #[test]
-fn before_the_first_step_nothing_has_an_excuse() {
+fn no_harm_is_permitted_before_first_step() {
     let steps = [facts(StepName::KillDaemon, 10_000)];
     let failed = |change: fn(&mut Record), reason: &str| {
         let mut records = fifty(1_000);

@@ -1,4 +1,4 @@
-//! An excuse covers some of those that may not have been able to live: just as many as it says.
+//! A rule that permits losses covers exactly its stated share of the connections at risk.
 
 use super::super::facts::Facts;
 use super::super::judge::{Terms, judge};
@@ -7,8 +7,8 @@ use super::super::steps::StepName;
 use super::{RESET, TERMS, crowd, facts, fifty, paths, talking};
 use crate::workload::record::Cohort;
 
-/// Old ones, and so many that were opened then at the director that the fault hits; the first `lost` of them fall
-/// silent for good.
+/// Evaluates old connections plus `all` connections opened at `opened` on the affected director. The first `lost` of
+/// those go permanently silent.
 fn opened_at(name: StepName, opened: u64, all: u64, lost: u64) -> Report {
     let mut records = fifty(1_000);
     for id in 100..100 + all {
@@ -24,7 +24,7 @@ fn opened_at(name: StepName, opened: u64, all: u64, lost: u64) -> Report {
     judge(&records, &[facts], &TERMS)
 }
 
-/// So many may be lost, and not one more.
+/// Asserts that exactly `most` connections may be lost.
 #[track_caller]
 fn covers(name: StepName, opened: u64, all: u64, most: u64) {
     let (passed, failed) =
@@ -39,7 +39,7 @@ const NEWBORN: u64 = 9_970;
 const LATER: u64 = 10_050;
 
 #[test]
-fn a_crash_may_cost_one_in_five_newborn_ones_and_one_in_fifty_later_ones() {
+fn crash_permits_share_of_newborn_and_later_losses() {
     for name in [StepName::KillDaemon, StepName::HangDaemon, StepName::LoseMachine] {
         covers(name, NEWBORN, 30, 6);
         covers(name, LATER, 300, 6);
@@ -47,15 +47,15 @@ fn a_crash_may_cost_one_in_five_newborn_ones_and_one_in_fifty_later_ones() {
 }
 
 #[test]
-fn of_a_few_half_may_be_lost() {
+fn half_of_small_cohort_may_be_lost() {
     covers(StepName::KillDaemon, NEWBORN, 3, 2);
     covers(StepName::KillDaemon, LATER, 3, 2);
     covers(StepName::HangDaemon, LATER, 100, 3);
 }
 
-/// The memory of daemons outlives them.
+/// A daemon's session memory survives the daemon.
 #[test]
-fn when_all_daemons_are_killed_one_young_connection_in_a_hundred_may_be_lost() {
+fn kill_all_permits_one_percent_young_losses() {
     let judged = |lost| {
         let (records, facts) = crowd(lost, RESET);
         let all = Facts { name: StepName::KillAll, ..facts };
@@ -75,7 +75,7 @@ fn when_all_daemons_are_killed_one_young_connection_in_a_hundred_may_be_lost() {
 }
 
 #[test]
-fn when_nobody_can_ask_anybody_a_share_may_be_lost() {
+fn partition_permits_share_of_losses() {
     covers(StepName::CutOff, LATER, 99, 33);
     let blocked = |lost| opened_at(StepName::BlockedLinks, LATER, 200, lost);
     assert_eq!([20, 21].map(|lost| blocked(lost).verdict), [Verdict::Pass, Verdict::Fail]);

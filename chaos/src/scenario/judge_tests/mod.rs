@@ -1,4 +1,4 @@
-//! The judgement, with records and facts made by hand.
+//! Tests of the verdict, using synthetic records and facts.
 
 mod between;
 mod excuses;
@@ -66,7 +66,7 @@ fn nothing_lost_and_enough_taken_over_is_a_pass() {
 }
 
 #[test]
-fn a_crash_protects_from_replicate_after_plus_a_second_on() {
+fn crash_eligibility_starts_one_second_after_replicate_after() {
     let eligible = |record: &Record, facts: &Facts, terms: &Terms| {
         judge::eligible(record, facts, 30_000, terms, &Patience::default())
     };
@@ -103,7 +103,7 @@ fn one_error_is_a_failure_with_its_reason() {
 }
 
 #[test]
-fn silence_is_a_loss_of_the_step_it_began_in() {
+fn silence_counts_against_step_where_it_began() {
     let mut records = fifty(1_000);
     // One had its last answer just before the first step began, one long after.
     records[9] = talking(9, Cohort::Echo, 1_000, 9_500);
@@ -165,7 +165,7 @@ fn a_connection_that_moves_or_is_damaged_counts_once() {
 }
 
 #[test]
-fn what_proves_nothing_is_unknown() {
+fn inconclusive_run_is_unknown() {
     let unknown = |change: fn(&mut Facts), part: &str| {
         let mut facts = facts(StepName::KillDaemon, 10_000);
         change(&mut facts);
@@ -188,7 +188,7 @@ fn what_proves_nothing_is_unknown() {
 }
 
 #[test]
-fn a_loss_weighs_more_than_a_doubt() {
+fn failure_overrides_unknown() {
     let mut records = fifty(1_000);
     records[0].failed(10_400, "reset", None);
     let mut doubtful = facts(StepName::KillDaemon, 10_000);
@@ -197,7 +197,7 @@ fn a_loss_weighs_more_than_a_doubt() {
 }
 
 #[test]
-fn time_has_no_say() {
+fn stall_duration_does_not_affect_verdict() {
     let mut records = fifty(1_000);
     for record in &mut records {
         *record = talking(record.id, Cohort::Echo, 1_000, 10_000);
@@ -214,7 +214,7 @@ fn time_has_no_say() {
 }
 
 #[test]
-fn young_ones_are_counted_apart() {
+fn young_connections_are_counted_separately() {
     let mut records = fifty(1_000);
     let mut good = talking(60, Cohort::Young, 9_000, 11_000);
     good.finished(11_250);
@@ -233,7 +233,7 @@ fn young_ones_are_counted_apart() {
 const RESET: Option<i32> = Some(libc::ECONNRESET);
 const TIMED_OUT: Option<i32> = Some(libc::ETIMEDOUT);
 
-/// A thousand young connections on the director that fails; the first `lost` of them are lost that way.
+/// A thousand young connections on the failing director. The first `lost` of them are lost as `how` specifies.
 fn crowd(lost: usize, how: Option<i32>) -> (Vec<Record>, Facts) {
     let mut records = fifty(1_000);
     for id in 100..1_100 {
@@ -253,7 +253,7 @@ fn crowd(lost: usize, how: Option<i32>) -> (Vec<Record>, Facts) {
 }
 
 #[test]
-fn young_ones_are_held_to_account_where_the_terms_say_so() {
+fn young_losses_are_limited_when_terms_require() {
     let terms = Terms { young_needed: 1_000, ..TERMS };
     let judged = |lost, terms: &Terms| {
         let (records, facts) = crowd(lost, TIMED_OUT);
@@ -272,9 +272,9 @@ fn young_ones_are_held_to_account_where_the_terms_say_so() {
     assert!(reason.contains("only 1000 young connections changed director, 1001"), "{reason}");
 }
 
-/// What the demo says when its burst came out too small, and when it was told to make a small one.
+/// Covers a burst that turned out too small, and a burst that was configured to be small.
 #[test]
-fn few_young_ones_are_never_passed_over_in_silence() {
+fn too_few_young_connections_are_always_reported() {
     let judged = |needed| {
         let (mut records, facts) = crowd(0, None);
         records.truncate(50 + 999);
@@ -291,7 +291,7 @@ fn few_young_ones_are_never_passed_over_in_silence() {
     assert!(reason.ends_with(words), "{reason}");
 }
 
-/// Fifty old ones, and one of another age that is lost: opened then, at that director, so.
+/// Evaluates fifty old connections and one that is opened at `opened` on `director` and lost through `lose`.
 fn with_one(
     name: StepName,
     opened: u64,
@@ -312,7 +312,7 @@ fn with_one(
 }
 
 #[test]
-fn the_newest_are_excused_only_if_their_director_may_have_been_hit() {
+fn newborn_loss_is_permitted_only_on_affected_director() {
     let silent: fn(&mut Record) = |_| {};
     let newborn = |director| with_one(StepName::KillDaemon, 9_970, director, silent).0;
     assert_eq!(newborn(Some("d1")), Verdict::Pass);
@@ -329,7 +329,7 @@ fn the_newest_are_excused_only_if_their_director_may_have_been_hit() {
 }
 
 #[test]
-fn no_living_connection_may_be_reset() {
+fn reset_of_live_connection_fails() {
     let (records, facts) = crowd(1, RESET);
     let share = judge(&records, &[facts], &TERMS);
     assert_eq!(share.verdict, Verdict::Fail, "one in a thousand, but not by a reset");
@@ -342,13 +342,13 @@ fn no_living_connection_may_be_reset() {
         assert_eq!(newborn(name, None), Verdict::Fail, "{}", name.name());
     }
     assert_eq!(newborn(StepName::KillAll, Some("d1")), Verdict::Pass, "nobody is left who knew it");
-    // After ten seconds of silence it was no living one any more.
+    // After ten seconds of silence the connection was already lost.
     let late: fn(&mut Record) = |r| r.failed(25_000, "reset", RESET);
     assert_eq!(with_one(StepName::KillDaemon, 9_970, Some("d1"), late).0, Verdict::Pass);
 }
 
 #[test]
-fn a_fault_that_ends_nobody_may_cost_nobody() {
+fn fault_without_crash_permits_no_loss() {
     let (records, facts) = crowd(1, TIMED_OUT);
     let way = Facts { name: StepName::OneWay, failed: BTreeSet::new(), ..facts };
     let report = judge(&records, &[way], &TERMS);
@@ -356,7 +356,7 @@ fn a_fault_that_ends_nobody_may_cost_nobody() {
 }
 
 #[test]
-fn when_all_are_gone_silence_is_waited_for_longer() {
+fn kill_all_tolerates_longer_silence() {
     let mut records = fifty(1_000);
     for record in &mut records {
         *record = talking(record.id, Cohort::Echo, 1_000, 9_900);
@@ -370,9 +370,9 @@ fn when_all_are_gone_silence_is_waited_for_longer() {
 }
 
 #[test]
-fn a_young_one_is_lost_once_and_survives_nothing_afterwards() {
+fn lost_young_connection_counts_in_one_step_only() {
     let mut records = fifty(1_000);
-    // It falls silent in the first step and is never heard of again.
+    // The connection goes permanently silent in the first step.
     records.push(talking(60, Cohort::Young, 9_000, 10_500));
     let steps = [facts(StepName::KillDaemon, 10_000), facts(StepName::HangDaemon, 40_000)];
     let report = judge(&records, &steps, &TERMS);

@@ -9,8 +9,8 @@ use super::super::steps::StepName;
 use super::{TERMS, facts, fifty};
 use crate::workload::record::{Cohort, Record, Transport};
 
-/// Fifty old ones, and one that is not opened: begun then, on its way to that director; it fails at once with
-/// that error, or is never answered.
+/// Evaluates fifty old connections and one failed attempt, started at `opened` and routed to `director`. The attempt
+/// fails at once with `errno`, or is never answered.
 fn unopened(name: StepName, opened: u64, director: Option<&str>, errno: Option<i32>) -> Report {
     let mut facts = facts(name, 10_000);
     facts.before.extend(director.map(|d| (60, d.to_owned())));
@@ -31,10 +31,10 @@ const NO_ROUTE: Option<i32> = Some(libc::ENETUNREACH);
 const REFUSED: Option<i32> = Some(libc::ECONNREFUSED);
 
 #[test]
-fn connections_that_cannot_be_opened_fail_whatever_leaves_a_director_at_work() {
+fn failed_connect_fails_run_while_any_director_serves() {
     for name in StepName::value_variants().iter().filter(|n| **n != StepName::KillAll) {
         for errno in [None, NO_ROUTE, REFUSED] {
-            // Long after the router had left whoever was hit.
+            // Long after the router stopped using the affected director.
             let report = unopened(*name, 15_000, None, errno);
             let reason = format!("in {} 1 connections could not be opened", name.name());
             assert_eq!((report.verdict, report.reason), (Verdict::Fail, reason));
@@ -51,7 +51,7 @@ fn connections_that_cannot_be_opened_fail_whatever_leaves_a_director_at_work() {
 }
 
 #[test]
-fn connections_that_cannot_be_opened_are_excused_where_nobody_could_take_them() {
+fn failed_connect_is_permitted_during_outage() {
     let crash = unopened(StepName::KillDaemon, 11_090, None, NO_ROUTE);
     assert_eq!(crash.verdict, Verdict::Pass, "{}", crash.reason);
     let told = "; 1 could not be opened in kill-daemon (the router still sent them to a director that was gone)";
@@ -82,7 +82,7 @@ fn connections_that_cannot_be_opened_are_excused_where_nobody_could_take_them() 
 }
 
 #[test]
-fn where_the_only_director_is_hit_nobody_serves_until_the_repair() {
+fn sole_director_crash_permits_failed_connects_until_repair() {
     let verdict = |alone, opened| {
         let facts = Facts { alone, ..facts(StepName::KillDaemon, 10_000) };
         judge(&with_unopened(opened, NO_ROUTE), &[facts], &TERMS).verdict
@@ -93,7 +93,7 @@ fn where_the_only_director_is_hit_nobody_serves_until_the_repair() {
 }
 
 #[test]
-fn the_slowest_opening_of_a_step_is_told() {
+fn slowest_connect_of_step_is_reported() {
     let mut records = fifty(1_000);
     for (id, opened, took) in
         [(60, 5_000, 4_000), (61, 9_990, 1_030), (62, 10_050, 3_010), (63, 22_001, 5_000)]
@@ -107,9 +107,9 @@ fn the_slowest_opening_of_a_step_is_told() {
     assert_eq!(step.slowest_opening_ms, Some(3_010));
 }
 
-/// Its first two SYNs went out before the fault, and were lost: the third comes three seconds after the first.
+/// The first two SYNs were sent before the fault and lost. The third is sent three seconds after the first.
 #[test]
-fn an_opening_that_was_under_way_when_all_were_killed_has_time_until_they_are_back() {
+fn connect_pending_at_kill_all_may_await_restart() {
     let verdict = |opened, earlier: &[Facts]| {
         let mut records = fifty(1_000);
         let mut one = Record::new(60, Cohort::Young, Transport::Tcp, records[0].remote, opened);

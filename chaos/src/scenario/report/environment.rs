@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// Where and how a run was made.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Environment {
-    /// The commit that was built; `unknown` if nobody told.
+    /// The commit that was built, or `unknown` if none was specified.
     pub commit: String,
     /// The command that repeats the run, in a checkout of that commit.
     pub command: String,
@@ -15,13 +15,13 @@ pub struct Environment {
     pub kernel: String,
     /// Model of the processors.
     pub processor: String,
-    /// How many of them this program may use.
+    /// The number of CPUs available to this program.
     pub cores: u64,
     /// Memory (MiB).
     pub memory_mib: u64,
-    /// How many processes wanted to run in the minute before it began (hundredths).
+    /// The one-minute load average at the start of the run, in hundredths.
     pub load_before: u64,
-    /// The same when it ended.
+    /// The one-minute load average at the end of the run, in hundredths.
     pub load_after: u64,
     /// How many directors there were when it began.
     pub directors: u64,

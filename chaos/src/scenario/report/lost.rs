@@ -1,4 +1,4 @@
-//! What became of the connections that were lost, one by one.
+//! Details of individual lost connections.
 
 use std::net::SocketAddr;
 
@@ -6,18 +6,18 @@ use serde::{Deserialize, Serialize};
 
 use super::Age;
 
-/// What became of a connection that was lost, and what is known of it.
+/// Details of a lost connection.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LostConnection {
-    /// The number of its record.
+    /// The ID of its record.
     pub id: u64,
     /// Its kind.
     pub kind: String,
     /// Its age when the fault came.
     pub age: Age,
-    /// The same in ms since connect() returned; negative: it was opened later.
+    /// Its age at the fault, in ms since connect() returned. Negative if it was opened after the fault.
     pub age_ms: i64,
-    /// The client's side.
+    /// The client's address and port.
     pub client: Option<SocketAddr>,
     /// The VIP and port.
     pub vip: SocketAddr,
@@ -25,9 +25,9 @@ pub struct LostConnection {
     pub backend: Option<String>,
     /// How it was lost.
     pub how: How,
-    /// The same in the words of whoever noticed.
+    /// The error message.
     pub error: String,
-    /// The system's number for it.
+    /// The OS error number.
     pub errno: Option<i32>,
     /// When (ms after the fault).
     pub at_ms: i64,
@@ -35,11 +35,11 @@ pub struct LostConnection {
     pub last_byte_ms: Option<i64>,
     /// How many exchanges there were.
     pub exchanges: u64,
-    /// The director that the router sent it to before.
+    /// The director that the router sent it to before the fault.
     pub director_before: Option<String>,
-    /// The director that the router sent it to when the fault had taken effect; if it was the same, the next.
+    /// Its director once the fault had taken effect or, if that was unchanged, the next director it moved to.
     pub director_after: Option<String>,
-    /// Whether it is one of those that could not live.
+    /// Whether the loss is permitted.
     pub excused: bool,
 }
 
@@ -47,17 +47,17 @@ pub struct LostConnection {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum How {
-    /// A reset came.
+    /// The client received a reset.
     Reset,
-    /// Nothing came for too long; a reset came later, but it was lost by then.
+    /// The connection was silent for too long, and was reset after it already counted as lost.
     SilentThenReset,
-    /// Nobody answered any more, and the client's kernel gave up.
+    /// The client's kernel timed out waiting for a reply.
     TimedOut,
     /// The other side closed it.
     Closed,
-    /// Nothing came for too long.
+    /// The connection was silent for too long.
     Silence,
-    /// What came was not what should have.
+    /// The received data was corrupt.
     Damage,
     /// It could not be opened, or not in time.
     NotOpened,

@@ -1,24 +1,24 @@
-//! Connections by the way that their listener forwards them.
+//! Connection counts by forwarding mode.
 
 use serde::{Deserialize, Serialize};
 
 use crate::lab::modes::{self, FULL_NAT, WAYS};
 use crate::workload::record::Record;
 
-/// Eligible connections of one way.
+/// The eligible connections of one forwarding mode.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ModeReport {
-    /// Its name: that of the mode, if that is all there is to say.
+    /// The name of the mode, or of its variant.
     pub mode: String,
-    /// How many.
+    /// The number of eligible connections.
     pub eligible: u64,
-    /// How many of them another director had to carry on.
+    /// How many of them another director had to take over.
     pub taken_over: u64,
     /// How many were lost.
     pub lost: u64,
 }
 
-/// Counts them; none are told of where all have full NAT.
+/// Counts connections by mode. Nothing is reported if all connections use full NAT.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Modes(Vec<ModeReport>);
 
@@ -39,7 +39,7 @@ impl Modes {
         self.add(&[ModeReport { mode, eligible, taken_over, lost }]);
     }
 
-    /// Adds those of a step.
+    /// Adds the counts of a step.
     pub fn add(&mut self, others: &[ModeReport]) {
         for other in others {
             for sum in self.0.iter_mut().filter(|sum| sum.mode == other.mode) {
@@ -50,7 +50,7 @@ impl Modes {
         }
     }
 
-    /// Each way, full NAT first.
+    /// Returns the counts of each mode, full NAT first. Empty if all connections used full NAT.
     pub fn told(self) -> Vec<ModeReport> {
         match self.0.iter().any(|of| of.mode != FULL_NAT && of.eligible > 0) {
             true => self.0,
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn each_connection_counts_for_the_way_of_its_vip() {
+    fn connections_are_counted_by_vip_mode() {
         let mut modes = Modes::default();
         modes.count(&record("203.0.113.10:7001"), true, false);
         assert!(modes.clone().told().is_empty(), "there is nothing to tell apart");

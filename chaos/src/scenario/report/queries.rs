@@ -5,11 +5,11 @@ use serde::{Deserialize, Serialize};
 /// The queries sent from the start of a step until the start of the next.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct QueryReport {
-    /// All of them.
+    /// The number of queries sent.
     pub sent: u64,
-    /// Those without an answer.
+    /// The number of queries without an answer.
     pub unanswered: u64,
-    /// The unanswered queries that were sent before the router had left a failed director.
+    /// The unanswered queries that were sent while the router still used a failed director.
     pub in_outage: u64,
     /// How many other queries may be unanswered; `None` if the step has no limit.
     pub limit: Option<u64>,
@@ -21,7 +21,7 @@ impl QueryReport {
         self.unanswered.saturating_sub(self.in_outage)
     }
 
-    /// Whether they fail the run.
+    /// Whether the unexplained losses exceed the limit, which fails the run.
     pub fn exceeds_limit(self) -> bool {
         self.limit.is_some_and(|limit| self.unexplained() > limit)
     }

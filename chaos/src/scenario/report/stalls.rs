@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 /// Stalls without faults, and around each step.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StallPhases {
-    /// Before the first step: what a crash step is without its fault, with the same load, the same burst of young
-    /// connections and about as long.
+    /// The baseline before the first step. It has the same load, the same burst of young connections and about the
+    /// same duration as a crash step, but no fault.
     pub calm: Phase,
     /// Around each step, in the order of the steps.
     pub steps: Vec<StepStalls>,
@@ -16,21 +16,21 @@ pub struct StallPhases {
 /// Stalls around one step.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StepStalls {
-    /// From the judgement of the step before (or the end of the phase without faults) until it began.
+    /// From the evaluation of the previous step (or the end of the baseline) until this step began.
     pub before: Phase,
-    /// From its beginning until it was judged: every connection had exchanged something, or was lost.
+    /// From the start of the step until its evaluation, when every connection had exchanged data or was lost.
     pub during: Phase,
-    /// The same, only those that changed director.
+    /// Like `during`, but only for connections that changed director.
     pub moved: Phase,
-    /// From then until the next step was prepared, or the run was wound down.
+    /// From the evaluation until the next step was prepared or the run was wound down.
     pub after: Phase,
 }
 
-/// Stalls in a span of time. Every connection that was there when it began counts once, with the longest
-/// part of a stall that lies in it; lost ones are left out.
+/// Stalls in a time span. Every connection that was open at its start counts once, with the longest overlap of
+/// one of its stalls with the span. Lost connections are excluded.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Phase {
-    /// When it began (ms since the run did).
+    /// Start of the phase (ms since the start of the run).
     pub from_ms: u64,
     /// When it ended.
     pub until_ms: u64,
@@ -45,15 +45,15 @@ pub struct Distribution {
     pub count: u64,
     /// The largest of them.
     pub max_ms: u64,
-    /// The largest value of each bucket that is not empty, and how many are in it; ascending.
+    /// The highest value and the count of each non-empty bucket, in ascending order.
     pub buckets: Vec<(u64, u64)>,
 }
 
-/// Longer ones are counted as this long; no run takes a day.
+/// Larger values are clamped to this. No run takes a day.
 const MOST_MS: u64 = 86_400_000;
 
 impl Distribution {
-    /// Of these values.
+    /// Builds the distribution of `values`.
     pub fn of(values: impl IntoIterator<Item = u64>) -> Distribution {
         let mut histogram =
             Histogram::<u64>::new_with_bounds(1, MOST_MS, 2).expect("they are within its limits");
@@ -64,13 +64,13 @@ impl Distribution {
         }
         let buckets = histogram
             .iter_recorded()
-            // The largest is known exactly.
+            // The maximum is known exactly.
             .map(|b| (b.value_iterated_to().min(max_ms), b.count_at_value()))
             .collect();
         Distribution { count: histogram.len(), max_ms, buckets }
     }
 
-    /// The value that `share` (0 to 1) of all do not exceed, by the nearest-rank method.
+    /// The quantile at `share` (0 to 1), by the nearest-rank method.
     pub fn quantile(&self, share: f64) -> u64 {
         let rank = ((self.count as f64 * share).ceil() as u64).max(1);
         let mut seen = 0;
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buckets_are_exact_where_values_are_small_and_within_a_hundredth_elsewhere() {
+    fn buckets_are_exact_or_within_one_percent() {
         let all = Distribution::of([0, 0, 7, 9_999]);
         assert_eq!((all.count, all.max_ms), (4, 9_999));
         assert_eq!(all.buckets, [(0, 2), (7, 1), (9_999, 1)]);

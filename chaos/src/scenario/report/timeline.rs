@@ -1,4 +1,4 @@
-//! What went on at which time. All times are milliseconds since the run began.
+//! The timeline of a run. All times are milliseconds since the run began.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,9 +13,9 @@ pub struct Timeline {
     pub alive: Vec<Alive>,
     /// How long connections were overdue in each interval.
     pub stalls: StallSeries,
-    /// What was done to the cluster.
+    /// The injected faults and planned changes.
     pub faults: Vec<Fault>,
-    /// The directors, each in its own words.
+    /// The status history of each director.
     pub directors: Vec<Lane>,
     /// How busy the machine was.
     pub busy: Busy,
@@ -30,22 +30,22 @@ pub struct Alive {
     pub count: Vec<u32>,
 }
 
-/// How long connections were overdue, at most, within each interval: a stall that lasts for several
-/// shows in each of them with what it had come to.
+/// How long connections were overdue within each interval. A stall that spans several intervals appears in each
+/// of them with its duration so far.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StallSeries {
-    /// 99 of 100 connections that were alive were overdue no longer (ms).
+    /// The 99th percentile over the connections that were alive (ms).
     pub p99_ms: Vec<u32>,
     /// The longest (ms).
     pub max_ms: Vec<u32>,
 }
 
-/// Something that was done to the cluster.
+/// An injected fault or planned change.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Fault {
     /// The step.
     pub kind: String,
-    /// Whom it concerned.
+    /// The target of the step.
     pub target: String,
     /// When it began.
     pub begin_ms: u64,
@@ -55,36 +55,36 @@ pub struct Fault {
     pub end_ms: u64,
 }
 
-/// A director through the run: what it said of itself whenever that had changed.
+/// The history of the status that a director reported during the run.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Lane {
     /// Its name.
     pub name: String,
     /// Each change, in order.
     pub changes: Vec<Change>,
-    /// Changes beyond what is kept of one director.
+    /// The number of changes that were dropped because the per-director limit was reached.
     pub unrecorded: u64,
 }
 
-/// What a director said from this time on.
+/// A change of a director's status.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Change {
-    /// Since when.
+    /// When the change was observed.
     pub at_ms: u64,
-    /// What it said; none: it did not answer.
+    /// The new status, or `None` if the director did not reply.
     pub said: Option<Said>,
 }
 
-/// What a director says of itself and of the cluster.
+/// A director's report of its own state and of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Said {
-    /// What operators want of it: `joining`, `active`, `draining`, `drained`.
+    /// Its administrative state: `joining`, `active`, `draining`, `drained`.
     pub state: Option<String>,
     /// Whether it is ready to attract traffic.
     pub ready: bool,
     /// What BIRD shows of its VIPs: `announced`, `worse`, `withdrawn`.
     pub announcement: Option<String>,
-    /// Who leads the control group.
+    /// The leader of the control group.
     pub leader: Option<String>,
     /// The control group's term.
     pub term: Option<u64>,

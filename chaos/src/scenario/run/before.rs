@@ -1,5 +1,5 @@
-//! The moments before a step: young connections are opened, and the router is asked for its choices of path.
-//! So it is of those that come later.
+//! The lead-up to a step: opens young connections and queries the router for their paths. The paths of connections
+//! opened later are queried too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -17,27 +17,27 @@ use crate::scenario::burst::{self, BEFORE_MS, OVER_MS, Size};
 use crate::scenario::clients::Flows;
 use crate::workload::record::Transport;
 
-/// What happens just before a fault has to be done this long before it (ms).
+/// The final preparations must be done this long before the fault (ms).
 const LAST_LOOK_MS: u64 = 150;
 
 /// The router's choices of path before a step.
 pub struct Before {
-    /// Since when they have been asked for (ms).
+    /// When the path queries started (ms).
     pub asked_ms: u64,
-    /// The connections that are there, as far as anybody knows.
+    /// The connections known to exist.
     pub flows: Flows,
-    /// Those of these connections.
+    /// The paths of these connections.
     pub paths: Paths,
-    /// Those of ports from which connections will be opened.
+    /// The director for each port from which a connection will be opened.
     ports: BTreeMap<SocketAddr, String>,
 }
 
 impl Before {
-    /// Adds the connections whose path is known by their port; gives those that have to be asked for.
+    /// Adds the connections whose path is known from their port. Returns the flows that still need a path query.
     pub fn add(&mut self, flows: Flows) -> Flows {
         let mut rest = Flows::new();
         for (client, flow) in flows {
-            // Ports are those of TCP; a datagram's may have the same number.
+            // The reserved ports are TCP ports. A UDP flow may use the same port number.
             let young = flow.transport == Transport::Tcp && flow.remote.port() == ECHO_PORT;
             match self.ports.get(&flow.local).filter(|_| young) {
                 Some(director) => {
@@ -76,7 +76,7 @@ impl Run {
         self.clients.burst(&chosen, OVER_MS).await?;
         let until_ms = begin_ms + BEFORE_MS;
         self.watch_for(until_ms.saturating_sub(now_ms() + LAST_LOOK_MS)).await?;
-        // Those that have come from other ports since then are few.
+        // Only a few connections have been opened from other ports since then.
         before.flows = self.clients.flows(begin_ms).await?;
         let unknown = before.add(before.flows.clone());
         before.paths.extend(self.clients.paths(&router, &unknown).await?);
@@ -85,7 +85,7 @@ impl Run {
         Ok(before)
     }
 
-    /// Asks for the paths of connections that have come meanwhile, so that it shows if they move.
+    /// Queries the paths of newly opened connections, so that a later move can be detected.
     pub(super) async fn trace_newcomers(&mut self, trace: &mut Trace) -> Result<()> {
         let flows = self.clients.flows(now_ms()).await?;
         trace.about(self.clients.incoming(&flows));

@@ -1,4 +1,4 @@
-//! How often guards let go, read from the directors' metrics around each step.
+//! Reads the guard release counts from the directors' metrics around each step.
 
 use std::net::SocketAddr;
 
@@ -13,8 +13,8 @@ use crate::scenario::releases::{Reading, Since};
 use crate::scenario::steps::StepName;
 
 impl Run {
-    /// How often each guard has let go so far, commands of its own daemon left out. All metrics are
-    /// kept beside the logs, under the name of the moment.
+    /// Reads each guard's release count, excluding releases that its own daemon commanded. Also saves all metrics
+    /// next to the logs, in a file named after `moment`.
     pub(super) async fn read_releases(&self, moment: &str) -> Reading {
         let mut all = Reading::new();
         for site in self.plan.directors() {
@@ -33,8 +33,8 @@ impl Run {
         Ok(sum.context("no such metric")? as u64)
     }
 
-    /// Counts releases since the last reading where no fault excuses them. A step answers for them
-    /// until the next one begins.
+    /// Counts the releases since the last reading as unexpected, because no fault was active. They are attributed to
+    /// the most recent step.
     pub(super) async fn releases_until_now(&mut self, moment: &str) {
         let mut reading = self.read_releases(moment).await;
         // A newcomer has a machine, but no daemon yet.
@@ -50,12 +50,12 @@ impl Run {
         }
     }
 
-    /// The last reading, after everything.
+    /// Takes the final reading at the end of the run.
     pub async fn read_releases_to_the_end(&mut self) {
         self.releases_until_now("end").await;
     }
 
-    /// Counts releases since the step began: needless ones, and those because of the fault.
+    /// Counts the releases since the step began. Returns the unexpected ones and those caused by the fault.
     pub(super) async fn releases_in_step(
         &mut self,
         step: StepName,

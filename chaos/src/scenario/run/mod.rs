@@ -1,4 +1,4 @@
-//! One run of the scenario on a lab that stands: traffic, steps, measurements.
+//! One run of the scenario on an existing lab: traffic, steps and measurements.
 
 mod before;
 mod guards;
@@ -34,7 +34,7 @@ use crate::workload::messages::Look;
 use crate::workload::queries::QueryLog;
 use crate::workload::record::{Cohort, LOST_AFTER_MS, Record};
 
-/// How many connections of each kind there are. Downloads are opened anew for each step.
+/// The number of connections in each cohort. Each step opens new downloads.
 const COHORTS: [(Cohort, u32); 4] =
     [(Cohort::Echo, 160), (Cohort::Drip, 60), (Cohort::Idle, 60), (Cohort::Udp, 60)];
 const DOWNLOADS: u32 = 20;
@@ -42,13 +42,13 @@ const DOWNLOADS: u32 = 20;
 const CALM_MS: u64 = 15_000;
 /// Traffic comes up over this time (ms).
 const RAMP_MS: u64 = 2_000;
-/// How long it may take until all of it is there.
+/// The deadline for all traffic to be established.
 const COMING_UP_MS: u64 = 30_000;
-/// When every daemon is gone, connections wait for new ones to start and for their own next
-/// retransmission, which may be twice as late (ms).
+/// The silence allowed when all daemons are killed (ms). Connections wait for the new daemons and then for their own
+/// next retransmission, which can double the delay.
 const PATIENCE_WITHOUT_DAEMONS_MS: u64 = 40_000;
-/// After a fault idle connections speak within this time (ms): early enough to be carried on while
-/// the director is still away.
+/// Idle connections exchange data within this time after a fault (ms), so that they are taken over while their
+/// director is still down.
 const SPEAK_MS: u64 = 2_000;
 
 /// How a run is made.
@@ -71,7 +71,7 @@ pub struct Settings {
 pub struct Run {
     /// The lab.
     pub plan: Plan,
-    /// Tells people.
+    /// The progress display.
     pub progress: Progress,
     /// Watches the router's routes.
     pub monitor: Monitor,
@@ -79,11 +79,11 @@ pub struct Run {
     pub drained: BTreeSet<Site>,
     /// A fault that goes on for a while.
     pub lasting: Option<Lasting>,
-    /// The director that stands still for long.
+    /// The follower that is frozen for a long time.
     pub frozen: Option<Frozen>,
-    /// Whom the next crash is about.
+    /// The processes that the next crash targets.
     pub victims: Victims,
-    /// Directors whose daemons were started anew although not every such step does so.
+    /// Directors whose daemons were restarted by a step that does not always restart them.
     pub restarted: Vec<Site>,
     settings: Settings,
     clients: Clients,
@@ -99,19 +99,19 @@ pub struct Run {
     sends_queries: bool,
 }
 
-/// What is left of a run.
+/// The data collected by a finished run.
 pub struct Ended {
-    /// Everything that is remembered of the connections.
+    /// The records of all connections.
     pub records: Vec<Record>,
     /// The DNS-like queries, if the run sent any.
     pub queries: Option<QueryLog>,
     /// What was measured of the steps.
     pub facts: Vec<Facts>,
-    /// How it was made.
+    /// The parameters of the run.
     pub terms: Terms,
     /// The phase without faults, before the first step.
     pub calm: Calm,
-    /// What the directors said of themselves.
+    /// The status history of each director.
     pub lanes: Vec<Lane>,
     /// How busy the machine was.
     pub busy: Busy,
@@ -150,7 +150,7 @@ impl Run {
             calm: Calm::default(),
             sends_queries: false,
         };
-        // What guards did while the lab was raised is no part of the run.
+        // Guard releases during lab setup do not count for the run.
         let reading = run.read_releases("begin").await;
         run.releases.since(&reading, &[]);
         run.open_traffic().await?;
@@ -197,7 +197,7 @@ impl Run {
         }
     }
 
-    /// What a crash step is without its fault: the same load, the same burst of young connections, for as long.
+    /// Runs the baseline: the load, burst of young connections and duration of a crash step, without the fault.
     pub async fn calm(&mut self) -> Result<()> {
         let text = format!(
             "what {} s are without a fault: the same load, and a burst of young connections",
@@ -257,7 +257,7 @@ impl Run {
         let mut trace = Trace::of(self.plan.router());
         trace.about(self.clients.incoming(&before.flows));
         trace.take(&before.paths, before.asked_ms);
-        // In the moment of a crash nobody shall be busy but those who carry on what was lost.
+        // Do not trace during a crash, to leave the CPU to the directors that take the connections over.
         if !step.is_crash() {
             trace.follow(self.monitor.watcher(), vips.clone());
         }
@@ -275,7 +275,7 @@ impl Run {
         if self.monitor.history().changed(before.asked_ms, effect.begin_ms) {
             effect.missing.push("the router changed its routes just before it".into());
         }
-        // Where nobody is left to carry them on, connections go on after the repair.
+        // If no director is left to take them over, connections resume after the repair.
         let alone = step.is_crash() && self.serving().all(|d| effect.failed.contains(&d));
         if alone && step != StepName::KillAll {
             effect.notes.push("no other director was there to serve".into());
@@ -305,7 +305,7 @@ impl Run {
         let changed = paths::changed(&facts.before, &facts.after).len();
         self.progress.say(&format!("{name}: routes moved {moved}, {changed} paths changed"));
 
-        // Those that are too young for a crash may be lost; they are not waited for.
+        // Do not wait for connections that are too young to be guaranteed to survive a crash.
         let old_ms = if step.is_planned() { 0 } else { self.old_ms() };
         let there_ms = facts.begin_ms.saturating_sub(old_ms);
         if !alone {
@@ -320,7 +320,7 @@ impl Run {
             effect.missing.push(format!("it was not repaired: {error:#}"));
         }
         facts.repaired_ms = now_ms();
-        // Idle ones have their say in the next step, or at the end.
+        // Idle connections exchange data in the next step or at the end of the run.
         self.all_exchange(there_ms, facts.repaired_ms, alone).await?;
         (facts.guard_releases, facts.guard_releases_injected) =
             self.releases_in_step(step, &targets, &mut effect).await;
@@ -374,8 +374,8 @@ impl Run {
         ));
     }
 
-    /// Waits until every connection that was there at `there_ms` has exchanged something since
-    /// `since_ms`, or is lost. Idle ones are told to speak, or left alone.
+    /// Waits until every connection that was open at `there_ms` has exchanged data since `since_ms` or is lost.
+    /// If `idle` is set, idle connections are made to exchange data too.
     async fn all_exchange(&mut self, there_ms: u64, since_ms: u64, idle: bool) -> Result<()> {
         if idle {
             self.clients.speak(since_ms, SPEAK_MS).await?;
@@ -386,12 +386,12 @@ impl Run {
             if look.pending.iter().all(|(cohort, _)| *cohort == Cohort::Idle && !idle) {
                 return Ok(());
             }
-            // It ends: whoever stays silent is lost after a while, and no longer waited for.
+            // The loop terminates, because a connection that stays silent eventually counts as lost.
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
-    /// Waits until downloads and young connections are over and everybody has spoken once more.
+    /// Waits until downloads and young connections have ended and all other connections have exchanged data again.
     pub async fn wind_down(&mut self) -> Result<()> {
         self.progress.say("winding down: the last downloads come to their end");
         self.clients.young(0).await?;
@@ -412,7 +412,7 @@ impl Run {
         }
     }
 
-    /// Traffic and nothing else for a while; then everything that is remembered.
+    /// Runs traffic without faults for `ms`, then returns all connection records.
     pub async fn traffic_for(&mut self, ms: u64) -> Result<(u64, Vec<Record>)> {
         self.watch_for(ms).await?;
         self.progress.end();
@@ -469,7 +469,7 @@ fn patience_ms(step: StepName) -> u64 {
     }
 }
 
-/// What became of those that are too young for the store.
+/// Describes the results of connections that are too young to be replicated.
 fn young_ones(report: &StepReport) -> String {
     let ages = report.ages.iter().filter(|a| a.age != Age::Long);
     let each = ages.map(|a| {
