@@ -49,7 +49,7 @@ async fn get(socket: &Path, path: &str) -> Result<Bytes> {
     }
 }
 
-/// Fetches a page over HTTP/1.0 from wherever we are; blocks. (Run in a namespace by `fetch`.)
+/// Fetches a page over HTTP/1.0 from the current namespace, blocking. The `fetch` command runs this in a namespace.
 pub fn fetch(address: SocketAddr, path: &str) -> Result<String> {
     let mut stream = std::net::TcpStream::connect_timeout(&address, DEADLINE)?;
     stream.set_read_timeout(Some(DEADLINE))?;
@@ -63,8 +63,8 @@ pub fn fetch(address: SocketAddr, path: &str) -> Result<String> {
     Ok(body.to_owned())
 }
 
-/// The sum of a metric's samples in a Prometheus exposition, those left out that contain `without`;
-/// none if the metric is not there.
+/// Sums a metric's samples in a Prometheus exposition, excluding those that contain `without`. `None` if the metric
+/// is absent.
 pub fn sum_of(exposition: &str, metric: &str, without: Option<&str>) -> Option<f64> {
     let mut sum = None;
     for line in exposition.lines() {

@@ -1,5 +1,5 @@
-//! The two clocks of the lab: the monotonic one that everything is judged by, and the wall clock
-//! that the timestamps of BIRD and `ip monitor` are in.
+//! The lab's two clocks: the monotonic clock, used for all evaluation, and the wall clock, used by the timestamps of
+//! BIRD and `ip monitor`.
 
 use nix::time::{ClockId, clock_gettime};
 
@@ -19,7 +19,7 @@ pub fn unix_ms() -> i64 {
     read_ms(ClockId::CLOCK_REALTIME)
 }
 
-/// Turns a wall-clock time into one of the monotonic clock, by how far the two are apart now.
+/// Converts a wall-clock time to the monotonic clock, using the current offset between them.
 pub fn monotonic_of(unix: i64) -> u64 {
     (now_ms() as i64 - (unix_ms() - unix)).max(0) as u64
 }
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn utc_timestamps_of_both_programs() {
+    fn bird_and_ip_timestamps_are_parsed() {
         assert_eq!(parse_utc("1970-01-01 00:00:00.001"), Some(1));
         assert_eq!(parse_utc("2026-08-02T12:34:56.789012"), Some(1_785_674_096_789));
         assert_eq!(parse_utc("2024-02-29 23:59:59"), Some(1_709_251_199_000));
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn the_clocks_are_brought_together() {
+    fn wall_time_converts_to_monotonic() {
         let (now, unix) = (now_ms(), unix_ms());
         let there = monotonic_of(unix - 500);
         assert!(there.abs_diff(now - 500) < 50, "{there} {now}");

@@ -8,10 +8,10 @@ use anyhow::{Context, Result, bail};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-/// How long a tool may take unless the caller says otherwise.
+/// The default timeout of a tool.
 pub const SOON: Duration = Duration::from_secs(30);
 
-/// Where Debian keeps administrators' tools; not on everybody's PATH.
+/// PATH plus Debian's directories for administration tools, which not every user has on their PATH.
 pub fn search_path() -> String {
     let path = std::env::var("PATH").unwrap_or_default();
     format!("{path}:/usr/local/sbin:/usr/sbin:/sbin")
@@ -22,7 +22,7 @@ pub fn find(program: &str) -> Option<std::path::PathBuf> {
     std::env::split_paths(&search_path()).map(|dir| dir.join(program)).find(|path| path.is_file())
 }
 
-/// A command with the PATH that finds everything, in UTC.
+/// Builds a command with the extended PATH and the time zone set to UTC.
 pub fn command<S: AsRef<OsStr>>(argv: &[S]) -> Command {
     let (program, args) = argv.split_first().expect("a command has a program");
     let mut command = Command::new(program);
@@ -40,13 +40,13 @@ pub fn in_netns(netns: &str, argv: &[&str]) -> Vec<String> {
 pub struct Finished {
     /// Its exit code; -1 if a signal ended it.
     pub code: i32,
-    /// What it printed.
+    /// Its standard output.
     pub stdout: String,
-    /// What it complained about.
+    /// Its standard error.
     pub stderr: String,
 }
 
-/// Runs a command to its end, whatever that is; kills it when it takes longer than `deadline`.
+/// Runs a command to completion, regardless of its exit code. Kills it if it takes longer than `deadline`.
 pub async fn finish<S: AsRef<OsStr>>(
     argv: &[S],
     stdin: Option<&str>,
@@ -63,7 +63,7 @@ pub async fn finish<S: AsRef<OsStr>>(
     let to = child.stdin.take();
     let feed = async {
         if let (Some(mut to), Some(text)) = (to, stdin) {
-            // A tool that ends early closes its side; its exit code tells why.
+            // A tool that exits early closes the pipe. Its exit code reports the cause.
             to.write_all(text.as_bytes()).await.ok();
         }
     };
@@ -79,7 +79,7 @@ pub async fn finish<S: AsRef<OsStr>>(
     })
 }
 
-/// Runs a command that has to end well and gives what it printed.
+/// Runs a command and returns its output. Fails if the command fails.
 pub async fn run_within<S: AsRef<OsStr>>(
     argv: &[S],
     stdin: Option<&str>,
@@ -93,7 +93,7 @@ pub async fn run_within<S: AsRef<OsStr>>(
     Ok(done.stdout)
 }
 
-/// [`run_within`] the usual time.
+/// Like [`run_within`], with the default timeout.
 pub async fn run<S: AsRef<OsStr>>(argv: &[S]) -> Result<String> {
     run_within(argv, None, SOON).await
 }
@@ -108,7 +108,7 @@ pub async fn ip_batch(netns: Option<&str>, lines: &str) -> Result<String> {
     run_within(&argv, Some(lines), SOON).await.with_context(|| format!("in the batch\n{lines}"))
 }
 
-/// Runs a command in a namespace; it has to end well.
+/// Runs a command in a namespace. Fails if the command fails.
 pub async fn run_in(netns: &str, argv: &[&str]) -> Result<String> {
     run(&in_netns(netns, argv)).await
 }
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_error_tells_what_the_tool_said() {
+    async fn error_includes_tool_stderr() {
         let error = run(&["sh", "-c", "echo no such thing >&2; exit 3"]).await.unwrap_err();
         let text = error.to_string();
         assert!(text.contains("ended with 3: no such thing"), "{text}");

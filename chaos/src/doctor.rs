@@ -1,4 +1,4 @@
-//! What the lab needs of a machine, and what to do where it is missing.
+//! Checks the lab's requirements on this machine, and suggests a remedy for each one that is missing.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ const PROGRAMS: [(&str, &str, &str); 9] = [
     ("setsid", "util-linux", "detaches processes"),
 ];
 
-/// Looks for everything; an empty list is a clean bill of health.
+/// Checks all requirements. Returns an empty list if they are all met.
 pub async fn examine() -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut say = |text: String| findings.push(Finding(text));
@@ -67,7 +67,7 @@ pub async fn examine() -> Vec<Finding> {
     findings
 }
 
-/// Makes the smallest lab there is and tries in it what the big one needs.
+/// Creates a minimal lab and tests the features that the full lab needs.
 async fn try_in_namespaces() -> Vec<Finding> {
     let mounted = down::netns_is_mounted();
     let [a, b] = netns_names();
@@ -81,10 +81,10 @@ fn netns_names() -> [String; 2] {
     ["a", "b"].map(|end| format!("hf-doctor-{me}-{end}"))
 }
 
-/// Removes what an examination tries things in, also one that was cut off; `mounted`: whether the
-/// folder of namespaces was a mount point before. Asking once more than needed does no harm.
+/// Removes the namespaces of a check, even an interrupted one. `mounted` indicates whether the namespace directory was
+/// a mount point beforehand. This function is idempotent.
 pub async fn clean_up(mounted: bool) {
-    // More than once: an `ip` that was under way when it was cut off may add one behind us.
+    // Repeat, because an `ip` command that was running at the interruption may still add a namespace.
     for round in 0..3 {
         if round > 0 {
             tokio::time::sleep(Duration::from_millis(20)).await;

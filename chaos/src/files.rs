@@ -1,4 +1,4 @@
-//! Files that outlive us: written whole, and owned by whoever called sudo.
+//! Output files. They are written whole and are owned by the user who invoked sudo.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ pub fn write_for_caller(file: &Path, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// Removes a file; one that is not there is no error.
+/// Removes a file. A missing file is not an error.
 pub fn remove(file: &Path) -> Result<()> {
     match std::fs::remove_file(file) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -38,7 +38,7 @@ pub fn kept_logs() -> Option<std::path::PathBuf> {
     build.join("CACHEDIR.TAG").is_file().then(|| build.join("chaos-logs"))
 }
 
-/// Copies what can be read of a run's folder (logs and configurations, no data) to `to`.
+/// Copies the logs and configuration files, but not the data, from a run's directory to `to`.
 pub fn copy_logs(from: &Path, to: &Path) -> Result<()> {
     for machine in std::fs::read_dir(from)?.flatten() {
         let Ok(files) = std::fs::read_dir(machine.path()) else { continue };

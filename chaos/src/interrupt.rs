@@ -1,4 +1,4 @@
-//! Work that is cleaned up after: when it fails, when it panics, when somebody presses Ctrl-C.
+//! Runs work so that cleanup can follow an error, a panic or Ctrl-C.
 
 use anyhow::{Result, anyhow};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -6,14 +6,14 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 /// How work ended.
 #[derive(Debug)]
 pub enum Outcome<T> {
-    /// By itself, or by a panic (an error).
+    /// The work completed. A panic is reported as an error.
     Done(Result<T>),
-    /// A signal ended it: the exit code to give.
+    /// A signal interrupted the work. The value is the exit code to use.
     Interrupted(u8),
 }
 
-/// Does the work until it ends or a signal comes. From here on the signals end nothing by
-/// themselves, so the cleaning up that follows is not cut off by a second Ctrl-C.
+/// Runs `work` until it completes or a signal arrives. The signals no longer terminate the process afterwards, so a
+/// second Ctrl-C does not interrupt the cleanup.
 pub async fn guarded<T: 'static>(
     work: impl Future<Output = Result<T>> + 'static,
 ) -> Result<Outcome<T>> {

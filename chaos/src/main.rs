@@ -32,7 +32,7 @@ fn main() -> ExitCode {
         Ok(arguments) => arguments,
         Err(error) => {
             error.print().ok();
-            // Help is an error to the parser; 2 is taken, it is a verdict.
+            // The parser returns help as an error. Exit code 2 is reserved for a verdict.
             return ExitCode::from(if error.use_stderr() { NOT_BEGUN } else { 0 });
         }
     };
@@ -111,8 +111,8 @@ async fn doctor() -> Result<ExitCode> {
     Ok(ExitCode::FAILURE)
 }
 
-/// Fails with everything that this machine lacks, and tells of labs that were left behind. What it
-/// tries things in has to be cleaned up after ([`doctor::clean_up`]), also when it is cut off.
+/// Fails with a list of all unmet requirements, and reports labs that were left behind. The caller must remove the
+/// check's namespaces with [`doctor::clean_up`], even if it is interrupted.
 async fn ready_for_a_lab() -> Result<()> {
     let findings = doctor::examine().await;
     if !findings.is_empty() {
@@ -177,7 +177,7 @@ async fn lab_up(up: LabUp) -> Result<ExitCode> {
             println!("The consoles are at {consoles}");
         }
         match owner {
-            // From here on it is nobody's leftover.
+            // From now on the lab does not count as left behind.
             None => raised.standing = true,
             Some(owner) => {
                 ensure!(started(owner.0)? == owner.1, "process {} is another one now", owner.0);
@@ -209,7 +209,7 @@ fn started(pid: u32) -> Result<u64> {
     lab::spawn::start_time(pid).with_context(|| format!("there is no process {pid} (--owner)"))
 }
 
-/// Keeps logs of a run where version control ignores them, and says where.
+/// Saves a run's logs in a directory that version control ignores, and prints its path.
 fn keep_logs(from: &Path, to: Option<&Path>, run: &str) {
     let Some(to) = to.map(Path::to_owned).or_else(|| Some(files::kept_logs()?.join(run))) else {
         return;
@@ -244,7 +244,7 @@ async fn lab_down(what: LabDown) -> Result<()> {
     Ok(())
 }
 
-/// What cannot be removed does not keep the rest from going.
+/// Removes stale runs and leftovers. A failure to remove one does not stop the removal of the others.
 async fn lab_down_stale() -> Result<()> {
     let (runs, leftovers) = (down::stale_runs(), leftovers::find());
     if runs.is_empty() && leftovers.is_empty() {

@@ -1,5 +1,5 @@
-//! The lab's ground (everything but the cluster) on this kernel: it comes up, works, and leaves nothing
-//! behind. Needs root; `tests/run.sh` sees to that.
+//! Checks on this kernel that the lab without a cluster comes up, works, and leaves nothing behind. Needs root, which
+//! `tests/run.sh` provides.
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -75,7 +75,7 @@ fn up(lab: &Path) -> Command {
     command
 }
 
-/// Takes the lab away when the test is over, also when it fails.
+/// Removes the lab when the test ends, even if it fails.
 struct Down<'a>(&'a Path);
 
 impl Drop for Down<'_> {
@@ -85,7 +85,7 @@ impl Drop for Down<'_> {
 }
 
 #[test]
-fn the_ground_works_and_leaves_nothing_behind() {
+fn lab_without_cluster_works_and_cleans_up() {
     if !privileged() {
         return;
     }
@@ -148,7 +148,7 @@ fn the_ground_works_and_leaves_nothing_behind() {
 }
 
 #[test]
-fn an_interrupted_one_cleans_up_and_a_killed_one_is_found() {
+fn interrupted_lab_cleans_up_and_killed_lab_is_listed() {
     if !privileged() {
         return;
     }
@@ -171,7 +171,7 @@ fn an_interrupted_one_cleans_up_and_a_killed_one_is_found() {
         text("kill", &[&format!("-{signal}"), &child.id().to_string()]);
         let status = child.wait().unwrap();
         if status.success() {
-            // It was faster than the signal; the lab stands and is taken away as usual.
+            // Setup finished before the signal arrived, so remove the running lab as usual.
             drop(Down(&lab));
             continue;
         }

@@ -1,5 +1,5 @@
-//! The page of a report in a real browser: it shows its plots, its numbers are those of the report, and
-//! nothing complains.
+//! Opens the report page in a real browser and checks that it shows its plots, that its numbers match the report, and
+//! that the console stays empty.
 
 #[path = "page/fixture.rs"]
 mod fixture;
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 const CHAOS: &str = env!("CARGO_BIN_EXE_holdfast-chaos");
-/// On a busy machine a browser takes its time.
+/// The deadline is generous because a browser is slow on a busy machine.
 const DEADLINE: Duration = Duration::from_secs(600);
 /// One browser at a time.
 static BROWSER: Mutex<()> = Mutex::new(());
@@ -25,8 +25,8 @@ struct Seen {
     console: Vec<String>,
 }
 
-/// Looks at the page from within: each plot's shapes and where they are, the numbers in the tables, what
-/// the script says under the pointer.
+/// A script that inspects the page: each plot's shapes and positions, the numbers in the tables, and the values that
+/// the page displays under the pointer.
 const LOOK: &str = r#"<script>addEventListener("load", () => {
   const plots = [...document.querySelectorAll("svg.plot")].map((plot) => {
     const box = plot.viewBox.baseVal, on = plot.getBoundingClientRect();
@@ -74,7 +74,7 @@ const LOOK: &str = r#"<script>addEventListener("load", () => {
   document.body.append(look);
 });</script>"#;
 
-/// Opens a page in Chromium. It ends by itself, or is ended.
+/// Opens a page in Chromium, which is killed if it does not exit by itself.
 fn open(page: &str, dir: &Path, width: u32) -> Seen {
     let _alone = BROWSER.lock().unwrap_or_else(PoisonError::into_inner);
     let file = dir.join("looked-at.html");
@@ -119,7 +119,7 @@ fn page_of(report: &Value, dir: &Path) -> String {
     std::fs::read_to_string(dir.join("report.html")).unwrap()
 }
 
-/// Runs that passed are folded away, and so are losses that had an excuse; what is not shown has no place.
+/// Expands passed runs and permitted losses, which are collapsed by default. Hidden elements have no coordinates.
 fn unfolded(page: &str) -> String {
     page.replace("<details class=\"run\"", "<details open class=\"run\"")
         .replace("<details class=\"losses\">", "<details open class=\"losses\">")
@@ -130,7 +130,7 @@ fn texts(row: &Value) -> Vec<String> {
     cells.map(|cell| cell.as_str().unwrap().trim().to_owned()).collect()
 }
 
-/// Classes of what a time line and the stalls of a step show.
+/// The CSS classes expected in a timeline and in a step's stall plot.
 type Shown = [&'static str; 2];
 /// A run in which everything happens.
 const EVERYTHING: Shown = [
@@ -138,16 +138,16 @@ const EVERYTHING: Shown = [
      busy axis",
     "q-calm q-before q-during q-moved q-after aim grid",
 ];
-/// One whose steps do not all have an aim.
+/// A run in which some steps have no stall target.
 const WITHOUT_AIMS: Shown = [EVERYTHING[0], "q-calm q-before q-during q-moved q-after grid"];
-/// A real one, whose tables are alike, and whose steps do not all move connections.
+/// A real run, in which all directors' tables agree and some steps move no connections.
 const OF_A_LAB: Shown = [
     "kind stall-max stall-p99 fault fault-now fault-name announced withdrawn plan busy axis",
     "q-calm q-before q-during q-after grid",
 ];
 
-/// All plots, each with everything that it shall show, and nothing outside of it: a time line for each run,
-/// and stalls for each of its steps, so many of them.
+/// Asserts that every plot exists, shows the expected classes and draws nothing outside its area. Each run has a
+/// timeline and one stall plot per step. `steps` gives the number of steps of each run.
 fn whole(seen: &Seen, steps: &[usize], [timeline, stalls]: Shown) {
     assert_eq!(seen.console, [] as [&str; 0]);
     let plots = seen.found["plots"].as_array().unwrap();
@@ -167,7 +167,7 @@ fn whole(seen: &Seen, steps: &[usize], [timeline, stalls]: Shown) {
     assert_eq!(seen.found["scrolls"], false, "wide parts scroll by themselves, the page does not");
 }
 
-/// These rows are in the tables of this class.
+/// Asserts that the tables of class `table` contain `rows`.
 fn has_rows(seen: &Seen, table: &str, rows: fixture::Rows) {
     let found = seen.found["rows"].as_array().unwrap();
     for (fault, cohort, cells) in rows {
@@ -242,9 +242,9 @@ fn a_matrix_has_all_its_runs_and_their_sum() {
     }
 }
 
-/// What a real matrix looks like: more faults, directors and changes than anybody makes up.
+/// A real matrix has more faults, directors and changes than a synthetic fixture.
 #[test]
-fn a_matrix_of_a_lab_is_drawn_as_a_whole() {
+fn real_matrix_is_drawn_completely() {
     let dir = tempfile::tempdir().unwrap();
     let report = fixture::of_a_lab();
     let page = unfolded(&page_of(&report, dir.path()));
@@ -289,7 +289,7 @@ fn a_matrix_of_a_lab_is_drawn_as_a_whole() {
 }
 
 #[test]
-fn two_thousand_losses_are_all_there_and_folded_away_by_fate() {
+fn two_thousand_losses_are_listed_in_collapsed_groups() {
     let dir = tempfile::tempdir().unwrap();
     let page = page_of(&fixture::many_lost(), dir.path());
     assert!(page.len() < 1_000_000, "{} bytes", page.len());
@@ -305,7 +305,7 @@ fn two_thousand_losses_are_all_there_and_folded_away_by_fate() {
         assert_eq!((&fate["fault"], &fate["rows"]), (&"kill-all".into(), &count.into()));
         let summary = fate["summary"].as_str().unwrap();
         assert!(summary.starts_with(&format!("{count} {how} {error}")), "{summary}");
-        // What is folded away costs nothing to open.
+        // Collapsed groups do not slow down opening the page.
         assert_eq!(fate["shown"], if excused { 0.into() } else { Value::from(count) }, "{summary}");
     }
     let text = seen.found["text"].as_str().unwrap();
@@ -350,7 +350,7 @@ fn a_run_that_broke_off_has_a_page_too() {
 
 /// The checks above can fail.
 #[test]
-fn what_is_wrong_with_a_page_is_seen() {
+fn checks_detect_broken_page() {
     let dir = tempfile::tempdir().unwrap();
     let page = page_of(&fixture::report(), dir.path());
     let wrong = r#"<svg class="plot" viewBox="0 0 10 10"><path class="lost" d="M50 50H60"/></svg>
@@ -361,7 +361,7 @@ fn what_is_wrong_with_a_page_is_seen() {
     assert_eq!(plots.last().unwrap()["outside"].as_array().unwrap().len(), 1);
 }
 
-/// Rules change; a page tells of a run what its verdict did, or it is not made.
+/// Rules change over time. A page must agree with the run's original verdict, or it is not generated.
 #[test]
 fn an_older_report_gets_no_page_that_contradicts_its_verdict() {
     let dir = tempfile::tempdir().unwrap();
@@ -387,7 +387,7 @@ fn an_older_report_gets_no_page_that_contradicts_its_verdict() {
 }
 
 #[test]
-fn what_is_no_report_is_refused() {
+fn invalid_report_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("report.json");
     std::fs::write(&file, "{}").unwrap();

@@ -1,4 +1,4 @@
-//! Where the names in a time line go, so that none covers another. Pure.
+//! Places the labels of a timeline so that they do not overlap. Pure.
 
 use super::lanes::Span;
 use super::scale::Linear;
@@ -30,20 +30,20 @@ pub fn label_rows(faults: &[Fault], x: &Linear) -> Vec<(usize, bool)> {
     rows
 }
 
-/// From where to where a label goes: it ends at the plot's edge at the latest.
+/// The start and end coordinates of a label, shifted if necessary to stay within the plot.
 pub fn label_place(from: f64, text: &str) -> (f64, f64) {
     let width = text_width(text);
     let from = from.min(RIGHT - width).max(LEFT);
     (from, from + width)
 }
 
-/// Its number, what it is, and about whom.
+/// A fault's label: its number, kind and target.
 pub fn fault_name(index: usize, fault: &Fault) -> String {
     format!("{} {} {}", index + 1, fault.kind, fault.target)
 }
 
-/// The first row that is free for each; those that are under way at the same time have rows of their own,
-/// with room for a name beside a short one.
+/// Assigns each planned change the first free row. Concurrent changes get separate rows, and a short change reserves
+/// room for its label beside it.
 pub fn rows_of(planned: &[Span<String>], x: &Linear) -> Vec<usize> {
     let mut taken: Vec<f64> = Vec::new();
     let mut rows = Vec::new();
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_would_cover_each_other_have_rows_of_their_own_or_are_numbers() {
+    fn overlapping_labels_get_separate_rows_or_numbers() {
         let x = Linear::new((0.0, 100_000.0), (LEFT, RIGHT));
         let rows = |begins: &[u64]| {
             let faults: Vec<Fault> = begins.iter().map(|at| fault(*at)).collect();
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_at_the_same_time_are_drawn_one_below_the_other() {
+    fn concurrent_changes_get_separate_rows() {
         let x = Linear::new((0.0, 100_000.0), (LEFT, RIGHT));
         let span = |from, until| Span { from, until, what: "drain d1".to_owned() };
         assert_eq!(

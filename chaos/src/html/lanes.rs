@@ -1,30 +1,30 @@
-//! From what the directors said to spans of time: what each was doing, who led, which tables. Pure.
+//! Converts the directors' status history into time spans of their state, the leaders and the tables in use. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::scenario::report::{Lane, Said};
 
-/// A span of time in which something was so.
+/// A time span during which a value was constant.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Span<T> {
     /// From when (ms since the run began).
     pub from: u64,
     /// Until when.
     pub until: u64,
-    /// What.
+    /// The value.
     pub what: T,
 }
 
 /// What a director was doing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Doing {
-    /// It had not answered yet: it was not started.
+    /// The director had not been started and had never replied.
     NotThere,
     /// It did not answer.
     Silent,
-    /// It answered, and the router was not told to use it: it joins, drains, or is not ready.
+    /// The director replied but announced no routes, because it was joining, draining or not ready.
     Withdrawn,
-    /// It was announced, only that another path is better.
+    /// The director announced less preferred routes.
     Worse,
     /// It was announced.
     Announced,
@@ -33,13 +33,13 @@ pub enum Doing {
 /// What a director was doing, in words and as a class.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Told {
-    /// What.
+    /// The state.
     pub doing: Doing,
-    /// The same in words.
+    /// The state as text.
     pub words: String,
 }
 
-/// What a director was doing from its first word to the end of the run.
+/// A director's states from its first sample to the end of the run.
 pub fn doing(lane: &Lane, end: u64) -> Vec<Span<Told>> {
     let first = lane.changes.iter().position(|c| c.said.is_some());
     let first_ms = first.map_or(0, |first| lane.changes[first].at_ms);
@@ -58,7 +58,7 @@ pub fn doing(lane: &Lane, end: u64) -> Vec<Span<Told>> {
             _ => Doing::Withdrawn,
         };
         let ready = if said.ready { "" } else { ", not ready" };
-        // What operators want of it says more than what BIRD shows, unless that is the usual.
+        // The administrative state is more informative than the announcement, unless it is the usual `active`.
         let words = if state == "active" {
             format!("{shown}{ready}")
         } else {
@@ -81,7 +81,7 @@ pub struct Tables {
     pub differs: bool,
 }
 
-/// The tables of each director; none: unknown.
+/// The tables of each director over time. `None` means unknown.
 pub fn tables(lanes: &[Lane], end: u64) -> Vec<Vec<Span<Option<Tables>>>> {
     let of = |said: &Said| Some((said.revision?, said.health_version?, said.table_hash?));
     let mut hashes: BTreeMap<(u64, u64), BTreeSet<u64>> = BTreeMap::new();
@@ -97,10 +97,10 @@ pub fn tables(lanes: &[Lane], end: u64) -> Vec<Vec<Span<Option<Tables>>>> {
     lanes.iter().map(|lane| spans(lane, end, tables)).collect()
 }
 
-/// Who led the control group, and in which term.
+/// The leader of the control group and its term.
 pub type Leader = Option<(String, u64)>;
 
-/// The leader of the control group: of all that is said at a time, the highest term counts.
+/// The leader of the control group over time. If the directors disagree, the highest term wins.
 pub fn leaders(lanes: &[Lane], end: u64) -> Vec<Span<Leader>> {
     together(lanes, end, |said| {
         let best = said.filter_map(|(_, s)| Some((s.term?, s.leader.clone()))).max();
@@ -108,7 +108,7 @@ pub fn leaders(lanes: &[Lane], end: u64) -> Vec<Span<Leader>> {
     })
 }
 
-/// How many session groups each director led, by its own word; in the order of the lanes.
+/// How many session groups each director reported leading, in the order of `lanes`.
 pub fn led(lanes: &[Lane], end: u64) -> Vec<Span<Vec<u32>>> {
     together(lanes, end, |said| {
         let mut led = vec![0; lanes.len()];
@@ -124,7 +124,7 @@ pub fn elections(lanes: &[Lane], end: u64) -> Vec<u64> {
     let mut rises = Vec::new();
     for span in terms {
         if span.what > highest {
-            // The first is no election that was seen.
+            // The first value is the initial state, not an observed election.
             if highest > 0 {
                 rises.push(span.from);
             }
@@ -134,7 +134,7 @@ pub fn elections(lanes: &[Lane], end: u64) -> Vec<u64> {
     rises
 }
 
-/// Planned changes under way, each as a span; as the directors with the newest term say.
+/// The planned changes as spans, as reported by the directors with the newest term.
 pub fn planned(lanes: &[Lane], end: u64) -> Vec<Span<String>> {
     let all = together(lanes, end, |said| {
         let newest = said.max_by_key(|(_, s)| (s.term, s.revision));
@@ -152,7 +152,7 @@ pub fn planned(lanes: &[Lane], end: u64) -> Vec<Span<String>> {
     done
 }
 
-/// Spans of one director; neighbours that say the same are one.
+/// The spans of one director. Adjacent spans with equal values are merged.
 fn spans<T: PartialEq>(
     lane: &Lane,
     end: u64,
@@ -169,7 +169,7 @@ fn spans<T: PartialEq>(
     spans
 }
 
-/// Spans of all directors together: what follows from everything that is said at a time.
+/// The spans of a value that is computed from the status of all directors at each point in time.
 fn together<T: PartialEq>(
     lanes: &[Lane],
     end: u64,
@@ -252,10 +252,10 @@ mod tests {
     }
 
     #[test]
-    fn the_highest_term_tells_who_leads() {
+    fn highest_term_determines_leader() {
         let lanes = [
             lane("d1", &[(0, says("d1", 1, 7)), (50, None)]),
-            // It still believes in d1 for a while.
+            // d2 still reports d1 as the leader for a while.
             lane("d2", &[(10, says("d1", 1, 7)), (70, says("d2", 2, 7)), (90, says("d2", 3, 7))]),
         ];
         let leaders = plain(&leaders(&lanes, 100));
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_of_one_revision_that_differ_are_told() {
+    fn differing_tables_of_one_revision_are_flagged() {
         let same = [lane("d1", &[(0, says("d1", 1, 7))]), lane("d2", &[(10, says("d1", 1, 7))])];
         let of = |lanes: &[Lane]| -> Vec<Vec<bool>> {
             let tables = tables(lanes, 100);
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_said_beyond_the_end() {
+    fn changes_after_the_end_are_ignored() {
         let late = lane("d1", &[(0, None), (150, says("d1", 1, 7))]);
         assert_eq!(plain(&doing(&late, 100)).len(), 1);
         assert!(leaders(&[late], 100).iter().all(|s| s.until <= 100));

@@ -1,4 +1,4 @@
-//! What became of each lost connection: those of one fate together, and one by one for those who ask.
+//! The section about lost connections. They are grouped by cause, and each group can be expanded into a list.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -7,19 +7,19 @@ use super::text::{escape, number};
 use crate::scenario::faults::{excess, refusal};
 use crate::scenario::report::{How, LostConnection, Report, StepReport};
 
-/// A group that is held against the run shows its connections at once, if it has no more than these.
+/// A group that counts against the run is expanded by default if it has at most this many connections.
 const SHOWN: usize = 50;
 
-/// Whether the rules have room for a loss.
+/// Whether the rules permit a loss.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Standing {
-    /// They have none.
+    /// The loss is not permitted.
     Held,
-    /// There are more of its age than may be, and nobody can say which is one too many.
+    /// Its age group has more losses than permitted, and the excess cannot be attributed to particular connections.
     TooMany,
-    /// No more than may be.
+    /// The loss is within the permitted share.
     Within,
-    /// It could not live.
+    /// The loss was unavoidable.
     Excused,
 }
 
@@ -28,7 +28,7 @@ enum Standing {
 struct Fate<'a> {
     standing: Standing,
     how: How,
-    /// What whoever noticed said.
+    /// The error message.
     error: &'a str,
     /// What may be lost, and why.
     why: &'a str,
@@ -87,7 +87,7 @@ fn standing(step: &StepReport, lost: &LostConnection) -> Standing {
     }
     let Some(age) = step.ages.iter().find(|a| a.age == lost.age) else { return Standing::Held };
     if lost.how == How::NotOpened {
-        // Older programs held none against a run.
+        // Older versions counted no failed connect against a run.
         return if age.refused > 0 { Standing::Held } else { Standing::Within };
     }
     let alike = |l: &&LostConnection| !l.excused && l.age == lost.age && l.how != How::NotOpened;
@@ -98,7 +98,7 @@ fn standing(step: &StepReport, lost: &LostConnection) -> Standing {
     }
 }
 
-/// What was said of a loss, and what is besides worth knowing of this one alone.
+/// Splits a loss's error into the common message and the suffix that is specific to this connection.
 fn plain(lost: &LostConnection) -> (&str, &str) {
     let at = lost.error.find(" (opened after ").unwrap_or(lost.error.len());
     lost.error.split_at(at)
@@ -113,7 +113,7 @@ fn sum(step: &StepReport) -> String {
     told.collect::<Vec<_>>().join("; ")
 }
 
-/// The same of those that were opened.
+/// Like `sum`, but only for connections that were established.
 fn sum_of_opened(step: &StepReport) -> String {
     let mut fates: BTreeMap<How, u64> = BTreeMap::new();
     let opened = || step.lost.iter().filter(|l| l.how != How::NotOpened);
@@ -131,7 +131,7 @@ fn sum_of_opened(step: &StepReport) -> String {
     format!("{} lost; {of}{}", number(all.max(listed)), told.join(", "))
 }
 
-/// The word of the report for a fate.
+/// The report's name for a cause of loss.
 fn word(how: How) -> String {
     let word = serde_json::to_value(how).ok();
     word.and_then(|w| w.as_str().map(str::to_owned)).unwrap_or_default()
@@ -223,7 +223,7 @@ mod tests {
         StepReport { ages, lost: lost.to_vec(), ..StepReport::of_a_crash() }
     }
 
-    /// Each group: its standing, its fate, and how many it has.
+    /// Returns the classification, cause and size of each group.
     fn groups(step: StepReport) -> Vec<(String, String, usize)> {
         let html = fates(&Report { steps: vec![step], ..Report::default() });
         let word = |text: &str| text.split('"').next().unwrap().to_owned();
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn those_of_one_fate_are_together_and_what_is_held_against_the_run_is_first() {
+    fn losses_are_grouped_by_cause_failures_first() {
         let young = |how, error, excused| lost(Age::Young, how, error, excused);
         let all = [
             young(How::Silence, "it fell silent", true),
@@ -255,14 +255,14 @@ mod tests {
     }
 
     #[test]
-    fn who_is_one_too_many_is_not_known_of_a_share() {
+    fn excess_over_share_is_not_attributed_individually() {
         let two = [(); 2].map(|()| lost(Age::Young, How::Silence, "it fell silent", false));
         let standing = |excess| groups(step(Age::Young, excess, &two))[0].0.clone();
         assert_eq!([0, 1, 2].map(standing), ["within", "too-many", "held"]);
     }
 
     #[test]
-    fn all_of_them_are_there() {
+    fn all_losses_are_listed() {
         let many = vec![lost(Age::Young, How::Reset, "reading: reset", true); 2_000];
         let of = |step| fates(&Report { steps: vec![step], ..Report::default() });
         let html = of(step(Age::Young, 0, &many));

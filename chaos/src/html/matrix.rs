@@ -9,7 +9,7 @@ use super::{Head, queries, run, section, tables, word};
 use crate::scenario::report::{MatrixReport, Report, Verdict};
 use crate::scenario::toll::Toll;
 
-/// What stands at the top.
+/// The page header.
 pub fn head(report: &MatrixReport) -> Head {
     let seeds: BTreeSet<u64> = report.runs.iter().map(|r| r.seed).collect();
     let seeds: Vec<String> = seeds.iter().map(u64::to_string).collect();
@@ -76,7 +76,7 @@ fn verdict(report: &Report) -> String {
     format!("<span class=\"verdict small {}\">{word}</span>", word.to_lowercase())
 }
 
-/// The command that repeats this lab alone; older programs told of each lab the command of all of them.
+/// The command that repeats only this lab. Older versions stored the command of the whole matrix for each lab.
 fn repeats(report: &Report) -> Option<&str> {
     Some(report.environment.command.as_str()).filter(|command| command.starts_with("make "))
 }

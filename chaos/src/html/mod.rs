@@ -1,5 +1,5 @@
-//! The report as a page: one file that needs nothing else, drawn here, so that it shows the same
-//! everywhere. The little script in it only tells numbers under the pointer and switches the colours.
+//! Renders the report as a self-contained HTML page. The plots are drawn here, so they look the same everywhere. The
+//! page's small script only displays the values under the pointer and switches the colours.
 
 mod labels;
 mod lanes;
@@ -25,7 +25,7 @@ use crate::files;
 use crate::scenario::report::{MatrixReport, Report, Verdict};
 use crate::scenario::table::word;
 
-/// Makes the page of a report in a file, of a run or of a matrix; gives where it is.
+/// Renders the report file of a run or a matrix as a page. Returns the page's path.
 pub fn of_file(report: &Path, to: Option<&Path>) -> Result<PathBuf> {
     let name = report.display();
     let json = std::fs::read_to_string(report).with_context(|| format!("reading {name}"))?;
@@ -45,7 +45,7 @@ pub fn of_file(report: &Path, to: Option<&Path>) -> Result<PathBuf> {
     Ok(to)
 }
 
-/// Where the page of a report is, unless something else is said.
+/// The default path of a report's page.
 pub fn beside(report: &Path) -> PathBuf {
     report.with_extension("html")
 }
@@ -61,7 +61,7 @@ pub fn of_matrix(report: &MatrixReport) -> String {
     page(report.verdict, &matrix::head(report), &matrix::body(report))
 }
 
-/// What stands at the top of a page.
+/// The header of a page.
 struct Head {
     /// Which run it was.
     kicker: String,

@@ -1,5 +1,5 @@
-//! Reports of older programs. They do not say which losses were held against a run, and by today's rules
-//! others might be: a page never tells of a failed run what its verdict did not. Pure.
+//! Completes reports from older versions. They do not record which losses counted against a run, and today's rules
+//! could give a different answer. A page must never blame a run for losses that its verdict did not count. Pure.
 
 use anyhow::{Result, bail};
 
@@ -7,19 +7,19 @@ use crate::scenario::faults::{Rule, rule};
 use crate::scenario::report::{AgeReport, MatrixReport, Report, StepReport, Verdict};
 use crate::scenario::steps::StepName;
 
-/// Says what is missing in the report of a run as far as its verdict tells it.
+/// Fills in the missing fields of a run's report, as far as they follow from its verdict.
 pub fn complete(report: &mut Report) -> Result<()> {
     let failed = report.verdict == Verdict::Fail;
     for step in &mut report.steps {
         let name = step.name;
-        // They told how far apart its route changes were; when they came is when it had its effect.
+        // Older versions recorded the span of the route changes. The routes moved when the step took effect.
         if name == StepName::CutOff && step.ages.iter().all(|age| age.silent_reset.is_none()) {
             step.routes_moved_ms = step.routes_moved_ms.map(|_| step.took_s.ms);
         }
         for age in step.ages.iter_mut().filter(|age| age.excess.is_none()) {
             let nothing = rule(name, age.age) == Rule::Nothing;
             age.excess = Some(match (failed, nothing) {
-                // Whatever was lost, it was not held against it.
+                // The run did not fail, so no loss counted against it.
                 (false, _) => 0,
                 (true, true) => age.lost,
                 (true, false) if age.lost == 0 => 0,
@@ -31,14 +31,14 @@ pub fn complete(report: &mut Report) -> Result<()> {
                     name.name()
                 ),
             });
-            // Nothing else failed for it in those days.
+            // In older versions, failed connects failed only planned changes.
             age.refused = if failed && name.is_planned() { age.unconnected } else { 0 };
         }
     }
     Ok(())
 }
 
-/// The same of a matrix, and of its sums.
+/// Completes every run of a matrix, and the matrix's totals.
 pub fn complete_all(report: &mut MatrixReport) -> Result<()> {
     report.runs.iter_mut().try_for_each(complete)?;
     for fault in &mut report.faults {
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_held_against_a_run_that_its_verdict_did_not() {
+    fn completed_report_agrees_with_its_verdict() {
         let of = |verdict, name, age, lost| completed(older(verdict, name, age, lost));
         // By today's rule two of ten are too many.
         let passed = of(Verdict::Pass, StepName::KillDaemon, Age::Young, 2);
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_report_says_stays_as_it_is() {
+    fn existing_fields_are_not_overwritten() {
         let mut report = older(Verdict::Fail, StepName::KillDaemon, Age::Young, 2);
         report.steps[0].ages[0].excess = Some(1);
         report.steps[0].ages[0].refused = 2;
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn when_routes_moved_is_not_how_far_apart_they_did() {
+    fn old_route_span_becomes_time_to_effect() {
         let mut report = older(Verdict::Pass, StepName::CutOff, Age::Long, 0);
         report.steps[0].took_s = Seconds { ms: 5_200 };
         report.steps[0].routes_moved_ms = Some(0);

@@ -1,5 +1,4 @@
-//! Stalls of the connections around one step as a drawing: for each share of them the stall that it did
-//! not exceed.
+//! Draws the stall quantiles of the connections around one step.
 
 use super::scale::{Millis, Tail};
 use super::svg::{Anchor, Svg};
@@ -57,7 +56,7 @@ pub fn draw(
         Anchor::Middle,
         "% of the connections stalled no longer",
     );
-    // The aim: a mark where the 99th percentile should stay below.
+    // Mark the target for the 99th percentile.
     if let Some(ms) = aim_ms {
         let (at, aim) = (x.at(0.99), y.at(ms));
         svg.line("aim", &[(at - 16.0, aim), (at + 16.0, aim)]);
@@ -75,7 +74,7 @@ pub fn draw(
     svg.end("quantiles", &label, " data-plot=\"stalls\"")
 }
 
-/// A stair: each bucket is as wide as its share, and as high as its value.
+/// A step curve in which each bucket's width is its share and its height is its value.
 fn curve(distribution: &Distribution, x: &Tail, y: &Millis) -> Vec<(f64, f64)> {
     let mut points = Vec::new();
     let (mut seen, count) = (0, distribution.count.max(1) as f64);

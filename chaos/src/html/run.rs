@@ -8,7 +8,7 @@ use crate::scenario::again::checkout;
 use crate::scenario::report::{Report, Verdict};
 use crate::scenario::toll::Toll;
 
-/// What is said of the ages and of what a fault may cost.
+/// The explanation of the age groups and of permitted losses.
 pub const AGES: &str = "By age when the fault came: <b>long</b> (older than <code>replicate-after</code> \
     and a second), <b>young</b> (from 50 ms), <b>newborn</b>, and those opened <b>later</b>, while it went \
     on. <b>Moved</b> are those that changed director, at the router, be it for a while. <b>Reset</b> are those \
@@ -19,7 +19,7 @@ pub const AGES: &str = "By age when the fault came: <b>long</b> (older than <cod
     that was gone; what takes 10 s to open (<code>kill-all</code>: 40 s) was not opened. A share with &lt; is a bound: none of \
     <i>n</i> was lost, so the true share is below 3/<i>n</i> with 95 % confidence.";
 
-/// What stands at the top.
+/// The page header.
 pub fn head(report: &Report) -> Head {
     let e = &report.environment;
     let mut toll = Toll::default();
@@ -45,7 +45,7 @@ fn headline(report: &Report, toll: &Toll) -> String {
     sentence(toll, report.verdict, report.steps.len() as u64)
 }
 
-/// What faults cost, in sentences, which the reason of the verdict follows.
+/// Summarizes the losses in sentences, which precede the verdict's reason.
 pub fn sentence(toll: &Toll, verdict: Verdict, faults: u64) -> String {
     let each = if faults == 1 { "" } else { " (each counts once a fault)" };
     let faults = match faults {
@@ -81,7 +81,7 @@ pub fn sentence(toll: &Toll, verdict: Verdict, faults: u64) -> String {
     }
 }
 
-/// The reason of a verdict; that of an older report does not tell what may be lost and was.
+/// The verdict's reason. Appends the permitted losses if they are missing, as in an older report.
 pub fn reason(reason: &str, verdict: Verdict, toll: &Toll) -> String {
     let ending = toll.ending();
     match verdict == Verdict::Pass && !reason.contains(&ending) {
@@ -90,7 +90,7 @@ pub fn reason(reason: &str, verdict: Verdict, toll: &Toll) -> String {
     }
 }
 
-/// Everything but where it ran.
+/// All sections except the environment.
 pub fn body(report: &Report) -> String {
     let mut html = String::new();
     if !report.steps.is_empty() {
@@ -117,7 +117,7 @@ pub fn environment(report: &Report) -> String {
     section("Where it ran, and how to repeat it", "", &content)
 }
 
-/// A command, and where it repeats what it did.
+/// Renders the repeat command and the checkout in which to run it.
 pub fn again(commit: &str, command: &str) -> String {
     let (checkout, command) = (escape(&checkout(commit)), escape(command));
     format!("<p class=\"note\">Again, {checkout}:</p><pre class=\"command\">{command}</pre>")
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_tells_at_the_top_what_it_excused_and_why() {
+    fn passing_header_lists_permitted_losses_with_reasons() {
         let none = AgeReport::new(Age::Young, String::new());
         let young = AgeReport { eligible: 1_700, lost: 1_664, excess: Some(0), ..none };
         let step =

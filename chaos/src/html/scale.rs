@@ -1,6 +1,6 @@
-//! From values to places in a plot. Whatever lies outside is drawn at the edge, so nothing leaves it.
+//! Maps values to plot coordinates. Out-of-range values are clamped to the edge of the plot.
 
-/// Places between two ends, evenly.
+/// A linear scale.
 #[derive(Clone, Copy, Debug)]
 pub struct Linear {
     values: (f64, f64),
@@ -13,7 +13,7 @@ impl Linear {
         Linear { values, places }
     }
 
-    /// Where a value is.
+    /// The coordinate of a value.
     pub fn at(&self, value: f64) -> f64 {
         let (low, high) = self.values;
         let share = if high > low { (value - low) / (high - low) } else { 0.0 };
@@ -39,11 +39,11 @@ fn round_up(step: f64) -> f64 {
     digit.unwrap_or(10.0) * power
 }
 
-/// Milliseconds on a logarithmic scale. What is not noted (below [`FLOOR_MS`]) is on its floor.
+/// A logarithmic scale of milliseconds. Values below [`FLOOR_MS`], which are not recorded, map to its lower end.
 #[derive(Clone, Copy, Debug)]
 pub struct Millis(Linear);
 
-/// Shorter stalls are not told apart.
+/// Shorter stalls are not distinguished.
 pub const FLOOR_MS: u64 = 5;
 
 impl Millis {
@@ -53,7 +53,7 @@ impl Millis {
         Millis(Linear::new(((FLOOR_MS as f64).log10(), top), places))
     }
 
-    /// Where it is.
+    /// The coordinate of a duration.
     pub fn at(&self, ms: u64) -> f64 {
         self.0.at((ms.max(1) as f64).log10())
     }
@@ -71,20 +71,20 @@ impl Millis {
     }
 }
 
-/// Shares from 0 to 1, drawn out towards 1: 0.9, 0.99 and 0.999 are as far from each other.
+/// A scale of quantiles from 0 to 1 that is stretched towards 1, so that 0.9, 0.99 and 0.999 are evenly spaced.
 #[derive(Clone, Copy, Debug)]
 pub struct Tail(Linear);
 
 impl Tail {
-    /// The share at which the scale ends; all beyond is at the edge.
+    /// The length of the scale in decades. Higher quantiles are clamped to the edge.
     const DECADES: f64 = 3.4;
 
-    /// Onto `places`.
+    /// Creates a scale that maps onto `places`.
     pub fn new(places: (f64, f64)) -> Tail {
         Tail(Linear::new((0.0, Tail::DECADES), places))
     }
 
-    /// Where it is.
+    /// The coordinate of a quantile.
     pub fn at(&self, share: f64) -> f64 {
         let left = 1.0 - share;
         let decades = if left > 0.0 { -left.log10() } else { Tail::DECADES };

@@ -1,4 +1,4 @@
-//! A little SVG. What it looks like is the style sheet's business; here are only places and classes.
+//! A minimal SVG writer. It emits only coordinates and classes, and the style sheet defines the appearance.
 
 use std::fmt::Write as _;
 
@@ -12,7 +12,7 @@ pub struct Svg {
     body: String,
 }
 
-/// How a text stands to its place.
+/// The alignment of a text relative to its position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Anchor {
     /// It begins there.
@@ -23,7 +23,7 @@ pub enum Anchor {
     End,
 }
 
-/// The width of a text in the style sheet's size, roughly: to see whether it has room.
+/// The approximate width of a text at the style sheet's font size, for checking whether it fits.
 pub fn text_width(text: &str) -> f64 {
     text.chars().count() as f64 * 6.9
 }
@@ -34,7 +34,7 @@ impl Svg {
         Svg { width, height: 0.0, body: String::new() }
     }
 
-    /// It shall be this high.
+    /// Sets the height of the drawing.
     pub fn height(&mut self, height: f64) {
         self.height = height;
     }
@@ -67,7 +67,7 @@ impl Svg {
         write!(self.body, "<path class=\"{class}\" d=\"M{x:.1} {y:.1}").ok();
         let mut last = (*x, *y);
         for (x, y) in rest {
-            // Horizontal and vertical steps are short to say.
+            // Horizontal and vertical segments have a shorter notation.
             if (y - last.1).abs() < 0.05 {
                 write!(self.body, "H{x:.1}").ok();
             } else if (x - last.0).abs() < 0.05 {
@@ -96,7 +96,7 @@ impl Svg {
         .ok();
     }
 
-    /// Lines and names of a scale of milliseconds.
+    /// Draws the grid lines and labels of a millisecond scale.
     pub fn millis(&mut self, scale: &Millis, left: f64, right: f64) {
         let mut last = f64::INFINITY;
         for (ms, name) in scale.ticks() {
@@ -118,7 +118,7 @@ impl Svg {
         }
     }
 
-    /// The drawing; `label` is what it says to those who do not see it.
+    /// Finishes the drawing. `label` is its description for screen readers.
     pub fn end(self, class: &str, label: &str, attributes: &str) -> String {
         format!(
             "<svg class=\"plot {class}\" viewBox=\"0 0 {:.0} {:.0}\" role=\"img\" aria-label=\"{}\"{attributes}>{}</svg>\n",
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_say_no_more_than_they_must() {
+    fn paths_use_shortest_notation() {
         let mut svg = Svg::new(100.0);
         svg.line("l", &[(0.0, 0.0), (5.0, 0.0), (5.0, 7.0), (6.0, 8.0)]);
         svg.line("l", &[]);

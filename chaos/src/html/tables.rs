@@ -10,7 +10,7 @@ use crate::scenario::report::{
 };
 use crate::scenario::steps::StepName;
 
-/// What became of the connections in each step by age; by kind in a table that opens when asked for.
+/// The results of each step by connection age, and by cohort in a collapsible table.
 pub fn survivors(report: &Report) -> String {
     let mut ages = String::from(AGES_HEAD);
     for (index, step) in report.steps.iter().enumerate() {
@@ -59,7 +59,7 @@ pub fn faults(report: &MatrixReport) -> String {
     html + "</table></div>"
 }
 
-/// Every fault by way of forwarding; nothing where all connections had full NAT.
+/// Every fault by forwarding mode. Empty if all connections used full NAT.
 pub fn modes(report: &MatrixReport) -> String {
     let told: Vec<_> = report.faults.iter().filter(|of| !of.modes.is_empty()).collect();
     let Some(first) = told.first() else { return String::new() };
@@ -93,7 +93,7 @@ const AGES_HEAD: &str = "<div class=\"wide\"><table class=\"whole survivors\"><t
     <th class=\"n\">wrong<br>backend<th class=\"n\">share<br>lost<th class=\"n\">share of<br>moved lost\
     <th class=\"n\">not<br>opened</thead>";
 
-/// The rows of a fault: one for each age that there was.
+/// The rows of a fault, one for each age that occurred.
 fn age_rows(html: &mut String, of: StepName, ages: &[AgeReport], first: &dyn Fn(usize) -> String) {
     let fault = of.name();
     let there: Vec<&AgeReport> = ages.iter().filter(|a| a.eligible + a.unconnected > 0).collect();
@@ -102,7 +102,7 @@ fn age_rows(html: &mut String, of: StepName, ages: &[AgeReport], first: &dyn Fn(
         write!(html, "<tr>{}<td colspan=\"11\" class=\"note\">no connections</tr>", first(1)).ok();
     }
     for (index, age) in there.iter().enumerate() {
-        // A rule is worth its words where something was lost: they have a row of their own.
+        // The rule's text is shown, in a row of its own, only if connections were lost.
         let rows = there.len() + there.iter().filter(|a| a.lost > 0).count();
         let first = if index == 0 { first(rows) } else { String::new() };
         let allowed = rule(of, age.age);
@@ -114,7 +114,7 @@ fn age_rows(html: &mut String, of: StepName, ages: &[AgeReport], first: &dyn Fn(
         };
         let class = |n: u64| if n > 0 { lost } else { "n" };
         let name = age.age.name();
-        // An older program counted those among them that were reset when silence had lost them.
+        // Older versions also counted connections that were reset after they had been lost by silence.
         let at_most = if age.silent_reset.is_none() && age.reset > 0 { "≤ " } else { "" };
         write!(
             html,
@@ -161,7 +161,7 @@ fn fault(index: usize, step: &StepReport, rows: usize) -> String {
         match (step.routes_moved_ms, step.routes_changed) {
             (Some(ms), _) if apart => write!(html, "routes moved within {}", span(ms)).ok(),
             (Some(ms), _) => write!(html, "routes moved after {}", span(ms)).ok(),
-            // Nobody waited for them: some directors wanted no traffic for a while.
+            // The step did not wait for route changes, but some directors shed their traffic temporarily.
             (None, Some(n)) if n > 0 => write!(html, "routes moved {n} times").ok(),
             (None, _) => write!(html, "no route had to move").ok(),
         };
@@ -200,7 +200,7 @@ fn kind_row(html: &mut String, fault: &str, of: &CohortReport, first: &str) {
     .ok();
 }
 
-/// What the numbers speak for: with none of `n` lost, a loss below 3/n (rule of three); else the share.
+/// The loss rate: the upper bound 3/n (rule of three) if none of `n` was lost, otherwise the measured share.
 fn bound(n: u64, lost: u64) -> String {
     match (n, lost) {
         (0, _) => "–".to_owned(),
@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bound_is_the_rule_of_three_or_what_was_lost() {
+    fn bound_is_rule_of_three_or_loss_rate() {
         assert_eq!(bound(400, 0), "&lt; 0.75 %");
         assert_eq!(bound(2, 0), "&lt; 100 %");
         assert_eq!(bound(400, 2), "0.5 % lost");
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_told_that_routes_moved_though_nobody_waited_for_them() {
+    fn unawaited_route_changes_are_reported() {
         let told = |routes_moved_ms, routes_changed| {
             let step = StepReport { routes_moved_ms, routes_changed, ..StepReport::of_a_crash() };
             fault(0, &step, 1)

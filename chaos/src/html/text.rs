@@ -31,7 +31,7 @@ pub fn number(n: u64) -> String {
     text
 }
 
-/// A share as percent with two digits that count: `0.75 %`, `12 %`.
+/// A share as a percentage with two significant digits: `0.75 %`, `12 %`.
 pub fn percent(share: f64) -> String {
     let percent = share * 100.0;
     if percent == 0.0 || percent >= 10.0 {
@@ -42,7 +42,7 @@ pub fn percent(share: f64) -> String {
     format!("{} %", text.trim_end_matches('0').trim_end_matches('.'))
 }
 
-/// Milliseconds as people say them: `7 ms`, `1.6 s`, `14 s`, `2 min 05 s`.
+/// Formats milliseconds as a readable duration: `7 ms`, `1.6 s`, `14 s`, `2 min 05 s`.
 pub fn span(ms: u64) -> String {
     match ms {
         0..1_000 => format!("{ms} ms"),
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn dates_are_those_of_the_calendar() {
+    fn dates_match_the_calendar() {
         assert_eq!(date(0), "1970-01-01 00:00 UTC");
         assert_eq!(date(1_785_674_096_789), "2026-08-02 12:34 UTC");
         assert_eq!(date(1_709_251_199_000), "2024-02-29 23:59 UTC");

@@ -1,5 +1,4 @@
-//! The time line as a drawing: faults shaded through all panels, connections alive, silence, and what the
-//! directors said.
+//! Draws the timeline: faults shaded across all panels, live connections, silence, and the directors' status.
 
 use super::labels::{fault_name, label_place, label_rows, rows_of};
 use super::lanes::{self, Doing, Span};
@@ -13,18 +12,18 @@ pub(super) const LEFT: f64 = 78.0;
 pub(super) const RIGHT: f64 = 948.0;
 /// Between a panel and the title of the next.
 const GAP: f64 = 12.0;
-/// How wide small text is against other text.
+/// The width of small text relative to normal text.
 const SMALL: f64 = 0.9;
 const TITLE: f64 = 18.0;
 const LABEL_ROW: f64 = 16.0;
 
-/// Draws it.
+/// Draws the timeline as SVG.
 pub fn draw(line: &Timeline) -> String {
     let count = line.stalls.max_ms.len();
     let end = line.from_ms + count as u64 * line.every_ms;
     let x = Linear::new((line.from_ms as f64, end as f64), (LEFT, RIGHT));
     let mut drawing = Drawing { line, svg: Svg::new(WIDTH), x, end, y: 4.0 };
-    // Shades go below everything, so they need to know how high it will be.
+    // The shading is drawn beneath everything else, so the total height must be computed first.
     let labels = label_rows(&line.faults, &x);
     let rows = labels.iter().map(|(row, _)| row + 1).max().unwrap_or(0);
     let top = drawing.y + rows as f64 * LABEL_ROW;
@@ -55,7 +54,7 @@ pub fn draw(line: &Timeline) -> String {
     drawing.svg.end("timeline", &label, &attributes)
 }
 
-/// The numbers that the crosshair tells, as JSON.
+/// The values that the crosshair displays, as JSON.
 pub fn series(line: &Timeline) -> serde_json::Value {
     serde_json::json!({
         "from": line.from_ms,
@@ -71,7 +70,7 @@ struct Drawing<'a> {
     svg: Svg,
     x: Linear,
     end: u64,
-    /// How far down we are.
+    /// The current vertical position.
     y: f64,
 }
 
@@ -82,7 +81,7 @@ const TABLE: f64 = 16.0;
 const PLANNED: f64 = 16.0;
 const GROUPS: f64 = 46.0;
 const BUSY: f64 = 40.0;
-/// How many directors' lanes and planned changes at a time are drawn.
+/// The maximum number of rows drawn for directors, and for concurrent planned changes.
 pub(super) const MOST_LANES: usize = 16;
 
 impl Drawing<'_> {
@@ -106,7 +105,7 @@ impl Drawing<'_> {
         panels.iter().fold(top, |y, height| y + GAP + TITLE + height)
     }
 
-    /// Begins a panel: its title, and where it is.
+    /// Starts a panel by drawing its title. Returns its top and bottom coordinates.
     fn panel(&mut self, title: &str, height: f64) -> (f64, f64) {
         let top = self.y + GAP + TITLE;
         self.svg.text("title", (LEFT, top - 6.0), Anchor::Start, title);
@@ -114,7 +113,7 @@ impl Drawing<'_> {
         (top, top + height)
     }
 
-    /// Names with their colours, from the right end of a panel's title.
+    /// Draws a colour legend, right-aligned in a panel's title row.
     fn legend(&mut self, top: f64, names: &[(String, String)]) {
         let mut x = RIGHT;
         for (class, name) in names.iter().rev() {
@@ -183,7 +182,7 @@ impl Drawing<'_> {
         self.legend(top, &names);
     }
 
-    /// A place for each interval, as steps.
+    /// Converts one coordinate per interval into the points of a step line.
     fn steps(&self, places: &[f64]) -> Vec<(f64, f64)> {
         let mut points = Vec::new();
         for (index, place) in places.iter().enumerate() {
@@ -261,7 +260,7 @@ impl Drawing<'_> {
         self.svg.text("tick", (LEFT - 6.0, y + height / 2.0 + 3.5), Anchor::End, name);
     }
 
-    /// A span as a bar, with its words in it where they have room.
+    /// Draws a span as a bar, with its label inside if it fits.
     fn bar<T>(
         &mut self,
         class: &str,
@@ -373,7 +372,7 @@ impl Drawing<'_> {
                     Some(t) if t.differs => {
                         format!("{} with hash {:x}, others have another", t.revision, t.hash)
                     }
-                    // What the health checks change is no other revision.
+                    // A change of health does not change the revision.
                     Some(t) => t.revision.to_string(),
                 });
             }
@@ -401,7 +400,7 @@ impl Drawing<'_> {
             let y = top + row as f64 * PLANNED;
             self.bar("lane plan", change, y + 1.0, PLANNED - 2.0, "", String::clone);
             let (from, until) = (self.at(change.from), self.at(change.until));
-            // Most are short: their name goes beside them.
+            // Most bars are too short for their label, so it is drawn beside them.
             if text_width(&change.what) + 10.0 >= until - from {
                 let (beside, anchor) = match until + 4.0 + text_width(&change.what) < RIGHT {
                     true => (until + 4.0, Anchor::Start),

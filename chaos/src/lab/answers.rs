@@ -1,5 +1,5 @@
-//! The way back of mode `dnat`: a backend answers the client's own address, and the router sends such answers to the
-//! directors (docs/forwarding.md, section dnat).
+//! The return path of mode `dnat`: a backend replies to the client's own address, and the router diverts these replies
+//! to the directors (docs/forwarding.md, section dnat).
 
 use std::path::PathBuf;
 
@@ -12,11 +12,11 @@ use crate::admin;
 use crate::command::{SOON, ip_batch, run};
 use crate::scenario::wait::until;
 
-/// The routing table of answers.
+/// The routing table for backend replies.
 const TABLE: &str = "100";
-/// Where all directors are.
+/// The prefix of all directors.
 const DIRECTORS: &str = "10.71.0.0/16";
-/// Where all backends are.
+/// The prefix of all backends.
 const BACKENDS: &str = "10.73.0.0/16";
 
 /// The part of the router's BIRD configuration that fills the table; there is none before the cluster has LIPs.
@@ -24,7 +24,8 @@ pub fn config_file(plan: &Plan) -> PathBuf {
     plan.file("r1", "answers.conf")
 }
 
-/// Sends answers to the directors that are there. Those that join later get some when they announce a LIP of these.
+/// Routes replies to the current directors. A director that joins later receives replies once it announces one of
+/// their LIPs.
 pub async fn lead(plan: &Plan) -> Result<()> {
     let first = plan.directors().next().context("a lab has a director")?;
     let status = admin::status(&plan.admin_socket(first)).await?;
@@ -46,7 +47,7 @@ pub async fn lead(plan: &Plan) -> Result<()> {
     .await
 }
 
-/// A default route over a LIP of each director: who takes the LIP over gets its answers.
+/// A default route through one LIP of each director. A director that takes over a LIP also receives its replies.
 fn ways(lips: &[&str]) -> String {
     let each = lips.iter().map(|lip| {
         format!(
@@ -60,9 +61,9 @@ fn ways(lips: &[&str]) -> String {
     std::iter::once("ipv4 table answers;\n".to_owned()).chain(each).chain([kernel]).collect()
 }
 
-/// What backends say to directors and to LIPs goes there as ever.
+/// The policy routing rules. Backend traffic to directors and LIPs still uses the main table.
 fn rules() -> String {
-    // Without any way an answer would go straight to its client, whose reset ends the connection.
+    // Without a route in this table, a reply would go straight to the client, whose reset would end the connection.
     let mut rules = format!("route add blackhole 0.0.0.0/0 table {TABLE} metric 4000\n");
     for to in [DIRECTORS, LIP_POOL] {
         rules += &format!("rule add priority 100 to {to} lookup main\n");
@@ -83,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_prefixes_tell_machines_apart() {
+    fn prefixes_distinguish_directors_from_backends() {
         let has = |prefix: &str, site: super::super::plan::Site| {
             prefix.parse::<Prefix>().unwrap().contains(site.addr().into())
         };

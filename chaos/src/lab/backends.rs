@@ -27,7 +27,7 @@ pub const UDP_PORT: u16 = 7004;
 pub const BULK_PORT: u16 = 80;
 /// Port of nginx on the backends.
 const NGINX_PORT: u16 = 8080;
-/// What a download is paced to.
+/// The rate limit of a download (bytes per second).
 pub const BULK_RATE: u64 = 64 << 10;
 /// Size of a download: it takes 44 seconds, which outlasts a step.
 pub const BULK_SIZE: usize = 44 * BULK_RATE as usize;
@@ -78,7 +78,7 @@ async fn start_own(plan: &Plan, site: Site) -> Result<()> {
     let me = std::env::current_exe().context("the path of this program")?.display().to_string();
     let (name, netns) = (site.name(), plan.netns(site));
     let mut addresses: Vec<IpAddr> = vec![site.addr().into(), site.addr6().into()];
-    // One that joins later serves full NAT only.
+    // A backend that joins later serves only full NAT.
     if plan.modes && plan.backends().any(|b| b == site) {
         addresses.extend(modes::addresses(site));
     }
@@ -94,8 +94,8 @@ async fn start_nginx(plan: &Plan, site: Site, www: &str) -> Result<()> {
     let dir = plan.dir().join(&name).join("nginx");
     std::fs::create_dir_all(&dir)?;
     let here = dir.display();
-    // Debian's nginx is built to keep its temporary folders in /var/lib; none of them is made
-    // where the configuration names another.
+    // Debian's nginx defaults to temporary directories in /var/lib. It does not create them if the configuration
+    // names other ones.
     let temp: String = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .iter()
         .map(|kind| format!("  {kind}_temp_path {here}/{kind};\n"))
@@ -127,7 +127,7 @@ async fn listening(plan: &Plan, site: Site, port: u16) -> Result<()> {
     .await
 }
 
-/// What `holdfast apply` gets: a listener and a group for each service.
+/// The configuration for `holdfast apply`: a listener and a group for each service.
 pub fn cluster_file(plan: &Plan) -> String {
     let [echo, drip, bulk, udp] = GROUPS;
     let services = [
@@ -159,7 +159,7 @@ pub fn cluster_file(plan: &Plan) -> String {
     text
 }
 
-/// Keys of the listener may follow.
+/// The TOML for a listener. The caller may append more keys.
 fn listener(plan: &Plan, name: &str, group: &str, at: SocketAddr, protocol: &str) -> String {
     let (vip, port) = (at.ip(), at.port());
     format!(

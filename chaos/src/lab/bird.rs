@@ -21,7 +21,7 @@ pub async fn start_router(plan: &Plan) -> Result<()> {
     start(plan, "r1", &plan.router()).await
 }
 
-/// Tells the router's BIRD about the directors of the plan as it is now.
+/// Reconfigures the router's BIRD for the plan's current directors.
 pub async fn reconfigure_router(plan: &Plan) -> Result<()> {
     write_router(plan)?;
     let said = birdc(plan, "r1", &["configure"]).await?;
@@ -52,7 +52,7 @@ pub async fn start_director(plan: &Plan, site: Site) -> Result<()> {
     start(plan, &name, &plan.netns(site)).await
 }
 
-/// Asks a machine's BIRD.
+/// Runs a `birdc` command against a machine's BIRD.
 pub async fn birdc(plan: &Plan, machine: &str, words: &[&str]) -> Result<String> {
     let socket = plan.file(machine, "bird.ctl").display().to_string();
     let mut argv = vec!["birdc", "-s", &socket];
@@ -108,9 +108,9 @@ async fn start(plan: &Plan, machine: &str, netns: &str) -> Result<()> {
     })
 }
 
-/// Fills the template's `@WORDS@`; one that is not filled is an error.
+/// Substitutes the template's `@WORDS@`. A placeholder without a value is an error.
 fn fill(template: &str, words: &[(&str, String)]) -> Result<String> {
-    // Comments explain the words and would be filled too; they are of no use to the lab.
+    // Drop the comments, which mention the placeholders and would be substituted too. The lab does not need them.
     let mut text: String = template
         .lines()
         .filter(|line| !line.trim_start().starts_with('#'))
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_forgotten_word_is_an_error() {
+    fn unfilled_placeholder_is_an_error() {
         let words = [("A", "1".to_owned())];
         assert_eq!(fill("# @B@ is explained here\nx @A@;\n", &words).unwrap(), "x 1;\n");
         assert!(fill("x @A@ @B@;", &words).unwrap_err().to_string().contains("@B@"));

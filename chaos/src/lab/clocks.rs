@@ -1,5 +1,5 @@
-//! Wall clocks that can be set: each daemon of a lab that asks for it gets a small library that adds seconds
-//! to what the kernel says. The machine's own clock is everybody's and stays as it is.
+//! Adjustable wall clocks. If the lab enables them, each daemon preloads a small library that adds an offset to the
+//! kernel's time. The machine's clock is shared with other programs and is never changed.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use crate::command::run;
 const SOURCE: &str = include_str!("clock_shift.c");
 const LIBRARY: &str = "clock_shift.so";
 
-/// Makes the library, and the file of each director's clock.
+/// Builds the library and creates each director's clock file.
 pub async fn make(plan: &Plan) -> Result<()> {
     let (source, library) = (plan.dir().join("clock_shift.c"), library(plan));
     std::fs::write(&source, SOURCE)?;
@@ -27,11 +27,11 @@ fn library(plan: &Plan) -> PathBuf {
     plan.dir().join(LIBRARY)
 }
 
-/// Sets a director's wall clock that far from the machine's.
+/// Sets the offset of a director's wall clock from the machine's.
 pub fn set(plan: &Plan, site: Site, seconds: i64) -> Result<()> {
     let file = plan.file(&site.name(), "clock");
     std::fs::create_dir_all(file.parent().context("it is in a folder")?)?;
-    // In place: a process that looks at a file while it is cut off gets a signal.
+    // Write in place, because a process that reads a mapped file while it is truncated receives a signal.
     std::fs::OpenOptions::new()
         .create(true)
         .truncate(false)
@@ -41,7 +41,7 @@ pub fn set(plan: &Plan, site: Site, seconds: i64) -> Result<()> {
         .with_context(|| format!("writing {}", file.display()))
 }
 
-/// What a daemon is started with so that it sees its own clock.
+/// The environment variables that give a daemon its own clock.
 pub fn environment(plan: &Plan, site: Site) -> Vec<(&'static str, String)> {
     if !plan.clocks {
         return Vec::new();

@@ -19,7 +19,7 @@ pub const SETTLED: Duration = Duration::from_secs(90);
 /// The environment variable that carries a join token, so that it does not show in `ps`.
 const TOKEN_VARIABLE: &str = "HOLDFAST_JOIN_TOKEN";
 
-/// Starts the daemons, begins a cluster with the first and lets the others join.
+/// Starts the daemons, initializes a cluster on the first and joins the others to it.
 pub async fn form(plan: &Plan, say: &dyn Fn(&str)) -> Result<()> {
     let mut directors = plan.directors();
     let first = directors.next().context("a lab has a director")?;
@@ -50,7 +50,7 @@ pub async fn form(plan: &Plan, say: &dyn Fn(&str)) -> Result<()> {
     Ok(())
 }
 
-/// Opens a slot for a director.
+/// Registers a new director and returns its join token.
 pub async fn token(plan: &Plan, at: Site, newcomer: Site) -> Result<String> {
     let said = holdfast(plan, at, &["node", "add", &newcomer.name()]).await?;
     let answer: Value = serde_json::from_str(&said)
@@ -97,7 +97,7 @@ pub async fn start(plan: &Plan, site: Site, token: Option<&str>) -> Result<u32> 
     }
 }
 
-/// Runs `holdfast` against a director; it has to end well. Gives its JSON.
+/// Runs `holdfast` against a director and returns its JSON output. Fails if the command fails.
 pub async fn holdfast(plan: &Plan, at: Site, words: &[&str]) -> Result<String> {
     holdfast_within(plan, at, words, Duration::from_secs(60)).await
 }
@@ -116,7 +116,7 @@ pub async fn holdfast_within(
     run_within(&argv, None, deadline).await
 }
 
-/// Waits until every director says that the cluster has settled.
+/// Waits until every director reports that the cluster has settled.
 pub async fn settled(plan: &Plan, deadline: Duration) -> Result<()> {
     until_every("the cluster settles", deadline, Duration::from_millis(200), async || {
         for site in plan.directors() {
@@ -132,7 +132,7 @@ pub async fn settled(plan: &Plan, deadline: Duration) -> Result<()> {
     .with_context(|| logs_hint(plan))
 }
 
-/// Whether a director sees nothing that is still under way.
+/// Checks that a director's status shows no change in progress.
 fn all_well(status: &Status, directors: usize) -> Result<()> {
     let cluster = status.cluster.as_ref().context("it belongs to no cluster yet")?;
     ensure!(cluster.settled, "unsettled: {}", cluster.unsettled.join("; "));
@@ -141,7 +141,7 @@ fn all_well(status: &Status, directors: usize) -> Result<()> {
     Ok(())
 }
 
-/// Whether the daemon of a director runs.
+/// The PID of a director's daemon. Fails if the daemon is not running.
 pub async fn daemon_pid(plan: &Plan, site: Site) -> Result<u32> {
     let pids = describe::pids(plan, site).await?;
     pids.daemon.with_context(|| format!("no holdfastd runs on {}", site.name()))
@@ -160,7 +160,7 @@ fn last_lines(log: &std::path::Path, count: usize) -> String {
 fn node_file(plan: &Plan, site: Site) -> String {
     let (name, addr) = (site.name(), site.addr());
     let path = |file: &str| plan.file(&name, file).display().to_string();
-    // Older releases do not know these keys.
+    // Older releases do not support these keys.
     let mut newer = String::new();
     if plan.no_fast_lane {
         newer += "fast-lane = false\n";
@@ -195,7 +195,7 @@ mod tests {
     use crate::lab::modes;
 
     #[test]
-    fn the_files_are_what_the_daemon_reads() {
+    fn generated_configuration_files_are_valid() {
         let plan = Plan {
             run: "xtest".into(),
             directors: vec![1, 2, 3],

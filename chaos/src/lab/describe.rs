@@ -1,4 +1,4 @@
-//! `lab.json`: what other programs need to know of a lab that stands.
+//! `lab.json`: describes a running lab for other programs.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -34,7 +34,7 @@ pub struct Description {
     pub backends: Vec<BackendMachine>,
     /// The directors.
     pub directors: Vec<DirectorMachine>,
-    /// Where the consoles of its Prometheus are, if it has one.
+    /// The URL of the Prometheus consoles, if the lab has a Prometheus.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consoles: Option<String>,
 }
@@ -85,7 +85,7 @@ pub struct DirectorMachine {
     pub pids: Pids,
 }
 
-/// The processes of a director; null: it does not run.
+/// The PIDs of a director's processes. A process that is not running is null.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Pids {
     /// `holdfastd`.
@@ -147,7 +147,7 @@ pub async fn describe(plan: &Plan) -> Result<Description> {
     })
 }
 
-/// Writes the description; under sudo the file belongs to who called it.
+/// Writes the description. Under sudo, the file is owned by the invoking user.
 pub fn write(description: &Description, file: &Path) -> Result<()> {
     let text = serde_json::to_string_pretty(description)? + "\n";
     crate::files::write_for_caller(file, &text)

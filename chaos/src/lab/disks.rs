@@ -1,4 +1,4 @@
-//! Disks that can fill up and stand still: a small file system in a file, mounted as a director's data
+//! Disks that can be filled and stalled. Each is a small file system in an image file, mounted as a director's data
 //! directory.
 
 use std::os::unix::fs::FileExt;
@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use super::plan::{Plan, Site, run_dir};
 use crate::command::run;
 
-/// Size of such a disk: what a director of the lab needs, several times.
+/// The size of a disk, which is several times what a lab director needs.
 const SIZE: u64 = 256 << 20;
 /// The file that fills it.
 const FILLER: &str = "filler";
@@ -25,16 +25,16 @@ pub async fn attach(plan: &Plan, site: Site) -> Result<()> {
     let image = plan.file(&site.name(), "disk.img");
     std::fs::File::create(&image)?.set_len(SIZE)?;
     let (image, dir) = (image.display().to_string(), dir.display().to_string());
-    // Without extents nothing can be allocated ahead: a log that has a few megabytes of its own in reserve
-    // would not notice for long that there is no room.
+    // Disable extents to prevent preallocation. A log with a few megabytes preallocated would not notice a full disk
+    // for a long time.
     run(&["mkfs.ext4", "-q", "-F", "-m", "0", "-O", "^extent,^64bit", &image]).await?;
     run(&["mount", "-o", "loop", &image, &dir]).await.context("mounting a disk")?;
-    // A data directory that is not empty is somebody's.
+    // A data directory that is not empty is considered in use.
     std::fs::remove_dir(Path::new(&dir).join("lost+found")).ok();
     Ok(())
 }
 
-/// Leaves no free byte on a director's disk; gives how many bytes that took.
+/// Fills a director's disk completely. Returns the number of bytes written.
 pub fn fill(plan: &Plan, site: Site) -> Result<u64> {
     use std::io::Write;
     let mut file = std::fs::File::create(data_dir(plan, site).join(FILLER))?;
@@ -49,12 +49,12 @@ pub fn fill(plan: &Plan, site: Site) -> Result<u64> {
             Err(error) => return Err(error).context("filling a disk"),
         }
     }
-    // What is only promised takes no room yet.
+    // Buffered data takes no disk space until it is flushed.
     file.sync_all().ok();
     Ok(written)
 }
 
-/// Takes [`fill`] back.
+/// Undoes [`fill`].
 pub fn empty(plan: &Plan, site: Site) -> Result<()> {
     std::fs::remove_file(data_dir(plan, site).join(FILLER)).context("emptying a disk")
 }
@@ -72,24 +72,24 @@ pub fn damage_log(plan: &Plan, site: Site) -> Result<()> {
         .with_context(|| format!("damaging {}", log.display()))
 }
 
-/// From now on whoever writes to a director's disk waits.
+/// Blocks all writes to a director's disk.
 pub async fn freeze(plan: &Plan, site: Site) -> Result<()> {
     run(&["fsfreeze", "-f", &data_dir(plan, site).display().to_string()]).await.map(|_| ())
 }
 
-/// Takes [`freeze`] back.
+/// Undoes [`freeze`].
 pub async fn thaw(plan: &Plan, site: Site) -> Result<()> {
     run(&["fsfreeze", "-u", &data_dir(plan, site).display().to_string()]).await.map(|_| ())
 }
 
-/// Lets whoever waits for a disk of a run go on: before that, not even SIGKILL ends them.
+/// Thaws all disks of a run. Not even SIGKILL ends a process that is blocked on a frozen disk.
 pub async fn thaw_all(run_id: &str) {
     for dir in mounted(run_id) {
         run(&["fsfreeze", "-u", &dir]).await.ok();
     }
 }
 
-/// Unmounts the disks of a run, and whatever else it has mounted, when nobody uses them any more.
+/// Unmounts the disks and other mounts of a run. They must no longer be in use.
 pub async fn detach_all(run_id: &str) -> Result<()> {
     for dir in mounted(run_id) {
         run(&["umount", &dir]).await.with_context(|| format!("unmounting {dir}"))?;
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_disks_of_the_run_are_its_own() {
+    fn mounts_of_other_runs_are_excluded() {
         let mounts = "/dev/loop0 /tmp/hf-xab12/d2/data ext4 rw 0 0\n\
                       /dev/loop1 /tmp/hf-xab1/d2/data ext4 rw 0 0\n\
                       tmpfs /tmp tmpfs rw 0 0\n";

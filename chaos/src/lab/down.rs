@@ -1,4 +1,4 @@
-//! Taking a lab away: everything, whatever state it is in, and however often one asks.
+//! Removes a lab completely. Removal works in any state and is idempotent.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -24,7 +24,7 @@ pub fn netns_is_there(netns: &str) -> bool {
     Path::new(NETNS_DIR).join(netns).exists()
 }
 
-/// Where nobody has a namespace any more: leaves the machine without the mount, as it was.
+/// Unmounts the namespace directory if no namespace is left, which restores the machine's original state.
 pub async fn unmount_netns() -> Result<()> {
     if !namespaces().is_empty() {
         return Ok(());
@@ -36,7 +36,7 @@ pub async fn unmount_netns() -> Result<()> {
     Ok(())
 }
 
-/// The names of all network namespaces that have one.
+/// The names of all named network namespaces.
 pub fn namespaces() -> Vec<String> {
     let Ok(entries) = std::fs::read_dir(NETNS_DIR) else { return Vec::new() };
     entries.filter_map(|e| e.ok()?.file_name().into_string().ok()).collect()
@@ -50,9 +50,9 @@ pub async fn remove(run_id: &str) -> Result<()> {
     };
     let folder = run_dir(run_id);
     disks::thaw_all(run_id).await;
-    // More than once: a command that was under way when the run was cut off may add one behind us.
+    // Repeat, because a command that was running when the run was interrupted may still add a namespace.
     for _ in 0..10 {
-        // One that has not entered its namespace yet would be overlooked there.
+        // A process that has not entered its namespace yet would be missed when the namespace is emptied.
         kill_strays(run_id).await?;
         let left = ours();
         if left.is_empty() {
@@ -73,11 +73,11 @@ pub async fn remove(run_id: &str) -> Result<()> {
     remove_folder(&folder)
 }
 
-/// Ends what runs in a namespace and removes it (and with it its links, rules and routes).
+/// Kills the processes in a namespace and removes it, together with its links, rules and routes.
 pub async fn remove_netns(netns: &str) -> Result<()> {
     kill_all(netns).await.with_context(|| format!("ending what runs in {netns}"))?;
     if let Err(error) = run(&["ip", "netns", "del", netns]).await {
-        // Gone meanwhile is fine.
+        // It is not an error if the namespace has disappeared in the meantime.
         tokio::time::sleep(Duration::from_millis(100)).await;
         if netns_is_there(netns) {
             eprintln!("warning: {error:#}");
@@ -86,7 +86,7 @@ pub async fn remove_netns(netns: &str) -> Result<()> {
     Ok(())
 }
 
-/// Removes a folder with everything in it; one that is not there is no error.
+/// Removes a directory recursively. A missing directory is not an error.
 pub fn remove_folder(folder: &Path) -> Result<()> {
     match std::fs::remove_dir_all(folder) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -111,14 +111,14 @@ pub fn all_runs() -> BTreeSet<String> {
     runs
 }
 
-/// Runs that nobody looks after any more: their process was killed, or their plan is gone.
+/// Abandoned runs: their process was killed or their plan is missing.
 pub fn stale_runs() -> Vec<String> {
     all_runs().into_iter().filter(|run| is_stale(Plan::load(run).ok().as_ref())).collect()
 }
 
 fn is_stale(plan: Option<&Plan>) -> bool {
     match plan {
-        // Namespaces without a folder: somebody removed the folder by hand.
+        // Namespaces without a directory mean that the directory was removed manually.
         None => true,
         Some(plan) if plan.standing => false,
         Some(plan) => start_time(plan.owner.0) != Some(plan.owner.1),

@@ -1,5 +1,5 @@
-//! Keeps descriptors for the daemons, as systemd does (`FDSTORE=1`): what a director remembers outlives its process,
-//! for as long as this program runs. Only memory: it can be opened anew by the next process, a device cannot.
+//! A file descriptor store for the daemons, like systemd's (`FDSTORE=1`). It preserves a director's memory across
+//! daemon restarts while this program runs. Only memory is stored, because the next process cannot reopen a device.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, IoSliceMut};
@@ -12,10 +12,10 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
 
-/// How often it looks whether the lab is still there.
+/// How often to check whether the lab still exists.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// More than a message of a daemon has.
+/// An upper bound on the length of a daemon's message.
 const LONGEST: usize = 4_096;
 
 /// A descriptor that a daemon has handed over.
@@ -23,12 +23,12 @@ struct Stored(RawFd);
 
 impl Drop for Stored {
     fn drop(&mut self) {
-        // Nothing can be done about one that does not close.
+        // A failure to close cannot be handled.
         let _ = nix::unistd::close(self.0);
     }
 }
 
-/// What is kept, by the socket that it came through and by name.
+/// The stored descriptors, by notification socket and name.
 static STORED: LazyLock<Mutex<BTreeMap<PathBuf, BTreeMap<String, Stored>>>> =
     LazyLock::new(Mutex::default);
 
@@ -37,7 +37,7 @@ fn stored<T>(socket: &Path, work: impl FnOnce(&mut BTreeMap<String, Stored>) -> 
     all.get_mut(socket).map(work)
 }
 
-/// Begins to listen for what the daemon at this socket has to say, until the socket's folder is gone.
+/// Starts listening for the daemon's messages on `socket`, until the socket's directory is removed.
 pub fn listen(socket: &Path) -> Result<()> {
     let known = {
         let mut all = STORED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -62,7 +62,7 @@ pub fn listen(socket: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Drops what was kept, as a machine does that loses its power.
+/// Drops the stored descriptors, which simulates a power loss.
 pub fn forget(socket: &Path) {
     stored(socket, BTreeMap::clear);
 }
@@ -101,12 +101,12 @@ fn obey(kept: &mut BTreeMap<String, Stored>, text: &str, fd: Option<Stored>) {
     }
 }
 
-/// Whether a descriptor is a file's, or memory's.
+/// Whether a descriptor refers to a regular file or a memory file.
 fn is_file(fd: RawFd) -> bool {
     std::fs::metadata(format!("/proc/self/fd/{fd}")).is_ok_and(|of| of.is_file())
 }
 
-/// What a daemon is started by so that it gets what was kept: words before its own, and its environment.
+/// The command prefix and environment that pass the stored descriptors to a new daemon.
 pub fn hand_back(socket: &Path) -> (Vec<String>, Vec<(String, String)>) {
     let mut env = vec![("NOTIFY_SOCKET".to_owned(), socket.display().to_string())];
     let kept = stored(socket, |kept| {
@@ -116,7 +116,7 @@ pub fn hand_back(socket: &Path) -> (Vec<String>, Vec<(String, String)>) {
     if kept.is_empty() {
         return (Vec::new(), env);
     }
-    // The shell keeps its process id, and opens in the order of numbers.
+    // The shell keeps its PID across the exec, and opens the descriptors in numerical order.
     let (own, mut script) = (std::process::id(), String::new());
     for (number, (_, fd)) in (3..).zip(&kept) {
         script += &format!("exec {number}<>/proc/{own}/fd/{fd}; ");
@@ -147,7 +147,7 @@ mod tests {
         sendmsg::<()>(to.as_raw_fd(), &parts, rights, MsgFlags::empty(), None).unwrap();
     }
 
-    /// What the next process would be started by, as soon as it has so many descriptors.
+    /// Waits until `count` descriptors are stored, then returns the result of `hand_back`.
     fn handed_back(socket: &Path, count: usize) -> (Vec<String>, Vec<(String, String)>) {
         let deadline = Instant::now() + Duration::from_secs(20);
         loop {

@@ -11,7 +11,7 @@ use anyhow::Result;
 use super::plan::{DATA_INTERFACE, Kind, Plan, Site};
 use crate::command::{ip_batch, run_in};
 
-/// A machine's addresses there.
+/// A machine's addresses in the shared subnet.
 pub fn addresses(site: Site) -> [IpAddr; 2] {
     let host = if site.kind == Kind::Backend { 100 + site.number } else { site.number };
     [
@@ -20,13 +20,13 @@ pub fn addresses(site: Site) -> [IpAddr; 2] {
     ]
 }
 
-/// Joins the directors and the backends that are there.
+/// Connects the existing directors and backends to the subnet.
 pub async fn raise(plan: &Plan) -> Result<()> {
     for backend in plan.backends() {
         let mut own = String::new();
         for address in addresses(backend) {
-            // Alone: what it says to directors goes by way of the router.
-            // The backend's own connections use its first address. With IPv6 this one has to be deprecated for that.
+            // Use a host prefix, so that the backend's traffic to directors still goes through the router.
+            // The backend's own connections must use its first address. With IPv6, that requires deprecating this one.
             let (alone, lifetime) =
                 if address.is_ipv4() { (32, "") } else { (128, " preferred_lft 0") };
             writeln!(own, "addr add {address}/{alone} dev {DATA_INTERFACE}{lifetime}")?;
@@ -39,7 +39,7 @@ pub async fn raise(plan: &Plan) -> Result<()> {
     Ok(())
 }
 
-/// Joins a director. Its daemon looks at its subnets when it starts, so that comes later.
+/// Connects a director to the subnet. Call this before starting its daemon, which reads its subnets at startup.
 pub async fn join(plan: &Plan, director: Site) -> Result<()> {
     let mut routes = String::new();
     for address in addresses(director) {
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_shares_an_address() {
+    fn addresses_are_unique() {
         let machines = (1..=32).map(backend).chain((1..=16).map(director));
         let mut all: Vec<IpAddr> = machines.flat_map(addresses).collect();
         let many = all.len();

@@ -1,5 +1,5 @@
-//! Namespaces and folders that tests and examinations named after their process. One whose process is
-//! gone is nobody's.
+//! Finds leftover namespaces and directories. Tests and `doctor` name them after their PID, so they are orphaned once
+//! that process is gone.
 
 use std::fmt;
 use std::path::Path;
@@ -10,12 +10,12 @@ use super::down::{namespaces, netns_is_there, remove_folder, remove_netns};
 use super::plan::RUN_BASE;
 use super::spawn::alive;
 
-/// What namespaces are called that carry a process id: those of `doctor`, and of the daemon's tests.
+/// The prefixes of namespace names that contain a PID, as used by `doctor` and the daemon's tests.
 const NETNS_PREFIXES: [&str; 3] = ["hf-doctor-", "hf-nd-", "hf-node-"];
-/// What the end-to-end tests call their folders; the id of their process follows.
+/// The prefix of the end-to-end tests' directories. The PID follows it.
 const FOLDER_PREFIX: &str = "hf-test-";
 
-/// Something whose process is gone.
+/// A resource whose process is gone.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Leftover {
     /// A network namespace.
@@ -34,7 +34,7 @@ impl fmt::Display for Leftover {
 }
 
 impl Leftover {
-    /// Removes it, and what runs in it.
+    /// Removes the resource and kills any processes in it.
     pub async fn remove(&self) -> Result<()> {
         match self {
             Leftover::Namespace(name) => {
@@ -58,7 +58,7 @@ pub fn find() -> Vec<Leftover> {
     spaces.map(Leftover::Namespace).chain(folders.map(Leftover::Folder)).collect()
 }
 
-/// The process in a name: its last number. One letter may follow, for a second one of the same process.
+/// The PID in a namespace name, which is its last number. A letter may follow to distinguish a process's namespaces.
 fn pid_of_netns(name: &str) -> Option<u32> {
     let rest = NETNS_PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix))?;
     let rest = rest.strip_suffix(|c: char| c.is_ascii_lowercase()).unwrap_or(rest);
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_lead_to_their_process() {
+    fn pid_is_parsed_from_name() {
         for (name, pid) in [
             ("hf-doctor-4711-a", Some(4711)),
             ("hf-doctor-4711-b", Some(4711)),
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn what_belongs_to_a_living_process_stays() {
+    fn resources_of_live_process_are_kept() {
         let me = std::process::id();
         let folder = |pid: u32| {
             let name = format!("{FOLDER_PREFIX}{pid}-");

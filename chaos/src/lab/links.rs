@@ -8,9 +8,9 @@ use super::{bridge, lan};
 use crate::command::{ip_batch, run, run_in};
 use crate::router::probes;
 
-/// What holds in every namespace: IPv6 addresses are there at once, without a look for doubles, and no
-/// router is looked for. There is no reverse-path filter: a takeover director sends with another one's LIP,
-/// and a strict filter on the way would drop that.
+/// Settings for every namespace. Duplicate address detection is off, so IPv6 addresses are usable at once, and router
+/// discovery is off. The reverse-path filter is off because after a takeover a director sends from another director's
+/// LIP, which a strict filter would drop.
 const EVERYWHERE: [&str; 5] = [
     "net.ipv6.conf.default.disable_ipv6=0",
     "net.ipv6.conf.default.accept_dad=0",
@@ -21,8 +21,8 @@ const EVERYWHERE: [&str; 5] = [
 
 /// The router: forwards, and spreads flows over equal paths by addresses, protocol and ports.
 ///
-/// Not by policy 1: on veth links it follows the hash that the sending socket drew at random and
-/// carries along (and draws anew at each timeout), not the 4-tuple. Policy 3 reads the packet.
+/// Hash policy 1 is unsuitable: on veth links it uses the sending socket's random hash, which changes at each
+/// timeout, instead of the 4-tuple. Policy 3 hashes the packet's headers.
 const ROUTER: [&str; 6] = [
     "net.ipv4.ip_forward=1",
     "net.ipv6.conf.all.forwarding=1",
@@ -33,11 +33,10 @@ const ROUTER: [&str; 6] = [
     "net.ipv4.conf.default.send_redirects=0",
 ];
 
-/// Linux has no setting that turns IPv6 redirects off.
+/// Client settings. A client opens thousands of connections a minute, and closed ones block their ports for a while.
 const NO_REDIRECTS: &str = "table ip6 redirects {\nchain output {\n\
     type filter hook output priority 0\nicmpv6 type nd-redirect drop\n}\n}";
 
-/// A client: opens thousands of connections within a minute, and the ports of those that are over rest.
 const CLIENT: [&str; 1] = ["net.ipv4.ip_local_port_range=10000 65000"];
 
 /// Makes the router's namespace.
@@ -91,7 +90,7 @@ pub async fn attach(plan: &Plan, site: Site) -> Result<()> {
         ),
     )
     .await?;
-    // BIRD announces IPv6 routes with the address that came last.
+    // BIRD uses the most recently added address when it announces IPv6 routes.
     let (lan, lan6) = match site.kind {
         Kind::Director => {
             let [v4, v6] = lan::addresses(site);
@@ -110,9 +109,9 @@ pub async fn attach(plan: &Plan, site: Site) -> Result<()> {
     Ok(())
 }
 
-/// AF_XDP sees frames as the sender's stack left them, so whoever sends towards a director has to
-/// finish its checksums (`rx off` at the receiver would do nothing). Frames that a director sends
-/// by XDP_TX need NAPI at the router's end, which `gro on` switches on.
+/// AF_XDP sees frames as the sender's stack left them, so every interface that sends towards a director must compute
+/// its checksums in software (`rx off` at the receiver has no effect). Frames that a director sends with XDP_TX need
+/// NAPI at the router's end, which `gro on` enables.
 async fn offloads(plan: &Plan, site: Site) -> Result<()> {
     let (switch, netns) = (plan.switch(), plan.netns(site));
     run_in(&netns, &["ethtool", "-K", DATA_INTERFACE, "tx", "off"]).await?;
@@ -145,7 +144,7 @@ pub async fn cut(plan: &Plan, site: Site) -> Result<()> {
     run_in(&plan.switch(), &["nft", &rules]).await.map(|_| ())
 }
 
-/// Takes [`cut`] back.
+/// Undoes [`cut`].
 pub async fn mend(plan: &Plan, site: Site) -> Result<()> {
     let table = format!("cut-{}", site.name());
     run_in(&plan.switch(), &["nft", "delete", "table", "netdev", &table]).await.map(|_| ())
@@ -181,7 +180,7 @@ pub async fn blocked(plan: &Plan) -> Result<Vec<u64>> {
     Ok(counters(&shown))
 }
 
-/// Takes [`block`] back.
+/// Undoes [`block`].
 pub async fn pass(plan: &Plan) -> Result<()> {
     run_in(&plan.router(), &["nft", "delete", "table", "inet", BLOCKED]).await.map(|_| ())
 }
@@ -192,16 +191,16 @@ pub fn counters(table: &str) -> Vec<u64> {
     lines.filter_map(|(_, rest)| rest.split(' ').next()?.parse().ok()).collect()
 }
 
-/// What the router hashes by to choose among equal paths.
+/// The fields that the router hashes to choose among equal paths.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HashFields {
     /// Addresses, protocol, ports.
     All,
-    /// Addresses and ports: every hash is another one.
+    /// Addresses and ports only, which changes the hash of every flow.
     WithoutProtocol,
 }
 
-/// Tells the router what to hash by from now on.
+/// Sets the router's hash fields.
 pub async fn hash_by(plan: &Plan, fields: HashFields) -> Result<()> {
     let settings = match fields {
         HashFields::All => {
@@ -219,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_nft_has_counted() {
+    fn nft_counters_are_parsed() {
         let table = "table inet blocked {\n\tchain forward {\n\t\ttype filter hook forward priority filter; \
             policy accept;\n\t\tip saddr 10.71.1.2 udp dport 7400 counter packets 17 bytes 900 drop\n\
             \t\tip daddr 10.71.1.2 udp dport 7400 counter packets 0 bytes 0 drop\n\t}\n}\n";

@@ -28,7 +28,7 @@ use anyhow::{Context, Result, bail, ensure};
 pub use families::Families;
 pub use plan::Plan;
 
-/// What a lab can be asked to be.
+/// The requested configuration of a lab.
 #[derive(Clone, Debug)]
 pub struct Wish {
     /// How many directors.
@@ -39,9 +39,9 @@ pub struct Wish {
     pub clients: u8,
     /// `guard-timeout` (ms).
     pub guard_timeout_ms: u32,
-    /// XDP programs forward nothing by themselves.
+    /// Disables the fast lane.
     pub no_fast_lane: bool,
-    /// What it serves besides IPv4.
+    /// The address families that the lab serves.
     pub families: Families,
     /// Whether it has listeners of every forwarding mode.
     pub modes: bool,
@@ -53,7 +53,7 @@ pub struct Wish {
     pub replicate_after: String,
     /// Where the binaries are.
     pub bin_dir: PathBuf,
-    /// Where those of an older release are, if the directors shall begin with them.
+    /// The directory of an older release's binaries, if the directors should start with that release.
     pub older_bin_dir: Option<PathBuf>,
     /// Whether a cluster is formed on it.
     pub cluster: bool,
@@ -64,7 +64,7 @@ pub struct Wish {
 }
 
 impl Wish {
-    /// Checks what was asked for and makes a plan with a new run id.
+    /// Validates the request and creates a plan with a new run ID.
     pub fn plan(self) -> Result<Plan> {
         ensure!(
             !self.modes || self.older_bin_dir.is_none(),
@@ -117,8 +117,7 @@ impl Wish {
     }
 }
 
-/// Raises everything up to the point where only the cluster is missing: namespaces, links, BIRD,
-/// the servers on the backends.
+/// Sets up everything except the cluster: namespaces, links, BIRD and the servers on the backends.
 pub async fn raise_ground(plan: &Plan, say: &dyn Fn(&str)) -> Result<()> {
     std::fs::create_dir(plan.dir())
         .with_context(|| format!("making the folder {}", plan.dir().display()))?;
@@ -156,7 +155,7 @@ pub async fn raise_ground(plan: &Plan, say: &dyn Fn(&str)) -> Result<()> {
     backends::start(plan).await
 }
 
-/// Raises a whole lab: the ground, and a cluster on it that has settled.
+/// Sets up a complete lab, including a settled cluster.
 pub async fn raise(plan: &Plan, say: &dyn Fn(&str)) -> Result<()> {
     raise_ground(plan, say).await?;
     cluster::form(plan, say).await
@@ -167,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn older_releases_get_no_listeners_that_they_do_not_know() {
+    fn modes_are_rejected_with_older_release() {
         let wish = Wish {
             directors: 3,
             backends: 3,

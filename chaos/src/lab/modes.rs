@@ -1,5 +1,5 @@
-//! Listeners of every other way to forward than plain full NAT: echo by TCP and UDP, each way at a VIP of its own.
-//! They are IPv4, whatever else a lab serves.
+//! Listeners for every forwarding mode other than plain full NAT. Each mode has its own VIP with TCP and UDP echo
+//! services. These listeners are always IPv4, regardless of the lab's address families.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -15,21 +15,21 @@ use super::spawn::{Priority, alive, spawn};
 use crate::command::{SOON, run};
 use crate::scenario::wait::until;
 
-/// The program for backends that takes packets out of tunnels and holds VIPs.
+/// The backend program that decapsulates tunnelled packets and holds the VIPs.
 pub const PROGRAM: &str = "holdfast-backend";
 
-/// A way to forward.
+/// A forwarding mode with its options.
 #[derive(Debug)]
 pub struct Way {
-    /// What its listeners and reports call it.
+    /// Its name in listeners and reports.
     pub name: &'static str,
     /// Its mode.
     pub mode: ForwardingMode,
-    /// What the listener says of it.
+    /// The listener's configuration keys that select it.
     pub keys: &'static str,
     /// Its VIP.
     pub vip: Ipv4Addr,
-    /// Whether backends are told who the client is, which there is for TCP only.
+    /// Whether it passes the client's address to the backend, which is supported only for TCP.
     pub names_clients: bool,
 }
 
@@ -40,7 +40,7 @@ const fn way(name: &'static str, mode: ForwardingMode, keys: &'static str, vip: 
 /// Plain full NAT, which most listeners of the lab have.
 pub const FULL_NAT: &str = "full-nat";
 
-/// The others.
+/// The modes other than plain full NAT.
 pub const WAYS: [Way; 7] = [
     way("dnat", ForwardingMode::Dnat, "mode = \"dnat\"", 12),
     way("dsr-l2", ForwardingMode::DsrL2, "mode = \"dsr-l2\"", 13),
@@ -57,18 +57,18 @@ pub const WAYS: [Way; 7] = [
     },
 ];
 
-/// The one whose servers have to expect a header.
+/// The mode whose servers must expect a PROXY header.
 const PROXY: &str = "proxy-v2";
 
-/// The name of the way that connections to a VIP of the lab's own listeners take.
+/// The name of the forwarding mode of one of the lab's VIPs.
 pub fn of(vip: IpAddr) -> &'static str {
     let known = WAYS.iter().find(|way| IpAddr::V4(way.vip) == vip);
     known.map_or(FULL_NAT, |way| way.name)
 }
 
-/// A listener of such a way, and its group.
+/// A listener for one of these modes, and its group.
 pub struct Service {
-    /// What both are called.
+    /// The name of both the listener and the group.
     pub name: String,
     /// How packets get to the backends.
     pub way: &'static Way,
@@ -81,7 +81,7 @@ pub struct Service {
 }
 
 impl Service {
-    /// The address that the cluster knows a backend by.
+    /// The backend's address in the cluster configuration.
     pub fn backend(&self, site: Site) -> SocketAddr {
         let address = match self.way.mode {
             ForwardingMode::DsrL2 => lan::addresses(site)[0],
@@ -91,7 +91,7 @@ impl Service {
     }
 }
 
-/// All of them.
+/// The services of all modes.
 pub fn services() -> impl Iterator<Item = Service> {
     WAYS.iter().flat_map(|way| {
         let backend_port = if way.name == PROXY { PROXIED_PORT } else { ECHO_PORT };
@@ -103,7 +103,7 @@ pub fn services() -> impl Iterator<Item = Service> {
     })
 }
 
-/// Where a backend answers besides its own addresses: in the subnet that it shares with the directors, and at the VIPs
+/// A backend's additional listening addresses: its address in the subnet shared with the directors, and the VIPs
 /// whose packets reach it unchanged.
 pub fn addresses(site: Site) -> Vec<IpAddr> {
     let direct = WAYS.iter().filter(|way| way.mode.is_direct());
@@ -132,7 +132,7 @@ pub async fn prepare(plan: &Plan, site: Site) -> Result<()> {
         if !alive(pid) {
             return Ok(false);
         }
-        // They come last, when everything is attached.
+        // The VIPs are added last, after everything is attached.
         let shown = run(&["ip", "-n", &netns, "-o", "-4", "address", "show", "dev", "lo"]).await?;
         let missing =
             addresses(site).into_iter().skip(1).find(|vip| !shown.contains(&format!(" {vip}/32 ")));
@@ -144,7 +144,7 @@ pub async fn prepare(plan: &Plan, site: Site) -> Result<()> {
     Ok(())
 }
 
-/// What backends have to know of the cluster. All of it is known before there is one.
+/// The cluster facts for the backends. All of them are known before the cluster is formed.
 fn cluster(plan: &Plan) -> Value {
     let vip = |Service { way, protocol, port, .. }| json!({ "address": way.vip, "protocol": protocol, "port": port, "mode": way.mode });
     json!({
@@ -155,7 +155,7 @@ fn cluster(plan: &Plan) -> Value {
     })
 }
 
-/// Servers listen at the VIPs themselves and nobody asks for clients' addresses, so no cgroup is needed.
+/// The agent's configuration. It needs no cgroup, as the servers listen on the VIPs and do not query client addresses.
 fn agent_file(facts: &dyn std::fmt::Display, pins: &dyn std::fmt::Display) -> String {
     format!(
         "facts = \"{facts}\"\npins = \"{pins}/agent\"\ninterfaces = [\"{DATA_INTERFACE}\"]\n\
@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vip_tells_the_way() {
+    fn vip_identifies_forwarding_mode() {
         for way in &WAYS {
             assert_eq!(of(way.vip.into()), way.name);
             assert!(!SPARE_VIPS.contains(&way.vip), "{}", way.name);
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backend_answers_where_packets_reach_it() {
+    fn backend_listens_on_every_destination_address() {
         for service in services() {
             let site = backend(2);
             let at = match service.way.mode.is_direct() {

@@ -1,4 +1,4 @@
-//! Names and addresses of a lab. Everything follows from a few numbers, nothing is looked up.
+//! The names and addresses of a lab. All of them are computed from a few numbers, without lookups.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -17,7 +17,7 @@ pub const RUN_BASE: &str = "/tmp";
 pub const PLAN_FILE: &str = "holdfast-lab.json";
 /// VIPs of the lab's own listeners.
 pub const VIPS: [Ipv4Addr; 2] = [Ipv4Addr::new(203, 0, 113, 10), Ipv4Addr::new(203, 0, 113, 11)];
-/// VIPs that nobody uses, for listeners that people add.
+/// Unused VIPs, for listeners that users add.
 pub const SPARE_VIPS: [Ipv4Addr; 4] = [
     Ipv4Addr::new(203, 0, 113, 100),
     Ipv4Addr::new(203, 0, 113, 101),
@@ -31,9 +31,9 @@ pub const PEER_PORT: u16 = 7400;
 /// Port of the directors' metrics.
 pub const METRICS_PORT: u16 = 9600;
 
-/// Where backends ask directors what the cluster is.
+/// Port on which the directors serve cluster facts to backends.
 pub const BACKENDS_PORT: u16 = 7443;
-/// The AS of the directors, and of the router.
+/// The AS of the directors.
 pub const DIRECTOR_AS: u32 = 65100;
 /// The router's AS.
 pub const ROUTER_AS: u32 = 65000;
@@ -138,12 +138,12 @@ impl Site {
     }
 }
 
-/// What a lab is.
+/// The configuration of a lab.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Plan {
     /// Unique id of the run: five letters and digits.
     pub run: String,
-    /// Numbers of the directors that are there.
+    /// The numbers of the existing directors.
     pub directors: Vec<u8>,
     /// How many backends.
     pub backends: u8,
@@ -151,10 +151,10 @@ pub struct Plan {
     pub clients: u8,
     /// `guard-timeout` of the directors (ms).
     pub guard_timeout_ms: u32,
-    /// Their XDP programs forward nothing by themselves.
+    /// Disables the directors' fast lane.
     #[serde(default)]
     pub no_fast_lane: bool,
-    /// What it serves besides IPv4.
+    /// The address families that the lab serves.
     #[serde(default)]
     pub families: Families,
     /// It has listeners of every forwarding mode.
@@ -170,10 +170,10 @@ pub struct Plan {
     pub replicate_after: String,
     /// Where `holdfastd`, `holdfast-guard` and `holdfast` are.
     pub bin_dir: PathBuf,
-    /// Where those of an older release are, which the directors begin with.
+    /// The directory of the binaries of an older release, which the directors start with.
     #[serde(default)]
     pub older_bin_dir: Option<PathBuf>,
-    /// The directors that run it.
+    /// The directors that run the older release.
     #[serde(default)]
     pub older: BTreeSet<u8>,
     /// Whether the wall clock of each daemon can be set.
@@ -182,11 +182,11 @@ pub struct Plan {
     /// The director that has a disk of its own.
     #[serde(default)]
     pub own_disk: Option<u8>,
-    /// The process that raised it, and when that process started (clock ticks since boot).
+    /// The PID and start time (clock ticks since boot) of the process that created the lab.
     pub owner: (u32, u64),
-    /// Whether it has been raised and is meant to outlive that process.
+    /// Whether the lab is fully set up and is meant to outlive that process.
     pub standing: bool,
-    /// Whether /run/netns was no mount point before: then it shall be none afterwards.
+    /// Whether /run/netns was not a mount point before the lab was created. If so, it is unmounted afterwards.
     pub made_netns_mount: bool,
 }
 
@@ -247,7 +247,7 @@ impl Plan {
         self.file(&site.name(), "admin.sock")
     }
 
-    /// Where a director's daemon hands over what is to outlive it.
+    /// The socket through which a director's daemon stores the descriptors that must outlive it.
     pub fn notify_socket(&self, site: Site) -> PathBuf {
         self.file(&site.name(), "notify.sock")
     }
@@ -258,7 +258,7 @@ impl Plan {
         self.families.vips().into_iter().chain(others).collect()
     }
 
-    /// The directors that are there.
+    /// The existing directors.
     pub fn directors(&self) -> impl Iterator<Item = Site> + '_ {
         self.directors.iter().map(|n| director(*n))
     }
@@ -295,7 +295,7 @@ pub fn run_dir(run: &str) -> PathBuf {
 /// A new run id.
 pub fn new_run_id() -> String {
     const DIGITS: &[u8] = b"abcdefghijklmnopqrstuvwxyz0123456789";
-    // It begins with an x, so that it is told apart from namespaces of other programs.
+    // The leading x distinguishes the lab's namespaces from those of other programs.
     std::iter::once('x')
         .chain((0..4).map(|_| char::from(DIGITS[rand::random_range(0..DIGITS.len())])))
         .collect()
@@ -318,7 +318,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_namespaces_lead_back_to_their_run() {
+    fn run_id_is_parsed_from_namespace_name() {
         let run = new_run_id();
         assert_eq!(run_of_netns(&format!("hf-{run}-r1")), Some(run.as_str()));
         assert_eq!(run_of_netns("hf-xdp12-d13"), Some("xdp12"));

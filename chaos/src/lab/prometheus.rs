@@ -1,5 +1,5 @@
-//! A Prometheus beside the router, with the rules and consoles that are shipped, and a way to it from the machine that
-//! the lab is on.
+//! Runs Prometheus in the router's namespace with the shipped rules and consoles, and forwards a port to it from the
+//! host.
 
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -15,11 +15,11 @@ use crate::admin::fetch;
 use crate::command::{command, find};
 use crate::scenario::wait::until;
 
-/// The folder of its files in that of the run.
+/// Its subdirectory in the run's directory.
 const MACHINE: &str = "prometheus";
 /// Where it listens in the router's namespace.
 const INSIDE: &str = "127.0.0.1:9090";
-/// Where its address is noted, for the lab's description.
+/// The file that stores its address for the lab's description.
 const ADDRESS: &str = "address";
 
 macro_rules! shipped {
@@ -28,7 +28,7 @@ macro_rules! shipped {
     };
 }
 
-/// What is shipped with it, by path in the folder.
+/// The shipped files, by relative path.
 const SHIPPED: [(&str, &str); 5] = shipped![
     "holdfast-rules.yml",
     "console_libraries/holdfast.lib",
@@ -37,10 +37,10 @@ const SHIPPED: [(&str, &str); 5] = shipped![
     "consoles/holdfast-listener.html"
 ];
 
-/// Who is asked: Prometheus follows what it says.
+/// The file that lists the scrape targets. Prometheus watches it for changes.
 const DIRECTORS: &str = "directors.json";
 
-/// The configuration that is shipped, but for the directors. They are asked each second, as a lab is for minutes.
+/// The shipped configuration with the lab's directors as targets. It scrapes every second, as a lab lasts minutes.
 fn configuration() -> Result<String> {
     let shipped = include_str!("../../../deploy/prometheus/prometheus.yml");
     let (head, _) =
@@ -49,7 +49,7 @@ fn configuration() -> Result<String> {
     Ok(format!("{head}file_sd_configs:\n      - files: [{DIRECTORS}]\n"))
 }
 
-/// Tells it of the directors that are there now, if there is one.
+/// Updates the scrape targets to the current directors, if the lab has a Prometheus.
 pub fn follow(plan: &Plan) -> Result<()> {
     let file = plan.file(MACHINE, DIRECTORS);
     if !file.parent().is_some_and(|folder| folder.exists()) {
@@ -57,7 +57,7 @@ pub fn follow(plan: &Plan) -> Result<()> {
     }
     let targets: Vec<String> =
         plan.directors().map(|site| format!("{}:{METRICS_PORT}", site.addr())).collect();
-    // It never sees half of a file.
+    // Rename into place, so that Prometheus never reads a partial file.
     let new = plan.file(MACHINE, "directors.new");
     std::fs::write(&new, serde_json::json!([{ "targets": targets }]).to_string())?;
     Ok(std::fs::rename(new, file)?)
@@ -105,7 +105,7 @@ pub fn consoles(plan: &Plan) -> Option<String> {
     std::fs::read_to_string(plan.file(MACHINE, ADDRESS)).ok()
 }
 
-/// Listens on this machine, on a port that is free, and has a process in the router's namespace take what comes.
+/// Listens on a free port of the host and hands the socket to a forwarding process in the router's namespace.
 async fn open_way(plan: &Plan) -> Result<SocketAddr> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
@@ -123,7 +123,7 @@ async fn open_way(plan: &Plan) -> Result<SocketAddr> {
     Ok(address)
 }
 
-/// Joins each connection to the listening socket at standard input with one to `inside`.
+/// Accepts connections on the listening socket passed as standard input, and forwards each to `inside`.
 pub async fn way_to(inside: SocketAddr) -> Result<()> {
     use std::os::fd::AsFd;
     let listener = std::io::stdin().as_fd().try_clone_to_owned()?;
@@ -133,7 +133,7 @@ pub async fn way_to(inside: SocketAddr) -> Result<()> {
     loop {
         let (mut outer, _) = listener.accept().await?;
         tokio::spawn(async move {
-            // Where one end is gone, the other one hears of it by the end of its connection.
+            // If one side fails, the other side sees its connection close.
             if let Ok(mut inner) = TcpStream::connect(inside).await {
                 tokio::io::copy_bidirectional(&mut outer, &mut inner).await.ok();
             }

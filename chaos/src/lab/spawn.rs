@@ -1,4 +1,4 @@
-//! Starting processes that stay, and finding those that are there.
+//! Starts long-running processes and inspects existing ones.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -11,9 +11,9 @@ use nix::unistd::Pid;
 use super::plan::run_dir;
 use crate::command::{command, run};
 
-/// What a process of the lab is started by: it gets a session of its own, as many open files as the system
-/// permits (bursts of connections need thousands), and a larger share of the processors where scheduling
-/// groups follow sessions (CONFIG_SCHED_AUTOGROUP).
+/// The command prefix for lab processes. It gives the process its own session, the maximum open file limit (bursts of
+/// connections need thousands), and a larger CPU share where scheduling groups follow sessions
+/// (CONFIG_SCHED_AUTOGROUP).
 pub const OWN_SHARE: [&str; 5] = [
     "setsid",
     "sh",
@@ -22,17 +22,17 @@ pub const OWN_SHARE: [&str; 5] = [
     "lab",
 ];
 
-/// How much a process may interrupt others.
+/// The scheduling priority of a process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Priority {
-    /// Like everybody.
+    /// The default priority.
     Normal,
-    /// Before everybody (SCHED_FIFO), where the system permits it.
+    /// Real-time priority (SCHED_FIFO), where the system permits it.
     High,
 }
 
-/// Starts a process in a namespace, detached from us and from the terminal; its output goes to
-/// the end of `log`. Gives its pid.
+/// Starts a process in a namespace, detached from this process and from the terminal, and returns its PID. Its
+/// output is appended to `log`.
 pub async fn spawn(
     netns: &str,
     argv: &[&str],
@@ -46,9 +46,9 @@ pub async fn spawn(
     let open = || std::fs::OpenOptions::new().create(true).append(true).open(log);
     let out = open().with_context(|| format!("opening {}", log.display()))?;
     let err = open().with_context(|| format!("opening {}", log.display()))?;
-    // All of these replace themselves by the next, so the pid stays. `setsid` also gives each
-    // process a scheduling group of its own, as machines would; the group gets a larger share, because
-    // a director's machine would not share its processors with a compiler.
+    // Each wrapper execs the next, so the PID does not change. `setsid` also gives each process its own scheduling
+    // group, which imitates separate machines. The group gets a larger share, because a real director would not share
+    // its CPUs with a compiler.
     let mut words = OWN_SHARE.to_vec();
     if priority == Priority::High && may_be_realtime().await {
         words.extend(["chrt", "-f", "1"]);
@@ -98,12 +98,12 @@ pub fn signal(pid: u32, signal: Signal) -> Result<()> {
     }
 }
 
-/// The state letter of a process (`R`, `S`, `T` for stopped, `Z`), if it is there.
+/// The state letter of a process (`R`, `S`, `T` for stopped, `Z`), if the process exists.
 pub fn state(pid: u32) -> Option<char> {
     stat_fields(pid)?.first()?.chars().next()
 }
 
-/// Whether a thread of a process is in a wait that nothing can end but the device it waits for.
+/// Whether any thread of a process is in uninterruptible sleep, waiting for a device.
 pub fn waits_for_a_disk(pid: u32) -> bool {
     let Ok(tasks) = std::fs::read_dir(format!("/proc/{pid}/task")) else { return false };
     tasks.flatten().any(|task| {
@@ -112,13 +112,13 @@ pub fn waits_for_a_disk(pid: u32) -> bool {
     })
 }
 
-/// When a process started (clock ticks since boot), if it is there.
+/// When a process started (clock ticks since boot), if it exists.
 pub fn start_time(pid: u32) -> Option<u64> {
     // Field 22 of proc(5); the list begins with field 3.
     stat_fields(pid)?.get(19)?.parse().ok()
 }
 
-/// Whether a process runs; one that has ended but was not collected does not.
+/// Whether a process is running. A zombie does not count.
 pub fn alive(pid: u32) -> bool {
     state(pid).is_some_and(|s| s != 'Z' && s != 'X')
 }
@@ -148,8 +148,8 @@ pub async fn kill_all(netns: &str) -> Result<()> {
     }
 }
 
-/// Kills the processes of a run that are in none of its namespaces: just started and about to enter one,
-/// or in one that has lost its name meanwhile.
+/// Kills the processes of a run that are outside its named namespaces: those about to enter a namespace, and those
+/// in a namespace whose name has been deleted.
 pub async fn kill_strays(run_id: &str) -> Result<()> {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
     let ours = netns_of("self");
@@ -182,8 +182,8 @@ fn netns_of(pid: &str) -> Option<std::path::PathBuf> {
     std::fs::read_link(format!("/proc/{pid}/ns/net")).ok()
 }
 
-/// Whether a command line is that of a run's process outside of its namespaces. People who look at its
-/// logs name its folder too, but in the namespace that everybody is in.
+/// Whether a command line belongs to a run's process outside its namespaces. A log viewer also has the run's
+/// directory on its command line, but runs in the default namespace.
 fn is_stray(line: &[u8], run_id: &str, elsewhere: impl FnOnce() -> bool) -> bool {
     let has = |needle: String| line.windows(needle.len()).any(|w| w == needle.as_bytes());
     has(format!("netns\0exec\0hf-{run_id}-"))
@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn strays_are_told_from_those_who_only_look() {
+    fn log_viewers_are_not_strays() {
         let entering = b"setsid\0sh\0-c\0x\0lab\0ip\0netns\0exec\0hf-xab12-b1\0server";
         assert!(is_stray(entering, "xab12", || false));
         assert!(!is_stray(entering, "xab1", || true), "another run");
@@ -210,7 +210,7 @@ mod tests {
         let mut other = command(&["sleep", "60"]).kill_on_drop(true).spawn().unwrap();
         let argv = ["sh", "-c", "sleep 60; :", "ip", "netns", "exec", "hf-xzzzz-d1"];
         let mut stray = command(&argv).kill_on_drop(true).spawn().unwrap();
-        // It is a shell only when the new program has taken its place.
+        // The command line shows the shell only after the exec.
         let line = format!("/proc/{}/cmdline", stray.id().unwrap());
         while !std::fs::read(&line).unwrap().starts_with(b"sh\0") {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn states_of_processes() {
+    fn process_states_are_read() {
         let me = std::process::id();
         assert!(alive(me));
         assert!(start_time(me).is_some_and(|t| t > 0));

@@ -4,8 +4,7 @@ use std::net::Ipv4Addr;
 
 use crate::clock::parse_utc;
 
-/// When (Unix ms) BFD gave up a neighbour for the first time after `since`; the log's timestamps are
-/// in UTC.
+/// When (Unix ms) BFD first declared `neighbor` down after `since_unix_ms`. The log's timestamps are in UTC.
 pub fn lost(log: &str, neighbor: Ipv4Addr, since_unix_ms: i64) -> Option<i64> {
     let session = format!("Session to {neighbor} changed state from Up to Down");
     log.lines().filter(|line| line.contains(&session)).find_map(|line| {

@@ -1,5 +1,5 @@
-//! What is measured at the router: which director each connection is sent to, when routes change,
-//! and when BFD gives a director up. Nothing here is the directors' own word.
+//! Measurements at the router: which director each connection is sent to, when routes change, and when BFD declares a
+//! director down. None of them relies on the directors' own reports.
 
 pub mod bfd;
 pub mod monitor;

@@ -16,28 +16,28 @@ use crate::command::{command, in_netns, run};
 /// The interfaces a destination is sent to.
 pub type Devices = BTreeSet<String>;
 
-/// A destination has other interfaces now.
+/// A change of a destination's egress interfaces.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Change {
     /// When (monotonic ms).
     pub at_ms: u64,
     /// The destination.
     pub destination: String,
-    /// The interfaces; none: the route is gone.
+    /// The new interfaces. Empty if the route was deleted.
     pub devices: Devices,
 }
 
 /// All routes that BIRD gave to the router's kernel, and their changes since.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct History {
-    /// What was there at first.
+    /// The initial routes.
     pub first: BTreeMap<String, Devices>,
-    /// What came after.
+    /// The subsequent changes.
     pub changes: Vec<Change>,
 }
 
-/// A route that is gone for less than this was replaced (ms): BIRD takes an IPv6 route away before it gives the
-/// kernel its successor.
+/// A route that is missing for less than this (ms) counts as replaced, because BIRD deletes an IPv6 route before it
+/// installs the successor.
 const REPLACED_WITHIN_MS: u64 = 20;
 
 impl History {
@@ -66,8 +66,8 @@ impl History {
         self.at(u64::MAX)
     }
 
-    /// When the last destination that was sent to `device` at `since` had left it; none: one still
-    /// is, or none ever was.
+    /// When the last of the destinations that used `device` at `since_ms` stopped using it. `None` if one still uses
+    /// it, or if none did.
     pub fn left(&self, device: &str, since_ms: u64) -> Option<u64> {
         let before = self.at(since_ms.saturating_sub(1));
         let sat = before.iter().filter(|(_, devices)| devices.contains(device));
@@ -82,7 +82,7 @@ impl History {
         .max()
     }
 
-    /// How often the routes to these destinations changed from then on; where all of them did together, once.
+    /// How often the routes to `destinations` changed since `since_ms`. A change of all of them together counts once.
     pub fn changes_since(&self, destinations: &[String], since_ms: u64) -> u64 {
         let mut routes = self.at(since_ms.saturating_sub(1));
         let mut counts: BTreeMap<&String, u64> = BTreeMap::new();
@@ -123,7 +123,7 @@ impl History {
 
 /// Reads a line of `ip -o route show`: destination and interfaces.
 fn parse_route(line: &str) -> Option<(String, Devices)> {
-    // Other tables than the main one are named; no VIP goes by them.
+    // Only tables other than the main one are named in the output, and no VIP is routed by them.
     if word_after(line, "proto") != Some("bird") || word_after(line, "table").is_some() {
         return None;
     }
@@ -149,17 +149,17 @@ fn parse_event(line: &str) -> Option<(i64, String, Devices)> {
     }
 }
 
-/// Is told when routes change.
+/// Receives notifications of route changes.
 pub struct Watcher {
     history: Arc<Mutex<History>>,
     told: watch::Receiver<()>,
-    /// How many changes it knows of.
+    /// How many changes it has already processed.
     known: usize,
 }
 
 impl Watcher {
-    /// Waits until routes to any of these destinations have changed; gives which. None: nobody watches the
-    /// router any more.
+    /// Waits until routes to any of `destinations` have changed, and returns the affected destinations. Returns an
+    /// empty set if the monitor has stopped.
     pub async fn changed(&mut self, destinations: &[String]) -> BTreeSet<String> {
         loop {
             let changed = self.unknown(destinations);
@@ -169,7 +169,7 @@ impl Watcher {
         }
     }
 
-    /// Takes up the changes that it does not know of.
+    /// Consumes the unprocessed changes and returns the affected `destinations`.
     fn unknown(&mut self, destinations: &[String]) -> BTreeSet<String> {
         let history = self.history.lock().expect("no holder panics");
         let new = history.changes.get(self.known..).unwrap_or_default();
@@ -183,7 +183,7 @@ impl Watcher {
 pub struct Monitor {
     history: Arc<Mutex<History>>,
     told: watch::Receiver<()>,
-    // Ends with us.
+    // Held so that the process ends with the monitor.
     _child: Child,
 }
 
@@ -225,7 +225,7 @@ impl Monitor {
         Ok(Monitor { history, told, _child: child })
     }
 
-    /// One who is told of what changes from now on.
+    /// Creates a watcher for future changes.
     pub fn watcher(&self) -> Watcher {
         let known = self.history.lock().expect("no holder panics").changes.len();
         Watcher { history: self.history.clone(), told: self.told.clone(), known }
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_has_been_left_when_the_last_route_has() {
+    fn device_is_left_when_last_route_moves() {
         let h = history();
         assert_eq!(h.left("d1", 90), Some(130));
         assert_eq!(h.left("d2", 90), None, "it never was");
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_route_that_is_replaced_was_never_gone() {
+    fn replaced_route_does_not_count_as_deleted() {
         let mut h = history();
         h.changes.extend([change(2_000, "vip", &[]), change(2_001, "vip", &["d1", "d2"])]);
         assert_eq!(h.at(2_000)["vip"], devices(&["d1", "d2", "d3"]));
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_watches_is_told_once_of_each_change_that_concerns_him() {
+    async fn watcher_sees_each_relevant_change_once() {
         let history = Arc::new(Mutex::new(history()));
         let (tell, told) = watch::channel(());
         let mut watcher = Watcher { history: history.clone(), told, known: 4 };
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_ip_monitor() {
+    fn ip_monitor_lines_are_parsed() {
         let replaced = "[2026-11-21T11:45:10.093373] 203.0.113.10 proto bird metric 32 \\\tnexthop via \
                         10.71.1.2 dev d1 weight 1 \\\tnexthop via 10.71.3.2 dev d3 weight 1 ";
         let at = parse_utc("2026-11-21 11:45:10.093").unwrap();

@@ -1,5 +1,5 @@
-//! The router's choice of path for each connection, asked of its kernel (RTM_GETROUTE with the
-//! client's interface, addresses, protocol and ports); for IPv6 by [`probes`].
+//! Determines the router's path for each connection by querying its kernel (RTM_GETROUTE with the client's interface,
+//! addresses, protocol and ports). IPv6 paths are determined by [`probes`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,8 +10,8 @@ use crate::command::{SOON, finish};
 use crate::workload::messages::Flow;
 use crate::workload::record::Transport;
 
-/// The interface (which bears the name of the director behind it) for each connection, by its
-/// number. A connection without a path is left out.
+/// The egress interface of each connection, by record ID. An interface is named after the director behind it.
+/// Connections without a path are omitted.
 pub type Paths = BTreeMap<u64, String>;
 
 /// Asks a router for the paths of connections that come in by `interface`.
@@ -49,8 +49,8 @@ async fn ask_kernel(router: &str, interface: &str, flows: &[Flow]) -> Result<Pat
     Ok(flows.iter().zip(answers).filter_map(|(f, dev)| Some((f.id, dev?))).collect())
 }
 
-/// Reads the output of `ip -o -force -batch -`: a line for each question that has an answer, and
-/// for each of the others `Command failed -:LINE` on standard error.
+/// Parses the output of `ip -o -force -batch -`. Each successful query prints one line, and each failed query prints
+/// `Command failed -:LINE` on standard error.
 fn parse(stdout: &str, stderr: &str, questions: usize) -> Result<Vec<Option<String>>> {
     let failed: BTreeSet<usize> = stderr
         .lines()
@@ -77,7 +77,7 @@ pub fn word_after<'a>(line: &'a str, word: &str) -> Option<&'a str> {
     words.next()
 }
 
-/// The connections whose path is another one now.
+/// The connections whose path differs between `before` and `after`.
 pub fn changed(before: &Paths, after: &Paths) -> BTreeSet<u64> {
     let other = before.iter().filter(|(id, dev)| after.get(id).is_some_and(|now| now != *dev));
     other.map(|(id, _)| *id).collect()
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn those_whose_path_is_another_one_have_changed() {
+    fn changed_paths_are_detected() {
         let before = paths(&[(1, "d1"), (2, "d1"), (3, "d2"), (4, "d1"), (5, "d3")]);
         let after = paths(&[(1, "d2"), (2, "d1"), (3, "d2"), (5, "d2"), (6, "d3")]);
         assert_eq!(changed(&before, &after), BTreeSet::from([1, 5]));

@@ -1,8 +1,8 @@
-//! The router's choice of path for IPv6 connections, found out by packets.
+//! Determines the router's path for IPv6 connections with probe packets.
 //!
-//! Asked for the path of an IPv6 connection, the kernel computes another hash than for its packets. So a packet with
-//! the connection's addresses, protocol and ports is sent from its client. The router notes where it would have
-//! gone, and drops it.
+//! For IPv6, the kernel computes a different hash for a route query than for the connection's packets. The client
+//! therefore sends a probe with the connection's addresses, protocol and ports. The router records the probe's egress
+//! interface and drops it.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
@@ -22,7 +22,7 @@ use crate::scenario::wait::until;
 use crate::workload::messages::Flow;
 use crate::workload::record::Transport;
 
-/// What the router does with probes: they have a DSCP that nothing else has.
+/// The router's rules for probes, which are identified by a DSCP value that no other traffic uses.
 pub const RULES: &str = "add table ip6 probes\n\
     add set ip6 probes seen { type inet_proto . inet_service . inet_service . ipv6_addr . ifname; \
     flags dynamic; size 65536; }\n\
@@ -30,17 +30,17 @@ pub const RULES: &str = "add table ip6 probes\n\
     add rule ip6 probes forward ip6 dscp 63 \
     add @seen { meta l4proto . th sport . th dport . ip6 saddr . oifname } drop\n";
 
-/// One at a time: the router has one list.
+/// Serializes queries, because the router records all probes in one set.
 static TURN: Mutex<()> = Mutex::const_new(());
 
-/// Protocol, ports and client: what tells the probes of one client apart.
+/// Identifies a probe by protocol, ports and client address.
 type Key = (String, u16, u16, IpAddr);
 
 /// Sends a probe for each of these connections of the client behind `interface`, and reads where they went.
 pub async fn ask(router: &str, interface: &str, flows: &[Flow]) -> Result<Paths> {
     let _turn = TURN.lock().await;
     let Some(client) = flows.first().map(|f| f.local.ip()) else { return Ok(Paths::new()) };
-    // The last one has a way whatever directors do: once it is through, so are all before it.
+    // The last probe has a route regardless of the directors. Once it is recorded, all earlier probes have passed.
     let last = Flow {
         id: u64::MAX,
         transport: Transport::Tcp,
@@ -95,7 +95,7 @@ fn parse(shown: &str) -> Result<BTreeMap<Key, String>> {
     elements.map(|e| read(e).with_context(|| format!("{e} is no probe"))).collect()
 }
 
-/// What the process in the client's namespace does: a packet for each line `PROTOCOL FROM TO` of its input.
+/// Runs in the client's namespace and sends a probe for each input line `PROTOCOL FROM TO`.
 pub fn send(lines: impl Iterator<Item = std::io::Result<String>>) -> Result<()> {
     let raw =
         socket(AddressFamily::Inet6, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::Raw)
@@ -113,7 +113,7 @@ pub fn send(lines: impl Iterator<Item = std::io::Result<String>>) -> Result<()> 
     Ok(())
 }
 
-/// An IPv6 header, the ports, and nothing that anybody would read.
+/// Builds a probe: an IPv6 header, the ports, and padding.
 fn packet(protocol: u8, from: SocketAddrV6, to: SocketAddrV6) -> Vec<u8> {
     const TRANSPORT: u8 = 20;
     // Version 6, traffic class 0xfc (DSCP 63), no flow label.

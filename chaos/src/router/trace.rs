@@ -1,5 +1,5 @@
-//! Which connections are sent elsewhere while something goes on, be it for a moment: the router's kernel is
-//! asked for their paths anew whenever its routes to them change.
+//! Detects connections that are routed to another director during a step, even briefly. The router's kernel is
+//! queried for their paths again whenever the routes to their destinations change.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use super::paths::{self, Paths};
 use crate::clock::now_ms;
 use crate::workload::messages::Flow;
 
-/// Connections by the router's interface that they come in by.
+/// Connections, grouped by their ingress interface on the router.
 pub type Incoming = BTreeMap<String, Vec<Flow>>;
 
 /// Another director that a connection was sent to.
@@ -26,7 +26,7 @@ pub struct Elsewhere {
     pub director: String,
 }
 
-/// Each connection that was sent to another director than at first, by its number.
+/// The connections that were routed to a director other than their first, by record ID.
 pub type Moves = BTreeMap<u64, Elsewhere>;
 
 /// What was seen so far.
@@ -58,31 +58,31 @@ impl Seen {
     }
 }
 
-/// Asks while it exists.
+/// Tracks the paths of connections until it is dropped.
 pub struct Trace {
     router: String,
     seen: Rc<RefCell<Seen>>,
-    // They end with us.
+    // The tasks are aborted when the trace is dropped.
     tasks: JoinSet<()>,
 }
 
 impl Trace {
-    /// Knows no connections yet, and does not follow the routes.
+    /// Creates a trace that has no connections and does not follow route changes yet.
     pub fn of(router: String) -> Trace {
         Trace { router, seen: Rc::default(), tasks: JoinSet::new() }
     }
 
-    /// From now on it is about these connections.
+    /// Sets the connections to track.
     pub fn about(&mut self, incoming: Incoming) {
         self.seen.borrow_mut().incoming = incoming;
     }
 
-    /// Somebody else has asked, then.
+    /// Records paths that the caller queried at `at_ms`.
     pub fn take(&mut self, paths: &Paths, at_ms: u64) {
         self.seen.borrow_mut().take(paths, at_ms);
     }
 
-    /// Asks for those whose paths nobody has asked for yet, so that a change will be seen.
+    /// Queries the paths of connections that have none recorded yet, so that a later change can be detected.
     pub async fn ask_for_new(&mut self) -> Result<()> {
         let (at_ms, mut new) = (now_ms(), self.seen.borrow().incoming.clone());
         for flows in new.values_mut() {
@@ -95,13 +95,13 @@ impl Trace {
         Ok(())
     }
 
-    /// Asks again from now on, whenever routes to these destinations change. Runs in a `LocalSet`.
+    /// Starts querying the paths again whenever routes to `destinations` change. Must run in a `LocalSet`.
     pub fn follow(&mut self, routes: Watcher, destinations: Vec<String>) {
         let (router, seen) = (self.router.clone(), self.seen.clone());
         self.tasks.spawn_local(follow(router, seen, routes, destinations));
     }
 
-    /// Who was sent elsewhere so far.
+    /// The connections that have moved so far.
     pub fn moves(&self) -> Result<Moves> {
         let seen = self.seen.borrow();
         match &seen.failed {
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_sent_elsewhere_and_back_has_moved() {
+    fn connection_rerouted_and_back_counts_as_moved() {
         let mut trace = Trace::of("r1".into());
         trace.take(&paths(&[(1, "d1"), (2, "d1"), (3, "d2")]), 100);
         assert!(trace.moves().unwrap().is_empty());
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn only_those_are_asked_for_whose_routes_have_changed() {
+    fn only_flows_with_changed_routes_are_queried() {
         let flow = |id, remote: &str| Flow {
             id,
             transport: Transport::Tcp,

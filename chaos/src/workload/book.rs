@@ -1,4 +1,4 @@
-//! The book of all connections of one client process.
+//! The records of all connections of one client process.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use crate::clock::now_ms;
 #[derive(Clone, Default)]
 pub struct Book {
     entries: Rc<RefCell<Vec<Entry>>>,
-    /// Added to the numbers, so that those of several processes differ.
+    /// Added to the record IDs to make them unique across processes.
     base: u64,
 }
 
@@ -23,7 +23,7 @@ struct Entry {
     speak: Rc<Notify>,
 }
 
-/// One connection's page in the book.
+/// A handle to one connection's record.
 #[derive(Clone)]
 pub struct Page {
     book: Book,
@@ -37,7 +37,7 @@ impl Book {
         Book { entries: Rc::default(), base }
     }
 
-    /// Opens a page.
+    /// Adds a record for a new connection and returns its handle.
     pub fn open(&self, cohort: Cohort, transport: Transport, remote: SocketAddr) -> Page {
         let mut entries = self.entries.borrow_mut();
         let (index, speak) = (entries.len(), Rc::new(Notify::new()));
@@ -46,12 +46,12 @@ impl Book {
         Page { book: self.clone(), index, speak }
     }
 
-    /// A copy of everything.
+    /// A copy of all records.
     pub fn records(&self) -> Vec<Record> {
         self.entries.borrow().iter().map(|e| e.record.clone()).collect()
     }
 
-    /// The connections that are open or on their way, or have ended since then.
+    /// The connections that are open or connecting, or have ended since `since_ms`.
     pub fn flows(&self, since_ms: u64) -> Vec<Flow> {
         let entries = self.entries.borrow();
         let records = entries.iter().map(|e| &e.record);
@@ -64,7 +64,7 @@ impl Book {
             .collect()
     }
 
-    /// How things are.
+    /// Returns the current connection counts.
     pub fn look(&self, since_ms: u64, connected_before_ms: u64, patience_ms: u64) -> Look {
         let now = now_ms();
         let patience = Patience::of(patience_ms);
@@ -114,24 +114,24 @@ impl Page {
         change(&mut self.book.entries.borrow_mut()[self.index].record)
     }
 
-    /// The socket's own address, once it has one.
+    /// Records the socket's local address, if it has one.
     pub fn local(&self, address: std::io::Result<SocketAddr>) {
         if let Ok(local) = address {
             self.note(|r| r.local = Some(local));
         }
     }
 
-    /// Notes that it broke, in our own judgement.
+    /// Records a failure that the client itself detected.
     pub fn failed(&self, error: impl std::fmt::Display) {
         self.note(|r| r.failed(now_ms(), error.to_string(), None));
     }
 
-    /// Notes that it broke, and what the system says of it.
+    /// Records a failure with its OS error.
     pub fn broke(&self, doing: &str, error: &std::io::Error) {
         self.note(|r| r.failed(now_ms(), format!("{doing}: {error}"), error.raw_os_error()));
     }
 
-    /// Waits for `pause_ms`, or until the connection is told to speak.
+    /// Waits for `pause_ms`, or until an exchange is requested.
     pub async fn pause(&self, pause_ms: u64) {
         let pause = std::time::Duration::from_millis(pause_ms);
         tokio::select! {

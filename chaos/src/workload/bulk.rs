@@ -29,9 +29,9 @@ pub async fn run(book: Book, target: SocketAddr, file: Rc<Vec<u8>>) {
 
 /// Why a download broke.
 enum Broken {
-    /// The system says so.
+    /// An I/O error.
     System(std::io::Error),
-    /// What came is not what should have.
+    /// The received data differs from the expected data.
     Content(String),
 }
 

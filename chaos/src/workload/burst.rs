@@ -1,5 +1,5 @@
-//! Bursts of short connections from ports that are chosen beforehand: which path the router gives to a
-//! connection follows from its ports, so it can be asked for before the connection is there.
+//! Bursts of short connections from ports that are chosen in advance. The router's path for a connection depends on
+//! its ports, so the path can be queried before the connection exists.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -41,8 +41,8 @@ impl Reserved {
         self.0.iter().map(|(local, (_, target))| (*local, *target)).collect()
     }
 
-    /// Opens connections from those at these addresses, evenly over a time; the others are given up. Runs in
-    /// a `LocalSet`.
+    /// Opens connections from the sockets at `locals`, spread evenly over `over_ms`, and closes the other sockets. Must
+    /// run in a `LocalSet`.
     pub fn open(mut self, book: &Book, locals: &[SocketAddr], over_ms: u64) -> Result<()> {
         for (number, local) in (0..).zip(locals.iter().copied()) {
             let (socket, target) =
@@ -63,7 +63,7 @@ impl Reserved {
     }
 }
 
-/// Any address and port of a target's family.
+/// The wildcard address and port of a target's family.
 pub fn any(target: SocketAddr) -> SocketAddr {
     match target {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
@@ -71,7 +71,7 @@ pub fn any(target: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Our address on the way to a target.
+/// The local source address for reaching `target`.
 pub fn source(target: SocketAddr) -> io::Result<IpAddr> {
     let socket = UdpSocket::bind(any(target))?;
     socket.connect(target)?;
@@ -85,7 +85,7 @@ pub fn bound(source: IpAddr) -> io::Result<TcpSocket> {
     Ok(socket)
 }
 
-/// They live for six to ten seconds: young when the fault comes, and with something to say after it.
+/// Burst connections live for six to ten seconds, so they are young at the fault and still exchange data after it.
 fn pace() -> Pace {
     Pace { every_ms: 500..=900, exchanges: Some(rand::rng().random_range(10..=13)) }
 }

@@ -1,5 +1,5 @@
-//! The client process: obeys orders on standard input, one JSON object a line, and answers each on
-//! standard output. It ends when standard input does.
+//! The client process. It reads commands from standard input, one JSON object per line, and replies to each on
+//! standard output. It exits when standard input is closed.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -43,7 +43,7 @@ impl Client {
         }
     }
 
-    /// Obeys. Runs in a `LocalSet`.
+    /// Executes a command. Must run in a `LocalSet`.
     pub fn obey(&mut self, command: Command) -> Result<Said> {
         match command {
             Command::Open { cohort, count, targets, over_ms, file } => {
@@ -65,7 +65,7 @@ impl Client {
                 return Ok(Said::Look(look));
             }
             Command::Reserve { count, targets } => {
-                // The earlier ones first, so that their ports are free again.
+                // Close the previously reserved sockets first, to free their ports.
                 self.reserved = Reserved::default();
                 self.reserved = Reserved::bind(count, &targets)?;
                 return Ok(Said::Reserved { ways: self.reserved.ways() });
@@ -96,7 +96,7 @@ impl Client {
             (Cohort::Bulk, None) => anyhow::bail!("downloads need the file that has to come"),
             _ => None,
         };
-        // In pairs: the two kinds of UDP flow go to all targets.
+        // Use each target twice in a row, so that both kinds of UDP flow reach every target.
         let targets = targets.iter().flat_map(|target| [*target, *target]).cycle();
         for (number, target) in (0..count).zip(targets) {
             let (book, file) = (self.book.clone(), file.clone());

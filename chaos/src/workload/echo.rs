@@ -13,12 +13,12 @@ use super::record::{Cohort, Transport};
 use super::wire::{Frame, HEADER, Kind};
 use crate::clock::now_ms;
 
-/// How a connection talks.
+/// The exchange pattern of a connection.
 #[derive(Clone, Debug)]
 pub struct Pace {
-    /// Time between an answer and the next question (ms).
+    /// The time between a reply and the next request (ms).
     pub every_ms: RangeInclusive<u64>,
-    /// After how many exchanges it is closed; none: never.
+    /// The number of exchanges after which the connection is closed. `None` keeps it open.
     pub exchanges: Option<u32>,
 }
 
@@ -35,8 +35,8 @@ impl Pace {
     }
 }
 
-/// Connects and notes it; the error is noted too. Its port is known before it is there, so that its path
-/// can be asked for even if it never comes to be.
+/// Connects and records the result. The socket is bound first, so that its path can be queried even if the connect
+/// fails.
 pub async fn connect(page: &Page, target: SocketAddr) -> Option<TcpStream> {
     let opened = async {
         let socket = bound(source(target)?)?;
@@ -52,16 +52,16 @@ pub async fn connect(page: &Page, target: SocketAddr) -> Option<TcpStream> {
     }
 }
 
-/// Notes that the connection is there.
+/// Records that the connection is established.
 pub fn connected(page: &Page, stream: TcpStream) -> TcpStream {
     page.local(stream.local_addr());
     page.note(|r| r.connected(now_ms()));
-    // A failure here costs a delay and no more.
+    // A failure here only adds latency.
     stream.set_nodelay(true).ok();
     stream
 }
 
-/// Opens a connection and talks at its pace to the end.
+/// Opens a connection and runs exchanges at its cohort's pace until it ends.
 pub async fn run(book: Book, cohort: Cohort, target: SocketAddr) {
     let page = book.open(cohort, Transport::Tcp, target);
     if let Some(stream) = connect(&page, target).await {
@@ -69,7 +69,7 @@ pub async fn run(book: Book, cohort: Cohort, target: SocketAddr) {
     }
 }
 
-/// Talks at a pace to the end.
+/// Runs exchanges at `pace` until the connection ends.
 pub async fn talk(page: &Page, mut stream: TcpStream, pace: Pace) {
     let mut seq = 0;
     loop {
@@ -85,7 +85,7 @@ pub async fn talk(page: &Page, mut stream: TcpStream, pace: Pace) {
     }
 }
 
-/// One question and its answer.
+/// Sends one request and validates its reply.
 async fn exchange(
     page: &Page,
     stream: &mut TcpStream,
@@ -105,7 +105,7 @@ async fn exchange(
             stream.read_exact(&mut bytes[HEADER..]).await?;
         }
         Err(error) => {
-            // Out of step for good: where the next frame begins is unknown.
+            // Framing is lost permanently, because the start of the next frame is unknown.
             page.note(|r| r.corrupt(now_ms()));
             return Err(std::io::Error::other(error));
         }
@@ -123,7 +123,7 @@ async fn exchange(
     Ok(())
 }
 
-/// Closes our side first and waits for the other, so that a reset on the way shows.
+/// Closes the client's side and waits for the server to close its side, so that a reset in between is detected.
 async fn close(page: &Page, mut stream: TcpStream) {
     page.note(|r| r.speaks(now_ms()));
     let mut rest = [0];

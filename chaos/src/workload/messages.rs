@@ -1,4 +1,4 @@
-//! What the scenario and its clients say to each other: one JSON object a line.
+//! The protocol between the scenario and its client processes: one JSON object per line.
 
 use std::net::SocketAddr;
 
@@ -17,7 +17,7 @@ pub struct Order {
     pub command: Command,
 }
 
-/// What a client can be told.
+/// A command to a client.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "command")]
 pub enum Command {
@@ -27,18 +27,18 @@ pub enum Command {
         cohort: Cohort,
         /// How many.
         count: u32,
-        /// Where to: they take turns.
+        /// The destinations, used round-robin.
         targets: Vec<SocketAddr>,
         /// Over how long (ms).
         over_ms: u64,
-        /// For downloads: the file that has to come.
+        /// For downloads, the file with the expected content.
         file: Option<String>,
     },
     /// From now on open this many young connections a second; 0 stops.
     Young {
         /// How many a second.
         per_second: u32,
-        /// Where to: they take turns.
+        /// The destinations, used round-robin.
         targets: Vec<SocketAddr>,
     },
     /// From now on send this many DNS-like queries a second; 0 stops.
@@ -50,35 +50,35 @@ pub enum Command {
     },
     /// Return the log of those queries.
     QueryLog,
-    /// Bind sockets for a burst, and tell their addresses; those of an earlier one are given up.
+    /// Bind sockets for a burst and return their addresses. Sockets of an earlier reservation are closed.
     Reserve {
         /// How many.
         count: u32,
-        /// Where they will go: they take turns.
+        /// The destinations, used round-robin.
         targets: Vec<SocketAddr>,
     },
-    /// Open short connections from sockets that were bound for it, spread evenly over a time; the other
-    /// sockets are given up.
+    /// Open short connections from reserved sockets, spread evenly over a period. The other reserved sockets are
+    /// closed.
     Burst {
         /// The addresses of the sockets.
         locals: Vec<SocketAddr>,
         /// Over how long (ms).
         over_ms: u64,
     },
-    /// Idle connections that have exchanged nothing since then speak, spread over a time.
+    /// Trigger an exchange on the idle connections that have had none since `since_ms`, spread over a period.
     Speak {
         /// Since when.
         since_ms: u64,
         /// Over how long (ms).
         over_ms: u64,
     },
-    /// Tell how things are.
+    /// Return the current connection counts.
     Look {
-        /// Which connections have exchanged nothing since then.
+        /// A connection counts as pending if it has exchanged nothing since this time.
         since_ms: u64,
-        /// Of those that were connected before then.
+        /// Only connections established before this time can be pending.
         connected_before_ms: u64,
-        /// Silence beyond the gap after which one counts as lost.
+        /// The silence beyond the expected gap after which a connection counts as lost.
         patience_ms: u64,
     },
     /// List the connections that are open, or have ended since then.
@@ -86,7 +86,7 @@ pub enum Command {
         /// Since when.
         since_ms: u64,
     },
-    /// Give everything that is remembered.
+    /// Return all connection records.
     Records,
 }
 
@@ -100,36 +100,36 @@ pub struct Answer {
     pub said: Said,
 }
 
-/// What a client can say.
+/// The content of a client's reply.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "said")]
 pub enum Said {
     /// It is done, or under way.
     Done,
-    /// How things are.
+    /// The current connection counts.
     Look(Look),
     /// The log of DNS-like queries.
     QueryLog(QueryLog),
     /// The sockets that were bound.
     Reserved {
-        /// Their addresses, and where each will go.
+        /// The local address and destination of each socket.
         ways: Vec<(SocketAddr, SocketAddr)>,
     },
     /// The connections that were asked for.
     Flows {
-        /// Each one.
+        /// The connections.
         flows: Vec<Flow>,
     },
-    /// Everything that is remembered.
+    /// All connection records.
     Records {
-        /// When.
+        /// The time of the snapshot.
         now_ms: u64,
-        /// Each one.
+        /// The records.
         records: Vec<Record>,
     },
 }
 
-/// How things are.
+/// A snapshot of a client's connection counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Look {
     /// Connections that are open and connected, young ones left out.
@@ -138,7 +138,7 @@ pub struct Look {
     pub pending: Vec<(Cohort, u64)>,
     /// Connections that were lost so far, young ones left out.
     pub lost: u64,
-    /// Connections that are to end by themselves, and have not yet.
+    /// Open connections that are expected to end by themselves.
     pub passing: u64,
     /// Young connections that were lost so far.
     pub young_lost: u64,

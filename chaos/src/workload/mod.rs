@@ -1,5 +1,4 @@
-//! The traffic of the scenario: what clients send, what backends answer, and what is remembered of
-//! each connection.
+//! The scenario's traffic: the clients, the backend services, and the record of each connection.
 
 pub mod book;
 pub mod bulk;

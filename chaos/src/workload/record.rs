@@ -1,6 +1,6 @@
-//! What is remembered of a connection: when it should have moved, when it did, how it ended.
+//! The record of a connection: when progress was due, when it occurred, and how the connection ended.
 //!
-//! Pure: times are given in, in milliseconds of `CLOCK_MONOTONIC`.
+//! Pure: the caller passes all times, in milliseconds of `CLOCK_MONOTONIC`.
 
 use std::net::SocketAddr;
 
@@ -30,7 +30,7 @@ pub enum Cohort {
     Idle,
     /// A rate-limited download.
     Bulk,
-    /// UDP: half are asked by the client, half are sent datagrams by the backend.
+    /// UDP. In half of the flows the client sends requests, and in the other half the backend pushes datagrams.
     Udp,
     /// Lives for a few seconds.
     Young,
@@ -79,9 +79,9 @@ pub struct Stall {
 pub struct Ended {
     /// When.
     pub at_ms: u64,
-    /// What went wrong; none: it came to its proper end.
+    /// The error, or `None` if the connection ended normally.
     pub error: Option<String>,
-    /// The system's number for it, where the system said so.
+    /// The OS error number, if there is one.
     #[serde(default)]
     pub errno: Option<i32>,
 }
@@ -102,31 +102,31 @@ struct Span {
 }
 
 impl Patience {
-    /// The same at all times.
+    /// A limit that is the same at all times.
     pub fn of(patience_ms: u64) -> Patience {
         let mut patience = Patience::default();
         patience.between(0, u64::MAX, patience_ms);
         patience
     }
 
-    /// Another one for progress that is due between two times.
+    /// Sets a different limit for progress that is due between two times.
     pub fn between(&mut self, from_ms: u64, until_ms: u64, patience_ms: u64) {
         self.0.push(Span { from_ms, until_ms, patience_ms });
     }
 
-    /// How long progress may be late that was due then.
+    /// The permitted delay of progress that was due at `due_ms`.
     fn at(&self, due_ms: u64) -> u64 {
         let spans = self.0.iter().filter(|s| (s.from_ms..s.until_ms).contains(&due_ms));
         spans.map(|s| s.patience_ms).max().unwrap_or(LOST_AFTER_MS)
     }
 
-    /// Whether it was over before a stall was.
+    /// Whether `stall` reached the limit.
     fn ends(&self, stall: &Stall) -> bool {
         stall.came_ms >= stall.due_ms + self.at(stall.due_ms)
     }
 }
 
-/// A shorter excess is not noted: it is scheduling, not a stall.
+/// Shorter delays are scheduling noise and are not recorded as stalls.
 const NOTED_FROM_MS: u64 = 5;
 
 /// One connection (or UDP flow) from its opening on.
@@ -148,11 +148,11 @@ pub struct Record {
     pub connected_ms: Option<u64>,
     /// When the next progress is due.
     pub due_ms: u64,
-    /// When the last one came.
+    /// When progress last occurred.
     pub last_ms: Option<u64>,
-    /// How many there were.
+    /// How often progress occurred.
     pub progress: u64,
-    /// Those that came late.
+    /// The progress events that were late.
     pub stalls: Vec<Stall>,
     /// The backend that answered first.
     pub backend: Option<String>,
@@ -192,14 +192,14 @@ impl Record {
         }
     }
 
-    /// connect() has returned. What came before was not a connection yet, so it was no stall; an opening
-    /// that takes too long is a loss all the same ([`Record::lost_with`]).
+    /// Records that connect() has returned. The connect time is not a stall, because no connection existed yet. A
+    /// connect that takes too long still counts as a loss ([`Record::lost_with`]).
     pub fn connected(&mut self, now: u64) {
         self.connected_ms = Some(now);
         self.due_ms = now;
     }
 
-    /// Something came that proves the connection alive; the next is due at `next_due`.
+    /// Records progress, which proves the connection alive. The next progress is due at `next_due`.
     pub fn progress(&mut self, now: u64, next_due: u64) {
         if now >= self.due_ms + NOTED_FROM_MS {
             self.stalls.push(Stall { due_ms: self.due_ms, came_ms: now });
@@ -209,12 +209,12 @@ impl Record {
         self.due_ms = next_due;
     }
 
-    /// The next progress is due sooner than was said, because the client speaks now.
+    /// Moves the next due time forward to `now`, because the client is sending earlier than planned.
     pub fn speaks(&mut self, now: u64) {
         self.due_ms = self.due_ms.min(now);
     }
 
-    /// The name in an answer: the first one stays.
+    /// Records the backend name in a reply. The first name is kept, and any other name counts as a move.
     pub fn answered_by(&mut self, name: &str, now: u64) {
         match &self.backend {
             None => self.backend = Some(name.to_owned()),
@@ -223,17 +223,17 @@ impl Record {
         }
     }
 
-    /// Something came back damaged.
+    /// Records that corrupt data was received.
     pub fn corrupt(&mut self, now: u64) {
         self.corrupt_ms.push(now);
     }
 
-    /// It broke.
+    /// Records that the connection failed.
     pub fn failed(&mut self, now: u64, error: impl Into<String>, errno: Option<i32>) {
         self.end(Ended { at_ms: now, error: Some(error.into()), errno });
     }
 
-    /// It came to its proper end.
+    /// Records that the connection ended normally.
     pub fn finished(&mut self, now: u64) {
         self.end(Ended { at_ms: now, error: None, errno: None });
     }
@@ -248,22 +248,22 @@ impl Record {
         self.ended.as_ref().map(|e| e.at_ms)
     }
 
-    /// When it was lost, judged at `now` with the usual patience.
+    /// When the connection was lost, evaluated at `now` with the default silence limit.
     pub fn lost_ms(&self, now: u64) -> Option<u64> {
         self.lost_with(&Patience::default(), now)
     }
 
-    /// When it was lost, judged at `now`: by an error, by a close, or by too long without progress
-    /// beyond the expected gap. What comes after that makes it no less lost.
+    /// When the connection was lost, evaluated at `now`. It is lost by an error, by a close, or by too long without
+    /// progress beyond the expected gap. Later progress does not undo a loss.
     ///
-    /// The time of a silent loss is a second after progress was due: that tells which step broke it,
-    /// also for an answer that was under way when the step began.
+    /// A silent loss is dated one second after progress was due. This attributes it to the right step even if the
+    /// reply was already in flight when the step began.
     pub fn lost_with(&self, patience: &Patience, now: u64) -> Option<u64> {
         let error = self.ended.as_ref().filter(|e| e.error.is_some()).map(|e| e.at_ms);
-        // Silence before an error counts too: whoever hears nothing for 10 s is lost then, not when a
-        // late reset says so. A proper end owes nothing any more.
+        // Silence before an error counts too: a connection that is silent for 10 s is lost at that point, not when a
+        // late reset arrives. After a normal end, no progress is due.
         let heard_until = match &self.ended {
-            // Whoever has no connection yet cannot lose one; young ones are judged by the whole.
+            // An unestablished connection cannot be lost, except a young one, whose connect is evaluated too.
             None if self.connected_ms.is_none() && self.cohort != Cohort::Young => None,
             None => Some(now),
             Some(ended) => ended.error.as_ref().map(|_| ended.at_ms),
@@ -274,18 +274,18 @@ impl Record {
         error.into_iter().chain(silence).min()
     }
 
-    /// How long a young one took to be opened. (Others are opened in quiet times, and are waited for.)
+    /// The connect time of a young connection. Other cohorts are opened outside faults, and the run waits for them.
     fn opening(&self) -> Option<Stall> {
         let came_ms = self.connected_ms.filter(|_| self.cohort == Cohort::Young)?;
         Some(Stall { due_ms: self.opened_ms, came_ms })
     }
 
-    /// Whether it could not be opened, or not within what patience there was.
+    /// Whether the connect failed or exceeded the silence limit.
     pub fn unopened(&self, patience: &Patience) -> bool {
         self.connected_ms.is_none() || self.opening().is_some_and(|s| patience.ends(&s))
     }
 
-    /// Why it was lost, for people.
+    /// The cause of the loss as human-readable text.
     pub fn loss(&self) -> String {
         match self.ended.as_ref().and_then(|e| e.error.as_deref()) {
             Some(error) => error.to_owned(),
@@ -294,7 +294,7 @@ impl Record {
         }
     }
 
-    /// Its stalls, in order; one that goes on has come when the record was taken, at `now`.
+    /// The connection's stalls in order. An ongoing stall is treated as ending at `now`, the time of the snapshot.
     pub fn waits(&self, now: u64) -> impl Iterator<Item = Stall> + '_ {
         let waits = (self.ended.is_none() && now > self.due_ms)
             .then_some(Stall { due_ms: self.due_ms, came_ms: now });
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_that_takes_the_service_away_is_waited_for_longer() {
+    fn silence_limit_is_longer_during_outage() {
         let mut r = record();
         r.progress(3000, 3250);
         let mut patience = Patience::default();
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_is_a_loss_and_a_proper_end_is_none() {
+    fn error_is_loss_but_normal_end_is_not() {
         let mut r = record();
         r.failed(5000, "connection reset by peer", None);
         r.finished(6000);
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_young_one_that_is_opened_too_late_is_lost() {
+    fn young_connection_with_late_connect_is_lost() {
         let opened_after = |cohort, ms: u64, patience: &Patience| {
             let remote = "203.0.113.10:1".parse().unwrap();
             let mut r = Record::new(1, cohort, Transport::Tcp, remote, 1_000);
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_name_stays() {
+    fn first_backend_name_is_kept() {
         let mut r = record();
         r.answered_by("b1", 10);
         r.answered_by("b1", 20);
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_speaks_early_expects_its_answer_now() {
+    fn early_request_makes_reply_due_now() {
         let mut r = record();
         r.progress(3000, 23_000);
         r.speaks(8000);

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::drip;
 use super::wire::{Frame, HEADER, Kind, MAX_NAME, MAX_PAYLOAD};
 
-/// How long datagrams are sent to a client that says nothing.
+/// How long datagrams are pushed to a client that does not renew its subscription.
 const SUBSCRIBED: Duration = Duration::from_secs(30);
 /// Most clients that datagrams are sent to.
 const MAX_SUBSCRIBERS: usize = 10_000;
@@ -32,7 +32,7 @@ pub struct Services {
 }
 
 impl Services {
-    /// Binds them; port 0 takes any.
+    /// Binds the sockets. Port 0 selects any free port.
     pub async fn bind(address: IpAddr, ports: [u16; 4]) -> Result<Services> {
         let [echo, drip, udp, proxied] = ports;
         let place = |port| format!("listening on {}", SocketAddr::new(address, port));
@@ -67,10 +67,10 @@ async fn accept<F: Future<Output = std::io::Result<()>> + 'static>(
         match listener.accept().await {
             Ok((stream, _)) => {
                 stream.set_nodelay(true).ok();
-                // What becomes of a connection is the client's to notice.
+                // Errors are ignored here, because the client detects and records them.
                 spawn_local(serve(stream));
             }
-            // Out of file descriptors, or the client is gone already: others still want service.
+            // Out of file descriptors, or the client is already gone. Keep serving the other clients.
             Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
         }
     }
@@ -89,14 +89,14 @@ async fn echo(mut stream: TcpStream, name: Rc<str>) -> std::io::Result<()> {
         let length = Frame::payload_len(&head).map_err(std::io::Error::other)?;
         bytes.resize(HEADER + length, 0);
         stream.read_exact(&mut bytes[HEADER..]).await?;
-        // A damaged question ends the connection; the client sees that.
+        // A corrupt request ends the connection, which the client detects.
         let question = Frame::decode(&bytes).map_err(std::io::Error::other)?;
         let answer = Frame { kind: Kind::Answer, name: name.to_string(), source, ..question };
         stream.write_all(&answer.encode()).await?;
     }
 }
 
-/// A connection that begins with anything else ends, and its client sees that.
+/// Echoes after a PROXY header. A connection that begins with anything else is closed, which its client detects.
 async fn proxied(mut stream: TcpStream, name: Rc<str>) -> std::io::Result<()> {
     let mut head = [0; 16];
     stream.read_exact(&mut head).await?;

@@ -73,7 +73,7 @@ async fn wait(client: &mut Client, what: &str, mut condition: impl FnMut(&[Recor
 }
 
 #[tokio::test]
-async fn every_kind_makes_progress_and_nothing_is_wrong() {
+async fn every_cohort_progresses_without_errors() {
     LocalSet::new()
         .run_until(async {
             let mut client = Client::new(1_000);
@@ -107,7 +107,7 @@ async fn every_kind_makes_progress_and_nothing_is_wrong() {
 }
 
 #[tokio::test]
-async fn idle_ones_speak_when_told() {
+async fn idle_connections_exchange_on_command() {
     LocalSet::new()
         .run_until(async {
             let ports = serve("b1").await;
@@ -128,7 +128,7 @@ async fn idle_ones_speak_when_told() {
 }
 
 #[tokio::test]
-async fn young_ones_come_and_go() {
+async fn young_connections_open_and_close() {
     LocalSet::new()
         .run_until(async {
             let ports = serve("b1").await;
@@ -179,7 +179,7 @@ async fn a_burst_comes_from_the_ports_that_were_chosen() {
 }
 
 #[tokio::test]
-async fn one_that_cannot_be_opened_has_a_port_all_the_same() {
+async fn failed_connect_still_records_its_port() {
     LocalSet::new()
         .run_until(async {
             let target = TcpListener::bind((LOCAL, 0)).await.unwrap().local_addr().unwrap();
@@ -214,7 +214,7 @@ async fn a_server_that_goes_away_is_a_loss() {
 }
 
 #[tokio::test]
-async fn damage_and_another_name_are_seen() {
+async fn corruption_and_backend_change_are_detected() {
     LocalSet::new()
         .run_until(async {
             let listener = TcpListener::bind((LOCAL, 0)).await.unwrap();

@@ -1,4 +1,4 @@
-//! UDP flows: half of them are asked by the client, half are sent datagrams by the backend.
+//! UDP flows. In half of them the client sends requests, and in the other half the backend pushes datagrams.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,17 +13,17 @@ use super::record::{Cohort, Transport};
 use super::wire::{Frame, HEADER, Kind, MAX_PAYLOAD};
 use crate::clock::now_ms;
 
-/// Time between two questions of a client, or two datagrams of a backend (ms).
+/// The interval between a client's requests or a backend's pushed datagrams (ms).
 pub const EVERY_MS: u64 = 250;
-/// How often a client says that it still listens (ms).
+/// How often a client renews its subscription (ms).
 const SUBSCRIBE_MS: u64 = 5_000;
 
-/// Who speaks in a flow.
+/// The side that drives a flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Speaker {
-    /// The client asks.
+    /// The client sends requests.
     Client,
-    /// The backend sends by itself; the client only says now and then that it listens.
+    /// The backend pushes datagrams. The client only renews its subscription periodically.
     Backend,
 }
 
@@ -66,7 +66,7 @@ impl Flow<'_> {
                     (Frame::ask(Kind::Subscribe, EVERY_MS, Vec::new()), SUBSCRIBE_MS)
                 }
             };
-            // A flow whose first datagram was lost begins again soon.
+            // Retry soon if the flow's first datagram was lost.
             let again = if self.source.is_none() { EVERY_MS } else { again };
             let until = Instant::now() + Duration::from_millis(again);
             self.socket.send(&frame.encode()).await.map_err(|e| e.to_string())?;
@@ -81,7 +81,7 @@ impl Flow<'_> {
         Frame::ask(Kind::Ask, self.seq, payload)
     }
 
-    /// Takes what comes until then.
+    /// Receives datagrams until `until`.
     async fn listen(&mut self, until: Instant, asked: &Frame) -> Result<(), String> {
         let mut bytes = vec![0; HEADER + MAX_PAYLOAD];
         while let Ok(got) = timeout_at(until, self.socket.recv(&mut bytes)).await {
@@ -104,7 +104,7 @@ impl Flow<'_> {
             }
             r.progress(now, now + EVERY_MS);
             r.answered_by(&frame.name, now);
-            // An answer to an earlier question is late, not damaged.
+            // A reply to an earlier request is late, not corrupt.
             let ours = frame.kind == Kind::Push || frame.seq < asked.seq;
             if !ours && (frame.seq != asked.seq || frame.payload != asked.payload) {
                 r.corrupt(now);

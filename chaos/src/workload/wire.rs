@@ -27,9 +27,9 @@ pub enum Kind {
     Ask,
     /// The answer: same sequence number and payload, and the backend's name.
     Answer,
-    /// UDP: begin to send me datagrams of your own; the sequence number is the interval in ms.
+    /// UDP: asks the backend to push datagrams. The sequence number is the interval in ms.
     Subscribe,
-    /// UDP: such a datagram.
+    /// UDP: a datagram that the backend pushes.
     Push,
 }
 
@@ -44,20 +44,20 @@ pub struct Frame {
     pub name: String,
     /// The source address that the backend saw.
     pub source: SocketAddr,
-    /// Anything.
+    /// Arbitrary bytes.
     pub payload: Vec<u8>,
 }
 
 /// Why bytes are not a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WireError {
-    /// Not ours, or out of step.
+    /// The data is not a frame, or framing was lost.
     #[error("not a frame")]
     Magic,
-    /// A field that cannot be.
+    /// A field has an invalid value.
     #[error("a malformed frame")]
     Malformed,
-    /// Damaged on the way.
+    /// The frame was corrupted in transit.
     #[error("the frame's checksum is wrong")]
     Check,
 }
@@ -174,7 +174,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn there_and_back(frame in frame()) {
+        fn frame_round_trips(frame in frame()) {
             prop_assert_eq!(Frame::decode(&frame.encode()), Ok(frame));
         }
 
@@ -187,7 +187,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_data(bytes in prop::collection::vec(0u8.., 0..200)) {
+        fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(0u8.., 0..200)) {
             Frame::decode(&bytes).ok();
         }
     }

@@ -135,13 +135,13 @@ pub fn matrix() -> Value {
     })
 }
 
-/// Two labs of a matrix as they were written: ten faults on three directors, and six while there are two to
-/// six of them. Of the losses of `kill-all` only some are listed, as older programs did.
+/// A real report of two matrix labs: ten faults on three directors, and six faults on two to six directors. As in
+/// reports from older versions, only some of the losses of `kill-all` are listed.
 pub fn of_a_lab() -> Value {
     serde_json::from_str(include_str!("matrix.json")).unwrap()
 }
 
-/// Fates of a crash that most were lost in: how, what was said, how many, excused.
+/// The loss groups of a crash that lost most connections: cause, error message, count, and whether permitted.
 pub const MANY: [(&str, &str, usize, bool); 5] = [
     ("reset", "exchanging: Connection reset by peer (os error 104)", 1, false),
     ("reset", "exchanging: Connection reset by peer (os error 104)", 899, true),
@@ -150,7 +150,7 @@ pub const MANY: [(&str, &str, usize, bool); 5] = [
     ("not-opened", "connecting: Connection timed out (os error 110)", 200, true),
 ];
 
-/// A report of a run that lost as many.
+/// A report of a run with the losses in `MANY`.
 pub fn many_lost() -> Value {
     let mut all = Vec::new();
     for (how, error, count, excused) in MANY {
