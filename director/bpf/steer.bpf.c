@@ -4,7 +4,7 @@
  * else goes on to the kernel.
  *
  * Packets for a VIP or a LIP never reach the kernel from here, because the kernel would forward them
- * or answer the client with an ICMP error (docs/ARCHITECTURE.md). They are dropped and counted if
+ * or answer the client with an ICMP error (docs/internals/packet-path.md). They are dropped and counted if
  * their queue has no socket, or if they have a VLAN tag.
  *
  * Frames for another MAC address are passed to the kernel, which drops them. Otherwise a flooding switch or a

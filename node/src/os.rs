@@ -25,7 +25,7 @@ pub fn adopt_fd(number: i32) -> io::Result<OwnedFd> {
     if number < 3 || unsafe { libc::fcntl(number, libc::F_GETFD) } < 0 {
         return Err(io::Error::from(io::ErrorKind::InvalidInput));
     }
-    // SAFETY: it is open (checked above), it was handed to us by number on the command line, and
+    // SAFETY: it is open (checked above), it was inherited from the daemon or the service manager, and
     // this is called once per number at the very start, before anything else opens descriptors.
     Ok(unsafe { OwnedFd::from_raw_fd(number) })
 }

@@ -1,5 +1,5 @@
 //! A daemon that crashes twice in a row, each time within a minute of its start, restarts with empty session tables,
-//! because the tables may have caused the crashes (docs/ARCHITECTURE.md). The matrix does not test that case, so it
+//! because the tables may have caused the crashes (docs/internals/replication.md). The matrix does not test that case, so it
 //! delays the second crash until the daemon has run for long enough.
 
 use super::facts::Facts;

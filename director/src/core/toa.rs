@@ -20,7 +20,7 @@ const KIND: u8 = 254;
 const TIMESTAMPS: u8 = 8;
 
 /// A segment within this distance of the backend's last acknowledgement belongs to the same connection, and not to a
-/// later one (RFC 9293 section 3.4.1: 2^20 numbers are 64 ms or more). A wrong guess only adds a needless option.
+/// later one (initial sequence numbers take 64 ms or more to advance by 2^20). A wrong guess only adds a needless option.
 const NEAR: u32 = 1 << 20;
 
 /// The length of the option for this client.

@@ -4,7 +4,7 @@
 //! queue, `Umem` the packet memory it shares with the kernel, and `ring` the four rings between
 //! the two. [`Interface`] queries and configures the network interface.
 //!
-//! This module and the worker's system calls are the only places in this crate with `unsafe`.
+//! Apart from the modules that map and prefetch shared memory, this is the only place in this crate with `unsafe`.
 
 mod error;
 mod ethtool;

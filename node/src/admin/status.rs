@@ -201,7 +201,7 @@ fn cluster_status(node: &Node, cluster: &ClusterState, outages: Vec<Outage>) -> 
 }
 
 /// Directors that forward by other tables than this one although revision and health version are
-/// the same (DESIGN rule 2): a defect, or a cosmic ray.
+/// the same. A difference means a defect or a memory error.
 fn differing_tables(
     node: &Node,
     nodes: &[NodeStatus],
