@@ -1,4 +1,4 @@
-//! The table of limits in docs/operations.md has the numbers of the code.
+//! The table of limits in docs/limits.md has the numbers of the code.
 
 use holdfast_director::core::CoreConfig;
 use holdfast_director::session::CLASS_PORTS;
@@ -63,13 +63,13 @@ fn the_documented_limits_are_those_of_the_code() {
         ("join tokens", vec![MAX_SLOTS as u64, MOST_TOKEN_LIFE_S / 86_400]),
     ];
 
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations.md");
-    let text = std::fs::read_to_string(path).expect("docs/operations.md can be read");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/limits.md");
+    let text = std::fs::read_to_string(path).expect("docs/limits.md can be read");
     let (_, table) = text.split_once("| what | limit |\n|---|---|\n").expect("a table of limits");
     let documented: Vec<(&str, Vec<u64>)> = table
         .lines()
         .map_while(|line| line.strip_prefix("| ")?.strip_suffix(" |")?.split_once(" | "))
         .map(|(what, limit)| (what, numbers(limit)))
         .collect();
-    assert_eq!(documented, rows, "docs/operations.md (left) and the code (right) differ");
+    assert_eq!(documented, rows, "docs/limits.md (left) and the code (right) differ");
 }

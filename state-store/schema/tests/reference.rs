@@ -22,7 +22,7 @@ fn the_reference_has_not_drifted() {
 /// Examples that users copy from the documentation must work.
 #[test]
 fn the_examples_are_valid() {
-    for page in ["README.md", "docs/operations.md"] {
+    for page in ["README.md", "docs/install.md", "docs/listeners.md"] {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(page);
         let text = std::fs::read_to_string(path).expect("the page can be read");
         let examples = text.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next());

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Makes a cluster of one director, as docs/operations.md says, and waits until it serves.
+# Makes a cluster of one director, as docs/install.md says, and waits until it serves.
 set -euo pipefail
 
 # What a bond receives comes in on the queues of its parts.
