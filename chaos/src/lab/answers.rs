@@ -1,5 +1,5 @@
 //! The return path of mode `dnat`: a backend replies to the client's own address, and the router diverts these replies
-//! to the directors (docs/forwarding.md, section dnat).
+//! to the directors (docs/dnat.md).
 
 use std::path::PathBuf;
 

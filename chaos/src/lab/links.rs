@@ -33,10 +33,11 @@ const ROUTER: [&str; 6] = [
     "net.ipv4.conf.default.send_redirects=0",
 ];
 
-/// Client settings. A client opens thousands of connections a minute, and closed ones block their ports for a while.
+/// Linux has no setting that turns IPv6 redirects off.
 const NO_REDIRECTS: &str = "table ip6 redirects {\nchain output {\n\
     type filter hook output priority 0\nicmpv6 type nd-redirect drop\n}\n}";
 
+/// Client settings. A client opens thousands of connections a minute, and closed ones block their ports for a while.
 const CLIENT: [&str; 1] = ["net.ipv4.ip_local_port_range=10000 65000"];
 
 /// Makes the router's namespace.

@@ -71,7 +71,7 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         Gauge,
         &["kind"],
         "Outages that concern this director now: bgp_down, vip_undelivered, lip_undelivered, mtu, drops, \
-         listener_unanswered, bfd_down, source_filter. `holdfast status` gives cause and remedy.",
+         listener_unanswered, bfd_down, source_filter, flood. `holdfast status` gives cause and remedy.",
     ),
     (
         "holdfast_listener_unanswered",

@@ -5,6 +5,7 @@
 //! | `GET /v1/status` | | [`Status`] |
 //! | `POST /v1/cluster/init` | [`InitRequest`] | [`Done`] |
 //! | `PUT /v1/cluster/format` | [`HoldRequest`] | [`Done`] |
+//! | `POST /v1/cluster/authority` | | [`Done`] |
 //! | `GET /v1/cluster/recover` | | [`RecoveryPlan`] |
 //! | `POST /v1/cluster/recover` | [`RecoverRequest`] | [`Done`] |
 //! | `POST /v1/cluster/backup` | [`BackupRequest`] | [`BackupMade`] |
@@ -421,7 +422,7 @@ pub struct DrainStatus {
     pub name: String,
     /// Its state.
     pub state: MemberState,
-    /// The current step: `flushing`, `moving-votes`, `vips-worse`, `lips-worse`, `quiet`, `drained`.
+    /// The current step: `waiting`, `flushing`, `moving-votes`, `vips-worse`, `lips-worse`, `quiet`, `drained`.
     pub step: String,
     /// Sessions that exist only on this director.
     pub unreplicated: u64,
