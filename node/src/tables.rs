@@ -17,6 +17,13 @@ const SETTLE: Duration = Duration::from_millis(2);
 /// Polling interval. Polling is needed because there is no notification when a leader is lost or elected.
 const REFRESH: Duration = Duration::from_millis(500);
 
+/// Polling interval after a start, until the first health version arrives. The director announces its VIPs as soon as
+/// its own checks have results, so these must be in the tables by then.
+const STARTING_REFRESH: Duration = Duration::from_millis(10);
+
+/// How long that interval is used at most. Without a leader no version arrives.
+const STARTING_MS: u64 = 30_000;
+
 /// How long (in refreshes) the cluster must be without a leader before local health results fill the gaps.
 const LEADERLESS_REFRESHES: u32 = 6;
 
@@ -60,6 +67,7 @@ pub async fn run(node: Arc<Node>) {
     let demand = network.borrow().demand.clone();
     let mut built: Option<(Arc<ClusterState>, Inputs)> = None;
     let mut without_leader = 0u32;
+    let started_ms = mono_ms();
     loop {
         without_leader = if node.store.has_quorum() { 0 } else { without_leader.saturating_add(1) };
         if let (Some(cluster), Some(me)) = (node.cluster(), node.me()) {
@@ -80,11 +88,13 @@ pub async fn run(node: Arc<Node>) {
                 built = Some((cluster, inputs));
             }
         }
+        let starting = node.health.current().version == 0 && mono_ms() < started_ms + STARTING_MS;
+        let refresh = if starting { STARTING_REFRESH } else { REFRESH };
         tokio::select! {
             _ = cluster_changed.changed() => {}
             _ = health_changed.changed() => {}
             _ = network.changed() => {}
-            () = tokio::time::sleep(REFRESH) => {}
+            () = tokio::time::sleep(refresh) => {}
         }
         tokio::time::sleep(SETTLE).await;
     }

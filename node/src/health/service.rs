@@ -85,12 +85,12 @@ impl Health {
         self.version.borrow().clone()
     }
 
-    /// Whether each backend is healthy, for the forwarding tables. Without a leader, backends that are missing from
-    /// the current version use this director's own results.
+    /// Whether each backend is healthy, for the forwarding tables. Without a leader, and until the first version
+    /// arrives after a start, backends that are missing from the current version use this director's own results.
     pub fn view(&self, leaderless: bool) -> (u64, BTreeMap<BackendId, bool>) {
         let version = self.current();
         let mut healthy = version.healthy.clone();
-        if leaderless {
+        if leaderless || version.version == 0 {
             for (id, local) in self.runner.local() {
                 if let Some(judged) = local.healthy {
                     healthy.entry(id).or_insert(judged);
