@@ -176,8 +176,10 @@ fn network_faults_are_reported_with_cause_and_remedy() -> Result<()> {
     }
     // A UDP service that never answers. Its health check uses TCP.
     let (front, back) = (at(&vip, 514)?, at(&server, 514)?);
-    let _sink =
+    let (_sink, checks) =
         within(&backend, || Ok((UdpSocket::bind(back)?, std::net::TcpListener::bind(back)?)))?;
+    // Connections that are not accepted would fill the backlog, and the checks would then fail.
+    std::thread::spawn(move || checks.incoming().for_each(drop));
     listen_with(&lab, "syslog", &vip, "514", &back.to_string(), &["--protocol", "udp"])?;
     clients.push(repeat(&client, 200, move || datagram(front)));
 
