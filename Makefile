@@ -104,6 +104,10 @@ lab-up: lab-packages build ## Raise the lab and leave it standing (DIRECTORS, BA
 lab-down: ## Take the lab of LAB=lab.json away
 	$(SUDO) $(BIN)/holdfast-chaos lab down --lab $(abspath $(LAB))
 
+.PHONY: check
+check: packages ## Format, lints and the tests that need no lab
+	@SUDO="$(SUDO)" STAGES="fmt rocksdb clippy unit" tests/run.sh
+
 .PHONY: test
 test: packages ## Everything CI runs
 	@SUDO="$(SUDO)" tests/run.sh
@@ -131,5 +135,5 @@ bench: cargo ## Benchmarks: beside other balancers, packet core, new sessions, f
 	@SUDO="$(SUDO)" tests/bench.sh
 
 .PHONY: generate
-generate: ## Write the generated references in docs/ anew
-	@$(ROCKSDB) HOLDFAST_WRITE_DOCS=1 $(CARGO) test --release --locked --workspace reference
+generate: ## Regenerate the CLI, configuration and metrics references in docs/
+	@SUDO= STAGES="rocksdb generate" tests/run.sh

@@ -1,97 +1,156 @@
 #!/usr/bin/env bash
-# Everything CI runs. Stages print their name and how long they took; the first failure ends it.
-# STAGES="fmt clippy" runs only those. Whatever way it ends, labs whose owner is gone are taken away.
+# Runs everything that CI runs. Each stage prints its name and duration, and the first failure ends the run.
+# STAGES="fmt clippy" runs only those stages, one after the other.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 CARGO=${CARGO:-cargo}
 SUDO=${SUDO-$([ "$(id -u)" = 0 ] || echo sudo)}
-TARGET_DIR=${CARGO_TARGET_DIR:-$PWD/target}
+TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 export CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-auto}
-# A test that fails says why; a backtrace of that error only hides it.
+# A backtrace of the error that a test returns only obscures its message.
 export RUST_LIB_BACKTRACE=0
-take_labs_away() {
+
+# Tests run with privileges; everything is built without.
+export HOLDFAST_SUDO=$SUDO
+export CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER=$PWD/tests/runner.sh
+export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER=$PWD/tests/runner.sh
+
+background=''
+background_log=$(mktemp)
+clean_up() {
+    [ -z "$background" ] || kill -- "-$background" 2>/dev/null || true
+    rm -f "$background_log"
     local chaos=$TARGET_DIR/release/holdfast-chaos
     if [ -x "$chaos" ]; then
-        $SUDO "$chaos" lab down --stale >/dev/null || echo "error: a lab could not be taken away" >&2
+        $SUDO "$chaos" lab down --stale >/dev/null || echo "error: a stale lab could not be removed" >&2
     fi
 }
-trap take_labs_away EXIT
+trap clean_up EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM
 
-# Tests that need namespaces run with privileges; everything is built without.
-export HOLDFAST_SUDO=$SUDO
-export CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER=tests/runner.sh
-export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER=tests/runner.sh
+# Sets the variables that make cargo link the prebuilt RocksDB, and compiles it first if necessary.
+use_rocksdb() {
+    [ -z "${rocksdb:-}" ] || return 0
+    rocksdb=$(CARGO=$CARGO deploy/rocksdb.sh "$TARGET_DIR")
+    eval "$rocksdb"
+}
 
-rocksdb=$(CARGO=$CARGO deploy/rocksdb.sh "$TARGET_DIR")
-eval "$rocksdb"
+# Runs a cargo command in the release profile.
+release() {
+    use_rocksdb
+    $CARGO "$1" --release --locked "${@:2}"
+}
+
+# Runs a cargo command in the checked build. It shares the dependencies with the release build, but puts its binaries
+# into a folder of its own, so that they never replace the release binaries.
+checked() {
+    use_rocksdb
+    CARGO_BUILD_BUILD_DIR=$TARGET_DIR CARGO_TARGET_DIR=$TARGET_DIR/checked \
+        release "$1" --config tests/checked.toml "${@:2}"
+}
 
 stage_fmt() { $CARGO fmt --all --check; }
 
-# The simulation is built by itself (stage `simulation`): the parts that it switches off in the other
-# crates must not get into the daemon, and cargo would build all of them with all of their features.
-WORKSPACE="--workspace --exclude holdfast-simulation"
+stage_rocksdb() { use_rocksdb; }
 
-stage_build() { $CARGO build --release --locked $WORKSPACE --bins --tests --examples; }
-
-stage_clippy() {
-    $CARGO clippy --release --locked $WORKSPACE --all-targets -- -D warnings
-    $CARGO clippy --release --locked -p holdfast-simulation --all-targets -- -D warnings
+# The release binaries and the end-to-end tests. The simulation is excluded because it enables features that inject
+# bugs into the other crates. Clippy sees those features enabled, so warnings without them are caught here.
+stage_build() {
+    local select=(--workspace --exclude holdfast-simulation --features holdfast-tests/lab --bins --test e2e) messages
+    release build "${select[@]}"
+    messages=$(release build "${select[@]}" --quiet --message-format json)
+    if grep -q '"level":"warning"' <<<"$messages"; then
+        echo "error: the release build has warnings" >&2
+        return 1
+    fi
+    e2e=$(sed -n 's|.*"executable":"\([^"]*/e2e-[^"]*\)".*|\1|p' <<<"$messages")
 }
 
-stage_docs() { RUSTDOCFLAGS="-D warnings" $CARGO doc --release --locked --workspace --no-deps --quiet; }
+stage_older() { HOLDFAST_OLD_BIN=${HOLDFAST_OLD_BIN:-$(CARGO=$CARGO tests/older-release.sh "$TARGET_DIR")}; }
 
-CARGO_DENY=0.20.2
+stage_clippy() { release clippy --workspace --features holdfast-tests/lab --all-targets -- -D warnings; }
 
-stage_deny() {
-    PATH="$TARGET_DIR/tools/bin:$PATH"
-    if ! $CARGO deny --version >/dev/null 2>&1; then
-        if ! (cd / && $CARGO info --quiet cargo-deny@$CARGO_DENY) >/dev/null 2>&1; then
-            echo "skipped: cargo-deny is not installed, and the package registry cannot be reached (offline)"
-            return 0
-        fi
-        $CARGO install --quiet --locked cargo-deny@$CARGO_DENY --root "$TARGET_DIR/tools"
-    fi
-    $CARGO deny --locked check bans licenses sources
-    # The advisory database is fetched from the network; without it only this part is skipped.
-    local why
-    if why=$($CARGO deny --locked fetch db 2>&1); then
-        $CARGO deny --offline check advisories
-    else
-        echo "skipped: the advisories, whose database cannot be fetched (offline): ${why##*$'\n'}"
-    fi
+stage_docs() { RUSTDOCFLAGS="-D warnings" release doc --workspace --no-deps --quiet; }
+
+stage_deny() { CARGO=$CARGO tests/deny.sh "$TARGET_DIR"; }
+
+LOOM=(-p holdfast-director --lib --features loom)
+
+stage_checked() {
+    checked test --workspace --tests --no-run --quiet
+    checked test "${LOOM[@]}" --no-run --quiet
 }
 
-# The packet core and the vocabulary once more with debug assertions on.
-stage_assertions() { $CARGO test --locked --quiet -p holdfast-schema -p holdfast-director --lib --tests; }
+# The tests that need no lab.
+stage_unit() { HOLDFAST_TESTS=unit checked test --workspace --tests --no-fail-fast -- --quiet --skip lab_command::; }
 
-stage_unit() { HOLDFAST_TESTS=unit $CARGO test --release --locked $WORKSPACE; }
+# The tests of the lab itself.
+stage_lab() { HOLDFAST_TESTS=unit checked test --workspace --test chaos -- lab_command::; }
 
-# Every order in which loads and stores of slab, L1 and L2 may take effect, with a few preemptions.
-stage_models() { $CARGO test --release --locked --quiet -p holdfast-director --lib --features loom -- models_; }
+stage_generate() { HOLDFAST_WRITE_DOCS=1 HOLDFAST_TESTS=unit checked test --workspace --tests --quiet -- reference; }
 
-# Seeds of the simulation, in a minute or so, which have to reach all rare paths between them.
-# `make soak SEEDS=10000` runs more of them.
+# Every order in which loads and stores of the slab and its indexes may take effect, with a few preemptions.
+stage_models() { HOLDFAST_SUDO='' checked test "${LOOM[@]}" --quiet -- models_; }
+
+# The simulation's tests, and 300 seeds that must reach all but the rarest coverage points. `make soak` runs more.
 stage_simulation() {
-    $CARGO test --release --locked -p holdfast-simulation
-    # As in the Makefile: a tree with changes is not the commit.
+    HOLDFAST_TESTS=simulation checked test --workspace --tests --quiet
     HOLDFAST_COMMIT=$(git describe --always --dirty --abbrev=12 --exclude='*' 2>/dev/null || echo unknown) \
-        $CARGO run --release --locked --quiet -p holdfast-simulation -- soak --seeds 300 --marks
+        "$TARGET_DIR/checked/release/holdfast-simulate" soak --seeds 300 --marks
 }
+
+# These modules look for leftovers on the whole machine, or depend on a burst of load, so no other lab may run.
+EXCLUSIVE=(no_trace:: flood:: scenario:: matrix::)
 
 stage_e2e() {
-    local older
-    older=${HOLDFAST_OLD_BIN:-$(CARGO=$CARGO tests/older-release.sh "$TARGET_DIR")}
-    [ -n "$older" ] || return 1
-    export HOLDFAST_OLD_BIN=$older
-    HOLDFAST_BIN_DIR="$TARGET_DIR/release" HOLDFAST_TESTS=e2e \
-        $CARGO test --release --locked $WORKSPACE --tests -- --test-threads=1 --nocapture
+    [ -n "${e2e:-}" ] || stage_build
+    stage_older
+    export HOLDFAST_OLD_BIN HOLDFAST_BIN_DIR=$TARGET_DIR/release
+    tests/runner.sh "$e2e" --test-threads "${LABS:-3}" "${EXCLUSIVE[@]/#/--skip=}"
+    tests/runner.sh "$e2e" --test-threads 1 "${EXCLUSIVE[@]}"
 }
 
-for name in ${STAGES:-fmt build clippy docs deny assertions unit models simulation e2e}; do
-    echo "== $name"
-    started=$SECONDS
-    "stage_$name"
-    echo "== $name: ok, $((SECONDS - started)) s"
-done
+run() {
+    local name started
+    for name; do
+        echo "== $name"
+        started=$SECONDS
+        "stage_$name"
+        echo "== $name: ok, $((SECONDS - started)) s"
+    done
+}
+
+# Starts stages that only compute, at the lowest priority, so that they use the time in which other stages wait.
+start_in_background() {
+    set -m
+    (
+        renice -n 19 -p $BASHPID >/dev/null
+        run "$@"
+    ) </dev/null >"$background_log" 2>&1 &
+    background=$!
+    set +m
+}
+
+# Waits for the background stages and prints their output.
+finish_background() {
+    local status=0
+    wait "$background" || status=$?
+    background=''
+    cat "$background_log"
+    return $status
+}
+
+if [ -n "${STAGES:-}" ]; then
+    # shellcheck disable=SC2086 # a list of words
+    run $STAGES
+else
+    run fmt rocksdb build older
+    start_in_background checked clippy docs deny
+    run e2e
+    finish_background
+    start_in_background simulation models
+    run unit lab
+    finish_background
+fi
+echo "== all stages: ok, $SECONDS s"

@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# Cargo runs test programs by this, with the privileges that namespaces need. run.sh has two stages for them, with one
-# choice of packages: with another one cargo would choose other features, and build everything anew.
+# Cargo starts each test program through this script, which adds the privileges that network namespaces need.
+#
+# It also selects the programs of a stage of run.sh. Selecting packages on cargo's command line instead would change
+# the dependencies' features and rebuild them.
 case "${HOLDFAST_TESTS:-}/${CARGO_PKG_NAME:-}" in
-    unit/holdfast-tests) exit 0 ;;
-    e2e/holdfast-tests) ;;
-    e2e/*) exit 0 ;;
+    simulation/holdfast-simulation) exec "$@" ;;
+    simulation/* | unit/holdfast-simulation) exit 0 ;;
 esac
 exec ${HOLDFAST_SUDO:+$HOLDFAST_SUDO --preserve-env} "$@"

@@ -1,5 +1,5 @@
 //! The smallest cluster a director can forward for: one member, one group, TCP and UDP listeners.
-#![allow(dead_code)] // every test binary uses its part
+#![allow(dead_code)] // the tests and each benchmark use only a part
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

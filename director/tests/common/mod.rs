@@ -2,7 +2,7 @@
 //!
 //! The namespaces are unnamed, so the kernel removes them when their last descriptor is closed, even if the test is
 //! killed.
-#![allow(dead_code)] // every test binary uses its part
+#![allow(dead_code)] // the tests and each benchmark use only a part
 
 pub mod reflector;
 

@@ -1,6 +1,8 @@
 //! Packets in, packets out: the packet core against packets written and read by etherparse.
 
 mod accounts;
+#[path = "../../fuzz/checks/mod.rs"]
+mod checks;
 mod client_address;
 mod dead;
 mod delivery;
@@ -14,6 +16,7 @@ mod forged;
 mod forged_address;
 mod fragments;
 mod full_nat;
+mod fuzz_replay;
 mod half_closed;
 mod hostile;
 mod icmp;
@@ -22,6 +25,7 @@ mod long_connections;
 mod misses;
 mod modes;
 mod new_udp_flows;
+mod no_allocation;
 mod path_mtu;
 mod properties;
 mod sessions;

@@ -11,7 +11,7 @@ const HEAD: &str = "\
 # Configuration
 
 <!-- Generated from the key table of `schema::config`. Do not edit; write it anew with
-     HOLDFAST_WRITE_DOCS=1 cargo test -p holdfast-schema --test reference -->
+     HOLDFAST_WRITE_DOCS=1 cargo test -p holdfast-schema reference -->
 
 Holdfast reads two kinds of file, both TOML, told apart by their first key `kind`: a *node file*
 says what one machine is, a *cluster file* says what the cluster serves. Unknown keys are errors.

@@ -1,0 +1,7 @@
+//! Runs of the simulation with chosen seeds or faults.
+
+mod basics;
+mod command;
+mod controls;
+mod regressions;
+mod wraps;

@@ -1,0 +1,9 @@
+//! Tests of the `holdfast` command against a fake admin API.
+
+mod change;
+mod drain;
+mod failures;
+mod fake;
+mod recovery;
+mod show;
+mod terminal;

@@ -1,0 +1,246 @@
+//! Replays the fuzz corpus on the stable compiler: the same files through the same functions as the
+//! libFuzzer targets in director/fuzz.
+//!
+//! `HOLDFAST_WRITE_CORPUS=1 cargo test -p holdfast-director fuzz_replay` regenerates the seeds.
+
+use std::path::{Path, PathBuf};
+
+use crate::checks;
+use crate::checks::script::{self, step};
+use crate::checks::setup::{Setup, VARIANTS};
+use crate::checks::traffic::Spec;
+use crate::support::packet::*;
+use crate::support::*;
+use etherparse::icmpv4::DestUnreachableHeader;
+use etherparse::{IcmpEchoHeader, Icmpv4Type};
+use holdfast_schema::config::ClientAddress;
+use holdfast_schema::session::ForwardingMode;
+
+fn folder(target: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target)
+}
+
+/// Runs every file of a target's corpus; returns how many there were.
+fn replay(target: &str, check: fn(&[u8])) -> usize {
+    let folder = folder(target);
+    let files = std::fs::read_dir(&folder).unwrap_or_else(|e| panic!("{}: {e}", folder.display()));
+    let mut count = 0;
+    for file in files {
+        let path = file.unwrap().path();
+        let data = std::fs::read(&path).unwrap();
+        // Catch the panic so that the failure names the file.
+        let outcome = std::panic::catch_unwind(|| check(&data));
+        assert!(outcome.is_ok(), "{} fails", path.display());
+        count += 1;
+    }
+    count
+}
+
+#[test]
+fn wire_corpus() {
+    write_seeds();
+    assert!(replay("wire", checks::parsers::wire) >= 8);
+}
+
+#[test]
+fn core_corpus() {
+    write_seeds();
+    assert!(replay("core", |data| _ = script::core(data)) >= 8);
+}
+
+/// If the seeds stopped at the first packet, the fuzzer would check almost nothing.
+#[test]
+fn seeds_reach_established_sessions_in_every_setup() {
+    for bytes in setups() {
+        let setup = Setup::decode(&bytes);
+        let [tcp, udp, takeover] = session_seeds(bytes).map(|(_, seed)| script::core(&seed));
+        for reached in [tcp, udp, takeover] {
+            assert!(reached.established, "{setup:?}: {reached:?}");
+            assert_eq!(reached.tunnelled, setup.mode == ForwardingMode::DsrTunnel, "{setup:?}");
+        }
+        assert!(udp.reassembled && tcp.icmp, "{setup:?}: {udp:?} {tcp:?}");
+        assert_eq!(tcp.toa, setup.options.client_address == ClientAddress::Toa, "{setup:?}");
+    }
+}
+
+/// The encoded setup of every listener variant, with every pair of address families that it supports.
+fn setups() -> impl Iterator<Item = [u8; 3]> {
+    (0..).zip(VARIANTS).flat_map(|(variant, (mode, ..))| {
+        let same_only = matches!(mode, ForwardingMode::Dnat | ForwardingMode::DsrL2);
+        let pairings = [0, 3, 1, 2].into_iter().take(if same_only { 2 } else { 4 });
+        pairings.map(move |families| [variant, families, if families == 3 { 150 } else { 0 }])
+    })
+}
+
+/// Scripts for one setup: a TCP connection with a hostile client, a UDP flow, and a takeover.
+fn session_seeds(setup: [u8; 3]) -> [(&'static str, Vec<u8>); 3] {
+    use script::{ANSWER, ERROR, MUTATE, OPEN, PASS, SEND, SETUP, TAKEOVER};
+    let send = |spec: Spec<'_>| step(SEND, &spec.encode());
+    let (client, backend) = (Spec::default(), Spec { who: Spec::BACKEND, ..Spec::default() });
+    let forged = &[1, 1, 254, 8, 0, 80, 192, 0, 2, 99, 8, 10, 0, 0, 0, 1, 0, 0, 0, 2];
+    let sack = &[1, 1, 5, 10, 0, 0, 0, 40, 0, 0, 0, 90];
+    let open = step(OPEN, &[0, 0xff, 0xff, 0xff, 0xf0]);
+    let too_big = step(ERROR, &[0, 4, 5, 120]);
+    let tcp = vec![
+        open.clone(),
+        send(Spec { options: forged, len: 100, ..client }),
+        too_big.clone(),
+        send(Spec { options: sack, len: 300, ..backend }),
+        send(Spec { options: forged, len: 2_000, first_fragment: 20, ..client }),
+        send(Spec { options: forged, len: 1_440, who: Spec::MAY_FRAGMENT, ..client }),
+        send(Spec { len: 1_500, extension: 1, ..client }),
+        send(Spec { options: forged, flags: SYN, seq: 900, ..client }),
+        send(Spec { flags: FIN | ACK, ..backend }),
+        step(MUTATE, &[1, 0x02]),
+    ];
+    let datagram = Spec { who: Spec::UDP, len: 3_000, first_fragment: 150, ..client };
+    let udp = vec![
+        step(OPEN, &[Spec::UDP]),
+        step(PASS, &[5]),
+        send(Spec { order: Spec::REVERSED, ..datagram }),
+        send(Spec { who: Spec::UDP | Spec::BACKEND, order: Spec::ONE_BATCH, ..datagram }),
+        send(Spec {
+            who: Spec::UDP | Spec::MAY_FRAGMENT | Spec::NO_CHECKSUM,
+            len: 1_472,
+            ..client
+        }),
+        too_big,
+    ];
+    let takeover = vec![
+        open,
+        step(TAKEOVER, &[]),
+        send(Spec { options: forged, len: 100, ..client }),
+        step(ANSWER, &[2]),
+        send(Spec { len: 100, ..backend }),
+    ];
+    [("tcp", tcp), ("udp", udp), ("takeover", takeover)]
+        .map(|(name, steps)| (name, [step(SETUP, &setup), steps.concat()].concat()))
+}
+
+/// IPv6 packets for the parsers: whole, behind extension headers, and in fragments.
+fn ipv6_packets() -> impl Iterator<Item = (String, Vec<u8>)> {
+    let setup = Setup::decode(&[0, 3]);
+    let kinds = [(0, 0, 0), (Spec::UDP, 0x01, 0), (0, 0x11, 0), (0, 0x30, 0), (Spec::UDP, 0x22, 3)];
+    let frames = kinds.into_iter().flat_map(move |(who, extension, first_fragment)| {
+        let spec = Spec { who, extension, first_fragment, len: 33, ..Spec::default() };
+        spec.frames((setup.client(false), setup.vip()), (1, 2), 7)
+    });
+    frames.enumerate().map(|(n, frame)| (format!("ipv6_{n}"), frame[14..].to_vec()))
+}
+
+fn packets() -> Vec<(&'static str, Vec<u8>)> {
+    let (client, vip) = (at(CLIENT, 40_000), at(VIP, WEB));
+    let options = vec![2, 4, 5, 180, 4, 2, 8, 10, 1, 2, 3, 4, 0, 0, 0, 0, 1, 3, 3, 7];
+    let syn = Packet {
+        l4: L4::Tcp { flags: SYN, seq: 1, ack: 0, options },
+        ip_options: vec![1, 1, 1, 0],
+        ..Packet::tcp(client, vip, SYN, 1, 0)
+    };
+    let error = |quote: &Packet, dst| {
+        let needed = DestUnreachableHeader::FragmentationNeeded { next_hop_mtu: 1300 };
+        icmp(CLIENT, dst, Icmpv4Type::DestinationUnreachable(needed), &quote.ip_bytes())[14..]
+            .to_vec()
+    };
+    let echo = Icmpv4Type::EchoRequest(IcmpEchoHeader { id: 1, seq: 1 });
+    let reply = Packet::tcp(at(BACKENDS[0], 8080), at(FOREIGN_LIP, 2000), ACK, 5, 6);
+    vec![
+        ("syn", syn.ip_bytes()),
+        ("ack", Packet::tcp(client, vip, ACK, 2, 2).payload(b"data").ip_bytes()),
+        ("rst", Packet::tcp(client, vip, RST, 2, 0).ip_bytes()),
+        ("fin", Packet::tcp(client, vip, FIN | ACK, 2, 2).ip_bytes()),
+        ("other_syn", Packet::tcp(client, vip, SYN, 99, 0).ip_bytes()),
+        ("reply", reply.payload(b"data").ip_bytes()),
+        ("dns", Packet::udp(client, at(VIP, DNS)).payload(b"query").ip_bytes()),
+        ("game", Packet::udp(client, at(VIP, GAME)).payload(b"move").ip_bytes()),
+        ("ttl", Packet { ttl: 1, ..Packet::tcp(client, vip, ACK, 2, 2) }.ip_bytes()),
+        ("narrow_syn", Packet::tcp(client, at(VIP, NARROW_WEB), SYN, 1, 0).ip_bytes()),
+        (
+            "narrow_big",
+            Packet::tcp(client, at(VIP, NARROW_WEB), ACK, 2, 2).payload(&[7; 1400]).ip_bytes(),
+        ),
+        ("echo", icmp(CLIENT, VIP, echo, b"hello")[14..].to_vec()),
+        ("error_to_vip", error(&Packet::tcp(vip, client, ACK, 1, 1), VIP)),
+        ("error_udp", error(&Packet::udp(at(VIP, DNS), client).payload(b"x"), VIP)),
+        (
+            "error_to_lip",
+            error(
+                &Packet::tcp(at(OWN_LIPS[0], 1024), at(BACKENDS[0], 8080), ACK, 1, 1),
+                OWN_LIPS[0],
+            ),
+        ),
+    ]
+}
+
+fn core_seeds() -> Vec<(String, Vec<u8>)> {
+    use script::{ANSWER, PACKET, PASS, RAW, UDP_ASK};
+    let packets = packets();
+    let packet = |name: &str| {
+        let (_, bytes) = packets.iter().find(|(n, _)| *n == name).expect("a known name");
+        step(PACKET, bytes)
+    };
+    let script = |names: &[&str]| -> Vec<u8> {
+        names
+            .iter()
+            .flat_map(|name| match *name {
+                "deny" => step(ANSWER, &[0]),
+                "unknown" => step(ANSWER, &[1]),
+                "tell" => step(ANSWER, &[2]),
+                "wait" => step(PASS, &[6]),
+                "expire" => step(PASS, &[25]),
+                "udp_ask" => step(UDP_ASK, &[1]),
+                name => packet(name),
+            })
+            .collect()
+    };
+    let mut seeds: Vec<(String, Vec<u8>)> = [
+        ("connection", &["syn", "ack", "ack", "error_to_vip", "fin", "ack"][..]),
+        ("reopened", &["syn", "syn", "rst", "other_syn", "ack"]),
+        ("denied", &["ack", "wait", "ack", "deny", "ack"]),
+        ("denied_reset", &["rst", "deny", "rst"]),
+        ("told", &["ack", "error_to_vip", "tell", "ack", "error_to_vip"]),
+        ("told_reply", &["reply", "tell", "reply", "ack"]),
+        ("unknown", &["ack", "unknown", "ack", "expire"]),
+        ("udp", &["dns", "dns", "error_udp", "udp_ask", "game", "deny", "game"]),
+        ("udp_told", &["game", "tell", "game"]),
+        ("narrow", &["narrow_syn", "narrow_big"]),
+        ("ttl", &["syn", "ttl"]),
+        ("echo", &["echo"]),
+        ("error_to_lip", &["syn", "error_to_lip", "unknown"]),
+        ("full_room", &["ack", "ack", "ack", "ack", "reply", "game", "error_udp", "expire"]),
+    ]
+    .iter()
+    .map(|(name, names)| ((*name).to_owned(), script(names)))
+    .collect();
+    let raw = [RAW];
+    for (name, bytes) in &packets {
+        let frame = ethernet(MAC_ROUTER, MAC_ME, bytes);
+        seeds.push((format!("raw_{name}"), step(raw[0], &frame)));
+    }
+    for setup @ [variant, families, _] in setups() {
+        let named = |(name, seed)| (format!("{name}_{variant}_{families}"), seed);
+        seeds.extend(session_seeds(setup).map(named));
+    }
+    seeds
+}
+
+/// Writes the seeds of the corpus if `HOLDFAST_WRITE_CORPUS` is set.
+fn write_seeds() {
+    static ONCE: std::sync::Once = std::sync::Once::new();
+    ONCE.call_once(|| {
+        if std::env::var_os("HOLDFAST_WRITE_CORPUS").is_none() {
+            return;
+        }
+        let wire = packets().into_iter().flat_map(|(name, ip)| {
+            let l4 = ip[usize::from(ip[0] & 15) * 4..].to_vec();
+            [(format!("{name}_ip"), ip), (format!("{name}_l4"), l4)]
+        });
+        for (target, seeds) in
+            [("wire", wire.chain(ipv6_packets()).collect()), ("core", core_seeds())]
+        {
+            std::fs::create_dir_all(folder(target)).unwrap();
+            for (name, bytes) in seeds {
+                std::fs::write(folder(target).join(format!("seed_{name}")), bytes).unwrap();
+            }
+        }
+    });
+}

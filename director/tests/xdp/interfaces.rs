@@ -1,0 +1,135 @@
+//! A director with two interfaces, one towards clients and one towards backends, on two veth pairs.
+
+use std::net::Ipv4Addr;
+
+use etherparse::PacketBuilder;
+use holdfast_director::core::{DropReason, Frame, Verdict};
+use holdfast_director::worker::{PacketCore, Pool, PoolConfig, SendPacket};
+use holdfast_director::xdp::XdpError;
+use holdfast_schema::flow::Addr;
+
+use crate::common;
+use crate::common::{
+    DIRECTOR_MAC, ETHTOOL_SGRO, ETHTOOL_STXCSUM, Link, Namespace, PEER_MAC, RawSocket,
+};
+
+const VIP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
+const LIP: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
+const SECOND_MAC: [u8; 6] = [2, 0, 0, 0, 0, 0xd1];
+const INSIDE_MAC: [u8; 6] = [2, 0, 0, 0, 0, 0x71];
+
+/// Packets for the VIP go to the backend, all others to the client.
+struct Through;
+
+impl PacketCore for Through {
+    fn process(&mut self, _now_ns: u64, frames: &mut [Frame<'_>], verdicts: &mut [Verdict]) {
+        for (frame, verdict) in frames.iter_mut().zip(verdicts) {
+            let packet = frame.packet_mut();
+            let [to, from] = match packet[30..34] == VIP.octets() {
+                true => [INSIDE_MAC, SECOND_MAC],
+                false => [PEER_MAC, DIRECTOR_MAC],
+            };
+            packet[..6].copy_from_slice(&to);
+            packet[6..12].copy_from_slice(&from);
+            *verdict = Verdict::Transmit;
+        }
+    }
+
+    fn turn(&mut self, _now_ns: u64, _received: usize, _send: &mut SendPacket<'_>) {}
+
+    fn waiting(&self) -> bool {
+        false
+    }
+
+    fn unsent(&mut self, reason: DropReason) {
+        panic!("{reason:?}");
+    }
+
+    fn discarded(&mut self, _frames: u64, _bytes: u64) {}
+}
+
+/// Creates the backend-side veth pair: `d1` at the director and `p1` in the returned namespace.
+fn inside(link: &Link, address: &str) -> Namespace {
+    let peer = Namespace::new();
+    link.director.ip(&format!(
+        "link add d1 address {address} type veth peer name p1 address 02:00:00:00:00:71 netns {}",
+        peer.path()
+    ));
+    peer.ethtool("p1", ETHTOOL_STXCSUM, 0);
+    peer.ethtool("p1", ETHTOOL_SGRO, 1);
+    for (end, device) in [(&link.director, "d1"), (&peer, "p1")] {
+        end.run(|| {
+            let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{device}/disable_ipv6"), "1");
+        });
+        end.ip(&format!("link set {device} up"));
+    }
+    peer
+}
+
+fn start(link: &Link) -> Result<Pool, XdpError> {
+    let config = PoolConfig { second_interface: Some("d1".to_owned()), ..PoolConfig::new("d0") };
+    link.director.run(|| Pool::start(&config, [Addr::from(VIP)], [Addr::from(LIP)], |_, _| Through))
+}
+
+fn datagram(to: Ipv4Addr, [from_mac, to_mac]: [[u8; 6]; 2], bytes: usize) -> Vec<u8> {
+    let builder =
+        PacketBuilder::ethernet2(from_mac, to_mac).ipv4([192, 0, 2, 9], to.octets(), 64).udp(7, 9);
+    let mut frame = Vec::new();
+    builder.write(&mut frame, &vec![7; bytes]).unwrap();
+    frame
+}
+
+#[test]
+fn packets_are_forwarded_between_interfaces() {
+    if !common::privileged() {
+        return;
+    }
+    let link = Link::new(1);
+    let peer = inside(&link, "02:00:00:00:00:d1");
+    let pool = start(&link).unwrap();
+    let (clients, backends) = (link.raw(), peer.run(|| RawSocket::open("p1")));
+    for bytes in [20, 1_400] {
+        let question = datagram(VIP, [PEER_MAC, DIRECTOR_MAC], bytes);
+        clients.send(&question);
+        let there = [&INSIDE_MAC[..], &SECOND_MAC, &question[12..]].concat();
+        backends.receive_such("the question", |frame| frame == there);
+        let answer = datagram(LIP, [INSIDE_MAC, SECOND_MAC], bytes);
+        backends.send(&answer);
+        let back = [&PEER_MAC[..], &DIRECTOR_MAC, &answer[12..]].concat();
+        clients.receive_such("the answer", |frame| frame == back);
+    }
+    // A frame that is not addressed to the receiving interface's MAC address is passed to the kernel.
+    backends.send(&datagram(LIP, [INSIDE_MAC, DIRECTOR_MAC], 20));
+    clients.send(&datagram(VIP, [PEER_MAC, DIRECTOR_MAC], 21));
+    backends.receive_such("the last question", |frame| frame.len() == 14 + 28 + 21);
+    let counters = pool.counters().unwrap();
+    assert_eq!((counters.steer.redirected, counters.queues[0].io.received), (5, 5));
+    assert_eq!(counters.queues[0].io.transmitted, 5);
+    pool.stop();
+}
+
+#[test]
+fn interfaces_with_the_same_mac_are_refused() {
+    if !common::privileged() {
+        return;
+    }
+    let link = Link::new(1);
+    let _peer = inside(&link, "02:00:00:00:00:d0");
+    let error = start(&link).unwrap_err().to_string();
+    assert!(error.contains("`d1` and `d0` have the same MAC address"), "{error}");
+}
+
+/// The remaining interface keeps the workers running, and their sockets on the removed one merely go idle.
+#[test]
+fn losing_one_interface_is_a_failure() {
+    if !common::privileged() {
+        return;
+    }
+    let link = Link::new(1);
+    let _peer = inside(&link, "02:00:00:00:00:d1");
+    let pool = start(&link).unwrap();
+    assert_eq!(pool.failure(), None);
+    link.director.ip("link del d1");
+    let gone = |why: String| why == "the interface d1 is gone";
+    common::wait_for("it is named", || pool.failure().is_some_and(gone));
+}

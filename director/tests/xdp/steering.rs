@@ -1,0 +1,348 @@
+//! Tests which packets the XDP program, sockets and workers take from a real kernel, on a veth pair.
+
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+
+use etherparse::icmpv4::DestUnreachableHeader;
+use etherparse::{Icmpv4Type, Icmpv6Type, PacketBuilder};
+use holdfast_director::worker::{Pool, Waker};
+use holdfast_director::xdp::AttachedMode;
+use holdfast_schema::config::XdpMode;
+use holdfast_schema::flow::{Addr, Protocol};
+
+use crate::common::reflector::{GREETING, LIP, Reflector, VIP, config, datagram, reflected, start};
+use crate::common::{DIRECTOR_MAC, Link, PEER_MAC, privileged, wait_for};
+
+fn steers(mode: XdpMode) {
+    let link = Link::new(1);
+    let pool = start(&link, &config(1, mode)).unwrap();
+    match (mode, pool.mode()) {
+        (XdpMode::Skb, AttachedMode::Skb { reason }) => assert!(reason.contains("node file")),
+        (_, attached) => assert_eq!(attached, &AttachedMode::Native),
+    }
+    let raw = link.raw();
+    for to in [VIP, LIP] {
+        let frame = datagram(to, 1000);
+        raw.send(&frame);
+        raw.receive_such("the reflected frame", |f| f == reflected(&frame));
+    }
+    // The kernel still receives its own traffic: ARP, and TCP to the interface's address.
+    let listener = link.director.run(|| TcpListener::bind("192.0.2.1:80").unwrap());
+    let mut client = link.peer.run(|| TcpStream::connect("192.0.2.1:80").unwrap());
+    client.write_all(b"hello").unwrap();
+    let mut heard = [0; 5];
+    listener.accept().unwrap().0.read_exact(&mut heard).unwrap();
+    assert_eq!(&heard, b"hello");
+    let counters = pool.counters().unwrap();
+    assert_eq!(counters.steer.redirected, 2);
+    assert!(counters.steer.passed >= 2, "{counters:?}");
+    assert_eq!((counters.queues[0].io.received, counters.queues[0].io.transmitted), (2, 2));
+    assert_eq!(counters.queues[0].kernel.rx_dropped, 0);
+    pool.stop();
+}
+
+#[test]
+fn native_mode_steers_vips_and_lips_and_nothing_else() {
+    if privileged() {
+        steers(XdpMode::Native);
+    }
+}
+
+#[test]
+fn skb_mode_steers_the_same() {
+    if privileged() {
+        steers(XdpMode::Skb);
+    }
+}
+
+#[test]
+fn jumbo_frames_are_forwarded_intact() {
+    if !privileged() {
+        return;
+    }
+    for mode in [XdpMode::Native, XdpMode::Skb] {
+        let link = Link::new(1);
+        link.director.ip("link set d0 mtu 9000");
+        link.peer.ip("link set p0 mtu 9000");
+        let pool = start(&link, &config(1, mode)).unwrap();
+        assert_eq!(pool.mode() == &AttachedMode::Native, mode == XdpMode::Native);
+        let raw = link.raw();
+        for length in [20, 3_900, 8_958] {
+            let builder = PacketBuilder::ethernet2(PEER_MAC, DIRECTOR_MAC)
+                .ipv4([192, 0, 2, 2], VIP.octets(), 64)
+                .udp(1000, 4242);
+            let payload: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
+            let mut frame = Vec::new();
+            builder.write(&mut frame, &payload).unwrap();
+            raw.send(&frame);
+            raw.receive_such("the reflected frame", |f| f == reflected(&frame));
+        }
+        let counters = pool.counters().unwrap().queues[0];
+        assert_eq!((counters.io.received, counters.io.transmitted), (3, 3), "{mode:?}");
+    }
+}
+
+#[test]
+fn tags_fragments_and_broken_headers() {
+    if !privileged() {
+        return;
+    }
+    let link = Link::new(1);
+    let pool = start(&link, &config(1, XdpMode::Native)).unwrap();
+    let raw = link.raw();
+    let frame = datagram(VIP, 1000);
+
+    let mut tagged = frame.clone();
+    tagged.splice(12..12, [0x81, 0, 0, 5]);
+    raw.send(&tagged);
+    wait_for("the tagged frame's drop", || pool.counters().unwrap().steer.dropped_vlan == 1);
+    let mut twice = tagged.clone();
+    twice.splice(12..12, [0x88, 0xa8, 0, 6]);
+    raw.send(&twice);
+    wait_for("the twice tagged frame's drop", || pool.counters().unwrap().steer.dropped_vlan == 2);
+
+    // A fragment has no ports, but is still addressed to the VIP.
+    let mut fragment = frame.clone();
+    fragment[20..22].copy_from_slice(&[0x20, 0x10]);
+    raw.send(&fragment);
+    raw.receive_such("the reflected fragment", |f| f == reflected(&fragment));
+
+    let before = pool.counters().unwrap().steer.dropped_malformed;
+    raw.send(&frame[..30]);
+    let mut version = frame.clone();
+    version[14] = 0x65;
+    raw.send(&version);
+    wait_for("the broken frames' drop", || {
+        pool.counters().unwrap().steer.dropped_malformed == before + 2
+    });
+}
+
+#[test]
+fn ipv6_addresses_are_steered() {
+    if !privileged() {
+        return;
+    }
+    let link = Link::new(1);
+    let vip: std::net::Ipv6Addr = "2001:db8::10".parse().unwrap();
+    let pool = start(&link, &config(1, XdpMode::Native)).unwrap();
+    pool.set_addresses([Addr(vip.octets())], []).unwrap();
+    let builder =
+        PacketBuilder::ethernet2(PEER_MAC, DIRECTOR_MAC).ipv6([1; 16], vip.octets(), 64).udp(1, 2);
+    let mut frame = Vec::new();
+    builder.write(&mut frame, &[7; 20]).unwrap();
+    let raw = link.raw();
+    raw.send(&frame);
+    raw.receive_such("the reflected frame", |f| f == reflected(&frame));
+    // Packets for the old addresses are passed to the kernel again.
+    let passed = pool.counters().unwrap().steer.passed;
+    raw.send(&datagram(VIP, 1000));
+    wait_for("the old VIP's packet", || pool.counters().unwrap().steer.passed > passed);
+}
+
+/// A router's ICMP error for a client, about the client's datagram to this port of a backend.
+fn error_about_a_packet_to(port: u16, six: bool) -> Vec<u8> {
+    let (mut quote, mut frame) = (Vec::new(), Vec::new());
+    let link = PacketBuilder::ethernet2(PEER_MAC, DIRECTOR_MAC);
+    if six {
+        let datagram = PacketBuilder::ipv6([9; 16], [7; 16], 60).udp(40_000, port);
+        datagram.write(&mut quote, &[7; 20]).unwrap();
+        let error = link.ipv6([8; 16], [9; 16], 64).icmpv6(Icmpv6Type::PacketTooBig { mtu: 1_400 });
+        error.write(&mut frame, &quote).unwrap();
+    } else {
+        let datagram = PacketBuilder::ipv4([198, 51, 100, 9], [10, 1, 0, 7], 60).udp(40_000, port);
+        datagram.write(&mut quote, &[7; 20]).unwrap();
+        let needed = DestUnreachableHeader::FragmentationNeeded { next_hop_mtu: 1_400 };
+        let error = link
+            .ipv4([172, 16, 5, 1], [198, 51, 100, 9], 64)
+            .icmpv4(Icmpv4Type::DestinationUnreachable(needed));
+        error.write(&mut frame, &quote).unwrap();
+    }
+    frame
+}
+
+/// Backends that see their clients' real addresses send replies to those addresses, through the director.
+#[test]
+fn dnat_replies_are_steered_by_their_source() {
+    if !privileged() {
+        return;
+    }
+    let link = Link::new(1);
+    let pool = start(&link, &config(1, XdpMode::Native)).unwrap();
+    let raw = link.raw();
+    let to = |dst, port, six: bool| {
+        let link = PacketBuilder::ethernet2(PEER_MAC, DIRECTOR_MAC);
+        let net = match six {
+            true => link.ipv6([7; 16], [9; 16], 64),
+            false => link.ipv4([10, 1, 0, 7], dst, 64),
+        };
+        let mut frame = Vec::new();
+        net.udp(port, 40_000).write(&mut frame, &[7; 20]).unwrap();
+        frame
+    };
+    let answer = |port, six| to([198, 51, 100, 9], port, six);
+    let sources = [Addr::from_v4_octets([10, 1, 0, 7]), Addr([7; 16])];
+    let sources = sources.map(|addr| [53, 0].map(|port| (addr, port, Protocol::Udp)));
+    // In a later fragment, the bytes at the position of the ports are data.
+    let later_fragment = |six: bool| {
+        let mut frame = answer(54, six);
+        if six {
+            (frame[19], frame[20]) = (frame[19] + 8, 44);
+            drop(frame.splice(54..54, [17, 0, 0, 8, 0, 0, 0, 1]));
+        } else {
+            frame[21] = 1;
+        }
+        frame
+    };
+    link.director.run(|| pool.set_sources(sources.into_iter().flatten()).unwrap());
+    // The same backends also reply to the director's own requests, and those replies belong to the kernel.
+    let passed = pool.counters().unwrap().steer.passed;
+    raw.send(&to([192, 0, 2, 1], 53, false));
+    wait_for("the machine's own packet", || pool.counters().unwrap().steer.passed > passed);
+    for six in [false, true] {
+        let passed = pool.counters().unwrap().steer.passed;
+        raw.send(&answer(54, six));
+        wait_for("the kernel's packet", || pool.counters().unwrap().steer.passed > passed);
+        for frame in [answer(53, six), later_fragment(six)] {
+            raw.send(&frame);
+            raw.receive_such("the reflected frame", |f| f == reflected(&frame));
+        }
+    }
+    // A router's errors about the path to these backends are addressed to the same clients, and are steered too.
+    for (six, port, ours) in
+        [(false, 53, true), (true, 53, true), (false, 54, false), (true, 54, false)]
+    {
+        let frame = error_about_a_packet_to(port, six);
+        let passed = pool.counters().unwrap().steer.passed;
+        raw.send(&frame);
+        match ours {
+            true => drop(raw.receive_such("the reflected error", |f| f == reflected(&frame))),
+            false => {
+                wait_for("the kernel's error", || pool.counters().unwrap().steer.passed > passed);
+            }
+        }
+    }
+    pool.set_sources([]).unwrap();
+    let passed = pool.counters().unwrap().steer.passed;
+    raw.send(&answer(53, false));
+    wait_for("the kernel's packet", || pool.counters().unwrap().steer.passed > passed);
+}
+
+#[test]
+fn a_queue_without_a_socket_drops_and_counts() {
+    if !privileged() {
+        return;
+    }
+    let link = Link::new(2);
+    // If a packet for the VIP reached the kernel, the kernel would answer with "port unreachable".
+    link.director.ip(&format!("address add {VIP}/32 dev lo"));
+    let pool = start(&link, &config(1, XdpMode::Native)).unwrap();
+    assert_eq!(pool.unserved_queues(), 1);
+    let raw = link.raw();
+    const FLOWS: u64 = 64;
+    for port in 0..FLOWS {
+        raw.send(&datagram(VIP, 2000 + port as u16));
+    }
+    wait_for("all packets to be redirected or dropped", || {
+        let steer = pool.counters().unwrap().steer;
+        steer.redirected + steer.dropped_no_socket == FLOWS
+    });
+    let steer = pool.counters().unwrap().steer;
+    assert!(steer.dropped_no_socket > 0 && steer.redirected > 0, "{steer:?}");
+    let mut back = 0;
+    wait_for("what was redirected to come back", || {
+        while let Some(frame) = raw.receive() {
+            if frame[12..14] != [8, 0] {
+                continue;
+            }
+            assert_eq!(frame[23], 17, "no ICMP error of the kernel's");
+            back += 1;
+        }
+        back == steer.redirected
+    });
+}
+
+#[test]
+fn two_workers_serve_two_queues() {
+    if !privileged() {
+        return;
+    }
+    let link = Link::new(2);
+    let pool = start(&link, &config(2, XdpMode::Native)).unwrap();
+    assert_eq!((pool.unserved_queues(), pool.workers(), pool.beats().len()), (0, 2, 2));
+    let raw = link.raw();
+    let frames: Vec<Vec<u8>> = (0..64).map(|port| datagram(VIP, 3000 + port)).collect();
+    frames.iter().for_each(|frame| raw.send(frame));
+    let mut missing: Vec<Vec<u8>> = frames.iter().map(|f| reflected(f)).collect();
+    wait_for("every frame to come back", || {
+        while let Some(frame) = raw.receive() {
+            missing.retain(|m| *m != frame);
+        }
+        missing.is_empty()
+    });
+    let counters = pool.counters().unwrap();
+    assert_eq!(counters.steer.dropped_no_socket, 0);
+    let received: Vec<u64> = counters.queues.iter().map(|q| q.io.received).collect();
+    assert!(received.iter().all(|n| *n > 0), "{received:?}");
+    assert_eq!(received.iter().sum::<u64>(), 64);
+}
+
+#[test]
+fn idle_core_can_send_and_heartbeats_continue() {
+    if !privileged() {
+        return;
+    }
+    let link = Link::new(1);
+    let raw = link.raw();
+    let mut waker = None;
+    let pool = link
+        .director
+        .run(|| {
+            Pool::start(&config(1, XdpMode::Native), [], [], |_, w: Waker| {
+                waker = Some(w);
+                Reflector { announce: true }
+            })
+        })
+        .unwrap();
+    waker.unwrap().wake();
+    raw.receive_such("the worker's own frame", |f| f == GREETING);
+    let first = pool.beats()[0].last_ns();
+    wait_for("the idle worker's next beats", || pool.beats()[0].last_ns() > first + 20_000_000);
+    assert_eq!(pool.failure(), None);
+}
+
+#[test]
+fn foreign_mac_is_passed_and_mac_change_is_detected() {
+    if !privileged() {
+        return;
+    }
+    let link = Link::new(1);
+    let pool = start(&link, &config(1, XdpMode::Native)).unwrap();
+    let raw = link.raw();
+    let mut frame = datagram(VIP, 1000);
+    let passed = || pool.counters().unwrap().steer.passed;
+    frame[5] = 0xd1;
+    let before = passed();
+    raw.send(&frame);
+    wait_for("the stray frame to be passed on", || passed() > before);
+    assert_eq!(pool.counters().unwrap().steer.redirected, 0);
+    link.director.ip("link set d0 address 02:00:00:00:00:d1");
+    wait_for("the new address to count", || {
+        raw.send(&frame);
+        pool.counters().unwrap().steer.redirected > 0
+    });
+}
+
+#[test]
+fn priority_tag_is_not_treated_as_a_vlan() {
+    if !privileged() {
+        return;
+    }
+    let link = Link::new(1);
+    let _pool = start(&link, &config(1, XdpMode::Native)).unwrap();
+    let raw = link.raw();
+    let frame = datagram(VIP, 1000);
+    let mut urgent = frame.clone();
+    urgent.splice(12..12, [0x81, 0, 0xa0, 0]);
+    raw.send(&urgent);
+    raw.receive_such("the frame without its tag", |f| f == reflected(&frame));
+}

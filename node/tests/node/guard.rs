@@ -1,0 +1,296 @@
+//! The guard as a process, in a network namespace of its own. Needs root and `/dev/net/tun`.
+
+use std::io::{BufRead, BufReader, Lines, Write};
+use std::path::Path;
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use holdfast_node::clock::mono_ns;
+use holdfast_node::guard::child::Guard;
+
+use crate::privileges;
+
+const TIMEOUT_MS: u64 = 60;
+
+/// How long a release may take on a busy machine.
+const SOON: Duration = Duration::from_millis(600);
+
+fn root() -> bool {
+    let root = privileges::root();
+    assert!(!root || Path::new("/dev/net/tun").exists(), "this test needs /dev/net/tun");
+    root
+}
+
+struct Namespace(String);
+
+impl Namespace {
+    fn new(name: &str) -> Namespace {
+        let name = format!("hf-node-{name}-{}", std::process::id());
+        run(Command::new("ip").args(["netns", "add", &name]));
+        Namespace(name)
+    }
+
+    fn device_there(&self) -> bool {
+        let out = Command::new("ip").args(["-n", &self.0, "-o", "link"]).output().unwrap();
+        String::from_utf8_lossy(&out.stdout).contains("hf0")
+    }
+
+    fn gone_within(&self, limit: Duration) -> Duration {
+        let from = Instant::now();
+        while self.device_there() {
+            assert!(from.elapsed() < limit, "the device is still there after {limit:?}");
+        }
+        from.elapsed()
+    }
+}
+
+impl Drop for Namespace {
+    fn drop(&mut self) {
+        let _ = Command::new("ip").args(["netns", "del", &self.0]).status();
+    }
+}
+
+fn run(command: &mut Command) {
+    let status = command.status().expect("the command exists");
+    assert!(status.success(), "{command:?}: {status}");
+}
+
+/// A stand-in for the daemon that starts a guard and writes heartbeats. It is another instance of this test binary.
+struct Daemon {
+    child: Child,
+    said: Lines<BufReader<ChildStdout>>,
+    guard_pid: u32,
+}
+
+impl Daemon {
+    fn start(ns: &Namespace) -> Daemon {
+        Daemon::start_as(ns, "one-of-several")
+    }
+
+    fn start_as(ns: &Namespace, member: &str) -> Daemon {
+        let mut child = Command::new("ip")
+            .args(["netns", "exec", &ns.0])
+            .arg(std::env::current_exe().unwrap())
+            .args(["--exact", "guard::helper_daemon", "--ignored", "--nocapture"])
+            .env("HF_GUARD_HELPER", env!("CARGO_BIN_EXE_holdfast-guard"))
+            .env("HF_GUARD_MEMBER", member)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut said = BufReader::new(child.stdout.take().unwrap()).lines();
+        let guard_pid = value(&mut said, "guard=").parse().unwrap();
+        assert!(ns.device_there());
+        Daemon { child, said, guard_pid }
+    }
+
+    /// The reason of the release that the helper notices next.
+    fn noticed(&mut self) -> String {
+        value(&mut self.said, "released=")
+    }
+
+    fn signal(&self, signal: nix::sys::signal::Signal) {
+        let pid = nix::unistd::Pid::from_raw(self.child.id() as i32);
+        nix::sys::signal::kill(pid, signal).unwrap();
+    }
+
+    fn tell(&mut self, line: &str) {
+        writeln!(self.child.stdin.as_mut().unwrap(), "{line}").unwrap();
+    }
+}
+
+/// The text after `name` in the first line that contains it.
+fn value(said: &mut Lines<BufReader<ChildStdout>>, name: &str) -> String {
+    said.map(Result::unwrap)
+        .find_map(|line| line.split_once(name).map(|(_, value)| value.trim().to_owned()))
+        .expect("the helper says it")
+}
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// Not a test: the process that the tests start.
+#[test]
+#[ignore = "started by the other tests"]
+fn helper_daemon() {
+    let Some(program) = std::env::var_os("HF_GUARD_HELPER") else { return };
+    let guard = Guard::new(Path::new(&program), "hf0", TIMEOUT_MS).unwrap();
+    let page = guard.page();
+    let beating = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(true));
+    let beats = beating.clone();
+    std::thread::spawn(move || {
+        // Use the same priority as the daemon's heartbeat, so that a busy machine does not look like a hung daemon.
+        let _ = holdfast_node::os::realtime_priority(2);
+        while beats.load(Ordering::Relaxed) {
+            for slot in [0, 1] {
+                page.beat(slot).store(mono_ns(), Ordering::Relaxed);
+            }
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        loop {
+            page.beat(0).store(mono_ns(), Ordering::Relaxed);
+            std::thread::sleep(Duration::from_millis(2));
+        }
+    });
+    guard.set_alone(std::env::var("HF_GUARD_MEMBER").is_ok_and(|member| member == "only"));
+    guard.start().unwrap();
+    println!("\nguard={}", guard.pid().unwrap());
+    let guard = std::sync::Arc::new(guard);
+    let noticing = guard.clone();
+    std::thread::spawn(move || {
+        loop {
+            if let Some(reason) = noticing.poll() {
+                println!("\nreleased={}", reason.label());
+            }
+            std::thread::sleep(Duration::from_millis(2));
+        }
+    });
+    for line in std::io::stdin().lines() {
+        match line.unwrap().as_str() {
+            "release" => guard.command_release(),
+            "release-stalled" => guard.release_stalled(),
+            "end-if-frozen" => {
+                guard.end_if_frozen(Duration::from_millis(300));
+            }
+            "start" => {
+                guard.start().unwrap();
+                println!("\nguard={}", guard.pid().unwrap());
+            }
+            "others-came" => guard.set_alone(false),
+            "silence-worker" => beating.store(false, Ordering::Relaxed),
+            _ => {}
+        }
+    }
+}
+
+#[test]
+fn guard_releases_when_daemon_is_killed() {
+    if !root() {
+        return;
+    }
+    let ns = Namespace::new("kill");
+    let daemon = Daemon::start(&ns);
+    daemon.signal(nix::sys::signal::Signal::SIGKILL);
+    let took = ns.gone_within(SOON);
+    eprintln!("gone {took:?} after kill -9");
+}
+
+#[test]
+fn guard_releases_when_daemon_hangs() {
+    if !root() {
+        return;
+    }
+    let ns = Namespace::new("hang");
+    let daemon = Daemon::start(&ns);
+    daemon.signal(nix::sys::signal::Signal::SIGSTOP);
+    let took = ns.gone_within(SOON + Duration::from_millis(TIMEOUT_MS));
+    eprintln!("gone {took:?} after SIGSTOP");
+}
+
+#[test]
+fn guard_releases_when_one_worker_hangs() {
+    if !root() {
+        return;
+    }
+    let ns = Namespace::new("worker");
+    let mut daemon = Daemon::start(&ns);
+    daemon.tell("silence-worker");
+    ns.gone_within(SOON + Duration::from_millis(TIMEOUT_MS));
+    assert_eq!(daemon.noticed(), "worker-silent");
+}
+
+#[test]
+fn guard_releases_on_command_or_when_killed() {
+    if !root() {
+        return;
+    }
+    let ns = Namespace::new("command");
+    let mut daemon = Daemon::start(&ns);
+    daemon.tell("release");
+    ns.gone_within(SOON);
+    assert_eq!(daemon.noticed(), "command");
+    drop(daemon);
+    let mut daemon = Daemon::start(&ns);
+    let guard = nix::unistd::Pid::from_raw(daemon.guard_pid as i32);
+    nix::sys::signal::kill(guard, nix::sys::signal::Signal::SIGKILL).unwrap();
+    ns.gone_within(SOON);
+    assert_eq!(daemon.noticed(), "guard-failed");
+}
+
+/// No director could take over from a sole member, so its routes stay even if a worker hangs or the guard dies.
+#[test]
+fn sole_director_keeps_its_routes() {
+    if !root() {
+        return;
+    }
+    let ns = Namespace::new("only");
+    let mut daemon = Daemon::start_as(&ns, "only");
+    daemon.tell("silence-worker");
+    let long = Instant::now() + Duration::from_millis(4 * TIMEOUT_MS);
+    while Instant::now() < long {
+        assert!(ns.device_there());
+    }
+    let guard = nix::unistd::Pid::from_raw(daemon.guard_pid as i32);
+    nix::sys::signal::kill(guard, nix::sys::signal::Signal::SIGKILL).unwrap();
+    assert_eq!(daemon.noticed(), "guard-failed");
+    assert!(ns.device_there());
+    daemon.tell("start");
+    value(&mut daemon.said, "guard=");
+    daemon.tell("others-came");
+    assert_eq!(daemon.noticed(), "worker-silent");
+    ns.gone_within(SOON);
+}
+
+/// A stall is not an orderly stop, although the daemon requests the release in both cases.
+#[test]
+fn stall_release_has_its_own_reason() {
+    if !root() {
+        return;
+    }
+    let ns = Namespace::new("stalled");
+    let mut daemon = Daemon::start(&ns);
+    daemon.tell("release-stalled");
+    ns.gone_within(SOON);
+    assert_eq!(daemon.noticed(), "stalled");
+}
+
+#[test]
+fn daemon_kills_frozen_guard() {
+    if !root() {
+        return;
+    }
+    let ns = Namespace::new("frozen");
+    let mut daemon = Daemon::start(&ns);
+    daemon.tell("end-if-frozen");
+    let guard = nix::unistd::Pid::from_raw(daemon.guard_pid as i32);
+    nix::sys::signal::kill(guard, nix::sys::signal::Signal::SIGSTOP).unwrap();
+    assert!(ns.device_there(), "a guard that looks is left alone");
+    let deadline = Instant::now() + Duration::from_secs(5);
+    while ns.device_there() {
+        assert!(Instant::now() < deadline, "a frozen guard is left alone");
+        daemon.tell("end-if-frozen");
+    }
+    assert!(daemon.child.try_wait().unwrap().is_none(), "the daemon lives on");
+}
+
+#[test]
+fn guard_ignores_signals_while_heartbeats_continue() {
+    if !root() {
+        return;
+    }
+    let ns = Namespace::new("hold");
+    let daemon = Daemon::start(&ns);
+    let guard = nix::unistd::Pid::from_raw(daemon.guard_pid as i32);
+    for signal in [nix::sys::signal::Signal::SIGTERM, nix::sys::signal::Signal::SIGINT] {
+        nix::sys::signal::kill(guard, signal).unwrap();
+    }
+    let until = Instant::now() + Duration::from_secs(2);
+    while Instant::now() < until {
+        assert!(ns.device_there(), "released without need");
+    }
+}

@@ -1,0 +1,43 @@
+//! Checks that docs/configuration.md matches the key table, and that the examples on other pages are valid.
+
+use std::path::Path;
+
+use holdfast_schema::config::{FileKind, kind_of, parse_cluster, parse_node, reference};
+
+#[test]
+fn the_reference_has_not_drifted() {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/configuration.md");
+    let wanted = reference::markdown();
+    if std::env::var_os("HOLDFAST_WRITE_DOCS").is_some() {
+        std::fs::write(&path, &wanted).expect("docs/configuration.md can be written");
+    }
+    let found = std::fs::read_to_string(&path).unwrap_or_default();
+    assert!(
+        found == wanted,
+        "docs/configuration.md is not what the key table says; write it anew with \
+         HOLDFAST_WRITE_DOCS=1 cargo test -p holdfast-schema reference"
+    );
+}
+
+/// Examples that users copy from the documentation must work.
+#[test]
+fn the_examples_are_valid() {
+    for page in ["README.md", "docs/install.md", "docs/listeners.md"] {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(page);
+        let text = std::fs::read_to_string(path).expect("the page can be read");
+        let examples = text.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next());
+        let mut checked = 0;
+        for example in examples {
+            let errors = match kind_of(example) {
+                Some(FileKind::Node) => parse_node(example, page).err(),
+                Some(FileKind::Cluster) => parse_cluster(example, page).err(),
+                None => panic!("{page}: an example without `kind`:\n{example}"),
+            };
+            if let Some(errors) = errors {
+                panic!("{errors}");
+            }
+            checked += 1;
+        }
+        assert!(checked > 0, "{page} has no example");
+    }
+}

@@ -1,0 +1,261 @@
+//! Tests against the data directories written by each release that introduced a format.
+//!
+//! `tests/data/1.tar.gz` was written by this program with the store of release 9c75bef. A release that introduces a
+//! format adds its own archive with `HOLDFAST_WRITE_DATA=1`. Existing archives are never overwritten.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_schema::cluster::{
+    ClusterState, ControlCommand, DirectorId, MemberState, PlannedKind,
+};
+use holdfast_schema::config::{
+    BackendSpec, ClientAddress, ClusterSpec, GroupSpec, HealthSpec, ListenerOptions, ListenerSpec,
+    NewUdp, ReplicateAfter, UnknownSession,
+};
+use holdfast_schema::flow::Protocol;
+use holdfast_schema::format::Format;
+use holdfast_schema::session::{ForwardingMode, SessionChange, SessionFlags, SessionRecord};
+use holdfast_state_store::storage::{Database, identity};
+
+use crate::lab::{Echo, Lab, Node, config, record};
+
+const DIRECTORS: u16 = 3;
+const OPEN: SessionFlags = SessionFlags(7);
+
+/// The cluster state that a director publishes, and its sessions sorted by key.
+type Shown = (ClusterState, Vec<SessionRecord>);
+
+fn shown(node: &Node) -> Option<Shown> {
+    let mut cluster = node.store.cluster().borrow().as_deref()?.clone();
+    // Clear the fields that JSON omits.
+    cluster.ca_key.clear();
+    cluster.requests.clear();
+    let mut sessions: Vec<_> = node.table.sessions.lock().values().cloned().collect();
+    sessions.sort_by_key(|record| record.key);
+    Some((cluster, sessions))
+}
+
+fn folder() -> PathBuf {
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/data")
+}
+
+fn tar(arguments: &[&str], folder: &Path) {
+    let mut tar = Command::new("tar");
+    let status = tar.args(arguments).current_dir(folder).status().expect("tar runs");
+    assert!(status.success(), "tar {arguments:?}: {status}");
+}
+
+/// Unpacks the directories of a format, together with the state that their directors published when they were written.
+fn unpack(format: u16) -> (Arc<tempfile::TempDir>, Shown) {
+    let dir = tempfile::tempdir().unwrap();
+    tar(&["-xzf", &folder().join(format!("{format}.tar.gz")).display().to_string()], dir.path());
+    let text = std::fs::read(dir.path().join("shown.json")).unwrap();
+    (Arc::new(dir), serde_json::from_slice(&text).unwrap())
+}
+
+fn nobody() -> Lab {
+    Lab { network: Default::default(), nodes: Vec::new() }
+}
+
+/// Starts one director from its unpacked directory.
+async fn open(lab: &mut Lab, dir: &Arc<tempfile::TempDir>, number: u16) {
+    let echo = Arc::<Echo>::default();
+    let mut config = config(dir, number, &echo);
+    config.data_dir = dir.path().join(format!("d{number}"));
+    let node = lab.start(dir.clone(), config, echo).await.unwrap();
+    lab.nodes.push(node);
+}
+
+/// Shuts all directors down cleanly.
+async fn end(lab: Lab) {
+    for node in lab.nodes {
+        node.store.shutdown().await;
+    }
+}
+
+/// Starts one director without its peers, and checks that it publishes the expected state.
+async fn shows_alone(dir: &Arc<tempfile::TempDir>, expected: &Shown) {
+    let mut lab = nobody();
+    open(&mut lab, dir, 1).await;
+    lab.until("the sessions are back", || lab.nodes[0].sessions() >= expected.1.len()).await;
+    let (cluster, sessions) = shown(&lab.nodes[0]).unwrap();
+    assert_eq!(cluster, expected.0);
+    assert_eq!(sessions, expected.1);
+    end(lab).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_of_earlier_releases_loads_completely() {
+    for format in 1..=Format::NEWEST.0 {
+        if !folder().join(format!("{format}.tar.gz")).exists() {
+            assert_eq!(
+                format,
+                Format::NEWEST.0,
+                "write it with the release that brought the format"
+            );
+            continue;
+        }
+        let (dir, expected) = unpack(format);
+        let cluster = &expected.0;
+        assert_eq!(cluster.format, Format(format));
+        assert!(cluster.tokens.len() == 1 && cluster.lips.values().any(|lip| lip.quarantined));
+        assert_eq!(cluster.members[&DirectorId(3)].state, MemberState::Drained);
+        shows_alone(&dir, &expected).await;
+        // This release has now written to the directory, but must have kept the old format.
+        shows_alone(&dir, &expected).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_cluster_restarts_and_restores_wiped_replica() {
+    let (dir, (before, sessions)) = unpack(1);
+    // Pretend that the second director's machine crashed instead of shutting down cleanly.
+    let lost = DirectorId(2);
+    {
+        let db = Database::open(&dir.path().join("d2/control")).unwrap();
+        let mut known = identity::read(&db).unwrap().unwrap();
+        assert!(known.clean && known.director == lost);
+        (known.clean, known.boot_id) = (false, "another one".to_owned());
+        identity::write(&db, &known).unwrap();
+    }
+    let mut lab = nobody();
+    for number in 1..=DIRECTORS {
+        open(&mut lab, &dir, number).await;
+    }
+    let complete = |node: &Node| {
+        let table = node.table.sessions.lock();
+        let open = |s: &&SessionRecord| s.flags == OPEN;
+        sessions.iter().filter(open).all(|s| table.get(&s.key).is_some_and(|k| k.flags == OPEN))
+    };
+    lab.until("everything is back", || {
+        lab.nodes.iter().all(|n| n.store.caught_up().is_ok() && n.store.has_quorum() && complete(n))
+    })
+    .await;
+    let state = |lab: &Lab| lab.nodes[0].store.cluster().borrow().as_deref().unwrap().clone();
+    let replica = |cluster: &ClusterState, id| cluster.members[&id].replica;
+    assert_ne!(replica(&state(&lab), lost), replica(&before, lost), "it begins anew");
+    assert_eq!(replica(&state(&lab), DirectorId(1)), replica(&before, DirectorId(1)));
+
+    // All members run this release, so they can upgrade to its format.
+    assert_eq!(state(&lab).format, Format::FIRST);
+    let next_director = state(&lab).next.director;
+    lab.control(ControlCommand::RaiseFormat { to: Format::NEWEST, next_director }).await;
+    lab.until("all write the new format", || {
+        let format = |n: &Node| n.store.cluster().borrow().as_ref().unwrap().format;
+        lab.nodes.iter().all(|n| format(n) == Format::NEWEST)
+    })
+    .await;
+    let cluster = state(&lab);
+    end(lab).await;
+    let mut lab = nobody();
+    open(&mut lab, &dir, 1).await;
+    assert_eq!(shown(&lab.nodes[0]).unwrap().0.format, cluster.format);
+    assert_eq!(shown(&lab.nodes[0]).unwrap().0.members, cluster.members);
+}
+
+fn spec(lips_per_director: u16) -> ClusterSpec {
+    ClusterSpec {
+        lip_pool: vec!["10.99.0.0/28".parse().unwrap()],
+        lips_per_director,
+        listeners: vec![ListenerSpec {
+            name: "web".into(),
+            vip: "203.0.113.10".parse().unwrap(),
+            port: 80,
+            protocol: Protocol::Tcp,
+            mode: ForwardingMode::FullNat,
+            group: "web".into(),
+            replicate_after: ReplicateAfter::Millis(3_000),
+            idle_timeout_ms: 900_000,
+            unknown_session: UnknownSession::Reset,
+            new_udp: NewUdp::Schedule,
+            options: ListenerOptions {
+                fast_lane: false,
+                reset_dead_after_ms: Some(60_000),
+                client_address: ClientAddress::Toa,
+                mss: Some(1_400),
+                ..Default::default()
+            },
+        }],
+        groups: vec![GroupSpec {
+            name: "web".into(),
+            health: HealthSpec::default(),
+            backends: vec![BackendSpec {
+                name: "b1".into(),
+                address: "10.9.0.1:80".parse().unwrap(),
+                weight: 1,
+                draining: false,
+            }],
+        }],
+    }
+}
+
+/// Not a test by itself: writes the directories of a new format.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn write() {
+    let format = Format::NEWEST.0;
+    let file = folder().join(format!("{format}.tar.gz"));
+    if std::env::var_os("HOLDFAST_WRITE_DATA").is_none() || file.exists() {
+        return;
+    }
+    let lab = Lab::with(DIRECTORS, |c| c.limits.log_bytes = 10_000).await;
+    let say = async |command| drop(lab.control(command).await);
+    let configure = |expected, lips, force: Option<&str>| ControlCommand::Configure {
+        expected,
+        spec: Box::new(spec(lips)),
+        force: force.map(str::to_owned),
+    };
+    say(configure(1, 2, None)).await;
+    // Half of the addresses go into quarantine.
+    say(configure(2, 1, Some("the addresses are needed elsewhere"))).await;
+    lab.nodes[0].store.issue_token("d9", Duration::from_secs(1 << 32)).await.unwrap();
+    for state in [MemberState::Draining, MemberState::Drained] {
+        say(ControlCommand::SetState { director: DirectorId(3), state, force: None }).await;
+    }
+    say(ControlCommand::BeginPlanned { director: DirectorId(2), kind: PlannedKind::Join }).await;
+
+    let create = |n: u16, flags| {
+        let record = SessionRecord { flags, ..record(n, DirectorId(1)) };
+        let cluster = lab.nodes[0].store.cluster().borrow().clone().unwrap();
+        let shard = cluster.shards.shard(record.bucket(&cluster.bucket_key));
+        lab.nodes[0].store.propose(shard, vec![SessionChange::Create(record)]).unwrap();
+    };
+    let nodes = &lab.nodes;
+    let all = |count| lab.until("everywhere", move || nodes.iter().all(|n| n.sessions() == count));
+    // Closed sessions, each of which expires and leaves a tombstone.
+    (0..8).for_each(|n| create(n, SessionFlags(7 | 8 | 16)));
+    all(8).await;
+    all(0).await;
+    // Enough sessions for a checkpoint in each group, then one in each state for the log after the checkpoint.
+    (100..350).for_each(|n| create(n, OPEN));
+    all(250).await;
+    for (n, flags) in (400..).zip([1, 3, 7, 7 | 8, 7 | 16 | 64, 7 | 8 | 16 | 64, 7 | 8, 7, 7, 7]) {
+        create(n, SessionFlags(flags));
+    }
+    all(260).await;
+    let of = |n: &Node| (n.config.name.clone(), n.config.data_dir.clone(), n.dir.clone());
+    let data: Vec<_> = lab.nodes.iter().map(of).collect();
+    end(lab).await;
+    let dir = Arc::new(tempfile::tempdir().unwrap());
+    for (name, from, _) in &data {
+        let copied = Command::new("cp").arg("-r").arg(from).arg(dir.path().join(name)).status();
+        assert!(copied.unwrap().success());
+    }
+    // Record the state that this release loads from the directory.
+    let kept = Arc::new(tempfile::tempdir().unwrap());
+    let copied = Command::new("cp").arg("-r").arg(dir.path().join("d1")).arg(kept.path()).status();
+    assert!(copied.unwrap().success());
+    let mut lab = nobody();
+    open(&mut lab, &kept, 1).await;
+    lab.until("everything is back", || lab.nodes[0].sessions() == 260).await;
+    let text = serde_json::to_vec(&shown(&lab.nodes[0])).unwrap();
+    std::fs::write(dir.path().join("shown.json"), text).unwrap();
+    std::fs::create_dir_all(folder()).unwrap();
+    // Exclude RocksDB's logs about the machine, and the files that it rewrites at each start.
+    let file = file.display().to_string();
+    let arguments =
+        ["--exclude=LOG*", "--exclude=LOCK", "--exclude=OPTIONS-*", "--sort=name", "--owner=0"];
+    tar(&[&arguments[..], &["--group=0", "--mtime=@0", "-czf", &file, "."]].concat(), dir.path());
+}

@@ -1,0 +1,10 @@
+//! Tests of whole stores, with RocksDB and real threads.
+
+mod cluster;
+mod crash;
+mod damage;
+mod data;
+mod lab;
+mod quic;
+mod recover;
+mod young;

@@ -1,0 +1,223 @@
+//! Real stores over real QUIC on loopback.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::{Duration, Instant};
+
+use holdfast_schema::cluster::{ControlCommand, ControlOutcome};
+use holdfast_state_store::pki::JoinToken;
+use holdfast_state_store::{Store, StoreConfig, StoreError};
+
+use crate::lab::{Echo, Node, PATIENCE, Table, record};
+
+/// A loopback address that is unique to this process and this call.
+fn listen() -> SocketAddr {
+    static CALLS: AtomicU8 = AtomicU8::new(1);
+    let [_, _, high, low] = std::process::id().to_be_bytes();
+    ([127, 1 + high % 250, low, CALLS.fetch_add(1, Ordering::Relaxed)], 7400).into()
+}
+
+async fn open(name: &str) -> Node {
+    open_at(name, listen()).await
+}
+
+async fn open_at(name: &str, listen: SocketAddr) -> Node {
+    let dir = Arc::new(tempfile::tempdir().unwrap());
+    let echo = Arc::new(Echo::default());
+    let config = StoreConfig::new(dir.path().join("d"), name.to_owned(), listen, echo.clone());
+    reopen(dir, config, echo).await.unwrap()
+}
+
+async fn reopen(
+    dir: Arc<tempfile::TempDir>,
+    config: StoreConfig,
+    echo: Arc<Echo>,
+) -> Result<Node, StoreError> {
+    let store = Store::open(config.clone()).await?;
+    let table = Table::attach(&store);
+    Ok(Node { store, table, echo, config, dir })
+}
+
+async fn until(what: &str, done: impl Fn() -> bool) {
+    let begun = Instant::now();
+    while !done() {
+        assert!(begun.elapsed() < PATIENCE, "never {what}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+fn create(node: &Node, n: u16) {
+    let record = record(n, node.id());
+    let cluster = node.store.cluster().borrow().clone().unwrap();
+    let shard = cluster.shards.shard(record.bucket(&cluster.bucket_key));
+    let change = holdfast_schema::session::SessionChange::Create(record);
+    node.store.propose(shard, vec![change]).unwrap();
+}
+
+fn settled(nodes: &[Node], voters: usize) -> bool {
+    nodes.iter().all(|n| {
+        n.store.caught_up().is_ok()
+            && n.store.groups().iter().all(|g| g.leader.is_some() && g.voters.len() == voters)
+    })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_directors_over_quic() {
+    let first = open("a").await;
+    first.store.init_cluster(16).await.unwrap();
+    let mut nodes = vec![first];
+    for name in ["b", "c"] {
+        let token = nodes[0].store.issue_token(name, Duration::from_secs(60)).await.unwrap();
+        let node = open(name).await;
+        node.store.join(&token).await.unwrap();
+        nodes.push(node);
+    }
+    until("settled", || settled(&nodes, 3)).await;
+    for n in 0..200 {
+        create(&nodes[usize::from(n) % 3], n);
+    }
+    until("everywhere", || nodes.iter().all(|n| n.sessions() == 200)).await;
+    let indexes = nodes[2].store.barrier(PATIENCE).await.unwrap();
+    nodes[2].store.wait_applied_everywhere(&indexes, PATIENCE).await.unwrap();
+    until("heard", || nodes.iter().all(|n| n.store.peers().iter().all(|p| p.up))).await;
+    let to = nodes[1].id();
+    assert_eq!(nodes[0].store.call(to, vec![1], PATIENCE).await.unwrap(), [1, 1]);
+
+    // One director stops and restarts, while the others continue.
+    let Node { store, dir, config, echo, .. } = nodes.pop().unwrap();
+    store.shutdown().await;
+    for n in 200..260 {
+        create(&nodes[0], n);
+    }
+    until("the others", || nodes.iter().all(|n| n.sessions() == 260)).await;
+    let id = nodes[0].store.cluster().borrow().as_ref().unwrap().member_named("c").unwrap().id;
+    let down =
+        |nodes: &[Node]| nodes[0].store.cluster().borrow().as_ref().unwrap().members[&id].down;
+    until("declared down", || down(&nodes)).await;
+    nodes.push(reopen(dir, config, echo).await.unwrap());
+    assert_eq!(nodes[2].store.incarnation(), 2);
+    until("caught up", || settled(&nodes, 3) && nodes[2].sessions() == 260).await;
+    until("declared up", || !down(&nodes)).await;
+
+    // Commands find the leader from everywhere.
+    for node in &nodes {
+        let command = ControlCommand::EndPlanned { id: 7 };
+        let outcome = node.store.control(command, PATIENCE).await.unwrap();
+        assert!(matches!(outcome, ControlOutcome::Refused(_)));
+    }
+    // One director is removed while it is stopped and is notified on restart. Another is removed while it runs.
+    let Node { store, dir, config, echo, .. } = nodes.pop().unwrap();
+    store.shutdown().await;
+    until("declared down", || down(&nodes)).await;
+    let force = Some("lost".to_owned());
+    let outcome = nodes[0].store.remove(id, force.clone(), PATIENCE).await.unwrap();
+    assert!(matches!(outcome, ControlOutcome::Done { .. }), "{outcome:?}");
+    let told = reopen(dir, config, echo).await.err().expect("refused");
+    assert!(told.to_string().contains("removed from the cluster"), "{told}");
+    until("one voter", || settled(&nodes, 1)).await;
+    let voter = nodes[0].store.groups()[0].voters[0];
+    let outcome = nodes[0].store.remove(voter, force, PATIENCE).await.unwrap();
+    assert!(matches!(outcome, ControlOutcome::Done { .. }), "{outcome:?}");
+    let at = nodes.iter().position(|n| n.id() == voter).unwrap();
+    let gone = nodes.remove(at);
+    until("it knows", || gone.store.disowned().is_some()).await;
+    until("the vote has moved", || settled(&nodes, 1)).await;
+    nodes.push(gone);
+    for node in nodes {
+        node.store.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn second_daemon_and_conflicting_identities_are_refused() {
+    let first = open("a").await;
+    first.store.init_cluster(4).await.unwrap();
+    // A second daemon on the same directory.
+    let twin = Store::open(first.config.clone()).await.err().expect("refused");
+    assert!(matches!(twin, StoreError::Locked(_)), "{twin}");
+    let stranger = open("b").await;
+    let genuine = first.store.issue_token("b", Duration::from_secs(60)).await.unwrap();
+    stranger.store.join(&genuine).await.unwrap();
+    let again = stranger.store.join(&genuine).await.unwrap_err();
+    assert!(matches!(again, StoreError::AlreadyMember { .. }), "{again}");
+    // A name that is taken.
+    let taken = first.store.issue_token("b", Duration::from_secs(60)).await.unwrap_err();
+    assert!(taken.to_string().contains("b is already in the cluster"), "{taken}");
+    // The wrong name on the right directory.
+    let Node { store, dir, mut config, echo, .. } = stranger;
+    store.shutdown().await;
+    config.name = "c".to_owned();
+    let misnamed = reopen(dir, config, echo).await.err().expect("refused");
+    assert!(matches!(misnamed, StoreError::Identity { .. }), "{misnamed}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tokens_issued_after_ca_change_use_new_ca() {
+    let first = open("a").await;
+    first.store.init_cluster(4).await.unwrap();
+    let second = open("b").await;
+    let token = first.store.issue_token("b", Duration::from_secs(60)).await.unwrap();
+    second.store.join(&token).await.unwrap();
+    let old = first.store.issue_token("c", Duration::from_secs(60)).await.unwrap();
+    let hears =
+        || second.store.cluster().borrow().as_ref().is_some_and(|c| c.tokens.contains_key("c"));
+    until("the other has heard of the token", hears).await;
+    // One director replaces the CA. The other issues a token at once, possibly before it has applied the change.
+    assert_eq!(second.store.replace_authority(PATIENCE).await.unwrap(), ["c"]);
+    let new = first.store.issue_token("c", Duration::from_secs(60)).await.unwrap();
+    let authority = |token: &str| token.parse::<JoinToken>().unwrap().authority;
+    assert_ne!(authority(&new), authority(&old));
+    let third = open("c").await;
+    third.store.join(&new).await.unwrap();
+    until("settled", || settled(std::slice::from_ref(&third), 3)).await;
+    for node in [first, second, third] {
+        node.store.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_is_refused_while_cluster_is_running() {
+    let first = open("a").await;
+    first.store.init_cluster(4).await.unwrap();
+    let second = open("b").await;
+    let record = first.store.to_back_up().unwrap();
+    let refused = second.store.restore_cluster(record.clone()).await.unwrap_err().to_string();
+    assert!(refused.contains("this cluster lives: a ("), "{refused}");
+    // A different key at the same address is not the old director.
+    let Node { store, config, .. } = first;
+    store.shutdown().await;
+    let other = open_at("c", config.listen).await;
+    other.store.init_cluster(4).await.unwrap();
+    assert_eq!(second.store.restore_cluster(record).await.unwrap(), ["a"]);
+    for node in [second, other] {
+        node.store.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_certificate_that_could_not_be_written_is_renewed_later() {
+    let first = open("a").await;
+    first.store.init_cluster(4).await.unwrap();
+    let second = open("b").await;
+    let token = first.store.issue_token("b", Duration::from_secs(60)).await.unwrap();
+    second.store.join(&token).await.unwrap();
+    // A directory in place of the file makes the write fail.
+    let identity = second.config.data_dir.join("identity");
+    std::fs::remove_file(&identity).unwrap();
+    std::fs::create_dir_all(identity.join("in the way")).unwrap();
+    first.store.replace_authority(PATIENCE).await.unwrap();
+    let token = first.store.issue_token("c", Duration::from_secs(600)).await.unwrap();
+    let mut token: JoinToken = token.parse().unwrap();
+    token.addresses = vec![second.config.listen];
+    let third = open("c").await;
+    // The second director still presents the old CA, which the token does not name.
+    let token = token.encode();
+    let early = tokio::time::timeout(Duration::from_secs(1), third.store.join(&token)).await;
+    assert!(early.is_err(), "{early:?}");
+    std::fs::remove_dir_all(&identity).unwrap();
+    third.store.join(&token).await.unwrap();
+    for node in [first, second, third] {
+        node.store.shutdown().await;
+    }
+}
