@@ -1,6 +1,6 @@
 //! The backup file of a cluster: members, configuration and keys, encrypted with a passphrase.
 //!
-//! | bytes | what |
+//! | bytes | field |
 //! |---|---|
 //! | 16 | `holdfast-backup\n` |
 //! | 2 | version (all numbers little endian) |
@@ -37,16 +37,18 @@ pub const SHORTEST_PASSPHRASE: usize = 8;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
     /// The passphrase for a new backup is too short.
-    #[error("the passphrase is too short: {SHORTEST_PASSPHRASE} characters are the least")]
+    #[error("the passphrase is too short: use at least {SHORTEST_PASSPHRASE} characters")]
     Short,
     /// The file is not a Holdfast backup.
-    #[error("this is no backup of a Holdfast cluster")]
+    #[error("this file is not a Holdfast backup")]
     Foreign,
     /// The backup was written by a newer release.
-    #[error("the backup has version {0}, this release reads up to {VERSION}: install a newer one")]
+    #[error(
+        "the backup has version {0}, but this release reads up to {VERSION}; install a newer release"
+    )]
     Newer(u16),
     /// The end is missing.
-    #[error("the backup is cut short: {have} bytes of {want}")]
+    #[error("the backup is truncated: {have} of {want} bytes")]
     Truncated {
         /// The actual length in bytes.
         have: u64,
@@ -54,13 +56,13 @@ pub enum BackupError {
         want: u64,
     },
     /// The file is complete but corrupted.
-    #[error("the backup is damaged: its checksum does not fit")]
+    #[error("the backup is damaged: its checksum does not match")]
     Damaged,
     /// Decryption failed with this passphrase.
     #[error("the passphrase is wrong")]
     Passphrase,
     /// The file decrypts, but its content does not decode.
-    #[error("what is in the backup cannot be read: {0}")]
+    #[error("the backup's content cannot be decoded: {0}")]
     Content(String),
 }
 
@@ -164,7 +166,7 @@ mod tests {
         let (record, file) = sealed();
         assert_eq!(open(&file, SECRET).unwrap(), record);
         let shows = |text: &[u8]| file.windows(text.len()).any(|w| w == text);
-        // Long texts only: random bytes have any short one now and then.
+        // Search only for long strings, because short ones can occur in random bytes.
         assert!(!shows(b"certificate") && !shows(record.cluster.cluster_id.as_bytes()));
         assert_ne!(file, seal_with(&record, SECRET, 10).unwrap(), "salt and nonce are new");
         assert_eq!(seal(&record, "short").unwrap_err(), BackupError::Short);
@@ -199,7 +201,11 @@ mod tests {
             let mut damaged = file.clone();
             damaged[at] ^= 0x40;
             let error = open(&damaged, SECRET).unwrap_err();
-            assert_ne!(error, BackupError::Passphrase, "byte {at}: it is not the operator's fault");
+            assert_ne!(
+                error,
+                BackupError::Passphrase,
+                "byte {at}: damage was blamed on the passphrase"
+            );
         }
     }
 }

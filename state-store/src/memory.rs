@@ -156,7 +156,7 @@ impl Connector for MemoryNetwork {
         Box::pin(async move {
             match node {
                 Some(node) => Ok(node.receiver.join(body).await),
-                None => Err("nobody answers there".to_owned()),
+                None => Err("no director responds at the token's addresses".to_owned()),
             }
         })
     }

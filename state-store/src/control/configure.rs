@@ -19,7 +19,7 @@ pub(super) fn configure(cluster: &mut ClusterState, expected: u64, spec: &Cluste
                 "the configuration is at revision {}, the change was made against {expected}",
                 cluster.revision
             ),
-            "look at the new configuration and apply your change again",
+            "review the new configuration and apply your change again",
         );
     }
     if cluster.format == Format::FIRST {

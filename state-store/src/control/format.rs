@@ -77,7 +77,7 @@ mod tests {
         let mut ripening = Ripening::default();
         ripening
             .hear(&cluster, 0, |id| Some(if id.0 == 3 { Format::FIRST } else { Format::SECOND }));
-        assert_eq!(ripening.due(&cluster, 70_000), None, "d3 is of the release before");
+        assert_eq!(ripening.due(&cluster, 70_000), None, "d3 runs the previous release");
         ripening.hear(&cluster, 100_000, all);
         assert_eq!(ripening.due(&cluster, 159_999), None);
         assert_eq!(ripening.due(&cluster, 160_000), Some(Format::SECOND));
@@ -88,7 +88,7 @@ mod tests {
         assert_eq!(
             ripening.due(&cluster, 359_999),
             None,
-            "it may have come back as another release"
+            "d2 may have restarted with another release"
         );
         assert_eq!(ripening.due(&cluster, 360_000), Some(Format::SECOND));
         cluster.format = Format::SECOND;

@@ -1,4 +1,5 @@
-//! Assigns LIPs to directors. Assignments are stable: a LIP moves only if its owner is removed or the pool changes.
+//! Assigns LIPs to directors. A LIP stays with its owner until the owner is removed, the LIP leaves the pool, or
+//! `lips-per-director` is reduced. It is then quarantined, and can be assigned again only after it is released.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -34,14 +34,14 @@ pub(super) struct Start<'a> {
 pub(super) fn find(cluster: &ClusterState, director: DirectorId) -> Result<&Member, Refusal> {
     cluster.members.get(&director).ok_or_else(|| Refusal {
         code: RefusalCode::NotFound,
-        message: format!("there is no director with number {director}"),
+        message: format!("there is no director with ID {director}"),
         hint: "it may have been removed".to_owned(),
     })
 }
 
 fn find_mut(cluster: &mut ClusterState, director: DirectorId) -> Result<&mut Member, Refusal> {
     find(cluster, director)?;
-    Ok(cluster.members.get_mut(&director).expect("it was found a line ago"))
+    Ok(cluster.members.get_mut(&director).expect("the member was just found"))
 }
 
 /// A director's name, or its ID if it is unknown.
@@ -84,7 +84,7 @@ pub(super) fn join(cluster: &mut ClusterState, new: Newcomer<'_>) -> Verdict {
         return refuse(
             RefusalCode::NotAllowed,
             format!("director {} has the same key", m.name),
-            "do not copy a data directory; begin with an empty one",
+            "do not copy a data directory; use an empty one",
         );
     }
     if cluster.format == Format::FIRST {
@@ -141,8 +141,8 @@ pub(super) fn started(
         return refuse(
             RefusalCode::NotAllowed,
             format!(
-                "director {} has started {} times as the cluster counts, its disk says {}: the data \
-                 directory is a copy or an old state of the real one",
+                "director {} has started {} times according to the cluster, but {} times according to its disk: \
+                 the data directory is a copy or an old state of the real one",
                 known.name, known.incarnation, start.incarnation
             ),
             "run only one machine with this identity; to use this one, remove the director and add \
@@ -213,7 +213,8 @@ pub(super) fn set_state(
     let mut objection = (!usual).then(|| Refusal {
         code: RefusalCode::Precondition,
         message: format!("director {name} cannot go from {} to {}", word(from), word(to)),
-        hint: "drain before it is drained, undrain before it serves".to_owned(),
+        hint: "use `holdfast node drain` and `holdfast node undrain` to change its state"
+            .to_owned(),
     });
     if matches!(to, Draining | Drained) && matches!(from, Active | Draining) {
         objection = objection.or(last_holder(cluster, director));
@@ -240,7 +241,7 @@ pub(super) fn proceed(
         return refuse(
             RefusalCode::Precondition,
             format!(
-                "director {} is {} by now: it does not go from {} to {}",
+                "director {} is now {}, so it cannot go from {} to {}",
                 member.name,
                 word(member.state),
                 word(from),
@@ -269,7 +270,7 @@ fn last_holder(cluster: &ClusterState, director: DirectorId) -> Option<Refusal> 
         Refusal {
             code: RefusalCode::Precondition,
             message: format!(
-                "director {} is the last one that serves: of {} members, 1 serving - 1 = 0 left to \
+                "director {} is the last serving director: none of the {} members would be left to \
                  announce {what}",
                 name(cluster, director),
                 cluster.members.len()
@@ -291,7 +292,7 @@ pub(super) fn remove(
         return refuse(
             RefusalCode::Precondition,
             format!(
-                "director {} is the whole cluster: 1 voter - 1 = 0 left, a quorum of 1 needs 1",
+                "director {} is the only member: removing it would leave no voter to form a quorum",
                 member.name
             ),
             "stop it and delete its data directory to end the cluster",

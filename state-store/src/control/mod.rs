@@ -37,7 +37,7 @@ pub use validate::{check as check_spec, objection};
 
 /// How many requests are remembered to recognise repetitions.
 const REQUESTS_KEPT: usize = 512;
-/// How many forced acts are remembered.
+/// How many forced changes are recorded.
 const FORCED_KEPT: usize = 256;
 /// Maximum number of voters in a group.
 pub const MAX_VOTERS: usize = 5;
@@ -261,6 +261,7 @@ fn command(record: &mut ControlRecord, proposal: &Proposal) -> Verdict {
     }
 }
 
+/// Records a forced change. The texts are replicated state, so they must be the same in every release.
 fn note(record: &mut ControlRecord, act: &str, reason: &str) {
     if record.forced.len() >= FORCED_KEPT {
         record.forced.remove(0);
@@ -292,7 +293,7 @@ fn reform(record: &mut ControlRecord, shard: u16, ends: u32, voter: DirectorId) 
     };
     if form.generation != ends {
         let message = format!("shard {shard} is in generation {} already", form.generation);
-        return refuse(RefusalCode::Precondition, message, "nothing is left to do");
+        return refuse(RefusalCode::Precondition, message, "nothing needs to be done");
     }
     *form = ShardForm { generation: ends + 1, first };
     note(
@@ -317,7 +318,7 @@ pub fn voters_of(live: usize, members: usize) -> usize {
     voters_wanted(live).max(voters_wanted(members).min(3))
 }
 
-/// How many voters a group of this many replicas wants: the largest odd number up to both it and
+/// The largest odd number that exceeds neither `replicas` nor
 /// [`MAX_VOTERS`].
 pub fn voters_wanted(replicas: usize) -> usize {
     match replicas.min(MAX_VOTERS) {

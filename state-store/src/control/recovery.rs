@@ -28,12 +28,14 @@ pub struct Standing {
     /// The leader it follows.
     pub leader: Option<DirectorId>,
     /// The directors whose heartbeats it receives.
+    #[serde(rename = "hears")]
     pub hears: BTreeSet<DirectorId>,
     /// Its replica in the control group.
     pub replica: u64,
     /// The control group's voters as far as it knows: one half, or both of a joint configuration.
     pub voters: Vec<Vec<u64>>,
     /// The director that holds the right to recover the group.
+    #[serde(rename = "turn")]
     pub turn: Option<DirectorId>,
 }
 
@@ -95,13 +97,12 @@ impl Survey<'_> {
             return Some(Refusal {
                 code: RefusalCode::Precondition,
                 message: format!(
-                    "the control group works: director {} follows its leader {}",
+                    "the control group is working: director {} follows its leader {}",
                     self.name(by),
                     self.name(leader)
                 ),
-                hint:
-                    "a director that is lost goes with `holdfast node remove NAME --force REASON`"
-                        .to_owned(),
+                hint: "remove a lost director with `holdfast node remove NAME --force REASON`"
+                    .to_owned(),
             });
         }
         let answers = |half: &[u64]| {
@@ -114,10 +115,10 @@ impl Survey<'_> {
         Some(Refusal {
             code: RefusalCode::Precondition,
             message: format!(
-                "a majority of the control group's {} voters answers: it elects a leader by itself",
+                "a majority of the control group's {} voters is responding and will elect a leader",
                 voters[0].len()
             ),
-            hint: "wait a few seconds and look with `holdfast status`".to_owned(),
+            hint: "wait a few seconds and check `holdfast status`".to_owned(),
         })
     }
 
@@ -130,13 +131,13 @@ impl Survey<'_> {
         for id in &ids {
             if let Some(by) = self.heard_by(*id) {
                 let how = match by == *id {
-                    true => "it answers".to_owned(),
-                    false => format!("director {} hears it", self.name(by)),
+                    true => "it is responding".to_owned(),
+                    false => format!("director {} receives its heartbeats", self.name(by)),
                 };
                 return refuse(
                     RefusalCode::Precondition,
                     format!("director {} is not lost: {how}", self.name(*id)),
-                    "leave it out of --lost; if it has to go, stop its daemon first",
+                    "leave it out of --lost; to remove it, stop its daemon first",
                 );
             }
         }
@@ -148,8 +149,8 @@ impl Survey<'_> {
         if !silent.is_empty() {
             return refuse(
                 RefusalCode::Precondition,
-                format!("no answer from {}, and not named as lost", silent.join(", ")),
-                "start its daemon; or name it with --lost, if it never comes back",
+                format!("no answer from {} (not listed in --lost)", silent.join(", ")),
+                "start its daemon, or name it with --lost if it is permanently lost",
             );
         }
         let newest = self.others.iter().max_by_key(|(_, s)| s.log);
@@ -158,7 +159,7 @@ impl Survey<'_> {
             return refuse(
                 RefusalCode::Precondition,
                 format!(
-                    "director {} knows more: its control log ends with {}, the one here with {}",
+                    "director {} has a newer control log: it ends with {}, and the local log ends with {}",
                     self.name(*id),
                     entry(newest.log),
                     entry(self.own.log)
@@ -170,10 +171,10 @@ impl Survey<'_> {
             return refuse(
                 RefusalCode::Precondition,
                 format!(
-                    "director {} has lost its control log, and nobody who answers has it",
+                    "director {} has lost its control log, and no responding director has a copy",
                     self.name(self.me)
                 ),
-                "start a director that has it; if there is none, begin again with `holdfast cluster init --from BACKUP`",
+                "start a director that has it; if there is none, run `holdfast cluster init --from BACKUP`",
             );
         }
         let busy = self.all().find_map(|(_, s)| s.turn.filter(|turn| *turn != self.me));
@@ -181,7 +182,7 @@ impl Survey<'_> {
             return refuse(
                 RefusalCode::Precondition,
                 format!("director {} is about to recover the control group", self.name(other)),
-                "look with `holdfast status` in half a minute",
+                "check `holdfast status` in half a minute",
             );
         }
         Ok(ids)
@@ -197,14 +198,14 @@ impl Survey<'_> {
                 return refuse(
                     RefusalCode::NotFound,
                     message,
-                    format!("there are {}", all.join(", ")),
+                    format!("the directors are {}", all.join(", ")),
                 );
             };
             if member.id == self.me {
                 return refuse(
                     RefusalCode::Precondition,
-                    format!("director {name} is the one that is asked: it is not lost"),
-                    "name the directors that never come back",
+                    format!("director {name} received this command, so it is not lost"),
+                    "name only the directors that are permanently lost",
                 );
             }
             ids.push(member.id);

@@ -46,7 +46,7 @@ pub fn judge(
     let (group, half) = *hit.first()?;
     let name = |d: &Option<DirectorId>| {
         let member = d.and_then(|d| cluster.members.get(&d));
-        member.map_or_else(|| "one that was removed".to_owned(), |m| m.name.clone())
+        member.map_or_else(|| "a removed director".to_owned(), |m| m.name.clone())
     };
     let me = name(&Some(director));
     let names = |list: Vec<&Option<DirectorId>>| -> String {
@@ -91,7 +91,7 @@ fn remedy(
 ) -> String {
     if forcible {
         return "bring its voters back; if their machines are lost, force it with a reason: the group \
-                is then formed anew from what the others have"
+                is then re-created from the remaining replicas"
             .to_owned();
     }
     let me = cluster.members.get(&director).map_or("it", |m| m.name.as_str());
@@ -107,7 +107,7 @@ fn remedy(
     if others().any(|m| lives(m.id)) {
         return format!("run `holdfast node drain {me}` first: it moves the votes to the others");
     }
-    "bring another director back, or add one, first: it takes over the vote".to_owned()
+    "first bring another director back, or add one, to take over the vote".to_owned()
 }
 
 #[cfg(test)]
@@ -145,15 +145,15 @@ mod tests {
         assert!(!objection.forcible);
         let alone = ask(2, &[control(&[1])], 1, &[2]).unwrap();
         assert!(alone.refusal.hint.contains("bring another director back"), "{alone:?}");
-        assert_eq!(ask(2, &[control(&[1])], 2, &[]), None, "the learner may go");
-        assert_eq!(ask(2, &[control(&[1])], 2, &[2]), None, "dead or alive");
+        assert_eq!(ask(2, &[control(&[1])], 2, &[]), None, "the learner can be removed");
+        assert_eq!(ask(2, &[control(&[1])], 2, &[2]), None, "a dead learner can be removed");
     }
 
     #[test]
     fn removal_needs_a_live_majority_of_old_voters() {
         let three = [control(&[1, 2, 3]), group("shard 0", &[1, 2, 3])];
         assert_eq!(ask(3, &three, 2, &[]), None);
-        assert_eq!(ask(3, &three, 3, &[3]), None, "the dead one may go");
+        assert_eq!(ask(3, &three, 3, &[3]), None, "the dead voter can be removed");
         let objection = ask(3, &three, 2, &[3]).unwrap();
         assert_eq!(
             objection.refusal.message,
@@ -176,7 +176,7 @@ mod tests {
     fn dead_voter_of_lost_shard_is_removable_by_force() {
         let groups = [control(&[1, 4, 5]), group("shard 0", &[1, 2, 3])];
         let objection = ask(5, &groups, 2, &[2, 3]).unwrap();
-        assert!(objection.forcible && objection.refusal.hint.contains("formed anew"));
+        assert!(objection.forcible && objection.refusal.hint.contains("re-created"));
         // Removing a live voter, which still has the group's data, cannot be forced.
         assert!(!ask(5, &groups, 1, &[2, 3]).unwrap().forcible);
     }

@@ -41,7 +41,7 @@ pub fn objection(cluster: &ClusterState, command: &ControlCommand) -> Option<Ref
         return Some(Refusal {
             code: RefusalCode::Precondition,
             message: format!("this needs format {needs}, and the cluster is at format {has}"),
-            hint: "`holdfast status` says which directors it waits for".to_owned(),
+            hint: "`holdfast status` shows which directors delay the format switch".to_owned(),
         });
     }
     match command {
@@ -50,8 +50,10 @@ pub fn objection(cluster: &ClusterState, command: &ControlCommand) -> Option<Ref
         {
             Some(Refusal {
                 code: RefusalCode::Precondition,
-                message: "a director has joined, and has not said yet what it reads".to_owned(),
-                hint: "the cluster goes over to the new format a minute after it has".to_owned(),
+                message: "a director has joined and has not yet reported which formats it supports"
+                    .to_owned(),
+                hint: "the cluster switches to the new format a minute after that report"
+                    .to_owned(),
             })
         }
         ControlCommand::Configure { expected, spec, .. } if *expected >= cluster.revision => {
@@ -107,8 +109,8 @@ fn check_neighbours(
             let ip = backend.address.ip();
             if !connected.iter().any(|prefix| prefix.contains(ip)) {
                 invalid.push(format!(
-                    "listener {} has mode dsr-l2, but backend {}/{} ({ip}) is in no subnet of director {director}: \
-                     use dsr-tunnel",
+                    "listener {} has mode dsr-l2, but backend {}/{} ({ip}) is not in a subnet of director \
+                     {director}: use dsr-tunnel",
                     listener.name, group.name, backend.name
                 ));
             }

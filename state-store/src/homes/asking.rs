@@ -39,7 +39,7 @@ pub fn known(kept: Kept, table: Known) -> Answer {
 }
 
 /// Like [`known`], but among half-open duplicates the one that waits for an ACK with this tag wins. The answer is never
-/// a denial: the director that asked has a session already, so no quorum has to confirm anything.
+/// a denial: the querying director has a session already, so no quorum has to confirm anything.
 pub fn known_by_ack(kept: Kept, table: Known, rival: Option<SessionRecord>, tag: AckTag) -> Answer {
     let kept = match kept {
         Kept::Session(record) => Some(record),
@@ -142,13 +142,13 @@ impl Asking {
     }
 
     /// Makes this a revalidation: `asker` has the incarnation `known` and looks for a later one. Answers with the same
-    /// incarnation do not decide the query until all directors have answered, and the asker's own copy never counts.
+    /// incarnation do not decide the query until all directors have answered, and its own copy never counts.
     #[must_use]
     pub fn beyond(self, asker: DirectorId, known: Option<Incarnation>) -> Asking {
         Asking { doubted: known.map(|known| (asker, known)), ..self }
     }
 
-    /// The asker has a half-open session, and its client acknowledges another number. Other half-open sessions then
+    /// The requester has a half-open session, and its client acknowledges another number. Other half-open sessions then
     /// decide nothing until all directors have answered, because a single one may have the right duplicate.
     #[must_use]
     pub fn acknowledging(self, ack: Option<u32>) -> Asking {
@@ -160,12 +160,12 @@ impl Asking {
         self.ack.is_some() && !record.flags.established() && awaited_ack(record) != self.ack
     }
 
-    /// Whether an incarnation is later than the one that the asker has, if it has one.
+    /// Whether an incarnation is later than the one that the requester has, if it has one.
     fn is_later(&self, incarnation: &Incarnation) -> bool {
         self.doubted.as_ref().is_none_or(|(_, known)| incarnation > known)
     }
 
-    /// Whether an answer is the asker's own copy of the record that it is revalidating.
+    /// Whether an answer is the requester's own copy of the record that it is revalidating.
     fn is_own_doubt(&self, from: DirectorId, answer: &Answer) -> bool {
         let Answer::Found(record) = answer else { return false };
         self.doubted == Some((from, record.incarnation))
@@ -236,7 +236,7 @@ impl Asking {
 
     /// The result of the query, or `None` while it is undecided.
     pub fn verdict(&self, now_us: u64) -> Option<MissVerdict> {
-        // A revalidation falls back on the asker's own record, so a hung director would only delay the packet.
+        // A revalidation falls back on the requester's own record, so a hung director would only delay the packet.
         // Wait for such a director until the query is repeated, in case it is merely slow.
         let hangs = self.doubted.is_some() && self.repeat_us.is_none_or(|at| now_us >= at);
         let given_up = |a: &Asked| hangs && self.whom.silent.contains(&a.id);

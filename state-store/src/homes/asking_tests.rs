@@ -59,7 +59,7 @@ fn query_is_repeated_once_to_silent_directors() {
 fn two_matching_answers_skip_the_grace_period() {
     let one = record(1, 5, 0);
     let lone = [(A, found(&one))];
-    assert_eq!(verdict_of(whom(), &lone, 20), None, "another may know a newer one");
+    assert_eq!(verdict_of(whom(), &lone, 20), None, "another director may have a newer record");
     assert!(matches!(verdict_of(whom(), &lone, 10 + GRACE_US), Some(MissVerdict::Found(_))));
     let agreed = [(A, found(&one)), (C, found(&one))];
     assert!(matches!(verdict_of(whom(), &agreed, 20), Some(MissVerdict::Found(_))));
@@ -82,7 +82,7 @@ fn authoritative_denial_needs_witnesses_leader_and_stable_cluster() {
     assert_eq!(verdict_of(whom(), &deposed, 20), Some(MissVerdict::Nobody));
     let unsure = all(no(false, true), Answer::DontKnow, no(false, true), no(true, true));
     assert_eq!(verdict_of(whom(), &unsure, 20), Some(MissVerdict::DontKnow));
-    // The leader may be a home itself.
+    // The leader may also be a witness.
     let small = Whom { homes: vec![A, B], leader: Some(B), others: vec![], ..whom() };
     let both = [(A, no(false, true)), (B, no(true, true))];
     assert_eq!(verdict_of(small, &both, 20), Some(MissVerdict::NoWithAuthority));
@@ -121,9 +121,9 @@ fn revalidation_waits_for_a_later_incarnation() {
     asking.sends(0);
     asking.answer(10, A, found(&earlier));
     asking.answer(10, L, found(&earlier));
-    assert_eq!(asking.verdict(20), None, "others may know a later one");
+    assert_eq!(asking.verdict(20), None, "others may have a later incarnation");
     asking.answer(1_000, B, found(&later));
-    assert_eq!(asking.verdict(1_000), None, "and another a still later one");
+    assert_eq!(asking.verdict(1_000), None, "others may have an even later incarnation");
     let told = asking.verdict(1_000 + GRACE_US);
     assert!(
         matches!(told, Some(MissVerdict::Found(best)) if best.incarnation == later.incarnation)
@@ -153,15 +153,15 @@ fn revalidation_does_not_wait_for_hung_director() {
     let hangs = || Whom { silent: vec![C], ..whom() };
     let start = |known| {
         let mut asking = Asking::start(0, PATIENCE, hangs()).beyond(A, known);
-        assert_eq!(asking.sends(0), [A, B, C, L], "it may answer all the same");
+        assert_eq!(asking.sends(0), [A, B, C, L], "a silent director is still queried");
         asking
     };
     let mut doubts = start(Some(earlier.incarnation));
     doubts.answer(10, A, found(&earlier));
     doubts.answer(10, B, no(false, true));
-    assert_eq!(doubts.verdict(10), None, "the leader may know a later one");
+    assert_eq!(doubts.verdict(10), None, "the leader may have a later incarnation");
     doubts.answer(20, L, no(true, false));
-    assert_eq!(doubts.verdict(REPEAT_US - 1), None, "it may be late only");
+    assert_eq!(doubts.verdict(REPEAT_US - 1), None, "the silent director may only be slow");
     assert_eq!(doubts.sends(REPEAT_US), [C]);
     assert_eq!(doubts.verdict(REPEAT_US), Some(MissVerdict::DontKnow));
     // A director that has no record needs every answer.
@@ -172,7 +172,7 @@ fn revalidation_does_not_wait_for_hung_director() {
     assert_eq!(unknown.verdict(PATIENCE - 1), None);
 }
 
-/// The asker is itself a witness for the key, or the leader of its shard.
+/// The requester is itself a witness for the key, or the leader of its shard.
 #[test]
 fn revalidation_ignores_the_askers_own_copy() {
     let earlier = record(1, 5, 0);
@@ -186,9 +186,9 @@ fn revalidation_ignores_the_askers_own_copy() {
     for who in [B, C, L] {
         denied.answer(10, who, no(true, true));
     }
-    assert_eq!(denied.verdict(10), Some(MissVerdict::DontKnow), "and it has no authority");
+    assert_eq!(denied.verdict(10), Some(MissVerdict::DontKnow), "the denial is not authoritative");
     let silent = asked_by_itself();
-    assert_eq!(silent.verdict(10 + LATER_US), None, "time for the others, as if it had nothing");
+    assert_eq!(silent.verdict(10 + LATER_US), None, "the local copy must not shorten the wait");
     assert_eq!(silent.verdict(PATIENCE), Some(MissVerdict::DontKnow));
     let told = |incarnation: Incarnation, from| {
         let mut asking = asked_by_itself();
@@ -198,9 +198,13 @@ fn revalidation_ignores_the_askers_own_copy() {
             other => panic!("{other:?}"),
         }
     };
-    assert_eq!(told(earlier.incarnation, B), earlier.incarnation, "somebody else has it too");
+    assert_eq!(
+        told(earlier.incarnation, B),
+        earlier.incarnation,
+        "another director has the record too"
+    );
     let later = Incarnation { stamp: 7, isn: 8, ..earlier.incarnation };
-    assert_eq!(told(later, A), later, "it has heard of a later one itself");
+    assert_eq!(told(later, A), later, "a later local incarnation counts");
 }
 
 #[test]

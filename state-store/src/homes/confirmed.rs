@@ -130,12 +130,12 @@ mod tests {
         let mut home = Confirmed::default();
         assert_eq!(home.batch(100, A, &heading(0, Some(0))), None);
         assert_eq!(home.batch(100, B, &heading(0, None)), None);
-        assert!(!may_deny(&home, 120, 4), "B has not said everything");
+        assert!(!may_deny(&home, 120, 4), "B's resync is incomplete");
         home.batch(130, B, &heading(1, Some(0)));
         assert!(!may_deny(&home, 130 + SETTLING_MS - 1, 4));
         assert!(may_deny(&home, 130 + SETTLING_MS, 4));
         assert!(!may_deny(&home, 150, 5), "another epoch");
-        assert!(!home.has_authority(150, 4, [(A, 2), (B, 1)]), "another life of A");
+        assert!(!home.has_authority(150, 4, [(A, 2), (B, 1)]), "A has restarted");
     }
 
     #[test]
@@ -159,9 +159,9 @@ mod tests {
         assert_eq!(
             home.batch(61, A, &heading(4, Some(0))),
             Some(3),
-            "it is asked for until it comes"
+            "the request repeats until the resync starts"
         );
-        assert_eq!(home.batch(62, A, &heading(5, None)), None, "it is being said");
+        assert_eq!(home.batch(62, A, &heading(5, None)), None, "the resync is in progress");
         assert_eq!(home.batch(63, A, &heading(6, Some(5))), None);
         assert!(home.has_authority(63 + SETTLING_MS, 4, [(A, 1)]));
         // Another batch is lost during the resync.
@@ -172,7 +172,7 @@ mod tests {
     fn witness_starting_mid_sequence_requests_resync() {
         let mut home = Confirmed::default();
         assert_eq!(home.batch(0, A, &heading(7, Some(0))), Some(7));
-        assert_eq!(home.batch(1, A, &heading(6, Some(0))), None, "a straggler");
+        assert_eq!(home.batch(1, A, &heading(6, Some(0))), None, "a late batch is ignored");
         assert!(!home.has_authority(20, 4, [(A, 1)]));
     }
 

@@ -307,7 +307,7 @@ mod tests {
             home.register(0, b, batch(epoch, 0, Some(0), vec![said.clone()]), &[]),
             Consequences::default()
         );
-        let Kept::Session(found) = home.find(5, bucket, &said.reply) else { panic!("not kept") };
+        let Kept::Session(found) = home.find(5, bucket, &said.reply) else { panic!("not stored") };
         assert_eq!(found.incarnation, said.incarnation);
         assert_eq!(
             home.find(20, bucket, &absent),
@@ -342,10 +342,10 @@ mod tests {
         assert_eq!((*to, of_mine.twins.as_slice()), (c, std::slice::from_ref(&mine)));
         assert_eq!(told.adopt, [second()]);
         assert_eq!(home.twin_of(82, &mine).map(|t| t.incarnation), Some(said.incarnation));
-        assert_eq!(home.twin_of(82, &said), None, "itself");
+        assert_eq!(home.twin_of(82, &said), None, "a session is not its own duplicate");
         let mut mine_agreed = mine.clone();
         mine_agreed.flags = mine_agreed.flags.with(SessionFlags::ESTABLISHED);
-        assert_eq!(home.twin_of(82, &mine_agreed), None, "decided");
+        assert_eq!(home.twin_of(82, &mine_agreed), None, "the local session is established");
         // Two directors register with each other at once. This one has the later session, so it yields and reports no
         // duplicate.
         let late = record(1, 1, 9, 7);
@@ -360,12 +360,12 @@ mod tests {
         let told = home.register(83, c, batch, &[Some(mine)]);
         assert_eq!(told.adopt, std::slice::from_ref(&agreed));
         assert_eq!(told.answers.len(), 1);
-        assert_eq!(told.answers[0].0, b, "it had registered the first");
+        assert_eq!(told.answers[0].0, b, "B registered the first session");
         assert_eq!(told.answers[0].1.twins, std::slice::from_ref(&agreed));
         let stats = home.stats(84);
         assert_eq!((stats.kept, stats.received, stats.twins), (1, 5, 4));
         home.applied(&agreed.key, &agreed.incarnation);
-        assert_eq!(home.stats(84).kept, 0, "its replica answers now");
+        assert_eq!(home.stats(84).kept, 0, "the replica now answers queries");
     }
 
     #[test]
@@ -413,7 +413,7 @@ mod tests {
         assert_eq!(home.find(50, bucket, &absent.key), Kept::Nobody { authority: false });
         let stats = home.stats(50);
         assert_eq!((stats.orphans, stats.authority), (0, false));
-        assert!(home.orphans(50, 16).is_empty(), "only a half-open one");
+        assert!(home.orphans(50, 16).is_empty(), "a half-open session is not an orphan");
         assert_eq!(home.find(50, bucket, &absent.key), Kept::Nobody { authority: true });
         assert!(home.stats(50).authority);
     }

@@ -2,9 +2,9 @@
 //!
 //! Pure cores: records, times and messages come in, answers and messages go out.
 //!
-//! - [`Saying`] is the registrar, on the owner's side. It decides which sessions go to which witness, in which batches.
-//! - [`Keeper`] is the witness store. [`Young`] holds its records, and [`Confirmed`] tracks whether it is in sync with
-//!   every owner.
+//! - [`Saying`] runs on the owner. It decides which sessions go to which witness, in which batches.
+//! - [`Keeper`] runs on the witness. [`Young`] holds its records, and [`Confirmed`] tracks whether it is
+//!   in sync with every owner.
 //! - [`Part`] combines both sides for one director.
 //! - [`Asking`] runs the query for a packet of an unknown session, and [`Whom`] selects the directors to query.
 //!

@@ -1,6 +1,6 @@
 //! A director's two roles for young sessions: it registers its own with their witnesses, and is a witness for others.
 //!
-//! This module coordinates the registrar ([`Saying`]), the witness store ([`Keeper`]) and the session table. The caller
+//! This module coordinates the [`Saying`], the [`Keeper`] and the session table. The caller
 //! supplies the time and delivers the messages.
 
 use std::sync::Arc;

@@ -19,7 +19,7 @@ const CAPACITY: usize = 4_096;
 ///
 /// It travels in the `shard` field of [`Request::Miss`](crate::codec::wire::Request::Miss) with the top bit set, so the
 /// frame keeps its layout. Older releases find no such shard, and reply with the session that they would return anyway.
-/// The tag only selects a candidate: the director that asked compares the whole number before it forwards anything.
+/// The tag only selects a candidate: the querying director compares the whole number before it forwards anything.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct AckTag(u16);
 
@@ -68,7 +68,7 @@ pub(super) fn outranks(selected: &SessionRecord, other: &SessionRecord) -> bool 
 
 type Key = (FlowKey, AckTag);
 
-/// Answered, half-open duplicates. Times are milliseconds of any steady clock.
+/// Answered, half-open duplicates. Times are milliseconds of any monotonic clock.
 #[derive(Default)]
 pub(super) struct Rivals {
     /// Each record with the time of its last registration.
@@ -128,7 +128,7 @@ pub(super) mod tests {
     fn only_answered_sessions_are_kept_until_they_expire() {
         let (mut rivals, session) = (Rivals::default(), answered(2, 500));
         rivals.insert(0, &record(1, 3, 3, 7));
-        assert!(rivals.records.is_empty(), "a SYN alone takes no room");
+        assert!(rivals.records.is_empty(), "an unanswered SYN is not stored");
         rivals.insert(100, &session);
         let expiry_ms = 100 + u64::from(session.idle_limit_ms() - session.idle_ms());
         let found = |at_ms, ack| rivals.find(at_ms, &session.key, AckTag::of(ack)).is_some();

@@ -74,7 +74,7 @@ fn resync_completes_when_last_record_is_sent() {
         saying.tell(0, &record(n, 1, 1, 1));
     }
     let first = &saying.tick(0)[0].1;
-    assert_eq!((first.records.len(), first.told), (BATCH, None), "the walk goes on");
+    assert_eq!((first.records.len(), first.told), (BATCH, None), "the walk is incomplete");
     saying.end_walk();
     saying.opened(2, &record(700, 1, 1, 1));
     let second = &saying.tick(2)[0].1;
@@ -89,13 +89,13 @@ fn only_the_witness_with_a_gap_is_resynced() {
     settle(&mut saying, 0);
     let (b, c) = (DirectorId(2), DirectorId(3));
     saying.resync(10, b, 0);
-    assert!(!saying.wants_walk(10), "an old complaint");
+    assert!(!saying.wants_walk(10), "an outdated request is ignored");
     saying.resync(10, b, 5);
     assert!(saying.wants_walk(10));
     saying.begin_walk(10);
     saying.tell(10, &record(1, 1, 1, 1));
     saying.resync(11, b, 5);
-    assert!(saying.walking(), "it is being told already");
+    assert!(saying.walking(), "the resync is already in progress");
     saying.end_walk();
     let batches = saying.tick(BEAT_MS);
     let batch = |of| &batches.iter().find(|(home, _)| *home == of).unwrap().1;
@@ -146,8 +146,8 @@ fn overflow_is_counted_and_triggers_delayed_resync() {
     }
     let stats = saying.stats();
     assert_eq!((stats.dropped, stats.queued, stats.limit), (5, BATCH as u64, BATCH as u64));
-    assert_eq!(saying.tick(2)[0].1.told, None, "it must not deny");
-    assert!(!saying.wants_walk(2), "not while it lasts");
+    assert_eq!(saying.tick(2)[0].1.told, None, "the witness must lose its authority");
+    assert!(!saying.wants_walk(2), "the resync is delayed after an overflow");
     assert!(saying.wants_walk(1 + RECOVERY_MS));
     settle(&mut saying, 1 + RECOVERY_MS);
     // Sessions that were dropped before they reached the registrar also trigger a delayed resync.
@@ -164,7 +164,7 @@ fn young_sessions_are_registered_periodically() {
     saying.begin_walk(REPEAT_MS);
     saying.tell(REPEAT_MS, &record(1, 1, 1, 1));
     let batch = &saying.tick(REPEAT_MS)[0].1;
-    assert_eq!((batch.records.len(), batch.told), (1, Some(0)), "it keeps its authority");
+    assert_eq!((batch.records.len(), batch.told), (1, Some(0)), "the witness keeps its authority");
     saying.end_walk();
     assert!(!saying.wants_walk(REPEAT_MS + 1));
 }
@@ -206,7 +206,7 @@ fn returning_witness_gets_unused_batch_numbers() {
     saying.membership(1_150, &clusters.record.cluster);
     assert!(!turn(&mut saying, 1_150, true));
     let sure = (1_200..1_400).step_by(50).any(|now| turn(&mut saying, now, true));
-    assert!(sure, "it takes what it hears for stragglers");
+    assert!(sure, "the witness ignored new batches as late");
 }
 
 #[test]
@@ -217,7 +217,7 @@ fn witness_is_not_synced_while_records_are_queued() {
         saying.opened(1, &record(n, 1, 1, 1));
     }
     let first = &saying.tick(2)[0].1;
-    assert_eq!((first.records.len(), first.told), (BATCH, None), "one waits");
+    assert_eq!((first.records.len(), first.told), (BATCH, None), "one record is still queued");
     let second = &saying.tick(4)[0].1;
     assert_eq!((second.records.len(), second.told), (1, Some(0)));
 }
@@ -229,7 +229,7 @@ fn no_witness_is_synced_while_registrar_lags() {
     saying.set_behind(true);
     assert!(
         saying.tick(2).iter().all(|(_, b)| b.told.is_none()),
-        "at once, not with the next beat"
+        "the lag is reported before the next heartbeat"
     );
     assert!(saying.tick(4).is_empty());
     saying.set_behind(false);
@@ -247,9 +247,13 @@ fn congested_witness_does_not_delay_others() {
     saying.hold(now, |home| home == b);
     saying.opened(now, &record(1, 1, 1, 1));
     assert_eq!(saying.tick(now).iter().map(|(home, _)| *home).collect::<Vec<_>>(), [c]);
-    assert!(saying.walking() && saying.room() == WALKED, "the walk goes on for C");
+    assert!(saying.walking() && saying.room() == WALKED, "the walk continues for C");
     saying.hold(now, |home| home == b);
-    assert_eq!((saying.stats().queued, saying.stats().held), (1, 1), "B's waits");
+    assert_eq!(
+        (saying.stats().queued, saying.stats().held),
+        (1, 1),
+        "the record for B stays queued"
+    );
     saying.end_walk();
     saying.hold(now + 2, |_| false);
     let batches = saying.tick(now + 2);
@@ -257,7 +261,7 @@ fn congested_witness_does_not_delay_others() {
     assert_eq!(
         (*home, batch.records.len(), batch.told),
         (b, 1, None),
-        "it may have missed the walk"
+        "B may have missed the walk"
     );
     assert!(saying.wants_walk(now + RECOVERY_MS));
 }
@@ -276,8 +280,8 @@ fn periodic_walk_does_not_delay_new_sessions() {
         saying.opened(now, &one);
         now += INTERVAL_MS;
         let batch = &saying.tick(now)[0].1;
-        assert!(batch.records.contains(&one), "it waits behind what was said before");
-        assert_eq!(batch.told, Some(0), "it keeps its authority");
+        assert!(batch.records.contains(&one), "a new session was delayed by repeated ones");
+        assert_eq!(batch.told, Some(0), "the witness keeps its authority");
     }
     saying.end_walk();
 }
@@ -345,7 +349,7 @@ proptest! {
                     let is_home = homes_of(cluster, one).contains(&home);
                     let last = said.get(&(one.key, one.incarnation.stamp));
                     let told = last.is_some_and(|at| *at >= since);
-                    prop_assert!(!is_home || told, "{home} lacks one at {now}");
+                    prop_assert!(!is_home || told, "{home} lacks a session at {now}");
                 }
             }
         }

@@ -132,7 +132,7 @@ mod tests {
         let down = whom(&cluster, &session.reply);
         assert_eq!((down.homes, down.others), (up.homes, vec![B]));
         cluster.members.get_mut(&B).unwrap().down = true;
-        assert!(whom(&cluster, &session.reply).others.is_empty(), "it cannot answer");
+        assert!(whom(&cluster, &session.reply).others.is_empty(), "a down director is not queried");
     }
 
     #[test]
@@ -149,14 +149,18 @@ mod tests {
         assert_eq!(asked(&cluster, Some(&session)), [C, B]);
         let mut expiring = session.clone();
         expiring.backend_seen.age_ms = u32::MAX;
-        assert_eq!(asked(&cluster, Some(&expiring)).len(), 6, "its backend may answer anybody");
+        assert_eq!(
+            asked(&cluster, Some(&expiring)).len(),
+            6,
+            "the backend may reply to any director"
+        );
         let mut closed = session.clone();
         closed.flags = holdfast_schema::session::SessionFlags::RESET;
         assert_eq!(asked(&cluster, Some(&closed)), [C, B]);
         closed.mode = ForwardingMode::Dnat;
         assert_eq!(asked(&cluster, Some(&closed)).len(), 6, "another VIP may have its reply key");
         cluster.members.get_mut(&C).unwrap().down = true;
-        assert_eq!(asked(&cluster, Some(&session)), [B], "the other cannot answer");
+        assert_eq!(asked(&cluster, Some(&session)), [B], "the down owner is not queried");
     }
 
     #[test]

@@ -110,19 +110,23 @@ fn later_duplicate_loses_unless_established() {
     let mut young = Young::new(10);
     assert_eq!(young.register(0, bucket(1), LIFE, earlier.clone()), Registered::Kept);
     let Registered::Twin { kept, by } = young.register(1, bucket(1), OTHER, later.clone()) else {
-        panic!("a twin was not recognised")
+        panic!("the duplicate was not detected")
     };
     assert_eq!((kept.incarnation, by), (earlier.incarnation, LIFE.0));
     let mut young = Young::new(10);
     assert_eq!(young.register(0, bucket(1), OTHER, later.clone()), Registered::Kept);
     let took = Registered::Took(OTHER.0, Box::new(older_by(&later, 1)));
-    assert_eq!(young.register(1, bucket(1), LIFE, earlier.clone()), took, "OTHER has to be told");
+    assert_eq!(young.register(1, bucket(1), LIFE, earlier.clone()), took, "OTHER must be notified");
     // An established session wins against an earlier half-open one.
     let agreed = established(later);
     let took = Registered::Took(LIFE.0, Box::new(older_by(&earlier, 1)));
-    assert_eq!(young.register(2, bucket(1), OTHER, agreed.clone()), took, "LIFE has to be told");
+    assert_eq!(
+        young.register(2, bucket(1), OTHER, agreed.clone()),
+        took,
+        "the owner must be notified"
+    );
     let Registered::Twin { kept, by } = young.register(3, bucket(1), LIFE, earlier) else {
-        panic!("no twin")
+        panic!("the duplicate was not detected")
     };
     assert_eq!((kept.incarnation, by), (agreed.incarnation, OTHER.0));
     assert_eq!(young.len(), 1);
@@ -136,7 +140,9 @@ fn first_registration_of_udp_flow_wins() {
     for stamp in [4, 6] {
         let later = record(1, 2, stamp, 0);
         let registered = young.register(1, bucket(1), OTHER, later);
-        let Registered::Twin { kept, .. } = registered else { panic!("no twin") };
+        let Registered::Twin { kept, .. } = registered else {
+            panic!("the duplicate was not detected")
+        };
         assert_eq!(kept.incarnation, first.incarnation);
     }
 }
@@ -149,7 +155,7 @@ fn only_newer_incarnation_replaces_record() {
     young.register(0, bucket(1), LIFE, old.clone());
     assert_eq!(young.register(1, bucket(1), LIFE, new.clone()), Registered::Kept);
     assert_eq!(young.register(2, bucket(1), LIFE, old.clone()), Registered::Older);
-    assert_eq!(young.find(2, bucket(1), &old.reply), Known::Nobody, "its reply key is gone");
+    assert_eq!(young.find(2, bucket(1), &old.reply), Known::Nobody, "the old reply key is removed");
     assert!(matches!(young.find(2, bucket(1), &new.reply), Known::Session(_)));
 }
 
@@ -162,7 +168,7 @@ fn rejection_marks_only_its_bucket_incomplete() {
     assert_eq!(young.find(11, bucket(2), &absent), Known::Unsure);
     assert_eq!(young.find(11, bucket(3), &absent), Known::Nobody);
     let datagram = FlowKey { protocol: Protocol::Udp, ..absent };
-    assert_eq!(young.find(11, bucket(2), &datagram), Known::Nobody, "the other was no datagram");
+    assert_eq!(young.find(11, bucket(2), &datagram), Known::Nobody, "UDP is not affected");
     assert_eq!(young.find(10 + KEPT_MS, bucket(2), &absent), Known::Nobody);
     assert_eq!(young.turned_away(), 1);
 }
@@ -182,7 +188,11 @@ fn full_witness_evicts_overdue_record() {
         Known::Session(_)
     ));
     let gone = record(2, 1, 1, 1).key;
-    assert_eq!(young.find(OVER_MS + 1, bucket(2), &gone), Known::Unsure, "it may be alive");
+    assert_eq!(
+        young.find(OVER_MS + 1, bucket(2), &gone),
+        Known::Unsure,
+        "the evicted session may be live"
+    );
     assert_eq!((young.len(), young.turned_away()), (2, 1));
 }
 
@@ -202,7 +212,7 @@ fn half_open_sessions_are_capped_and_evicted_first() {
     }
     assert_eq!(young.len(), 8);
     assert_eq!(young.register(6, bucket(10), LIFE, open(10)), Registered::Kept);
-    assert_eq!(young.find(7, bucket(1), &half(1).key), Known::Unsure, "the oldest gave way");
+    assert_eq!(young.find(7, bucket(1), &half(1).key), Known::Unsure, "the oldest was evicted");
     assert_eq!(young.register(8, bucket(11), LIFE, open(11)), Registered::Kept);
     assert_eq!(young.register(9, bucket(12), LIFE, open(12)), Registered::Full, "all established");
     assert_eq!((young.half_open(), young.half_open_capacity()), (0, 2));
@@ -270,14 +280,14 @@ fn orphans_are_handed_over_until_applied() {
     young.register(0, bucket(5), OTHER, established(record(5, 2, 1, 7)));
     assert!(young.orphans(10, 10).is_empty() && !young.has_orphans());
     young.set_live(&[OTHER].into());
-    assert!(young.has_orphans(), "maybe: nothing was looked at");
+    assert!(young.has_orphans(), "the search has not started");
     // Neither the half-open session nor the live owner's session is an orphan.
     let mut due = young.orphans(20, 2);
     due.extend(young.orphans(21, 2));
     let mut ports: Vec<u16> = due.iter().map(|o| o.record.key.src_port).collect();
     ports.sort();
     assert_eq!(ports, [1, 2, 3]);
-    assert!(due.iter().all(|o| !o.again && o.record.created_age_ms >= 30), "older by now");
+    assert!(due.iter().all(|o| !o.again && o.record.created_age_ms >= 30), "the records have aged");
     assert!(young.orphans(22, 10).is_empty());
     young.applied(&said[0].key, &said[0].incarnation);
     // Another director adopts the second session.
@@ -312,13 +322,13 @@ fn orphan_search_runs_in_bounded_steps() {
     young.set_live(&[LIFE, OTHER, (DirectorId(3), 1)].into());
     assert!(!young.has_orphans());
     young.set_live(&[OTHER].into());
-    assert!(young.orphans.is_empty(), "nobody waits for a walk over all");
+    assert!(young.orphans.is_empty(), "set_live must not scan the table");
     let mut due = Vec::new();
     for step in 1..=3 {
-        assert!(young.has_orphans(), "maybe");
+        assert!(young.has_orphans(), "the search or the handover is unfinished");
         due.extend(young.orphans(10, 1));
         assert!(young.orphans.len() <= step * STEP);
-        assert_eq!(young.unlooked.is_some(), step < 3, "a step is neither more nor less");
+        assert_eq!(young.unlooked.is_some(), step < 3, "the search takes exactly three steps");
     }
     while due.len() < usize::from(SAID) * 2 / 3 {
         due.extend(young.orphans(10, 100));
@@ -462,7 +472,7 @@ proptest! {
                     prop_assert_eq!(young.orphans.get(turn), Some(key));
                 } else if is_orphan(entry, &young.live) {
                     let unlooked = young.unlooked.as_ref().is_some_and(|u| u.contains(&entry.mention));
-                    prop_assert!(unlooked, "missed");
+                    prop_assert!(unlooked, "an orphan was missed");
                 }
             }
             let turns = young.entries.values().filter(|e| e.turn.is_some()).count();

@@ -16,8 +16,8 @@
 //!
 //! A director that was stalled (SIGSTOP, a paused machine) must not mistake its own stall for the silence of others.
 //! When more than [`Timing::stall_ms`] pass between two calls, the stall is subtracted from every age. The director is
-//! then blind to each peer until it receives a heartbeat from that peer, or until the whole timeout has passed while it
-//! was running.
+//! then without an observation of each peer until a heartbeat arrives from it, or until the whole timeout has passed
+//! while the director was running.
 
 use std::collections::BTreeMap;
 
@@ -135,7 +135,7 @@ struct Member {
     said: Option<(Verdict, u64, u64)>,
 }
 
-/// Our own observation of a member.
+/// The last heartbeat that this director received from a member.
 #[derive(Debug)]
 struct Sight {
     incarnation: u64,
@@ -209,7 +209,7 @@ impl Liveness {
         true
     }
 
-    /// The sender begins a new count of heartbeats (a new connection, maybe a new process).
+    /// Resets the expected heartbeat sequence, because the sender has a new connection and may have restarted.
     pub fn reconnected(&mut self, from: DirectorId) {
         if let Some(row) = self.members.get_mut(&from).and_then(|m| m.row.as_mut()) {
             row.sequence = 0;
@@ -242,7 +242,7 @@ impl Liveness {
         Some(gap)
     }
 
-    /// What we ourselves see of a member.
+    /// This director's observation of a member.
     fn own_view(&self, now_ms: u64, subject: &Member) -> Seen {
         match &subject.own {
             // An observation of an earlier incarnation does not apply to this one.
@@ -274,7 +274,7 @@ impl Liveness {
         others.map(view).collect()
     }
 
-    /// What observer `observer` sees of `subject`, as far as we know.
+    /// The last observation of `subject` that `observer` reported, aged to `now_ms`.
     fn seen(&self, now_ms: u64, observer: DirectorId, id: DirectorId, subject: &Member) -> Seen {
         if observer == self.me {
             return self.own_view(now_ms, subject);

@@ -122,7 +122,7 @@ fn member_with_overdue_heartbeats_is_silent() {
     }
     let silent = |cluster: &Cluster, later_ms| cluster.cores[0].silent(cluster.now_ms + later_ms);
     assert_eq!(silent(&cluster, 100), []);
-    assert_eq!(silent(&cluster, 250), [], "we have slept");
+    assert_eq!(silent(&cluster, 250), [], "the observer itself was stalled");
     cluster.frozen[2] = true;
     for _ in 0..2 {
         cluster.beat(&|_, _| true);
@@ -305,8 +305,8 @@ proptest! {
         }
     }
 
-    /// A director that falls silent is declared down between 1.0 and 1.3 s later, provided that a majority of the
-    /// others is alive. This holds whichever single link among the others is cut.
+    /// A director that falls silent is declared down exactly once, within 1.3 s. This holds in clusters of three to
+    /// five, even if any one link is cut in one direction.
     #[test]
     fn silent_member_is_detected_in_time(count in 3usize..6, silent in 1usize..6, cut in (0usize..6, 0usize..6)) {
         let silent = 1 + silent % (count - 1);
@@ -314,7 +314,7 @@ proptest! {
         let mut cluster = Cluster::new(count);
         let passes = move |from: usize, to: usize| (from, to) != cut;
         let early = cluster.run(3_500, 0, true, &passes);
-        // With three, a cut towards the leader leaves a tie, and a tie is no majority.
+        // With three directors, a cut towards the leader causes a tie, which is not a majority.
         prop_assert!(early.is_empty(), "{early:?}");
         cluster.frozen[silent] = true;
         let said = cluster.run(1_500, 0, true, &passes);

@@ -31,7 +31,11 @@ use Step::{Change, Leave, Transfer};
 fn new_members_become_learners_first() {
     let step = plan(1, &members(&[1, 2]), &conf(&[1], &[]), &|r| r == 1);
     assert_eq!(step, Some(Change(vec![(2, Learner)])));
-    assert_eq!(plan(1, &members(&[1, 2]), &conf(&[1], &[2]), &all), None, "two: voter and learner");
+    assert_eq!(
+        plan(1, &members(&[1, 2]), &conf(&[1], &[2]), &all),
+        None,
+        "two members need only one voter"
+    );
 }
 
 #[test]
@@ -65,7 +69,11 @@ fn a_death_does_not_take_three_voters_to_one() {
     assert_eq!(plan(1, &three, &conf(&[1, 2, 3], &[]), &|r| r != 3), None);
     let five = [member(1), member(2), member(3), down(4), down(5)];
     let step = plan(1, &five, &conf(&[1, 2, 3, 4, 5], &[]), &|r| r < 4);
-    assert_eq!(step, Some(Change(vec![(4, Learner), (5, Learner)])), "but five go to three");
+    assert_eq!(
+        step,
+        Some(Change(vec![(4, Learner), (5, Learner)])),
+        "five voters are reduced to three"
+    );
 }
 
 #[test]
@@ -91,7 +99,7 @@ fn a_drained_member_is_the_last_resort_as_a_voter() {
     assert_eq!(
         plan(1, &three, &conf(&[1, 2, 3], &[]), &all),
         Some(Transfer(2)),
-        "it leads nothing"
+        "a draining member gives up leadership"
     );
 }
 
@@ -147,7 +155,7 @@ fn planning_converges() {
         let mut steps = 0;
         while let Some(step) = plan(leader, &members, &conf, &live) {
             steps += 1;
-            assert!(steps < 20, "{members:?} never rests: {conf:?} leader {leader} {step:?}");
+            assert!(steps < 20, "{members:?} does not converge: {conf:?} leader {leader} {step:?}");
             match step {
                 Leave => conf.joint = false,
                 Transfer(to) => {

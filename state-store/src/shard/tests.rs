@@ -99,7 +99,7 @@ fn late_changes_to_older_incarnation_are_ignored() {
     shard.apply(&entry(0, changes), Some(&seen)).unwrap();
     let kept = shard.find(&key(1)).unwrap();
     assert_eq!((kept.incarnation.stamp, kept.flags.closing()), (9, false));
-    // A late create is answered with what is kept, so its sender learns of the newer one.
+    // A late create reports the stored session to the sink, so its sender learns of the newer one.
     assert_eq!(*seen.0.lock().unwrap(), ["created 5", "created 9", "created 9"]);
 }
 
@@ -121,9 +121,13 @@ fn newly_established_session_is_sent_to_sink_in_full() {
     let established = SessionFlags::ESTABLISHED;
     assert_eq!(told(&mut shard, 1, SessionFlags::BACKEND_ANSWERED), ["updated 5"]);
     assert_eq!(told(&mut shard, 1, established), ["updated 5", "created 5"]);
-    assert_eq!(told(&mut shard, 1, established), ["updated 5"], "everybody has it");
+    assert_eq!(
+        told(&mut shard, 1, established),
+        ["updated 5"],
+        "the full session is sent only once"
+    );
     let over = established.with(SessionFlags::RESET);
-    assert_eq!(told(&mut shard, 2, over), ["updated 5"], "nobody needs what is over");
+    assert_eq!(told(&mut shard, 2, over), ["updated 5"], "a closed session is not sent in full");
 }
 
 #[test]
@@ -226,7 +230,7 @@ fn tombstones_expire() {
     assert!(tombs(&shard.take_dirty(), true));
     shard.apply(&entry(32_000, vec![]), None).unwrap();
     assert!(tombs(&shard.take_dirty(), false));
-    assert_eq!(shard.image().len(), 1, "the clock only");
+    assert_eq!(shard.image().len(), 1, "only the clock record remains");
 }
 
 #[test]
@@ -236,18 +240,18 @@ fn later_report_of_a_direction_wins_as_a_unit() {
     let older = SessionChange::Update(update(1, 5, 1, 200, SessionFlags::CLIENT_FIN));
     shard.apply(&entry(0, vec![older]), None).unwrap();
     let kept = shard.find(&key(1)).unwrap();
-    assert_eq!((kept.client.seq, kept.client.age_ms), (1, 100), "older news keep the half");
-    assert!(kept.flags.has(SessionFlags::CLIENT_FIN), "but their flags count");
+    assert_eq!((kept.client.seq, kept.client.age_ms), (1, 100), "an older report is ignored");
+    assert!(kept.flags.has(SessionFlags::CLIENT_FIN), "the flags of an older report are merged");
     let newer = SessionChange::Update(update(1, 5, 2, 50, SessionFlags::default()));
     shard.apply(&entry(0, vec![newer]), None).unwrap();
     let kept = shard.find(&key(1)).unwrap();
     assert_eq!((kept.client.seq, kept.client.age_ms), (150, 50));
-    assert_eq!(kept.owner, DirectorId(2), "who forwards the client owns");
+    assert_eq!(kept.owner, DirectorId(2), "the client's forwarder becomes the owner");
     // The clock advances in steps, and a handshake can complete within one step.
     let mut at_once = update(1, 5, 2, 50, SessionFlags::default());
     at_once.client.as_mut().unwrap().ack = 77;
     shard.apply(&entry(0, vec![SessionChange::Update(at_once)]), None).unwrap();
-    assert_eq!(shard.find(&key(1)).unwrap().client.ack, 77, "the later told of two as old");
+    assert_eq!(shard.find(&key(1)).unwrap().client.ack, 77, "the later report wins a tie");
 }
 
 #[test]
@@ -293,9 +297,9 @@ fn idle_sessions_are_found() {
     let due = |shard: &Shard| due(&mut Expiry::default(), shard, 10_000, LIVES);
     assert_eq!(due(&shard), 0);
     shard.apply(&entry(CLOSE_LINGER_MS + 1, vec![]), None).unwrap();
-    assert_eq!(due(&shard), 1, "the closed one");
+    assert_eq!(due(&shard), 1, "only the closed session");
     shard.apply(&entry(UNTOLD_MS - CLOSE_LINGER_MS - 1, vec![]), None).unwrap();
-    assert_eq!(due(&shard), 1, "its owner may not have told of its last packet yet");
+    assert_eq!(due(&shard), 1, "the owner may not have reported the last packet yet");
     shard.apply(&entry(1, vec![]), None).unwrap();
     assert_eq!(due(&shard), 2);
 }
@@ -326,7 +330,11 @@ fn session_does_not_expire_before_owner_death_is_detected() {
         shard.apply(&entry(2_000, vec![]), None).unwrap();
         assert_eq!(due(&mut expiry, &shard, 20_000, end), 0);
         shard.apply(&entry(60_000, vec![]), None).unwrap();
-        assert_eq!(due(&mut expiry, &shard, 30_000, end), 0, "idle from then on");
+        assert_eq!(
+            due(&mut expiry, &shard, 30_000, end),
+            0,
+            "idle time counts from the owner's death"
+        );
     }
 }
 
@@ -345,7 +353,11 @@ fn dead_owners_sessions_are_idle_from_its_death() {
     assert_eq!(due(&mut expiry, &shard, 30_000, dead), 0);
     shard.apply(&entry(1, vec![]), None).unwrap();
     assert_eq!(due(&mut expiry, &shard, 40_000, dead), 1);
-    assert_eq!(due(&mut Expiry::default(), &shard, 40_000, dead), 0, "who leads anew cannot know");
+    assert_eq!(
+        due(&mut Expiry::default(), &shard, 40_000, dead),
+        0,
+        "a new leader counts from its own start"
+    );
 }
 
 /// Another director may have taken the session over, received the client's packets and died before reporting them. A
@@ -386,9 +398,9 @@ fn restarted_owners_sessions_are_idle_from_the_restart() {
     let mut later = record(2, 5, UNTOLD_MS + 1);
     later.incarnation.counter |= 1 << 32;
     shard.apply(&entry(1, vec![SessionChange::Create(later)]), None).unwrap();
-    assert_eq!(due(&mut expiry, &shard, 40_000, again), 2, "also one of its new life");
+    assert_eq!(due(&mut expiry, &shard, 40_000, again), 2, "a session of the new boot expires too");
     let anew = &mut Expiry::default();
-    assert_eq!(due(anew, &shard, 40_000, again), 1, "its own word on that one is exact");
+    assert_eq!(due(anew, &shard, 40_000, again), 1, "only the new boot's reports are exact");
 }
 
 /// Two directors each saw one FIN. The second reports it after the linger would have ended.
@@ -405,7 +417,7 @@ fn linger_begins_when_both_fins_are_applied() {
     shard.apply(&entry(CLOSE_LINGER_MS, vec![second()]), None).unwrap();
     assert_eq!(due(&shard), 0);
     shard.apply(&entry(1, vec![]), None).unwrap();
-    assert_eq!(due(&shard), 1, "saying it twice does not begin it anew");
+    assert_eq!(due(&shard), 1, "a repeated report does not restart the linger");
 }
 
 #[test]

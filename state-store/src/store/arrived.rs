@@ -39,7 +39,7 @@ pub fn message(from: DirectorId, message: &[u8]) -> Result<Option<Arrived>, Code
 pub fn snapshot(from: DirectorId, header: &[u8], image: Bytes) -> Result<(u16, Input), String> {
     let header: SnapshotHeader = codec::decode(header).map_err(|e| e.to_string())?;
     if header.length != image.len() as u64 {
-        return Err(format!("{} bytes came of {}", image.len(), header.length));
+        return Err(format!("received {} of {} snapshot bytes", image.len(), header.length));
     }
     let mut message = Box::new(Message::default());
     message.merge_from_bytes(&header.message).map_err(|e| e.to_string())?;

@@ -55,7 +55,7 @@ impl Store {
         self.counted(self.ask_all(key, known, None, deadline)).await
     }
 
-    /// Asks the same directors as [`Store::ask`] for the duplicate session whose backend sent the number that the client
+    /// Like [`Store::ask`], but looks for the duplicate session whose backend sent the number that the client
     /// acknowledges. This director has a half-open session with this client key.
     pub async fn ask_by_ack(&self, key: FlowKey, ack: u32, deadline: Duration) -> MissVerdict {
         self.counted(self.ask_all(key, None, Some(ack), deadline)).await

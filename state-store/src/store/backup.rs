@@ -22,8 +22,8 @@ impl Store {
             return Err(StoreError::Storage {
                 place: "the cluster's keys".to_owned(),
                 cause:
-                    "this director has not caught up with the control group yet; try again, or ask \
-                        another one"
+                    "this director has not caught up with the control group yet; try again, or use \
+                     another director"
                         .to_owned(),
             });
         }
@@ -44,12 +44,12 @@ impl Store {
         let removed = recovery::vacate(&mut record);
         let me = recovery::next_number(&record);
         let made = |e: PkiError| StoreError::Storage {
-            place: "the keys of the backup".to_owned(),
+            place: "the backup's keys".to_owned(),
             cause: e.to_string(),
         };
         let cluster = &record.cluster;
         let id = cluster.cluster_id.parse();
-        let id = id.map_err(|_| BackupError::Content("the cluster's id is damaged".to_owned()))?;
+        let id = id.map_err(|_| BackupError::Content("the cluster ID is invalid".to_owned()))?;
         let authority =
             Authority::load(&cluster.ca_certificate, &cluster.ca_key, id).map_err(made)?;
         let key = DirectorKey::generate().map_err(made)?;
@@ -62,7 +62,7 @@ impl Store {
         let identity = self.write_first(&record, me, &key, issued.chain_pem)?;
         let member = self.begin(identity).await?;
         member.set_announced();
-        tracing::warn!(cluster = record.cluster.cluster_id, %me, ?removed, "a cluster begins again");
+        tracing::warn!(cluster = record.cluster.cluster_id, %me, ?removed, "restored the cluster from a backup");
         Ok(removed)
     }
 
@@ -78,7 +78,7 @@ impl Store {
         }
         Err(StoreError::Refused(Refusal {
             code: RefusalCode::Precondition,
-            message: format!("this cluster lives: {} answers", alive.join(", ")),
+            message: format!("this cluster is still running: {} responded", alive.join(", ")),
             hint: "join it with a token from `holdfast node add`; if it has lost its majority, run `holdfast cluster \
                    recover` there"
                 .to_owned(),

@@ -156,7 +156,7 @@ impl Store {
             let confirmed = confirm(&member.control, Address::CONTROL);
             if !tokio::time::timeout(patience, confirmed).await.unwrap_or_default() {
                 return Attempt::Unclear(
-                    "a majority of the control group does not answer".to_owned(),
+                    "a majority of the control group is not responding".to_owned(),
                 );
             }
         }
@@ -168,7 +168,7 @@ impl Store {
             && self.has_guests(member)
         {
             return Attempt::Unclear(
-                "a director that was removed still gets the control log".to_owned(),
+                "a removed director still receives the control log".to_owned(),
             );
         }
         let outcome = self.shared.published.wait_for(proposal.request);
@@ -186,11 +186,13 @@ impl Store {
             Ok(Ok(Ok(()))) => {}
             Ok(Ok(Err(0))) => return Attempt::NotLeader(None),
             Ok(Ok(Err(leader))) => return Attempt::NotLeader(Some(DirectorId(leader as u32))),
-            _ => return Attempt::Unclear("the control group's driver does not answer".to_owned()),
+            _ => {
+                return Attempt::Unclear("the control group's driver is not responding".to_owned());
+            }
         }
         match tokio::time::timeout(patience, outcome).await {
             Ok(Ok(outcome)) => Attempt::Settled(outcome),
-            _ => Attempt::Unclear("a majority of the control group does not answer".to_owned()),
+            _ => Attempt::Unclear("a majority of the control group is not responding".to_owned()),
         }
     }
 
@@ -236,11 +238,11 @@ impl Store {
         heard(member, director, Some(known.incarnation)).then(|| Refusal {
             code: RefusalCode::NotAllowed,
             message: format!(
-                "director {} is running at {}; a second one with the same identity wants to start at \
-                 {address}",
+                "director {} is running at {}; a second director with the same identity tried to start \
+                 at {address}",
                 known.name, known.address
             ),
-            hint: "do not copy a data directory; begin with an empty one and a join token".to_owned(),
+            hint: "do not copy a data directory; use an empty one and a join token".to_owned(),
         })
     }
 
@@ -279,8 +281,8 @@ impl Store {
                 Ok(token.encode())
             }
             _ => Err(StoreError::Join(format!(
-                "the slot for {name} was opened, and this director does not know it yet; ask again, or another \
-                 director"
+                "the slot for {name} was opened, but this director has not applied the change yet; \
+                 try again, or use another director"
             ))),
         }
     }

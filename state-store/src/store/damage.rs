@@ -34,13 +34,13 @@ const ASIDE_LATER: &str = "control.damaged.2";
 const MARK: &str = "DAMAGED";
 
 /// Message for a director that is recovering its control replica.
-const GIVEN_UP: &str = "the control log of this director is damaged: it gave up its vote and fetches everything \
-                        anew; check the disk";
+const GIVEN_UP: &str = "the control log of this director is damaged: it gave up its vote and is \
+    fetching the cluster state again; check the disk";
 
 /// Message while no leader is available to add the new replica.
-const WAITING: &str = "the control log of this director is damaged: it gave up its vote and waits for a majority of \
-                       the others; if they have none, stop this daemon and run `holdfast cluster recover` on one of \
-                       them";
+const WAITING: &str = "the control log of this director is damaged: it gave up its vote and is \
+    waiting for the other directors to form a majority; if they cannot, stop this daemon and run \
+    `holdfast cluster recover` on one of them";
 
 /// Timeout of one attempt to commit `TakeSeat`.
 const ATTEMPT: Duration = Duration::from_secs(5);
@@ -68,7 +68,7 @@ pub fn open(data_dir: &Path, name: &str) -> Result<Opened, StoreError> {
         Err(StoreError::Damaged { cause, .. }) => Some(cause),
         Err(e) => return Err(e),
     };
-    let cause = damage.as_deref().unwrap_or("it is gone");
+    let cause = damage.as_deref().unwrap_or("it is missing");
     let identity = way_back(spare, data_dir, name, cause)?;
     if damage.is_some() {
         // Keep the first damaged database, because it may hold more data than any later one.
@@ -98,7 +98,7 @@ fn look(
     let same = |s: &&Identity| (&s.cluster_id, s.director) == (&known.cluster_id, known.director);
     if let Some(spare) = spare.filter(same).filter(|s| s.incarnation > known.incarnation) {
         return Err(db.corrupt(format!(
-            "it knows of {} starts, and there were {}",
+            "it records {} starts, but the spare identity records {}",
             known.incarnation, spare.incarnation
         )));
     }
@@ -128,10 +128,10 @@ fn way_back(
     let cluster = spare.as_ref().and_then(|identity| identity.cluster.as_ref());
     let (why, remedy) = match cluster {
         Some(cluster) if cluster.members.len() == 1 => (
-            "nobody else has a copy of it",
+            "no other director has a copy of it",
             format!(
-                "check the disk, move {} away, and begin again with `holdfast cluster init --from BACKUP`; without a \
-                 backup with `holdfast cluster init` (last-cluster.json there says what the cluster served)",
+                "check the disk, move {} away, and run `holdfast cluster init --from BACKUP`; without a backup, \
+                 run `holdfast cluster init` (last-cluster.json in that directory has the last configuration)",
                 data_dir.display()
             ),
         ),
@@ -140,7 +140,7 @@ fn way_back(
         }
         known => (
             match known {
-                Some(_) => "a cluster of format 1 gives no vote back",
+                Some(_) => "a cluster in format 1 cannot restore its vote",
                 None => "there is no copy of its identity",
             },
             format!(
@@ -164,7 +164,7 @@ pub fn begin_anew(db: &Database, identity: &Identity) -> Result<(), StoreError> 
 /// Records for the next start that the control log is incomplete.
 pub fn mark(data_dir: &Path, why: &str) {
     if let Err(e) = files::write(&data_dir.join(CONTROL).join(MARK), why.as_bytes(), true) {
-        tracing::error!(%e, "it cannot be noted that this director's control log is damaged");
+        tracing::error!(%e, "failed to mark this director's control log as damaged");
     }
 }
 
@@ -183,14 +183,18 @@ impl Store {
             match said.await {
                 Ok(ControlOutcome::Done { .. }) => break,
                 Ok(ControlOutcome::Refused(refusal)) => {
-                    tracing::error!(refusal.message, refusal.hint, "the vote is not given back");
+                    tracing::error!(
+                        refusal.message,
+                        refusal.hint,
+                        "the control group refused to restore this director's vote"
+                    );
                     return Err(StoreError::Refused(refusal));
                 }
                 Err(e @ (StoreError::NotMember | StoreError::Closed | StoreError::Disowned(_))) => {
                     return Err(e);
                 }
                 Err(e) => {
-                    tracing::info!(%e, "the others have not taken this director's vote back yet")
+                    tracing::info!(%e, "the control group has not restored this director's vote yet")
                 }
             }
         }
@@ -211,7 +215,7 @@ impl Store {
         let aside = self.shared.config.data_dir.join(ASIDE);
         aside.exists().then(|| {
             format!(
-                "the control log of this director was damaged and has been fetched anew; check the disk, then \
+                "the control log of this director was damaged and has been fetched again; check the disk, then \
                  delete {}*",
                 aside.display()
             )
@@ -238,8 +242,8 @@ mod tests {
             (identity(3, Format::FIRST), "format 1", "`holdfast node remove d2 --force REASON`"),
             (
                 identity(1, Format::SECOND),
-                "nobody else",
-                "move /data away, and begin again with `holdfast cluster init --from",
+                "no other director",
+                "move /data away, and run `holdfast cluster init --from",
             ),
             (None, "no copy of its identity", "`holdfast node add d2`"),
         ] {

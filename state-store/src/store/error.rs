@@ -111,5 +111,5 @@ pub enum StoreError {
 
 /// The proposal queue is full. No change was accepted; the caller should retry later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the queue of proposals is full")]
+#[error("the proposal queue is full")]
 pub struct Busy;

@@ -27,7 +27,7 @@ impl Store {
         let cluster = identity.cluster_id.clone();
         let member = self.begin(identity).await?;
         member.set_announced();
-        tracing::info!(%cluster, shards, "a cluster begins");
+        tracing::info!(%cluster, shards, "created a new cluster");
         Ok(())
     }
 

@@ -72,13 +72,13 @@ impl Receiver for Inbox {
         let Some(store) = self.store() else { return };
         let Some(member) = store.shared.member() else { return };
         let view = store.shared.published.view();
-        let by = view.as_ref().and_then(|v| v.cluster.members.get(&by)).map_or_else(
-            || format!("number {by}, which joined meanwhile"),
-            |known| known.name.clone(),
-        );
+        let by = view
+            .as_ref()
+            .and_then(|v| v.cluster.members.get(&by))
+            .map_or_else(|| format!("with ID {by}"), |known| known.name.clone());
         member.disown(format!(
-            "this director was removed from the cluster, says director {by}: with `holdfast node remove`, or \
-             because it was given up as lost"
+            "this director was removed from the cluster (reported by director {by}), either with \
+             `holdfast node remove` or because it was declared lost"
         ));
     }
 
@@ -140,7 +140,7 @@ impl Store {
                 | ControlCommand::TakeSeat { director, .. } = &proposal.command
                     && *director != from
                 {
-                    return Response::Failed("a start of somebody else".to_owned());
+                    return Response::Failed("a director can only report its own start".to_owned());
                 }
                 if !member.leads_control() {
                     return Response::NotLeader(member.control_leader());

@@ -53,7 +53,7 @@ impl Store {
         let config = &self.shared.config;
         if token.name != config.name {
             return Err(StoreError::Join(format!(
-                "the token is for director `{}`, the node file says `{}`; correct `id` there, or issue \
+                "the token is for director `{}`, but the node file has `{}`; correct `id` there, or issue \
                  a token for that name",
                 token.name, config.name
             )));
@@ -79,7 +79,11 @@ impl Store {
         pki::Identity::new(&key, &chain_pem).map_err(|e| StoreError::Join(e.to_string()))?;
         let replica = match cluster.members.get(&director) {
             Some(member) => member.replica,
-            None => return Err(StoreError::Join("the members do not know us".to_owned())),
+            None => {
+                return Err(StoreError::Join(
+                    "the cluster's reply does not list this director as a member".to_owned(),
+                ));
+            }
         };
         drop(self.empty_sessions()?);
         let (generation, replica_there) =
@@ -181,12 +185,12 @@ impl Store {
             None => return JoinAnswer::Again("the control group is starting".to_owned()),
         };
         let Ok(cluster_id) = view.cluster.cluster_id.parse::<ClusterId>() else {
-            return JoinAnswer::Refused("the cluster's id is damaged".to_owned());
+            return JoinAnswer::Refused("the cluster ID is invalid".to_owned());
         };
         let authority =
             match Authority::load(&view.cluster.ca_certificate, &view.ca_key, cluster_id) {
                 Ok(authority) => authority,
-                Err(e) => return JoinAnswer::Refused(format!("the cluster's authority: {e}")),
+                Err(e) => return JoinAnswer::Refused(format!("cannot load the cluster's CA: {e}")),
             };
         let sign = |director| authority.sign(&ask.signing_request, director, now);
         let director = match admission {
@@ -194,7 +198,7 @@ impl Store {
                 // The director may also have died a moment ago, so let the joiner retry.
                 return JoinAnswer::Again(format!(
                     "director {} is running elsewhere with this key (do not copy a data directory; \
-                     begin with an empty one)",
+                     use an empty one)",
                     ask.name
                 ));
             }

@@ -101,11 +101,12 @@ impl Machine for ControlMachine {
         {
             *amnesiac &= !self.without_replica_ids;
         }
-        let record = self.record.as_mut().ok_or("there is no state to apply it to")?;
+        let record =
+            self.record.as_mut().ok_or("cannot apply an entry before the first snapshot")?;
         let forced = record.forced.len();
         let applied = control::apply(record, &entry);
         for act in record.forced.iter().skip(forced) {
-            tracing::warn!(act = act.act, reason = act.reason, "forced");
+            tracing::warn!(act = act.act, reason = act.reason, "applied a forced change");
         }
         self.dirty = true;
         if !applied.repeated {
@@ -389,7 +390,7 @@ mod tests {
         let mut proposed = BTreeMap::new();
         for _ in 0..20 {
             machine.go_on();
-            assert!(feed.waiting() <= 3_000, "others have their limit, too");
+            assert!(feed.waiting() <= 3_000, "the queue limit applies to these proposals too");
             for change in feed.take(0, 2_500) {
                 let SessionChange::Create(record) = change else { unreachable!("{change:?}") };
                 *proposed.entry(record.incarnation.counter).or_insert(0) += 1;

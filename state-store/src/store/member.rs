@@ -52,7 +52,7 @@ impl Groups {
     }
 }
 
-/// A member's parts.
+/// The running components of a cluster member.
 pub struct Member {
     /// This director.
     pub me: DirectorId,
@@ -269,7 +269,7 @@ impl Member {
             changed
         };
         if changed && self.sessions.get().is_some() {
-            return Err(self.control_db.corrupt("the replica number changed while it was in use"));
+            return Err(self.control_db.corrupt("the replica ID changed while it was in use"));
         }
         self.start_sessions()
     }
@@ -351,7 +351,7 @@ impl Member {
         tracing::error!(
             why,
             remedy = COME_BACK,
-            "this director takes no part in the cluster any more"
+            "this director no longer participates in the cluster"
         );
         self.fatal.lock().get_or_insert(why);
         self.transport.set_incarnation(0);
@@ -413,7 +413,7 @@ impl Member {
         if !identity.damaged {
             identity.damaged = true;
             if let Err(e) = identity::write(&self.control_db, &identity) {
-                tracing::error!(%e, "it cannot be noted that this director's sessions are damaged");
+                tracing::error!(%e, "failed to mark this director's session database as damaged");
             }
         }
     }
@@ -457,7 +457,7 @@ impl Member {
             let mut identity = self.identity.lock();
             identity.clean = true;
             if let Err(e) = identity::write(&self.control_db, &identity) {
-                tracing::error!(%e, "no clean mark");
+                tracing::error!(%e, "failed to record the clean shutdown");
             }
         }
         self.transport.close().await;

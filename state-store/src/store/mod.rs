@@ -52,7 +52,7 @@ use published::Published;
 pub use renewal::authority_ends_s;
 use types::{Phase, StoreConfig};
 
-/// A director's share of the cluster's state. Cheap to clone.
+/// A director's handle to the replicated cluster state. Cheap to clone.
 #[derive(Clone)]
 pub struct Store {
     shared: Arc<Shared>,
@@ -234,7 +234,7 @@ impl Store {
 fn unexpected(peer: DirectorId, response: &Response) -> StoreError {
     let cause = match response {
         Response::Failed(why) => why.clone(),
-        other => format!("an answer that does not fit: {other:?}"),
+        other => format!("unexpected response: {other:?}"),
     };
     StoreError::Peer { peer: peer.0, cause }
 }

@@ -95,8 +95,7 @@ impl Store {
         }
         if end == LastEnd::Amnesia {
             tracing::warn!(
-                "what the disk holds of sessions cannot be trusted after the last end: they are \
-                 fetched anew"
+                "the sessions on disk may be incomplete after the last shutdown; fetching them again"
             );
             identity.replica = ReplicaId(0);
             // Record the loss before deleting the data, so that it is still known after a crash at this point.
@@ -127,7 +126,7 @@ impl Store {
     pub(super) async fn begin(&self, mut identity: Identity) -> Result<Arc<Member>, StoreError> {
         let shared = &self.shared;
         if let Err(e) = renewal::at_start(&shared.control_db, &mut identity) {
-            tracing::warn!(%e, "this director begins with the certificate it has");
+            tracing::warn!(%e, "certificate renewal failed; starting with the current certificate");
         }
         let format = identity.cluster.as_ref().map(|cluster| cluster.format);
         storage::format::note(&shared.config.data_dir, format.unwrap_or_default())?;
@@ -152,7 +151,7 @@ impl Store {
             Err(StoreError::Damaged { cause, .. }) if member.incarnation > 1 => {
                 tracing::warn!(
                     cause,
-                    "the sessions on this director's disk cannot be read: they are fetched anew; check the disk"
+                    "the sessions on this director's disk cannot be read and will be fetched again; check the disk"
                 );
                 member.forget_sessions()
             }

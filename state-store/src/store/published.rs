@@ -155,6 +155,6 @@ mod tests {
         let news = published.subscribe();
         assert!(!news.borrow().as_ref().unwrap().members.contains_key(&DirectorId(3)));
         published.publish(view(&cluster.record));
-        assert_eq!(shown().ca_key, "key", "the log has spoken");
+        assert_eq!(shown().ca_key, "key", "the CA key comes from the replayed log");
     }
 }

@@ -140,7 +140,7 @@ impl Transport for Network {
     }
 }
 
-/// Hands what arrives to the store.
+/// Passes inbound traffic to the store.
 struct Adapter(Arc<dyn Receiver>);
 
 impl Inbound for Adapter {

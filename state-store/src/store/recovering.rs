@@ -35,7 +35,7 @@ impl Store {
         let asked = member.control.handle.say(Input::Last(Address::CONTROL, reply));
         let last = match tokio::time::timeout(PATIENCE, answer).await {
             Ok(Ok(last)) if asked => last,
-            _ => return Err(unclear("its replica here does not answer")),
+            _ => return Err(unclear("the local replica is not responding")),
         };
         let (conf, leader) = (control.conf(), control.progress().leader);
         let peers = member.transport.liveness().into_iter().map(|p| p.id);
@@ -106,10 +106,10 @@ impl Store {
             Ok(Ok(Ok(()))) => Ok(()),
             Ok(Ok(Err(why))) => Err(StoreError::Refused(Refusal {
                 code: RefusalCode::Precondition,
-                message: format!("the control group is not formed anew: {why}"),
-                hint: "nothing was changed; look with `holdfast status`".to_owned(),
+                message: format!("the control group was not re-created: {why}"),
+                hint: "nothing was changed; check `holdfast status`".to_owned(),
             })),
-            _ => Err(unclear("no answer in time; `holdfast status` shows whether it has a leader")),
+            _ => Err(unclear("timed out; `holdfast status` shows whether it has a leader")),
         }
     }
 }

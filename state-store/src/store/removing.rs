@@ -102,7 +102,7 @@ impl Store {
                 given_up => {
                     let serves = set(MemberState::Active, Some(reason));
                     if let Err(e) = self.control(serves, RESTORE).await {
-                        tracing::warn!(%director, %e, "not removed, but it goes on draining");
+                        tracing::warn!(%director, %e, "the removal failed and the director is still draining");
                     }
                     return given_up;
                 }

@@ -50,7 +50,7 @@ pub(super) fn at_start(db: &Database, identity: &mut Identity) -> Result<(), Sto
     if let Some(chain_pem) = chain {
         identity.chain_pem = chain_pem;
         identity::write(db, identity)?;
-        tracing::info!("this director's certificate is renewed");
+        tracing::info!("this director's certificate was renewed");
     }
     Ok(())
 }
@@ -71,10 +71,10 @@ pub(super) async fn run(shared: Weak<Shared>, member: Weak<Member>) {
         let failure = result.as_ref().err().map(ToString::to_string);
         match &failure {
             Some(why) if failed != failure => {
-                tracing::error!(why, "this director's certificate cannot be renewed; tried again");
+                tracing::error!(why, "failed to renew this director's certificate; will retry");
             }
             None if matches!(result, Ok(true)) => {
-                tracing::info!("this director's certificate is renewed");
+                tracing::info!("this director's certificate was renewed");
             }
             _ => {}
         }
@@ -101,7 +101,7 @@ impl Store {
             return Err(StoreError::Refused(Refusal {
                 code: RefusalCode::NotAllowed,
                 message: "this director has not read the cluster's log since it started".to_owned(),
-                hint: "try again in a few seconds, or ask another director".to_owned(),
+                hint: "try again in a few seconds, or use another director".to_owned(),
             }));
         }
         let load = |id: ClusterId| Authority::load(&view.cluster.ca_certificate, &view.ca_key, id);
@@ -174,14 +174,16 @@ mod tests {
         assert_eq!(at(then + 29 * DAY), None);
         for days in [31, 91, 400] {
             let now = then + days * DAY;
-            let new = judged(&identity, &at(now).expect("it is due"));
+            let new = judged(&identity, &at(now).expect("renewal is due"));
             new.verify(now).unwrap();
             new.verify(now + 89 * DAY).unwrap();
             assert_eq!(new.director(), identity.director);
         }
         // The clock was ahead when it was signed.
         let before = then - 400 * DAY;
-        judged(&identity, &at(before).expect("it is not valid yet")).verify(before).unwrap();
+        judged(&identity, &at(before).expect("the old certificate is not valid yet"))
+            .verify(before)
+            .unwrap();
         assert_eq!(renewed(&identity, &cluster, "", then + 91 * DAY).unwrap(), None);
     }
 

@@ -126,7 +126,7 @@ impl Store {
             return Err(why.clone());
         }
         let Some(sessions) = member.sessions.get() else {
-            return Err("waits for a new replica number after an unclean end".to_owned());
+            return Err("waiting for a new replica ID after an unclean shutdown".to_owned());
         };
         if !member.is_announced() {
             return Err("this start is not recorded in the control group yet".to_owned());
@@ -137,7 +137,7 @@ impl Store {
             }
             if !state.caught_up() {
                 let progress = state.progress();
-                let leader = if progress.leader == 0 { " (it hears no leader)" } else { "" };
+                let leader = if progress.leader == 0 { " (no leader is known)" } else { "" };
                 return Err(format!(
                     "{name} has not caught up with its leader since the start{leader}; applied {}",
                     progress.applied
@@ -150,7 +150,7 @@ impl Store {
         for (shard, state) in sessions.states.iter().enumerate() {
             behind(format!("shard {shard}"), state)?;
             if attached && !state.told() {
-                return Err(format!("the forwarder has not been told yet what shard {shard} has"));
+                return Err(format!("the session table has not loaded shard {shard} yet"));
             }
         }
         Ok(())

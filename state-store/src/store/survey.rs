@@ -184,8 +184,8 @@ mod tests {
             first_voter(&cluster, ends, known, 1, Duration::ZERO, &mut Seen::default())
         };
         assert_eq!(judge(1, &[&old]), Some(me));
-        assert_eq!(judge(2, &[&old, &new]), None, "formed anew already");
-        assert_eq!(judge(2, &[&old]), None, "it has not begun yet");
+        assert_eq!(judge(2, &[&old, &new]), None, "already re-created");
+        assert_eq!(judge(2, &[&old]), None, "generation 2 has not started yet");
     }
 
     /// A joint configuration needs both halves. Replicas 4 and 5 lose their data and return as 6 and 7.
@@ -217,8 +217,12 @@ mod tests {
         for form in [&joint, &mirrored] {
             assert_eq!(judge([1, 2, 3, 4, 5], form, 5), None);
             assert_eq!(judge([1, 2, 3, 4, 7], form, 5), None, "1 and 4 are a majority");
-            assert!(judge([1, 2, 3, 6, 7], form, 5).is_some(), "1 alone is none of 1, 4 and 5");
-            assert_eq!(judge([1, 2, 3, 6, 7], form, 2), None, "3 may know that it is over");
+            assert!(judge([1, 2, 3, 6, 7], form, 5).is_some(), "1 is not a majority of 1, 4 and 5");
+            assert_eq!(
+                judge([1, 2, 3, 6, 7], form, 2),
+                None,
+                "3 may have left the joint configuration"
+            );
             assert!(judge([1, 2, 3, 6, 7], form, 3).is_some());
         }
     }
@@ -234,9 +238,12 @@ mod tests {
         let mut survey = Survey::default();
         let leaderless = |_| true;
         assert!(survey.judge(s(0), &view, &leaderless, &empty).is_empty());
-        assert!(survey.judge(s(2), &view, &leaderless, &[]).is_empty(), "somebody may remember");
+        assert!(
+            survey.judge(s(2), &view, &leaderless, &[]).is_empty(),
+            "a silent member may have the voters"
+        );
         assert!(survey.judge(s(3), &view, &leaderless, &empty).is_empty());
-        assert!(survey.judge(s(5), &view, &|_| false, &empty).is_empty(), "it is led");
+        assert!(survey.judge(s(5), &view, &|_| false, &empty).is_empty(), "the shard has a leader");
         assert!(survey.judge(s(7), &view, &leaderless, &empty).is_empty());
         assert_eq!(survey.judge(s(11), &view, &leaderless, &empty), lost);
         survey.formed_anew(s(11), 0);

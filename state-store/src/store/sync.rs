@@ -23,7 +23,7 @@ impl Store {
         self.shared.member().map(|m| m.applied()).unwrap_or_default()
     }
 
-    /// Commits a no-op through every shard and returns its index per shard.
+    /// Commits committing a no-op in every shard and returns its index per shard.
     pub async fn barrier(&self, deadline: Duration) -> Result<Vec<u64>, StoreError> {
         let until = Instant::now() + deadline;
         let member = self.member()?;
@@ -36,9 +36,9 @@ impl Store {
             }
             if Instant::now() >= until {
                 return Err(StoreError::Deadline {
-                    what: "a no-op through every shard".to_owned(),
+                    what: "committing a no-op in every shard".to_owned(),
                     deadline_ms: deadline.as_millis() as u64,
-                    cause: format!("shards {missing:?} have no leader that answers"),
+                    cause: format!("shards {missing:?} have no responding leader"),
                 });
             }
             let found =
@@ -162,7 +162,7 @@ impl Store {
             }
             if Instant::now() >= until {
                 return Err(StoreError::Deadline {
-                    what: "applying everywhere".to_owned(),
+                    what: "applying the log on all directors".to_owned(),
                     deadline_ms: deadline.as_millis() as u64,
                     cause: missing.join("; "),
                 });

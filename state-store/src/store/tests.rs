@@ -110,7 +110,7 @@ async fn sink_receives_all_shards_in_any_startup_order() {
         let mut shards = BTreeSet::new();
         while shards.len() < usize::from(SHARDS) {
             let Ok(shard) = told.recv_timeout(PATIENCE) else {
-                panic!("{order:?}: told only of {shards:?}");
+                panic!("{order:?}: the sink received only {shards:?}");
             };
             shards.insert(shard);
         }
@@ -138,7 +138,7 @@ async fn miss_is_not_denied_until_sink_is_loaded() {
     let (answer, ()) = future::join(ask(), all_but_the_last).await;
     assert_eq!(answer, Response::DontKnow);
     drop(told);
-    until("told of the last one", || store.caught_up().is_ok()).await;
+    until("loaded the last shard", || store.caught_up().is_ok()).await;
     assert!(matches!(ask().await, Response::No { as_leader: true, .. }));
     store.shutdown().await;
 }

@@ -61,7 +61,7 @@ async fn follow(shared: Weak<Shared>, member: Weak<Member>) {
             leaving.retain(|(until, _)| *until > Instant::now());
             me.follow(&view, leaving.iter().map(|(_, m)| m.clone()));
             if let Err(e) = me.remember(&view) {
-                tracing::error!(%e, "the members cannot be noted");
+                tracing::error!(%e, "failed to save the member list");
             }
             if let Some(why) = disowned(&me, now) {
                 me.disown(why);
@@ -107,12 +107,12 @@ async fn judge(shared: Weak<Shared>, member: Weak<Member>) {
                 incarnation: judgement.incarnation,
                 down: judgement.verdict == Verdict::Down,
             };
-            tracing::info!(director = %judgement.director, verdict = ?judgement.verdict, "judged");
+            tracing::info!(director = %judgement.director, verdict = ?judgement.verdict, "proposing a liveness change");
             let store = store.clone();
             // Commit in the background, so that the next check is not delayed. An uncommitted decision is repeated.
             tokio::spawn(async move {
                 if let Err(e) = store.control(command, COMMIT).await {
-                    tracing::debug!(%e, "judgement not committed");
+                    tracing::debug!(%e, "the liveness change was not committed");
                 }
             });
         }
@@ -137,7 +137,7 @@ async fn survey(shared: Weak<Shared>, member: Weak<Member>) {
         for Lost { shard, ends, voter } in lost {
             tracing::warn!(shard, ends, %voter, "a majority of the shard's voters is lost");
             if let Err(e) = store.reform(&me, shard, ends, voter).await {
-                tracing::warn!(%e, shard, "the shard is not formed anew yet");
+                tracing::warn!(%e, shard, "the shard has not been re-created yet");
             } else {
                 survey.formed_anew(begun.elapsed(), shard);
             }

@@ -28,7 +28,7 @@ async fn a_cluster_of_one_works_and_survives_restarts() {
     let node = lab.start(node.dir, node.config, node.echo).await.unwrap();
     assert_eq!((node.store.phase(), node.store.incarnation()), (Phase::Member, 2));
     lab.nodes.push(node);
-    lab.until("everything back", || lab.nodes[0].sessions() == 100).await;
+    lab.until("sessions reloaded", || lab.nodes[0].sessions() == 100).await;
     lab.settled().await;
     // It can issue backend certificates and configure the endpoint for backends.
     let (authority, now) = (lab.nodes[0].store.authority().unwrap(), SystemTime::now());
@@ -42,7 +42,7 @@ async fn sessions_proposed_anywhere_reach_every_director() {
     for n in 0..300 {
         lab.create(usize::from(n) % 3, n);
     }
-    lab.until("everywhere", || lab.nodes.iter().all(|n| n.sessions() == 300)).await;
+    lab.until("replicated to all", || lab.nodes.iter().all(|n| n.sessions() == 300)).await;
     let indexes = lab.nodes[1].store.barrier(PATIENCE).await.unwrap();
     assert!(indexes.iter().all(|i| *i > 1), "{indexes:?}");
     lab.nodes[2].store.wait_applied_everywhere(&indexes, PATIENCE).await.unwrap();
@@ -63,14 +63,14 @@ async fn calls_and_broadcasts_reach_the_other_nodes() {
     let answer = a.store.call(b.id(), vec![9], PATIENCE).await.unwrap();
     assert_eq!(answer, [9, a.id().0 as u8]);
     b.store.broadcast(vec![5]);
-    lab.until("heard", || a.echo.messages.lock().contains(&(b.id(), vec![5]))).await;
+    lab.until("broadcast received", || a.echo.messages.lock().contains(&(b.id(), vec![5]))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dead_leader_is_replaced_and_learner_promoted() {
     let mut lab = Lab::new(4).await;
     (0..50).for_each(|n| lab.create(0, n));
-    lab.until("everywhere", || lab.nodes.iter().all(|n| n.sessions() == 50)).await;
+    lab.until("replicated to all", || lab.nodes.iter().all(|n| n.sessions() == 50)).await;
     let dead = lab.kill(lab.leader()).await;
     let begun = std::time::Instant::now();
     lab.until("a new leader", || {
@@ -101,11 +101,11 @@ async fn dead_leader_is_replaced_and_learner_promoted() {
 async fn a_restarted_director_catches_up() {
     let mut lab = Lab::new(3).await;
     (0..50).for_each(|n| lab.create(0, n));
-    lab.until("everywhere", || lab.nodes.iter().all(|n| n.sessions() == 50)).await;
+    lab.until("replicated to all", || lab.nodes.iter().all(|n| n.sessions() == 50)).await;
     let node = lab.nodes.pop().unwrap();
     node.store.shutdown().await;
     (50..120).for_each(|n| lab.create(0, n));
-    lab.until("the others", || lab.nodes.iter().all(|n| n.sessions() == 120)).await;
+    lab.until("replicated to the others", || lab.nodes.iter().all(|n| n.sessions() == 120)).await;
     let node = lab.start(node.dir, node.config, node.echo).await.unwrap();
     assert_eq!(node.store.incarnation(), 2);
     lab.nodes.push(node);
@@ -121,7 +121,7 @@ async fn late_joiner_gets_snapshots_and_becomes_voter() {
     for n in 0..2_000 {
         lab.create(0, n);
     }
-    lab.until("everywhere", || lab.nodes.iter().all(|n| n.sessions() == 2_000)).await;
+    lab.until("replicated to all", || lab.nodes.iter().all(|n| n.sessions() == 2_000)).await;
     lab.until("compacted", || {
         let metrics = lab.nodes[0].store.metrics();
         metrics.checkpoints.load(std::sync::atomic::Ordering::Relaxed) >= 4
@@ -129,7 +129,7 @@ async fn late_joiner_gets_snapshots_and_becomes_voter() {
     .await;
     lab.add(3, short).await;
     lab.settled().await;
-    lab.until("all there", || lab.nodes[2].sessions() == 2_000).await;
+    lab.until("all sessions received", || lab.nodes[2].sessions() == 2_000).await;
     let installs =
         lab.nodes[2].store.metrics().snapshots_installed.load(std::sync::atomic::Ordering::Relaxed);
     assert!(installs >= 5, "control and four shards: {installs}");
@@ -140,7 +140,7 @@ async fn late_joiner_gets_snapshots_and_becomes_voter() {
 async fn wiped_director_rejoins_with_new_replica_id() {
     let mut lab = Lab::new(3).await;
     (0..50).for_each(|n| lab.create(0, n));
-    lab.until("everywhere", || lab.nodes.iter().all(|n| n.sessions() == 50)).await;
+    lab.until("replicated to all", || lab.nodes.iter().all(|n| n.sessions() == 50)).await;
     let node = lab.nodes.pop().unwrap();
     let id = node.id();
     let replica =
@@ -152,7 +152,7 @@ async fn wiped_director_rejoins_with_new_replica_id() {
     lab.nodes.push(node);
     lab.settled().await;
     assert_ne!(replica(&lab), old);
-    lab.until("all there", || lab.nodes[2].sessions() == 50).await;
+    lab.until("all sessions received", || lab.nodes[2].sessions() == 50).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -165,7 +165,7 @@ async fn wiped_lone_director_recreates_its_shards() {
     lab.nodes.push(node);
     lab.settled().await;
     lab.create(0, 1);
-    lab.until("it works", || lab.nodes[0].sessions() == 1).await;
+    lab.until("session replicated", || lab.nodes[0].sessions() == 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -192,7 +192,7 @@ async fn a_draining_director_gives_its_votes_away_and_is_removed() {
     })
     .await;
     let gone = lab.nodes.iter().find(|n| n.store.me() == Some(director)).unwrap();
-    lab.until("it knows", || {
+    lab.until("removal noticed", || {
         gone.store.caught_up().is_err_and(|why| why.contains("removed from the cluster"))
     })
     .await;
@@ -216,20 +216,20 @@ async fn sole_voter_is_removed_only_after_its_vote_moves() {
     assert_eq!(lab.nodes[0].store.cluster().borrow().clone().unwrap(), before);
     // A forced removal is refused too while no other director can take the vote.
     lab.network.isolate(lab.nodes[1].id());
-    lab.until("not heard", || !lab.nodes[0].store.peers()[0].up).await;
+    lab.until("peer unreachable", || !lab.nodes[0].store.peers()[0].up).await;
     let force = Some("the rack burns".to_owned());
     let few = Duration::from_secs(1);
     let outcome = lab.nodes[0].store.remove(director, force.clone(), few).await.unwrap();
     let refusal = refused(outcome);
     assert!(refusal.message.contains("without director d1"), "{refusal:?}");
     let state = lab.nodes[0].store.cluster().borrow().as_ref().unwrap().members[&director].state;
-    assert_eq!(state, MemberState::Active, "it serves on");
+    assert_eq!(state, MemberState::Active, "the director keeps serving");
     lab.create(0, 1);
-    lab.until("it works", || lab.nodes[0].sessions() == 1).await;
+    lab.until("session replicated", || lab.nodes[0].sessions() == 1).await;
     // Once the other director is reachable, the vote moves first, and that director continues alone.
     lab.network.heal();
     lab.settled().await;
-    lab.until("back", || {
+    lab.until("all members up", || {
         let cluster = lab.nodes[0].store.cluster().borrow().clone().unwrap();
         cluster.members.values().all(|m| !m.down)
     })
@@ -239,7 +239,7 @@ async fn sole_voter_is_removed_only_after_its_vote_moves() {
     let gone = lab.nodes.remove(0);
     lab.settled().await;
     lab.create(0, 2);
-    lab.until("it works", || lab.nodes[0].sessions() == 2).await;
+    lab.until("session replicated", || lab.nodes[0].sessions() == 2).await;
     drop(gone);
 }
 
@@ -273,9 +273,9 @@ async fn director_removed_while_partitioned_stops_on_return() {
     .await;
     lab.control(ControlCommand::Remove { director, force: Some("lost".to_owned()) }).await;
     lab.settled().await;
-    assert_eq!(gone.store.disowned(), None, "it has heard nothing");
+    assert_eq!(gone.store.disowned(), None, "the partitioned director was not notified");
     lab.network.heal();
-    lab.until("it is told", || gone.store.disowned().is_some()).await;
+    lab.until("removal noticed", || gone.store.disowned().is_some()).await;
     let why = gone.store.disowned().unwrap();
     assert!(why.contains("this director was removed from the cluster"), "{why}");
     assert_eq!(gone.store.caught_up(), Err(why));
@@ -317,7 +317,7 @@ async fn crashed_joiner_completes_with_same_token() {
     let JoinAnswer::Welcome { director, .. } =
         holdfast_state_store::codec::decode(&answer).unwrap()
     else {
-        panic!("not welcome")
+        panic!("the join was refused")
     };
     node.store.join(&token).await.unwrap();
     assert_eq!(node.id(), director);
@@ -378,12 +378,12 @@ async fn director_is_not_caught_up_until_sink_is_loaded() {
     store.attach_sink(Arc::new(Hesitant { waits: Mutex::new(waits) }));
     for _ in 0..lab::SHARDS {
         assert!(
-            store.caught_up().is_err_and(|why| why.contains("the forwarder has not been told"))
+            store.caught_up().is_err_and(|why| why.contains("the session table has not loaded"))
         );
         tell.send(()).unwrap();
     }
     drop(tell);
-    lab.until("told", || store.caught_up().is_ok()).await;
+    lab.until("sink loaded", || store.caught_up().is_ok()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -392,7 +392,7 @@ async fn miss_is_found_on_any_director_and_denied_only_by_all() {
     let _owners = Owner::all(&lab);
     let brief = Duration::from_millis(500);
     lab.create(0, 1);
-    lab.until("everywhere", || lab.nodes.iter().all(|n| n.sessions() == 1)).await;
+    lab.until("replicated to all", || lab.nodes.iter().all(|n| n.sessions() == 1)).await;
     // One director has lost the session, but the others still have it.
     lab.nodes[2].table.sessions.lock().clear();
     let verdict = lab.nodes[2].store.ask(key(1), None, brief).await;
@@ -412,7 +412,7 @@ async fn miss_is_found_on_any_director_and_denied_only_by_all() {
     assert!(matches!(first, MissVerdict::Nobody | MissVerdict::NoWithAuthority), "{first:?}");
     let begun = std::time::Instant::now();
     while lab.nodes[0].store.ask(key(2), None, brief).await != MissVerdict::NoWithAuthority {
-        assert!(begun.elapsed() < PATIENCE, "never sure");
+        assert!(begun.elapsed() < PATIENCE, "the denial never became authoritative");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     // A denial is never authoritative while a director is unreachable.
@@ -425,7 +425,7 @@ async fn miss_is_found_on_any_director_and_denied_only_by_all() {
 async fn without_a_majority_nothing_is_committed_and_nothing_breaks() {
     let mut lab = Lab::new(3).await;
     lab.create(0, 1);
-    lab.until("everywhere", || lab.nodes.iter().all(|n| n.sessions() == 1)).await;
+    lab.until("replicated to all", || lab.nodes.iter().all(|n| n.sessions() == 1)).await;
     let (one, two) = (lab.kill(2).await, lab.kill(1).await);
     lab.until("no quorum", || !lab.nodes[0].store.has_quorum()).await;
     lab.create(0, 2);
@@ -468,7 +468,7 @@ async fn tokens_are_single_use_named_and_expiring() {
     let joined = written();
     let active = ControlCommand::SetState { director, state: MemberState::Active, force: None };
     lab.control(active).await;
-    lab.until("shown", || written() > joined).await;
+    lab.until("entry committed", || written() > joined).await;
     let before = written();
     let mut twin = lab.fresh(3, |_| {}).await;
     twin.store.shutdown().await;
@@ -476,7 +476,7 @@ async fn tokens_are_single_use_named_and_expiring() {
     let twin = lab.start(twin.dir, twin.config, twin.echo).await.unwrap();
     let used = twin.store.join(&new).await.unwrap_err();
     assert!(used.to_string().contains("used already"), "{used}");
-    assert_eq!(written(), before, "a stranger wrote into the control group's log");
+    assert_eq!(written(), before, "a refused join wrote to the control log");
     lab.settled().await;
 }
 
@@ -504,7 +504,9 @@ async fn a_copied_data_directory_is_refused() {
     let refused = lab.start(std::sync::Arc::new(copy), config, echo).await;
     let error = match refused {
         Err(e) => e.to_string(),
-        Ok(node) => panic!("it runs: {:?} {:?}", node.store.caught_up(), node.store.groups()[0]),
+        Ok(node) => {
+            panic!("the copy started: {:?} {:?}", node.store.caught_up(), node.store.groups()[0])
+        }
     };
     assert!(error.contains("copy"), "{error}");
 }
@@ -516,11 +518,11 @@ async fn refusals_state_their_reason() {
     let remove = ControlCommand::Remove { director, force: None };
     let outcome = lab.nodes[0].store.control(remove, PATIENCE).await.unwrap();
     let ControlOutcome::Refused(refusal) = outcome else { panic!("removed the only director") };
-    assert!(refusal.message.contains("1 voter - 1 = 0 left"), "{}", refusal.message);
+    assert!(refusal.message.contains("would leave no voter"), "{}", refusal.message);
     let drain = ControlCommand::SetState { director, state: MemberState::Draining, force: None };
     let outcome = lab.nodes[0].store.control(drain, PATIENCE).await.unwrap();
     let ControlOutcome::Refused(refusal) = outcome else { panic!("drained the only director") };
-    assert!(refusal.message.contains("d1 is the last one that serves"), "{}", refusal.message);
+    assert!(refusal.message.contains("d1 is the last serving director"), "{}", refusal.message);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -543,7 +545,7 @@ async fn partitioned_leader_steps_down_and_rejoins() {
     let rest = |lab: &Lab, n: usize| {
         lab.nodes.iter().enumerate().filter(|(at, _)| *at != alone).all(|(_, d)| d.sessions() == n)
     };
-    lab.until("the others go on", || {
+    lab.until("the others make progress", || {
         lab.create(other, 30);
         rest(&lab, 21)
     })
@@ -577,6 +579,6 @@ async fn a_removed_director_does_not_get_the_next_authority() {
             }
         })
         .await
-        .expect_err("it has the new authority");
+        .expect_err("the removed director received the new CA");
     }
 }

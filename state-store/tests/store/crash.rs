@@ -52,7 +52,10 @@ async fn a_killed_process_keeps_what_it_applied() {
         .unwrap();
     let mut child = Child(child);
     let lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
-    assert!(lines.map_while(Result::ok).any(|line| line.contains("ready")), "it never got ready");
+    assert!(
+        lines.map_while(Result::ok).any(|line| line.contains("ready")),
+        "the child never became ready"
+    );
     child.0.kill().unwrap();
     child.0.wait().unwrap();
 
@@ -62,11 +65,15 @@ async fn a_killed_process_keeps_what_it_applied() {
     config.data_dir = data;
     let node = lab.start(dir, config, echo).await.unwrap();
     lab.nodes.push(node);
-    lab.until("everything back", || lab.nodes[0].sessions() >= usize::from(SESSIONS)).await;
+    lab.until("sessions reloaded", || lab.nodes[0].sessions() >= usize::from(SESSIONS)).await;
     lab.settled().await;
     let cluster = lab.nodes[0].store.cluster().borrow().clone().unwrap();
     let me = &cluster.members[&lab.nodes[0].id()];
-    assert_eq!((me.incarnation, me.replica.0, me.unclean), (2, 1, true), "no amnesia");
+    assert_eq!(
+        (me.incarnation, me.replica.0, me.unclean),
+        (2, 1, true),
+        "the replica ID is unchanged"
+    );
     let table: &Table = &lab.nodes[0].table;
     assert!((0..SESSIONS).all(|n| table.sessions.lock().contains_key(&lab::key(n))));
 }

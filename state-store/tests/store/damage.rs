@@ -31,7 +31,10 @@ fn flip(database: &Path, percent: u64) {
 fn cut(database: &Path, mention: &str) {
     let path = log(database);
     let bytes = std::fs::read(&path).unwrap();
-    let at = bytes.windows(mention.len()).position(|w| w == mention.as_bytes()).expect("mentioned");
+    let at = bytes
+        .windows(mention.len())
+        .position(|w| w == mention.as_bytes())
+        .expect("the log contains the text");
     std::fs::write(&path, &bytes[..at]).unwrap();
 }
 
@@ -70,7 +73,7 @@ async fn three_without_one() -> (Lab, Ended) {
     let mut lab = Lab::new(3).await;
     lab.create_all(0, 0..SESSIONS, usize::from(SESSIONS)).await;
     acknowledge_changes(&lab, 1).await;
-    let at = (1..3).find(|at| !lab.nodes[*at].leads_control()).expect("one leads at the most");
+    let at = (1..3).find(|at| !lab.nodes[*at].leads_control()).expect("at most one director leads");
     let node = lab.nodes.remove(at);
     let ended = end(&lab, node).await;
     (lab, ended)
@@ -93,7 +96,10 @@ async fn comes_back(what: &str, damage: impl Fn(&Path), gives_up_its_vote: bool)
     let node = again(&lab, node).await.unwrap_or_else(|e| panic!("{what}: {e}"));
     lab.nodes.push(node);
     lab.settled().await;
-    lab.until("told", || lab.nodes.iter().all(|n| n.sessions() == usize::from(SESSIONS))).await;
+    lab.until("all sessions received", || {
+        lab.nodes.iter().all(|n| n.sessions() == usize::from(SESSIONS))
+    })
+    .await;
     let node = &lab.nodes[2];
     assert_eq!(seat(&lab, node) > 0, gives_up_its_vote, "{what}: its seat");
     let told = node.store.damage();
@@ -152,13 +158,13 @@ async fn vote_is_restored_once_others_have_a_majority() {
     let other = end(&lab, other).await;
 
     let node = again(&lab, node).await.unwrap();
-    let told = node.store.damage().expect("it says so");
+    let told = node.store.damage().expect("a damage warning");
     assert!(told.contains("it gave up its vote"), "{told}");
     assert!(node.store.groups()[0].voters.is_empty() && node.store.caught_up().is_err());
     // Restart it again before the others can learn of the damage.
     let node = end(&lab, node).await;
     let node = again(&lab, node).await.unwrap();
-    assert_eq!(seat(&lab, &node), 0, "one of three decides nothing");
+    assert_eq!(seat(&lab, &node), 0, "one of three voters cannot commit the new seat");
 
     let other = again(&lab, other).await.unwrap();
     lab.nodes.extend([other, node]);
@@ -172,7 +178,7 @@ async fn unrecoverable_damage_reports_the_remedy() {
     let alone = lab.nodes.remove(0);
     let alone = end(&lab, alone).await;
     flip(&alone.config.data_dir.join("control"), 50);
-    let refused = again(&lab, alone).await.err().expect("nobody else knows the cluster");
+    let refused = again(&lab, alone).await.err().expect("no other director has the cluster state");
     assert!(matches!(refused, StoreError::Lost { .. }), "{refused:?}");
     assert!(refused.to_string().contains("`holdfast cluster init --from BACKUP`"), "{refused}");
 
@@ -180,7 +186,7 @@ async fn unrecoverable_damage_reports_the_remedy() {
     flip(&node.config.data_dir.join("control"), 50);
     std::fs::remove_file(node.config.data_dir.join("identity")).unwrap();
     let name = node.config.name.clone();
-    let refused = again(&lab, node).await.err().expect("it does not know who it is");
+    let refused = again(&lab, node).await.err().expect("the identity is lost");
     assert!(
         refused.to_string().contains(&format!("`holdfast node remove {name} --force")),
         "{refused}"

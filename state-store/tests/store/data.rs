@@ -94,7 +94,7 @@ async fn data_of_earlier_releases_loads_completely() {
             assert_eq!(
                 format,
                 Format::NEWEST.0,
-                "write it with the release that brought the format"
+                "write the archive with the release that introduced the format"
             );
             continue;
         }
@@ -130,13 +130,13 @@ async fn old_cluster_restarts_and_restores_wiped_replica() {
         let open = |s: &&SessionRecord| s.flags == OPEN;
         sessions.iter().filter(open).all(|s| table.get(&s.key).is_some_and(|k| k.flags == OPEN))
     };
-    lab.until("everything is back", || {
+    lab.until("state reloaded", || {
         lab.nodes.iter().all(|n| n.store.caught_up().is_ok() && n.store.has_quorum() && complete(n))
     })
     .await;
     let state = |lab: &Lab| lab.nodes[0].store.cluster().borrow().as_deref().unwrap().clone();
     let replica = |cluster: &ClusterState, id| cluster.members[&id].replica;
-    assert_ne!(replica(&state(&lab), lost), replica(&before, lost), "it begins anew");
+    assert_ne!(replica(&state(&lab), lost), replica(&before, lost), "the replica gets a new ID");
     assert_eq!(replica(&state(&lab), DirectorId(1)), replica(&before, DirectorId(1)));
 
     // All members run this release, so they can upgrade to its format.
@@ -223,7 +223,8 @@ async fn write() {
         lab.nodes[0].store.propose(shard, vec![SessionChange::Create(record)]).unwrap();
     };
     let nodes = &lab.nodes;
-    let all = |count| lab.until("everywhere", move || nodes.iter().all(|n| n.sessions() == count));
+    let all =
+        |count| lab.until("replicated to all", move || nodes.iter().all(|n| n.sessions() == count));
     // Closed sessions, each of which expires and leaves a tombstone.
     (0..8).for_each(|n| create(n, SessionFlags(7 | 8 | 16)));
     all(8).await;
@@ -249,7 +250,7 @@ async fn write() {
     assert!(copied.unwrap().success());
     let mut lab = nobody();
     open(&mut lab, &kept, 1).await;
-    lab.until("everything is back", || lab.nodes[0].sessions() == 260).await;
+    lab.until("state reloaded", || lab.nodes[0].sessions() == 260).await;
     let text = serde_json::to_vec(&shown(&lab.nodes[0])).unwrap();
     std::fs::write(dir.path().join("shown.json"), text).unwrap();
     std::fs::create_dir_all(folder()).unwrap();

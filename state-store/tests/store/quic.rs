@@ -42,7 +42,7 @@ async fn reopen(
 async fn until(what: &str, done: impl Fn() -> bool) {
     let begun = Instant::now();
     while !done() {
-        assert!(begun.elapsed() < PATIENCE, "never {what}");
+        assert!(begun.elapsed() < PATIENCE, "timed out waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -77,10 +77,10 @@ async fn three_directors_over_quic() {
     for n in 0..200 {
         create(&nodes[usize::from(n) % 3], n);
     }
-    until("everywhere", || nodes.iter().all(|n| n.sessions() == 200)).await;
+    until("replicated to all", || nodes.iter().all(|n| n.sessions() == 200)).await;
     let indexes = nodes[2].store.barrier(PATIENCE).await.unwrap();
     nodes[2].store.wait_applied_everywhere(&indexes, PATIENCE).await.unwrap();
-    until("heard", || nodes.iter().all(|n| n.store.peers().iter().all(|p| p.up))).await;
+    until("all peers up", || nodes.iter().all(|n| n.store.peers().iter().all(|p| p.up))).await;
     let to = nodes[1].id();
     assert_eq!(nodes[0].store.call(to, vec![1], PATIENCE).await.unwrap(), [1, 1]);
 
@@ -90,7 +90,7 @@ async fn three_directors_over_quic() {
     for n in 200..260 {
         create(&nodes[0], n);
     }
-    until("the others", || nodes.iter().all(|n| n.sessions() == 260)).await;
+    until("replicated to the others", || nodes.iter().all(|n| n.sessions() == 260)).await;
     let id = nodes[0].store.cluster().borrow().as_ref().unwrap().member_named("c").unwrap().id;
     let down =
         |nodes: &[Node]| nodes[0].store.cluster().borrow().as_ref().unwrap().members[&id].down;
@@ -121,7 +121,7 @@ async fn three_directors_over_quic() {
     assert!(matches!(outcome, ControlOutcome::Done { .. }), "{outcome:?}");
     let at = nodes.iter().position(|n| n.id() == voter).unwrap();
     let gone = nodes.remove(at);
-    until("it knows", || gone.store.disowned().is_some()).await;
+    until("removal noticed", || gone.store.disowned().is_some()).await;
     until("the vote has moved", || settled(&nodes, 1)).await;
     nodes.push(gone);
     for node in nodes {
@@ -162,7 +162,7 @@ async fn tokens_issued_after_ca_change_use_new_ca() {
     let old = first.store.issue_token("c", Duration::from_secs(60)).await.unwrap();
     let hears =
         || second.store.cluster().borrow().as_ref().is_some_and(|c| c.tokens.contains_key("c"));
-    until("the other has heard of the token", hears).await;
+    until("token replicated", hears).await;
     // One director replaces the CA. The other issues a token at once, possibly before it has applied the change.
     assert_eq!(second.store.replace_authority(PATIENCE).await.unwrap(), ["c"]);
     let new = first.store.issue_token("c", Duration::from_secs(60)).await.unwrap();
@@ -183,7 +183,7 @@ async fn restore_is_refused_while_cluster_is_running() {
     let second = open("b").await;
     let record = first.store.to_back_up().unwrap();
     let refused = second.store.restore_cluster(record.clone()).await.unwrap_err().to_string();
-    assert!(refused.contains("this cluster lives: a ("), "{refused}");
+    assert!(refused.contains("this cluster is still running: a ("), "{refused}");
     // A different key at the same address is not the old director.
     let Node { store, config, .. } = first;
     store.shutdown().await;

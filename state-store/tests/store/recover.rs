@@ -59,7 +59,7 @@ async fn sole_survivor_recovers_and_rejects_lost_directors() {
     let survivor = &lab.nodes[0].store;
     let early = survivor.recover(&["d2".to_owned()], "early", &BTreeMap::new()).await;
     let Err(StoreError::Refused(refusal)) = early else { panic!("{early:?}") };
-    assert!(refusal.message.contains("the control group works"), "{refusal:?}");
+    assert!(refusal.message.contains("the control group is working"), "{refusal:?}");
 
     let lost = lose(&mut lab, &[1, 2]).await;
     recover(&lab, &lost).await;
@@ -73,7 +73,7 @@ async fn sole_survivor_recovers_and_rejects_lost_directors() {
     // The lost directors return, reach each other and the survivor, and are notified of their removal.
     lab.network.heal();
     for gone in lost {
-        lab.until("it is told", || gone.store.disowned().is_some()).await;
+        lab.until("removal noticed", || gone.store.disowned().is_some()).await;
         gone.store.shutdown().await;
         let again = lab.start(gone.dir, gone.config, gone.echo).await.err().expect("refused");
         assert!(again.to_string().contains("empty its data directory"), "{again}");
@@ -87,7 +87,7 @@ async fn sole_survivor_recovers_and_rejects_lost_directors() {
     lab.until("it leads", || lab.nodes[0].leads_control()).await;
     lab.add(4, |_| {}).await;
     lab.settled().await;
-    assert!(lab.nodes[1].id().0 > 1_000, "numbers that nobody remembers are not given again");
+    assert!(lab.nodes[1].id().0 > 1_000, "IDs of lost entries are not reused");
     lab.until("sessions", || lab.nodes[1].sessions() == 60).await;
 }
 
@@ -132,7 +132,10 @@ async fn lost_cluster_is_restored_from_backup() {
     assert!(matches!(again, Err(StoreError::AlreadyMember { .. })), "{again:?}");
     let hasty = lab.fresh(4, |_| {}).await;
     let refused = hasty.store.restore_cluster(record.clone()).await.unwrap_err().to_string();
-    assert!(refused.contains("this cluster lives: d1 (") && refused.contains("d3 ("), "{refused}");
+    assert!(
+        refused.contains("this cluster is still running: d1 (") && refused.contains("d3 ("),
+        "{refused}"
+    );
     for node in lab.nodes.drain(..) {
         node.store.shutdown().await;
     }

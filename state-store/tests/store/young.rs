@@ -44,7 +44,7 @@ fn has_authority(owner: &Owner) -> bool {
 async fn a_young_session_outlives_its_director() {
     let mut lab = Lab::new(4).await;
     let owners = Owner::all(&lab);
-    lab.until("everything is told", || owners.iter().all(has_authority)).await;
+    lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
     for n in 0..200 {
         owners[0].open(opened(n, &owners[0]));
     }
@@ -62,7 +62,7 @@ async fn a_young_session_outlives_its_director() {
 async fn witnesses_replicate_established_sessions_of_dead_director() {
     let mut lab = Lab::new(4).await;
     let owners = Owner::all(&lab);
-    lab.until("everything is told", || owners.iter().all(has_authority)).await;
+    lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
     for n in 0..50 {
         owners[0].open(record(n, owners[0].store.me().unwrap()));
     }
@@ -72,14 +72,14 @@ async fn witnesses_replicate_established_sessions_of_dead_director() {
     lab.until("replicated", || lab.nodes.iter().all(|n| n.sessions() >= 50)).await;
     let kept =
         || -> u64 { owners[1..].iter().map(|o| o.store.young_stats().unwrap().1.kept).sum() };
-    lab.until("forgotten by homes", || kept() == 0).await;
+    lab.until("dropped by the witnesses", || kept() == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn duplicate_registration_adopts_the_first_session() {
     let lab = Lab::new(3).await;
     let owners = Owner::all(&lab);
-    lab.until("everything is told", || owners.iter().all(has_authority)).await;
+    lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
     let first = opened(1, &owners[0]);
     owners[0].open(first.clone());
     let kept = |owner: &Owner| owner.store.young_stats().unwrap().1.kept == 1;
@@ -131,13 +131,13 @@ async fn joiners_become_witnesses_and_receive_young_sessions() {
         owners.push(Owner::of(lab.nodes.last().unwrap()));
     }
     lab.settled().await;
-    lab.until("everything is told", || owners.iter().all(has_authority)).await;
+    lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
     let (four, five) = (lab.nodes[3].id(), lab.nodes[4].id());
     let moved = (0..100).find(|n| {
         let homes = homes_of(&owners[0].store, &opened(*n, &owners[0]));
         homes.contains(&four) && homes.contains(&five)
     });
-    let n = moved.expect("a session with two new homes");
+    let n = moved.expect("a session with two new witnesses");
     // Kill the session's owner and all its former witnesses.
     for _ in 0..3 {
         drop(lab.kill(0).await);
@@ -149,33 +149,33 @@ async fn joiners_become_witnesses_and_receive_young_sessions() {
 async fn witness_denies_only_when_fully_synced() {
     let lab = Lab::new(3).await;
     let owners = Owner::all(&lab);
-    lab.until("everything is told", || owners.iter().all(has_authority)).await;
+    lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
     let begun = std::time::Instant::now();
     while owners[0].store.ask(key(1), None, BRIEF).await != MissVerdict::NoWithAuthority {
-        assert!(begun.elapsed() < PATIENCE, "never sure");
+        assert!(begun.elapsed() < PATIENCE, "the denial never became authoritative");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     // A silent director may have sessions that no witness has received.
     owners[2].silence();
-    lab.until("withheld", || !owners[..2].iter().any(has_authority)).await;
+    lab.until("authority lost", || !owners[..2].iter().any(has_authority)).await;
     assert_eq!(owners[0].store.ask(key(1), None, BRIEF).await, MissVerdict::Nobody);
     let speaks = Owner::of(&lab.nodes[2]);
-    lab.until("told again", || owners[..2].iter().all(has_authority)).await;
+    lab.until("authority regained", || owners[..2].iter().all(has_authority)).await;
     // A membership change requires a full resync.
     speaks.silence();
     let director = lab.nodes[1].id();
     let draining = ControlCommand::SetState { director, state: MemberState::Draining, force: None };
     lab.control(draining).await;
-    lab.until("withheld", || !owners[..2].iter().any(has_authority)).await;
+    lab.until("authority lost", || !owners[..2].iter().any(has_authority)).await;
     let verdict = owners[0].store.ask(key(1), None, BRIEF).await;
-    assert_eq!(verdict, MissVerdict::Nobody, "nothing that a session could be ended by");
+    assert_eq!(verdict, MissVerdict::Nobody, "the denial must not be authoritative");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_registrations_are_resent() {
     let lab = Lab::new(3).await;
     let owners = Owner::all(&lab);
-    lab.until("everything is told", || owners.iter().all(has_authority)).await;
+    lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
     lab.network.lose(40);
     for n in 0..300 {
         owners[0].open(opened(n, &owners[0]));
@@ -185,8 +185,9 @@ async fn lost_registrations_are_resent() {
     }
     lab.network.heal();
     let kept = |owner: &Owner| owner.store.young_stats().unwrap().1.kept;
-    lab.until("all there", || kept(&owners[1]) == 300 && kept(&owners[2]) == 300).await;
-    lab.until("sure again", || owners.iter().all(has_authority)).await;
+    lab.until("all registrations received", || kept(&owners[1]) == 300 && kept(&owners[2]) == 300)
+        .await;
+    lab.until("authority regained", || owners.iter().all(has_authority)).await;
     let missed = |owner: &Owner| {
         owner.store.metrics().registrations_missed.load(std::sync::atomic::Ordering::Relaxed)
     };
@@ -198,13 +199,13 @@ async fn full_witness_does_not_deny_sessions() {
     let small = |c: &mut holdfast_state_store::StoreConfig| c.limits.young_sessions = 10;
     let lab = Lab::with(2, small).await;
     let owners = Owner::all(&lab);
-    lab.until("everything is told", || owners.iter().all(has_authority)).await;
+    lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
     // Register sessions that are not in their owner's table.
     for n in 0..200 {
         owners[0].store.registrar().unwrap().opened(&[record(n, lab.nodes[0].id())]);
     }
     let stats = || owners[1].store.young_stats().unwrap().1;
-    lab.until("turned away", || stats().turned_away >= 190).await;
+    lab.until("registrations rejected", || stats().turned_away >= 190).await;
     assert_eq!((stats().kept, stats().capacity), (10, 10));
     assert!(stats().unsure_buckets > 0);
     let mut unsure = 0;
@@ -220,7 +221,7 @@ async fn full_witness_does_not_deny_sessions() {
 async fn witnesses_drop_replicated_sessions() {
     let lab = Lab::new(3).await;
     let owners = Owner::all(&lab);
-    lab.until("everything is told", || owners.iter().all(has_authority)).await;
+    lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
     let kept = || -> u64 { owners.iter().map(|o| o.store.young_stats().unwrap().1.kept).sum() };
     for n in 0..50 {
         // The record that is proposed below is identical to the record that is registered here.

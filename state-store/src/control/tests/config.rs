@@ -126,7 +126,7 @@ fn features_of_newer_format_are_refused() {
 #[test]
 fn dsr_l2_backend_must_be_in_directors_subnet() {
     let text = invalid(|s| s.listeners[0].mode = ForwardingMode::DsrL2);
-    assert!(text.contains("is in no subnet of director d1: use dsr-tunnel"), "{text}");
+    assert!(text.contains("is not in a subnet of director d1: use dsr-tunnel"), "{text}");
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn lips_are_stable_and_leave_through_quarantine() {
         .map(|(ip, _)| ip.to_string())
         .collect();
     assert_eq!(quarantined, ["10.99.0.2", "10.99.0.3"]);
-    assert_eq!(lips(&cluster, 1), ["10.99.0.0", "10.99.0.1"], "nobody else's moved");
+    assert_eq!(lips(&cluster, 1), ["10.99.0.0", "10.99.0.1"], "other directors keep their LIPs");
     let lip = "10.99.0.2".parse().unwrap();
     cluster.done(ControlCommand::ReleaseLip { lip });
     cluster.refused(RefusalCode::Precondition, ControlCommand::ReleaseLip { lip });
@@ -243,12 +243,12 @@ fn ids_are_stable_and_never_reused() {
     fewer.groups[0].backends.remove(0);
     cluster.configure(fewer).unwrap();
     cluster.configure(spec()).unwrap();
-    assert_ne!(backend(&cluster, "b1"), b1, "removed and added again is a new one");
+    assert_ne!(backend(&cluster, "b1"), b1, "a re-added backend gets a new ID");
     let mut moved = spec();
     moved.groups[0].backends[1].address.set_port(81);
     moved.listeners[0].port = 81;
     cluster.configure(moved).unwrap();
-    assert_ne!(backend(&cluster, "b2"), b2, "another address is another backend");
+    assert_ne!(backend(&cluster, "b2"), b2, "a changed address gets a new ID");
     assert_ne!(cluster.record.cluster.listeners["web"].id, listener);
 }
 

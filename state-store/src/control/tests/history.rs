@@ -210,7 +210,7 @@ fn draw(name: &str, dice: &mut Dice, cluster: &ClusterState) -> ControlCommand {
         "ReplaceAuthority" => {
             ControlCommand::ReplaceAuthority { certificate: format!("c{n}"), key: format!("k{n}") }
         }
-        other => panic!("say how {other} is drawn"),
+        other => panic!("add a generator for {other}"),
     }
 }
 
@@ -256,7 +256,11 @@ fn the_same_commands_do_the_same_in_every_release() {
             sum.add(&codec::encode(&Response::Outcome(outcome)));
             sum.add(&[u8::from(applied.repeated), u8::from(applied.request.is_some())]);
         }
-        assert_eq!(done.len(), names.len(), "each command does something: {done:?} of {names:?}");
+        assert_eq!(
+            done.len(),
+            names.len(),
+            "every command must succeed at least once: {done:?} of {names:?}"
+        );
         let requests = std::mem::take(&mut record.cluster.requests).into_iter();
         record.cluster.requests = requests.map(|(id, o)| (id, without_words(o))).collect();
         sum.add(&codec::encode(&record));

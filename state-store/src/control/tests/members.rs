@@ -78,7 +78,7 @@ fn join_without_open_slot_is_refused_before_proposal() {
     assert_eq!(judge(&cluster, 9, 200, 2), Ok(Admission::Again(DirectorId(2))));
     assert_eq!(judge(&cluster, 2, 50, 3), never);
     cluster.say_with(started(2, false, address(2)), 2).unwrap();
-    assert_eq!(judge(&cluster, 2, 50, 2), never, "it has a disk of its own by now");
+    assert_eq!(judge(&cluster, 2, 50, 2), never, "a director that has restarted cannot join again");
 }
 
 #[test]
@@ -150,17 +150,17 @@ fn set_down_checks_incarnation_and_keeps_planned_changes() {
         down,
     });
     cluster.done(say(9, true));
-    assert_eq!(epoch(&cluster), before, "another life is left alone");
+    assert_eq!(epoch(&cluster), before, "a command for another incarnation is ignored");
     let planned = ControlCommand::BeginPlanned { director, kind: PlannedKind::Join };
     let number = cluster.done(planned.clone());
-    assert_eq!(cluster.done(planned), number, "begun once");
+    assert_eq!(cluster.done(planned), number, "a repeated command returns the same ID");
     assert!(cluster.record.cluster.change_planned());
     cluster.done(say(1, true));
     assert_eq!(epoch(&cluster), before + 1);
     assert!(cluster.record.cluster.members[&director].down);
     assert!(cluster.record.cluster.change_planned(), "its planned change is ended later");
     cluster.done(say(1, true));
-    assert_eq!(epoch(&cluster), before + 1, "already");
+    assert_eq!(epoch(&cluster), before + 1, "a repeated command changes nothing");
     cluster.done(say(1, false));
     assert!(!cluster.record.cluster.members[&director].down);
     cluster.done(ControlCommand::EndPlanned { id: number.unwrap() });
@@ -175,13 +175,13 @@ fn last_serving_director_cannot_drain() {
     let text = cluster.refused(RefusalCode::Precondition, state(1, MemberState::Draining));
     assert_eq!(
         text,
-        "director d1 is the last one that serves: of 2 members, 1 serving - 1 = 0 left to announce \
+        "director d1 is the last serving director: none of the 2 members would be left to announce \
          203.0.113.10"
     );
     let mut cluster = Cluster::of(2);
     cluster.down(2);
     let text = cluster.refused(RefusalCode::Precondition, state(1, MemberState::Draining));
-    assert!(text.contains("announce any VIP"), "one that is down does not serve: {text}");
+    assert!(text.contains("announce any VIP"), "a down director is not serving: {text}");
     let forced = ControlCommand::SetState {
         director: DirectorId(1),
         state: MemberState::Draining,
@@ -218,7 +218,7 @@ fn late_proceed_does_not_undo_a_drain() {
     cluster.done(serves.clone());
     cluster.done(state(2, MemberState::Draining));
     let text = cluster.refused(RefusalCode::Precondition, serves.clone());
-    assert_eq!(text, "director d2 is draining by now: it does not go from joining to active");
+    assert_eq!(text, "director d2 is now draining, so it cannot go from joining to active");
     let drained = proceed(MemberState::Draining, MemberState::Drained);
     cluster.done(drained.clone());
     cluster.refused(RefusalCode::Precondition, serves.clone());
@@ -234,7 +234,7 @@ fn late_proceed_does_not_undo_a_drain() {
 fn removal_needs_drain_and_spares_last_member() {
     let mut lone = Cluster::new();
     let text = lone.refused(RefusalCode::Precondition, remove(1));
-    assert!(text.contains("1 voter - 1 = 0 left, a quorum of 1 needs 1"), "{text}");
+    assert!(text.contains("removing it would leave no voter"), "{text}");
     let forced = ControlCommand::Remove { director: DirectorId(1), force: Some("yes".into()) };
     lone.refused(RefusalCode::Precondition, forced);
 
@@ -247,5 +247,5 @@ fn removal_needs_drain_and_spares_last_member() {
     cluster.done(lost);
     assert_eq!(cluster.record.forced[0].act, "remove d3");
     assert!(!cluster.record.cluster.members.contains_key(&DirectorId(3)));
-    assert_eq!(cluster.join(3).unwrap(), 4, "the name may come back, the number does not");
+    assert_eq!(cluster.join(3).unwrap(), 4, "a name can be reused, but an ID cannot");
 }

@@ -43,17 +43,17 @@ fn recovery_needs_lost_silent_and_others_responding() {
         assert!(words.iter().all(|word| said.contains(word)), "{said}");
     };
     refused(own(), fifth(), &["d1", "d2", "d9"], &["there is no director `d9`", "d1, d2"]);
-    refused(own(), fifth(), &["d4"], &["d4 is the one that is asked"]);
+    refused(own(), fifth(), &["d4"], &["d4 received this command"]);
     refused(own(), fifth(), &["d1", "d2"], &["no answer from d3", "name it with --lost"]);
-    refused(own(), fifth(), &["d1", "d2", "d3", "d5"], &["d5 is not lost: it answers"]);
+    refused(own(), fifth(), &["d1", "d2", "d3", "d5"], &["d5 is not lost: it is responding"]);
     let hears = Some(standing(5, &FIVE, 9, &[4, 2]));
-    refused(own(), hears, &dead, &["d2 is not lost: director d5 hears it"]);
+    refused(own(), hears, &dead, &["d2 is not lost: director d5 receives its heartbeats"]);
     let newer = Some(standing(5, &FIVE, 10, &[4]));
     refused(
         own(),
         newer,
         &dead,
-        &["d5 knows more", "entry 10 of term 3", "command on director d5"],
+        &["d5 has a newer control log", "entry 10 of term 3", "command on director d5"],
     );
     let mut empty = standing(4, &FIVE, 9, &[5]);
     empty.voters.clear();
@@ -76,7 +76,7 @@ fn recovery_is_refused_while_a_majority_responds() {
     let three = [3, 4, 5];
     let (own, fifth) = (standing(4, &three, 9, &[]), standing(5, &three, 9, &[]));
     let said = judge(own, Some(fifth), &["d1", "d2", "d3"]).unwrap_err();
-    assert!(said.contains("a majority of the control group's 3 voters answers"), "{said}");
+    assert!(said.contains("a majority of the control group's 3 voters is responding"), "{said}");
     // Each half of a joint configuration needs its own majority.
     let joint =
         |id| Standing { voters: vec![three.to_vec(), FIVE.to_vec()], ..standing(id, &[], 9, &[]) };
@@ -111,9 +111,9 @@ fn recovery_applies_possibly_committed_entries() {
     recover(&mut cluster.record, &entries, me, &lost, "burnt down").unwrap();
     let ControlRecord { cluster: after, forced, .. } = &cluster.record;
     assert_eq!(after.members.keys().collect::<Vec<_>>(), [&me]);
-    assert_eq!(after.members[&me].state, MemberState::Draining, "the entry counts");
+    assert_eq!(after.members[&me].state, MemberState::Draining, "the entry was applied");
     assert_eq!((after.control.generation, after.control.first), (2, 1));
-    assert_eq!(after.format, Format::SECOND, "the first one has no place for a generation");
+    assert_eq!(after.format, Format::SECOND, "format 1 cannot store a generation");
     assert!(after.membership_epoch > before.cluster.membership_epoch);
     assert_eq!(after.lips.values().filter(|a| a.quarantined).count(), 4);
     assert!(after.next.director > before.cluster.next.director + 100);
@@ -127,7 +127,7 @@ fn recovery_applies_possibly_committed_entries() {
         command: ControlCommand::Remove { director: me, force: Some("x".into()) },
         incarnation: 0,
     }))];
-    recover(&mut gone, &entries, me, &lost, "x").expect_err("it was removed itself");
+    recover(&mut gone, &entries, me, &lost, "x").expect_err("the recovering director was removed");
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn restored_cluster_has_new_ids_and_free_lips() {
         (old.revision, &old.spec, &old.listeners)
     );
     assert_eq!((new.lips.len(), new.lips_of(me).count()), (2, 2), "no quarantine");
-    assert!(new.tokens.is_empty(), "they name directors that are gone");
+    assert!(new.tokens.is_empty(), "old tokens name removed directors");
     assert_eq!((new.control.generation, new.control.first), (2, u64::from(me.0)));
     let first = new.members[&me].replica;
     assert!(record.shards.iter().all(|form| (form.generation, form.first) == (2, first)));

@@ -21,7 +21,7 @@ fn the_list_of_requests_is_bounded() {
     }
     let requests = &cluster.record.cluster.requests;
     assert_eq!(requests.len(), REQUESTS_KEPT);
-    assert_eq!(requests[0].0, RequestId(1_050), "the oldest went");
+    assert_eq!(requests[0].0, RequestId(1_050), "the oldest requests were dropped");
 }
 
 #[test]

@@ -235,7 +235,7 @@ impl Lab {
                         )
                     })
                     .collect();
-                panic!("never {what}:\n{}", seen.join("\n"));
+                panic!("timed out waiting for: {what}\n{}", seen.join("\n"));
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
