@@ -90,14 +90,12 @@ impl Request {
 
     /// The number of `XDP_TX` frames that the driver failed to send, or `None` if the driver does not report it.
     pub(super) fn program_errors(&mut self) -> io::Result<Option<u64>> {
-        statistics::program_errors(|buffer| {
-            self.request.ifr_ifru.ifru_data = buffer.bytes().as_mut_ptr().cast();
-            self.call(SIOCETHTOOL)
-        })
+        statistics::program_errors(|buffer| self.ethtool(buffer.bytes()))
     }
 
-    /// An ethtool request whose argument is `T`, one of the `repr(C)` structs of this file.
-    fn ethtool<T>(&mut self, value: &mut T) -> io::Result<()> {
+    /// Makes an ethtool request, whose reply overwrites `value`. `value` must be one of the `repr(C)` structs of this
+    /// file, or the bytes of a [`sys::GuardedBuffer`].
+    fn ethtool<T: ?Sized>(&mut self, value: &mut T) -> io::Result<()> {
         self.request.ifr_ifru.ifru_data = std::ptr::from_mut(value).cast();
         self.call(SIOCETHTOOL)
     }
