@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 /// The sources under `bpf/`: the director's programs for normal and for jumbo frames, and two for benchmarks.
-const PROGRAMS: [&str; 4] = ["steer.bpf.c", "jumbo.bpf.c", "sink.bpf.c", "lane_bench.bpf.c"];
+const PROGRAMS: [&str; 4] = ["steer.bpf.c", "jumbo.bpf.c", "sink.bpf.c", "fast_lane_bench.bpf.c"];
 
 /// Where distributions keep `asm/types.h` besides `/usr/include` (Debian multiarch).
 fn multiarch_include() -> Option<PathBuf> {
@@ -28,7 +28,7 @@ fn compile(clang: &str, source: &Path, object: &Path) -> Result<(), String> {
     let output = command.arg("-c").arg(source).arg("-o").arg(object).output().map_err(|e| {
         format!(
             "cannot run `{clang}` ({e}), which compiles the XDP program {}. \
-             Remedy: `apt-get install clang`, or name another clang in the variable CLANG.",
+             Remedy: `apt-get install clang`, or set CLANG to the path of another clang.",
             source.display()
         )
     })?;
@@ -39,9 +39,9 @@ fn compile(clang: &str, source: &Path, object: &Path) -> Result<(), String> {
     let remedy = if said.contains("file not found") {
         "A kernel header is missing. Remedy: `apt-get install linux-libc-dev`."
     } else if said.contains("bpf") && said.contains("target") {
-        "This clang cannot compile for BPF. Remedy: install clang 11 or newer, or name one in CLANG."
+        "This clang cannot compile for BPF. Remedy: install clang 11 or newer, or set CLANG to its path."
     } else {
-        "See clang's words above."
+        "See clang's output above."
     };
     Err(format!("{said}\n`{clang}` failed on {} ({}). {remedy}", source.display(), output.status))
 }
@@ -51,7 +51,7 @@ fn main() -> ExitCode {
     println!("cargo::rerun-if-changed=bpf");
     let (Some(root), Some(out)) = (env::var_os("CARGO_MANIFEST_DIR"), env::var_os("OUT_DIR"))
     else {
-        println!("cargo::error=this build script is run by cargo only");
+        println!("cargo::error=this build script must be run by cargo");
         return ExitCode::FAILURE;
     };
     let clang = env::var("CLANG").unwrap_or_else(|_| "clang".to_owned());

@@ -28,7 +28,7 @@ static __u64 (*const bpf_xdp_get_buff_len)(struct xdp_md *ctx) = (void *)188;
 static long (*const bpf_xdp_load_bytes)(struct xdp_md *ctx, __u32 offset, void *to, __u32 length) = (void *)189;
 
 /* Frames may span several buffers (Linux 5.18). Direct packet access covers only the first, which may be empty. */
-#ifdef IN_PIECES
+#ifdef MULTI_BUFFER
 #define XDP "xdp.frags"
 #else
 #define XDP "xdp"

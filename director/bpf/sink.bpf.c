@@ -22,19 +22,19 @@ int sink(struct xdp_md *ctx)
 	return XDP_DROP;
 }
 
-/* The least that an XDP program can do to forward a frame. */
+/* The simplest possible forwarder: swaps the MAC addresses and sends the frame back. */
 SEC("xdp")
 int reflect(struct xdp_md *ctx)
 {
-	__u16 *station = (void *)(long)ctx->data, swap;
+	__u16 *mac = (void *)(long)ctx->data, swap;
 
-	if ((void *)(station + 6) > (void *)(long)ctx->data_end)
+	if ((void *)(mac + 6) > (void *)(long)ctx->data_end)
 		return XDP_DROP;
 #pragma unroll
 	for (int i = 0; i < 3; i++) {
-		swap = station[i];
-		station[i] = station[i + 3];
-		station[i + 3] = swap;
+		swap = mac[i];
+		mac[i] = mac[i + 3];
+		mac[i + 3] = swap;
 	}
 	return XDP_TX;
 }

@@ -14,7 +14,7 @@
  * address are looked up with source port 0.
  */
 #include "helpers.h"
-#include "lane.h"
+#include "fast_lane.h"
 
 char license_text[] SEC("license") = "Dual BSD/GPL";
 
@@ -127,7 +127,7 @@ struct fragment {
  * Some drivers leave the first buffer of a multi-buffer frame empty (mlx5 with striding receive queues), so the jumbo
  * program reads through a helper. The other program must load on Linux 5.10, which lacks that helper.
  */
-#ifdef IN_PIECES
+#ifdef MULTI_BUFFER
 typedef __u32 position;
 #define frame_start(ctx) 0
 /* Without CAP_PERFMON, the verifier requires that the destination is initialised. */
@@ -139,43 +139,43 @@ typedef void *position;
 	((at) + (length) <= (void *)(long)(ctx)->data_end && (__builtin_memcpy(to, at, length), 1))
 #endif
 
-static __always_inline int count(__u32 which, int action)
+static __always_inline int count(__u32 counter, int action)
 {
-	__u64 *value = bpf_map_lookup_elem(&counters, &which);
+	__u64 *value = bpf_map_lookup_elem(&counters, &counter);
 
 	if (value)
 		*value += 1; /* per CPU, and XDP programs do not preempt each other */
 	return action;
 }
 
-static __always_inline int for_another(struct xdp_md *ctx, const struct ethernet *ethernet)
+static __always_inline int is_for_other_mac(struct xdp_md *ctx, const struct ethernet *ethernet)
 {
 	__u32 zero = 0;
-	struct control *told = bpf_map_lookup_elem(&control, &zero);
-	__u64 to = 0, own;
+	struct control *control_block = bpf_map_lookup_elem(&control, &zero);
+	__u64 to = 0, own_mac;
 
-	if (!told)
+	if (!control_block)
 		return 0;
-	own = station_of(ctx, told);
+	own_mac = interface_mac(ctx, control_block);
 	__builtin_memcpy(&to, ethernet->destination, 6);
-	return own && own != to;
+	return own_mac && own_mac != to;
 }
 
 /* Removes a single VLAN tag. Fails unless the tag is in the first buffer. */
 static __always_inline int untag(struct xdp_md *ctx)
 {
 	struct ethernet *ethernet = (void *)(long)ctx->data;
-	__u8 stations[12];
+	__u8 macs[12];
 
 	if ((void *)(ethernet + 1) > (void *)(long)ctx->data_end)
 		return -1;
-	__builtin_memcpy(stations, ethernet, sizeof(stations));
+	__builtin_memcpy(macs, ethernet, sizeof(macs));
 	if (bpf_xdp_adjust_head(ctx, sizeof(struct vlan)))
 		return -1;
 	ethernet = (void *)(long)ctx->data;
 	if ((void *)(ethernet + 1) > (void *)(long)ctx->data_end)
 		return -1;
-	__builtin_memcpy(ethernet, stations, sizeof(stations));
+	__builtin_memcpy(ethernet, macs, sizeof(macs));
 	return 0;
 }
 
@@ -183,7 +183,7 @@ static __always_inline int untag(struct xdp_md *ctx)
  * ICMP errors from the path to a dnat backend are also addressed to the client, so they are matched by the packet
  * that they quote. Sets `source` to the quoted packet's destination, and returns whether that succeeded.
  */
-static __always_inline int of_quoted(struct xdp_md *ctx, struct source *source, position message)
+static __always_inline int read_quoted_source(struct xdp_md *ctx, struct source *source, position message)
 {
 	position transport;
 	__u16 ports[2];
@@ -225,8 +225,8 @@ static __always_inline int of_quoted(struct xdp_md *ctx, struct source *source, 
 SEC(XDP)
 int steer(struct xdp_md *ctx)
 {
-	struct left up = {};
-	int action = fast_lane(ctx, &up);
+	struct pass_info pass = {};
+	int action = fast_lane(ctx, &pass);
 	position at = frame_start(ctx);
 	struct address address = {};
 	struct source source = {};
@@ -304,22 +304,23 @@ int steer(struct xdp_md *ctx)
 		if (!offset) {
 			int is_icmp = source.protocol == ICMP || source.protocol == ICMPV6;
 
-			if (is_icmp ? !of_quoted(ctx, &source, at) : !read_at(ctx, at, &source.port, sizeof(source.port)))
+			if (is_icmp ? !read_quoted_source(ctx, &source, at) :
+				      !read_at(ctx, at, &source.port, sizeof(source.port)))
 				return count(PASSED, XDP_PASS);
 		}
 		if (!bpf_map_lookup_elem(&sources, &source))
 			return count(PASSED, XDP_PASS);
 	}
-	if (for_another(ctx, &ethernet))
+	if (is_for_other_mac(ctx, &ethernet))
 		return count(PASSED, XDP_PASS);
 	/* A tag with VLAN ID 0 only carries a priority, so the frame counts as untagged. */
 	if (tags > 1 || vlans || (tags && untag(ctx)))
 		return count(DROPPED_VLAN, XDP_DROP);
 
-	queue = queue_of(ctx);
+	queue = queue_index(ctx);
 	/* Without a socket, no worker would ever report the ticket as finished. */
-	if (up.ordered && bpf_map_lookup_elem(&sockets, &queue))
-		give_ticket(ctx, up.line, queue);
+	if (pass.needs_ticket && bpf_map_lookup_elem(&sockets, &queue))
+		give_ticket(ctx, pass.entry, queue);
 	/* The low bits of the flags are the action to return if the queue has no socket. */
 	action = bpf_redirect_map(&sockets, queue, XDP_DROP);
 	return count(action == XDP_REDIRECT ? REDIRECTED : DROPPED_NO_SOCKET, action);

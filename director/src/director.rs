@@ -203,7 +203,7 @@ impl Director {
         fast_lane.follow(&starting);
         sessions.set_lane(fast_lane.clone());
         if !config.fast_lane {
-            fast_lane.close("it is switched off in the node file");
+            fast_lane.close("it is disabled in the node file");
         }
         Ok(Director {
             fast_lane,
@@ -435,7 +435,7 @@ fn longest_frame(first: &str, second: Option<&str>) -> Result<u32, DirectorError
 /// Logs the sessions that a configuration change ended, so that operators can trace the broken connections.
 fn tell_ended(sessions: usize, revision: u64) {
     if sessions > 0 {
-        tracing::warn!(sessions, revision, "sessions ended with their listener or backend");
+        tracing::warn!(sessions, revision, "closed the sessions of a removed listener or backend");
     }
 }
 

@@ -150,14 +150,14 @@ mod tests {
         assert_eq!(
             reach.heard(check.local_port() - 1, 0, false),
             None,
-            "nobody was asked from there"
+            "no check was sent from that port"
         );
         assert_eq!(reach.heard(3, 0, false), None);
         assert_eq!(reach.answer(&check), None);
         assert_eq!(reach.heard(check.local_port(), 0, false), Some(BackendId(0)));
         assert_eq!(reach.answer(&check), Some(Reached::Accepts));
         reach.unsent(&check);
-        assert_eq!(reach.answer(&check), Some(Reached::Accepts), "the first of two was sent");
+        assert_eq!(reach.answer(&check), Some(Reached::Accepts), "an earlier SYN was sent");
         reach.end(&check);
         assert_eq!(reach.heard(check.local_port(), 0, true), Some(BackendId(0)), "too late");
         assert_eq!(reach.answer(&check), None);

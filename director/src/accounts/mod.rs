@@ -27,7 +27,7 @@ use sums::{EVENTS, OPENED, REPLICATED, SESSIONS, UNREPLICATED};
 pub use sums::{Failure, Sender, Sums};
 use traffic::Traffic;
 
-/// Number of counter slots. Must match `bpf/lane.h`.
+/// Number of counter slots. Must match `bpf/fast_lane.h`.
 pub const ACCOUNTS: usize = 1 << 14;
 
 /// Number of slots probed for a pair, starting at the pair's hash position.
@@ -95,7 +95,8 @@ fn removed(configured: &Configured, (listener, backend): (u32, u32)) -> bool {
 impl Accounts {
     /// Panics if the counters cannot be allocated. Called only at startup.
     pub(crate) fn new() -> Accounts {
-        let zeros = |words| AtomicU64::new_vec_zeroed(words).expect("memory for the accounts");
+        let zeros =
+            |words| AtomicU64::new_vec_zeroed(words).expect("cannot allocate the counter slots");
         Accounts {
             owners: zeros(ACCOUNTS),
             events: zeros(ACCOUNTS * EVENTS),

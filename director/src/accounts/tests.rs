@@ -51,7 +51,7 @@ fn pairs_without_a_slot_share_the_overflow_slot() {
         accounts.opened(accounts.of(WEB, backend(n)));
     }
     let (counted, others) = accounts.read();
-    assert!(counted.len() > ACCOUNTS / 10 * 9, "{} accounts are used", counted.len());
+    assert!(counted.len() > ACCOUNTS / 10 * 9, "{} slots are used", counted.len());
     assert_eq!(counted.len() as u64 + others.opened(), 2 * ACCOUNTS as u64);
 }
 
@@ -72,12 +72,16 @@ fn closed_slot_carries_totals_over_and_restarts_at_zero() {
     // A worker is still counting in the closed slot.
     worker.count(closing, false, 100);
     accounts.close(&less, 5 + REST_MS - 1);
-    assert_eq!(accounts.of(WEB, backend(2)), closing, "it rests");
+    assert_eq!(accounts.of(WEB, backend(2)), closing, "the slot is not reused yet");
     accounts.close(&less, 5 + REST_MS);
     let after = of(&accounts, Some(WEB), None);
     assert_eq!((after.forwarded(false), after.forwarded(true)), ((2, 200), (1, 1_000)));
     assert_eq!((after.opened(), after.resets(Sender::Backend)), (1, 1));
-    assert_eq!(of(&accounts, None, backend(2)), Sums::default(), "nobody asks for it any more");
+    assert_eq!(
+        of(&accounts, None, backend(2)),
+        Sums::default(),
+        "the removed backend has no totals"
+    );
 
     // The next pair that gets this slot starts at zero.
     let next = (100..).find(|n| accounts.of(WEB, backend(*n)) == closing).unwrap();
@@ -106,5 +110,5 @@ fn failure_labels_match_drop_labels() {
         assert!(Failure::of(*reason).is_none_or(|failure| failure.label() == reason.label()));
     }
     let dropped = DropReason::ALL.iter().filter(|reason| Failure::of(**reason).is_some());
-    assert_eq!(dropped.count(), Failure::ALL.len() - 3, "three are known later");
+    assert_eq!(dropped.count(), Failure::ALL.len() - 3, "three failures are not drops");
 }

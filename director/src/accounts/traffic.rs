@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::{ACCOUNTS, Account};
 use crate::fast_lane::Words;
 
-/// Words per slot: packets and bytes from clients, then from backends. Must match `bpf/lane.h`.
+/// Words per slot: packets and bytes from clients, then from backends. Must match `bpf/fast_lane.h`.
 pub(crate) const ACCOUNT: usize = 4;
 
 /// One or more rows, each with the packet counters of all slots.

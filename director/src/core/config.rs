@@ -31,15 +31,15 @@ pub struct CoreConfig {
     pub prefix_asks_per_second: u32,
     /// The maximum burst of queries about the clients of one /24.
     pub prefix_ask_burst: u32,
-    /// Queries a second about one listener's UDP flows that may find no session, after a change in the cluster.
+    /// Queries per second about one listener's UDP flows that may find no session, after a change in the cluster.
     pub futile_udp_queries_per_second: u32,
     /// The burst of these queries.
     pub futile_udp_query_burst: u32,
-    /// Packet-too-big errors a second, to all prefixes together.
+    /// Packet-too-big errors per second, to all prefixes together.
     pub too_big_per_second: u32,
     /// The burst of these errors.
     pub too_big_burst: u32,
-    /// Time-exceeded errors a second, and packet-too-big errors a second to one prefix (RFC 1812 section 4.3.2.8).
+    /// Time-exceeded errors per second, and packet-too-big errors per second to one prefix (RFC 1812 section 4.3.2.8).
     pub icmp_errors_per_second: u32,
     /// The maximum burst of these ICMP errors.
     pub icmp_error_burst: u32,
@@ -136,6 +136,6 @@ mod tests {
         assert_eq!(one.flow_cache_sessions, 1_000_000);
         let many = CoreConfig::for_workers(10, 64);
         assert!(many.flow_cache_sessions >= 1024 && many.waiting_packets >= 512);
-        assert!(one.waiting_flows >= one.ask_burst, "a burst of questions has room to wait");
+        assert!(one.waiting_flows >= one.ask_burst, "the waiting room holds a burst of queries");
     }
 }

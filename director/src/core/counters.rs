@@ -42,48 +42,77 @@ counts! {
     ToBackendBytes "to_backend_bytes" "Bytes forwarded to backends, Ethernet headers included.";
     ToClientPackets "to_client_packets" "Packets forwarded to clients.";
     ToClientBytes "to_client_bytes" "Bytes forwarded to clients, Ethernet headers included.";
-    EstablishedByWorker "established_by_worker" "Packets of established sessions that a worker forwarded and that needed no thought (counted as forwarded too).";
+    EstablishedByWorker "established_by_worker"
+        "Packets that were eligible for the fast lane but were forwarded by a worker (also counted as forwarded).";
     AnsweredEcho "answered_echo" "Echo requests answered.";
-    AnsweredReset "answered_reset" "Packets of denied sessions, and of `proxy-v2` sessions that were reset, answered with a TCP reset.";
-    AnsweredDead "answered_dead" "Packets of clients answered with a TCP reset because their backend is dead and their listener waits no longer.";
+    AnsweredReset "answered_reset"
+        "Packets answered with a TCP reset because their session was denied, or is a `proxy-v2` session that was \
+         reset.";
+    AnsweredDead "answered_dead"
+        "Client packets answered with a TCP reset because their backend has been dead for the listener's \
+         `reset-dead-after`.";
     AnsweredTooBig "answered_too_big" "Packets answered with ICMP fragmentation needed.";
     AnsweredTtl "answered_ttl" "Packets answered with ICMP time exceeded.";
-    AnsweredProbe "answered_probe" "Packets of clients that are far from all that is known of their session, perhaps of another backend's connection, or unsafe with `proxy-v2`: their backend was asked for its numbers in their place.";
-    ExpiredClientsReset "expired_clients_reset" "Clients whose session expired and whose backend did not answer, and who were sent a reset.";
-    ExpiredBackendsReset "expired_backends_reset" "Backends whose session expired and whose client did not answer, and which were sent a reset.";
-    AnsweredReach "answered_reach" "Answers of backends to health checks that travel as clients' packets do: each got the reset that ends its connection.";
-    ReachChecks "reach_checks" "Health checks sent as clients' packets travel, to backends that answer clients directly (not counted as answered).";
+    AnsweredProbe "answered_probe"
+        "Client segments replaced by a probe for the backend's sequence numbers, because they were far from the \
+         recorded numbers, might belong to another backend's connection, or were unsafe with `proxy-v2`.";
+    ExpiredClientsReset "expired_clients_reset"
+        "Resets sent to clients because the session expired and the backend did not answer a probe.";
+    ExpiredBackendsReset "expired_backends_reset"
+        "Resets sent to backends because the session expired and the client did not answer a probe.";
+    AnsweredReach "answered_reach"
+        "Backend replies to health checks sent over the client path. Each was answered with a reset that closes the \
+         check's connection.";
+    ReachChecks "reach_checks"
+        "Health checks sent over the client path to backends that use direct server return (not counted as answered).";
     ProbesToClient "probes_to_client" "Probes sent to clients whose session expired.";
     ProbesToBackend "probes_to_backend" "Probes sent to backends whose session expired.";
-    ExpiriesRefuted "expiries_refuted" "Packets that proved an expired session alive.";
-    IdleKept "idle_kept" "Idle sessions that stay because both ends of their connection answered a probe.";
-    ResetsUnbelieved "resets_unbelieved" "TCP resets whose number neither side expects: forwarded, and the session goes on.";
-    SegmentsUnbelieved "segments_unbelieved" "TCP segments far from all that is known of their open session: forwarded, and nothing is noted of them.";
-    Unshaped "unshaped" "Fragmented TCP segments of established `toa` sessions that were forwarded without the TOA option, because a fragment cannot grow.";
-    IcmpTranslated "icmp_translated" "ICMP errors translated and forwarded (counted as forwarded too).";
-    FragmentsForwarded "fragments_forwarded" "IP fragments forwarded (counted as forwarded too).";
-    FragmentsForgotten "fragments_forgotten" "Packets whose first fragment was noted in the place of another packet of the last 20 ms, or was not: the rest of one of them may be dropped.";
-    PacketsDivided "packets_divided" "IPv4 packets taken apart because they were too large for the way on (each makes one packet more than was received).";
-    SessionsOpenedTcp "sessions_opened_tcp" "TCP sessions opened here.";
-    SessionsOpenedUdp "sessions_opened_udp" "UDP sessions opened here.";
-    SessionsReplaced "sessions_replaced" "Sessions opened in place of a closing one with the same addresses and ports.";
-    OpenedNextLip "opened_next_lip" "Sessions whose first local address had no free port for them.";
-    OpenedNextBackend "opened_next_backend" "Sessions whose first backend had no free local port for them, or no next hop.";
-    SharedLookups "shared_lookups" "Packets that this worker's own flow cache did not know.";
-    ContendedLookups "contended_lookups" "Accesses to the shared session table that met a taken lock.";
+    ExpiriesRefuted "expiries_refuted" "Packets that showed an expired session to be still in use.";
+    IdleKept "idle_kept" "Idle sessions that were kept because both endpoints answered a probe.";
+    ResetsUnbelieved "resets_unbelieved"
+        "TCP resets with an implausible sequence number. They are forwarded but do not end the session.";
+    SegmentsUnbelieved "segments_unbelieved"
+        "TCP segments of open sessions whose sequence numbers are far from the recorded ones. They are forwarded but \
+         do not update the session.";
+    Unshaped "unshaped"
+        "Fragmented TCP segments of established `toa` sessions that were forwarded without the TOA option, because a \
+         fragment cannot grow.";
+    IcmpTranslated "icmp_translated" "ICMP errors translated and forwarded (also counted as forwarded).";
+    FragmentsForwarded "fragments_forwarded" "IP fragments forwarded (also counted as forwarded).";
+    FragmentsForgotten "fragments_forgotten"
+        "First fragments whose flow could not be recorded, or whose record evicted one from the last 20 ms. The later \
+         fragments of one of these packets may be dropped.";
+    PacketsDivided "packets_divided"
+        "IPv4 packets split because they exceeded the next hop's MTU. Each split produces one more packet than was \
+         received.";
+    SessionsOpenedTcp "sessions_opened_tcp" "TCP sessions opened on this director.";
+    SessionsOpenedUdp "sessions_opened_udp" "UDP sessions opened on this director.";
+    SessionsReplaced "sessions_replaced" "Sessions that replaced a closing session with the same addresses and ports.";
+    OpenedNextLip "opened_next_lip" "Sessions opened on another LIP because the first choice had no free port.";
+    OpenedNextBackend "opened_next_backend"
+        "Sessions opened with another backend because the first choice had no free local port or no next hop.";
+    SharedLookups "shared_lookups" "Packets whose session was not in the worker's own flow cache.";
+    ContendedLookups "contended_lookups" "Accesses to the shared session table that found a lock held.";
     Parked "parked" "Packets put into the waiting room.";
     Released "released" "Packets that left the waiting room to be forwarded, answered or parked again.";
-    Questions "questions" "Questions put to other directors.";
-    QuestionsRepeated "questions_repeated" "Questions repeated because no answer had come.";
-    AnswersFound "answers_found" "Answers that told the session.";
-    AnswersDenied "answers_denied" "Answers that denied the session with authority.";
-    AnswersUnknown "answers_unknown" "Answers that could not tell.";
-    AnswersLate "answers_late" "Answers to questions that nobody waited for any more.";
-    TwinsReset "twins_reset" "Half-open connections of backends reset, because another director had the session of the same opening (not counted as answered).";
-    QuestionsRefused "questions_refused" "Questions that found no room on their way to the other directors: they come again.";
-    RegistrationsDropped "registrations_dropped" "New or just established sessions that found no room on their way to their homes: a walk over all sessions makes up for them.";
-    Unsent "unsent" "Packets counted as forwarded or answered that could not be transmitted (counted as dropped too).";
-    UdpScheduledUnasked "udp_scheduled_unasked" "UDP flows scheduled without an answer from other directors: a query budget was used up, the datagram had no room to wait, or the query timed out.";
+    Questions "questions" "Queries sent to other directors.";
+    QuestionsRepeated "questions_repeated" "Queries repeated because no answer had arrived.";
+    AnswersFound "answers_found" "Answers that contained the session.";
+    AnswersDenied "answers_denied" "Answers that authoritatively denied the session.";
+    AnswersUnknown "answers_unknown" "Answers that neither contained nor denied the session.";
+    AnswersLate "answers_late" "Answers that arrived when no packet was waiting for them any more.";
+    TwinsReset "twins_reset"
+        "Half-open backend connections that were reset because their session duplicated another director's session \
+         for the same SYN (not counted as answered).";
+    QuestionsRefused "questions_refused"
+        "Queries that did not fit in the worker's outgoing queue. They are repeated later.";
+    RegistrationsDropped "registrations_dropped"
+        "New or newly established sessions that did not fit in the queue for registration with their witnesses. A \
+         scan of all sessions registers them later.";
+    Unsent "unsent" "Packets counted as forwarded or answered that could not be transmitted (also counted as dropped).";
+    UdpScheduledUnasked "udp_scheduled_unasked"
+        "UDP flows scheduled without an answer from other directors: a query budget was used up, the datagram had no \
+         room to wait, or the query timed out.";
 }
 
 impl Count {

@@ -62,7 +62,7 @@ impl Piece {
         let meta = Meta {
             content: Content::Transport(Segment::default()),
             six,
-            ip_header_len: ip.header_len() as u8, // 240 at the most
+            ip_header_len: ip.header_len() as u8, // at most 240
             ttl: ip.ttl(),
             dont_fragment: !matches!(&ip, Ip::V4(ip) if !ip.dont_fragment()),
             total_len: ip.total_len(),

@@ -12,7 +12,7 @@ pub struct Frame<'a> {
 }
 
 impl<'a> Frame<'a> {
-    /// The frame of `len` bytes at `offset` of `chunk`. What lies outside the chunk is cut off.
+    /// The frame of `len` bytes at `offset` of `chunk`. The range is clamped to the chunk.
     #[inline]
     pub fn new(chunk: &'a mut [u8], offset: usize, len: usize) -> Frame<'a> {
         let offset = offset.min(chunk.len());

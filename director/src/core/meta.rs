@@ -22,7 +22,7 @@ pub(super) struct Segment {
     pub(super) data: bool,
 }
 
-/// What is in the packet.
+/// The kind of payload that a packet carries.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Content {
     /// A TCP segment or a datagram of the flow.
@@ -80,7 +80,7 @@ pub(super) enum Class {
 }
 
 /// Parses a frame. Addresses are not validated here, because packets of known sessions need only their key.
-#[inline(always)] // what it returns is large; a call would copy it
+#[inline(always)] // the result is large, and a call would copy it
 pub(super) fn classify(frame: &[u8]) -> Result<Class, DropReason> {
     let ethernet = Ethernet::parse(frame)?;
     match ethernet.ether_type() {
@@ -156,7 +156,7 @@ fn classify_six(bytes: &[u8]) -> Result<Class, DropReason> {
         Meta {
             content,
             six: true,
-            ip_header_len: ip.header_len() as u8, // 240 at the most
+            ip_header_len: ip.header_len() as u8, // at most 240
             ttl: ip.hop_limit(),
             dont_fragment: true,
             total_len,
@@ -205,7 +205,7 @@ fn meta(ip: &Ipv4<'_>, content: Content) -> Meta {
     Meta {
         content,
         six: false,
-        ip_header_len: ip.header_len() as u8, // 60 at the most
+        ip_header_len: ip.header_len() as u8, // at most 60
         ttl: ip.ttl(),
         dont_fragment: ip.dont_fragment(),
         total_len: ip.total_len(),

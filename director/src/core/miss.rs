@@ -225,7 +225,7 @@ mod tests {
     fn later_denial_confirms_the_first() {
         let mut denials = denials();
         let (key, numbers) = (key(1), (100, 200));
-        assert!(!denials.confirm(&key, numbers, 0, AFTER_NS), "nobody denied it");
+        assert!(!denials.confirm(&key, numbers, 0, AFTER_NS), "not denied yet");
         denials.remember(&key, 10);
         for at_ns in [10, 100, 400] {
             assert!(!denials.confirm(&key, numbers, at_ns, AFTER_NS), "denied once");
@@ -285,6 +285,6 @@ mod tests {
         let mut denials = refused();
         denials.forget(&key);
         denials.remember(&key, 500);
-        assert!(!denials.confirm(&key, numbers, 500, AFTER_NS), "somebody knew it meanwhile");
+        assert!(!denials.confirm(&key, numbers, 500, AFTER_NS), "the session was found in between");
     }
 }

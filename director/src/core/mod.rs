@@ -1,19 +1,19 @@
-//! The packet core, which decides the fate of every packet. It does no I/O, reads no clock and never blocks on a lock.
+//! The packet core, which decides what happens to each packet. It does no I/O, reads no clock and never blocks.
 //!
 //! Each worker has one [`Core`]. It takes frames and the current time, and returns rewritten frames and verdicts.
 //! Queries for other directors come out of [`Core::take_questions`], and their answers go into [`Core::answer`]. After
 //! startup, the packet path neither allocates nor panics. A batch is processed in four steps:
 //!
-//! 1. Eligible packets of sessions in the fast lane are forwarded by their flow entries (`quick`).
-//! 2. `meta` parses every other frame. Malformed frames are dropped, echo requests are answered (`answer`), and the
-//!    rest yield a flow key.
+//! 1. Eligible packets of sessions in the fast lane are forwarded by their flow entries (`fast_lane_forwarding`).
+//! 2. Every other frame is parsed (`packet_meta`). Malformed frames are dropped, echo requests are answered
+//!    (`local_reply`), and the rest yield a flow key.
 //! 3. All keys are looked up together in L1, and the misses in L2.
-//! 4. Packets of known sessions are rewritten (`nat`) and update the session's state (`track`). The first packet of a
-//!    flow opens a session (`open`). Any other packet waits while the other directors are queried for its session
-//!    (`unknown`, `waiting`, `miss`, `released`).
+//! 4. Packets of known sessions are rewritten (`forward`) and update the session's state (`tcp_state`). The first
+//!    packet of a flow opens a session (`open_session`). Any other packet waits while the other directors are queried
+//!    for its session (`unknown_session`, `waiting_room`, `miss`, `waiting_release`).
 //!
-//! Later fragments use the session of their first fragment (`fragment`, `across`). Packets that exceed the next hop's
-//! MTU are fragmented if they allow it (`divide`).
+//! Later fragments use the session of their first fragment (`fragment_translation`). Packets that exceed the
+//! next hop's MTU are fragmented if they allow it (`fragmenter`).
 //!
 //! Every packet is counted once ([`counters`]): as forwarded, answered, dropped for one
 //! [`DropReason`], or waiting.
@@ -78,10 +78,10 @@ use meta::{Class, Meta};
 use miss::Denials;
 use waiting::{RoomSize, WaitFor, WaitingRoom};
 
-/// Frames that are looked up together.
+/// The maximum number of frames that are looked up together.
 pub const BATCH: usize = 64;
 
-/// Young sessions that are kept until [`Core::take_young`].
+/// The maximum number of young sessions that wait for [`Core::take_young`].
 const YOUNG: usize = 4_096;
 
 /// A callback for packets that leave the waiting room. It borrows the frame and receives its verdict
@@ -99,11 +99,11 @@ struct Moment<'t> {
 /// A packet's history before its session is looked up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Standing {
-    /// It just came in.
+    /// The packet was just received.
     Fresh,
-    /// It waited for something other than a denial.
+    /// The packet was parked, and its session was not denied.
     Waited,
-    /// It waited, and its session was authoritatively denied.
+    /// The packet was parked, and its session was authoritatively denied.
     Denied,
 }
 

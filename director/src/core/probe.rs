@@ -4,7 +4,7 @@
 //! recorded numbers may be one packet behind. The probe is a bare ACK with an old sequence number. The endpoint drops
 //! it as unacceptable and replies with an ACK that carries its current numbers (RFC 9293 section 3.10.7.4).
 //!
-//! If the reply's numbers equal the recorded ones, that end is idle ("at rest"): it has sent and received nothing
+//! If the reply's numbers equal the recorded ones, that end is idle: it has sent and received nothing
 //! since, over any path. If the other end is idle too, both still have the connection, and the session is kept. If the
 //! other end does not answer a second probe either, at this director or any other, the idle end is reset. Any other
 //! numbers show that the connection is in use, and the session is kept.

@@ -26,8 +26,8 @@ const FAST_OPEN: u8 = 34;
 /// The smallest MTU of IPv4 (RFC 791).
 const MIN_MTU_V4: u16 = 68;
 
-/// How a session's backend learns the client's address. A session keeps the PROXY header that it began with, or its
-/// absence, when the listener changes.
+/// How the client's address is passed to a session's backend. Whether a session has a PROXY header is fixed when
+/// it opens, even if the listener changes later.
 fn method(session: &Session<'_>, options: &ListenerOptions) -> ClientAddress {
     match (session.flags().has(SessionFlags::PREFACED), options.client_address) {
         (true, _) => ClientAddress::ProxyV2,

@@ -247,7 +247,7 @@ mod tests {
         let syn = Some((ISN.wrapping_add(1), 0));
         for (name, state, side, bits, seq, ack, numbers, believed) in [
             (
-                "what the backend expects",
+                "the number that the backend expects",
                 open,
                 C,
                 RST,
@@ -257,7 +257,7 @@ mod tests {
                 true,
             ),
             (
-                "behind data on their way",
+                "after data in flight",
                 open,
                 C,
                 RST,
@@ -268,8 +268,8 @@ mod tests {
             ),
             ("blind", open, C, RST, ISN.wrapping_add(40), 0, (client, backend), false),
             ("blind, zero", open, C, RST, 0, 0, (client, backend), false),
-            ("what the client expects", open, B, RST, 900, 0, (client, backend), true),
-            ("behind the backend's data", open, B, RST | ACK, 1_000, 5, (client, backend), true),
+            ("the number that the client expects", open, B, RST, 900, 0, (client, backend), true),
+            ("after the backend's data", open, B, RST | ACK, 1_000, 5, (client, backend), true),
             ("blind, from the backend", open, B, RST, 950, 0, (client, backend), false),
             (
                 "a late refusal",
@@ -295,9 +295,9 @@ mod tests {
             ("a blind refusal", half, B, RST | ACK, 0, 77, (syn, None), false),
             ("SYN-ACK refused", answered, C, RST, ISN.wrapping_add(31), 0, (syn, backend), true),
             ("challenge refused", half, C, RST, ISN.wrapping_add(31), 0, (syn, backend), false),
-            ("another connection's", half, B, RST, 700, 0, (syn, None), false),
+            ("reset of another connection", half, B, RST, 700, 0, (syn, None), false),
             (
-                "of one that nobody heard, what the client expects",
+                "unseen backend, number that the client expects",
                 half,
                 B,
                 RST,
@@ -306,7 +306,7 @@ mod tests {
                 (client, None),
                 false,
             ),
-            ("of one that has shown its number", half, B, RST, 900, 0, (client, backend), true),
+            ("backend with a known sequence number", half, B, RST, 900, 0, (client, backend), true),
             ("no numbers", open, C, RST, 1, 0, (None, None), true),
         ] {
             let segment = Segment { flags: TcpFlags(bits), seq, ack, len: 0, data: false };

@@ -49,7 +49,7 @@ fn queries_repeat_until_their_flow_leaves() {
     room.detach(&key(1)).unwrap();
     assert_eq!(room.asked(id), None);
     park(&mut room, 2, 0, 0).unwrap();
-    assert_eq!(room.asked(id), None, "the record was used again, with another id");
+    assert_eq!(room.asked(id), None, "the record was reused with another ID");
 }
 
 #[derive(Clone, Debug)]

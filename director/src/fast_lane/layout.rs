@@ -1,4 +1,4 @@
-//! The layout of the memory shared with the XDP program. It mirrors `bpf/lane.h`, in 64-bit words.
+//! The layout of the memory shared with the XDP program. It mirrors `bpf/fast_lane.h`, in 64-bit words.
 #![forbid(unsafe_code)]
 
 /// Flow entries per hash group.
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn constants_match_the_xdp_program() {
-        let source = include_str!("../../bpf/lane.h");
+        let source = include_str!("../../bpf/fast_lane.h");
         let defined = |name: &str| -> Option<u64> {
             let line = source.lines().find_map(|l| l.strip_prefix(&format!("#define {name} ")))?;
             let number = line.split_whitespace().next()?;
@@ -122,13 +122,13 @@ mod tests {
         };
         for (name, value) in [
             ("GROUP", GROUP as u64),
-            ("PATIENCE", PATIENCE),
+            ("MAX_IN_A_ROW", PATIENCE),
             ("HOPS", HOPS as u64),
             ("GENERATIONS", GENERATIONS as u64),
-            ("LANE_QUEUES", QUEUES as u64),
+            ("FAST_LANE_QUEUES", QUEUES as u64),
             ("TICKET", u64::from(TICKET)),
-            ("PREFACE", u64::from(PREFACE)),
-            ("ACCOUNTS", crate::accounts::ACCOUNTS as u64),
+            ("PROXY_HEADER_LEN", u64::from(PREFACE)),
+            ("COUNTER_SLOTS", crate::accounts::ACCOUNTS as u64),
         ] {
             assert_eq!(defined(name), Some(value), "{name}");
         }

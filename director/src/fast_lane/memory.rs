@@ -12,8 +12,8 @@ pub(crate) struct Words(pub(crate) Mapping);
 impl Words {
     /// Allocates zeroed private memory. Panics if the address space is exhausted, which can happen only at startup.
     pub(crate) fn owned(count: usize) -> Words {
-        let memory =
-            Mapping::anonymous(count * size_of::<AtomicU64>()).expect("memory for the fast lane");
+        let memory = Mapping::anonymous(count * size_of::<AtomicU64>())
+            .expect("cannot allocate the fast lane's memory");
         // Huge pages only improve speed, so a failure is ignored.
         let _ = memory.advise_huge_pages();
         Words(memory)

@@ -2,8 +2,8 @@
 //!
 //! A worker enters a session when it becomes eligible, and the session is removed as soon as it no longer is
 //! ([`SessionTable`](crate::session::SessionTable) decides both). Each direction has a *flow entry* with the key to
-//! match, the rewrite to apply, and the time and sequence numbers of the last packet. The program (`bpf/lane.h`) looks
-//! for a flow entry first. A packet that has none, or that fails any check, is passed to the worker.
+//! match, the rewrite to apply, and the time and sequence numbers of the last packet. The program (`bpf/fast_lane.h`)
+//! looks for a flow entry first. A packet that has none, or that fails any check, is passed to the worker.
 //!
 //! - A flow entry has one owner, which claims its state word by compare-and-swap. A reuse counter lets readers detect
 //!   that the entry changed while they read it.
@@ -374,7 +374,7 @@ impl FastLane {
     pub(crate) fn close(&self, why: &'static str) {
         let _ = self.closed.set(why);
         self.tell(control::LEASE, 0);
-        tracing::warn!("the fast lane is closed, every packet goes by a worker: {why}");
+        tracing::warn!("the fast lane is closed, so workers forward all packets: {why}");
     }
 
     /// Disables the check of sequence numbers.
@@ -432,7 +432,7 @@ pub(crate) fn ticket(frame: &[u8]) -> Option<(u32, usize)> {
 }
 
 impl Memory {
-    /// Allocates the memory for `setup`. `share` provides each part, given its map name in `bpf/lane.h`.
+    /// Allocates the memory for `setup`. `share` provides each part, given its map name in `bpf/fast_lane.h`.
     pub(crate) fn of<E>(
         setup: &layout::Setup,
         processors: usize,

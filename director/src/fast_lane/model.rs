@@ -1,4 +1,4 @@
-//! A Rust model of the XDP program in `bpf/lane.h`, used in simulations and to test the program against it.
+//! A Rust model of the XDP program in `bpf/fast_lane.h`, used in simulations and to test the program against it.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::Ordering;

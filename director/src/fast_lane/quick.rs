@@ -1,5 +1,5 @@
-//! Forwards packets by their flow entry alone, as `bpf/lane.h` does. Workers use this for eligible packets that reach
-//! them anyway, and for all eligible packets when the XDP program cannot forward.
+//! Forwards packets by their flow entry alone, as `bpf/fast_lane.h` does. Workers use this for eligible packets that
+//! reach them anyway, and for all eligible packets when the XDP program cannot forward.
 //!
 //! A worker processes a batch in two passes, so that the cache misses of all packets overlap: first [`Glance::at`] and
 //! [`FastLane::prefetch`], then [`FastLane::translate`].
@@ -16,7 +16,7 @@ use crate::session::prefetch;
 use crate::wire::checksum::fold;
 use crate::wire::tcp::has_usual_options;
 
-/// How far a segment's sequence numbers may be from the last ones of its direction. Must match `bpf/lane.h`.
+/// How far a segment's sequence numbers may be from the last ones of its direction. Must match `bpf/fast_lane.h`.
 const NEAR: u32 = 1 << 24;
 
 /// The length of the Ethernet header and an IPv4 header without options.

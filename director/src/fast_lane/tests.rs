@@ -118,7 +118,7 @@ fn seen_by_worker(n: u32) -> u64 {
     if n.is_multiple_of(2) { 0 } else { u64::from(u32::MAX) << 8 }
 }
 
-/// Otherwise, after a few days, every lookup in an empty group would scan all of its entries.
+/// If tombstones remained, then after a few days every lookup in an empty group would scan all of its entries.
 #[test]
 fn removed_entries_leave_no_tombstones() {
     let lane = FastLane::simulated_group();
@@ -145,7 +145,7 @@ fn removed_entries_leave_no_tombstones() {
         }
         for line in 0..GROUP as u32 {
             let state = lane.line(line).unwrap()[word::STATE].load(Ordering::Relaxed);
-            assert_eq!(state & state::MASK, state::NEVER_USED, "line {line}");
+            assert_eq!(state & state::MASK, state::NEVER_USED, "flow entry {line}");
         }
     }
 }
@@ -188,7 +188,7 @@ fn xdp_program_matches_its_model() {
                         assert_eq!(news[0].numbers, news[1].numbers);
                         assert_eq!(news[0].seen_ms == 0, news[1].seen_ms == 0);
                         let seen = news.map(|news| news.seen_ms >= seen_by_worker(n));
-                        assert_eq!(seen, [true; 2], "it would count as older than it is");
+                        assert_eq!(seen, [true; 2], "the last-packet time went backwards");
                     }
                 }
                 None => {

@@ -84,7 +84,7 @@ mod tests {
         for backend in 1..5 {
             let gone =
                 |configured: &Configured| configured.removed(ListenerId(1), BackendId(backend));
-            assert!(!gone(&all), "{backend}: in use, or not given away yet");
+            assert!(!gone(&all), "{backend}: in use, or not allocated yet");
             assert_eq!(gone(&less), backend == 2);
         }
         assert!(!all.removed(ListenerId(2), BackendId(1)), "not known yet");
@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn removal_is_detected_once_even_if_addition_was_missed() {
         let (nothing, all) = (Configured::default(), configured(3, |_| {}));
-        assert!(!configured(4, |_| {}).removes_since(&all), "one more");
+        assert!(!configured(4, |_| {}).removes_since(&all), "a backend was added");
         let less = configured(3, |cluster| remove(cluster, "b2"));
         assert!(less.removes_since(&all));
         assert!(!less.removes_since(&less.clone()));

@@ -128,7 +128,7 @@ fn ineligible_backends_get_no_new_sessions() {
     let tables = with_health(&state, &|id| id.0 != 1);
     assert!(choices(&tables, 500).iter().all(|choice| *choice == Some(BackendId(2))));
     for id in 1..=4 {
-        assert!(tables.backend(BackendId(id)).is_some(), "existing sessions go on");
+        assert!(tables.backend(BackendId(id)).is_some(), "existing sessions keep their backend");
     }
     let none = with_health(&state, &|_| false);
     assert!(choices(&none, 10).iter().all(Option::is_none));

@@ -84,7 +84,7 @@ mod tests {
             (
                 &[("0.0.0.0/0", Some(1)), ("10.0.0.0/8", None), ("10.0.0.1/32", Some(2))][..],
                 true,
-                "nothing",
+                "no change",
             ),
             (
                 &[
@@ -94,15 +94,15 @@ mod tests {
                     ("10.0.0.2/32", Some(3)),
                 ],
                 true,
-                "a neighbour more",
+                "neighbour added",
             ),
-            (&[("0.0.0.0/0", Some(1)), ("10.0.0.1/32", Some(2))], true, "what had no way has one"),
+            (&[("0.0.0.0/0", Some(1)), ("10.0.0.1/32", Some(2))], true, "unusable route removed"),
             (
                 &[("0.0.0.0/0", Some(9)), ("10.0.0.0/8", None), ("10.0.0.1/32", Some(2))],
                 false,
                 "another router",
             ),
-            (&[("0.0.0.0/0", Some(1)), ("10.0.0.0/8", None)], false, "a neighbour less"),
+            (&[("0.0.0.0/0", Some(1)), ("10.0.0.0/8", None)], false, "neighbour removed"),
             (
                 &[
                     ("0.0.0.0/0", Some(1)),
@@ -111,7 +111,7 @@ mod tests {
                     ("192.0.2.0/24", Some(2)),
                 ],
                 false,
-                "a closer route",
+                "more specific route added",
             ),
             (
                 &[
@@ -121,7 +121,7 @@ mod tests {
                     ("fe80::1/128", Some(4)),
                 ],
                 true,
-                "another family",
+                "IPv6 route added",
             ),
         ] {
             let after = hops(after);

@@ -104,7 +104,7 @@ impl<'a> Tcp<'a> {
 }
 
 /// Whether a segment's options are only timestamps, selective acknowledgements, both or neither, in the layout that
-/// all common stacks use (RFC 7323 appendix A). `has_usual_options` in `bpf/lane.h` is the same test.
+/// all common stacks use (RFC 7323 appendix A). `has_usual_options` in `bpf/fast_lane.h` is the same test.
 #[inline]
 pub fn has_usual_options(segment: &[u8]) -> bool {
     let header_len = segment.get(12).map_or(0, |offset| usize::from(offset >> 4) * 4);
@@ -221,7 +221,11 @@ mod tests {
             assert_eq!(walked.len(), good + 1, "{bytes:?}");
             assert_eq!(walked.last(), Some(&Err(WireError::TcpOption)), "{bytes:?}");
         }
-        assert_eq!(TcpOptions { rest: &[1, 0, 2, 0] }.count(), 0, "end of list ends it");
+        assert_eq!(
+            TcpOptions { rest: &[1, 0, 2, 0] }.count(),
+            0,
+            "the end-of-list option stops the iteration"
+        );
     }
 
     #[test]

@@ -145,8 +145,8 @@ impl Pool {
         }
         if let Err(e) = lift_memlock_limit() {
             tracing::warn!(
-                "the limit of locked memory stays as it is: {e}; if sockets fail, set \
-                 LimitMEMLOCK=infinity or give CAP_IPC_LOCK"
+                "cannot raise the locked-memory limit: {e}; if opening a socket fails, set \
+                 LimitMEMLOCK=infinity or grant CAP_IPC_LOCK"
             );
         }
         let second = interfaces.get(1).map(Interface::index);
@@ -196,7 +196,9 @@ impl Pool {
         for queue in workers..queues.unwrap_or(workers).min(most) {
             match make(queue, &mut steering) {
                 Ok(worker) => ready.push(worker),
-                Err(e) => tracing::warn!("no worker for a queue that came with the program: {e}"),
+                Err(e) => tracing::warn!(
+                    "cannot start a worker for a queue that the driver added for XDP: {e}"
+                ),
             }
         }
         // Attaching may change the number of queues, too.
@@ -281,7 +283,7 @@ impl Pool {
     pub fn failure(&self) -> Option<String> {
         // Check for a removed interface: its sockets only go idle, and the other interface keeps the workers running.
         if let Some(gone) = self.watches.iter().find_map(Watch::gone) {
-            return Some(format!("the interface {gone} is gone"));
+            return Some(format!("the interface {gone} no longer exists"));
         }
         self.workers.iter().find_map(|w| {
             if let Some(failure) = w.control.failure() {

@@ -104,7 +104,7 @@ impl<C: PacketCore> Worker<C> {
         {
             tracing::warn!(
                 queue = self.queue,
-                "the worker keeps its priority: nice {nice} failed: {e}; \
+                "cannot set the worker's nice value to {nice}: {e}; \
                  CAP_SYS_NICE (or LimitNICE) is needed"
             );
         }
@@ -119,7 +119,10 @@ impl<C: PacketCore> Worker<C> {
             last_ns = now_ns;
             if let Err(error) = self.round(now_ns) {
                 let queue = self.queue;
-                tracing::error!(queue, "the worker ends, its AF_XDP socket failed: {error}");
+                tracing::error!(
+                    queue,
+                    "the worker stopped because its AF_XDP socket failed: {error}"
+                );
                 // Cannot fail: only this thread sets the failure.
                 let _ = self.control.failure.set(format!("queue {queue}: {error}"));
                 return;
@@ -168,7 +171,7 @@ impl<C: PacketCore> Worker<C> {
             let _ = sys::set_thread_preempts(!gathers);
         }
         if received > 0 {
-            return Ok(()); // There may be more; an empty round is cheaper than a system call.
+            return Ok(()); // There may be more; an empty iteration is cheaper than a system call.
         }
         let patience = if left || self.core.waiting() { BUSY_WAIT_MS } else { IDLE_WAIT_MS };
         add(&self.control.counters.waits, 1);
@@ -208,7 +211,7 @@ impl<C: PacketCore> Worker<C> {
         match self.ports.iter().find_map(|port| port.socket.take_error()) {
             Some(error) => Err(error),
             None if ready.failed => {
-                Err(io::Error::other("poll() reports an error without a number"))
+                Err(io::Error::other("poll() reported an error, but the socket has no error code"))
             }
             None => Ok(()),
         }

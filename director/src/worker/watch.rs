@@ -18,8 +18,8 @@ const TRIAL: Duration = Duration::from_millis(10);
 
 /// Why the fast lane is closed when the driver does not send. It does not reopen by itself: the only test of the driver
 /// is to forward clients' packets again, and each failed test would lose some.
-const UNSENT: &str = "the driver does not send what the XDP program forwards (the other end of a veth device needs \
-                      `ethtool -K ... gro on`); correct that, then restart holdfastd to reopen the fast lane";
+const UNSENT: &str = "the driver does not send the packets that the XDP program forwards (the other end of a veth \
+    device needs `ethtool -K ... gro on`); correct that, then restart holdfastd to reopen the fast lane";
 
 /// Tracks the fast lane's packets that the driver did not send, from two counters that are not read atomically.
 #[derive(Default)]
@@ -162,7 +162,11 @@ mod tests {
     fn driver_that_sends_nothing_is_detected() {
         assert_eq!(judged(&[(Some(7), 0), (Some(17), 10)]), (vec![false, true], 10));
         assert_eq!(judged(&[(Some(7), 0), (Some(9), 10)]), (vec![false, false], 2));
-        assert_eq!(judged(&[(None, 0), (None, 10)]), (vec![false, false], 0), "it does not count");
+        assert_eq!(
+            judged(&[(None, 0), (None, 10)]),
+            (vec![false, false], 0),
+            "the driver has no error counter"
+        );
     }
 
     #[test]

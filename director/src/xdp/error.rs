@@ -7,8 +7,8 @@ use std::io;
 pub enum XdpError {
     /// There is no such interface in this network namespace.
     #[error(
-        "interface `{interface}`: there is none of this name in this network namespace; \
-         `ip -br link` lists them, the node file's `interface` names it"
+        "interface `{interface}` does not exist in this network namespace; \
+         set `interface` in the node file to one that `ip -br link` lists"
     )]
     NoInterface {
         /// The interface.
@@ -16,8 +16,8 @@ pub enum XdpError {
     },
     /// The interface is down.
     #[error(
-        "interface `{interface}` is down, an AF_XDP socket cannot be bound to it; \
-         `ip link set {interface} up`"
+        "interface `{interface}` is down, so an AF_XDP socket cannot be bound to it; \
+         run `ip link set {interface} up`"
     )]
     InterfaceDown {
         /// The interface.
@@ -31,8 +31,8 @@ pub enum XdpError {
     },
     /// Two interfaces have the same MAC address.
     #[error(
-        "interfaces `{interface}` and `{other}` have the same MAC address, so nobody could tell which one a packet \
-         leaves by; give one of them another with `ip link set {interface} address`"
+        "interfaces `{interface}` and `{other}` have the same MAC address, but the source MAC address selects a \
+         packet's outgoing interface; change one with `ip link set {interface} address`"
     )]
     SameStation {
         /// The second interface.
@@ -43,7 +43,7 @@ pub enum XdpError {
     /// Fewer receive queues than workers.
     #[error(
         "interface `{interface}` has {has} queue(s) to receive and send on, but {wanted} worker(s) are configured; \
-         lower `workers` in the node file, or raise the queues with \
+         lower `workers` in the node file, or add queues with \
          `ethtool -L {interface} combined {wanted}`"
     )]
     TooFewQueues {
@@ -55,7 +55,9 @@ pub enum XdpError {
         wanted: u32,
     },
     /// The number of workers is out of range.
-    #[error("{workers} workers: between 1 and {most} are possible; see `workers` in the node file")]
+    #[error(
+        "{workers} workers are configured, but `workers` in the node file must be between 1 and {most}"
+    )]
     WorkerCount {
         /// The workers that were configured.
         workers: u32,
@@ -64,8 +66,8 @@ pub enum XdpError {
     },
     /// The interface's MTU is too large.
     #[error(
-        "interface `{interface}` has an MTU of {mtu}, the largest possible one is {most}; \
-         `ip link set {interface} mtu {most}` (or less)"
+        "interface `{interface}` has an MTU of {mtu}, but the maximum is {most}; \
+         run `ip link set {interface} mtu {most}` (or use a smaller value)"
     )]
     MtuTooLarge {
         /// The interface.
@@ -87,9 +89,9 @@ pub enum XdpError {
     },
     /// Another XDP program is attached.
     #[error(
-        "interface `{interface}` has an XDP program of somebody else (or of a daemon that still runs); \
-         `ip -details link show {interface}` names it, `ip link set {interface} xdp off` removes \
-         one that is not held by a process"
+        "interface `{interface}` already has an XDP program, from other software or a daemon that is still running; \
+         `ip -details link show {interface}` shows it, and `ip link set {interface} xdp off` removes it \
+         unless a process holds it"
     )]
     Occupied {
         /// The interface.
@@ -120,7 +122,7 @@ pub enum XdpError {
         reason: String,
     },
     /// More VIPs and LIPs than the program's map holds.
-    #[error("{wanted} VIPs and LIPs, but the XDP program holds {most} at the most")]
+    #[error("{wanted} VIPs and LIPs, but the XDP program supports at most {most}")]
     TooManyAddresses {
         /// VIPs and LIPs together.
         wanted: usize,
@@ -138,7 +140,7 @@ pub enum XdpError {
         source: io::Error,
     },
     /// Packet memory could not be allocated.
-    #[error("packet memory of {bytes} bytes: {source}")]
+    #[error("cannot allocate {bytes} bytes of packet memory: {source}")]
     Memory {
         /// The requested size.
         bytes: usize,
@@ -163,7 +165,7 @@ fn remedy(error: &io::Error) -> String {
         Some(libc::EPERM | libc::EACCES) => format!("; {REMEDY_PRIVILEGE}"),
         Some(libc::EBUSY) => "; another process holds this queue: is a holdfastd running?".into(),
         Some(libc::ENOBUFS | libc::ENOMEM) => {
-            "; raise the memlock limit (LimitMEMLOCK=infinity) or give CAP_IPC_LOCK".into()
+            "; raise the memlock limit (LimitMEMLOCK=infinity) or grant CAP_IPC_LOCK".into()
         }
         Some(libc::EAFNOSUPPORT) => "; this kernel lacks AF_XDP (CONFIG_XDP_SOCKETS)".into(),
         _ => String::new(),

@@ -1,4 +1,4 @@
-//! The few ethtool requests that are needed, by ioctl. linux/ethtool.h, linux/sockios.h.
+//! Reads and changes interface settings with ioctl requests (linux/ethtool.h, linux/sockios.h).
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -66,7 +66,7 @@ pub(super) fn control_socket() -> io::Result<Arc<OwnedFd>> {
 }
 
 impl Request {
-    /// For the interface `name` of the control socket's network namespace.
+    /// Prepares requests about the interface `name` in the control socket's network namespace.
     pub(super) fn new(control: &Arc<OwnedFd>, name: &str) -> io::Result<Request> {
         if name.len() >= libc::IFNAMSIZ || name.is_empty() || name.contains('\0') {
             return Err(io::Error::from_raw_os_error(libc::ENODEV));

@@ -182,7 +182,7 @@ impl Interface {
         }
         for (offload, switch, harm) in [
             (Offload::Merge, "lro", "merged packets are dropped"),
-            (Offload::Untag, "rxvlan", "packets of a VLAN for a VIP are answered outside of it"),
+            (Offload::Untag, "rxvlan", "VLAN packets for a VIP are answered without their tag"),
         ] {
             self.turn_off(&mut changed, offload, switch, harm);
         }
@@ -191,7 +191,7 @@ impl Interface {
 
     fn turn_off(&self, changed: &mut Changed, offload: Offload, switch: &str, harm: &str) {
         // A driver that lacks the offload reports it as off. If the query fails, assume that it has none.
-        if !matches!(self.ask("asking for offloads", |r| r.has(offload)), Ok(true)) {
+        if !matches!(self.ask("reading its offloads", |r| r.has(offload)), Ok(true)) {
             return;
         }
         match self.ask("turning an offload off", |r| r.set(offload, false)) {
@@ -210,12 +210,12 @@ impl Interface {
         let warn = |e: XdpError| {
             tracing::warn!(
                 interface = self.name,
-                "{e}; merged packets are dropped in SKB mode, bulk TCP would crawl: turn it off with \
+                "{e}; merged packets are dropped in SKB mode, which slows bulk TCP severely: disable GRO with \
                  `ethtool -K {} gro off`",
                 self.name
             );
         };
-        match self.ask("asking for GRO", Request::gro) {
+        match self.ask("reading its GRO setting", Request::gro) {
             Ok(false) => {}
             Ok(true) => match self.ask("turning GRO off", |r| r.set_gro(false)) {
                 Ok(()) => changed.gro = true,
@@ -227,7 +227,8 @@ impl Interface {
 
     /// Re-enables the features that were disabled.
     pub(super) fn restore(&self, changed: &Changed) {
-        let say = |e: XdpError| tracing::warn!("left off on `{}`: {e}", self.name);
+        let say =
+            |e: XdpError| tracing::warn!("an offload of `{}` remains disabled: {e}", self.name);
         if changed.gro {
             let _ = self.ask("turning GRO on again", |r| r.set_gro(true)).map_err(say);
         }
@@ -239,8 +240,8 @@ impl Interface {
 
     /// Whether received packets may be merged (GRO or LRO).
     pub fn merges(&self) -> Result<bool, XdpError> {
-        let gro = self.ask("asking for GRO", Request::gro)?;
-        Ok(gro || self.ask("asking for LRO", |r| r.has(Offload::Merge)).unwrap_or(false))
+        let gro = self.ask("reading its GRO setting", Request::gro)?;
+        Ok(gro || self.ask("reading its LRO setting", |r| r.has(Offload::Merge)).unwrap_or(false))
     }
 }
 

@@ -66,7 +66,7 @@ impl<T: Copy> Cursor<T> {
     ) -> io::Result<Cursor<T>> {
         let outside = || io::Error::other("the ring's layout does not fit its memory");
         if !size.is_power_of_two() {
-            return Err(io::Error::other("the ring's size is no power of two"));
+            return Err(io::Error::other("the ring's size is not a power of two"));
         }
         let mut cursor = Cursor {
             producer: memory.at(layout.producer, 1).ok_or_else(outside)?,
@@ -160,7 +160,7 @@ impl<T: Copy> Cursor<T> {
     }
 }
 
-/// Free chunks on their way to the kernel, by address.
+/// The addresses of free chunks that the kernel may receive into.
 #[derive(Debug)]
 pub(crate) struct FillRing(Cursor<u64>);
 
@@ -275,7 +275,7 @@ pub(crate) mod testing {
         let bytes = LAYOUT.entries + size as usize * size_of::<T>();
         let mapping = Mapping::anonymous(bytes).expect("memory for a ring");
         let set = |offset: usize, value: u32| {
-            let word = mapping.at::<AtomicU32>(offset, 1).expect("inside");
+            let word = mapping.at::<AtomicU32>(offset, 1).expect("the offset is in bounds");
             // SAFETY: aligned, inside the mapping, and not shared yet.
             unsafe { word.as_ref() }.store(value, Ordering::Relaxed);
         };
@@ -317,7 +317,8 @@ pub(crate) mod testing {
     /// Both ends of a ring of `size` entries whose indices begin at `start`.
     pub(crate) fn pair<T: Copy>(size: u32, start: u32) -> (Producer<T>, Consumer<T>) {
         let memory = memory::<T>(size, start);
-        let end = |produces| Cursor::new(memory.clone(), LAYOUT, size, produces).expect("fits");
+        let end =
+            |produces| Cursor::new(memory.clone(), LAYOUT, size, produces).expect("valid layout");
         (Producer(end(true)), Consumer(end(false)))
     }
 

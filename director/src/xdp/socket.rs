@@ -109,7 +109,9 @@ impl Socket {
         let rings = socket.map_rings(config, umem, chunks).map_err(failed("mapping its rings"))?;
         let in_pieces = config.room.in_pieces();
         let what = match in_pieces {
-            true => "binding it for packets of several pieces (Linux 6.6 can, or lower the MTU)",
+            true => {
+                "binding it for multi-buffer packets (use Linux 6.6 or later, or lower the MTU)"
+            }
             false => "binding it",
         };
         socket.bind_patiently(interface, in_pieces).map_err(failed(what))?;
@@ -132,11 +134,11 @@ impl Socket {
         socket.register(&umem).map_err(failed("registering packet memory (XDP_UMEM_REG)"))?;
         let entries = config.ring_entries();
         for (option, size, what) in [
-            (libc::XDP_UMEM_FILL_RING, entries, "making the fill ring"),
+            (libc::XDP_UMEM_FILL_RING, entries, "creating the fill ring"),
             // One entry per chunk, so that the completion ring can never be full.
-            (libc::XDP_UMEM_COMPLETION_RING, config.chunks, "making the completion ring"),
-            (libc::XDP_RX_RING, entries, "making the receive ring"),
-            (libc::XDP_TX_RING, entries, "making the transmit ring"),
+            (libc::XDP_UMEM_COMPLETION_RING, config.chunks, "creating the completion ring"),
+            (libc::XDP_RX_RING, entries, "creating the receive ring"),
+            (libc::XDP_TX_RING, entries, "creating the transmit ring"),
         ] {
             socket.set(libc::SOL_XDP, option, &size).map_err(failed(what))?;
         }
@@ -205,7 +207,7 @@ impl Socket {
         if length as usize == size_of::<T>() {
             Ok(value)
         } else {
-            Err(io::Error::other("the kernel is too old: it answers in a shorter form"))
+            Err(io::Error::other("the kernel is too old: it returned a shorter structure"))
         }
     }
 
@@ -219,10 +221,7 @@ impl Socket {
             tracing::debug!(queue = self.queue, "the send buffer keeps its default size");
         }
         if self.set(libc::SOL_XDP, XDP_MAX_TX_SKB_BUDGET, &TX_BUDGET).is_err() {
-            tracing::debug!(
-                queue = self.queue,
-                "this kernel sends 32 packets a wake-up at the most"
-            );
+            tracing::debug!(queue = self.queue, "this kernel sends at most 32 packets per wake-up");
         }
     }
 

@@ -130,7 +130,7 @@ impl Steering {
         // BPF has no memory barriers, so the program reads flow entries without them. That is safe only on x86-64.
         if !cfg!(target_arch = "x86_64") {
             let steering = load(sessions, false)?;
-            steering.fast_lane.close("there is none for this kind of processor yet");
+            steering.fast_lane.close("it is not supported on this CPU architecture yet");
             return Ok(steering);
         }
         // A kernel that rejects the fast lane, or has no memory for it, may accept the program without it.
@@ -139,10 +139,10 @@ impl Steering {
             Err(error) => error,
         };
         let steering = load(sessions, false).or_else(|_| load(0, false))?;
-        tracing::warn!(%error, "the kernel does not take the XDP program with the fast lane");
-        steering
-            .fast_lane
-            .close("the kernel refuses it (the log says why; CAP_PERFMON is needed, too)");
+        tracing::warn!(%error, "the kernel rejected the XDP program with the fast lane enabled");
+        steering.fast_lane.close(
+            "the kernel rejected it (see the log for the reason; it also needs CAP_PERFMON)",
+        );
         Ok(steering)
     }
 
@@ -352,13 +352,11 @@ impl Steering {
         let reason = match mode {
             XdpMode::Native if interface.is_bond() => {
                 let (interface, mode) = (interface.name().to_owned(), "native");
-                let reason = "a bond has no driver that could run it".to_owned();
+                let reason = "a bond does not support native XDP".to_owned();
                 return Err(XdpError::Attach { interface, mode, reason });
             }
-            XdpMode::Skb => "the node file says so".to_owned(),
-            XdpMode::Auto if interface.is_bond() => {
-                "a bond has no driver that could run it".to_owned()
-            }
+            XdpMode::Skb => "the node file selects SKB mode".to_owned(),
+            XdpMode::Auto if interface.is_bond() => "a bond does not support native XDP".to_owned(),
             XdpMode::Native | XdpMode::Auto => match self.attach_as(interface, XdpFlags::Driver) {
                 Ok(()) => return Ok(AttachedMode::Native),
                 Err(XdpError::Attach { reason, .. }) if mode == XdpMode::Auto => reason,
@@ -479,13 +477,15 @@ fn chain(error: &dyn std::error::Error) -> String {
 fn explain(error: &io::Error) -> String {
     match error.raw_os_error() {
         Some(libc::EOPNOTSUPP) => {
-            "the driver has no native XDP, or none with this MTU or these offloads (`dmesg` may say which)".to_owned()
+            "the driver has no native XDP, at least with this MTU and these offloads (see `dmesg`)"
+                .to_owned()
         }
         Some(libc::ERANGE) => {
             "the MTU of the interface (or of its veth peer) is too large for native XDP".to_owned()
         }
         Some(libc::EINVAL) => {
-            "the kernel or the driver refuses it (`dmesg` may say why; Linux 5.9 is the oldest that can)".to_owned()
+            "the kernel or the driver rejected it (see `dmesg`; Linux 5.9 or later is required)"
+                .to_owned()
         }
         Some(libc::EPERM) => "not permitted; CAP_NET_ADMIN and CAP_BPF are needed".to_owned(),
         _ => error.to_string(),

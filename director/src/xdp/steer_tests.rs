@@ -120,7 +120,7 @@ fn cases(six: bool) -> Vec<(&'static str, Vec<u8>, u32)> {
         ("BGP in a VLAN", tagged(&bgp), XDP_PASS),
         ("BGP", bgp, XDP_PASS),
         ("a query in a VLAN", tagged(&query), XDP_DROP),
-        ("a query for another station", [&[2; 6], &query[6..]].concat(), XDP_PASS),
+        ("a query for another MAC address", [&[2; 6], &query[6..]].concat(), XDP_PASS),
         ("a truncated header", query[..33].to_vec(), XDP_DROP),
         ("a query", query, XDP_REDIRECT),
         ("a dnat reply", datagram(BACKEND, CLIENT, (53, 40_000)), XDP_REDIRECT),

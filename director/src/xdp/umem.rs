@@ -30,7 +30,7 @@ impl Umem {
         if let Err(e) = mapping.advise_huge_pages() {
             tracing::warn!(
                 bytes,
-                "no huge pages for the packet memory: {e}; forwarding works, a little slower \
+                "cannot use huge pages for packet memory: {e}; forwarding will be slightly slower \
                  (see /sys/kernel/mm/transparent_hugepage/enabled)"
             );
         }
@@ -59,7 +59,7 @@ impl Umem {
     pub(crate) fn bytes<'a>(&'a self, chunk: &'a mut Chunk) -> &'a mut [u8] {
         let size = self.chunk_bytes as usize;
         let start = chunk.0 as usize * size;
-        assert!(start + size <= self.mapping.length(), "a chunk of another memory");
+        assert!(start + size <= self.mapping.length(), "the chunk belongs to another UMEM");
         // SAFETY: the range lies inside the mapping (asserted), which lives as long as `self`. The
         // chunk is exclusively borrowed and the only one of its index (module documentation), and
         // the kernel does not have it, since lending consumes the chunk. Chunks never leave the

@@ -6,7 +6,8 @@ use aya::{Ebpf, EbpfLoader};
 use super::*;
 use crate::xdp::share;
 
-static PROGRAM: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/lane_bench.bpf.o"));
+static PROGRAM: &[u8] =
+    aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/fast_lane_bench.bpf.o"));
 
 /// The number of repetitions averaged for one measurement.
 const TIMES: u32 = 2_000_000;
@@ -14,7 +15,7 @@ const TIMES: u32 = 2_000_000;
 /// An arbitrary hash key.
 const KEY: [u32; 4] = [0x9e37_79b9, 0x7f4a_7c15, 0x85eb_ca6b, 0xc2b2_ae35];
 
-/// The key of direction `side` of session `n`. Must match `make` in `bpf/lane_bench.bpf.c`.
+/// The key of direction `side` of session `n`. Must match `build_packet` in `bpf/fast_lane_bench.bpf.c`.
 fn packet_key(n: u32, side: usize) -> FlowKey {
     let (source, destination) = [(0x0a00_0000, 0xcb00_710a), (0x0b00_0000, 0xc633_6401)][side];
     let address = |number: u32| Addr::from_v4_octets(number.to_be_bytes());
@@ -84,7 +85,7 @@ fn ns_a_packet() {
         rounds.sort_by_key(|[made, forwarded]| forwarded.saturating_sub(*made));
         let [made, forwarded] = rounds[2];
         println!(
-            "sessions={sessions} ns_per_packet={} (of {forwarded}, {made} to make it)",
+            "sessions={sessions} ns_per_packet={} (of {forwarded}, {made} to build the packet)",
             forwarded.saturating_sub(made)
         );
     }

@@ -39,7 +39,7 @@ fn lane_for(frame_bytes: u32, start: u32) -> (Lane, Kernel, Arc<IoCounters>) {
 }
 
 impl Kernel {
-    /// Receives a packet of `length` bytes, if there is a chunk for it.
+    /// Receives a packet of `length` bytes, if there is the fill ring has a chunk.
     fn deliver(&mut self, length: u32) -> bool {
         if self.rx.outstanding() == CHUNKS / 2 {
             return false;
@@ -53,7 +53,7 @@ impl Kernel {
 
     /// Receives one buffer of a packet.
     fn deliver_piece(&mut self, lane: &Lane, piece: &[u8], options: u32) {
-        let address = self.fill.pop().expect("a chunk for it") + 256;
+        let address = self.fill.pop().expect("the fill ring has a chunk") + 256;
         self.fill.release();
         lane.umem.kernel_writes(address, piece);
         assert!(self.rx.push(Descriptor { address, length: piece.len() as u32, options }));
@@ -114,7 +114,7 @@ impl PacketCore for Even {
 }
 
 fn never() -> io::Result<()> {
-    panic!("the kernel is told to send although there is nothing")
+    panic!("the kernel was woken although the transmit ring is empty")
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn frame_is_sent_from_its_receive_chunk() {
     let sent = kernel.sent(9);
     assert_eq!(sent.len(), 1);
     assert_eq!((sent[0].length, sent[0].address % u64::from(CHUNK_BYTES)), (58, 256));
-    assert!(!lane.flush(never), "all was taken");
+    assert!(!lane.flush(never), "the kernel consumed the whole ring");
     kernel.complete(sent[0].address);
     lane.recycle();
     let now = counters.snapshot();
@@ -223,7 +223,7 @@ fn discarding_empties_the_receive_ring() {
     assert_eq!(lane.forward(0, &mut Even::default(), None), 0);
     assert_eq!(counters.snapshot().stale, u64::from(CHUNKS / 2));
     lane.recycle();
-    assert!(kernel.deliver(60), "the chunks are with the kernel again");
+    assert!(kernel.deliver(60), "the chunks are back in the fill ring");
 }
 
 #[test]

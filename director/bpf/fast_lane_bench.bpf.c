@@ -3,7 +3,7 @@
  * Measures the fast lane's time per packet. Each run builds a packet of a random session and direction.
  * `made` does only that, and `forwarded` also forwards it, so the difference is the cost of the fast lane.
  */
-#include "lane.h"
+#include "fast_lane.h"
 
 char license_text[] SEC("license") = "Dual BSD/GPL";
 
@@ -13,9 +13,9 @@ const volatile __u32 sessions = 1;
 static __u64 random = 0x1234567;
 
 /* Builds a packet whose key matches `packet_key` in director/src/fast_lane/tests/speed.rs. */
-static __always_inline int make(struct xdp_md *ctx)
+static __always_inline int build_packet(struct xdp_md *ctx)
 {
-	struct lane_frame *f = (void *)(long)ctx->data;
+	struct frame_headers *f = (void *)(long)ctx->data;
 	__u32 n, side;
 
 	if ((void *)(f + 1) > (void *)(long)ctx->data_end)
@@ -31,21 +31,21 @@ static __always_inline int make(struct xdp_md *ctx)
 	f->ports[1] = hf_htons(443);
 	f->ttl = 64;
 	f->checksum = 0;
-	f->checksum = ~folded((__u64)*(__u32 *)&f->version_ihl + WORD32(&f->id) + WORD32(&f->ttl) + WORD32(f->source) +
-			      WORD32(f->destination));
+	f->checksum = ~fold_checksum((__u64)*(__u32 *)&f->version_ihl + WORD32(&f->id) + WORD32(&f->ttl) +
+				     WORD32(f->source) + WORD32(f->destination));
 	return 1;
 }
 
 SEC("xdp")
 int made(struct xdp_md *ctx)
 {
-	return make(ctx) ? XDP_TX : XDP_ABORTED;
+	return build_packet(ctx) ? XDP_TX : XDP_ABORTED;
 }
 
 SEC("xdp")
 int forwarded(struct xdp_md *ctx)
 {
-	struct left up = {};
+	struct pass_info pass = {};
 
-	return make(ctx) ? fast_lane(ctx, &up) : XDP_ABORTED;
+	return build_packet(ctx) ? fast_lane(ctx, &pass) : XDP_ABORTED;
 }
