@@ -14,29 +14,34 @@ pub enum Status {
 /// Reads the status of a response. Interim responses (RFC 9110, section 15.2) are skipped, unless one has the
 /// `wanted` status.
 pub fn status(answer: &[u8], wanted: Option<u16>) -> Status {
-    let mut lines = answer.split_inclusive(|b| *b == b'\n');
+    let mut config = httparse::ParserConfig::default();
+    config
+        .allow_multiple_spaces_in_response_status_delimiters(true)
+        .ignore_invalid_headers_in_responses(true);
+    // Every header ends a line, so the parser cannot run out of space.
+    let line_count = answer.iter().filter(|byte| **byte == b'\n').count();
+    let mut headers = vec![httparse::EMPTY_HEADER; line_count];
+    let mut rest = answer;
     loop {
-        let Some(line) = lines.next().filter(|line| line.ends_with(b"\n")) else {
-            return Status::Incomplete;
-        };
-        let Some(status) = of_line(line) else { return Status::NotHttp };
-        // After 101 the connection switches to another protocol, so no final response follows.
-        if !(100..200).contains(&status) || status == 101 || Some(status) == wanted {
-            return Status::Is(status);
+        let mut response = httparse::Response::new(&mut headers);
+        let parsed = config.parse_response(&mut response, rest);
+        // `reason` is set as soon as the status line is complete, whatever follows it.
+        if let (Some(code), Some(_)) = (response.code, response.reason)
+            && (!is_interim(code) || Some(code) == wanted)
+        {
+            return Status::Is(code);
         }
-        loop {
-            match lines.next() {
-                Some(b"\r\n" | b"\n") => break,
-                Some(_) => {}
-                None => return Status::Incomplete,
-            }
+        match parsed {
+            Ok(httparse::Status::Complete(length)) => rest = &rest[length..],
+            Ok(httparse::Status::Partial) => return Status::Incomplete,
+            Err(_) => return Status::NotHttp,
         }
     }
 }
 
-fn of_line(line: &[u8]) -> Option<u16> {
-    let line = String::from_utf8_lossy(line);
-    line.strip_prefix("HTTP/1.")?.split_whitespace().nth(1)?.parse().ok()
+/// Whether a final response follows this status. After 101 none does: the connection switches to another protocol.
+fn is_interim(code: u16) -> bool {
+    (100..200).contains(&code) && code != 101
 }
 
 #[cfg(test)]
@@ -53,6 +58,10 @@ mod tests {
             ("HTTP/1.1 200 O", Incomplete),
             ("HTTP/1.1 200 OK\r\n", Is(200)),
             ("HTTP/1.0 302\n", Is(302)),
+            ("HTTP/1.1  200  OK\r\n", Is(200)),
+            ("HTTP/1.1 200 \r\n", Is(200)),
+            ("HTTP/1.1 200 OK\r\nnot a header\0", Is(200)),
+            ("HTTP/1.1 100 Continue\r\nnot a header\r\n\r\nHTTP/1.1 200 OK\r\n", Is(200)),
             ("HTTP/1.1 100 Continue\r\n", Incomplete),
             ("HTTP/1.1 100 Continue\r\n\r\n", Incomplete),
             (
@@ -73,6 +82,13 @@ mod tests {
     fn wanted_interim_status_is_accepted() {
         assert_eq!(status(b"HTTP/1.1 103 Early Hints\r\n", Some(103)), Is(103));
         assert_eq!(status(b"HTTP/1.1 103 Early Hints\r\n", Some(200)), Incomplete);
+    }
+
+    #[test]
+    fn interim_response_may_have_many_headers() {
+        let links = "Link: a\r\n".repeat(1_000);
+        let response = format!("HTTP/1.1 103 Early Hints\r\n{links}\r\nHTTP/1.1 200 OK\r\n");
+        assert_eq!(status(response.as_bytes(), None), Is(200));
     }
 
     proptest! {
