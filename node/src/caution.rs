@@ -57,7 +57,8 @@ pub async fn run(node: Arc<Node>) {
             if confine != confined {
                 tracing::info!(
                     confine,
-                    "local ports are confined to one half: the end before was unclean, or is not known"
+                    "local port confinement changed: only half of the ports are used for a while after an unclean \
+                     or unknown shutdown"
                 );
                 forwarder.set_confined_ports(confine);
                 confined = confine;

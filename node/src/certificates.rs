@@ -49,16 +49,16 @@ pub fn warnings(certificates: &[CertificateStatus]) -> Vec<String> {
 
 fn warning(certificate: &CertificateStatus) -> String {
     let ends = match certificate.ends_in_s {
-        left if left < 0 => format!("ended {} days ago", -left / DAY_S),
-        left => format!("ends in {} days", left / DAY_S),
+        left if left < 0 => format!("expired {} days ago", -left / DAY_S),
+        left => format!("expires in {} days", left / DAY_S),
     };
     match &certificate.director {
         None => format!(
-            "the certificate of the CA {ends}: `holdfast cluster rotate-ca` makes a new one"
+            "the certificate of the CA {ends}: `holdfast cluster rotate-ca` creates a new one"
         ),
         Some(name) => {
             format!(
-                "the certificate of {name} {ends}, and {name} has not renewed it: its log says why"
+                "the certificate of {name} {ends}, and {name} has not renewed it: see its log for the reason"
             )
         }
     }
@@ -77,7 +77,7 @@ mod tests {
         assert!(warnings(&[of(None, 31), of(Some("d1"), 60)]).is_empty());
         let said = warnings(&[of(None, 29), of(Some("d1"), 60), of(Some("d2"), -3)]);
         assert_eq!(said.len(), 2, "{said:?}");
-        assert!(said[0].contains("CA ends in 29 days") && said[0].contains("rotate-ca"));
-        assert!(said[1].contains("d2 ended 3 days ago"), "{said:?}");
+        assert!(said[0].contains("CA expires in 29 days") && said[0].contains("rotate-ca"));
+        assert!(said[1].contains("d2 expired 3 days ago"), "{said:?}");
     }
 }

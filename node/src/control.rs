@@ -10,7 +10,7 @@ use crate::node::Node;
 use crate::os;
 use crate::shm::SharedPage;
 
-/// Time between two beats.
+/// Interval between heartbeats.
 const BEAT: Duration = Duration::from_millis(5);
 
 /// After a gap this long (ms), the other directors have carried on without this one.
@@ -49,7 +49,7 @@ pub fn start(
     let until = over.clone();
     let thread = std::thread::Builder::new().name("hf-control".to_owned()).spawn(move || {
         if let Err(error) = os::realtime_priority(PRIORITY) {
-            tracing::warn!(%error, "the heartbeat has no real-time priority: give CAP_SYS_NICE");
+            tracing::warn!(%error, "the heartbeat has no real-time priority: grant CAP_SYS_NICE");
             // Best effort; the warning above names the missing capability.
             let _ = os::nice_thread(-10);
         }
@@ -87,7 +87,10 @@ pub fn start(
 pub fn stalled(node: &Node, gap_ms: u64) {
     if node.guard.as_ref().is_some_and(|guard| guard.is_alone()) {
         node.counters.stalls.fetch_add(1, Ordering::Relaxed);
-        tracing::warn!(gap_ms, "this director was stalled, and goes on: there is no other one");
+        tracing::warn!(
+            gap_ms,
+            "this director was stalled; it keeps its routes because it is the only director"
+        );
         return;
     }
     if let Some(forwarder) = node.forwarder.get() {
@@ -98,7 +101,7 @@ pub fn stalled(node: &Node, gap_ms: u64) {
     }
     node.counters.stalls.fetch_add(1, Ordering::Relaxed);
     node.stalled.store(true, Ordering::Release);
-    tracing::warn!(gap_ms, "this director was stalled: it withdraws and comes back like a joiner");
+    tracing::warn!(gap_ms, "this director was stalled; withdrawing its routes and rejoining");
 }
 
 #[cfg(test)]

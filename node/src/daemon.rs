@@ -72,9 +72,7 @@ fn outlive_hangups() -> anyhow::Result<()> {
     let mut hangups = signal(SignalKind::hangup())?;
     tokio::spawn(async move {
         while hangups.recv().await.is_some() {
-            tracing::warn!(
-                "SIGHUP changes nothing: the node file is read only when the daemon starts"
-            );
+            tracing::warn!("SIGHUP is ignored: the node file is read only when the daemon starts");
         }
     });
     Ok(())
@@ -103,13 +101,15 @@ async fn serve(
                 node.store.join(&token).await.context("joining with the token")?;
                 tracing::info!("joined the cluster");
             }
-            Phase::Member => tracing::info!("a member already: the join token is not used"),
+            Phase::Member => {
+                tracing::info!("already a member of a cluster; ignoring the join token")
+            }
         }
     }
     // Without a service manager there is nothing to notify.
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
-    tracing::info!(director = node.spec.id, phase = ?node.store.phase(), "holdfastd runs");
-    let announcing = essential(node, "the announcing", &fail);
+    tracing::info!(director = node.spec.id, phase = ?node.store.phase(), "holdfastd is running");
+    let announcing = essential(node, "the announcer", &fail);
     let serving = serve_when_member(node.clone(), fail);
     running.announcer = Some(tokio::spawn(async move {
         let _essential = announcing;
@@ -226,11 +226,11 @@ async fn start_services(
             facts::bind(address).await.with_context(|| format!("backends' address {address}"))?;
         tokio::spawn(facts::run(listener, node.clone()));
     }
-    essential(node, "the checking of backends", fail).spawn(health::run(node.clone()));
-    essential(node, "the telling of summaries", fail).spawn(summary::run(node.clone()));
-    essential(node, "the watch over planned changes", fail).spawn(planned::run(node.clone()));
-    essential(node, "the quarantine of addresses", fail).spawn(quarantine::run(node.clone()));
-    essential(node, "the watch over the format", fail).spawn(format::run(node.clone()));
+    essential(node, "the health checker", fail).spawn(health::run(node.clone()));
+    essential(node, "the summary broadcaster", fail).spawn(summary::run(node.clone()));
+    essential(node, "the planned-change monitor", fail).spawn(planned::run(node.clone()));
+    essential(node, "the LIP quarantine task", fail).spawn(quarantine::run(node.clone()));
+    essential(node, "the format monitor", fail).spawn(format::run(node.clone()));
     tokio::spawn(remembered::run(node.clone()));
     tokio::spawn(readiness::watch_rules(node.clone()));
     let watched = node.clone();
@@ -258,7 +258,7 @@ async fn watch(node: Arc<Node>, fail: mpsc::Sender<anyhow::Error>) {
         tokio::time::sleep(Duration::from_millis(200)).await;
         let worker = node.forwarder.get().and_then(Forwarder::failure);
         let failure = match worker {
-            Some(why) => Some(anyhow::anyhow!("a worker has ended: {why}")),
+            Some(why) => Some(anyhow::anyhow!("a worker terminated: {why}")),
             None => node.store.failure().map(anyhow::Error::msg),
         };
         if let Some(failure) = failure {
@@ -289,7 +289,7 @@ async fn start_forwarder(
             break (cluster, me, incarnation);
         }
         if node.withdrawing.load(Ordering::Relaxed) {
-            bail!("stopped before it was a member");
+            bail!("stopped before joining a cluster");
         }
         tokio::select! {
             _ = changed.changed() => {}
@@ -335,15 +335,21 @@ async fn start_forwarder(
         Ok(())
     });
     started.await??;
-    tracing::info!(%me, incarnation, interface = node.spec.interface, second = node.spec.second_interface, "the packet forwarder runs");
-    essential(node, "the building of tables", fail).spawn(tables::run(node.clone()));
-    essential(node, "the caution after changes", fail).spawn(caution::run(node.clone()));
-    let (swept, walking) = (node.clone(), essential(node, "the walk over the sessions", fail));
+    tracing::info!(
+        %me,
+        incarnation,
+        interface = node.spec.interface,
+        second = node.spec.second_interface,
+        "the packet forwarder is running"
+    );
+    essential(node, "the forwarding table builder", fail).spawn(tables::run(node.clone()));
+    essential(node, "the precautions task", fail).spawn(caution::run(node.clone()));
+    let (swept, walking) = (node.clone(), essential(node, "the session sweep", fail));
     std::thread::Builder::new().name("hf-sweep".to_owned()).spawn(move || {
         let _essential = walking;
         sweep::run(&swept);
     })?;
-    let (told, telling) = (node.clone(), essential(node, "the telling of new sessions", fail));
+    let (told, telling) = (node.clone(), essential(node, "the session registration thread", fail));
     let misses = Misses::new(node.clone());
     std::thread::Builder::new().name("hf-young".to_owned()).spawn(move || {
         let _essential = telling;
@@ -378,13 +384,13 @@ async fn replicate_all(node: &Node, longest: Duration) {
             Ok(left) if Instant::now() >= deadline => {
                 tracing::warn!(
                     left,
-                    "sessions that only this director knew could not be replicated"
+                    "some sessions that exist only on this director could not be replicated"
                 );
                 return;
             }
             Ok(_) => {}
             Err(error) => {
-                tracing::warn!(%error, "it is not known which sessions only this director knew");
+                tracing::warn!(%error, "cannot count the unreplicated sessions");
                 return;
             }
         }
@@ -393,7 +399,7 @@ async fn replicate_all(node: &Node, longest: Duration) {
     // In a two-director cluster only one director votes, so its committed entries exist nowhere else until the
     // other director has applied them.
     if let Err(error) = node.store.applied_everywhere(REPLICATION).await {
-        tracing::warn!(%error, "the others may not have all that this director knew");
+        tracing::warn!(%error, "the other directors may not have applied all of this director's sessions");
     }
 }
 

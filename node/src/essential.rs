@@ -37,7 +37,7 @@ impl Drop for Essential {
     fn drop(&mut self) {
         if !(self.stopping)() {
             // If the channel is full, another failure is already stopping the daemon.
-            let _ = self.fail.try_send(anyhow::anyhow!("{} has ended by itself", self.what));
+            let _ = self.fail.try_send(anyhow::anyhow!("{} terminated unexpectedly", self.what));
         }
     }
 }
@@ -53,7 +53,7 @@ mod tests {
         Essential::new("two", || false, fail.clone()).spawn(async { panic!("provoked") });
         drop(fail);
         let told = failures.recv().await.map(|e| e.to_string());
-        assert_eq!(told.as_deref(), Some("two has ended by itself"));
+        assert_eq!(told.as_deref(), Some("two terminated unexpectedly"));
         assert!(failures.recv().await.is_none(), "nothing else failed");
     }
 }

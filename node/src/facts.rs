@@ -95,7 +95,7 @@ async fn greet(listener: TcpListener, node: Arc<Node>, ready: mpsc::Sender<Greet
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "a backend cannot be answered");
+                tracing::warn!(%error, "cannot accept a backend's connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
@@ -108,7 +108,7 @@ async fn greet(listener: TcpListener, node: Arc<Node>, ready: mpsc::Sender<Greet
             made = match config(&node) {
                 Ok(config) => Some((cluster.ca_certificate.clone(), Instant::now(), config)),
                 Err(error) => {
-                    tracing::error!(%error, "backends cannot be answered");
+                    tracing::error!(%error, "cannot configure TLS for the backend-facts server");
                     continue;
                 }
             };
@@ -120,7 +120,7 @@ async fn greet(listener: TcpListener, node: Arc<Node>, ready: mpsc::Sender<Greet
                 // Sending fails only if the server has stopped.
                 Ok(Ok(stream)) => drop(ready.send((stream, from)).await),
                 Ok(Err(error)) => tracing::debug!(%from, %error, "not a backend of this cluster"),
-                Err(_) => tracing::debug!(%from, "too slow"),
+                Err(_) => tracing::debug!(%from, "the TLS handshake timed out"),
             }
             drop(permit);
         });

@@ -78,14 +78,17 @@ pub fn status(node: &Node, cluster: &ClusterState) -> FormatStatus {
     if cluster.format < Format::NEWEST {
         for member in cluster.members.values() {
             match reads(node, member.id) {
-                None => waits_for.push(format!("{} does not say what it reads", member.name)),
+                None => waits_for
+                    .push(format!("{} has not reported which formats it supports", member.name)),
                 Some(format) if format < Format::NEWEST => {
                     waits_for.push(format!("{} reads up to format {format}", member.name));
                 }
                 Some(_) => {}
             }
         }
-        waits_for.extend(holders(node, cluster).iter().map(|name| format!("{name} holds it back")));
+        waits_for.extend(
+            holders(node, cluster).iter().map(|name| format!("{name} has a hold on the format")),
+        );
     }
     FormatStatus { in_use: cluster.format, newest: Format::NEWEST, waits_for }
 }
@@ -102,10 +105,10 @@ pub async fn run(node: Arc<Node>) {
             continue;
         }
         let Some(to) = ripening.due(&cluster, mono_ms()) else { continue };
-        tracing::info!(%to, "all members read this format: the cluster goes over to it");
+        tracing::info!(%to, "all members support this format; switching the cluster to it");
         let command = ControlCommand::RaiseFormat { to, next_director: cluster.next.director };
         if let Err(error) = node.store.control(command, TICK * 5).await {
-            tracing::warn!(%to, %error, "the cluster does not use the new format yet; tried again");
+            tracing::warn!(%to, %error, "cannot switch to the new format; retrying");
         }
     }
 }

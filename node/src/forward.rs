@@ -201,8 +201,8 @@ impl Forwarder {
         match self.director.mute_workers() {
             0 => {}
             n => problems.push(format!(
-                "{n} receive queues have no queue to send on: stop holdfastd, put all queues of the card to use \
-                 (`ethtool -L`), and give it as many `workers` in the node file"
+                "{n} receive queues have no transmit queue: stop holdfastd, enable all queues of the network card \
+                 (`ethtool -L`), and set `workers` in the node file to that number"
             )),
         }
         problems

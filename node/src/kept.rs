@@ -54,7 +54,7 @@ impl Kept {
         let given = match sd_notify::listen_fds_with_names() {
             Ok(given) => given,
             Err(error) => {
-                tracing::warn!(%error, "what the service manager has kept is not to be understood");
+                tracing::warn!(%error, "cannot read the descriptors passed by the service manager");
                 return Kept { managed, ..Kept::default() };
             }
         };
@@ -99,21 +99,23 @@ impl Kept {
         let taken = former.map(|former| table.take_over(&former?, mono_ms()));
         match taken {
             None if restarted => tracing::info!(
-                "a plain restart: the former daemon handed nothing over, so only replicated \
-                 sessions go on. That is so after a stop or a reboot, without systemd, and in an \
-                 upgrade from a release without a fast lane: drain such directors before you \
-                 restart them"
+                "this is a plain restart: the previous daemon handed over no sessions, so only replicated sessions \
+                 continue. This happens after a stop or a reboot, without systemd, and in an upgrade from a \
+                 release without a fast lane: drain such directors before you restart them"
             ),
             None => {}
-            Some(Ok(0)) => tracing::info!("the former process knew no session that others do not"),
+            Some(Ok(0)) => tracing::info!("the previous process had no unreplicated sessions"),
             Some(Ok(sessions)) => {
-                tracing::info!(sessions, "took over what only the former process knew");
+                tracing::info!(
+                    sessions,
+                    "took over the unreplicated sessions of the previous process"
+                );
             }
             Some(Err(why @ Unusable::Falls)) => {
-                tracing::error!(%why, "begins without the former process's sessions");
+                tracing::error!(%why, "starting without the sessions of the previous process");
             }
             Some(Err(why)) => {
-                tracing::warn!(%why, "the former process's memory is of no use");
+                tracing::warn!(%why, "cannot use the session memory of the previous process");
             }
         }
         self.keep(Item::Sessions, table.memory());

@@ -210,7 +210,7 @@ impl Node {
         match serde_json::from_slice(&answer) {
             Ok(Response::Error(cause)) => Err(odd(cause)),
             Ok(response) => Ok(response),
-            Err(error) => Err(odd(format!("its answer is not understood: {error}"))),
+            Err(error) => Err(odd(format!("cannot parse its response: {error}"))),
         }
     }
 

@@ -96,10 +96,10 @@ pub fn announcement_problem(announcement: Option<&str>) -> &'static str {
     match announcement {
         Some("withdrawn") => "BIRD announces none of its VIPs",
         Some(_) => {
-            "BIRD does not announce all its VIPs at normal preference (a VIP was just added, or the director drains \
-             or has lost contact with the cluster)"
+            "BIRD does not announce all its VIPs at normal preference (a VIP was just added, or the director is \
+             draining or has lost contact with the cluster)"
         }
-        None => "what its BIRD announces is unknown",
+        None => "the state of its BIRD announcements is unknown",
     }
 }
 
@@ -245,10 +245,8 @@ impl PeerCalls for Inbox {
         let node = self.node.get().cloned();
         Box::pin(async move {
             let response = match (node, serde_json::from_slice::<Request>(&request)) {
-                (None, _) => Response::Error("this director is just starting".to_owned()),
-                (_, Err(error)) => {
-                    Response::Error(format!("the question is not understood: {error}"))
-                }
+                (None, _) => Response::Error("this director is still starting".to_owned()),
+                (_, Err(error)) => Response::Error(format!("cannot parse the request: {error}")),
                 (Some(node), Ok(request)) => answer(node, request).await,
             };
             serde_json::to_vec(&response).unwrap_or_default()
@@ -263,7 +261,7 @@ impl PeerCalls for Inbox {
             Ok(Message::Summary(summary)) => node.summaries.put(from, *summary),
             Ok(Message::Outages(report)) => node.outages.put(from, *report),
             // Probably a message from a newer release. Ignore it.
-            Err(error) => tracing::debug!(%from, %error, "message not understood"),
+            Err(error) => tracing::debug!(%from, %error, "cannot parse a peer message"),
         }
     }
 }

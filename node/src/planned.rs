@@ -62,10 +62,10 @@ pub async fn run(node: Arc<Node>) {
             continue;
         }
         for id in overdue {
-            tracing::warn!(id, "a planned change has lasted too long: it ends");
+            tracing::warn!(id, "ending a planned change that has timed out");
             let command = ControlCommand::EndPlanned { id };
             if let Err(error) = node.store.control(command, TICK * 5).await {
-                tracing::warn!(id, %error, "it could not be ended; tried again");
+                tracing::warn!(id, %error, "cannot end the planned change; retrying");
             }
         }
     }
@@ -109,7 +109,7 @@ pub(crate) mod tests {
         let (up, down) = (with_member(false), with_member(true));
         assert!(watch.overdue(&up, 1_000).is_empty());
         assert!(watch.overdue(&down, 20_000).is_empty());
-        assert!(watch.overdue(&up, 29_000).is_empty(), "it came back");
+        assert!(watch.overdue(&up, 29_000).is_empty(), "the director is up again");
         assert!(watch.overdue(&down, 31_000).is_empty());
         assert_eq!(watch.overdue(&down, 41_000), [5]);
         assert!(watch.overdue(&up, 1_000 + MOST_MS - 1).is_empty(), "its own director ends it");

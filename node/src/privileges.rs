@@ -25,7 +25,7 @@ pub fn missing() -> Option<String> {
         return None;
     }
     Some(format!(
-        "holdfastd lacks {}; run it as root, or give it these capabilities and, to be quick in every \
+        "holdfastd lacks {}; run it as root, or give it these capabilities and, to keep it responsive in every \
          situation, CAP_SYS_NICE, CAP_IPC_LOCK and CAP_SYS_RESOURCE",
         lacking.join(", ")
     ))

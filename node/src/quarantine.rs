@@ -52,10 +52,10 @@ pub async fn run(node: Arc<Node>) {
             // A director that does not respond may have unreplicated sessions.
             let sessions = if count.missing.is_empty() { count.total } else { u64::MAX };
             if idle.note(lip, sessions, mono_ms()) {
-                tracing::info!(%lip, "nothing uses this LIP any more: it goes back to the pool");
+                tracing::info!(%lip, "no session uses this LIP any more; returning it to the pool");
                 let command = ControlCommand::ReleaseLip { lip };
                 if let Err(error) = node.store.control(command, TICK).await {
-                    tracing::warn!(%lip, %error, "it could not be given back; tried again");
+                    tracing::warn!(%lip, %error, "cannot return the LIP to the pool; retrying");
                 }
             }
         }

@@ -51,7 +51,7 @@ pub async fn watch_rules(node: Arc<Node>) {
         if let Some(cluster) = node.cluster() {
             let blackholes = wanted(&cluster.vips(), cluster.lips.keys().copied());
             if let Err(error) = rules.fill(&node.netlink, &blackholes).await {
-                tracing::warn!(%error, "blackholes cannot be kept up to date");
+                tracing::warn!(%error, "cannot update the blackhole routes");
             }
             let problems = match rules.missing(&node.netlink, &blackholes).await {
                 Ok(missing) => missing,

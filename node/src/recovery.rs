@@ -46,7 +46,7 @@ async fn ask_all(node: &Node, recovers: Option<DirectorId>) -> Said {
                 said.standings.insert(id, standing);
             }
             Ok(Response::Error(cause)) => said.unable.push((id, cause)),
-            Ok(_) => said.unable.push((id, "an answer to something else".to_owned())),
+            Ok(_) => said.unable.push((id, "unexpected response type".to_owned())),
             Err(error) => said.unable.push((id, error.to_string())),
         }
     }
@@ -63,8 +63,11 @@ impl Said {
         let name = cluster.members.get(id).map_or_else(|| id.to_string(), |m| m.name.clone());
         Err(StoreError::Refused(Refusal {
             code: RefusalCode::Precondition,
-            message: format!("director {name} answers, but not where it stands: {cause}"),
-            hint: "install this release there, or look at `holdfast status` there".to_owned(),
+            message: format!(
+                "director {name} responds but cannot report its control group state: {cause}"
+            ),
+            hint: "install this release on that director, or check `holdfast status` there"
+                .to_owned(),
         }))
     }
 }

@@ -25,7 +25,7 @@ pub fn read(data_dir: &Path) -> Option<ClusterState> {
     match serde_json::from_slice(&text) {
         Ok(cluster) => Some(cluster),
         Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "the remembered configuration is not readable");
+            tracing::warn!(path = %path.display(), %error, "cannot parse the saved cluster state");
             None
         }
     }
@@ -50,7 +50,7 @@ pub async fn run(node: Arc<Node>) {
             let dir = node.spec.data_dir.clone();
             let written = tokio::task::spawn_blocking(move || write(&dir, &cluster)).await;
             if let Ok(Err(error)) = written {
-                tracing::warn!(%error, "the configuration cannot be remembered in the data directory");
+                tracing::warn!(%error, "cannot save the cluster state in the data directory");
             }
         }
         tokio::time::sleep(PAUSE).await;

@@ -108,11 +108,15 @@ impl SharedPage {
     pub fn open(fd: &OwnedFd) -> io::Result<&'static SharedPage> {
         let size = nix::sys::stat::fstat(fd)?.st_size;
         if size != size_of::<SharedPage>() as i64 {
-            return Err(io::Error::other("the shared page has another size than this build's"));
+            return Err(io::Error::other(
+                "the shared page has a different size than this build expects",
+            ));
         }
         let page = Self::map(fd)?;
         if page.magic.load(Ordering::Acquire) != MAGIC {
-            return Err(io::Error::other("the shared page has another layout than this build's"));
+            return Err(io::Error::other(
+                "the shared page has a different layout than this build expects",
+            ));
         }
         Ok(page)
     }

@@ -122,7 +122,7 @@ async fn install(
         match forwarder.install(Arc::new(tables)) {
             Ok(()) => true,
             Err(error) => {
-                tracing::error!(%error, "the XDP program does not know all addresses; tried again");
+                tracing::error!(%error, "cannot install all addresses in the XDP program; retrying");
                 false
             }
         }

@@ -46,13 +46,14 @@ pub async fn init(
 ) -> Result<Json<Done>, ApiError> {
     let request = body(request)?;
     if !(1..=64).contains(&request.shards) {
-        let message = format!("{} session groups: there must be 1 to 64", request.shards);
-        return Err(ApiError::new(ErrorCode::BadRequest, message, "16 is a good number"));
+        let message =
+            format!("{} session groups requested: the number must be from 1 to 64", request.shards);
+        return Err(ApiError::new(ErrorCode::BadRequest, message, "16 is recommended"));
     }
     api.node.store.init_cluster(request.shards).await?;
     let cluster = api.node.cluster();
     let id = cluster.as_ref().map_or_else(String::new, |c| c.cluster_id.clone());
-    let message = format!("cluster {id} begins with director {}", api.node.spec.id);
+    let message = format!("cluster {id} was created with director {}", api.node.spec.id);
     Ok(Json(Done { revision: cluster.map_or(0, |c| c.revision), message }))
 }
 
@@ -66,7 +67,7 @@ pub async fn hold_format(
     let cluster = node.cluster().ok_or(holdfast_state_store::StoreError::NotMember)?;
     let written = tokio::task::spawn_blocking(move || node.hold.set(hold)).await;
     if let Ok(Err(error)) = written {
-        let message = format!("the hold cannot be noted in the data directory: {error}");
+        let message = format!("cannot save the format hold in the data directory: {error}");
         return Err(ApiError::new(ErrorCode::Internal, message, "nothing was changed"));
     }
     let message = match hold {
@@ -103,7 +104,7 @@ pub async fn certify_backend(
 ) -> Result<Json<BackendCertificate>, ApiError> {
     let request = body(request)?;
     if let Err(cause) = holdfast_schema::config::check_name(&request.name) {
-        let message = format!("`{}` is not a name for a backend: {cause}", request.name);
+        let message = format!("`{}` is not a valid backend name: {cause}", request.name);
         return Err(ApiError::new(ErrorCode::BadRequest, message, ""));
     }
     let authority = api.node.store.authority()?;
@@ -115,12 +116,12 @@ pub async fn certify_backend(
 
 /// The message for a CA rotation. It names the directors whose unused join tokens became invalid.
 fn rotated(void: &[String]) -> String {
-    let new = "the cluster has a new CA, and every director renews its certificate by itself; make a new backup and \
-               destroy the old ones, which bring the old CA back";
+    let new = "the cluster has a new CA, and every director renews its certificate automatically; make a new \
+               backup and destroy the old backups, because they would restore the old CA";
     match void {
         [] => new.to_owned(),
         names => format!(
-            "{new}; open join tokens are void, issue new ones with `holdfast node add` for: {}",
+            "{new}; unused join tokens are now invalid, issue new ones with `holdfast node add` for: {}",
             names.join(", ")
         ),
     }
@@ -133,11 +134,11 @@ pub async fn add(
 ) -> Result<Json<NodeAdded>, ApiError> {
     let request = body(request)?;
     if let Err(cause) = holdfast_schema::config::check_name(&request.name) {
-        let message = format!("`{}` is not a name for a director: {cause}", request.name);
+        let message = format!("`{}` is not a valid director name: {cause}", request.name);
         return Err(ApiError::new(ErrorCode::BadRequest, message, ""));
     }
     if !(1..=MOST_TOKEN_LIFE_S).contains(&request.expires_in_s) {
-        let message = format!("a token is valid for 1 to {MOST_TOKEN_LIFE_S} s");
+        let message = format!("the lifetime of a token must be 1 to {MOST_TOKEN_LIFE_S} s");
         return Err(ApiError::new(ErrorCode::BadRequest, message, ""));
     }
     quorum::needed(&api.node).await?;
@@ -183,7 +184,7 @@ fn others_serve(api: &Api, member: &Member, force: Option<&str>) -> Result<(), A
     let served = others::serve(&others::all_but(&api.node, &cluster, member.id));
     let refusal = unless_served(&member.name, served);
     if let (Err(error), Some(reason)) = (&refusal, force) {
-        tracing::warn!(reason, message = error.0.message, "a drain is forced");
+        tracing::warn!(reason, message = error.0.message, "forcing a drain");
         return Ok(());
     }
     refusal
@@ -200,7 +201,7 @@ fn unless_served(name: &str, served: Result<(), String>) -> Result<(), ApiError>
     served.map_err(|why| {
         ApiError::new(
             ErrorCode::Precondition,
-            format!("without director {name} nobody would serve: {why}"),
+            format!("without director {name} no director would serve traffic: {why}"),
             "wait until another director is ready and announced (`holdfast status`), or force it with \
              a reason",
         )
@@ -263,7 +264,10 @@ async fn progress(api: &Api, name: &str) -> Result<DrainStatus, ApiError> {
                 owned: 0,
                 votes: api.node.votes(Some(member.id)),
                 quiet_ms: 0,
-                notes: vec!["it does not answer; it drains when it is back".to_owned()],
+                notes: vec![
+                    "the director does not respond; it will drain when it is reachable again"
+                        .to_owned(),
+                ],
             })
         }
     }
@@ -286,15 +290,17 @@ pub async fn undrain(
 fn undrained(name: &str, state: MemberState) -> String {
     match state {
         MemberState::Drained => format!("director {name} will serve again"),
-        MemberState::Draining => format!("the drain of director {name} ends; it will serve again"),
+        MemberState::Draining => {
+            format!("the drain of director {name} is cancelled; it will serve again")
+        }
         MemberState::Active => {
             format!(
-                "director {name} is not drained: nothing changes; `holdfast status` says whether it serves"
+                "director {name} is not drained: nothing changes; `holdfast status` shows whether it serves"
             )
         }
         MemberState::Joining => {
             format!(
-                "director {name} is still joining: nothing changes; it serves as soon as it can"
+                "director {name} is still joining: nothing changes; it will serve as soon as it is ready"
             )
         }
     }
@@ -325,7 +331,7 @@ mod tests {
         assert_eq!(error.code, ErrorCode::Precondition);
         assert_eq!(
             error.message,
-            "without director d1 nobody would serve: d2 is down; d3: not ready (no rule)"
+            "without director d1 no director would serve traffic: d2 is down; d3: not ready (no rule)"
         );
         assert!(error.hint.contains("force"));
     }

@@ -53,7 +53,7 @@ pub async fn check(
 ) -> Result<Json<Done>, ApiError> {
     let (cluster, change) = may_change(&api, Written::read(request)?).await?;
     let revision = try_out(&cluster, command(change))?;
-    Ok(Json(Done { revision, message: "the cluster would take this change".to_owned() }))
+    Ok(Json(Done { revision, message: "the cluster would accept this change".to_owned() }))
 }
 
 /// Describes the tunnels for which the MTU from this director to a backend is too small.
@@ -107,8 +107,8 @@ fn too_old(needs: Format, has: Format, waits_for: &[String]) -> ApiError {
          at format {has}"
     );
     let hint = match waits_for {
-        [] => "all directors can read it: the cluster goes over within a minute or two".to_owned(),
-        some => format!("upgrade the directors it waits for: {}", some.join("; ")),
+        [] => "all directors support that format: the cluster will switch to it within a minute or two".to_owned(),
+        some => format!("upgrade the directors that block the switch: {}", some.join("; ")),
     };
     ApiError::new(ErrorCode::Precondition, message, hint)
 }
@@ -219,7 +219,7 @@ fn judge(live: &SessionCount) -> Result<(), ApiError> {
                 live.total,
                 by.join(", ")
             ),
-            "drain the backend first and wait, or repeat with --force REASON: the sessions break",
+            "drain the backend first and wait, or repeat with --force REASON, which breaks the sessions",
         );
     }
     if !live.missing.is_empty() {
@@ -228,8 +228,8 @@ fn judge(live: &SessionCount) -> Result<(), ApiError> {
                 "{silent} did not answer and may have sessions that use a listener or backend that \
                  would be removed"
             ),
-            "wait until it answers or is declared down, or repeat with --force REASON: its sessions \
-             break",
+            "wait until the director responds or is declared down, or repeat with --force REASON, which breaks \
+             its sessions",
         );
     }
     Ok(())

@@ -24,8 +24,8 @@ pub fn tunnels(spec: &ClusterSpec, mtu: impl Fn(IpAddr) -> Option<u16>) -> Vec<S
             let least = least(listener.vip);
             if left < least {
                 narrow.push(format!(
-                    "listener {}: the way to backend {}/{} takes packets of {mtu} bytes, and the tunnel leaves {left} \
-                     of them, but clients may send {least}: raise the MTU on the way to {to}",
+                    "listener {}: the route to backend {}/{} has MTU {mtu}, and the tunnel leaves {left} bytes, \
+                     but clients may send packets of {least} bytes: raise the MTU on the route to {to}",
                     listener.name, listener.group, backend.name
                 ));
             }
@@ -69,6 +69,6 @@ mod tests {
         assert!(said.contains("leaves 1272") && said.contains("10.0.0.1"), "{said}");
         assert_eq!(of("203.0.113.1", Tunnel::Gue, Some(604)), [""; 0]);
         assert_eq!(of("203.0.113.1", Tunnel::Gue, Some(603)).len(), 1);
-        assert_eq!(of(six, Tunnel::Gue, None), [""; 0], "nobody knows a way");
+        assert_eq!(of(six, Tunnel::Gue, None), [""; 0], "no route is known");
     }
 }

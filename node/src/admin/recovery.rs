@@ -27,7 +27,7 @@ pub async fn recover(
 ) -> Result<Json<Done>, ApiError> {
     let RecoverRequest { lost, force } = body(request)?;
     if lost.is_empty() {
-        let hint = "`holdfast cluster recover` without --lost shows who answers";
+        let hint = "`holdfast cluster recover` without --lost shows which directors respond";
         return Err(ApiError::new(ErrorCode::BadRequest, "no director is named as lost", hint));
     }
     let reason = force.unwrap_or_else(|| "a majority of the directors is lost".to_owned());
@@ -35,7 +35,7 @@ pub async fn recover(
     let begun = Instant::now();
     while api.node.control_term().is_none() {
         if begun.elapsed() > ELECTED {
-            let message = "the control group is formed anew, but has no leader yet";
+            let message = "the control group was re-created, but has no leader yet";
             return Err(ApiError::new(ErrorCode::Unavailable, message, "see `holdfast status`"));
         }
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -71,12 +71,12 @@ async fn unknown(uri: http::Uri) -> ApiError {
     ApiError::new(
         ErrorCode::NotFound,
         format!("the admin API has no `{}`", uri.path()),
-        "is `holdfast` of the same version as `holdfastd`?",
+        "check that `holdfast` and `holdfastd` have the same version",
     )
 }
 
 async fn wrong_method(method: http::Method, uri: http::Uri) -> ApiError {
-    let message = format!("`{}` does not understand {method}", uri.path());
+    let message = format!("`{}` does not support {method}", uri.path());
     ApiError::new(ErrorCode::BadRequest, message, "")
 }
 
@@ -85,7 +85,7 @@ async fn bounded(State(api): State<Api>, request: Request, next: Next) -> Respon
     api.node.counters.admin_requests.fetch_add(1, Ordering::Relaxed);
     let Ok(_permit) = api.permits.try_acquire() else {
         api.node.counters.admin_busy.fetch_add(1, Ordering::Relaxed);
-        let message = format!("{CONCURRENT} requests are under way already");
+        let message = format!("{CONCURRENT} requests are already in progress");
         return ApiError::new(ErrorCode::Unavailable, message, "try again").into_response();
     };
     let under_way = &api.node.counters.admin_under_way;
@@ -95,7 +95,7 @@ async fn bounded(State(api): State<Api>, request: Request, next: Next) -> Respon
     match answered {
         Ok(response) => response,
         Err(_) => {
-            let message = format!("not done within {} s", DEADLINE.as_secs());
+            let message = format!("the request did not finish within {} s", DEADLINE.as_secs());
             ApiError::new(ErrorCode::Unavailable, message, "see `holdfast status`").into_response()
         }
     }
@@ -116,7 +116,7 @@ pub fn bind(path: &Path) -> io::Result<UnixListener> {
         }
         Ok(_) => match std::os::unix::net::UnixStream::connect(path) {
             Ok(_) => {
-                let cause = "another holdfastd answers on it";
+                let cause = "another holdfastd is listening on it";
                 return Err(io::Error::new(io::ErrorKind::AddrInUse, cause));
             }
             Err(_) => std::fs::remove_file(path)?,
@@ -131,6 +131,6 @@ pub fn bind(path: &Path) -> io::Result<UnixListener> {
 /// Serves the API indefinitely.
 pub async fn run(listener: UnixListener, node: Arc<Node>) {
     if let Err(error) = axum::serve(listener, router(node)).await {
-        tracing::error!(%error, "the admin API has ended");
+        tracing::error!(%error, "the admin API server stopped");
     }
 }

@@ -1,9 +1,9 @@
-//! Whether listeners can take new connections: pure.
+//! Determines whether listeners can accept new connections. No I/O.
 
 use holdfast_schema::admin::{BackendStatus, ListenerStatus};
 use holdfast_schema::config::ListenerSpec;
 
-/// Judges each listener by the backends of its group.
+/// Derives each listener's status from the backends of its group.
 pub fn listeners<'l>(
     listeners: impl Iterator<Item = &'l ListenerSpec>,
     backends: &[BackendStatus],
@@ -19,7 +19,7 @@ fn judge(listener: &ListenerSpec, backends: &[BackendStatus]) -> ListenerStatus 
     let problem = match (healthy, wanted.is_empty()) {
         (1.., _) => None,
         (0, true) if of_group.is_empty() => Some(format!("group {group} has no backends")),
-        (0, true) => Some(format!("every backend of group {group} drains or has weight 0")),
+        (0, true) => Some(format!("every backend of group {group} is draining or has weight 0")),
         (0, false) if wanted.iter().all(|b| b.healthy.is_none()) => {
             Some(format!("no backend of group {group} has been checked yet"))
         }
@@ -61,13 +61,13 @@ mod tests {
     }
 
     #[test]
-    fn a_listener_needs_one_backend_that_takes_new_connections() {
+    fn listener_needs_one_eligible_backend() {
         let (up, down) = (backend("web", Some(true)), backend("web", Some(false)));
         assert_eq!(problem(&[up.clone(), down.clone(), up.clone()]), (2, None));
         let why = |backends: &[BackendStatus]| {
             let (healthy, problem) = problem(backends);
             assert_eq!(healthy, 0);
-            problem.expect("it is served by nobody")
+            problem.expect("a listener without backends reports a problem")
         };
         assert_eq!(
             why(&[down.clone(), backend("api", Some(true))]),
@@ -78,6 +78,6 @@ mod tests {
         assert_eq!(why(&[backend("api", Some(true))]), "group web has no backends");
         let idle =
             [BackendStatus { draining: true, ..up.clone() }, BackendStatus { weight: 0, ..up }];
-        assert_eq!(why(&idle), "every backend of group web drains or has weight 0");
+        assert_eq!(why(&idle), "every backend of group web is draining or has weight 0");
     }
 }

@@ -25,8 +25,8 @@ fn checked(
     if let Some(state) = &query.state
         && !SESSION_STATES.contains(&state.as_str())
     {
-        let message = format!("no session is `{state}`");
-        let hint = format!("states are {}", SESSION_STATES.join(", "));
+        let message = format!("`{state}` is not a session state");
+        let hint = format!("valid states are {}", SESSION_STATES.join(", "));
         return Err(ApiError::new(ErrorCode::BadRequest, message, hint));
     }
     if let Some(backend) = &query.backend {
@@ -46,7 +46,7 @@ fn known(cluster: &ClusterState, wanted: &str) -> Result<(), ApiError> {
     let mut names = all.iter().filter(|(g, _)| !in_group || *g == group).map(|(_, n)| n.as_str());
     let shown: Vec<&str> = names.by_ref().take(MOST_NAMES).collect();
     let hint = match (shown.is_empty(), names.count()) {
-        (true, _) => "there is no backend at all".to_owned(),
+        (true, _) => "no backends are configured".to_owned(),
         (_, 0) => there_are(&shown),
         (_, more) => format!("there are {} and {more} more", shown.join(", ")),
     };
@@ -115,7 +115,7 @@ mod tests {
         assert_eq!(refused(&cluster, "web/b2"), "there are web/b0, web/b1");
         assert_eq!(refused(&cluster, "wbe/b0"), "there are api/b0, web/b0, web/b1");
         assert_eq!(refused(&cluster, "web"), "there are web/b0, web/b1");
-        assert_eq!(refused(&with_backends(&[]), "web/b0"), "there is no backend at all");
+        assert_eq!(refused(&with_backends(&[]), "web/b0"), "no backends are configured");
         let many = refused(&with_backends(&[("web", 30)]), "web/c");
         assert!(many.ends_with(" and 10 more"), "{many}");
     }

@@ -44,7 +44,7 @@ fn changes(nodes: &[NodeStatus], planned: &[PlannedStatus]) -> Vec<String> {
         of.entry(&change.director).or_default().push(kind);
     }
     let say = |(name, kinds): (&str, Vec<&str>)| {
-        format!("a planned change of {name} is under way ({})", kinds.join(", "))
+        format!("a planned change of {name} is in progress ({})", kinds.join(", "))
     };
     of.into_iter().map(say).collect()
 }
@@ -192,7 +192,7 @@ mod tests {
         let mut nodes = [node("a"), node("b"), node("c")];
         let whole = [group(&["a", "b", "c"], &[])];
         nodes[1].announcement = Some("worse".to_owned());
-        let [worse] = &check(&nodes, &whole)[..] else { panic!("not one problem") };
+        let [worse] = &check(&nodes, &whole)[..] else { panic!("expected exactly one problem") };
         assert!(worse.starts_with("b: BIRD does not announce all its VIPs at normal"), "{worse}");
         nodes[1].announcement = Some("announced".to_owned());
         nodes[1].ready = None;
@@ -222,7 +222,7 @@ mod tests {
         ];
         let said = changes(&nodes, &planned);
         assert!(
-            said.len() == 2 && said[0].ends_with("of b is under way (drain, undrain)"),
+            said.len() == 2 && said[0].ends_with("of b is in progress (drain, undrain)"),
             "{said:?}"
         );
         nodes[1].up = false;

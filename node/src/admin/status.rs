@@ -1,4 +1,4 @@
-//! What this director knows of the cluster and of itself.
+//! Builds the status of this director and its view of the cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ fn of(node: &Node) -> Status {
     let disowned = node.store.disowned();
     let not_ready = match node.store.phase() {
         Phase::Waiting => {
-            vec!["waits for `holdfast cluster init`, or for a start with a join token".to_owned()]
+            vec!["waiting for `holdfast cluster init`, or for a start with a join token".to_owned()]
         }
         Phase::Member => {
             disowned.clone().map_or_else(|| announced.not_ready.clone(), |why| vec![why])
@@ -79,7 +79,7 @@ fn of(node: &Node) -> Status {
         tables: node.forwarder.get().map(|forwarder| {
             let tables = forwarder.tables();
             let (revision, health_version) = (tables.revision, tables.health_version);
-            // As many bits as in the metrics, where a number is a double.
+            // Truncated to 48 bits as in the metrics, whose values are doubles.
             TablesStatus { revision, health_version, hash: tables.hash & 0xffff_ffff_ffff }
         }),
         xdp_mode: mode.map_or_else(|| "none".to_owned(), |(mode, _)| mode.to_owned()),
@@ -89,27 +89,27 @@ fn of(node: &Node) -> Status {
     }
 }
 
-/// Says so when many sessions wait for their client: a flood of SYNs, or backends that do not answer.
+/// Returns a warning if many sessions are half-open, which indicates a SYN flood or unresponsive backends.
 fn pressure(half_open: u32, most: u32, gave_way: u64) -> Option<String> {
-    // With few backends their ports run short long before a large table does.
+    // With few backends, local ports are exhausted long before a large session table is full.
     let crowded = gave_way > 0 && half_open >= 10_000;
     (crowded || half_open >= most.div_ceil(2)).then(|| {
         format!(
-            "{half_open} of at most {most} half-open sessions: a flood of SYNs, or backends that do not answer; \
-             when room or ports run short, new sessions replace the oldest that no client has confirmed"
+            "{half_open} of at most {most} half-open sessions: the cause is a SYN flood or unresponsive backends; \
+             when table space or ports run out, new sessions replace the oldest sessions that no client has confirmed"
         )
     })
 }
 
-/// What an operator should know of a director besides why it is not ready: faults that do not withdraw
-/// it, and what its drain waits for.
+/// Warnings in addition to the reasons why the director is not ready: faults that do not cause a withdrawal,
+/// and the notes of its drain.
 fn besides(announced: &Announced) -> Vec<String> {
     let local = announced.local.iter().filter(|l| !announced.not_ready.contains(l)).cloned();
     let drain = announced.drain.iter().flat_map(|(_, notes)| notes);
     local.chain(drain.map(|note| format!("drain: {note}"))).collect()
 }
 
-/// What a director that the cluster has removed can say of it. The others do not talk to it any more, which does
+/// The cluster status as reported by a removed director. Its peers no longer communicate with it, which does
 /// not mean that they are down.
 fn last_known(status: ClusterStatus, cluster: &ClusterState, why: String) -> ClusterStatus {
     let down = |id| cluster.members.get(&DirectorId(id)).is_some_and(|m| m.down);
@@ -144,7 +144,7 @@ fn cluster_status(node: &Node, cluster: &ClusterState, outages: Vec<Outage>) -> 
         .map(|member| {
             let heard = peers.iter().find(|p| p.id == member.id).is_none_or(|p| p.up);
             let up = !member.down && heard;
-            // What a dead director last said of itself is not true any more.
+            // The last summary of a director that is down is out of date.
             let summary = summaries.get(&member.id).filter(|_| up);
             NodeStatus {
                 id: member.id.0,
@@ -180,7 +180,7 @@ fn cluster_status(node: &Node, cluster: &ClusterState, outages: Vec<Outage>) -> 
     }
     why.extend(differing_tables(node, &nodes, &summaries));
     if raft.iter().any(|g| g.joint) {
-        why.push("a change of voters is under way".to_owned());
+        why.push("a change of voters is in progress".to_owned());
     }
     ClusterStatus {
         id: cluster.cluster_id.clone(),
@@ -200,8 +200,8 @@ fn cluster_status(node: &Node, cluster: &ClusterState, outages: Vec<Outage>) -> 
     }
 }
 
-/// Directors that forward by other tables than this one although revision and health version are
-/// the same. A difference means a defect or a memory error.
+/// Describes the directors whose forwarding tables differ from the local ones at the same revision and health
+/// version. A difference indicates a defect or a memory error.
 fn differing_tables(
     node: &Node,
     nodes: &[NodeStatus],
@@ -216,14 +216,14 @@ fn differing_tables(
     };
     let say = |n: &NodeStatus| {
         format!(
-            "{} has other forwarding tables than this director at revision {}",
+            "{} and this director have different forwarding tables at revision {}",
             n.name, own.revision
         )
     };
     nodes.iter().filter(|n| n.up).filter(differs).map(say).collect()
 }
 
-/// What every member says of itself, this one included.
+/// The latest summary of each member, including this director.
 fn summaries(node: &Node, cluster: &ClusterState) -> BTreeMap<DirectorId, Arc<Summary>> {
     let mut summaries = BTreeMap::new();
     for id in cluster.members.keys() {
@@ -270,16 +270,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fault_of_one_that_serves_is_a_warning() {
+    fn fault_on_serving_director_is_a_warning() {
         let mut announced = Announced {
             local: vec!["the rule is missing".to_owned()],
-            drain: Some(("vips-worse", vec!["nobody else can serve".to_owned()])),
+            drain: Some(("vips-worse", vec!["no other director can serve".to_owned()])),
             ..Announced::default()
         };
-        assert_eq!(besides(&announced), ["the rule is missing", "drain: nobody else can serve"]);
+        assert_eq!(
+            besides(&announced),
+            ["the rule is missing", "drain: no other director can serve"]
+        );
         announced.not_ready = announced.local.clone();
         announced.drain = None;
-        assert!(besides(&announced).is_empty(), "that is said once");
+        assert!(besides(&announced).is_empty(), "a fault is reported only once");
     }
 
     #[test]

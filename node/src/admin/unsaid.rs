@@ -67,7 +67,7 @@ impl Written {
                 "the configuration is at revision {} here, the change was made against {}",
                 cluster.revision, change.expected_revision
             );
-            let hint = "look at the new configuration and apply your change again";
+            let hint = "review the new configuration and apply your change again";
             return Err(ApiError::new(ErrorCode::RevisionConflict, message, hint));
         }
         Ok(change)

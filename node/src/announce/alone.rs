@@ -39,7 +39,9 @@ impl Alone {
             && self.inherited_until.is_some_and(|until| Instant::now() > until)
             && !guard.holding()
         {
-            tracing::warn!("not ready in time: the former process's routes go");
+            tracing::warn!(
+                "not ready in time: withdrawing the routes inherited from the previous process"
+            );
             guard.disinherit();
             self.inherited_until = None;
         }
@@ -51,10 +53,12 @@ impl Alone {
         if alone != guard.is_alone() || !alone && guard.has_device() {
             match alone {
                 true => tracing::info!(
-                    "the only director: its routes and XDP program outlive this daemon"
+                    "this is the only director: its routes and XDP program will outlive the daemon"
                 ),
                 false => {
-                    tracing::info!("others can take over: the routes go when this daemon does")
+                    tracing::info!(
+                        "other directors can take over: the routes will be withdrawn when the daemon exits"
+                    )
                 }
             }
             guard.set_alone(alone);

@@ -192,10 +192,10 @@ mod tests {
     #[test]
     fn all_flush_then_all_apply() {
         let mut world = World::new();
-        assert_eq!(world.turn(), (vec![], false), "nothing is wanted");
+        assert_eq!(world.turn(), (vec![], false), "no flush is requested");
         world.flush.want(Some(7));
         world.flushed_here = false;
-        assert_eq!(world.turn(), (vec![], false), "this director has not flushed itself");
+        assert_eq!(world.turn(), (vec![], false), "this director has not flushed yet");
         world.flushed_here = true;
         assert_eq!(world.turn().0, [Question::Flushed(7)]);
         world.flush.flushed(OTHER, 7, false);

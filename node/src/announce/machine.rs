@@ -275,7 +275,7 @@ impl Machine {
             (_, Stage::Drained | Stage::Draining(_)) => {
                 self.base = self.last_wish;
                 self.kind = PlannedKind::Undrain;
-                self.waits = vec!["coming back from a drain".to_owned()];
+                self.waits = vec!["returning from a drain".to_owned()];
                 self.enter(Stage::Down, now);
             }
             _ => {}
@@ -285,9 +285,9 @@ impl Machine {
     fn down(&mut self, inputs: &Inputs) -> Wish {
         self.waits = inputs.local.clone();
         if !inputs.quorum {
-            self.waits.push("no leader in sight".to_owned());
+            self.waits.push("no leader is reachable".to_owned());
         } else if self.cut_off {
-            self.waits.push("the cluster has only just come back in sight".to_owned());
+            self.waits.push("contact with the cluster was only just restored".to_owned());
         } else if let Err(why) = &inputs.caught_up {
             self.waits.push(why.clone());
         }
@@ -340,8 +340,7 @@ impl Machine {
             self.enter(Stage::Planning, inputs.now_ms);
             return self.base;
         }
-        self.waits =
-            vec!["waiting until all directors have replicated what only they know".to_owned()];
+        self.waits = vec!["waiting until all directors have replicated their sessions".to_owned()];
         out.flush = Some(id);
         out.guard = true;
         if inputs.flushed == Some(id) && inputs.caught_up.is_ok() {

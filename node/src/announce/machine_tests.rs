@@ -155,7 +155,7 @@ fn leaderless_start_announces_worse_then_joins_without_gap() {
     assert_eq!(world.wishes, [Wish::default(), worse]);
     world.inputs.quorum = true;
     world.tick();
-    assert_eq!(world.machine.stage(), &Stage::Down, "it does not trust the first sight");
+    assert_eq!(world.machine.stage(), &Stage::Down, "the quorum must be stable first");
     world.run(2_000);
     assert_eq!(world.machine.stage(), &Stage::Serving);
     assert!(world.wishes[1..].iter().all(|w| w.vips >= Level::Worse), "{:?}", world.wishes);
@@ -182,7 +182,7 @@ fn a_local_fault_while_serving_does_not_withdraw() {
     let mut world = World::serving();
     world.inputs.local = vec!["the router does not answer ARP".to_owned()];
     world.run(2_000);
-    assert_eq!(world.wishes.last(), Some(&FULL), "the router's own BFD judges that");
+    assert_eq!(world.wishes.last(), Some(&FULL), "the router's BFD detects such faults");
 }
 
 #[test]
@@ -190,7 +190,7 @@ fn director_rejoins_after_guard_release() {
     let mut world = World::serving();
     world.asked.clear();
     world.inputs.planned.clear();
-    world.machine.fell(world.inputs.now_ms, "the guard let go");
+    world.machine.fell(world.inputs.now_ms, "the guard released the routes");
     assert!(!world.machine.ready());
     world.run(2_000);
     assert_eq!(world.machine.stage(), &Stage::Serving);
@@ -256,7 +256,7 @@ fn drain_waits_for_votes_only_if_movable() {
     world.inputs.votes = 17;
     world.inputs.state = Some(MemberState::Draining);
     world.run(3_000);
-    assert_eq!(world.wishes.last(), Some(&FULL), "the votes first");
+    assert_eq!(world.wishes.last(), Some(&FULL), "the votes must move first");
     world.inputs.votes_movable = false;
     world.run(4_000);
     assert_eq!(world.machine.stage(), &Stage::Drained);
@@ -276,7 +276,7 @@ fn guard_release_during_drain_does_not_reannounce() {
     world.inputs.state = Some(MemberState::Draining);
     world.run(500);
     world.wishes.clear();
-    world.machine.fell(world.inputs.now_ms, "the guard let go");
+    world.machine.fell(world.inputs.now_ms, "the guard released the routes");
     world.run(8_000);
     assert_eq!(world.machine.stage(), &Stage::Drained);
     assert_eq!(world.wishes, [Wish::default()]);
@@ -362,7 +362,7 @@ fn blocked_drain_flushes_again_after_change_expires() {
     world.inputs.planned.clear();
     world.asked.clear();
     world.run(1_000);
-    assert_eq!(world.asked, [], "it has no need of one while it waits");
+    assert_eq!(world.asked, [], "a blocked drain needs no planned change");
     world.inputs.others_serve = Ok(());
     world.tick();
     assert_eq!(world.asked, [Ask::Begin(PlannedKind::Drain)]);

@@ -37,7 +37,7 @@ impl Other {
             MemberState::Drained => return Some(format!("{name} is drained")),
         }
         match &self.summary {
-            None => Some(format!("{name} has not been heard of for a while")),
+            None => Some(format!("{name} has not reported its status recently")),
             Some(summary) => summary.obstacle().map(|why| format!("{name}: {why}")),
         }
     }
@@ -67,7 +67,7 @@ pub fn serve(others: &[Other]) -> Result<(), String> {
         return Ok(());
     }
     let why: Vec<String> = obstacles.into_iter().flatten().collect();
-    Err(if why.is_empty() { "there are no others".to_owned() } else { why.join("; ") })
+    Err(if why.is_empty() { "there are no other directors".to_owned() } else { why.join("; ") })
 }
 
 #[cfg(test)]
@@ -101,9 +101,9 @@ mod tests {
     fn one_serving_director_is_enough() {
         let down = Other { up: false, ..other("d2") };
         assert_eq!(serve(&[down.clone(), other("d3")]), Ok(()));
-        assert_eq!(serve(&[]), Err("there are no others".to_owned()));
+        assert_eq!(serve(&[]), Err("there are no other directors".to_owned()));
         let silent = Other { summary: None, ..other("d3") };
-        let why = "d2 is down; d3 has not been heard of for a while".to_owned();
+        let why = "d2 is down; d3 has not reported its status recently".to_owned();
         assert_eq!(serve(&[down, silent]), Err(why));
     }
 
@@ -118,7 +118,10 @@ mod tests {
             (Other { state: MemberState::Draining, ..other("d2") }, "d2 is draining"),
             (Other { state: MemberState::Drained, ..other("d2") }, "d2 is drained"),
             (not_ready, "d2: not ready (the rule is missing)"),
-            (saying(|s| s.announcement = None), "d2: what its BIRD announces is unknown"),
+            (
+                saying(|s| s.announcement = None),
+                "d2: the state of its BIRD announcements is unknown",
+            ),
             (
                 saying(|s| {
                     s.announcement = None;
@@ -132,8 +135,8 @@ mod tests {
             ),
             (
                 saying(|s| s.announcement = Some("worse".to_owned())),
-                "d2: BIRD does not announce all its VIPs at normal preference (a VIP was just added, or the director \
-                 drains or has lost contact with the cluster)",
+                "d2: BIRD does not announce all its VIPs at normal preference (a VIP was just added, or the \
+                 director is draining or has lost contact with the cluster)",
             ),
         ] {
             assert_eq!(serve(&[other]), Err(why.to_owned()));

@@ -1,4 +1,4 @@
-//! Carries out what the [`machine`](super::machine) decides: guard, routes, commands.
+//! Applies the outputs of the [`machine`](super::machine): starts the guard, sets routes and proposes commands.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -160,28 +160,25 @@ impl Announcer {
         if let Some(guard) = &self.node.guard
             && guard.end_if_frozen(GUARD_FROZEN)
         {
-            tracing::warn!("the guard was frozen and has been ended: a new one takes its place");
+            tracing::warn!("killed the frozen guard; starting a new one");
         }
         if let Some(guard) = &self.node.guard
             && let Some(reason) = guard.poll()
         {
             self.applied = None;
             if guard.has_device() {
-                tracing::warn!(
-                    reason = reason.label(),
-                    "the guard has ended; a new one takes its place"
-                );
+                tracing::warn!(reason = reason.label(), "the guard exited; starting a new one");
                 return;
             }
             if reason.wanted() {
-                tracing::info!("the guard let go of the routes as it was told to");
+                tracing::info!("the guard released the routes as requested");
             } else {
-                tracing::warn!(reason = reason.label(), "the guard let go of the routes");
+                tracing::warn!(reason = reason.label(), "the guard released the routes");
             }
-            self.machine.fell(now_ms, "the guard let go of the routes");
+            self.machine.fell(now_ms, "the guard released the routes");
         }
         if self.node.stalled.swap(false, Ordering::AcqRel) {
-            self.machine.fell(now_ms, "this director was stalled and comes back like a joiner");
+            self.machine.fell(now_ms, "this director was stalled and is rejoining");
         }
     }
 
@@ -247,7 +244,7 @@ impl Announcer {
             // The guard released after this turn polled it. The next turn handles the release before restarting it.
             Ok(Err(GuardError::Unnoticed)) => {}
             Ok(Err(error)) => {
-                tracing::error!(%error, "no guard, so nothing is announced");
+                tracing::error!(%error, "cannot start the guard; no routes are announced");
                 self.guard_error = Some(error.to_string());
                 self.guard_retry_ms = now_ms + GUARD_RETRY_MS;
             }
@@ -286,7 +283,7 @@ impl Announcer {
                 self.applied = None;
                 // The device may just have disappeared with its guard. The next turn detects that.
                 if guard.holding() {
-                    tracing::error!(%error, "routes cannot be changed");
+                    tracing::error!(%error, "cannot change the routes");
                 }
             }
         }
@@ -300,10 +297,14 @@ impl Announcer {
             match store.control(command, COMMAND).await {
                 Ok(ControlOutcome::Done { .. }) => tracing::debug!(?ask, "committed"),
                 Ok(ControlOutcome::Refused(refusal)) => {
-                    tracing::warn!(?ask, message = refusal.message, "the cluster refused");
+                    tracing::warn!(
+                        ?ask,
+                        message = refusal.message,
+                        "the cluster refused a command"
+                    );
                 }
                 Err(error) => {
-                    tracing::warn!(?ask, %error, "the cluster was not reached; it is tried again")
+                    tracing::warn!(?ask, %error, "cannot reach the cluster; retrying")
                 }
             }
         });

@@ -124,7 +124,7 @@ impl Drain {
                 match planned {
                     None => out.asks.push(Ask::Begin(PlannedKind::Drain)),
                     Some(_) if inputs.others_drain_first => {
-                        self.held = Some("another drain goes first".to_owned());
+                        self.held = Some("waiting for an earlier drain".to_owned());
                     }
                     Some(_) => self.enter(DrainStep::Flushing, now),
                 }
@@ -143,7 +143,7 @@ impl Drain {
                 if inputs.votes == 0 {
                     self.enter(DrainStep::VipsWorse, now);
                 } else if !inputs.votes_movable || elapsed >= VOTES_MS {
-                    self.note("it stays a voter: there is nobody to take its place");
+                    self.note("the director remains a voter: no other director can replace it");
                     self.enter(DrainStep::VipsWorse, now);
                 }
                 self.full
@@ -217,7 +217,9 @@ impl Drain {
             self.enter(DrainStep::LipsWorse, inputs.now_ms);
         }
         self.withdrawn = false;
-        self.held = Some(format!("it stays the last resort: nobody else can serve ({why})"));
+        self.held = Some(format!(
+            "the director remains the last resort: no other director can serve ({why})"
+        ));
         true
     }
 
@@ -244,7 +246,7 @@ impl Drain {
         let replicated = inputs.unreplicated == 0 || on_its_way;
         if !replicated {
             self.held = Some(format!(
-                "{} sessions are known to this director only: it waits until they are replicated",
+                "{} sessions exist only on this director: waiting until they are replicated",
                 inputs.unreplicated
             ));
         }

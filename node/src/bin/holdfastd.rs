@@ -11,7 +11,7 @@ use holdfast_schema::config::{NodeSpec, TextError, decode, parse_node};
 use holdfast_state_store::StoreError;
 use tracing_subscriber::EnvFilter;
 
-/// The Holdfast director: forwards, replicates, announces.
+/// The Holdfast director daemon: forwards packets, replicates sessions and announces routes.
 #[derive(Parser, Debug)]
 #[command(
     name = "holdfastd",
@@ -24,17 +24,17 @@ struct Arguments {
     /// The node file (`kind = "node"`).
     #[arg(long, value_name = "FILE", required_unless_present = "print_metrics_reference")]
     config: Option<PathBuf>,
-    /// Join a cluster with a token of `holdfast node add`. The environment variable
+    /// Join a cluster with a token from `holdfast node add`. The environment variable
     /// HOLDFAST_JOIN_TOKEN does the same and keeps the token out of `ps`.
     #[arg(long, value_name = "TOKEN")]
     join: Option<String>,
     /// Check the node file and exit.
     #[arg(long, conflicts_with_all = ["join", "install_rules"])]
     check: bool,
-    /// Install the kernel rule and the blackholes of the last known configuration, and exit.
+    /// Install the routing rule and the blackhole routes for the last known configuration, and exit.
     #[arg(long, conflicts_with = "join")]
     install_rules: bool,
-    /// How log lines look (they go to stderr).
+    /// The format of the log, which is written to stderr.
     #[arg(long, value_enum, default_value_t = LogFormat::Text)]
     log_format: LogFormat,
     /// Print docs/metrics.md and exit.
@@ -42,14 +42,14 @@ struct Arguments {
     print_metrics_reference: bool,
 }
 
-/// The exit code when the data directory is lost: to start again does not help, so the unit does not.
+/// The exit code when the data directory is lost. A restart would not help, so the systemd unit attempts none.
 const LOST: u8 = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 enum LogFormat {
-    /// Lines for people.
+    /// Human-readable lines.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
@@ -96,17 +96,17 @@ fn run(args: Arguments) -> anyhow::Result<()> {
         return runtime.block_on(install::rules(&spec));
     }
     if let Err(error) = os::forbid_core_dumps() {
-        tracing::warn!(%error, "core dumps are not forbidden; one would hold up a takeover for seconds");
+        tracing::warn!(%error, "cannot disable core dumps; a core dump would delay a takeover for seconds");
     }
     if let Err(error) = os::raise_autogroup() {
-        tracing::debug!(%error, "no autogroup to raise");
+        tracing::debug!(%error, "cannot raise the autogroup priority");
     }
     if let Err(error) = os::raise_file_limit() {
-        tracing::warn!(%error, "the limit of open files stays as it is");
+        tracing::warn!(%error, "cannot raise the limit of open files");
     }
     let token = args.join.or_else(|| std::env::var("HOLDFAST_JOIN_TOKEN").ok());
     let result = runtime.block_on(daemon::run(spec, token.filter(|t| !t.is_empty()), kept));
-    // Blocking work that hangs must not keep a daemon alive that has stopped.
+    // A hung blocking task must not prevent the process from exiting.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
     result
 }

@@ -174,7 +174,7 @@ pub struct BirdWatch {
 impl BirdWatch {
     /// Starts the polling task.
     pub fn start(path: PathBuf) -> BirdWatch {
-        let unknown = socket(&path, &"not asked yet");
+        let unknown = socket(&path, &"not polled yet");
         let (sender, view) = watch::channel(Arc::new(Err(unknown)));
         let (eager, wake) = (Arc::new(AtomicBool::new(false)), Arc::new(Notify::new()));
         let bird = BirdWatch { view, eager: eager.clone(), wake: wake.clone() };
@@ -184,7 +184,7 @@ impl BirdWatch {
                 let result = exported(&path).await;
                 match &result {
                     Err(error) if !had_failed => tracing::warn!(%error, "BIRD's state is unknown"),
-                    Ok(_) if had_failed => tracing::info!("BIRD answers again"),
+                    Ok(_) if had_failed => tracing::info!("BIRD is responding again"),
                     _ => {}
                 }
                 had_failed = result.is_err();
@@ -258,7 +258,7 @@ mod tests {
         let only = [("203.0.113.10".parse().unwrap(), 100)].into();
         assert_eq!(
             exported.routes, only,
-            "the filters let the other one pass, and it has not left yet"
+            "the second route passes the filters but has not been sent yet"
         );
         let mut client = Client::connect(&path).await.unwrap();
         assert!(matches!(client.ask("nonsense").await, Err(BirdError::Refused { .. })));

@@ -26,7 +26,7 @@ const START_DEADLINE: Duration = Duration::from_secs(3);
 pub enum GuardError {
     /// The program could not be started.
     #[error(
-        "cannot start the guard `{path}`: {source}; it is installed beside holdfastd, or named by HOLDFAST_GUARD"
+        "cannot start the guard `{path}`: {source}; install it next to holdfastd, or set HOLDFAST_GUARD to its path"
     )]
     Spawn {
         /// Where it was looked for.
@@ -36,11 +36,12 @@ pub enum GuardError {
     },
     /// The guard exited before it held its device.
     #[error(
-        "the guard ended at once ({0}); its message is in the log above (CAP_NET_ADMIN and /dev/net/tun are needed)"
+        "the guard exited immediately ({0}); its message is in the log above (CAP_NET_ADMIN and /dev/net/tun are \
+         needed)"
     )]
     Ended(std::process::ExitStatus),
     /// The previous guard released the routes, and `poll` has not reported that yet.
-    #[error("the guard let go a moment ago, which has to be noticed first")]
+    #[error("the previous guard's release has not been handled yet")]
     Unnoticed,
     /// The guard did not hold its device within the deadline.
     #[error("the guard did not hold its device within {} s", START_DEADLINE.as_secs())]
@@ -50,7 +51,7 @@ pub enum GuardError {
     Os(#[from] io::Error),
 }
 
-/// The one guard of this daemon, and the memory it shares with it.
+/// The daemon's handle to its guard process and to their shared memory.
 pub struct Guard {
     page: &'static SharedPage,
     page_fd: OwnedFd,
@@ -119,11 +120,13 @@ impl Guard {
             Ok(tun) => {
                 tracing::info!(
                     ifindex = tun.ifindex(),
-                    "the former process's routes are still there"
+                    "inherited the routes of the previous process"
                 );
                 *self.device.lock() = Some(tun);
             }
-            Err(error) => tracing::warn!(%error, "the former process's device is of no use"),
+            Err(error) => {
+                tracing::warn!(%error, "cannot use the TUN device of the previous process")
+            }
         }
     }
 
@@ -335,10 +338,10 @@ mod tests {
         assert_eq!(guard.poll(), None);
         let_go(&guard, Reason::ControlSilent);
         assert_eq!(guard.poll(), Some(Reason::ControlSilent));
-        assert_eq!(guard.poll(), None, "told once");
+        assert_eq!(guard.poll(), None, "a release is reported only once");
         assert_eq!((guard.pid(), guard.releases()[&Reason::ControlSilent]), (None, 1));
         start(&guard);
-        assert_eq!(guard.poll(), None, "the new one holds");
+        assert_eq!(guard.poll(), None, "the new guard holds the device");
     }
 
     #[test]

@@ -62,7 +62,7 @@ impl Arguments {
         let (mut link_fd, mut device_fd) = (None, None);
         for arg in args {
             let (name, value) = arg.split_once('=').ok_or(format!("`{arg}` is not NAME=VALUE"))?;
-            let number = || value.parse::<i32>().map_err(|_| format!("`{arg}` wants a number"));
+            let number = || value.parse::<i32>().map_err(|_| format!("`{arg}` requires a number"));
             match name {
                 "--device" => device = Some(value.to_owned()),
                 "--timeout-ms" => timeout_ms = Some(number()?.max(1) as u64),
@@ -70,7 +70,7 @@ impl Arguments {
                 "--pid-fd" => pid_fd = Some(number()?),
                 "--link-fd" => link_fd = Some(number()?),
                 "--device-fd" => device_fd = Some(number()?),
-                _ => return Err(format!("`{name}` is not known")),
+                _ => return Err(format!("unknown option `{name}`")),
             }
         }
         let missing =
@@ -214,7 +214,7 @@ mod tests {
     fn invalid_arguments_are_explained() {
         let parse = |args: &[&str]| Arguments::parse(args.iter().map(|a| (*a).to_owned()));
         assert!(parse(&["--device=hf0"]).unwrap_err().contains("--timeout-ms is missing"));
-        assert!(parse(&["--colour=red"]).unwrap_err().contains("not known"));
-        assert!(parse(&["--page-fd=x"]).unwrap_err().contains("wants a number"));
+        assert!(parse(&["--colour=red"]).unwrap_err().contains("unknown option"));
+        assert!(parse(&["--page-fd=x"]).unwrap_err().contains("requires a number"));
     }
 }

@@ -63,7 +63,10 @@ impl Tun {
             return Err(io::Error::last_os_error());
         }
         if asked.ifr_name != request(name)?.ifr_name {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "it has another name"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "the device has a different name",
+            ));
         }
         Ok(Tun { file: device.into(), ifindex: nix::net::if_::if_nametoindex(name)? })
     }

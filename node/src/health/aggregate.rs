@@ -200,7 +200,7 @@ mod tests {
     fn a_majority_of_the_reports_decides() {
         let mut cluster = Cluster::of(3);
         cluster.says(1, true).next(5);
-        assert_eq!(cluster.judged(), Some(true), "the first to look is believed");
+        assert_eq!(cluster.judged(), Some(true), "the first report decides");
         cluster.says(2, false).next(5);
         assert_eq!(cluster.judged(), Some(true), "a tie changes nothing");
         cluster.says(3, false).next(5);
@@ -215,7 +215,7 @@ mod tests {
         let mut cluster = Cluster::of(1);
         assert!(cluster.says(1, true).next(5));
         assert!(!cluster.says(1, true).next(5));
-        assert!(cluster.says(1, true).next(6), "a new leader says what it holds once");
+        assert!(cluster.says(1, true).next(6), "a new leader publishes one version");
         assert_eq!(cluster.version.version, 6 << 32 | 1);
     }
 
@@ -238,7 +238,7 @@ mod tests {
         assert!(versions < 30, "{versions} versions in two minutes of flapping");
         cluster.now_ms += MOST_HOLD_MS;
         cluster.says(1, true).next(1);
-        assert_eq!(cluster.judged(), Some(true), "it comes back when it holds");
+        assert_eq!(cluster.judged(), Some(true), "a stable backend becomes healthy again");
     }
 
     #[test]
@@ -255,7 +255,7 @@ mod tests {
         assert_eq!(cluster.judged(), Some(false), "held down");
         assert!(cluster.aggregator.due());
         while cluster.judged() == Some(false) {
-            assert!(cluster.aggregator.due(), "nobody would look again");
+            assert!(cluster.aggregator.due(), "the end of the hold would be missed");
             cluster.next(1);
         }
         assert!(!cluster.aggregator.due());

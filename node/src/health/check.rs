@@ -159,7 +159,7 @@ async fn http(
         .await
         .map_err(|e| failed("send", &e))?;
     let not_http =
-        || Failure::Backend("the answer does not begin with an HTTP status line".to_owned());
+        || Failure::Backend("the response does not begin with an HTTP status line".to_owned());
     let mut head = Vec::with_capacity(1024);
     let status = loop {
         match answer::status(&head, expected) {
@@ -169,7 +169,7 @@ async fn http(
         }
         let n = stream.read_buf(&mut head).await.map_err(|e| failed("receive", &e))?;
         if n == 0 {
-            let reason = "the connection was closed before an answer";
+            let reason = "the connection was closed before a response arrived";
             return Err(Failure::Backend(reason.to_owned()));
         }
     };
@@ -217,8 +217,8 @@ mod tests {
         }
         checked.result.map_err(|failure| match failure {
             Failure::Backend(reason) => reason,
-            Failure::Here(reason) => panic!("blamed on this machine: {reason}"),
-            Failure::Unseen => panic!("it was seen"),
+            Failure::Here(reason) => panic!("unexpected local error: {reason}"),
+            Failure::Unseen => panic!("unexpected reachability failure"),
         })
     }
 

@@ -1,4 +1,4 @@
-//! Decides whether a health check starts with a PROXY protocol header. Pure.
+//! Decides whether a health check starts with a PROXY protocol header. No I/O.
 
 use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::config::{ClientAddress, HealthCheck};

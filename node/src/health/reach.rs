@@ -99,7 +99,7 @@ pub async fn check(
                 // A local problem, not the backend's.
                 Some(Reached::Unsent) => return None,
                 Some(Reached::Refuses) => {
-                    let reason = format!("it refuses connections to {vip} port {port}");
+                    let reason = format!("the backend refuses connections to {vip} port {port}");
                     return Some(Err(Failure::Backend(reason)));
                 }
                 None => tokio::time::sleep(LOOK).await,
@@ -108,8 +108,8 @@ pub async fn check(
     }
     hears(node)?;
     let reason = format!(
-        "it does not answer for {vip} port {port} when it is reached as clients reach it: does holdfast-backend \
-         run there and know that VIP, and have answers a way to the LIPs?"
+        "the backend does not answer for {vip} port {port} along the clients' path: check that holdfast-backend \
+         runs there and has that VIP, and that the backend has a route to the LIPs"
     );
     Some(Err(Failure::Backend(reason)))
 }
@@ -140,7 +140,7 @@ mod tests {
         let mut plain = first.unwrap().clone();
         plain.spec.mode = ForwardingMode::FullNat;
         cluster.listeners.insert("plain".to_owned(), plain);
-        assert_eq!(services(&cluster, &group), [], "it would lose its backends");
+        assert_eq!(services(&cluster, &group), [], "the full-nat listener would lose its backends");
     }
 
     #[test]

@@ -257,7 +257,7 @@ impl Runner {
                 backend = %target.address,
                 healthy = success,
                 reason = checked.reason.as_deref().unwrap_or(""),
-                "backend judged by this director"
+                "local health state of a backend changed"
             );
             self.generation.fetch_add(1, Ordering::Release);
             self.changed.notify_one();
@@ -398,7 +398,7 @@ mod tests {
         ]
         .into();
         runner.configure(&cluster);
-        eventually("all are judged", || runner.unchecked() == 0).await;
+        eventually("all backends are checked", || runner.unchecked() == 0).await;
         assert_eq!((judged(WEB), judged(BackendId(2))), (Some(true), Some(false)));
 
         // Now each of their checks takes a minute to fail, twice as long as any wait in this test.
@@ -406,21 +406,31 @@ mod tests {
         let address = silent.local_addr().unwrap();
         cluster.groups.insert("silent".to_owned(), group(BackendId(2), many, address, 60_000));
         runner.configure(&cluster);
-        eventually("all places of the group are taken", || under_way() >= pace::UNHEALTHY_PLACES)
-            .await;
+        eventually("all check slots of the group are in use", || {
+            under_way() >= pace::UNHEALTHY_PLACES
+        })
+        .await;
         well.store(false, Ordering::Relaxed);
-        eventually("a failure elsewhere is noticed", || judged(WEB) == Some(false)).await;
+        eventually("a failure in another group is detected", || judged(WEB) == Some(false)).await;
         well.store(true, Ordering::Relaxed);
-        eventually("a return elsewhere is noticed", || judged(WEB) == Some(true)).await;
-        assert!(under_way() <= pace::UNHEALTHY_PLACES + 1, "{} are under way", under_way());
+        eventually("a recovery in another group is detected", || judged(WEB) == Some(true)).await;
+        assert!(
+            under_way() <= pace::UNHEALTHY_PLACES + 1,
+            "{} checks are in progress",
+            under_way()
+        );
 
         // New backends have no health state yet, so their checks are not queued either.
         let new = group(BackendId(10_000), 300, address, 60_000);
         cluster.groups.insert("new".to_owned(), new);
         runner.configure(&cluster);
-        eventually("the new ones are asked", || under_way() >= pace::UNHEALTHY_PLACES + 300).await;
+        eventually("checks of the new backends start", || {
+            under_way() >= pace::UNHEALTHY_PLACES + 300
+        })
+        .await;
         well.store(false, Ordering::Relaxed);
-        eventually("a failure beside them is noticed", || judged(WEB) == Some(false)).await;
+        eventually("a failure is detected during those checks", || judged(WEB) == Some(false))
+            .await;
         runner.configure(&{
             cluster.groups.clear();
             cluster

@@ -205,6 +205,6 @@ pub async fn run(node: Arc<Node>) {
 pub fn say(node: &Node, message: &Message) {
     match serde_json::to_vec(message) {
         Ok(bytes) => node.store.broadcast(bytes),
-        Err(error) => tracing::error!(%error, "a message cannot be written"),
+        Err(error) => tracing::error!(%error, "cannot serialize a peer message"),
     }
 }

@@ -153,7 +153,7 @@ fn packets(forwarder: &Forwarder, to: &mut Scrape) {
     let counted = match forwarder.counters() {
         Ok(counted) => counted,
         Err(error) => {
-            tracing::warn!(%error, "the forwarder's counters cannot be read");
+            tracing::warn!(%error, "cannot read the forwarder's counters");
             return;
         }
     };

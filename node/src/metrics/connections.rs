@@ -50,7 +50,7 @@ mod tests {
     async fn until_closed(mut stream: TcpStream) -> String {
         let mut text = String::new();
         let read = tokio::time::timeout(Duration::from_secs(60), stream.read_to_string(&mut text));
-        read.await.expect("it stays open").unwrap();
+        read.await.expect("the server closes the connection").unwrap();
         text
     }
 

@@ -1,13 +1,13 @@
-//! Every metric: name, kind, labels, meaning.
+//! Defines the name, type, labels and help text of every metric.
 
 use holdfast_state_store::peer::NetMetrics;
 
 /// The Prometheus type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// It only grows.
+    /// A value that only increases.
     Counter,
-    /// It goes up and down.
+    /// A value that can increase and decrease.
     Gauge,
     /// Observations in buckets.
     Histogram,
@@ -36,36 +36,42 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         "holdfast_local_problems",
         Gauge,
         &[],
-        "What is wrong on this machine; it keeps a director from being ready, but does not withdraw \
-         one that serves. `holdfast status` lists them.",
+        "Number of problems on this machine. They prevent a director from becoming ready, but do not withdraw the \
+         routes of a director that is already serving. `holdfast status` lists them.",
     ),
     (
         "holdfast_drained",
         Gauge,
         &[],
-        "Whether this director is drained, or being drained: then it is meant not to be ready.",
+        "Whether this director is drained or draining. Such a director is not expected to be ready.",
     ),
     (
         "holdfast_cluster_info",
         Gauge,
         &["cluster_id"],
-        "Always 1; tells the directors of several clusters apart.",
+        "Always 1; the label identifies the cluster that this director belongs to.",
     ),
     (
         "holdfast_announcement",
         Gauge,
         &["state"],
-        "1 for what BIRD shows of the VIPs: announced, worse or withdrawn; all 0: unknown.",
+        "1 for the state in which BIRD announces the VIPs: announced, worse (lowered preference) or withdrawn. All \
+         are 0 if the state is unknown.",
     ),
     (
         "holdfast_announced_routes",
         Gauge,
         &[],
-        "Routes of VIPs and LIPs that this director wants announced now.",
+        "VIP and LIP routes that this director has currently installed for BIRD to announce.",
     ),
     ("holdfast_route_changes_total", Counter, &[], "Routes added or deleted."),
-    ("holdfast_bgp_sessions", Gauge, &["state"], "BGP sessions that BIRD has: established, down."),
-    ("holdfast_bfd_sessions", Gauge, &["state"], "BFD sessions that BIRD has: up, down."),
+    (
+        "holdfast_bgp_sessions",
+        Gauge,
+        &["state"],
+        "BIRD's BGP sessions by state: established, down.",
+    ),
+    ("holdfast_bfd_sessions", Gauge, &["state"], "BIRD's BFD sessions by state: up, down."),
     (
         "holdfast_outages",
         Gauge,
@@ -84,33 +90,35 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         "holdfast_member_up",
         Gauge,
         &["director"],
-        "1 if a member is up as seen from this director, which lists itself too.",
+        "1 if this director considers the member to be up. The director itself is included.",
     ),
     (
         "holdfast_limit",
         Gauge,
         &["of"],
-        "Limits of this director, to be held against what is used: holdfast_parked_packets, \
-         holdfast_misses_total{result=\"asked\"} a second, holdfast_misses_pending, \
-         holdfast_probes_total a second, requests to the admin API under way, changes queued a \
-         shard, holdfast_young_sessions, new sessions queued a home.",
+        "Limits of this director, for comparison with current usage: `parked_packets` (holdfast_parked_packets), \
+         `misses_asked_per_second` and `misses_asked_per_second_and_prefix` (the rate of \
+         holdfast_misses_total{result=\"asked\"}, in total and per client prefix), `misses_pending` \
+         (holdfast_misses_pending), `probes_per_second` (the rate of holdfast_probes_total), `admin_under_way` \
+         (admin API requests in progress), `changes_queued_per_shard`, `young_sessions` (holdfast_young_sessions), \
+         `registrations_queued_per_home` (new sessions queued per witness).",
     ),
-    ("holdfast_admin_under_way", Gauge, &[], "Requests to the admin API under way now."),
+    ("holdfast_admin_under_way", Gauge, &[], "Admin API requests in progress."),
     ("holdfast_guard_holding", Gauge, &[], "Whether the guard holds the TUN device."),
     (
         "holdfast_guard_releases_total",
         Counter,
         &["reason"],
-        "Times the guard let go of the routes, by reason: `command` (an orderly stop), and those that \
-         deserve a look: `stalled` (the daemon found that it had not run), \
-         `control-silent`, `worker-silent`, `guard-failed`. `daemon-died` stays 0, because the count \
-         dies with the daemon: the alert `HoldfastRestarted` reports crashes.",
+        "Times the guard released the routes, by reason. `command` is an orderly stop. The others should be \
+         investigated: `stalled` (the daemon detected that it had stalled), `control-silent`, `worker-silent`, \
+         `guard-failed`. `daemon-died` stays 0, because the counter is lost with the daemon; the alert \
+         `HoldfastRestarted` reports crashes.",
     ),
     (
         "holdfast_stalls_total",
         Counter,
         &[],
-        "Times the control loop found that it had been stalled for more than 300 ms.",
+        "Times the control loop detected that it had stalled for more than 300 ms.",
     ),
     (
         "holdfast_packets_total",
@@ -122,131 +130,153 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         "holdfast_bytes_total",
         Counter,
         &["direction"],
-        "Bytes of these packets, Ethernet headers included.",
+        "Bytes of the packets in holdfast_packets_total, including Ethernet headers.",
     ),
     (
         "holdfast_answered_packets_total",
         Counter,
         &["kind"],
-        "Packets answered by the director itself: echo replies, TCP resets, ICMP errors; \"probe\": a client's \
-         segment that may be of another connection, in whose place its backend was asked for its numbers.",
+        "Packets that the director answered itself, with an echo reply, a TCP reset or an ICMP error. `probe` \
+         counts client segments that may belong to another connection: instead of forwarding them, the director \
+         probed the backend for its sequence numbers.",
     ),
     (
         "holdfast_dropped_packets_total",
         Counter,
         &["reason"],
-        "Packets dropped; each under exactly one reason. Reasons that begin with xdp_ are the XDP program's, with xsk_ the kernel's.",
+        "Dropped packets, each counted under exactly one reason. The XDP program counts the reasons that begin with \
+         xdp_, and the kernel those that begin with xsk_.",
     ),
-    ("holdfast_core_events_total", Counter, &["event"], "Rarer events in the packet cores."),
+    ("holdfast_core_events_total", Counter, &["event"], "Infrequent events in the packet cores."),
     (
         "holdfast_parked_packets",
         Gauge,
         &[],
-        "Packets that wait for an answer of other directors now.",
+        "Packets that are currently held until other directors answer a query.",
     ),
     (
         "holdfast_misses_total",
         Counter,
         &["result"],
-        "Questions to other directors about the session of a packet, unknown here or in doubt: asked, repeated, found, denied (with authority), unknown, late, overflow (no room to ask).",
+        "Queries to other directors about a packet whose session is unknown or possibly stale on this director: \
+         asked, repeated, found, denied (authoritatively), unknown, late, overflow (too many queries were in \
+         progress).",
     ),
-    ("holdfast_misses_pending", Gauge, &[], "Questions under way now."),
+    ("holdfast_misses_pending", Gauge, &[], "Queries to other directors that are in progress."),
     ("holdfast_sessions_opened_total", Counter, &["protocol"], "Sessions opened by this director."),
     (
         "holdfast_sessions",
         Gauge,
         &["state"],
-        "Sessions this director holds, replicas included: half_open, established, closing, expiring (kept \
-         until their ends have been told).",
+        "Sessions on this director, including replicas: half_open, established, closing, expiring (expired, but \
+         kept until their endpoints have been probed).",
     ),
-    ("holdfast_sessions_capacity", Gauge, &[], "Most sessions this director can hold."),
-    ("holdfast_sessions_used", Gauge, &[], "Sessions this director holds now."),
+    (
+        "holdfast_sessions_capacity",
+        Gauge,
+        &[],
+        "Maximum number of sessions that this director can hold.",
+    ),
+    ("holdfast_sessions_used", Gauge, &[], "Sessions that this director currently holds."),
     ("holdfast_sessions_owned", Gauge, &[], "Sessions whose client side this director forwards."),
     ("holdfast_sessions_replicated", Gauge, &[], "Sessions that the store has acknowledged."),
     (
         "holdfast_sessions_unreplicated",
         Gauge,
         &[],
-        "Sessions here that the store has not acknowledged and that are not over, half-open and young ones \
-         included; those that are never replicated are not. A flush waits for them. Young ones are also in the \
-         memory of their homes.",
+        "Open sessions on this director that the store has not acknowledged, including half-open and young sessions \
+         but excluding sessions that are never replicated. A flush waits for them. Young sessions also have copies \
+         on their witnesses.",
     ),
     (
         "holdfast_young_registrations_total",
         Counter,
         &["event"],
-        "Young sessions told to their homes: `sent`; `dropped` (no room in a home's queue), `held` (the way \
-         to a home became crowded: it is told later) and `tellings` (a home was told everything anew, which \
-         makes up for what was dropped, lost, or never said); and what this director was told as a home: \
-         `received`, `turned_away` (its limit is reached), `evicted` (gave way to another at a limit), `twins` \
-         (another director had registered the connection before), `handed_over` (its director is gone: given \
-         to its shard).",
+        "Registrations of young sessions with witnesses. As the sender: `sent`, `dropped` (the queue for a witness \
+         was full), `held` (sending was paused because the link to a witness was congested), `tellings` (full \
+         resyncs of a witness, which replace dropped, lost or unsent registrations). As a witness: `received`, \
+         `turned_away` (rejected at the limit), `evicted` (replaced by another session at a limit), `twins` \
+         (duplicates: another director had already registered the connection), `handed_over` (submitted to the \
+         shard because the session's director is gone).",
     ),
     (
         "holdfast_young_registrations_queued",
         Gauge,
         &[],
-        "New sessions that wait to be told to their homes, all homes together.",
+        "New sessions queued for registration, summed over all witnesses.",
     ),
     (
         "holdfast_young_sessions",
         Gauge,
         &[],
-        "Young sessions of others that this director keeps as their home.",
+        "Young sessions of other directors that this director holds as a witness.",
     ),
     (
         "holdfast_young_half_open_sessions",
         Gauge,
         &[],
-        "Half-open ones among them: they have at most a quarter of the room.",
+        "Half-open sessions that this director holds as a witness. They may use at most a quarter of the capacity \
+         for young sessions.",
     ),
-    ("holdfast_young_half_open_capacity", Gauge, &[], "Most half-open ones that it keeps."),
+    (
+        "holdfast_young_half_open_capacity",
+        Gauge,
+        &[],
+        "Maximum number of half-open sessions that this director holds as a witness.",
+    ),
     (
         "holdfast_young_orphans",
         Gauge,
         &[],
-        "Established ones among them whose directors were found to be gone and which their shards do not have \
-         yet. While there are any, or may be, this home denies nothing (holdfast_young_authority is 0).",
+        "Established young sessions on this witness whose directors are gone and which are not in their shards yet. \
+         While any exist or may exist, this witness denies no session (holdfast_young_authority is 0).",
     ),
     (
         "holdfast_young_unsure_buckets",
         Gauge,
         &[],
-        "Buckets (of 64) for which it has turned sessions away or dropped some for others, and says that it \
-         cannot be sure.",
+        "Buckets (of 64) in which this witness has rejected or evicted sessions, and for which it therefore cannot \
+         deny a session authoritatively.",
     ),
     (
         "holdfast_young_authority",
         Gauge,
         &[],
-        "Whether every live director has told this home everything and no orphans wait or are looked for, so \
-         that its no counts.",
+        "1 if this witness is in sync with every live director and has no orphans to find or submit, so that its \
+         denials of sessions are authoritative.",
     ),
-    ("holdfast_half_open_sessions", Gauge, &[], "Half-open sessions of this director's own."),
-    ("holdfast_half_open_capacity", Gauge, &[], "Most half-open sessions it opens."),
+    ("holdfast_half_open_sessions", Gauge, &[], "Half-open sessions that this director opened."),
+    (
+        "holdfast_half_open_capacity",
+        Gauge,
+        &[],
+        "Maximum number of half-open sessions that this director opens.",
+    ),
     (
         "holdfast_session_events_total",
         Counter,
         &["event"],
-        "Events in the session table. taken_over: sessions that only the daemon before this one had known; gave_way: half-open ones that newer ones replaced, because there were too many. Of the ends of an open TCP session, idle for its whole timeout: \
-         expired (such sessions), vetoed (it was alive after all), ends_given_up (they answered no \
-         probe), ends_unprobed (no room, or no turn).",
+        "Events in the session table. `taken_over`: sessions that only the previous daemon process had. `gave_way`: \
+         half-open sessions evicted by newer ones because there were too many. For open TCP sessions that were idle \
+         for their whole timeout: `expired` (such sessions), `vetoed` (expiry was cancelled because the connection \
+         was alive), `ends_given_up` (endpoints that answered no probe), `ends_unprobed` (endpoints not probed for \
+         lack of table space or probe budget).",
     ),
     (
         "holdfast_probes_total",
         Counter,
         &["to"],
-        "Probes of the ends of expired TCP sessions, by end: client, backend; refused: a worker's queue \
-         had no room. Ends at rest answer, and get a reset \
-         (holdfast_answered_packets_total{kind=\"expired_client\"}, \"expired_backend\").",
+        "Probes sent to the endpoints of expired TCP sessions: client, backend, or refused (a worker's queue was \
+         full). An idle endpoint that replies receives a reset, which is counted in holdfast_answered_packets_total \
+         as `expired_client` or `expired_backend`.",
     ),
     (
         "holdfast_local_ports",
         Gauge,
         &["state"],
-        "Local ports of this director's own LIPs: total, free, and free in the class that has the fewest. \
-         A class is a LIP, a backend and a bucket; with more than 65,536 of them several share a count, \
-         and the free ones are understated.",
+        "Local ports of this director's own LIPs: total, free, and least_free_in_a_class (free ports in the fullest \
+         class). A class is a combination of LIP, backend and bucket. With more than 65,536 classes, several share \
+         one counter, and free ports are understated.",
     ),
     (
         "holdfast_xdp_frames_total",
@@ -265,26 +295,27 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         "holdfast_worker_events_total",
         Counter,
         &["queue", "event"],
-        "What a worker counted about its rings.",
+        "Ring events counted by each worker.",
     ),
     (
         "holdfast_socket_events_total",
         Counter,
         &["queue", "event"],
-        "What the kernel counted for a worker's AF_XDP socket.",
+        "Events that the kernel counted for each worker's AF_XDP socket.",
     ),
     (
         "holdfast_answers_refused_total",
         Counter,
         &[],
-        "Answers for which a worker's queue had no room.",
+        "Answers to queries that were dropped because a worker's queue was full.",
     ),
     ("holdfast_tables_installed_total", Counter, &[], "Forwarding tables installed."),
     (
         "holdfast_table_hash",
         Gauge,
         &[],
-        "Hash of the forwarding tables (48 bits): must agree between directors of the same revision and health version.",
+        "Hash of the forwarding tables (48 bits). It must be equal on directors with the same revision and health \
+         version.",
     ),
     ("holdfast_config_revision", Gauge, &[], "Configuration revision of the forwarding tables."),
     ("holdfast_health_version", Gauge, &[], "Health version of the forwarding tables."),
@@ -292,19 +323,20 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         "holdfast_backend_healthy",
         Gauge,
         &["group", "backend"],
-        "Whether the cluster takes a backend for healthy.",
+        "Whether the cluster considers the backend healthy.",
     ),
     (
         "holdfast_listener_backends",
         Gauge,
         &["listener"],
-        "Backends that new sessions of a listener can go to: healthy, with a weight, and not draining.",
+        "Backends that are eligible for the listener's new sessions: healthy, with a nonzero weight, and not \
+         draining.",
     ),
     (
         "holdfast_listener_info",
         Gauge,
         &["listener", "vip", "port", "protocol", "group"],
-        "Always 1; where a listener is, and the group of its backends.",
+        "Always 1; the labels give the listener's address and backend group.",
     ),
     (
         "holdfast_listener_sessions",
@@ -316,48 +348,48 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         "holdfast_listener_sessions_replicated",
         Gauge,
         &["listener"],
-        "Open sessions of this listener that the store has, whichever director owns them. All directors count the \
-         same sessions: take the maximum.",
+        "Open sessions of this listener that are in the store, regardless of their owner. All directors count the \
+         same sessions, so aggregate with the maximum.",
     ),
     (
         "holdfast_listener_sessions_unreplicated",
         Gauge,
         &["listener"],
-        "Open sessions of this listener that this director owns and the store does not have. Their sum plus the \
-         replicated sessions is the cluster's count.",
+        "Open sessions of this listener that this director owns and that are not in the store. The sum over all \
+         directors plus the replicated sessions is the cluster's total.",
     ),
     (
         "holdfast_listener_sessions_opened_total",
         Counter,
         &["listener"],
-        "Sessions of this listener that began at this director.",
+        "Sessions of this listener that this director opened.",
     ),
     (
         "holdfast_listener_packets_total",
         Counter,
         &["listener", "from"],
-        "Packets of this listener forwarded here, by who sent them: client, backend.",
+        "Packets of this listener that this director forwarded, by sender: client, backend.",
     ),
     (
         "holdfast_listener_bytes_total",
         Counter,
         &["listener", "from"],
-        "Bytes of these packets, Ethernet headers included.",
+        "Bytes of the packets in holdfast_listener_packets_total, including Ethernet headers.",
     ),
     (
         "holdfast_listener_resets_total",
         Counter,
         &["listener", "from"],
-        "TCP resets in sessions of this listener, by who sent them: client, backend, director.",
+        "TCP resets in sessions of this listener, by sender: client, backend, director.",
     ),
     (
         "holdfast_listener_failed_connections_total",
         Counter,
         &["listener", "reason"],
-        "Connections through this listener that did not come about: unanswered, refused (by the backend), \
-         unfinished (by the client; with direct server return also by the backend, which nobody hears), and first \
-         packets that were dropped (no_backend, no_route, no_lip, no_free_port, session_table_full, half_open_full). \
-         Clients repeat those.",
+        "Failed connection attempts through this listener: unanswered, refused (by the backend), unfinished (the \
+         client did not complete the handshake; with direct server return the backend may be the cause, because \
+         directors do not see its replies), and dropped first packets, which clients retransmit (no_backend, \
+         no_route, no_lip, no_free_port, session_table_full, half_open_full).",
     ),
     (
         "holdfast_backend_sessions",
@@ -369,81 +401,81 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         "holdfast_backend_sessions_replicated",
         Gauge,
         &["group", "backend"],
-        "Open sessions of this backend that the store has, whichever director owns them. All directors count the \
-         same sessions: take the maximum.",
+        "Open sessions of this backend that are in the store, regardless of their owner. All directors count the \
+         same sessions, so aggregate with the maximum.",
     ),
     (
         "holdfast_backend_sessions_unreplicated",
         Gauge,
         &["group", "backend"],
-        "Open sessions of this backend that this director owns and the store does not have. Their sum plus the \
-         replicated sessions is the cluster's count.",
+        "Open sessions of this backend that this director owns and that are not in the store. The sum over all \
+         directors plus the replicated sessions is the cluster's total.",
     ),
     (
         "holdfast_backend_sessions_opened_total",
         Counter,
         &["group", "backend"],
-        "Sessions of this backend that began at this director.",
+        "Sessions of this backend that this director opened.",
     ),
     (
         "holdfast_backend_packets_total",
         Counter,
         &["group", "backend", "from"],
-        "Packets of this backend forwarded here, by who sent them: client, backend.",
+        "Packets of this backend that this director forwarded, by sender: client, backend.",
     ),
     (
         "holdfast_backend_bytes_total",
         Counter,
         &["group", "backend", "from"],
-        "Bytes of these packets, Ethernet headers included.",
+        "Bytes of the packets in holdfast_backend_packets_total, including Ethernet headers.",
     ),
     (
         "holdfast_backend_resets_total",
         Counter,
         &["group", "backend", "from"],
-        "TCP resets in sessions of this backend, by who sent them: client, backend, director.",
+        "TCP resets in sessions of this backend, by sender: client, backend, director.",
     ),
     (
         "holdfast_backend_failed_connections_total",
         Counter,
         &["group", "backend", "reason"],
-        "Connections to this backend that did not come about: unanswered, refused, unfinished (by the client), \
-         and first packets that were dropped (no_route, no_free_port).",
+        "Failed connection attempts to this backend: unanswered, refused, unfinished (the client did not complete \
+         the handshake), and dropped first packets (no_route, no_free_port).",
     ),
     (
         "holdfast_unattributed_packets_total",
         Counter,
         &[],
-        "Packets that count for no listener and no backend, because more than some 16,000 pairs of them have had \
-         sessions here.",
+        "Packets that are not attributed to any listener or backend, because more than about 16,000 \
+         listener-backend pairs have had sessions on this director.",
     ),
     (
         "holdfast_member_state",
         Gauge,
         &["director", "state"],
-        "1 for what the cluster wants of this director: joining, active, draining or drained.",
+        "1 for this director's membership state: joining, active, draining or drained.",
     ),
-    ("holdfast_planned_changes", Gauge, &[], "Planned changes under way."),
+    ("holdfast_planned_changes", Gauge, &[], "Planned changes in progress."),
     (
         "holdfast_has_quorum",
         Gauge,
         &[],
-        "Whether every Raft group has a leader that this director hears.",
+        "Whether this director is in contact with a leader of every Raft group.",
     ),
     (
         "holdfast_certificate_expires_seconds",
         Gauge,
         &["of"],
-        "Time until a certificate ends, by this director's clock: its own (of=\"director\") and that of the \
-         cluster's CA (of=\"authority\"). Negative: it has ended.",
+        "Time until a certificate expires, by this director's clock: its own certificate (of=\"director\") and that \
+         of the cluster's CA (of=\"authority\"). Negative if the certificate has expired.",
     ),
-    ("holdfast_peer_up", Gauge, &["peer"], "Whether a peer is heard of."),
-    ("holdfast_peer_drained", Gauge, &["peer"], "Whether a peer is drained, or being drained."),
+    ("holdfast_peer_up", Gauge, &["peer"], "Whether this director receives the peer's heartbeats."),
+    ("holdfast_peer_drained", Gauge, &["peer"], "Whether the peer is drained or draining."),
     ("holdfast_peer_rtt_seconds", Gauge, &["peer"], "Round trip time to a peer."),
     ("holdfast_raft_leader", Gauge, &["group"], "Whether this director leads the group."),
     ("holdfast_raft_term", Gauge, &["group"], "Term of the group."),
     ("holdfast_raft_committed", Gauge, &["group"], "Committed index of the group."),
-    ("holdfast_raft_applied", Gauge, &["group"], "Index applied here."),
+    ("holdfast_raft_applied", Gauge, &["group"], "Index that this director has applied."),
     ("holdfast_raft_voters", Gauge, &["group"], "Voters of the group."),
     ("holdfast_raft_learners", Gauge, &["group"], "Learners of the group."),
     ("holdfast_raft_sessions", Gauge, &["group"], "Sessions in the group."),
@@ -457,34 +489,39 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         "holdfast_proposals_refused_total",
         Counter,
         &[],
-        "Session changes that the store's queue had no room for; they are said again.",
+        "Session changes refused because the store's queue was full. They are proposed again.",
     ),
     (
         "holdfast_peer_messages_total",
         Counter,
         &["lane", "direction"],
-        "Messages, requests and chunks of snapshots between directors: out, in.",
+        "Messages, requests and snapshot chunks exchanged with other directors, by direction: out, in.",
     ),
-    ("holdfast_peer_bytes_total", Counter, &["lane", "direction"], "Bytes of these messages."),
+    (
+        "holdfast_peer_bytes_total",
+        Counter,
+        &["lane", "direction"],
+        "Bytes of the messages in holdfast_peer_messages_total.",
+    ),
     (
         "holdfast_peer_dropped_messages_total",
         Counter,
         &["lane", "reason"],
-        "Messages to other directors that were not sent: full (the queue), stale (no connection for \
-         too long), unsendable (too large, or for nobody).",
+        "Messages to other directors that were not sent: full (the queue was full), stale (there was no connection \
+         for too long), unsendable (too large, or without a recipient).",
     ),
     (
         "holdfast_peer_handshakes_failed_total",
         Counter,
         &["reason"],
-        "Connections between directors that did not come about, dialled or accepted, by reason.",
+        "Failed handshakes of outgoing and incoming connections between directors, by reason.",
     ),
     ("holdfast_admin_requests_total", Counter, &[], "Requests to the admin API."),
     (
         "holdfast_admin_busy_total",
         Counter,
         &[],
-        "Requests refused because too many were under way.",
+        "Admin API requests refused because too many were in progress.",
     ),
 ];
 

@@ -362,8 +362,8 @@ mod tests {
             lookup(&hops, "192.0.2.1").unwrap().dst_mac
         };
         assert_eq!(leads_to([Some(ROUTER), Some(other)]), ROUTER);
-        assert_eq!(leads_to([None, Some(other)]), other, "the first one fell silent");
-        assert_eq!(leads_to([None, None]), ROUTER, "there is nothing better");
+        assert_eq!(leads_to([None, Some(other)]), other, "the first gateway stopped responding");
+        assert_eq!(leads_to([None, None]), ROUTER, "no gateway responds");
     }
 
     #[test]

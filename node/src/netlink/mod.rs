@@ -63,7 +63,7 @@ fn hint(error: &rtnetlink::Error) -> &'static str {
     match errno(error) {
         Some(libc::EPERM) => " (needs CAP_NET_ADMIN)",
         Some(libc::EACCES) => {
-            " (IPv6 is switched off on the device: set net.ipv6.conf.default.disable_ipv6 to 0 and restart holdfastd)"
+            " (IPv6 is disabled on the device: set net.ipv6.conf.default.disable_ipv6 to 0 and restart holdfastd)"
         }
         _ => "",
     }

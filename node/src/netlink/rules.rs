@@ -22,7 +22,7 @@ use super::{KernelRoute, Netlink, NetlinkError, blackhole, errno, request};
 /// destination.
 const MAIN_TABLE_RULE: u32 = 32_766;
 
-/// Marks the routes that are ours (`rtm_protocol`), so that an operator's are left alone.
+/// Marks Holdfast's routes (`rtm_protocol`), so that an operator's routes are left alone.
 const OURS: RouteProtocol = RouteProtocol::Other(72);
 
 /// The location of the rule and the blackhole routes.
@@ -232,8 +232,8 @@ mod tests {
             rule(vec![iif, RuleAttribute::Table(4243), RuleAttribute::Priority(priority)])
         };
         assert!(is_ours(&at(32_765), "eth0", 4243));
-        assert!(!is_ours(&at(32_766), "eth0", 4243), "beside the main table's");
-        assert!(!is_ours(&at(40_000), "eth0", 4243), "behind the main table's");
+        assert!(!is_ours(&at(32_766), "eth0", 4243), "same priority as the main table's rule");
+        assert!(!is_ours(&at(40_000), "eth0", 4243), "after the main table's rule");
         let mut inverted = at(100);
         inverted.header.flags |= RuleFlags::Invert;
         assert!(!is_ours(&inverted, "eth0", 4243));

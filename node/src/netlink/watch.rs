@@ -358,7 +358,11 @@ mod tests {
     fn unresponsive_router_is_a_problem_without_alternative() {
         let both: &[(&str, &[u32])] = &[("0.0.0.0/0", &[1, 2])];
         assert_eq!(network(both, &[1, 2]).problems(&[]), [""; 0]);
-        assert_eq!(network(both, &[1]).problems(&[]), [""; 0], "the other one leads there, too");
+        assert_eq!(
+            network(both, &[1]).problems(&[]),
+            [""; 0],
+            "the other router is an alternative"
+        );
         assert!(network(both, &[]).problems(&[])[0].contains("192.0.1.1, 192.0.2.1"));
 
         let apart: &[(&str, &[u32])] = &[("0.0.0.0/0", &[1]), ("10.0.0.0/8", &[2])];

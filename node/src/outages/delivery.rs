@@ -147,7 +147,7 @@ fn age(rounds: usize) -> &'static str {
 #[derive(Debug, Default)]
 pub struct Delivery {
     round: usize,
-    /// The sweep continues behind this address.
+    /// The sweep continues after this address.
     swept: Option<IpAddr>,
     addresses: BTreeMap<IpAddr, Address>,
     /// For each family, the consecutive rounds in which probes and their controls were lost.
@@ -495,7 +495,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn thousand_vips_are_judged_within_eleven_rounds() {
+    fn thousand_vips_are_checked_within_eleven_rounds() {
         let vips = (0..1_000u32).map(|n| IpAddr::from((0xc612_0000 + n).to_be_bytes())).collect();
         let idle = (&Targets { vips, ..targets() }, &Traffic::default());
         for vip in [idle.0.vips[0], idle.0.vips[199], idle.0.vips[999]] {

@@ -2,7 +2,7 @@
 //!
 //! Health checks come from a director's own address, and answers to clients take another route. A TCP backend answers
 //! every SYN, also those of a flood, so new connections without a single packet in return are suspect. UDP is not
-//! judged, because many UDP services never answer.
+//! evaluated, because many UDP services never answer.
 //!
 //! With `dnat` an answer may pass any director. So a director publishes its [`Suspect`]s, and the others report when
 //! they last forwarded an answer for each. A recent answer refutes the suspect.
@@ -38,7 +38,7 @@ pub struct Counts {
     pub answers: u64,
 }
 
-/// How a pair is judged.
+/// How a pair is evaluated.
 #[derive(Clone, Copy, Debug)]
 pub struct Rule {
     /// Whether answers may pass other directors. Then only new connections are attempts; otherwise retransmissions are
@@ -74,7 +74,7 @@ pub struct Tracker {
 
 impl Tracker {
     /// Takes the counts of a round and returns what was added since the round before. `rule` gives none for pairs that
-    /// are not judged now. `elsewhere` has the rounds since the last answer on another director.
+    /// are not evaluated now. `elsewhere` has the rounds since the last answer on another director.
     pub fn record(
         &mut self,
         counts: HashMap<Pair, Counts>,
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn floods_and_unjudged_pairs_are_not_reported() {
+    fn floods_and_exempt_pairs_are_not_reported() {
         // A flood with few answers; one-way UDP or an unhealthy backend; packets of old connections.
         for (rule, new) in [(FULL_NAT, [9_999, 9_999, 1]), (None, [9, 9, 0]), (DNAT, [0, 99, 0])] {
             let mut tracker = Tracker::default();

@@ -101,7 +101,7 @@ struct Watch {
     logged: Vec<Outage>,
 }
 
-/// This director's place in the cluster during one round.
+/// This director's view of the cluster during one round.
 struct Situation<'a> {
     node: &'a Node,
     cluster: &'a ClusterState,
@@ -182,7 +182,7 @@ impl Watch {
                 g.backends.values().map(|b| (b.id, (b.spec.address.ip(), &g.spec.health)))
             })
             .collect();
-        // A director that has left may have taken the knowledge of answers with it.
+        // A director that stopped reporting may have forwarded answers that no other director saw.
         let reporters: Vec<DirectorId> = others.keys().copied().collect();
         let stable = std::mem::replace(&mut self.reporters, reporters) == self.reporters;
         let (judged, checked) = (node.health.current(), node.health.runner.report());

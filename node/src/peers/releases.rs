@@ -142,12 +142,16 @@ fn grow(value: &mut Value, within: &str) {
 #[track_caller]
 fn both_understand<T: Serialize + DeserializeOwned + Debug>(said: &str, value: &T) {
     let read = |text: &str| format!("{:?}", serde_json::from_str::<T>(text).expect(text));
-    assert_eq!(read(said), format!("{value:?}"), "what an older release says");
+    assert_eq!(read(said), format!("{value:?}"), "a message from an older release");
     let (old, new) = (serde_json::from_str(said).unwrap(), serde_json::to_value(value).unwrap());
-    assert!(says_all(&old, &new), "an older release misses something:\n{old}\n{new}");
+    assert!(says_all(&old, &new), "a field that an older release needs is missing:\n{old}\n{new}");
     let mut later = new;
     grow(&mut later, "");
-    assert_eq!(read(&later.to_string()), format!("{value:?}"), "what a later release adds");
+    assert_eq!(
+        read(&later.to_string()),
+        format!("{value:?}"),
+        "a message with fields from a later release"
+    );
 }
 
 #[test]

@@ -67,7 +67,7 @@ mod tests {
         flushes.pass_complete(|_| 0);
         assert!(flushes.done(7));
         flushes.pass_complete(|_| 9);
-        assert!(flushes.done(7), "what came later does not matter");
+        assert!(flushes.done(7), "later sessions do not affect the flush");
         flushes.begin(&[], 2_000);
         assert!(!flushes.done(7));
     }

@@ -128,9 +128,12 @@ fn every_alert_has_severity_documentation_and_test() {
 
         let test = tests.split("- name: ").find(|t| t.lines().next() == Some(name));
         let test = test.unwrap_or_else(|| panic!("{name} has no test"));
-        assert!(test.contains(&format!("alertname=\"{name}\"")), "no test wants {name} to fire");
+        assert!(test.contains(&format!("alertname=\"{name}\"")), "no test expects {name} to fire");
         let asked = test.matches("eval_time:").count();
-        assert!(asked > test.matches("exp_samples:").count(), "no test wants {name} to be silent");
+        assert!(
+            asked > test.matches("exp_samples:").count(),
+            "no test expects {name} to stay inactive"
+        );
     }
     let explained = manual.matches("\n### ").count();
     assert_eq!(explained, alerts.len(), "docs/alerts.md explains an alert that is gone");

@@ -202,7 +202,11 @@ fn single_director_initialises_configures_and_restarts() {
     let change = json!({"expected_revision": revision, "spec": spec("10.78.0.1:80")});
     let (code, judged) = daemon.request("POST", "/v1/config/check", &change);
     assert_eq!(code, 200, "{judged}");
-    assert_eq!(daemon.try_get("/v1/config").unwrap()["revision"], revision, "only judged");
+    assert_eq!(
+        daemon.try_get("/v1/config").unwrap()["revision"],
+        revision,
+        "a dry run changes nothing"
+    );
     let (code, done) = daemon.request("PUT", "/v1/config", &change);
     assert_eq!(code, 200, "{done}");
     // The dry run and the real change return identical errors.
@@ -230,7 +234,7 @@ fn single_director_initialises_configures_and_restarts() {
     let cluster = &daemon.try_get("/v1/status").unwrap()["cluster"];
     let problem = &cluster["listeners"][0]["problem"];
     assert_eq!(problem, &json!("no backend of group web is healthy"));
-    assert_eq!(cluster["settled"], json!(true), "the directors are well");
+    assert_eq!(cluster["settled"], json!(true), "the directors are healthy");
 
     // A second daemon on the same data directory is refused and does not affect the first.
     let second = machine.run(&[]);
@@ -309,9 +313,9 @@ fn sighup_is_ignored() {
     let daemon = machine.start();
     for nth in 1..=2 {
         daemon.signal(Signal::SIGHUP);
-        daemon.until("a word about the signal", |_| {
+        daemon.until("a log line about the signal", |_| {
             let log = std::fs::read_to_string(machine.path("log")).unwrap();
-            log.matches("SIGHUP changes nothing").count() == nth
+            log.matches("SIGHUP is ignored").count() == nth
         });
     }
     assert!(daemon.try_get("/v1/status").is_some());

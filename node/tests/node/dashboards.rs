@@ -7,8 +7,8 @@ use holdfast_node::metrics::names::{self, Kind};
 
 /// All files below a folder.
 fn files(folder: &Path) -> Vec<std::path::PathBuf> {
-    let entries = std::fs::read_dir(folder).expect("the folder is there");
-    let paths = entries.map(|entry| entry.expect("it can be read").path());
+    let entries = std::fs::read_dir(folder).expect("the folder exists");
+    let paths = entries.map(|entry| entry.expect("the entry is readable").path());
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
@@ -27,7 +27,7 @@ fn dashboards_use_only_defined_metrics() {
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
     let mut seen = 0;
     for path in ["prometheus", "grafana"].iter().flat_map(|folder| files(&deploy.join(folder))) {
-        let text = std::fs::read_to_string(&path).expect("it is a text");
+        let text = std::fs::read_to_string(&path).expect("the file is text");
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         for word in words.filter(|word| word.starts_with("holdfast_")) {
             assert!(is_defined(word), "{}: there is no metric {word}", path.display());

@@ -104,7 +104,7 @@ impl Daemon {
 fn value(said: &mut Lines<BufReader<ChildStdout>>, name: &str) -> String {
     said.map(Result::unwrap)
         .find_map(|line| line.split_once(name).map(|(_, value)| value.trim().to_owned()))
-        .expect("the helper says it")
+        .expect("the helper prints the value")
 }
 
 impl Drop for Daemon {
@@ -161,7 +161,7 @@ fn helper_daemon() {
                 guard.start().unwrap();
                 println!("\nguard={}", guard.pid().unwrap());
             }
-            "others-came" => guard.set_alone(false),
+            "others-joined" => guard.set_alone(false),
             "silence-worker" => beating.store(false, Ordering::Relaxed),
             _ => {}
         }
@@ -241,7 +241,7 @@ fn sole_director_keeps_its_routes() {
     assert!(ns.device_there());
     daemon.tell("start");
     value(&mut daemon.said, "guard=");
-    daemon.tell("others-came");
+    daemon.tell("others-joined");
     assert_eq!(daemon.noticed(), "worker-silent");
     ns.gone_within(SOON);
 }
@@ -269,13 +269,13 @@ fn daemon_kills_frozen_guard() {
     daemon.tell("end-if-frozen");
     let guard = nix::unistd::Pid::from_raw(daemon.guard_pid as i32);
     nix::sys::signal::kill(guard, nix::sys::signal::Signal::SIGSTOP).unwrap();
-    assert!(ns.device_there(), "a guard that looks is left alone");
+    assert!(ns.device_there(), "a running guard is not killed");
     let deadline = Instant::now() + Duration::from_secs(5);
     while ns.device_there() {
-        assert!(Instant::now() < deadline, "a frozen guard is left alone");
+        assert!(Instant::now() < deadline, "the frozen guard was not killed");
         daemon.tell("end-if-frozen");
     }
-    assert!(daemon.child.try_wait().unwrap().is_none(), "the daemon lives on");
+    assert!(daemon.child.try_wait().unwrap().is_none(), "the daemon keeps running");
 }
 
 #[test]
@@ -291,6 +291,6 @@ fn guard_ignores_signals_while_heartbeats_continue() {
     }
     let until = Instant::now() + Duration::from_secs(2);
     while Instant::now() < until {
-        assert!(ns.device_there(), "released without need");
+        assert!(ns.device_there(), "the guard released the routes unnecessarily");
     }
 }

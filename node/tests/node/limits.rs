@@ -1,4 +1,4 @@
-//! The table of limits in docs/limits.md has the numbers of the code.
+//! Checks that the table in docs/limits.md matches the limits in the code.
 
 use holdfast_director::core::CoreConfig;
 use holdfast_director::session::CLASS_PORTS;
@@ -10,7 +10,7 @@ use holdfast_schema::config::{limits, parse_node};
 use holdfast_state_store::control::{MAX_MEMBERS, MAX_SLOTS, MAX_VOTERS};
 use holdfast_state_store::{Limits, shard};
 
-/// A node file with nothing but what it must have: everything else is the default.
+/// A node file with only the required keys, so that all other keys have their defaults.
 const NODE: &str = r#"
 kind = "node"
 id = "d1"
@@ -18,7 +18,7 @@ peer-address = "192.0.2.11:7400"
 interface = "eth1"
 "#;
 
-/// All numbers in a cell: `at most 64,000,000; 5 of them` has 64000000 and 5.
+/// Extracts the numbers from a table cell: `at most 64,000,000; 5 of them` yields 64000000 and 5.
 fn numbers(cell: &str) -> Vec<u64> {
     cell.split(|c: char| !c.is_ascii_digit() && c != ',')
         .filter_map(|word| word.replace(',', "").parse().ok())
@@ -26,7 +26,7 @@ fn numbers(cell: &str) -> Vec<u64> {
 }
 
 #[test]
-fn the_documented_limits_are_those_of_the_code() {
+fn documented_limits_match_the_code() {
     let node = parse_node(NODE, "node.toml").expect("the smallest node file is valid");
     let core = CoreConfig::for_workers(node.max_sessions, 1);
     let rows: [(&str, Vec<u64>); 15] = [
