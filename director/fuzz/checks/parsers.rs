@@ -66,15 +66,15 @@ fn quote(data: &[u8]) {
     let other =
         Endpoints { src: [10, 9, 0, 1], dst: [10, 1, 0, 2], src_port: 2048, dst_port: 8080 };
     let mut bytes = data.to_vec();
-    let there = quote.rewrite(&mut bytes, &other).expect("it was parsed");
+    let there = quote.rewrite(&mut bytes, &other).expect("a parsed quote can be rewritten");
     assert_eq!(
         there.apply(checksum::finish(checksum::sum(data) + 1)),
         checksum::finish(checksum::sum(&bytes) + 1),
-        "the message's checksum follows"
+        "the reported checksum change is correct"
     );
-    let middle = Quote::parse(&bytes).expect("it is as valid as before");
+    let middle = Quote::parse(&bytes).expect("the rewritten quote is valid");
     assert_eq!((middle.flow.src_port, middle.flow.dst_port), (2048, 8080));
-    let _ = middle.rewrite(&mut bytes, &before).expect("it was parsed");
+    let _ = middle.rewrite(&mut bytes, &before).expect("a parsed quote can be rewritten");
     // Zero has two forms in ones' complement, so a checksum may come back in the other form.
     let places = [10, quote.header_len + 6, quote.header_len + 16];
     for (at, (left, right)) in data.iter().zip(&bytes).enumerate() {

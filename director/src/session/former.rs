@@ -44,16 +44,18 @@ const IN_ORDER: u64 = 1;
 #[derive(Debug, thiserror::Error)]
 pub enum Unusable {
     /// It cannot be mapped, or is not a session table.
-    #[error("it cannot be read: {0}")]
+    #[error("the previous session table cannot be read: {0}")]
     Unreadable(#[from] io::Error),
     /// A release with a different layout created it.
-    #[error("another release made it")]
+    #[error("the previous session table was created by a release with a different memory layout")]
     Layout,
     /// It belongs to another cluster or director.
-    #[error("it is of another director")]
+    #[error("the previous session table belongs to another director or cluster")]
     Foreign,
     /// Too many processes in a row crashed soon after starting.
-    #[error("the last {MOST_FALLS} processes that had it ended within a minute")]
+    #[error(
+        "the last {MOST_FALLS} processes that used the session table crashed within a minute of starting"
+    )]
     Falls,
 }
 
@@ -161,7 +163,7 @@ impl SessionTable {
 mod tests {
     use super::*;
 
-    /// `record.rs` defines the meaning of a record's words. After changing it, increment [`LAYOUT`] and update the
+    /// `record.rs` defines the meaning of a record's words. After changing that, increment [`LAYOUT`] and update the
     /// checksum here.
     #[test]
     fn layout_change_requires_new_version() {
@@ -178,7 +180,7 @@ mod tests {
         assert_eq!(
             (LAYOUT & 0xffff, sum),
             (3, 4_112_949_498_971_667_303),
-            "raise LAYOUT, and note the new sum"
+            "record the new checksum, and increment LAYOUT if the layout or meaning of a word changed"
         );
     }
 }

@@ -191,7 +191,7 @@ mod tests {
             assert_eq!(known.get(&fragment(&flow, id), 10 + KEPT_MS), None);
             assert_eq!(known.get(&fragment(&flow, id + 10), 10), None);
         }
-        assert!(known.put(&fragment(&one, 1), &other, 20), "the identification comes again");
+        assert!(known.put(&fragment(&one, 1), &other, 20), "the identification is reused");
         assert_eq!(known.get(&fragment(&one, 1), 20), Some(other));
     }
 
@@ -210,7 +210,7 @@ mod tests {
         assert_eq!(known.get(&fragment(&quiet, 7), 2), Some(quiet));
         assert!(
             known.put(&fragment(&busy, 1), &busy, 2 + WANTED_MS),
-            "nobody wants these any more"
+            "the evicted entry is no longer recent"
         );
     }
 

@@ -23,7 +23,7 @@ pub struct Session<'t> {
 }
 
 impl Session<'_> {
-    /// Its slot.
+    /// The session's slot.
     pub fn slot(&self) -> Slot {
         self.slot
     }
@@ -45,13 +45,13 @@ impl Session<'_> {
         self.record.incarnation()
     }
 
-    /// The listener it came through.
+    /// The session's listener.
     #[inline]
     pub fn listener(&self) -> ListenerId {
         ListenerId(high(self.record.get(word::TARGET)))
     }
 
-    /// The backend it began with.
+    /// The backend that was chosen when the session was opened.
     #[inline]
     pub fn backend(&self) -> BackendId {
         BackendId(low(self.record.get(word::TARGET)))
@@ -63,7 +63,7 @@ impl Session<'_> {
         self.record.mode()
     }
 
-    /// Its bucket.
+    /// The session's bucket.
     #[inline]
     pub fn bucket(&self) -> Bucket {
         self.record.bucket()
@@ -79,7 +79,7 @@ impl Session<'_> {
         high(self.record.get(word::TIMES))
     }
 
-    /// When it was created (0: before this machine started).
+    /// The creation time (ms), or 0 if the session was created before this machine booted.
     pub fn created_ms(&self) -> u64 {
         self.record.get(word::CREATED).saturating_sub(TIME_BASE_MS)
     }
@@ -147,7 +147,7 @@ impl Session<'_> {
         (now_ms + TIME_BASE_MS).saturating_sub(self.record.get(word::CREATED))
     }
 
-    /// Whether the store is known to have it.
+    /// Whether the store has acknowledged the session.
     pub fn replicated(&self) -> bool {
         self.record.get(word::STATE) & state::ACKED != 0
     }

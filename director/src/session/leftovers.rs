@@ -13,7 +13,7 @@ pub struct Leftovers {
     pub ports: u64,
     /// Half-open sessions that count in their classes.
     pub half_open: u64,
-    /// Slots of the slab that are neither in use nor free, nor wait to be.
+    /// Slots of the slab that are not in use, not free and not waiting to be reclaimed.
     pub lost_slots: u64,
     /// Store records that the table refused and that are kept aside.
     pub refused: u64,
@@ -31,10 +31,10 @@ impl Leftovers {
             (self.keys, "keys in the index"),
             (self.ports, "local ports in use"),
             (self.half_open, "half-open sessions in the quotas of port classes"),
-            (self.lost_slots, "slots that nobody can use"),
-            (self.refused, "records kept aside"),
-            (self.twins, "twins kept aside"),
-            (self.queued, "resets or repetitions queued"),
+            (self.lost_slots, "leaked slots"),
+            (self.refused, "refused store records"),
+            (self.twins, "duplicate sessions kept aside"),
+            (self.queued, "queued resets or registrations"),
         ]
     }
 }

@@ -48,7 +48,7 @@ impl Words {
         // SAFETY: the call only reads the file's seals and accesses no memory.
         let seals = unsafe { libc::fcntl(fd.as_raw_fd(), libc::F_GET_SEALS) };
         if seals < 0 || seals & SEALS != SEALS {
-            return Err(io::Error::other("it is no memory of a session table"));
+            return Err(io::Error::other("the file descriptor is not a sealed session table"));
         }
         Words::map(File::from(fd))
     }

@@ -19,7 +19,7 @@ use super::{Side, Slot};
 /// How many half-open sessions a class may have: a quarter of its ports.
 pub(super) const CLASS_HALF_OPEN: u32 = CLASS_PORTS / 4;
 
-/// How many freed slots a worker moves at most when it finds the free list empty.
+/// The maximum number of freed slots that a worker reclaims when the free list is empty.
 const RECLAIM_IN_OPEN: usize = 64;
 
 /// The parameters of a new session.
@@ -29,9 +29,9 @@ pub struct NewSession {
     pub key: FlowKey,
     /// The flow key from the backend to the LIP.
     pub reply: FlowKey,
-    /// The listener it came through.
+    /// The session's listener.
     pub listener: ListenerId,
-    /// The backend it goes to.
+    /// The chosen backend.
     pub backend: BackendId,
     /// How its packets are rewritten.
     pub mode: ForwardingMode,
@@ -65,19 +65,19 @@ pub enum OpenError {
     #[error("the pool of half-open sessions is full")]
     HalfOpenFull,
     /// Half-open sessions hold a quarter of this port class: try another LIP or backend.
-    #[error("half-open sessions hold their share of this port class")]
+    #[error("the half-open quota of this port class is exhausted")]
     ClassFull,
     /// Another session has this reply key: try another local port.
     #[error("the local port is in use")]
     ReplyTaken,
     /// The client key has a session already.
-    #[error("the flow has a session already")]
+    #[error("the flow already has a session")]
     Exists(Slot),
     /// The listener or backend was removed. Retry in the next batch, with the new tables.
     #[error("the listener or the backend was removed")]
     Removed,
     /// Another thread held a lock for one of the keys. Retry in the next batch.
-    #[error("another thread was writing near one of the keys")]
+    #[error("another thread holds a lock for one of the keys")]
     Contended,
 }
 

@@ -1,7 +1,7 @@
 //! Quiescent-state-based reclamation: delays the reuse of freed slots until no worker can still hold them.
 //!
-//! The table has an epoch counter, and each worker has a mark: the epoch that it saw when it last held no slot. Slots
-//! freed before the counter reached `e` may be reused once every worker's mark is at least `e`.
+//! The table has an epoch counter, and each worker publishes the epoch that it saw when it last held no slot. Slots
+//! freed before the counter reached `e` may be reused once every worker has published at least `e`.
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use crossbeam_utils::CachePadded;
 
 use super::sync::{AtomicU64, GUESTS, Mutex, Ordering, fence, yield_now};
 
-/// The mark of an offline participant, which holds no slot.
+/// The published epoch of an offline participant, which holds no slot.
 const OFFLINE: u64 = u64::MAX;
 
 type Mark = Arc<CachePadded<AtomicU64>>;
 
-/// The epoch counter of one table, and the marks of its participants.
+/// The epoch counter of one table, and the epochs that its participants have published.
 pub(super) struct Epochs {
     current: CachePadded<AtomicU64>,
     marks: Mutex<Vec<Mark>>,
@@ -46,14 +46,14 @@ impl Drop for Guest<'_> {
 impl Epochs {
     pub(super) fn register(self: &Arc<Self>) -> WorkerHandle {
         let mut marks = self.marks.lock();
-        // Read the epoch under the lock, so that a thread that advances it afterwards finds this mark in the list.
+        // Read the epoch under the lock, so that a thread that advances it afterwards finds this worker in the list.
         let mark: Mark =
             Arc::new(CachePadded::new(AtomicU64::new(self.current.load(Ordering::SeqCst))));
         marks.push(mark.clone());
         WorkerHandle { epochs: self.clone(), mark }
     }
 
-    /// Registers the calling thread as a guest. Workers must not call this, because it waits if all marks are taken.
+    /// Registers the calling thread as a guest. Workers must not call this, because it may wait for other guests.
     pub(super) fn guest(&self) -> Guest<'_> {
         loop {
             let epoch = self.current.load(Ordering::SeqCst);
@@ -79,7 +79,7 @@ impl Epochs {
     /// Whether every participant has been quiescent since `epoch` began.
     pub(super) fn passed(&self, epoch: u64) -> bool {
         // Pairs with the fences in `online` and `guest`. Either this thread sees that a participant came online with an
-        // older mark, or that participant sees everything that happened before the epoch began.
+        // older epoch, or that participant sees everything that happened before the epoch began.
         fence(Ordering::SeqCst);
         let passed = |mark: &AtomicU64| mark.load(Ordering::Acquire) >= epoch;
         self.guests.iter().all(|mark| passed(mark)) && self.marks.lock().iter().all(|m| passed(m))
@@ -140,7 +140,7 @@ mod tests {
         b.offline();
         assert!(epochs.passed(first));
         b.online();
-        assert!(epochs.passed(first), "it came online after the epoch began");
+        assert!(epochs.passed(first), "b came online after the epoch began");
         let guest = epochs.guest();
         let third = epochs.advance();
         a.quiescent();

@@ -19,7 +19,7 @@ use super::stats::count;
 use super::table::SessionTable;
 use super::{Side, Slot};
 
-/// How many freed slots are moved at most when the free list is empty.
+/// The maximum number of freed slots to reclaim when the free list is empty.
 const RECLAIM: usize = 64;
 
 impl SessionTable {

@@ -358,7 +358,7 @@ impl Record<'_> {
         DirectorId(high(self.get(word::OWNER)))
     }
 
-    /// The later of what was seen here and what was reported, as (table time, numbers).
+    /// The later of the local and the reported observation, as (table time, sequence numbers).
     pub(super) fn merged(&self, first: usize) -> (u64, u64) {
         let (local, remote) = (self.get(first + half::LOCAL), self.get(first + half::REMOTE));
         if local >= remote {
@@ -434,7 +434,7 @@ impl Record<'_> {
     }
 }
 
-/// Replicate-after as the record keeps it, and whether it is *never*.
+/// Encodes replicate-after for a record, and returns whether replication is disabled.
 pub(super) fn pack_replicate_after(after: ReplicateAfter) -> (u32, bool) {
     match after {
         ReplicateAfter::Millis(ms) => (ms.min(DEFAULT_AFTER - 1), false),

@@ -55,7 +55,7 @@ pub(super) struct Records {
 }
 
 impl Records {
-    /// Takes a record out, if it is no newer than `incarnation`.
+    /// Removes a record unless it is newer than `incarnation`.
     pub(super) fn remove(&mut self, key: &PackedKey, incarnation: &Incarnation) {
         if self.by_key.get(key).is_some_and(|aside| aside.record.incarnation <= *incarnation)
             && let Some(aside) = self.by_key.remove(key)
@@ -182,7 +182,7 @@ impl Refused {
         Locked { records: self.records.lock(), of: self }
     }
 
-    /// The records, unless there are none.
+    /// Locks the records. Returns `None`, without locking, if there are none.
     pub(super) fn some(&self) -> Option<Locked<'_>> {
         (self.waiting.load(Ordering::Acquire) > 0).then(|| self.lock())
     }

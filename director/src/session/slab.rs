@@ -89,7 +89,7 @@ impl Slab {
         (self.head(head::FRESH).load(Ordering::Acquire) as u32).min(self.capacity)
     }
 
-    /// A word of the head.
+    /// A word of the header.
     pub(super) fn head(&self, word: usize) -> &AtomicU64 {
         &self.words[word]
     }
@@ -173,7 +173,7 @@ impl Slab {
         }
     }
 
-    /// Slots that were used at some time and are free, or wait to be.
+    /// The number of previously used slots that are free or waiting to be reclaimed.
     #[cfg(feature = "simulation")]
     pub(super) fn unused(&self) -> u64 {
         let pending = self.pending.lock().head;

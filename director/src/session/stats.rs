@@ -39,7 +39,7 @@ pub struct TableStats {
     pub half_open: u32,
     /// Sessions that a flush has to wait for now.
     pub unreplicated: u64,
-    /// What the latest whole pass of the sweep counted.
+    /// The counts of the sweep's latest complete pass.
     pub pass: PassCounts,
     /// Whole passes of the sweep.
     pub passes: u64,
@@ -57,7 +57,7 @@ pub struct TableStats {
     pub half_open_full: u64,
     /// Opens refused because of a class's half-open quota.
     pub class_full: u64,
-    /// Sessions of other directors that found no room, lost a conflict over a key, or are of a
+    /// Sessions of other directors that found no room, lost a conflict over a key, or belong to a
     /// listener or backend that was removed.
     pub refused: u64,
     /// Sessions that ended with their listener or backend.
@@ -77,7 +77,7 @@ pub struct TableStats {
     pub adopted: u64,
     /// Half-open sessions evicted by newer ones because there were too many.
     pub gave_way: u64,
-    /// Sessions taken over from a former process of this director.
+    /// Sessions recovered from this director's previous process.
     pub taken_over: u64,
     /// Half-open sessions replaced by another director's duplicate session.
     pub twins_adopted: u64,

@@ -79,18 +79,18 @@ impl SweepPolicy<'static> {
     };
 }
 
-/// What one step did.
+/// The results of one step.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct SweepProgress {
-    /// Records looked at.
+    /// Records scanned.
     pub scanned: usize,
     /// Whether this step reached the end of the slab (the next one begins at its start).
     pub pass_complete: bool,
     /// Sessions that a flush has to wait for, in the whole table, now.
     pub unreplicated: u64,
-    /// Creates handed out.
+    /// Creates proposed.
     pub created: usize,
-    /// Updates handed out.
+    /// Updates proposed.
     pub updated: usize,
     /// Sessions freed.
     pub freed: usize,

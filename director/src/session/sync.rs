@@ -21,7 +21,9 @@ mod real_or_model {
     /// Zeros that cost memory only when they are touched. Panics when the address space cannot hold them: at
     /// start only (see `Slab::new`).
     pub(in crate::session) fn zeros(words: usize) -> Words {
-        Words::new(words).expect("memory for max_sessions records; choose a smaller max_sessions")
+        Words::new(words).expect(
+            "cannot allocate memory for max_sessions records; choose a smaller max_sessions",
+        )
     }
 
     /// The record returned for an index outside the slab. It is never live.

@@ -1,4 +1,4 @@
-//! The table of all sessions this director knows: the slab, and L2 over it.
+//! The table of all sessions on this director: the slab and its shared index (L2).
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
@@ -41,9 +41,9 @@ const NO_SHARD: u16 = u16::MAX;
 /// The result of a lookup in L2.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lookup {
-    /// It belongs to this session, in this direction.
+    /// The key belongs to this session, in this direction.
     Found(Slot, Side),
-    /// It belongs to none.
+    /// No session has the key.
     Absent,
     /// Another thread held the lock for the key. Retry in the next batch.
     Contended,
@@ -84,7 +84,7 @@ pub struct SessionTable {
 
 impl SessionTable {
     /// A table for `max_sessions` sessions (at most 2^31 - 1), `max_half_open` of them half-open.
-    /// `incarnation` is this director's boot count. All memory is allocated here.
+    /// Incarnation counters start from this director's boot count. All memory is allocated here.
     pub fn new(
         max_sessions: u32,
         max_half_open: u32,
@@ -317,7 +317,7 @@ impl SessionTable {
 
     /// Frees this session's client key for a newer session. The port stays reserved if the backend is in TIME_WAIT.
     pub(super) fn supersede(&self, slot: Slot, version: u64, wait: Wait) -> Result<(), Busy> {
-        // Otherwise another thread was first.
+        // If the entry is gone, another thread has already superseded the session.
         if self.unlink(slot, Side::Client, wait)? {
             self.give_way(slot, version, wait);
         }

@@ -221,7 +221,7 @@ impl Record<'_> {
         self.0[word::STATE].fetch_update(Ordering::AcqRel, Ordering::Relaxed, enters).is_ok()
     }
 
-    /// It is taken out of the fast lane, and may enter it again.
+    /// Marks the session as not in the fast lane. It stays eligible.
     pub(super) fn pause_lane(&self) {
         self.0[word::STATE].fetch_and(!state::IN_LANE, Ordering::AcqRel);
     }
@@ -271,7 +271,7 @@ mod tests {
             assert!(!quiet(&[needs_thought]), "{needs_thought:?}");
         }
         assert!(quiet(&[Transition::TwinFound, Transition::TwinSettled]));
-        assert!(quiet(&[Transition::Expired, Transition::NotStored]), "it was alive");
+        assert!(quiet(&[Transition::Expired, Transition::NotStored]), "the expiry was cancelled");
         assert!(quiet(&[Transition::Expired, Transition::Stored(SessionFlags(0))]));
     }
 

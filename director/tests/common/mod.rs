@@ -258,7 +258,7 @@ impl RawSocket {
 pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(5);
     while !condition() {
-        assert!(Instant::now() < deadline, "waited 5 s in vain: {what}");
+        assert!(Instant::now() < deadline, "timed out after 5 s waiting for {what}");
         std::thread::sleep(Duration::from_millis(1));
     }
 }

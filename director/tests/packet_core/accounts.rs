@@ -80,7 +80,7 @@ fn a_connection_counts_for_its_listener_and_its_backend() {
     // The client resets it.
     lab.sent(&Packet::tcp(client, vip, RST, 101, 0).bytes());
     for sums in [of(&lab, "web"), of_backend(&lab, backend)] {
-        assert_eq!((sums.sessions(), sums.opened()), (0, 1), "it is closing");
+        assert_eq!((sums.sessions(), sums.opened()), (0, 1), "the session is closing");
         assert_eq!(Sender::ALL.iter().map(|by| sums.resets(*by)).collect::<Vec<_>>(), [1, 0, 0]);
         only(&sums, Failure::Refused, 0);
     }

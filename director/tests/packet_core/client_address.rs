@@ -190,7 +190,7 @@ fn mss_is_clamped_to_the_listener_limit() {
     assert_eq!(options(&got)[..4], [2, 4, 5, 20]);
     let _ = read(&got);
     let (_, answer) = case.backend((SYN | ACK, 900, 101), b"", &[2, 4, 2, 24]);
-    assert_eq!(options(&answer), [2, 4, 2, 24], "what is smaller stays");
+    assert_eq!(options(&answer), [2, 4, 2, 24], "a smaller MSS is unchanged");
 }
 
 pub(super) fn proxy_header(case: &Case) -> Vec<u8> {
@@ -348,7 +348,7 @@ fn fast_lane_also_shifts_sequence_numbers() {
         assert_eq!(options(&frame)[2..], [112 + n, 122 + n].map(u32::to_be_bytes).concat());
     }
     let key = FlowKey::new(TCP, case.client, case.vip);
-    assert!(case.lab.table.is_in_lane(&key), "it is there");
+    assert!(case.lab.table.is_in_lane(&key), "the session is in the fast lane");
     // A SYN may be forged, so it does not remove the session from the fast lane.
     case.client((SYN, 70_000, 0), b"");
     assert!(case.lab.table.is_in_lane(&key));

@@ -26,7 +26,7 @@ fn begin(first: &Packet) -> (Lab, std::net::SocketAddrV4, std::net::SocketAddrV4
 fn unanswered_syn_moves_to_a_healthy_backend() {
     let syn = Packet::tcp(at(CLIENT, 40_000), at(VIP, WEB), SYN, 100, 0);
     let (mut lab, _, dead, id) = begin(&syn);
-    assert_eq!(verified_endpoints(&lab.sent(&syn.bytes())).1, dead, "nobody knows yet");
+    assert_eq!(verified_endpoints(&lab.sent(&syn.bytes())).1, dead, "not marked dead yet");
     judge(&mut lab, &[id]);
     lab.pass(1_000);
     let (local, other) = verified_endpoints(&lab.sent(&syn.bytes()));
@@ -57,10 +57,10 @@ fn client_port_is_reusable_after_backend_death() {
         assert_eq!(verdict, Verdict::Transmit);
         verified_endpoints(&sent).1
     };
-    assert_eq!(goes_to(&mut lab), dead, "it may live, and challenge");
+    assert_eq!(goes_to(&mut lab), dead, "the backend may be alive and send a challenge ACK");
     lab.sent(&Packet::tcp(dead, local, ACK, 8, 101).bytes());
     lab.pass(1_000);
-    assert_eq!(goes_to(&mut lab), dead, "it does");
+    assert_eq!(goes_to(&mut lab), dead, "the backend sent a challenge ACK");
     lab.pass(1_000);
     assert_ne!(goes_to(&mut lab), dead);
     assert_eq!(lab.table.session_of(client, vip).incarnation.isn, 900_000);
@@ -102,7 +102,7 @@ fn dead_backend_connections_are_reset_after_configured_delay() {
         lab.pass(4_000);
         assert_eq!(judge(&mut lab, false), Vec::<Vec<u8>>::new());
         let late = |lab: &mut Lab| lab.sent(&data.bytes());
-        assert_eq!(verified_endpoints(&late(&mut lab)).1, dead, "it may come back");
+        assert_eq!(verified_endpoints(&late(&mut lab)).1, dead, "the backend may recover");
         lab.pass(1_000);
         // A probe makes a client that only receives send a segment, which can then be reset.
         let questions = judge(&mut lab, false);
@@ -130,7 +130,7 @@ fn udp_flow_moves_away_from_a_dead_backend() {
         assert_eq!(verified_endpoints(&lab.sent(&first.bytes())).1, dead);
     }
     judge(&mut lab, &[id]);
-    assert_eq!(verified_endpoints(&lab.sent(&first.bytes())).1, dead, "it answered just now");
+    assert_eq!(verified_endpoints(&lab.sent(&first.bytes())).1, dead, "the backend just answered");
     lab.pass(2_000);
     lab.sent(&first.bytes());
     let mut sweeper = Sweeper::new(&lab.table);
@@ -138,7 +138,7 @@ fn udp_flow_moves_away_from_a_dead_backend() {
     sweeper.step(&lab.table, &lab.tables, now_ms, &calm, 64, &mut Vec::new());
     let other = verified_endpoints(&lab.sent(&first.bytes())).1;
     assert_ne!(other, dead);
-    assert_eq!(verified_endpoints(&lab.sent(&first.bytes())).1, other, "and stay");
+    assert_eq!(verified_endpoints(&lab.sent(&first.bytes())).1, other, "the flow stays there");
 }
 
 #[test]

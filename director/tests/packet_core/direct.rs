@@ -67,7 +67,7 @@ fn dsr_session_state_follows_client_segments() {
     assert!(over.flags.closing());
     assert_eq!(over.idle_limit_ms(), 60_000);
     say(&mut case, (ACK, 110, 900_000), b"");
-    assert!(case.session(tcp).is_some(), "who still listens keeps it");
+    assert!(case.session(tcp).is_some(), "a client that still receives keeps its session");
     // The client reuses the port.
     say(&mut case, (SYN, 77_000, 0), b"");
     let next = case.session(tcp).unwrap();
@@ -94,7 +94,7 @@ fn asked_in_vain(case: &mut Case, tcp: (u8, u32, u32), payload: &[u8]) -> Verdic
     }
     case.lab.questions();
     case.lab.pass(100);
-    case.lab.poll().pop().expect("it waits no longer").0
+    case.lab.poll().pop().expect("the packet is released").0
 }
 
 /// Another director saw the end of a connection, but cannot report it.
@@ -108,7 +108,7 @@ fn dsr_port_reuse_gets_a_new_session() {
     case.lab.pass(1_000);
     assert_eq!(asked_in_vain(&mut case, (SYN, 700_000_000, 0), b""), Verdict::Transmit);
     let isn = |case: &Case| case.session(Protocol::Tcp).unwrap().incarnation.isn;
-    assert_eq!(isn(&case), 100, "anybody can make up a SYN");
+    assert_eq!(isn(&case), 100, "a SYN alone may be forged");
     let goes_on = (ACK, 700_000_001, 3_000_000_000);
     assert_eq!(asked_in_vain(&mut case, goes_on, b"question"), Verdict::Transmit);
     let next = case.session(Protocol::Tcp).unwrap();

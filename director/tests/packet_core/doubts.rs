@@ -144,7 +144,7 @@ fn mismatching_segment_triggers_revalidation() {
         assert_eq!(question.known, Some(stale.f.record.incarnation));
         assert_eq!((question.key, question.kind), (stale.f.record.key, MissKind::Tcp));
         stale.lab.pass(2);
-        assert_eq!(stale.lab.poll(), [], "the old record answers nothing");
+        assert_eq!(stale.lab.poll(), [], "the old record does not release the packet");
         let released = match (told, n.checked_sub(2).and_then(|n| nobody[n])) {
             (Some(told), _) => stale.lab.answer(found(&question, &told(&stale))),
             (None, Some(answer)) => stale.lab.answer(answer(question.id)),
@@ -215,7 +215,7 @@ fn fast_session_continues_without_an_answer() {
             let [SessionChange::Update(update)] = &told[..] else { panic!("{told:?}") };
             let half = update.backend_seen.as_ref().map(|half| (half.seq, half.ack));
             assert_eq!(half, Some((OLD.1.wrapping_add(down), OLD.0.wrapping_add(up))));
-            assert_eq!(stale.updates(), [], "once");
+            assert_eq!(stale.updates(), [], "the update is proposed only once");
             stale.goes_on(&data);
         }
         stale.lab.check_counters();
@@ -245,7 +245,11 @@ fn locally_seen_session_is_not_revalidated() {
     stale.lab.pass(199);
     stale.goes_on(&stale.data(NEW));
     stale.lab.pass(5_000);
-    assert_eq!(stale.lab.one(&stale.data(OLD).bytes()).0, Verdict::Transmit, "told before");
+    assert_eq!(
+        stale.lab.one(&stale.data(OLD).bytes()).0,
+        Verdict::Transmit,
+        "the jump was not recorded"
+    );
     stale.lab.pass(5_000);
     let far = (OLD.0 + (1 << 30), OLD.1 + (1 << 30));
     assert_eq!(stale.lab.one(&stale.data(far).bytes()).0, Verdict::Parked);
@@ -298,7 +302,7 @@ fn new_connection_accepted_by_old_backend_gets_new_record() {
         young.push(slot);
         true
     });
-    assert_eq!(young.len(), 3, "its homes are told that it is there, answered, and established");
+    assert_eq!(young.len(), 3, "registered when opened, answered and established");
     // The same SYN opened a session at the other director before that director was stopped.
     let mut twin = stale.new.clone();
     (twin.incarnation.stamp, twin.flags) = (reborn.incarnation.stamp + 1, F::CLIENT_OPENED);
@@ -351,7 +355,7 @@ fn syn_ack_for_another_syn_can_signal_port_reuse() {
         let record = stale.lab.table.session_of(stale.f.client, stale.f.vip);
         assert_eq!(record.incarnation != now.incarnation, reborn, "{case}");
         if !reborn {
-            assert_eq!(record.backend_seen.seq, OLD.1, "nothing is noted of it");
+            assert_eq!(record.backend_seen.seq, OLD.1, "the SYN-ACK is not recorded");
         }
     }
 }
@@ -432,9 +436,9 @@ fn new_connection_is_not_forwarded_by_closed_record() {
         let data = Packet::tcp(f.client, f.vip, ACK, NEW.0, NEW.1).payload(b"new");
         assert_eq!(lab.one(&data.bytes()).0, Verdict::Parked);
         let question = lab.questions()[0];
-        assert_eq!(question.known, Some(old.incarnation), "asked for is a later one");
+        assert_eq!(question.known, Some(old.incarnation), "the query is for a later incarnation");
         lab.pass(2);
-        assert_eq!(lab.poll(), [], "the old record answers nothing");
+        assert_eq!(lab.poll(), [], "the old record does not release the packet");
         let released = lab.answer(found(&question, told));
         if told == &old {
             // It proves nothing that other directors have the same old record.

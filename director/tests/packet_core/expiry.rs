@@ -104,7 +104,9 @@ impl Case {
             match change {
                 SessionChange::Create(record) => lab.table.created(&record),
                 SessionChange::Update(update) => lab.table.updated(&update),
-                SessionChange::Expire { .. } => panic!("the shard's leader says that"),
+                SessionChange::Expire { .. } => {
+                    panic!("only the shard's leader proposes an expiry")
+                }
             }
         }
         let mut frames = Vec::new();
@@ -304,7 +306,7 @@ impl Case {
     fn record_while_expiring(&self) -> SessionRecord {
         let mut found = None;
         self.lab.table.for_each(self.lab.now_ns / MS, |record, _| found = Some(record.clone()));
-        found.expect("it is there")
+        found.expect("the session exists")
     }
 }
 

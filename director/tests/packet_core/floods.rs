@@ -53,16 +53,20 @@ fn unknown_packet_flood_respects_budget_and_spares_known_sessions() {
                 };
                 Packet::tcp(at(ip, 1_024 + number % 60_000), at(VIP, WEB), ACK, 1, 1).bytes()
             });
-            assert!(lab.questions().len() <= 256, "no more than may wait");
+            assert!(lab.questions().len() <= 256, "at most one query per parked flow");
             lab.poll();
             assert!(lab.core.parked() <= 256);
         }
         // The queries use one second's budget plus the burst, and no more.
         let counters = lab.counters();
         let questions = counters.count(Count::Questions);
-        assert!(budget.contains(&questions), "{questions} questions");
+        assert!(budget.contains(&questions), "{questions} queries");
         assert!(counters.dropped(reason) > 50_000, "{}", counters.dropped(reason));
-        assert_eq!(counters.count(Count::ToBackendPackets), 1_002, "every one of the known one");
+        assert_eq!(
+            counters.count(Count::ToBackendPackets),
+            1_002,
+            "all packets of the known session"
+        );
     }
 }
 
@@ -90,10 +94,10 @@ fn syn_flood_does_not_delay_known_sessions() {
     }
     let counters = lab.counters();
     let opened = counters.count(Count::SessionsOpenedTcp);
-    assert_eq!(opened, 12_600 + 1, "the newest take the places of others");
+    assert_eq!(opened, 12_600 + 1, "new sessions evict older ones");
     assert_eq!(lab.table.stats().half_open, 2_000);
     // The known session was queued three times: when it was opened, answered and established.
     let counted = put_down + counters.count(Count::RegistrationsDropped);
-    assert_eq!(counted, opened + 2, "each is counted");
+    assert_eq!(counted, opened + 2, "every registration is queued or counted as dropped");
     assert_eq!(counters.count(Count::ToBackendPackets), 12_600 + 202);
 }

@@ -45,7 +45,7 @@ impl Connection {
             assert_eq!(pass_on(lab, &backend).0, Verdict::Transmit);
             arrives
         });
-        assert!(arrives, "the client is not heard any more");
+        assert!(arrives, "the client's packets no longer reach the backend");
     }
 
     fn forged(&self, from_client: bool, flags: u8, (seq, ack): (u32, u32), data: &[u8]) -> Packet {
@@ -63,7 +63,7 @@ fn pass_on(lab: &mut Lab, packet: &Packet) -> (Verdict, Vec<u8>) {
     }
     lab.questions();
     lab.pass(100);
-    lab.poll().pop().expect("it waits no longer")
+    lab.poll().pop().expect("the packet is released")
 }
 
 /// Forges segments from these endpoints, idles for `rest_ms`, and checks that the connections still work.

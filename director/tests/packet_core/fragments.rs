@@ -284,7 +284,7 @@ fn packet_too_large_for_next_hop_is_fragmented() {
             };
             let mut receiver = Receiver::default();
             let mut got = came.into_iter().filter_map(|frame| receiver.take(&inside(frame)));
-            assert_eq!(got.next().expect("it is whole").payload, expected, "{mode:?}");
+            assert_eq!(got.next().expect("a reassembled packet").payload, expected, "{mode:?}");
         }
         let sums = case.lab.counters();
         assert_eq!((sums.count(Count::PacketsDivided), sums.dropped_packets()), (3, 0));
@@ -311,7 +311,7 @@ fn ipv4_without_df_is_fragmented_at_1280_for_ipv6() {
             assert!(out.iter().all(|frame| frame.len() <= 14 + 1_280), "{bytes}");
             let mut receiver = Receiver::default();
             let whole = out.iter().find_map(|frame| receiver.take(frame));
-            assert_eq!(whole.expect("it is complete").payload, payload[..bytes]);
+            assert_eq!(whole.expect("a reassembled packet").payload, payload[..bytes]);
         }
     }
 }
@@ -382,7 +382,11 @@ fn a_fragment_that_hides_a_header_is_dropped() {
         let syn = write(&case.to_vip(Protocol::Tcp, (SYN, 100, 0), &[7; 100]));
         let tiny = split(&syn, 1, 16);
         assert_eq!(dropped(&mut case.lab, &tiny[0]), DropReason::FragmentTiny);
-        assert_eq!(dropped(&mut case.lab, &tiny[1]), DropReason::FragmentTiny, "over the flags");
+        assert_eq!(
+            dropped(&mut case.lab, &tiny[1]),
+            DropReason::FragmentTiny,
+            "overlaps the TCP flags"
+        );
         assert_eq!(case.session(Protocol::Tcp), None);
     }
     let ping = PacketBuilder::ethernet2(MAC_ROUTER, MAC_ME)
@@ -471,8 +475,8 @@ fn later_fragments_query_other_directors() {
     assert!(second.answer(MissAnswer::NoWithAuthority { id }).is_empty());
     let begins = first.sent(&parts[0]);
     second.pass(5);
-    assert_eq!(second.questions(), asked, "it is asked again");
-    let record = first.table.find(&key).session().expect("its director has forwarded it");
+    assert_eq!(second.questions(), asked, "the query is repeated");
+    let record = first.table.find(&key).session().expect("the first fragment's session");
     let rest = second.answer(MissAnswer::Found { id, record });
     let mut receiver = Receiver::default();
     assert_eq!(receiver.take(&begins), None);

@@ -193,7 +193,11 @@ fn two_workers_share_sessions() {
     assert_eq!(b.sent(&down.bytes()), down.forwarded(vip, client).bytes());
     assert_eq!(b.counters().count(Count::SharedLookups), 1);
     assert_eq!(b.sent(&down.bytes()), down.forwarded(vip, client).bytes());
-    assert_eq!(b.counters().count(Count::SharedLookups), 1, "the second time its own cache knows");
+    assert_eq!(
+        b.counters().count(Count::SharedLookups),
+        1,
+        "the second lookup hits the flow cache"
+    );
 }
 
 #[test]

@@ -28,7 +28,11 @@ fn after_handshake(early: &[u8], worker: Worker) -> [Passage; 2] {
     assert_eq!(lab.table.lane().unwrap().pass(0, &mut last, lab.now_ns / MS), Passage::Up(Some(1)));
     lab.sent(&last);
     lab.poll();
-    assert_eq!(lab.counters().count(Count::EstablishedByWorker), 0, "a handshake needs thought");
+    assert_eq!(
+        lab.counters().count(Count::EstablishedByWorker),
+        0,
+        "a handshake is not eligible for the fast lane"
+    );
 
     let lane = lab.table.lane().unwrap();
     lane.follow(&lab.tables);

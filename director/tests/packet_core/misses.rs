@@ -102,7 +102,7 @@ fn packets_wait_for_the_answer_and_leave_in_order() {
             assert_eq!(lab.one(&packet.bytes()).0, Verdict::Parked);
         }
         let questions = lab.questions();
-        assert_eq!(questions.len(), 1, "one question a flow");
+        assert_eq!(questions.len(), 1, "one query per flow");
         assert_eq!(questions[0].kind, if reply { MissKind::LipReply } else { MissKind::Tcp });
         assert_eq!(questions[0].key, if reply { f.record.reply } else { f.record.key });
         let released = lab.answer(found(&questions[0], &f.record));
@@ -182,7 +182,7 @@ fn an_answer_after_a_stall_resets_nothing() {
     let id = ask(&mut lab).id;
     assert_eq!(lab.answer(MissAnswer::NoWithAuthority { id }), expired);
     let id = ask(&mut lab).id;
-    assert_eq!(lab.answer(MissAnswer::DontKnow { id }), expired, "the denial was not remembered");
+    assert_eq!(lab.answer(MissAnswer::DontKnow { id }), expired, "the denial was not cached");
     let question = ask(&mut lab);
     assert_eq!(lab.answer(found(&question, &f.record)), expired);
     assert_eq!(lab.counters().count(Count::AnswersLate), 3);
@@ -279,7 +279,11 @@ fn second_denial_resets_the_connection() {
         match answer {
             Some((flags, seq, ack)) => {
                 let once = (Verdict::Drop(DropReason::DeniedOnce), packet.bytes());
-                assert_eq!((&released[0], &direct), (&once, &once), "the news may be on their way");
+                assert_eq!(
+                    (&released[0], &direct),
+                    (&once, &once),
+                    "a registration may be in flight"
+                );
                 lab.pass(200);
                 let released = is_denied(&mut lab, &packet.bytes());
                 let direct = lab.one(&packet.bytes());
@@ -293,7 +297,7 @@ fn second_denial_resets_the_connection() {
                 };
                 let expected = reset.bytes();
                 assert_eq!(released[0], (Verdict::Transmit, expected.clone()));
-                assert_eq!(direct, (Verdict::Transmit, expected), "remembered");
+                assert_eq!(direct, (Verdict::Transmit, expected), "the denial is cached");
                 assert_eq!(lab.counters().count(Count::AnsweredReset), 2);
             }
             None => {
@@ -315,7 +319,7 @@ fn denial_is_cached_for_100_ms_or_until_a_new_session() {
     lab.pass(99);
     lab.sent(&packet);
     lab.pass(1);
-    assert_eq!(lab.one(&packet).0, Verdict::Parked, "asked again");
+    assert_eq!(lab.one(&packet).0, Verdict::Parked, "the query is repeated");
     let id = lab.questions()[0].id;
     lab.answer(MissAnswer::NoWithAuthority { id });
     // A SYN opens a session at once, and the cached denial does not apply to that session.
@@ -333,9 +337,9 @@ fn registration_clears_a_cached_denial() {
     lab.pass(200);
     assert_eq!(is_denied(&mut lab, &packet)[0].0, Verdict::Transmit, "a reset");
     lab.pass(10);
-    assert_eq!(lab.one(&packet).0, Verdict::Transmit, "remembered");
+    assert_eq!(lab.one(&packet).0, Verdict::Transmit, "the denial is cached");
     lab.table.registered(std::slice::from_ref(&f.record));
-    assert_eq!(lab.one(&packet).0, Verdict::Parked, "asked again");
+    assert_eq!(lab.one(&packet).0, Verdict::Parked, "the query is repeated");
     // A denial that was in flight when the registration arrived is ignored too.
     let id = lab.questions()[0].id;
     lab.pass(1);
@@ -423,7 +427,7 @@ fn dont_know_answer_never_causes_a_reset() {
     let id = lab.questions()[0].id;
     let released = lab.answer(MissAnswer::DontKnow { id });
     assert_eq!(released, [(Verdict::Drop(DropReason::MissUnknown), packet.clone())]);
-    assert_eq!(lab.one(&packet).0, Verdict::Parked, "nothing is remembered");
+    assert_eq!(lab.one(&packet).0, Verdict::Parked, "the answer is not cached");
 }
 
 #[test]
@@ -477,7 +481,7 @@ fn query_budget_limits_queries_and_schedules_udp() {
     assert_eq!(second[..4], [Verdict::Parked; 4], "another prefix has its own share");
     let third = ends(&mut lab, 3);
     assert_eq!(third[..2], [Verdict::Parked; 2]);
-    assert_eq!(third[2..4], [Verdict::Drop(DropReason::AskBudget); 2], "the whole is bounded, too");
+    assert_eq!(third[2..4], [Verdict::Drop(DropReason::AskBudget); 2], "the total is limited too");
     // Further packets of a flow with a pending query use no budget.
     assert_eq!(lab.one(&ack(1, 0)).0, Verdict::Parked);
     // Known and new sessions are unaffected.
@@ -487,7 +491,11 @@ fn query_budget_limits_queries_and_schedules_udp() {
     assert_eq!(lab.counters().count(Count::UdpScheduledUnasked), 1);
     lab.pass(1);
     let reply = Packet::tcp(at(BACKENDS[0], 8080), at(OWN_LIPS[0], 2000), ACK, 1, 1);
-    assert_eq!(lab.one(&reply.bytes()).0, Verdict::Parked, "a millisecond brings one question");
+    assert_eq!(
+        lab.one(&reply.bytes()).0,
+        Verdict::Parked,
+        "the budget grows by one query per millisecond"
+    );
 }
 
 /// A local session has a better claim to the local port in the answer. The parked packets then repeat the query, as one
@@ -509,10 +517,10 @@ fn rejected_record_is_queried_again_within_original_timeout() {
     }
     let first = lab.questions()[0];
     lab.pass(12);
-    assert_eq!(lab.answer(found(&first, &record)), [], "all wait again");
+    assert_eq!(lab.answer(found(&first, &record)), [], "all packets are parked again");
     assert_eq!(lab.core.parked(), 5);
     lab.pass(4);
-    assert!(lab.questions().is_empty(), "not as fast as answers come");
+    assert!(lab.questions().is_empty(), "an answer does not trigger the next query at once");
     lab.pass(1);
     let again = lab.questions();
     assert_eq!(again.len(), 1);

@@ -140,7 +140,8 @@ impl Bench {
             .questions
             .iter()
             .map(|question| {
-                let record = known.iter().find(|r| r.key == question.key).expect("it is known");
+                let record =
+                    known.iter().find(|r| r.key == question.key).expect("a record for the key");
                 MissAnswer::Found { id: question.id, record: record.clone() }
             })
             .collect();
@@ -214,7 +215,7 @@ fn the_packet_path_allocates_nothing() {
         let replies: Vec<Vec<u8>> = opened
             .iter()
             .map(|sent| {
-                let (local, backend) = verified_endpoints(sent.as_ref().expect("it was opened"));
+                let (local, backend) = verified_endpoints(sent.as_ref().expect("the SYN is sent"));
                 Packet::tcp(backend, local, SYN | ACK, 9, isn + 1).bytes()
             })
             .collect();
@@ -288,7 +289,7 @@ fn the_packet_path_allocates_nothing() {
     let replies: Vec<Vec<u8>> = opened
         .iter()
         .map(|sent| {
-            let (local, backend) = verified_endpoints(sent.as_ref().expect("it was opened"));
+            let (local, backend) = verified_endpoints(sent.as_ref().expect("the SYN is sent"));
             Packet::tcp(backend, local, SYN | ACK, 9, 101).bytes()
         })
         .collect();
@@ -307,7 +308,7 @@ fn the_packet_path_allocates_nothing() {
     while homes.pop().is_ok() {
         told += 1;
     }
-    assert_eq!(told, 600, "as many as the ring holds");
+    assert_eq!(told, 600, "the ring is full");
     let lost = bench.lab.counters().count(Count::RegistrationsDropped);
     // Three rounds had a complete handshake (three registrations), and two an incomplete one (two registrations).
     assert_eq!(lost, u64::from(FLOWS) * (3 * 3 + 2 * 2) - 600);
@@ -353,7 +354,7 @@ fn probing_and_resetting_expired_sessions_allocates_nothing() {
     let mut ends = Vec::new();
     for n in 0..usize::from(FLOWS) {
         let syn = Packet::tcp(client(n), vip, SYN, 1, 0).bytes();
-        let sent = bench.process(&[syn]).remove(0).expect("it is opened");
+        let sent = bench.process(&[syn]).remove(0).expect("the SYN is sent");
         let (local, backend) = verified_endpoints(&sent);
         bench.process(&[Packet::tcp(backend, local, SYN | ACK, 9, 2).bytes()]);
         bench.process(&[Packet::tcp(client(n), vip, ACK, 2, 10).bytes()]);

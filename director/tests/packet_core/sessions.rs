@@ -71,7 +71,7 @@ fn a_blind_reset_is_forwarded_and_ends_nothing() {
             assert_eq!(lab.sent(&blind.bytes()), blind.forwarded(to_src, to_dst).bytes());
         }
         let after = lab.table.session_of(client, vip);
-        assert_eq!(after.flags.0, before.flags.0, "the session goes on");
+        assert_eq!(after.flags.0, before.flags.0, "the session stays open");
         assert_eq!((after.client.seq, after.backend_seen.seq), (101, 501));
         assert_eq!(lab.counters().count(Count::ResetsUnbelieved), 3);
         let true_one = Packet::tcp(src, dst, RST, if from_backend { 501 } else { 101 }, 0);
@@ -162,7 +162,7 @@ fn a_syn_on_a_closing_session_opens_a_new_one() {
 
         let (new_local, new_backend) = open(&mut lab, &Packet::tcp(client, vip, SYN, 7_000, 0));
         assert_ne!(new_local, local, "the old port may be in TIME_WAIT at the backend");
-        assert_eq!(new_backend, backend, "the scheduler is a hashing one");
+        assert_eq!(new_backend, backend, "the same flow hashes to the same backend");
         let new = lab.table.session_of(client, vip);
         assert!(new.incarnation > old && new.incarnation.isn == 7_000);
         assert_eq!(new.flags.0, F::CLIENT_OPENED.0);
@@ -246,7 +246,7 @@ fn sessions_keep_their_backend_when_the_tables_change() {
     lab.install(&cluster);
     assert_eq!((lab.table.sessions(), lab.table.stats().removed), (0, 1));
     let down = Packet::tcp(backend, local, ACK, 501, 101);
-    assert_eq!(lab.one(&down.bytes()).0, Verdict::Parked, "it is unknown now");
+    assert_eq!(lab.one(&down.bytes()).0, Verdict::Parked, "the session is now unknown");
 }
 
 /// After a backend's forced removal, the packets of its sessions are treated as those of unknown sessions.
@@ -260,7 +260,7 @@ fn sessions_of_a_removed_backend_become_unknown() {
     let datagram = (1..200)
         .map(|n| Packet::udp(client(n), dns))
         .find(|packet| open(&mut lab, packet).1 == backend)
-        .expect("one of many goes to this backend");
+        .expect("a flow that is scheduled to this backend");
     let record = lab.table.session_of(client(0), web);
     let mut cluster = cluster();
     cluster.groups.get_mut("web").unwrap().backends.remove(&backend.ip().to_string()).unwrap();
@@ -273,7 +273,7 @@ fn sessions_of_a_removed_backend_become_unknown() {
     let told = MissAnswer::Found { id: question.id, record: record.clone() };
     assert_eq!(lab.answer(told), []);
     lab.table.created(&record);
-    assert_eq!(lab.core.parked(), 1, "asked again");
+    assert_eq!(lab.core.parked(), 1, "the packet is parked again");
     lab.pass(5);
     let question = lab.questions()[0];
     let released = lab.answer(MissAnswer::NoWithAuthority { id: question.id });
@@ -356,7 +356,7 @@ fn a_session_freed_by_another_thread_is_not_used_again() {
     let Lookup::Found(slot, Side::Client) = lab.table.lookup(&key) else { panic!("known") };
     assert!(lab.table.remove(slot, &key));
     let up = Packet::tcp(client, vip, ACK, 101, 501);
-    assert_eq!(lab.one(&up.bytes()).0, Verdict::Parked, "it is unknown now");
+    assert_eq!(lab.one(&up.bytes()).0, Verdict::Parked, "the session is now unknown");
 }
 
 /// A sender may offload checksums to a device that never sees the packet, as between guests on one hypervisor. The

@@ -48,7 +48,7 @@ impl Second {
         if sent.0 != Verdict::Parked {
             return vec![sent];
         }
-        let id = self.lab.questions().last().expect("it is asked about").id;
+        let id = self.lab.questions().last().expect("a query for the segment").id;
         let mut left = self.lab.answer(MissAnswer::DontKnow { id });
         self.lab.pass(20);
         left.extend(self.lab.poll());
@@ -160,7 +160,11 @@ fn unanswered_session_yields_to_older_duplicate_at_once() {
     let to = ack.forwarded(second.first.local, second.first.backend);
     assert_eq!(second.lab.sent(&ack.bytes()), to.bytes());
     assert_eq!((second.lab.table.stats().twins_adopted, second.says_again()), (1, false));
-    assert_eq!(second.lab.table.stats().half_open, 0, "the pool is for its own");
+    assert_eq!(
+        second.lab.table.stats().half_open,
+        0,
+        "the pool counts only locally opened sessions"
+    );
     // A repeated notification has no effect.
     second.lab.table.twin(&second.first.record);
     assert!(second.resets().is_empty());
@@ -221,11 +225,11 @@ fn client_ack_decides_when_both_backends_answered() {
         if own {
             assert_eq!(sent, ack.forwarded(second.local, second.backend).bytes());
             assert!(second.record().flags.has(SessionFlags::ESTABLISHED));
-            assert!(second.says_again(), "the others prefer the first as yet");
+            assert!(second.says_again(), "other directors still prefer the first session");
             assert!(second.resets().is_empty());
         } else {
             let to = ack.forwarded(second.first.local, second.first.backend);
-            assert_eq!(sent, to.bytes(), "not a packet to the wrong backend");
+            assert_eq!(sent, to.bytes(), "no packet goes to the wrong backend");
             assert_eq!(second.record().incarnation, second.first.record.incarnation);
             second.own_backend_is_reset();
         }
@@ -338,7 +342,7 @@ fn ack_for_another_backend_never_reaches_the_local_one() {
         }
         let dropped = (Verdict::Drop(DropReason::OtherBackend), ack.bytes());
         assert_eq!(left, [dropped], "{answer}");
-        assert!((1..=3).contains(&asked), "{answer}: again each 5 ms, not more: {asked}");
+        assert!((1..=3).contains(&asked), "{answer}: repeated at most every 5 ms: {asked}");
         assert_eq!(second.lab.core.parked(), 0);
         assert_eq!(second.record().incarnation, own.incarnation);
         // A segment that matches the local session is forwarded.
@@ -369,7 +373,7 @@ fn slightly_advanced_ack_matches_local_session_without_duplicate() {
             assert_eq!(left, second.to_own(&ack));
             assert!(
                 second.record().flags.has(SessionFlags::ESTABLISHED),
-                "the client knows its number"
+                "the client's ACK matches the local backend"
             );
             let more = second.ack(isn + 1_000);
             assert_eq!(second.lab.sent(&more.bytes()), second.to_own(&more)[0].1);

@@ -89,7 +89,7 @@ fn removing_the_interface_stops_the_worker() {
     let last = pool.beats()[0].last_ns();
     let failure = pool.failure().unwrap();
     assert!(failure.contains("queue 0"), "{failure}");
-    assert_eq!(pool.beats()[0].last_ns(), last, "no beats after the end");
+    assert_eq!(pool.beats()[0].last_ns(), last, "no heartbeats after the failure");
 }
 
 /// Not a real test: `killing_the_process_detaches_its_program` runs it in a child process.
@@ -190,7 +190,7 @@ fn recreated_interface_is_detected_as_replaced() {
     let interface = link.director.run(|| Interface::usable("d0")).unwrap();
     assert!(!interface.replaced());
     link.director.ip("link set d0 name d1");
-    assert!(!interface.replaced(), "none has its name");
+    assert!(!interface.replaced(), "no other interface has the old name");
     link.director.ip("link add d0 type veth peer name d2");
     assert!(interface.replaced());
 }

@@ -54,10 +54,10 @@ fn asked(director: &Director) -> (WorkerId, MissQuestion) {
     let (begun, mut question) = (Instant::now(), None);
     while question.is_none() {
         director.wait_for_questions(2 * PATIENCE);
-        assert!(begun.elapsed() < PATIENCE, "no question, or it has woken nobody");
+        assert!(begun.elapsed() < PATIENCE, "no query arrived, or it did not wake this thread");
         director.take_questions(1, |worker, asked| question = Some((worker, asked)));
     }
-    question.expect("it came")
+    question.expect("the loop ends with a query")
 }
 
 /// Waits until the workers are idle and the counters account for every received packet.
@@ -224,7 +224,7 @@ fn new_tables_change_what_is_steered_and_served() {
     let director = start(&link, 1, ready_tables(&[]));
     let client = link.peer.run(|| UdpSocket::bind((PEER, 0)).unwrap());
     client.send_to(b"x", VIP).unwrap();
-    wait_for("the drop for want of a backend", || {
+    wait_for("the no-backend drop", || {
         director.counters().unwrap().packets.dropped(DropReason::NoBackend) == 1
     });
     director.install(ready_tables(&[backend])).unwrap();

@@ -92,7 +92,7 @@ fn packets_are_forwarded_between_interfaces() {
         let question = datagram(VIP, [PEER_MAC, DIRECTOR_MAC], bytes);
         clients.send(&question);
         let there = [&INSIDE_MAC[..], &SECOND_MAC, &question[12..]].concat();
-        backends.receive_such("the question", |frame| frame == there);
+        backends.receive_such("the request", |frame| frame == there);
         let answer = datagram(LIP, [INSIDE_MAC, SECOND_MAC], bytes);
         backends.send(&answer);
         let back = [&PEER_MAC[..], &DIRECTOR_MAC, &answer[12..]].concat();
@@ -101,7 +101,7 @@ fn packets_are_forwarded_between_interfaces() {
     // A frame that is not addressed to the receiving interface's MAC address is passed to the kernel.
     backends.send(&datagram(LIP, [INSIDE_MAC, DIRECTOR_MAC], 20));
     clients.send(&datagram(VIP, [PEER_MAC, DIRECTOR_MAC], 21));
-    backends.receive_such("the last question", |frame| frame.len() == 14 + 28 + 21);
+    backends.receive_such("the last request", |frame| frame.len() == 14 + 28 + 21);
     let counters = pool.counters().unwrap();
     assert_eq!((counters.steer.redirected, counters.queues[0].io.received), (5, 5));
     assert_eq!(counters.queues[0].io.transmitted, 5);
@@ -131,5 +131,5 @@ fn losing_one_interface_is_a_failure() {
     assert_eq!(pool.failure(), None);
     link.director.ip("link del d1");
     let gone = |why: String| why == "the interface d1 is gone";
-    common::wait_for("it is named", || pool.failure().is_some_and(gone));
+    common::wait_for("a failure that names the interface", || pool.failure().is_some_and(gone));
 }

@@ -249,12 +249,12 @@ fn a_queue_without_a_socket_drops_and_counts() {
     let steer = pool.counters().unwrap().steer;
     assert!(steer.dropped_no_socket > 0 && steer.redirected > 0, "{steer:?}");
     let mut back = 0;
-    wait_for("what was redirected to come back", || {
+    wait_for("the redirected frames to come back", || {
         while let Some(frame) = raw.receive() {
             if frame[12..14] != [8, 0] {
                 continue;
             }
-            assert_eq!(frame[23], 17, "no ICMP error of the kernel's");
+            assert_eq!(frame[23], 17, "the kernel must not send an ICMP error");
             back += 1;
         }
         back == steer.redirected
@@ -326,7 +326,7 @@ fn foreign_mac_is_passed_and_mac_change_is_detected() {
     wait_for("the stray frame to be passed on", || passed() > before);
     assert_eq!(pool.counters().unwrap().steer.redirected, 0);
     link.director.ip("link set d0 address 02:00:00:00:00:d1");
-    wait_for("the new address to count", || {
+    wait_for("the new MAC address to take effect", || {
         raw.send(&frame);
         pool.counters().unwrap().steer.redirected > 0
     });

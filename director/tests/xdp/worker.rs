@@ -177,7 +177,7 @@ fn auto_mode_falls_back_to_skb_with_a_reason() {
     let error = link
         .director
         .run(|| Pool::start(&config, [], [], |_, _| held().0))
-        .expect_err("native mode was asked for");
+        .expect_err("native mode must fail on a macvlan");
     assert!(error.to_string().contains("native"), "{error}");
 
     let config = PoolConfig { mode: XdpMode::Auto, ..PoolConfig::new("m0") };

@@ -27,7 +27,7 @@ fn both_directions_lead_to_the_session() {
     let said = session.describe(100);
     assert_eq!((said.client.age_ms, said.backend_seen.age_ms, said.created_age_ms), (50, 40, 50));
     assert_eq!(said.incarnation.creator, ME);
-    assert_eq!(said.incarnation.counter >> 32, 1, "the director's own incarnation");
+    assert_eq!(said.incarnation.counter >> 32, 1, "the director's boot count");
     assert!(table.verify(slot, Side::Client, &key(1)).is_some());
     assert!(table.verify(slot, Side::Backend, &key(1)).is_none());
 }
@@ -64,7 +64,11 @@ fn full_table_accepts_again_after_quiescence() {
     table.open(new_session(2, 2, established()), 0).unwrap();
     assert_eq!(table.open(new_session(3, 3, OPENED), 0), Err(OpenError::Full));
     assert!(table.remove(slot, &key(1)));
-    assert_eq!(table.open(new_session(3, 3, OPENED), 0), Err(OpenError::Full), "we may hold it");
+    assert_eq!(
+        table.open(new_session(3, 3, OPENED), 0),
+        Err(OpenError::Full),
+        "the worker may still hold the slot"
+    );
     // A session that this worker looked up stays readable after it was freed.
     assert_eq!(table.session(slot).key(), key(1));
     assert!(table.verify(slot, Side::Client, &key(1)).is_none());
@@ -107,11 +111,11 @@ fn half_open_sessions_get_a_quarter_of_a_port_class() {
     assert_eq!(table.class_used(&reply(0)), quarter + 2);
     assert_eq!(table.stats().gave_way, 0);
     assert!(table.open(new_session(1_003, local(901), OPENED), 0).is_ok());
-    assert_eq!(table.class_used(&reply(0)), quarter + 2, "one has given way");
+    assert_eq!(table.class_used(&reply(0)), quarter + 2, "one session was evicted");
 }
 
 #[test]
-fn a_syn_on_a_closing_session_begins_a_newer_one() {
+fn syn_on_closing_session_opens_newer_incarnation() {
     let (table, _handle) = table(8);
     let old = table.open(new_session(1, 1, established()), 0).unwrap();
     table.session(old).set_flags(SessionFlags::RESET);
@@ -166,7 +170,7 @@ fn contended_open_fails_without_leaking() {
     let stats = table.stats();
     assert_eq!((stats.sessions, stats.half_open, stats.freed), (1, 0, 0));
     let again = NewSession { replaces: Some(old), ..new_session(1, 2, OPENED) };
-    assert!(table.open(again, 10).is_ok(), "the second slot is still there");
+    assert!(table.open(again, 10).is_ok(), "the second slot was not leaked");
 }
 
 #[test]
@@ -183,7 +187,7 @@ fn port_stays_reserved_if_backend_closed_first() {
     assert_eq!(found(&table, &reply(1)), Some((old, Side::Backend)));
     assert!(
         table.verify(old, Side::Client, &key(1)).is_none(),
-        "a cached entry must not revive it"
+        "a cached entry must not match the detached session"
     );
     assert_eq!(table.open(new_session(3, 1, OPENED), 10), Err(OpenError::ReplyTaken));
 }
@@ -272,10 +276,10 @@ fn probe_age_tolerates_bursts_and_clock_skew() {
     session.note_probed(6_400);
     assert_eq!(since(6_399), [Some(0), None], "noted by a worker whose clock is ahead");
     session.note_probed(6_450);
-    assert_eq!(since(6_912), [Some(512), None], "one burst is one question");
+    assert_eq!(since(6_912), [Some(512), None], "one burst counts as one probe");
     session.note_probed(12_800);
     session.note_probed(13_200);
-    assert_eq!(since(13_312), [Some(512); 2], "since the second time");
+    assert_eq!(since(13_312), [Some(512); 2], "measured from the second probe");
     session.set_flags(SessionFlags::DENIED);
     assert_eq!(since(20_000), [None, None]);
 }

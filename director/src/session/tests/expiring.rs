@@ -16,7 +16,7 @@ const END: u64 = IDLE + 10_000;
 impl Bench {
     /// Runs one pass of the sweep and returns the probes that it requests.
     fn probes(&mut self, now_ms: u64, policy: SweepPolicy<'_>) -> Vec<Probe> {
-        assert_eq!(self.pass(now_ms, policy), [], "the store has nothing to learn");
+        assert_eq!(self.pass(now_ms, policy), [], "no change is proposed");
         self.sweeper.take_probes().collect()
     }
 
@@ -74,7 +74,7 @@ fn reset_end_is_not_probed_again() {
     table.session(slot).note_reset(Side::Client);
     assert_eq!(bench.probes(END + 4_000, CALM), []);
     assert_eq!((table.sessions(), table.stats().ends_given_up), (0, 0));
-    assert!(table.probed(&first[0]).is_none(), "a probe that comes late finds nothing");
+    assert!(table.probed(&first[0]).is_none(), "a late probe finds no session");
 }
 
 #[test]
@@ -88,8 +88,8 @@ fn leader_probes_if_owner_has_departed() {
     let (mine, others) = ([shard], [ShardId(shard.0 + 1)]);
     let leads = |leads| SweepPolicy { leads, ..CALM };
     let heir = |leads| SweepPolicy { leads, ..OTHER_GONE };
-    assert_eq!(bench.probes(END + 2_000, leads(&mine)), [], "the owner does");
-    assert_eq!(bench.probes(END + 3_000, heir(&others)), [], "the leader does");
+    assert_eq!(bench.probes(END + 2_000, leads(&mine)), [], "only the owner probes");
+    assert_eq!(bench.probes(END + 3_000, heir(&others)), [], "only the shard's leader probes");
     // The owner dies during the expiry. The leader could die, too.
     assert_eq!(bench.probes(END + 4_000, heir(&mine)).len(), 1);
     assert_eq!(bench.table.stats().expired, 1);
@@ -106,7 +106,7 @@ fn leader_probes_even_if_departed_owner_returns() {
     let shard = [bench.forwarding.shard(Bucket::of_local_port(reply(1).dst_port))];
     let leads = SweepPolicy { leads: &shard, ..CALM };
     assert_eq!(bench.probes(END + 1_000, OTHER_GONE), []);
-    assert_eq!(bench.probes(END + 2_000, CALM), [], "the leader does");
+    assert_eq!(bench.probes(END + 2_000, CALM), [], "only the shard's leader probes");
     assert_eq!(bench.probes(END + 3_000, leads).len(), 1);
     // At the session's next expiry, the owner is responsible again.
     bench.table.session(slot).revive();
@@ -131,9 +131,9 @@ fn leader_probes_if_owner_may_have_restarted() {
         let (mine, others) = ([shard], [ShardId(shard.0 + 1)]);
         let leads = |leads| SweepPolicy { leads, ..CALM };
         for now in [END + 2_000, END + 3_000, END + 3_999] {
-            assert_eq!(bench.probes(now, leads(&mine)), [], "the owner's turn");
+            assert_eq!(bench.probes(now, leads(&mine)), [], "the leader still waits for the owner");
         }
-        assert_eq!(bench.probes(END + 4_000, leads(&others)), [], "the leader does");
+        assert_eq!(bench.probes(END + 4_000, leads(&others)), [], "only the shard's leader probes");
         for now in [END + 5_000, END + 6_000, END + 7_000] {
             let probes = bench.probes(now, leads(&mine));
             assert_eq!(probes.len(), usize::from(probed), "{life}");
@@ -238,7 +238,7 @@ fn session_probed_by_another_director_is_eventually_freed() {
     let (slot, _) = found(&bench.table, &key(1)).unwrap();
     bench.expire(slot, END);
     assert_eq!(bench.probes(END + 34_000, CALM), []);
-    assert_eq!(bench.table.sessions(), 1, "the owner may have many");
+    assert_eq!(bench.table.sessions(), 1, "the owner may have many sessions to probe");
     assert_eq!(bench.probes(END + 35_000, CALM), []);
     let stats = bench.table.stats();
     assert_eq!((stats.sessions, stats.ends_unprobed, stats.ends_given_up), (0, 0, 0));
@@ -267,7 +267,7 @@ fn create_from_another_director_cancels_expiry() {
     let again = bench.probes(end + 2_000, CALM);
     assert!(again[0].client && again[0].backend);
     let rest = session.shows_rest(Side::Client, end + 2_100);
-    assert_eq!(rest, Rest::One, "what the backend showed is forgotten");
+    assert_eq!(rest, Rest::One, "the backend's earlier reply is discarded");
 }
 
 #[test]

@@ -15,7 +15,7 @@ fn flood(table: &SessionTable, sessions: u32, ports: impl Fn(u32) -> u32) -> (u3
     for n in 0..sessions {
         let now_ms = 1_000 + u64::from(n / 10);
         let slot =
-            table.open(new_session(n, ports(n), OPENED), now_ms).expect("a newcomer finds room");
+            table.open(new_session(n, ports(n), OPENED), now_ms).expect("room for a new session");
         if n % 100 == 0 {
             clients.push_back((n, slot));
         }
@@ -54,7 +54,7 @@ fn full_port_class_evicts_half_open_sessions() {
         worker.quiescent();
     }
     assert_eq!((table.stats().half_open, table.stats().gave_way), (252, 900 - 252));
-    let reset = table.next_reset().expect("its backend is told");
+    let reset = table.next_reset().expect("a reset for the evicted session's backend");
     assert_eq!(reset.seq, 8);
 }
 

@@ -39,17 +39,21 @@ fn flush_waits_until_handshake_state_is_stored() {
         let cut_off = SweepPolicy { flush: true, ..ALONE };
         assert_eq!(bench.pass(began + 2, cut_off), []);
         assert_eq!((table.unreplicated(), table.unreplicated_before(began + 100)), (0, 1));
-        assert_eq!(table.unreplicated_before(began), 0, "it was not there");
-        assert_eq!(bench.pass(began + 11, CALM), [], "nobody is in a hurry");
+        assert_eq!(table.unreplicated_before(began), 0, "the session did not exist yet");
+        assert_eq!(bench.pass(began + 11, CALM), [], "without a flush the update is not urgent");
         let told = bench.updates(began + 12, FLUSH);
         assert_eq!((told.len(), told[0].flags), (1, after));
-        assert_eq!(bench.pass(began + 22, FLUSH), [], "said a moment ago");
+        assert_eq!(bench.pass(began + 22, FLUSH), [], "the update was just proposed");
         assert_eq!(table.unreplicated_before(began + 100), 1);
         table.updated(&told[0]);
         assert_eq!(table.unreplicated_before(began + 100), 0);
         assert_eq!(bench.pass(began + 3_000, FLUSH), []);
         session.set_flags(SessionFlags::RESET);
-        assert_eq!(table.unreplicated_before(began + 100), 0, "an end needs no survival");
+        assert_eq!(
+            table.unreplicated_before(began + 100),
+            0,
+            "a flush does not wait for a closed session"
+        );
         table.remove(slot, &key(n));
     }
 }
@@ -64,7 +68,7 @@ fn unstored_handshake_is_registered_with_witnesses() {
     assert!(table.young(slot, 1).is_some());
     let said = bench.creates(1, FLUSH);
     table.created(&said[0]);
-    assert_eq!(table.young(slot, 2), None, "everybody has it");
+    assert_eq!(table.young(slot, 2), None, "the store has the session");
     for flag in [SessionFlags::BACKEND_ANSWERED, SessionFlags::ESTABLISHED] {
         session.set_flags(flag);
         let mut walked = Vec::new();
@@ -90,7 +94,7 @@ fn any_director_registers_a_backend_denial() {
     let table = bench.table.clone();
     let theirs = record(1, 1, 1_000, OPENED);
     let slot = table.install(&theirs, 0).unwrap();
-    assert_eq!(table.young(slot, 1), None, "what is another's he tells");
+    assert_eq!(table.young(slot, 1), None, "only the owner registers the session");
     table.session(slot).set_flags(SessionFlags::DENIED);
     let mut walked = Vec::new();
     YoungWalk::default().step(&table, 2, 256, 256, |young| walked.push(young));
@@ -100,8 +104,8 @@ fn any_director_registers_a_backend_denial() {
     table.created(&theirs);
     assert!(table.young(slot, 3).is_some());
     table.created(&walked[0]);
-    assert_eq!(table.young(slot, 4), None, "everybody knows");
+    assert_eq!(table.young(slot, 4), None, "the store has the denial");
     let established = record(2, 2, 1_000, established().with(SessionFlags::DENIED));
     let slot = table.install(&established, 0).unwrap();
-    assert_eq!(table.young(slot, 5), None, "it means nothing any more");
+    assert_eq!(table.young(slot, 5), None, "a denial is irrelevant to an established session");
 }

@@ -40,15 +40,17 @@ fn young_sessions_outlive_their_process() {
     let stored = record(3, 3, 900, established());
     table.created(&stored);
     let (next, taken) = follow(&table, 3_000);
-    assert_eq!(taken.unwrap(), 2, "the store tells of the third");
-    let Lookup::Found(slot, Side::Backend) = next.lookup(&reply(1)) else { panic!("forgotten") };
+    assert_eq!(taken.unwrap(), 2, "the third session comes from the store");
+    let Lookup::Found(slot, Side::Backend) = next.lookup(&reply(1)) else {
+        panic!("not recovered")
+    };
     let session = next.session(slot);
     assert_eq!(session.key(), key(1));
     assert_eq!((session.flags(), session.numbers(Side::Backend)), (established(), Some((500, 8))));
     assert_eq!(next.lookup(&key(3)), Lookup::Absent);
     // The first session is registered with its witnesses and later proposed. The second is never replicated.
     assert!(next.young(slot, 3_000).is_some());
-    let Lookup::Found(never, _) = next.lookup(&key(2)) else { panic!("forgotten") };
+    let Lookup::Found(never, _) = next.lookup(&key(2)) else { panic!("not recovered") };
     assert!(next.young(never, 3_000).is_none());
 }
 

@@ -23,7 +23,7 @@ fn half_open_sessions_time_out() {
     assert_eq!(bench.progress.freed, 1);
     assert_eq!((table.stats().half_open, table.unreplicated()), (0, 0));
     bench.worker.quiescent();
-    assert_eq!(table.reclaim(10), 1, "the slot comes back");
+    assert_eq!(table.reclaim(10), 1, "the slot is reclaimed");
 }
 
 #[test]
@@ -42,13 +42,13 @@ fn unreplicated_session_awaits_quorum_while_room_remains() {
     assert_eq!(bench.progress.freed, 0);
     bench.open(300, established(), 2_000_000);
     bench.pass(2_002_000, ALONE);
-    assert_eq!(bench.progress.freed, 1, "new ones need the room");
+    assert_eq!(bench.progress.freed, 1, "new sessions need the room");
     assert_eq!(bench.table.sessions(), 223);
 }
 
 /// Otherwise a thousand short connections per second would use up the ports to their backend.
 #[test]
-fn closed_sessions_give_way_to_new_ones() {
+fn closed_sessions_are_evicted_for_new_ones() {
     let closed = established()
         .with(SessionFlags::CLIENT_FIN)
         .with(SessionFlags::BACKEND_FIN)
@@ -69,9 +69,9 @@ fn closed_sessions_give_way_to_new_ones() {
             bench.open(n * step, closed, rested + 1);
         }
         bench.pass(rested + 2, CALM);
-        assert_eq!(bench.progress.freed, 0, "they are looked at every other second");
+        assert_eq!(bench.progress.freed, 0, "closed sessions are checked every two seconds");
         bench.pass(rested + 2_000, CALM);
-        assert_eq!(bench.progress.freed, 7, "as many as are in the way");
+        assert_eq!(bench.progress.freed, 7, "only enough sessions to make room are freed");
         bench.pass(rested + 4_000, CALM);
         assert_eq!(bench.progress.freed, 0);
         bench.pass(u64::from(TIME_WAIT_LINGER_MS), CALM);
@@ -97,7 +97,7 @@ fn confined_ports_evict_closed_sessions_sooner() {
     assert_eq!(bench.progress.freed, 0);
     bench.table.set_confined(true);
     bench.pass(rested + 2_000, CALM);
-    assert_eq!(bench.progress.freed, 9, "as many as are in the way");
+    assert_eq!(bench.progress.freed, 9, "only enough sessions to make room are freed");
 }
 
 /// Other directors keep the session just as long, and would send the next session's packets to the old client.
@@ -120,7 +120,10 @@ fn stored_closed_session_is_not_evicted() {
     }
     let end = 10_000 + u64::from(TIME_WAIT_LINGER_MS);
     bench.pass(end - 1, CALM);
-    assert!([1, 2].iter().all(|n| found(&table, &reply(*n)).is_some()), "others have it still");
+    assert!(
+        [1, 2].iter().all(|n| found(&table, &reply(*n)).is_some()),
+        "other directors still have it"
+    );
     bench.pass(end, CALM);
     assert_eq!(found(&table, &reply(2)), None);
 }
@@ -158,7 +161,7 @@ fn without_quorum_only_closed_sessions_expire() {
     );
     let told = bench.updates(3_600, CALM);
     table.updated(&told[0]);
-    assert_eq!(bench.pass(4_000, ALONE), [], "nothing is said");
+    assert_eq!(bench.pass(4_000, ALONE), [], "nothing is proposed");
     bench.pass(u64::from(TIME_WAIT_LINGER_MS) - 1, ALONE);
     assert_eq!(table.stats().sessions, 2);
     // One extra millisecond, because the ages in its own create passed through the store.
@@ -229,7 +232,7 @@ fn sessions_awaiting_quorum_yield_to_new_ones() {
     assert_eq!(bench.table.sessions(), 223);
     bench.open(300, established(), 2_000_000);
     bench.pass(2_000_002, ALONE);
-    assert_eq!(bench.table.sessions(), 223, "the closed one is gone");
+    assert_eq!(bench.table.sessions(), 223, "the closed session was freed");
 
     // The session's port class fills up.
     let (table, worker) = table(4_096);
@@ -350,5 +353,5 @@ fn shard_without_quorum_does_not_affect_others() {
     told.iter().for_each(|update| table.updated(update));
     bench.pass(301_000 + 2 * u64::from(TIME_WAIT_LINGER_MS), cut);
     assert_eq!(bench.progress.freed, 1);
-    assert!(table.find(&key(other)).session().is_some(), "the store says when");
+    assert!(table.find(&key(other)).session().is_some(), "the store decides when it expires");
 }

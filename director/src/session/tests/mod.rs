@@ -111,6 +111,6 @@ fn found(table: &SessionTable, key: &FlowKey) -> Option<(Slot, Side)> {
     match table.lookup(key) {
         Lookup::Found(slot, side) => Some((slot, side)),
         Lookup::Absent => None,
-        Lookup::Contended => panic!("nobody else is here"),
+        Lookup::Contended => panic!("lock contention without another thread"),
     }
 }

@@ -39,7 +39,7 @@ fn port_reuse_moves_both_keys_after_contention() {
     assert_eq!(session.record.get(word::TIMES), pack(900_000, DEFAULT_AFTER));
     let stats = table.stats();
     assert_eq!((stats.sessions, stats.half_open, table.class_used(&reply(1))), (1, 1, 1));
-    assert_eq!(begin(), Err(OpenError::Contended), "once is enough");
+    assert_eq!(begin(), Err(OpenError::Contended), "the old session is already replaced");
     // Only the new session remains, and removing it leaves nothing behind.
     assert!(table.remove(new, &key(1)));
     handle.quiescent();

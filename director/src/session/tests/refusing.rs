@@ -42,7 +42,7 @@ fn refused_record_is_findable_and_inserted_later() {
     for key in [&said.key, &said.reply] {
         let told = table.find(key).session().unwrap();
         assert_eq!(told.incarnation, said.incarnation);
-        assert_eq!(told.client.age_ms, said.client.age_ms + 1_000, "it has aged");
+        assert_eq!(told.client.age_ms, said.client.age_ms + 1_000, "the record has aged");
     }
     // The second director forwards the backend's packets, and has not learned of the adoption.
     for (from, owner) in [(DirectorId(3), DirectorId(3)), (DirectorId(4), said.owner)] {
@@ -130,7 +130,7 @@ fn overflow_suspends_denials_until_resync() {
     offer(&table);
     assert!(table.wants_all());
     table.installed(ShardId(1), &[]);
-    assert_eq!(table.find(&key(500)), Known::Unsure, "that was another shard");
+    assert_eq!(table.find(&key(500)), Known::Unsure, "only another shard was resynchronized");
     table.installed(ShardId(0), &refused[..3]);
     assert!(!table.wants_all());
     assert_eq!(table.find(&key(500)), Known::Nobody);
@@ -148,7 +148,7 @@ fn detached_session_is_not_reported() {
         .with(SessionFlags::BACKEND_CLOSED_FIRST);
     table.created(&record(1, 1, 1, closed));
     table.created(&record(1, 2, 2, established()));
-    assert!(found(&table, &reply(1)).is_some(), "its port rests");
+    assert!(found(&table, &reply(1)).is_some(), "the port stays reserved");
     assert_eq!(table.find(&reply(1)), Known::Unsure);
     assert_eq!(table.find(&key(1)).session().unwrap().reply, reply(2));
 }

@@ -37,7 +37,7 @@ fn removing_a_backend_ends_its_sessions() {
     assert_eq!(table.configure(&without_backend_2()), 2);
     for n in [2, 5] {
         assert_eq!((found(&table, &key(n)), found(&table, &reply(n))), (None, None));
-        assert_eq!(table.find(&key(n)), Known::Nobody, "with a clear conscience");
+        assert_eq!(table.find(&key(n)), Known::Nobody, "the session is denied");
     }
     for n in [1, 3] {
         assert!(found(&table, &key(n)).is_some());
@@ -64,7 +64,7 @@ fn removing_a_listener_ends_its_sessions() {
     table.open(other, 0).unwrap();
     assert_eq!(table.configure(&configured(|cluster| cluster.listeners.clear())), 1);
     assert_eq!(found(&table, &key(1)), None);
-    assert!(found(&table, &key(2)).is_some(), "of a listener that is not known here yet");
+    assert!(found(&table, &key(2)).is_some(), "a session of a still unknown listener stays");
 }
 
 #[test]
@@ -92,7 +92,11 @@ fn removal_also_discards_refused_records() {
     let kept = SessionRecord { backend: BackendId(3), ..record(101, 101, 1_000, established()) };
     table.created(&kept);
     assert!(table.find(&key(100)).session().is_some());
-    assert_eq!(table.configure(&without_backend_2()), 0, "none of them was in the table");
+    assert_eq!(
+        table.configure(&without_backend_2()),
+        0,
+        "the refused records were not in the table"
+    );
     assert_eq!(table.find(&key(100)), Known::Nobody);
     assert_eq!(table.find(&reply(100)), Known::Nobody);
     assert!(table.find(&key(101)).session().is_some());

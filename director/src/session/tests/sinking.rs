@@ -68,7 +68,7 @@ fn store_create_acknowledges_and_merges() {
     assert!(session.replicated());
     assert_eq!(table.unreplicated(), 0);
     assert!(session.flags().has(SessionFlags::CLIENT_FIN));
-    assert_eq!(session.numbers(Side::Client), Some((100, 200)), "ours is later");
+    assert_eq!(session.numbers(Side::Client), Some((100, 200)), "the local packet is newer");
     assert_eq!(session.numbers(Side::Backend), Some((5, 6)));
 }
 
@@ -111,7 +111,7 @@ fn the_newer_incarnation_wins() {
     let newer = record(1, 5, 1_001, established());
     table.created(&newer);
     assert_eq!(table.find(&key(1)).session().unwrap().incarnation, newer.incarnation);
-    assert_eq!(found(&table, &reply(1)), None, "the older one is closed");
+    assert_eq!(found(&table, &reply(1)), None, "the older session was freed");
     let stats = table.stats();
     assert_eq!((stats.sessions, stats.superseded, stats.unreplicated), (1, 1, 0));
 }
@@ -181,7 +181,7 @@ fn a_reply_key_goes_to_the_better_claim() {
     table.created(&record(3, 1, 600, OPENED));
     assert_eq!(table.find(&reply(1)).session().unwrap().key, key(2));
     table.created(&record(4, 1, 700, established()));
-    assert_eq!(table.find(&reply(1)).session().unwrap().key, key(4), "else the newer one");
+    assert_eq!(table.find(&reply(1)).session().unwrap().key, key(4), "otherwise the newer wins");
     assert_eq!(table.stats().sessions, 1);
     assert_eq!(table.class_used(&reply(1)), 1);
 }
@@ -259,11 +259,11 @@ fn recent_local_packet_cancels_expiry() {
     table.tick(900_000);
     table.expired(&said.key, &said.incarnation);
     assert_eq!(found(&table, &key(1)), Some((slot, Side::Client)));
-    assert!(!table.session(slot).replicated(), "to be proposed again");
+    assert!(!table.session(slot).replicated(), "the session must be proposed again");
     assert_eq!((table.unreplicated(), table.stats().vetoed), (1, 1));
     table.tick(1_000_000);
     table.expired(&said.key, &said.incarnation);
-    assert_eq!(table.stats().vetoed, 1, "now it is idle here, too");
+    assert_eq!(table.stats().vetoed, 1, "the session is now idle locally too");
     assert_eq!(table.unreplicated(), 0);
 }
 
@@ -285,7 +285,7 @@ fn snapshot_is_applied_as_a_diff() {
     table.installed(ShardId(0), &[record(0, 0, 1_000, established()), renewed.clone(), fresh]);
     let here = |n| table.find(&key(n)).session().map(|said| said.incarnation.stamp);
     assert_eq!(here(0), Some(1_000));
-    assert_eq!(here(1), Some(1_000), "alive here");
+    assert_eq!(here(1), Some(1_000), "active locally");
     assert!(!table.session(alive).replicated());
     assert_eq!(here(2), Some(2_000));
     assert_eq!(here(3), None, "gone");
@@ -301,7 +301,7 @@ fn sessions_of_listeners_that_never_replicate_are_private() {
     let (table, _handle) = table(8);
     let never = NewSession { replicate_after: ReplicateAfter::Never, ..new_session(1, 1, OPENED) };
     table.open(never, 0).unwrap();
-    assert_eq!(table.find(&key(1)), Known::Unsure, "neither told nor denied");
+    assert_eq!(table.find(&key(1)), Known::Unsure, "neither reported nor denied");
     assert_eq!(table.find(&reply(1)), Known::Unsure);
     assert_eq!(table.find(&key(2)), Known::Nobody);
     assert_eq!(table.unreplicated(), 0);

@@ -96,7 +96,7 @@ fn worker(shared: &Shared, seed: u64) {
         }
         // Other threads have freed some of these slots meanwhile, but must not have reused them.
         for (slot, n, incarnation) in held {
-            assert_eq!(check(table, slot, n), incarnation, "it changed under a worker");
+            assert_eq!(check(table, slot, n), incarnation, "a held session changed");
         }
     }
 }
@@ -173,7 +173,7 @@ fn a_slot_never_changes_its_session_under_a_worker() {
     });
     assert!(shared.hits.load(Ordering::Relaxed) > 1_000, "the cache was used");
     assert!(shared.opened.load(Ordering::Relaxed) > 1_000, "slots were reused");
-    assert!(shared.replaced.load(Ordering::Relaxed) > 100, "keys went from one to the next");
+    assert!(shared.replaced.load(Ordering::Relaxed) > 100, "sessions were replaced");
     // Nothing leaked: all sessions can be removed and all slots come back.
     let table = &shared.table;
     // Otherwise the sweep would insert the refused records again.
@@ -188,7 +188,7 @@ fn a_slot_never_changes_its_session_under_a_worker() {
     for _ in 0..4 {
         sweeper.step(table, &forwarding, 1, &policy, 1_000, &mut Vec::new());
     }
-    assert_eq!(table.sessions(), 0, "some came back");
+    assert_eq!(table.sessions(), 0, "removed sessions reappeared");
     for n in 0..FLOWS {
         assert_eq!(found(table, &key(n)), None);
         for turn in 0..4 {

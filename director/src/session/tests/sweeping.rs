@@ -141,7 +141,7 @@ fn replicate_never_is_not_proposed_by_flush() {
         assert_eq!(bench.progress.unreplicated, 0);
     }
     bench.pass(120_000, CALM);
-    assert_eq!(bench.table.stats().expired, 1, "its own idle timeout ends it");
+    assert_eq!(bench.table.stats().expired, 1, "the session expires locally");
 }
 
 #[test]
@@ -153,9 +153,9 @@ fn a_flush_proposes_everything_at_once() {
     bench.table.session(closing).set_flags(SessionFlags::RESET);
     assert_eq!(bench.pass(1, CALM), []);
     let said = bench.creates(2, FLUSH);
-    assert_eq!(said.len(), 2, "what is closing needs no survival");
+    assert_eq!(said.len(), 2, "a closing session is not proposed");
     assert_eq!(bench.progress.unreplicated, 2);
-    assert_eq!(bench.pass(3, FLUSH), [], "said a moment ago");
+    assert_eq!(bench.pass(3, FLUSH), [], "the creates were just proposed");
     bench.table.created(&said[0]);
     bench.table.created(&said[1]);
     bench.pass(4, FLUSH);
@@ -196,10 +196,10 @@ fn close_is_proposed_until_confirmed() {
     assert_eq!(told[0].client, Some(HalfSeen { age_ms: 9_001, seq: 8, ack: 0 }));
     assert_eq!(bench.pass(9_002, CALM), []);
     assert_eq!(bench.updates(10_001, CALM).len(), 1, "not confirmed");
-    assert_eq!(bench.updates(60_000, CALM).len(), 1, "not even after its linger");
+    assert_eq!(bench.updates(60_000, CALM).len(), 1, "still repeated after the linger time");
     table.updated(&told[0]);
     assert_eq!(bench.pass(70_000, CALM), []);
-    assert_eq!(table.stats().sessions, 1, "the store's clock ends it");
+    assert_eq!(table.stats().sessions, 1, "the session stays until the store expires it");
     table.expired(&told[0].key, &told[0].incarnation);
     assert_eq!(table.stats().sessions, 0);
 }
@@ -261,7 +261,7 @@ fn serving_owner_keeps_session_until_silent() {
     assert_eq!((told[0].owner, told[0].from), (OTHER, ME));
     session.touch(Side::Client, 226_100, 1, 1);
     assert_eq!(bench.pass(300_000, CALM), []);
-    assert_eq!(session.owner(), OTHER, "the adoption rides on a refresh");
+    assert_eq!(session.owner(), OTHER, "the adoption waits for the next refresh");
     let gauges = || {
         let sums = table.counted().0[0].sums;
         (sums.sessions(), sums.replicated(), sums.unreplicated())
@@ -306,7 +306,7 @@ fn session_seen_by_two_directors_keeps_owner() {
             });
         }
     }
-    assert!(refreshes > 10, "it tells of what it sees all the same");
+    assert!(refreshes > 10, "a director that is not the owner still reports its packets");
     assert_eq!((session.owner(), table.stats().adopted), (OTHER, 0));
 }
 
@@ -370,19 +370,19 @@ fn session_replaced_in_store_is_proposed_again() {
     assert_eq!(bench.updates(10, FLUSH).len(), 1);
     let mut twin = record(1, 2, said.incarnation.stamp - 1, OPENED);
     twin.incarnation.isn = said.incarnation.isn;
-    assert!(twin.prevails_over(&said), "the store does not know better");
+    assert!(twin.prevails_over(&said), "the stored record is still half-open");
     table.created(&twin);
     assert!(!session.replicated());
     assert_eq!((table.unreplicated(), table.stats().vetoed), (1, 0));
     let again = bench.creates(11, FLUSH).remove(0);
     assert_eq!(again.incarnation, said.incarnation);
-    assert!(again.prevails_over(&twin), "now it does");
+    assert!(again.prevails_over(&twin), "the new create wins");
     // A repeated create of the duplicate has no effect while the local session is not in the store.
     table.created(&twin);
     assert_eq!(bench.pass(12, FLUSH), []);
     table.created(&again);
     assert!(session.replicated());
-    assert_eq!(bench.pass(1_011, FLUSH), [], "the store knows all of it");
+    assert_eq!(bench.pass(1_011, FLUSH), [], "the store is up to date");
     // But a duplicate that is established too wins permanently.
     twin.flags = established();
     table.created(&twin);
@@ -400,9 +400,9 @@ fn idle_session_replaced_in_store_expires() {
     twin.incarnation.isn = table.session(slot).incarnation().isn;
     table.created(&twin);
     assert_eq!(bench.pass(900_001, CALM), []);
-    assert!(table.session(slot).standing().1, "its ends are told");
+    assert!(table.session(slot).standing().1, "the session is expiring");
     table.created(&twin);
-    assert!(table.session(slot).standing().1, "and nothing brings it back");
+    assert!(table.session(slot).standing().1, "the duplicate does not cancel the expiry");
     assert_eq!(bench.pass(900_002, CALM), []);
 }
 
@@ -466,7 +466,7 @@ fn next_access_finishes_a_deferred_unlink() {
         // A worker finishes it during a lookup, so the entry is gone in the next batch.
         let table = freed(held).table;
         let busy = table.l2.hold_reading(&PackedKey::new(&held));
-        assert_eq!(table.lookup(&held), Lookup::Contended, "it may not wait either");
+        assert_eq!(table.lookup(&held), Lookup::Contended, "a lookup may not wait for the lock");
         drop(busy);
         assert_eq!(table.lookup(&held), Lookup::Contended);
         assert_eq!(table.lookup(&held), Lookup::Absent);

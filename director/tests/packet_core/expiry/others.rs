@@ -18,7 +18,7 @@ fn leader_probes_both_endpoints_after_owner_departs() {
     let ends = (case.client, case.vip, case.local, case.backend);
     other.pass(1);
     case = Case::around(other, ends.0, ends.1, ends.2, ends.3, (c, b));
-    assert_eq!(case.probed(), Vec::<Vec<u8>>::new(), "its owner does");
+    assert_eq!(case.probed(), Vec::<Vec<u8>>::new(), "only the owner probes");
     case.departed = vec![OTHER];
     case.lab.pass(1_000);
     assert_eq!(case.sweep().len(), 2);
@@ -71,7 +71,7 @@ fn connection_survives_answers_at_different_directors() {
         let question = lab.questions()[0];
         assert_eq!(question.known, Some(said.incarnation));
         lab.table.tick(lab.now_ns / MS);
-        (question.id, lab.table.find(&said.key).session().expect("it is told"))
+        (question.id, lab.table.find(&said.key).session().expect("the session is reported"))
     };
     let (of_client, client_rests) = ask(&mut case.lab, &from_client);
     let (of_backend, backend_rests) = ask(&mut other, &from_backend);
@@ -83,7 +83,7 @@ fn connection_survives_answers_at_different_directors() {
         assert_eq!(lab.counters().count(Count::IdleKept), 1);
         assert_eq!(lab.counters().count(Count::ExpiredClientsReset), 0);
         assert_eq!(lab.counters().count(Count::ExpiredBackendsReset), 0);
-        assert_eq!(lab.table.unreplicated(), 1, "to be proposed again");
+        assert_eq!(lab.table.unreplicated(), 1, "the session must be proposed again");
     }
     assert!(!case.expiring());
 }
@@ -98,7 +98,7 @@ fn remote_and_local_probe_answers_are_combined() {
         case.keeps_to_itself(&from_client);
         case.lab.pass(500);
         case.sweep();
-        let record = case.lab.table.find(&case.key()).session().expect("it is told");
+        let record = case.lab.table.find(&case.key()).session().expect("the session is reported");
         let mut other = Lab::new();
         other.now_ns = case.lab.now_ns;
         let packet = if hears_other { &from_backend } else { &from_client };
@@ -119,7 +119,7 @@ fn queried_expiring_session_classifies_parked_packets() {
         case.expire();
         case.lab.pass(1_000);
         case.sweep();
-        let record = case.lab.table.find(&case.key()).session().expect("it is told");
+        let record = case.lab.table.find(&case.key()).session().expect("the session is reported");
         let mut other = Lab::new();
         other.now_ns = case.lab.now_ns;
         let [mut packet, _] = case.answers();
@@ -132,7 +132,7 @@ fn queried_expiring_session_classifies_parked_packets() {
         if lives {
             let forwarded = packet.forwarded(case.local, case.backend).bytes();
             assert_eq!(released, [(Verdict::Transmit, forwarded)]);
-            assert_eq!(other.table.unreplicated(), 1, "to be proposed again");
+            assert_eq!(other.table.unreplicated(), 1, "the session must be proposed again");
             continue;
         }
         assert_eq!(released[0].0, Verdict::Drop(DropReason::EndAtRest));

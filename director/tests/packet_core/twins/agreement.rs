@@ -65,8 +65,8 @@ fn twice_probed_backend_is_accepted_unless_it_denies() {
         assert_eq!(second.asked_in_vain(&data), probe);
         second.hears(early);
         second.lab.pass(7_500);
-        assert_eq!(second.asked_in_vain(&data), probe, "once more, now that it says something");
-        assert_eq!(second.asked_in_vain(&data), probe, "its answer may be on its way");
+        assert_eq!(second.asked_in_vain(&data), probe, "the backend is probed a second time");
+        assert_eq!(second.asked_in_vain(&data), probe, "the reply may be in flight");
         second.hears(late);
         second.lab.pass(600);
         let denied = [early, late].contains(&"reset");
@@ -75,7 +75,7 @@ fn twice_probed_backend_is_accepted_unless_it_denies() {
             let to_own = second.to_own(&data);
             assert_eq!(left, if denied { probe.clone() } else { to_own }, "{early}, {late}");
         }
-        assert!(!second.record().flags.closing(), "anybody can make up what is denied");
+        assert!(!second.record().flags.closing(), "the denied segment may be forged");
         second.lab.check_counters();
     }
 }
@@ -103,7 +103,7 @@ fn data_waits_until_backend_had_time_to_deny() {
     for verdict in second.lab.batch(&[data[0].bytes(), data[1].bytes()]) {
         assert_eq!(verdict.0, Verdict::Parked);
     }
-    let id = second.lab.questions().last().expect("it is asked about").id;
+    let id = second.lab.questions().last().expect("a query for the segment").id;
     let mut left = second.lab.answer(MissAnswer::DontKnow { id });
     second.lab.pass(20);
     left.extend(second.lab.poll());
@@ -133,7 +133,7 @@ fn a_denial_never_reaches_the_client() {
     second.hears("reset");
     assert!(!second.record().flags.has(SessionFlags::RESET));
     let asked = second.asked_in_vain(&data);
-    assert_ne!(asked, second.to_own(&data), "not a byte more");
+    assert_ne!(asked, second.to_own(&data), "no data is forwarded after the denial");
     second.lab.check_counters();
 }
 
@@ -150,7 +150,7 @@ fn bare_acks_trigger_only_one_probe() {
         assert_eq!(second.asked_in_vain(&ack), probe);
         second.hears(shown);
         let to_nobody = vec![(Verdict::Drop(DropReason::OtherBackend), ack.bytes())];
-        assert_eq!(second.asked_in_vain(&ack), to_nobody, "its answer would be answered");
+        assert_eq!(second.asked_in_vain(&ack), to_nobody, "a second probe would start an ACK loop");
         second.lab.pass(then_ms);
         let left = second.asked_in_vain(&ack);
         assert_eq!(left, if to_own { second.to_own(&ack) } else { to_nobody }, "{shown}");
@@ -177,7 +177,7 @@ fn backend_denial_is_shared_between_directors() {
                 registered += 1;
                 true
             });
-            assert_eq!(registered, 2, "when it began, and now that others have to know this of it");
+            assert_eq!(registered, 2, "registered when opened and when denied");
 
             second.lab = Lab::new();
             let ask = |second: &mut Second, known: &SessionRecord| {
@@ -198,7 +198,9 @@ fn backend_denial_is_shared_between_directors() {
             let left = ask(&mut second, if told { &denied } else { &early });
             let to_nobody = vec![(Verdict::Drop(DropReason::OtherBackend), segment.bytes())];
             match (told, bare) {
-                (false, _) => assert_eq!(left, second.to_own(&segment), "nobody heard of a denial"),
+                (false, _) => {
+                    assert_eq!(left, second.to_own(&segment), "the denial was not reported")
+                }
                 (true, false) => assert_eq!(left, probe),
                 (true, true) => assert_eq!(left, to_nobody),
             }

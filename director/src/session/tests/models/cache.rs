@@ -39,7 +39,7 @@ fn models_cache_detects_a_reused_slot() {
         }
         let begun = control.join().unwrap();
         assert_eq!(forward(&table, &mut cache, &key(1)), None);
-        assert_eq!(cache.stats().stale, 1, "dropped when it was met");
+        assert_eq!(cache.stats().stale, 1, "the lookup dropped the stale entry");
         assert_eq!(forward(&table, &mut cache, &key(2)), begun.then_some(slot));
     });
     used_again.assert_reached();

@@ -59,7 +59,7 @@ fn models_key_is_never_absent_during_replacement() {
                     marks.1.reached_if(n == 2);
                 }
                 Lookup::Contended => {}
-                Lookup::Absent => panic!("it was taken away before it was given"),
+                Lookup::Absent => panic!("the key was absent during the replacement"),
             }
         }
         let opened = opening.join().unwrap();
@@ -128,7 +128,7 @@ fn models_deferred_unlink_is_finished_once() {
         settle(&table, &worker);
         assert_eq!(leads(&table, &key(1)), None);
         assert_eq!(table.open(flow(1), 1), Ok(slot), "an entry was left behind");
-        assert_eq!(table.open(flow(3), 1), Err(OpenError::Full), "one slot for two sessions");
+        assert_eq!(table.open(flow(3), 1), Err(OpenError::Full), "the slot was released twice");
     });
     left_undone.assert_reached();
 }

@@ -106,7 +106,7 @@ impl<T> RwLock<T> {
 
     pub(in crate::session) fn try_write(&self) -> Option<WriteGuard<'_, T>> {
         self.take(0, WRITER).ok()?;
-        let data = self.data.try_write().expect("nobody");
+        let data = self.data.try_write().expect("no reader or writer");
         Some(Guard { data, _held: Held { holders: &self.holders, by: WRITER } })
     }
 

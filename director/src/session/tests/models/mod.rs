@@ -55,7 +55,7 @@ impl Mark {
     }
 
     fn assert_reached(&self) {
-        assert!(self.0.load(Ordering::Relaxed), "no order led there");
+        assert!(self.0.load(Ordering::Relaxed), "no execution reached the coverage point");
     }
 }
 
@@ -98,7 +98,7 @@ fn check_whole(table: &SessionTable, slot: Slot, client: u32) -> u32 {
         n
     };
     let n = shown();
-    assert_eq!(n, shown(), "it changed under the worker");
+    assert_eq!(n, shown(), "the session changed while the worker held it");
     n
 }
 

@@ -99,7 +99,11 @@ fn models_a_slot_in_use_is_not_used_again() {
             let record = bench.slab.record(slot);
             if bench.verify(slot, 7) {
                 for _ in 0..2 {
-                    assert_eq!(record.get(word::TARGET), 7, "it changed under the worker");
+                    assert_eq!(
+                        record.get(word::TARGET),
+                        7,
+                        "the session changed while the worker held it"
+                    );
                 }
             }
         }
@@ -151,7 +155,7 @@ fn models_version_detects_torn_unguarded_read() {
         if let Some(version) = record.live() {
             let (key, target) = (record.get(word::KEY), record.get(word::TARGET));
             if record.still(version) {
-                assert_eq!(key, target, "half of each");
+                assert_eq!(key, target, "torn read");
             }
         }
         ending.join().unwrap();
