@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use bincode::{Decode, Encode};
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 /// An IP prefix; the host bits are always zero.
@@ -41,45 +42,27 @@ pub enum PrefixError {
     },
 }
 
-fn mask(address: IpAddr, length: u8) -> IpAddr {
-    match address {
-        IpAddr::V4(a) => {
-            let keep = u32::MAX.checked_shl(32 - u32::from(length)).unwrap_or(0);
-            IpAddr::V4((u32::from(a) & keep).into())
-        }
-        IpAddr::V6(a) => {
-            let keep = u128::MAX.checked_shl(128 - u32::from(length)).unwrap_or(0);
-            IpAddr::V6((u128::from(a) & keep).into())
-        }
-    }
-}
-
 impl Prefix {
     /// A prefix; host bits must be zero.
     pub fn new(address: IpAddr, length: u8) -> Result<Prefix, PrefixError> {
-        let most = if address.is_ipv4() { 32 } else { 128 };
-        if length > most {
-            return Err(PrefixError::Length { length, most });
-        }
-        let masked = mask(address, length);
-        if masked != address {
-            return Err(PrefixError::HostBits {
-                given: format!("{address}/{length}"),
-                meant: format!("{masked}/{length}"),
-            });
+        let most = Prefix::host(address).length;
+        let net = IpNet::new(address, length).map_err(|_| PrefixError::Length { length, most })?;
+        if net.network() != address {
+            let (given, meant) = (net.to_string(), net.trunc().to_string());
+            return Err(PrefixError::HostBits { given, meant });
         }
         Ok(Prefix { address, length })
     }
 
     /// The prefix of this length that holds `address`.
     pub fn holding(address: IpAddr, length: u8) -> Prefix {
-        let length = length.min(if address.is_ipv4() { 32 } else { 128 });
-        Prefix { address: mask(address, length), length }
+        let length = length.min(Prefix::host(address).length);
+        Prefix { address: IpNet::new_assert(address, length).network(), length }
     }
 
     /// The prefix that holds just this address.
     pub fn host(address: IpAddr) -> Prefix {
-        Prefix { address, length: if address.is_ipv4() { 32 } else { 128 } }
+        Prefix { address, length: IpNet::from(address).prefix_len() }
     }
 
     /// The first address.
@@ -94,7 +77,7 @@ impl Prefix {
 
     /// Whether `address` lies inside.
     pub fn contains(&self, address: IpAddr) -> bool {
-        address.is_ipv4() == self.address.is_ipv4() && mask(address, self.length) == self.address
+        IpNet::new(self.address, self.length).is_ok_and(|net| net.contains(&address))
     }
 
     /// Whether the two prefixes share an address.

@@ -8,9 +8,9 @@ pub fn closest<'c>(given: &str, candidates: impl IntoIterator<Item = &'c str>) -
     let given = plain(given);
     candidates
         .into_iter()
-        .map(|candidate| (distance(&given, &plain(candidate)), candidate))
+        .map(|candidate| (strsim::osa_distance(&given, &plain(candidate)), candidate))
         .filter(|(distance, candidate)| {
-            *distance * 3 <= given.len().max(candidate.chars().count()).max(3)
+            *distance * 3 <= given.chars().count().max(candidate.chars().count()).max(3)
         })
         .min_by_key(|(distance, _)| *distance)
         .map(|(_, candidate)| candidate)
@@ -22,30 +22,9 @@ pub fn there_are(names: &[&str]) -> String {
     format!("there {verb} {}", names.join(", "))
 }
 
-fn plain(word: &str) -> Vec<char> {
+fn plain(word: &str) -> String {
     // Truncate, because the comparison is quadratic and no key is this long.
     word.chars().take(64).map(|c| if c == '_' { '-' } else { c.to_ascii_lowercase() }).collect()
-}
-
-fn distance(a: &[char], b: &[char]) -> usize {
-    let width = b.len() + 1;
-    let mut grid = vec![0usize; (a.len() + 1) * width];
-    for i in 0..=a.len() {
-        for j in 0..=b.len() {
-            let at = i * width + j;
-            grid[at] = if i == 0 || j == 0 {
-                i + j
-            } else {
-                let substitute = grid[at - width - 1] + usize::from(a[i - 1] != b[j - 1]);
-                let mut best = substitute.min(grid[at - width] + 1).min(grid[at - 1] + 1);
-                if i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
-                    best = best.min(grid[at - 2 * width - 2] + 1);
-                }
-                best
-            };
-        }
-    }
-    grid[a.len() * width + b.len()]
 }
 
 #[cfg(test)]
