@@ -6,6 +6,7 @@ use anyhow::{Context, Result, bail};
 
 use crate::lab::{Director, Lab};
 use crate::run::run;
+use crate::web;
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -57,7 +58,7 @@ pub fn client_of(lab: &Lab, netns: &str, vip: &str, port: u16) -> Result<String>
 
 /// The current value of a director's counter.
 pub fn counted(lab: &Lab, router: &str, metrics: &str, of: &str) -> Result<u64> {
-    let text = run(lab.command_in(router, "curl").args(["-sS", "--fail", metrics]), SOON)?.ok()?;
+    let text = web::get(lab.command_in(router, "curl"), metrics, &[])?;
     let value = text.lines().find_map(|line| line.strip_prefix(of));
     Ok(value.with_context(|| format!("no {of}"))?.trim().parse()?)
 }

@@ -1,13 +1,26 @@
-//! A web server for a test, in a namespace of the lab.
+//! HTTP for tests: a client, and a web server in a namespace of the lab.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::Result;
 
 use crate::lab::Lab;
-use crate::run::Background;
+use crate::run::{Background, run};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Sends a `GET` request and returns the response body. `curl` is the command that starts curl, for example in a
+/// namespace. Each of `parameters` is a `NAME=VALUE` pair for the query string. Fails on an HTTP error status.
+pub fn get(mut curl: Command, url: &str, parameters: &[&str]) -> Result<String> {
+    curl.args(["-sS", "--fail-with-body", "--get", url]);
+    for parameter in parameters {
+        curl.args(["--data-urlencode", parameter]);
+    }
+    run(&mut curl, REQUEST_TIMEOUT)?.ok()
+}
 
 /// Starts nginx with `listen` as the arguments of its `listen` directive. It serves the folder `www` and writes only
 /// inside the lab's folder. `limits` holds further directives for the server block. There are two log formats: `direct`

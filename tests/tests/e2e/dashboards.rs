@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use holdfast_tests::{Director, Lab, eventually, run, within};
+use holdfast_tests::{Director, Lab, eventually, run, web, within};
 use serde_json::Value;
 
 const SOON: Duration = Duration::from_secs(30);
@@ -84,12 +84,6 @@ fn all_queries() -> Result<Vec<Query>> {
     Ok(all)
 }
 
-fn fetch(address: &str, arguments: &[String]) -> Result<String> {
-    let mut curl = Command::new("curl");
-    curl.args(["-sS", "--fail-with-body", "--get", address]).args(arguments);
-    run(&mut curl, SOON)?.ok()
-}
-
 /// The row of a console's table that begins with the link to this director or listener.
 fn row<'p>(page: &'p str, name: &str) -> Result<&'p str> {
     let (_, rest) = page
@@ -140,8 +134,8 @@ struct Prometheus {
 impl Prometheus {
     /// The labels and the value of each series.
     fn query(&self, query: &str) -> Result<Vec<(Value, f64)>> {
-        let argument = ["--data-urlencode".to_owned(), format!("query={}", filled(query))];
-        let answer = fetch(&format!("{}/api/v1/query", self.address), &argument)
+        let url = format!("{}/api/v1/query", self.address);
+        let answer = web::get(Command::new("curl"), &url, &[&format!("query={}", filled(query))])
             .with_context(|| query.to_owned())?;
         let answer: Value = serde_json::from_str(&answer)?;
         let series = answer["data"]["result"].as_array().context("no result")?;
@@ -176,7 +170,7 @@ impl Prometheus {
     }
 
     fn console(&self, page: &str) -> Result<String> {
-        fetch(&format!("{}/consoles/{page}", self.address), &[])
+        web::get(Command::new("curl"), &format!("{}/consoles/{page}", self.address), &[])
     }
 
     /// Runs every query and retains only those with an empty result.

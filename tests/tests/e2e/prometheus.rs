@@ -12,11 +12,9 @@ const REQUESTS: u64 = 200;
 
 /// Asks Prometheus for one number: the value of an expression that yields a single sample.
 fn number(lab: &Lab, netns: &str, expression: &str) -> Result<f64> {
-    let mut curl = lab.command_in(netns, "curl");
-    curl.args(["-sS", "--fail", "--get", "http://127.0.0.1:9090/api/v1/query"])
-        .arg("--data-urlencode")
-        .arg(format!("query={expression}"));
-    let answer: Value = serde_json::from_str(&run(&mut curl, SOON)?.ok()?)?;
+    let url = "http://127.0.0.1:9090/api/v1/query";
+    let body = web::get(lab.command_in(netns, "curl"), url, &[&format!("query={expression}")])?;
+    let answer: Value = serde_json::from_str(&body)?;
     let value = answer["data"]["result"][0]["value"][1].as_str();
     Ok(value.with_context(|| format!("{expression} gave {answer}"))?.parse()?)
 }
