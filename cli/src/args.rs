@@ -1,4 +1,4 @@
-//! What may be typed. docs/cli.md is printed from here.
+//! The command-line definition, from which docs/cli.md is generated.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -12,12 +12,12 @@ use crate::values::{self, MillisOrNever};
 
 /// Layer-4 load balancing whose connections do not break
 ///
-/// Talks to a director's admin API over its unix socket; any director of the cluster will do.
+/// Connects to a director's admin API over its unix socket. You can use any director of the cluster.
 #[derive(Parser, Debug)]
 #[command(name = "holdfast", version, max_term_width = 100)]
 #[command(after_long_help = crate::failure::exit_codes())]
 pub struct Arguments {
-    /// How results are shown: `table` for people, `json` for programs (errors too)
+    /// Output format: `table` for people, `json` for programs (also applies to errors)
     #[arg(long, short, global = true, value_enum, default_value_t = Format::Table, value_name = "FORMAT")]
     pub output: Format,
     /// The director's admin socket [default: $HOLDFAST_SOCKET, else /run/holdfast/admin.sock]
@@ -27,7 +27,7 @@ pub struct Arguments {
     pub command: Command,
 }
 
-/// How results are shown.
+/// The output format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Format {
     /// Aligned text.
@@ -39,10 +39,10 @@ pub enum Format {
 /// The commands.
 #[derive(Subcommand, Debug)]
 pub enum Command {
-    /// Begin a cluster
+    /// Create, back up, recover and maintain a cluster
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Show the cluster: members, groups, backends, and what is not as it should be
+    /// Show the cluster's members, Raft groups, backends and problems
     Status(StatusArgs),
     /// Directors: list, add, drain, undrain, remove
     #[command(subcommand)]
@@ -56,18 +56,18 @@ pub enum Command {
     /// Backends: list, add, set, drain, undrain, remove
     #[command(subcommand)]
     Backend(BackendCommand),
-    /// Make the cluster serve what a cluster file says
+    /// Replace the cluster's configuration with a cluster file
     ///
-    /// Shows the difference first, and asks when typed at a terminal. What the file does not name
-    /// is removed.
+    /// Shows the changes first, and asks for confirmation if run at a terminal. Anything that is not in the file is
+    /// removed.
     Apply(ApplyArgs),
-    /// Check files, show the configuration
+    /// Check configuration files, and show or compare the cluster's configuration
     #[command(subcommand)]
     Config(ConfigCommand),
     /// Sessions: list, show, count
     #[command(subcommand)]
     Session(SessionCommand),
-    /// Print the version of this command; `holdfast status` shows that of the director
+    /// Print the version of this client; `holdfast status` shows the director's version
     Version,
     /// Print completions for a shell
     Completions {
@@ -76,69 +76,71 @@ pub enum Command {
     },
 }
 
-/// Begin a cluster.
+/// Commands for the whole cluster.
 #[derive(Subcommand, Debug)]
 pub enum ClusterCommand {
-    /// Begin a cluster on this director; the others join it
+    /// Create a cluster on this director; other directors then join it
     ///
-    /// With `--from`: begin the cluster of a backup again, after all its directors were lost. The old ones are
-    /// no longer members, and must not start again with their old data.
+    /// With `--from`, restores a cluster from a backup after all its directors were lost. The old directors are no
+    /// longer members, and must not be restarted with their old data.
     Init {
-        /// How many session groups (Raft shards) the cluster has; fixed for ever
+        /// Number of session groups (Raft shards); cannot be changed later
         #[arg(long, default_value_t = 16, value_name = "N", conflicts_with = "from",
               value_parser = clap::value_parser!(u16).range(1..=64))]
         shards: u16,
-        /// A backup of the cluster, made by `holdfast cluster backup`
+        /// Restore from this file, which `holdfast cluster backup` created
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
-        /// The file with the backup's passphrase; without it you are asked
+        /// Read the backup's passphrase from this file instead of prompting for it
         #[arg(long, value_name = "FILE", requires = "from")]
         passphrase_file: Option<PathBuf>,
     },
-    /// Save members, configuration and keys in a file that a passphrase opens
+    /// Save the members, configuration and keys to a file that is protected by a passphrase
     ///
-    /// With it, `cluster init --from` begins the cluster again when all directors are lost. Sessions are not in it.
+    /// If all directors are lost, `cluster init --from` restores the cluster from this file. Sessions are not saved.
     Backup {
-        /// The file; one that exists is replaced
+        /// The backup file; an existing file is replaced
         file: PathBuf,
-        /// The file with the passphrase; without it you are asked
+        /// Read the passphrase from this file instead of prompting for it
         #[arg(long, value_name = "FILE")]
         passphrase_file: Option<PathBuf>,
     },
-    /// Bring the control group back when a majority of the directors is lost for good
+    /// Recover the control group after a majority of the directors is permanently lost
     ///
-    /// Without `--lost`: shows which directors answer, and what to run. The lost ones are removed, and the
-    /// control group goes on with what this director has. They must never come back with their old data.
+    /// Without `--lost`, shows which directors respond and which command to run. With `--lost`, removes those directors
+    /// and re-creates the control group from this director's data. The lost directors must never be restarted with
+    /// their old data.
     Recover {
-        /// A director that never comes back; repeat it for each
+        /// A director that is permanently lost; repeat the option for each director
         #[arg(long, value_name = "NAME", value_parser = values::name)]
         lost: Vec<String>,
-        /// Why; the reason is recorded
+        /// The reason for the recovery, which is recorded
         #[arg(long, value_name = "REASON", value_parser = values::reason, requires = "lost")]
         force: Option<String>,
     },
-    /// Give the cluster a new CA, for example after a director's disk was stolen
+    /// Replace the cluster's CA, for example after a director's disk was stolen
     ///
-    /// Connections go on, and every director renews its certificate by itself. Open join tokens become void.
+    /// Connections are not interrupted, and every director renews its certificate automatically. Unused join tokens
+    /// become invalid.
     RotateCa,
-    /// Make a certificate with which `holdfast-backend` asks directors what the cluster is
+    /// Create a certificate with which `holdfast-backend` fetches the cluster's addresses and listeners from directors
     ///
-    /// Writes `backend.crt`, `backend.key` and `ca.crt` into the folder. It is valid for two years, and until the CA is
-    /// replaced.
+    /// Writes `backend.crt`, `backend.key` and `ca.crt` to the folder. The certificate is valid for two years, or until
+    /// the CA is replaced.
     BackendCertificate {
-        /// The backend's name, for people
+        /// A descriptive name for the backend
         #[arg(value_parser = values::name)]
         name: String,
-        /// The folder; files that exist are replaced
+        /// The output folder; existing files are replaced
         #[arg(long, value_name = "FOLDER", default_value = ".")]
         folder: PathBuf,
     },
-    /// Keep the cluster at its format, so that directors can go back to the release before
+    /// Keep the cluster at its current data format, so that directors can be downgraded to the previous release
     ///
-    /// Otherwise it goes over to a newer one when all directors have been able to read it for a minute.
-    /// Holds until `release-format`, also over restarts of the director that was asked.
+    /// By default, the cluster upgrades to a newer format once all directors have supported it for a minute. The hold
+    /// lasts until `release-format`, even if the director that received this command restarts.
     HoldFormat,
-    /// Let the cluster go over to a newer format as soon as all directors read it
+    /// Allow the cluster to upgrade to a newer data format once all directors support it
     ReleaseFormat,
 }
 
@@ -160,39 +162,38 @@ pub struct StatusArgs {
 pub enum NodeCommand {
     /// List the directors
     List,
-    /// Open a slot for a new director; prints a one-time token and the command for the new machine
+    /// Prepare for a new director to join; prints a one-time token and the command to run on the new machine
     Add {
         /// The new director's name: `id` in its node file
         #[arg(value_parser = values::name)]
         name: String,
-        /// How long the token lives
+        /// How long the token is valid
         #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = values::expiry)]
         expires: u64,
     },
-    /// Give a director's traffic to the others; takes seconds, connections go on
+    /// Move a director's traffic to the other directors; takes seconds and does not interrupt connections
     ///
-    /// Shows what is left and ends when the director is drained. Interrupting the command does not
-    /// interrupt the drain.
+    /// Shows progress and exits when the director is drained. Interrupting the command does not stop the drain.
     Drain {
         /// The director
         #[arg(value_parser = values::name)]
         name: String,
-        /// How long to wait; the drain goes on afterwards
+        /// How long to wait; the drain continues after a timeout
         #[arg(long, default_value = "2m", value_name = "DURATION", value_parser = values::time)]
         timeout: u32,
-        /// Do not wait
+        /// Start the drain and exit without waiting
         #[arg(long)]
         no_wait: bool,
         #[command(flatten)]
         force: Force,
     },
-    /// Let a drained director serve again
+    /// Return a drained director to service
     Undrain {
         /// The director
         #[arg(value_parser = values::name)]
         name: String,
     },
-    /// End a membership: revokes the director's key and quarantines its LIPs
+    /// Remove a director from the cluster; revokes its key and quarantines its LIPs
     Remove {
         /// The director
         #[arg(value_parser = values::name)]
@@ -204,7 +205,7 @@ pub enum NodeCommand {
 
 #[derive(Args, Debug)]
 pub struct Force {
-    /// Do it although a precondition fails; the reason is recorded
+    /// Proceed even if a precondition fails; the reason is recorded
     #[arg(long, value_name = "REASON", value_parser = values::reason)]
     pub force: Option<String>,
 }
@@ -216,7 +217,7 @@ pub enum ListenerCommand {
     List,
     /// Add a listener
     Add {
-        /// Its name
+        /// The listener's name
         #[arg(value_parser = values::name)]
         name: String,
         /// The virtual IP that clients connect to
@@ -228,15 +229,15 @@ pub enum ListenerCommand {
         /// The transport protocol
         #[arg(long, default_value = "tcp", value_parser = values::word(&LISTENER, "protocol"))]
         protocol: &'static str,
-        /// The server group whose backends get the sessions
+        /// The server group whose backends receive the sessions
         #[arg(long, value_parser = values::name)]
         group: String,
         #[command(flatten)]
         policy: ListenerPolicy,
     },
-    /// Change a listener; what is not named stays
+    /// Change a listener; settings that you omit keep their values
     Set {
-        /// Its name
+        /// The listener's name
         #[arg(value_parser = values::name)]
         name: String,
         /// The virtual IP that clients connect to
@@ -245,7 +246,7 @@ pub enum ListenerCommand {
         /// The port that clients connect to
         #[arg(long, value_parser = values::number::<u16>(&LISTENER, "port"))]
         port: Option<u16>,
-        /// The server group whose backends get the sessions
+        /// The server group whose backends receive the sessions
         #[arg(long, value_parser = values::name)]
         group: Option<String>,
         #[command(flatten)]
@@ -255,7 +256,7 @@ pub enum ListenerCommand {
     },
     /// Remove a listener; refused while it has sessions, unless forced
     Remove {
-        /// Its name
+        /// The listener's name
         #[arg(value_parser = values::name)]
         name: String,
         #[command(flatten)]
@@ -268,21 +269,21 @@ pub struct ListenerPolicy {
     /// How packets reach the backends
     #[arg(long, value_parser = values::word(&LISTENER, "mode"))]
     pub mode: Option<&'static str>,
-    /// How a new session finds its backend
+    /// How the backend for a new session is selected
     #[arg(long, value_parser = values::word(&LISTENER, "scheduler"))]
     pub scheduler: Option<&'static str>,
-    /// Age from which a session is replicated: a duration, 0 (at once) or `never`
+    /// Age at which a session is replicated: a duration, 0 (immediately) or `never`
     #[arg(long, value_name = "DURATION",
           value_parser = values::millis_or_never(&LISTENER, "replicate-after"))]
     pub replicate_after: Option<MillisOrNever>,
-    /// How long a session may go without a packet before it is forgotten
+    /// How long a session may be idle before it expires
     #[arg(long, value_name = "DURATION",
           value_parser = values::millis(&LISTENER, "idle-timeout"))]
     pub idle_timeout: Option<u32>,
-    /// What a packet of a TCP session gets that every director denies
+    /// Action for a TCP packet whose session exists on no director
     #[arg(long, value_parser = values::word(&LISTENER, "unknown-session"))]
     pub unknown_session: Option<&'static str>,
-    /// What the first datagram of an unknown UDP flow gets
+    /// Action for the first datagram of an unknown UDP flow
     #[arg(long, value_parser = values::word(&LISTENER, "new-udp"))]
     pub new_udp: Option<&'static str>,
     /// The tunnel to the backends, with mode `dsr-tunnel`
@@ -294,11 +295,11 @@ pub struct ListenerPolicy {
     /// Largest TCP segment that either side may announce
     #[arg(long, value_name = "BYTES", value_parser = values::number::<u16>(&LISTENER, "mss"))]
     pub mss: Option<u16>,
-    /// When connections to a dead backend are reset: a duration or `never`
+    /// Delay before connections to an unhealthy backend are reset: a duration or `never`
     #[arg(long, value_name = "DURATION",
           value_parser = values::millis_or_never(&LISTENER, "reset-dead-after"))]
     pub reset_dead_after: Option<MillisOrNever>,
-    /// Whether the XDP program may forward its established sessions
+    /// Whether the XDP program may forward the listener's established sessions
     #[arg(long, value_name = "true|false")]
     pub fast_lane: Option<bool>,
 }
@@ -308,17 +309,17 @@ pub struct ListenerPolicy {
 pub enum GroupCommand {
     /// List the groups
     List,
-    /// Add a group; `holdfast backend add` fills it
+    /// Add an empty group; add backends to it with `holdfast backend add`
     Add {
-        /// Its name
+        /// The group's name
         #[arg(value_parser = values::name)]
         name: String,
         #[command(flatten)]
         health: HealthArgs,
     },
-    /// Change a group's health check; what is not named stays
+    /// Change a group's health check; settings that you omit keep their values
     Set {
-        /// Its name
+        /// The group's name
         #[arg(value_parser = values::name)]
         name: String,
         #[command(flatten)]
@@ -326,7 +327,7 @@ pub enum GroupCommand {
     },
     /// Remove a group and its backends; refused while they have sessions, unless forced
     Remove {
-        /// Its name
+        /// The group's name
         #[arg(value_parser = values::name)]
         name: String,
         #[command(flatten)]
@@ -342,7 +343,7 @@ pub struct HealthArgs {
     /// Time between two checks of a backend
     #[arg(long, value_name = "DURATION", value_parser = values::millis(&HEALTH, "interval"))]
     pub interval: Option<u32>,
-    /// Time after which a check has failed
+    /// Time after which a check counts as failed
     #[arg(long, value_name = "DURATION", value_parser = values::millis(&HEALTH, "timeout"))]
     pub timeout: Option<u32>,
     /// Successes in a row that make a backend healthy
@@ -354,7 +355,7 @@ pub struct HealthArgs {
     /// The port to check, if not the backend's own
     #[arg(long, value_name = "PORT", value_parser = values::number::<u16>(&HEALTH, "port"))]
     pub health_port: Option<u16>,
-    /// What to ask for (http)
+    /// The request path (http)
     #[arg(long)]
     pub path: Option<String>,
     /// The `Host` header (http)
@@ -370,7 +371,7 @@ pub struct HealthArgs {
 pub enum BackendCommand {
     /// List the backends and their health
     List {
-        /// Only those of this group
+        /// List only the backends of this group
         #[arg(value_parser = values::name)]
         group: Option<String>,
     },
@@ -378,10 +379,10 @@ pub enum BackendCommand {
     Add {
         #[command(flatten)]
         id: BackendId,
-        /// Where it listens
+        /// The backend's address and port
         #[arg(value_parser = values::socket)]
         address: SocketAddr,
-        /// Its share of new sessions, relative to the others'
+        /// The backend's share of new sessions, relative to the other backends of the group
         #[arg(long, default_value_t = 100,
               value_parser = values::number::<u16>(&BACKEND, "weight"))]
         weight: u16,
@@ -390,16 +391,16 @@ pub enum BackendCommand {
     Set {
         #[command(flatten)]
         id: BackendId,
-        /// Its share of new sessions, relative to the others'; 0: none
+        /// The backend's relative share of new sessions; with 0 it receives none
         #[arg(long, value_parser = values::number::<u16>(&BACKEND, "weight"))]
         weight: u16,
     },
-    /// Give a backend no new sessions; existing ones go on
+    /// Stop sending new sessions to a backend; existing sessions continue
     Drain {
         #[command(flatten)]
         id: BackendId,
     },
-    /// Give a drained backend new sessions again
+    /// Resume sending new sessions to a drained backend
     Undrain {
         #[command(flatten)]
         id: BackendId,
@@ -415,10 +416,10 @@ pub enum BackendCommand {
 
 #[derive(Args, Debug)]
 pub struct BackendId {
-    /// Its group
+    /// The backend's group
     #[arg(value_parser = values::name)]
     pub group: String,
-    /// Its name
+    /// The backend's name
     #[arg(value_parser = values::name)]
     pub name: String,
 }
@@ -427,33 +428,33 @@ pub struct BackendId {
 pub struct ApplyArgs {
     #[command(flatten)]
     pub file: ClusterFile,
-    /// Show the difference and whether the cluster would take it; change nothing
+    /// Show the changes and whether the cluster would accept them, without applying them
     #[arg(long)]
     pub dry_run: bool,
-    /// Apply the file although the configuration has changed since the file's `revision`
+    /// Apply the file even if the configuration has changed since the file's `revision`
     #[arg(long)]
     pub overwrite: bool,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long, short = 'y')]
     pub yes: bool,
     #[command(flatten)]
     pub force: Force,
 }
 
-/// A cluster file, named with or without a flag.
+/// The path of a cluster file, given as a positional argument or with `--file`.
 #[derive(Args, Debug)]
 #[group(required = true, multiple = false)]
 pub struct ClusterFile {
     /// The cluster file; `-` is standard input
     #[arg(value_name = "FILE")]
     path: Option<PathBuf>,
-    /// The cluster file, as a flag
+    /// The cluster file; an alternative to the positional argument
     #[arg(short = 'f', long = "file", value_name = "FILE")]
     file: Option<PathBuf>,
 }
 
 impl ClusterFile {
-    /// Where it is.
+    /// The path, in whichever form it was given.
     pub fn path(self) -> PathBuf {
         self.path.or(self.file).unwrap_or_default()
     }
@@ -462,9 +463,9 @@ impl ClusterFile {
 /// Configuration.
 #[derive(Subcommand, Debug)]
 pub enum ConfigCommand {
-    /// Check node and cluster files without touching anything; every error at once
+    /// Check node and cluster files offline, and report all errors
     Check {
-        /// The files
+        /// The files to check
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
     },
@@ -472,7 +473,7 @@ pub enum ConfigCommand {
     Show,
     /// Show what `holdfast apply` would change
     ///
-    /// Only compares. `holdfast apply --dry-run` also says whether the cluster would take the change.
+    /// Only compares. `holdfast apply --dry-run` also checks whether the cluster would accept the change.
     Diff {
         #[command(flatten)]
         file: ClusterFile,
@@ -486,12 +487,12 @@ pub enum SessionCommand {
     List {
         #[command(flatten)]
         filter: SessionFilter,
-        /// List at most this many
+        /// Maximum number of sessions to list
         #[arg(long, default_value_t = 1_000, value_name = "N",
               value_parser = clap::value_parser!(u16).range(1..=10_000))]
         limit: u16,
     },
-    /// Show everything known of a client's sessions
+    /// Show all details of a client's sessions
     Show {
         /// The client: ADDRESS:PORT, or ADDRESS for all its ports
         client: Endpoint,
@@ -505,16 +506,16 @@ pub enum SessionCommand {
 
 #[derive(Args, Debug)]
 pub struct SessionFilter {
-    /// Only those of this client
+    /// Only sessions of this client
     #[arg(long, value_name = "ADDRESS[:PORT]")]
     pub client: Option<Endpoint>,
-    /// Only those to this VIP
+    /// Only sessions to this VIP
     #[arg(long, value_name = "ADDRESS[:PORT]")]
     pub vip: Option<Endpoint>,
-    /// Only those at this backend
+    /// Only sessions on this backend
     #[arg(long, value_name = "GROUP/NAME", value_parser = backend_path)]
     pub backend: Option<String>,
-    /// Only those in this state
+    /// Only sessions in this state
     #[arg(long, value_parser = SESSION_STATES)]
     pub state: Option<String>,
 }

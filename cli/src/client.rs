@@ -56,7 +56,7 @@ impl Client {
         body: &impl Serialize,
     ) -> Result<Answer<T>, Failure> {
         let body = serde_json::to_vec(body)
-            .map_err(|e| Failure::error(format!("the request cannot be written: {e}"), ""))?;
+            .map_err(|e| Failure::error(format!("cannot serialize the request: {e}"), ""))?;
         self.ask(method, path, body.into()).await
     }
 
@@ -72,8 +72,8 @@ impl Client {
             tokio::time::timeout(ANSWER_WITHIN, exchange).await.map_err(|_| {
                 let seconds = ANSWER_WITHIN.as_secs();
                 Failure::unreachable(
-                    format!("the director has not answered {what} within {seconds} s"),
-                    "what was asked for may still happen; look with `holdfast status`",
+                    format!("the director did not respond to {what} within {seconds} s"),
+                    "the request may still take effect; check with `holdfast status`",
                 )
             })??;
         if !status.is_success() {
@@ -94,8 +94,8 @@ impl Client {
             UnixStream::connect(&self.socket).await.map_err(|e| no_door(&self.socket, &e))?;
         let broken = |e: hyper::Error| {
             Failure::unreachable(
-                format!("the director at {} broke off: {e}", self.socket.display()),
-                "has it just ended? what was asked for may have happened; look with `holdfast status`",
+                format!("lost the connection to the director at {}: {e}", self.socket.display()),
+                "holdfastd may have exited, and the request may have taken effect; check with `holdfast status`",
             )
         };
         let (mut sender, connection) =
@@ -107,11 +107,11 @@ impl Client {
         }
         let request = request
             .body(Full::new(body))
-            .map_err(|e| Failure::error(format!("`{path}` cannot be asked for: {e}"), ""))?;
+            .map_err(|e| Failure::error(format!("cannot build a request for `{path}`: {e}"), ""))?;
         let response = sender.send_request(request).await.map_err(broken)?;
         let status = response.status();
         let body = Limited::new(response.into_body(), MOST_BYTES).collect().await.map_err(|e| {
-            Failure::unreachable(format!("the director's answer broke off: {e}"), "try again")
+            Failure::unreachable(format!("the director's response is incomplete: {e}"), "try again")
         })?;
         Ok((status, body.to_bytes()))
     }
@@ -127,8 +127,8 @@ fn refusal(status: StatusCode, body: &[u8], what: &str) -> Failure {
     match status {
         StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => Failure::refused(ErrorBody {
             code: ErrorCode::Unsupported,
-            message: format!("the director does not know {what}"),
-            hint: "is it an older holdfastd than this command?".to_owned(),
+            message: format!("the director does not support {what}"),
+            hint: "holdfastd may be older than this client".to_owned(),
         }),
         _ => Failure::error(format!("the director answered {what} with {status}: {text}"), ""),
     }
@@ -136,18 +136,18 @@ fn refusal(status: StatusCode, body: &[u8], what: &str) -> Failure {
 
 fn strange(what: &str, error: &serde_json::Error) -> Failure {
     Failure::error(
-        format!("the director's answer to {what} makes no sense: {error}"),
-        "is the socket that of holdfastd, and of the same version?",
+        format!("the director's response to {what} is malformed: {error}"),
+        "check that the socket belongs to holdfastd, and that it has the same version as this client",
     )
 }
 
 /// Explains why the socket cannot be opened, and suggests a remedy.
 fn no_door(path: &Path, error: &std::io::Error) -> Failure {
     let shown = path.display();
-    let name_it = "name its `admin-socket` with --socket or $HOLDFAST_SOCKET";
+    let name_it = "specify the director's `admin-socket` with --socket or $HOLDFAST_SOCKET";
     match error.kind() {
         ErrorKind::PermissionDenied => Failure::not_allowed(
-            format!("may not open {shown}{}", owner(path)),
+            format!("no permission to open {shown}{}", owner(path)),
             "run it as root, or as a member of the socket's group",
         ),
         ErrorKind::NotFound => Failure::unreachable(
@@ -160,8 +160,8 @@ fn no_door(path: &Path, error: &std::io::Error) -> Failure {
             Failure::unreachable(format!("{shown} exists, but it is not a socket"), name_it)
         }
         ErrorKind::ConnectionRefused => Failure::unreachable(
-            format!("the socket {shown} exists, but nobody listens on it"),
-            format!("holdfastd has ended; start it (`systemctl start holdfastd`), or {name_it}"),
+            format!("the socket {shown} exists, but no process is listening on it"),
+            format!("holdfastd has exited; start it (`systemctl start holdfastd`), or {name_it}"),
         ),
         _ => Failure::unreachable(format!("cannot open {shown}: {error}"), name_it),
     }

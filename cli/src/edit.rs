@@ -82,7 +82,7 @@ pub async fn edit(
             Err(failure) => return Err(failure),
         }
     }
-    unreachable!("the last try returns")
+    unreachable!("the last attempt always returns")
 }
 
 /// Returns the errors that a change introduced. Existing errors are ignored, so that a newer CLI can still repair a

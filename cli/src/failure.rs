@@ -10,17 +10,17 @@ use crate::args::Format;
 
 /// The exit codes and their meanings, for `--help` and docs/cli.md.
 pub const EXIT_CODES: [(u8, &str); 9] = [
-    (0, "done"),
+    (0, "success"),
     (1, "error"),
-    (2, "wrong usage"),
+    (2, "invalid usage"),
     (3, "the director cannot be reached"),
     (4, "not allowed"),
     (
         5,
-        "unhealthy: no cluster yet, no majority, or what `status --check` or `--check-services` found",
+        "unhealthy: no cluster yet, no majority, or `status --check` or `--check-services` found a problem",
     ),
-    (6, "refused by a precondition, or the configuration changed meanwhile"),
-    (7, "the deadline was reached and something is left to do"),
+    (6, "a precondition failed, or the configuration was changed concurrently"),
+    (7, "timed out before the operation finished"),
     (130, "interrupted"),
 ];
 

@@ -35,7 +35,7 @@ fn main() -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            let failure = Failure::error(format!("no runtime: {error}"), "");
+            let failure = Failure::error(format!("cannot start the async runtime: {error}"), "");
             return ExitCode::from(failure.report(format));
         }
     };

@@ -18,7 +18,7 @@ pub async fn new(file: Option<&Path>) -> Result<Secret, Failure> {
         return read(file);
     }
     let first = ask("Passphrase for the backup: ").await?;
-    match ask("Once more: ").await? == first {
+    match ask("Repeat the passphrase: ").await? == first {
         true => Ok(first),
         false => {
             Err(Failure::error("the two passphrases differ; nothing was written", "try again"))
@@ -59,10 +59,10 @@ async fn ask(question: &str) -> Result<Secret, Failure> {
     if !io::stdin().is_terminal() {
         return Err(Failure::usage(
             "there is no terminal to ask for the passphrase",
-            "put it into a file that only you can read, and name that with --passphrase-file",
+            "put it into a file that only you can read, and pass the file with --passphrase-file",
         ));
     }
-    let failed = |e: String| Failure::error(format!("the passphrase cannot be read: {e}"), "");
+    let failed = |e: String| Failure::error(format!("cannot read the passphrase: {e}"), "");
     let _quiet = Quiet::begin().map_err(|e| failed(e.to_string()))?;
     // Ignore write errors: the user can answer even without seeing the prompt.
     let _ = write!(io::stderr(), "{question}");

@@ -11,10 +11,10 @@ use crate::failure::EXIT_CODES;
 const HEAD: &str = "\
 # The command `holdfast`
 
-<!-- Generated from the command line's definition. Do not edit; write it anew with
+<!-- Generated from the command line's definition. Do not edit; regenerate it with
      HOLDFAST_WRITE_DOCS=1 cargo test -p holdfast-cli reference -->
 
-`holdfast` talks to a director's admin API over its unix socket; any director of the cluster will do.
+`holdfast` connects to a director's admin API over its unix socket. You can use any director of the cluster.
 Results go to standard output, notes and errors to standard error. With `--output json` results are
 the API's JSON, and an error is one JSON object: `code`, `message`, `hint`, and for configurations
 `errors` or `changes`. Durations have units: `500ms`, `3s`, `15m`, `1h`.
@@ -116,7 +116,7 @@ fn cli_reference_is_up_to_date() {
     let found = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
         found == wanted,
-        "docs/cli.md is not what the command line says; write it anew with \
+        "docs/cli.md does not match the command-line definition; regenerate it with \
          HOLDFAST_WRITE_DOCS=1 cargo test -p holdfast-cli reference"
     );
 }

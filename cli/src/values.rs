@@ -20,7 +20,7 @@ pub fn word(section: &'static Section, key: &str) -> Word {
 }
 
 fn key_of(section: &'static Section, key: &str) -> &'static Key {
-    section.key(key).expect("the command line names keys of the key table only")
+    section.key(key).expect("the key must be in the key table")
 }
 
 impl TypedValueParser for Word {
@@ -96,7 +96,7 @@ pub fn socket(text: &str) -> Result<SocketAddr, String> {
 /// Parses the reason given with `--force`, which must not be empty.
 pub fn reason(text: &str) -> Result<String, String> {
     match text.trim() {
-        "" => Err("the reason is recorded; give one".to_owned()),
+        "" => Err("the reason must not be empty, because it is recorded".to_owned()),
         reason => Ok(reason.to_owned()),
     }
 }

@@ -29,7 +29,8 @@ impl Agent {
         let mounts = fs::read_to_string("/proc/self/mounts")?;
         let unified = mounts.lines().find(|line| line.split(' ').nth(2) == Some("cgroup2"));
         let unified = unified.and_then(|line| line.split(' ').nth(1)).context("no cgroup v2")?;
-        let cgroup = Path::new(unified).join(dir.path().file_name().context("it has a name")?);
+        let cgroup =
+            Path::new(unified).join(dir.path().file_name().context("the folder has no name")?);
         let agent = Agent { daemon: None, dir, netns: netns.to_owned(), cgroup };
         agent.begin(lab, services)
     }
@@ -41,7 +42,7 @@ impl Agent {
         run(Command::new("mount").args(["-t", "bpf", "hf-backend"]).arg(path("bpf")), SOON)?
             .ok()?;
         let status = lab.ask(&lab.directors()?[0], &["status"])?;
-        let nodes = status["cluster"]["nodes"].as_array().context("a cluster has nodes")?;
+        let nodes = status["cluster"]["nodes"].as_array().context("the status has no nodes")?;
         let lips: Vec<&Value> =
             nodes.iter().filter_map(|node| node["lips"].as_array()).flatten().collect();
         let facts = json!({
@@ -63,7 +64,7 @@ impl Agent {
         self.daemon = Some(Background::start(&mut self.program(&["run"]))?);
         eventually("holdfast-backend has attached its programs", SOON, || {
             let status = self.status()?;
-            let held = status["held-vips"].as_array().context("it says what it holds")?;
+            let held = status["held-vips"].as_array().context("the status has no held-vips")?;
             ensure!(services.iter().all(|service| held.contains(&service["address"])), "{status}");
             ensure!(status["programs"].as_array().is_some_and(|all| !all.is_empty()), "{status}");
             Ok(())

@@ -42,11 +42,11 @@ pub fn by_the_directors(lab: &Lab, from: &[&str], port: u16) -> Result<()> {
     for family in ["-4", "-6"] {
         ip(&router, family, "rule add priority 101 fwmark 100 lookup 100")?;
     }
-    eventually("the table has a way for each director", SOON, || {
+    eventually("the table has a route for each director", SOON, || {
         for family in ["-4", "-6"] {
             let shown = ip(&router, family, "route show table 100")?;
             let ways = shown.matches(" dev d").count();
-            ensure!(ways == lab.directors()?.len(), "{ways} ways: {shown}");
+            ensure!(ways == lab.directors()?.len(), "{ways} routes: {shown}");
         }
         Ok(())
     })
@@ -86,10 +86,10 @@ fn ip(netns: &str, family: &str, words: &str) -> Result<String> {
 /// Adds one default route per director, through its first LIP. A director that takes a LIP over also gets its replies.
 fn add_tables(lab: &Lab) -> Result<()> {
     let status = lab.ask(&lab.directors()?[0], &["status"])?;
-    let nodes = status["cluster"]["nodes"].as_array().context("a cluster has nodes")?;
+    let nodes = status["cluster"]["nodes"].as_array().context("the status has no nodes")?;
     let mut text = String::from("ipv4 table replies4;\nipv6 table replies6;\n");
     for node in nodes {
-        let lips = node["lips"].as_array().context("a node has LIPs")?;
+        let lips = node["lips"].as_array().context("the node has no LIPs")?;
         let lips: Vec<&str> = lips.iter().filter_map(|lip| lip.as_str()).collect();
         for (family, default, v6) in [(4, "0.0.0.0/0", false), (6, "::/0", true)] {
             let lip = lips.iter().find(|lip| lip.contains(':') == v6).context("no such LIP")?;
@@ -107,10 +107,10 @@ fn add_tables(lab: &Lab) -> Result<()> {
     }
     // Derive the lab's folder from the path of the first director's socket.
     let socket = lab.text("/directors/0/admin_socket")?;
-    let folder = Path::new(&socket).ancestors().nth(2).context("it is in a folder")?;
+    let folder = Path::new(&socket).ancestors().nth(2).context("the path has no parent")?;
     let (config, control) = (folder.join("r1/bird.conf"), folder.join("r1/bird.ctl"));
     fs::write(&config, fs::read_to_string(&config)? + &text)?;
     let said = run(Command::new("birdc").arg("-s").arg(&control).arg("configure"), SOON)?.ok()?;
-    ensure!(said.contains("Reconfig"), "BIRD refuses its configuration: {said}");
+    ensure!(said.contains("Reconfig"), "BIRD rejected its configuration: {said}");
     Ok(())
 }

@@ -55,7 +55,7 @@ impl Download {
         stream.write_all(b"GET /large HTTP/1.0\r\n\r\n")?;
         let mut status = [0; 12];
         stream.read_exact(&mut status)?;
-        ensure!(&status == b"HTTP/1.1 200", "{from} says {}", status.escape_ascii());
+        ensure!(&status == b"HTTP/1.1 200", "{from} responded with {}", status.escape_ascii());
         let client = stream.local_addr()?;
         let (hurry, told) = channel();
         let reader = std::thread::spawn(move || {

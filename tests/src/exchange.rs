@@ -117,7 +117,7 @@ impl Exchange {
         })?;
         socket.set_read_timeout(Some(AGAIN))?;
         let client = socket.local_addr()?;
-        ask(&socket, u64::MAX, len).with_context(|| format!("asking {to}"))?;
+        ask(&socket, u64::MAX, len).with_context(|| format!("waiting for an echo from {to}"))?;
         Ok(Exchange::start(client, move |nth| ask(&socket, nth, len)))
     }
 
@@ -146,7 +146,7 @@ impl Exchange {
     /// Stops the exchange and returns any error that occurred.
     pub fn finish(mut self) -> Result<()> {
         self.stop.store(true, Ordering::Relaxed);
-        let thread = self.thread.take().expect("it is taken here only");
+        let thread = self.thread.take().expect("only `finish` takes the thread");
         thread.join().expect("no panic").context("the exchange was broken")
     }
 }

@@ -46,7 +46,7 @@ impl Director {
             // The first thread is a zombie before the last one has closed the files.
             let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
             let over = |text: String| text.contains("State:\tZ") && text.contains("Threads:\t1\n");
-            ensure!(status.map_or(true, over), "it runs");
+            ensure!(status.map_or(true, over), "the daemon is still running");
             Ok(())
         })
     }
@@ -81,7 +81,7 @@ impl Lab {
                 .args(["--directors", &directors.to_string()])
                 .args(["--backends", &backends.to_string(), "--clients", &clients.to_string()])
                 .arg("--bin-dir")
-                .arg(binary("holdfast-chaos").parent().context("a binary has a folder")?)
+                .arg(binary("holdfast-chaos").parent().context("the binary's path has no parent")?)
                 .arg("--lab")
                 .arg(&lab.file)
                 .args(options)
@@ -113,7 +113,7 @@ impl Lab {
     pub fn text(&self, pointer: &str) -> Result<String> {
         let json = self.json()?;
         let value = json.pointer(pointer).with_context(|| format!("the lab has no {pointer}"))?;
-        Ok(value.as_str().with_context(|| format!("{pointer} is not a text"))?.to_owned())
+        Ok(value.as_str().with_context(|| format!("{pointer} is not a string"))?.to_owned())
     }
 
     /// The directors as they are now.
@@ -167,7 +167,7 @@ impl Lab {
     /// Runs `holdfast` against a director and parses its output as JSON.
     pub fn ask(&self, director: &Director, args: &[&str]) -> Result<Value> {
         let text = self.holdfast(director, args)?.ok()?;
-        serde_json::from_str(&text).with_context(|| format!("{args:?} answered {text}"))
+        serde_json::from_str(&text).with_context(|| format!("{args:?} printed {text}"))
     }
 
     /// Waits until the cluster reports that it has settled.
@@ -199,7 +199,7 @@ impl Drop for Lab {
         if self.file.exists()
             && let Err(error) = self.take_down()
         {
-            eprintln!("taking the lab away: {error:#}");
+            eprintln!("cannot remove the lab: {error:#}");
         }
     }
 }

@@ -3,12 +3,12 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-/// Requests over HTTP, by `wrk --latency`.
+/// HTTP results from `wrk --latency`.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Requests {
-    /// Answered requests a second.
+    /// Completed requests per second.
     pub per_s: f64,
-    /// Median time to the answer (us).
+    /// Median latency (us).
     pub median_us: f64,
 }
 
@@ -47,14 +47,14 @@ pub fn requests(text: &str) -> Result<Requests> {
         let per_s = after(text, "Requests/sec:")?.parse().ok()?;
         Some(Requests { per_s, median_us: us(after(text, "50%")?)? })
     };
-    found().with_context(|| format!("not what wrk prints:\n{text}"))
+    found().with_context(|| format!("cannot parse the output of wrk:\n{text}"))
 }
 
 /// Parses the output of `iperf3 -J` and returns the received bits per second.
 pub fn throughput(text: &str) -> Result<f64> {
     let report: Value = serde_json::from_str(text).context("iperf3's report")?;
     let bits = report["end"]["sum_received"]["bits_per_second"].as_f64();
-    bits.with_context(|| format!("iperf3 says {}", report["error"]))
+    bits.with_context(|| format!("iperf3 reported {}", report["error"]))
 }
 
 #[cfg(test)]

@@ -74,7 +74,7 @@ pub struct Quic {
 }
 
 impl Quic {
-    /// Connects from a namespace, and returns when the first answer has come.
+    /// Connects from a namespace, and waits for the first echo.
     pub fn start(netns: &str, to: SocketAddr, trusted: &CertificateDer<'static>) -> Result<Quic> {
         let mut roots = RootCertStore::empty();
         roots.add(trusted.clone())?;
@@ -112,7 +112,7 @@ impl Quic {
         }
     }
 
-    /// How many answers have come.
+    /// Number of completed rounds.
     pub fn rounds(&self) -> u64 {
         self.rounds.load(Ordering::Relaxed)
     }
@@ -120,7 +120,7 @@ impl Quic {
     /// Stops the client and returns any error that occurred.
     pub fn finish(mut self) -> Result<()> {
         self.ends.store(true, Ordering::Relaxed);
-        self.thread.take().expect("it ends once").join().expect("no panic")
+        self.thread.take().expect("only `finish` takes the thread").join().expect("no panic")
     }
 }
 

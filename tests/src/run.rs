@@ -20,7 +20,7 @@ pub fn binary(name: &str) -> PathBuf {
     let path = dir.join(name);
     assert!(
         path.exists(),
-        "{} is not there: run `cargo build --release --workspace --bins` first",
+        "{} does not exist: run `cargo build --release --workspace --bins` first",
         path.display()
     );
     path
@@ -28,8 +28,9 @@ pub fn binary(name: &str) -> PathBuf {
 
 /// The folder with the programs of the release that upgrades are tested with.
 pub fn older_release() -> Result<String> {
-    std::env::var("HOLDFAST_OLD_BIN")
-        .context("HOLDFAST_OLD_BIN names no folder; `tests/older-release.sh target` makes one")
+    std::env::var("HOLDFAST_OLD_BIN").context(
+        "HOLDFAST_OLD_BIN is not set; `tests/older-release.sh target` creates the folder for it",
+    )
 }
 
 /// How long it may take to write a program.
@@ -62,7 +63,7 @@ impl Finished {
     /// Returns the standard output on success, and otherwise an error that contains both outputs.
     pub fn ok(self) -> Result<String> {
         if self.code != 0 {
-            bail!("`{}` ended with {}\n{}{}", self.command, self.code, self.stdout, self.stderr);
+            bail!("`{}` exited with {}\n{}{}", self.command, self.code, self.stdout, self.stderr);
         }
         Ok(self.stdout)
     }
@@ -71,7 +72,7 @@ impl Finished {
 /// How long a command may take to clean up after SIGTERM.
 const CLEANING_UP: Duration = Duration::from_secs(60);
 
-/// Runs a command to its end; ends it and fails when it takes longer than `deadline`.
+/// Runs a command to completion. Terminates it and fails if it takes longer than `deadline`.
 pub fn run(command: &mut Command, deadline: Duration) -> Result<Finished> {
     let name = format!("{command:?}");
     let mut child = command
@@ -101,7 +102,7 @@ pub fn run(command: &mut Command, deadline: Duration) -> Result<Finished> {
     })
 }
 
-/// Asks a process to end, so that it can clean up; kills it when it does not.
+/// Sends SIGTERM so that the process can clean up, and kills it if it does not exit in time.
 fn end(child: &mut Child) {
     Command::new("kill").args(["-TERM", &child.id().to_string()]).status().ok();
     let until = Instant::now() + CLEANING_UP;
@@ -205,7 +206,7 @@ impl Background {
                     None => seen.push(line),
                 },
                 Err(_) => bail!(
-                    "{}: the line did not come within {deadline:?}; these did:\n{}",
+                    "{}: the expected line did not appear within {deadline:?}; output so far:\n{}",
                     self.name,
                     seen.join("\n")
                 ),
@@ -262,7 +263,7 @@ mod tests {
         let error = run(Command::new("sh").args(["-c", &script]), Duration::from_secs(1));
         let text = format!("{:#}", error.unwrap_err());
         assert!(text.contains("did not end within 1s"), "{text}");
-        assert!(ready.exists() && cleaned.exists(), "it was killed without a warning");
+        assert!(ready.exists() && cleaned.exists(), "the command was killed without SIGTERM");
     }
 
     #[test]

@@ -13,13 +13,13 @@ const SOON: Duration = Duration::from_secs(20);
 /// The director that forwards a client's packets, according to the CLI. Fails until the session is replicated.
 pub fn carrier(lab: &Lab, client: &str) -> Result<Director> {
     let directors = lab.directors()?;
-    let ask = directors.first().context("a lab has directors")?;
+    let ask = directors.first().context("the lab has no directors")?;
     let shown = lab.ask(ask, &["session", "list", "--client", client])?;
     let entry = shown["sessions"].get(0).with_context(|| format!("no session of {client}"))?;
     if entry["replicated"] != serde_json::Value::Bool(true) {
         bail!("the session of {client} is not replicated yet");
     }
-    let name = entry["director"].as_str().context("a session has a director")?;
+    let name = entry["director"].as_str().context("the session has no director")?;
     directors.iter().find(|d| d.id == name).cloned().with_context(|| format!("no director {name}"))
 }
 
@@ -53,7 +53,11 @@ pub fn client_of(lab: &Lab, netns: &str, vip: &str, port: u16) -> Result<String>
     ss.args(["-Htn", "state", "established", "dst"]).arg(format!("{vip}:{port}"));
     let text = run(&mut ss, SOON)?.ok()?;
     let line = text.lines().next().with_context(|| format!("no connection to {vip}:{port}"))?;
-    Ok(line.split_whitespace().nth(2).with_context(|| format!("ss says {line}"))?.to_owned())
+    Ok(line
+        .split_whitespace()
+        .nth(2)
+        .with_context(|| format!("cannot parse the output of ss: {line}"))?
+        .to_owned())
 }
 
 /// The current value of a director's counter.

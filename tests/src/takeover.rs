@@ -33,16 +33,22 @@ impl<'a> Takeover<'a> {
         what: &str,
         mut start: impl FnMut() -> Result<(SocketAddr, T)>,
     ) -> Result<T> {
-        eventually(&format!("{what} begins at the director of the others"), SOON, || {
-            let (client, begun) = start()?;
-            let director = at(self.lab, &self.lab.directors()?[0], client)?;
-            match &self.victim {
-                Some(victim) if *victim != director => bail!("{client} is carried by {director}"),
-                _ => self.victim = Some(director),
-            }
-            self.clients.push(client);
-            Ok(begun)
-        })
+        eventually(
+            &format!("{what} starts on the same director as the other connections"),
+            SOON,
+            || {
+                let (client, begun) = start()?;
+                let director = at(self.lab, &self.lab.directors()?[0], client)?;
+                match &self.victim {
+                    Some(victim) if *victim != director => {
+                        bail!("{client} is carried by {director}")
+                    }
+                    _ => self.victim = Some(director),
+                }
+                self.clients.push(client);
+                Ok(begun)
+            },
+        )
     }
 
     /// Like `begin`, for an exchange.
@@ -61,10 +67,12 @@ impl<'a> Takeover<'a> {
                 carrier(self.lab, &client.to_string()).map(|_| ())
             })?;
         }
-        let name = self.victim.context("something was begun")?;
+        let name = self.victim.context("no connection was opened")?;
         let directors = self.lab.directors()?;
-        let victim = directors.iter().find(|d| d.id == name).context("it is in the lab")?;
-        let survivor = directors.iter().find(|d| d.id != name).context("others are left")?;
+        let victim =
+            directors.iter().find(|d| d.id == name).context("the victim is not in the lab")?;
+        let survivor =
+            directors.iter().find(|d| d.id != name).context("the lab has no other director")?;
         run(Command::new("kill").args(["-KILL", &victim.daemon.to_string()]), SOON)?.ok()?;
         Ok(Killed { lab: self.lab, victim: name, survivor: survivor.clone() })
     }
@@ -80,7 +88,7 @@ pub struct Killed<'a> {
 impl Killed<'_> {
     /// Waits until another director carries a session.
     pub fn moved(&self, client: SocketAddr) -> Result<()> {
-        eventually("the session goes on at another director", SOON, || {
+        eventually("the session continues on another director", SOON, || {
             let director = at(self.lab, &self.survivor, client)?;
             ensure!(director != self.victim, "{client} is still at {director}");
             Ok(())
@@ -90,7 +98,7 @@ impl Killed<'_> {
     /// Waits until an exchange has continued for a while on another director, and then stops it.
     pub fn finish(&self, what: &str, exchange: Exchange) -> Result<()> {
         let before = exchange.rounds();
-        eventually(&format!("{what} goes on"), SOON, || {
+        eventually(&format!("{what} continues"), SOON, || {
             let since = exchange.rounds() - before;
             ensure!(since >= 50, "{since} rounds since the crash");
             Ok(())
@@ -103,5 +111,5 @@ impl Killed<'_> {
 fn at(lab: &Lab, ask: &Director, client: SocketAddr) -> Result<String> {
     let shown = lab.ask(ask, &["session", "list", "--client", &client.to_string()])?;
     let director = shown["sessions"][0]["director"].as_str();
-    Ok(director.with_context(|| format!("nobody carries {client}"))?.to_owned())
+    Ok(director.with_context(|| format!("no director forwards {client}"))?.to_owned())
 }

@@ -56,12 +56,12 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
         report["judged"] = judged.into();
         if !judged && !output.for_programs() {
             output.note(
-                "note: this director runs an older holdfastd, which cannot say whether the cluster would take the \
+                "note: this director runs an older holdfastd, which cannot check whether the cluster would accept the \
                  change; only the difference was checked",
             );
         }
         return output.result(&report, || {
-            let verdict = if judged { "the cluster would take this; " } else { "" };
+            let verdict = if judged { "the cluster would accept this; " } else { "" };
             format!("{verdict}nothing was changed (revision {})", document.revision)
         });
     }
@@ -70,8 +70,9 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     }
     let answer = edit::put(client, document.revision, checked.spec, force).await;
     let answer = answer.map_err(|failure| match failure.code() {
-        "revision-conflict" => failure
-            .hinting("somebody else changed it since the difference was shown; apply it again"),
+        "revision-conflict" => failure.hinting(
+            "the configuration changed after the difference was shown; apply the file again",
+        ),
         _ => failure,
     })?;
     let revision = answer.value.revision;
@@ -80,7 +81,7 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     output.result(&report, || format!("applied (revision {revision})"))?;
     if let Some(made) = checked.revision.filter(|_| !output.for_programs()) {
         output.note(&format!(
-            "note: the file still says `revision = {made}`; write {revision} there before you apply it again"
+            "note: the file still has `revision = {made}`; change it to {revision} before you apply the file again"
         ));
     }
     Ok(())
@@ -116,7 +117,7 @@ fn outdated(checked: &CheckedCluster, document: &ConfigDocument, changes: &[Chan
     let message = match made < now {
         true => format!(
             "the file was made from revision {made}, and the configuration is at revision {now}: applying it would \
-             undo what was changed since"
+             undo the later changes"
         ),
         false => format!(
             "the file was made from revision {made}, and the configuration is only at revision {now}: is it the \
@@ -126,7 +127,7 @@ fn outdated(checked: &CheckedCluster, document: &ConfigDocument, changes: &[Chan
     Failure::outdated(
         message,
         format!(
-            "make your change in a new `holdfast config show`, or, if the difference is what you want, set \
+            "redo your change on the current output of `holdfast config show`, or, if the difference is intended, set \
              `revision = {now}` in the file or use --overwrite"
         ),
         serde_json::to_value(changes).unwrap_or_default(),

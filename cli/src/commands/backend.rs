@@ -37,7 +37,7 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
         }
         BackendCommand::Drain { id } => {
             let said = format!(
-                "backend {id} gets no new sessions; `holdfast session count --backend {id}` shows what is left"
+                "backend {id} gets no new sessions; `holdfast session count --backend {id}` counts those left"
             );
             change(context, &id, &said, |b| b.draining = true).await
         }

@@ -40,7 +40,7 @@ async fn rotate_ca(context: &Context) -> Result<(), Failure> {
 async fn certify_backend(context: &Context, name: String, folder: &Path) -> Result<(), Failure> {
     if !folder.is_dir() {
         let message = format!("{} is not a folder", folder.display());
-        return Err(Failure::error(message, "make it first, or name another one"));
+        return Err(Failure::error(message, "create it first, or specify another folder"));
     }
     let path = "/v1/cluster/backend-certificates";
     let request = CertificateRequest { name };
@@ -57,7 +57,7 @@ async fn certify_backend(context: &Context, name: String, folder: &Path) -> Resu
     let shown = json!({ "files": written });
     context.output.result(&shown, || {
         format!(
-            "written: {}\nnext: copy them to the backend, and name them in its backend.toml",
+            "written: {}\nnext: copy them to the backend, and set their paths in its backend.toml",
             written.join(", ")
         )
     })
@@ -74,7 +74,7 @@ async fn init(context: &Context, shards: u16) -> Result<(), Failure> {
     let answer = context.client.send::<Done>(Method::POST, "/v1/cluster/init", &request).await?;
     context.output.result(&answer.json, || {
         format!(
-            "{}\nnext: `holdfast apply -f FILE` says what it serves, `holdfast node add NAME` adds a director",
+            "{}\nnext: `holdfast apply -f FILE` configures its services, `holdfast node add NAME` adds a director",
             answer.value.message
         )
     })

@@ -58,7 +58,7 @@ pub async fn run(
         Err(_) => {
             let after = format_millis(wait.timeout_ms);
             return Err(Failure::deadline(
-                format!("{name} is not drained after {after}; the drain goes on"),
+                format!("{name} is not drained after {after}; the drain continues"),
                 format!(
                     "`holdfast node drain {name}` watches it again, `holdfast node undrain {name}` ends it"
                 ),
@@ -71,7 +71,7 @@ pub async fn run(
     context.output.result(&answer.json, || {
         if drained {
             format!(
-                "{name} is drained ({seconds:.1} s); its connections go on with the others{off}"
+                "{name} is drained ({seconds:.1} s); other directors now forward its connections{off}"
             )
         } else {
             format!("{name} is draining; `holdfast node drain {name}` watches it")
@@ -99,7 +99,7 @@ fn signals() -> Result<(tokio::signal::unix::Signal, tokio::signal::unix::Signal
 
 fn interrupted(name: &str) -> Failure {
     Failure::interrupted(
-        format!("interrupted: the drain of {name} goes on"),
+        format!("interrupted: the drain of {name} continues"),
         format!(
             "`holdfast node drain {name}` watches it again, `holdfast node undrain {name}` ends it"
         ),
@@ -122,8 +122,8 @@ async fn watch(
             MemberState::Draining => {}
             MemberState::Active | MemberState::Joining => {
                 return Err(Failure::precondition(
-                    format!("{name} is no longer being drained: somebody has undrained it"),
-                    "ask them, or drain it again",
+                    format!("{name} is no longer being drained: another request undrained it"),
+                    "find out why it was undrained, or drain it again",
                 ));
             }
         }
@@ -142,7 +142,7 @@ async fn patiently(context: &Context, path: &str) -> Result<Answer<DrainStatus>,
                 if matches!(failure.code(), "unreachable" | "unavailable")
                     && since.elapsed() < PATIENCE => {}
             Err(failure) => {
-                return Err(failure.within("the drain goes on, but it cannot be watched"));
+                return Err(failure.within("the drain continues, but it cannot be watched"));
             }
         }
     }
@@ -200,8 +200,8 @@ fn line(status: &DrainStatus) -> String {
     let doing = match status.step.as_str() {
         "flushing" => "replicating every session",
         "moving-votes" => "moving its votes",
-        "vips-worse" => "moving clients to the others",
-        "lips-worse" => "moving replies to the others",
+        "vips-worse" => "moving clients to other directors",
+        "lips-worse" => "moving replies to other directors",
         "quiet" => "waiting for the last packets",
         "drained" => "drained",
         other => other,
@@ -211,7 +211,7 @@ fn line(status: &DrainStatus) -> String {
         // Its remaining sessions are idle and known to all directors. The final result covers its votes.
         MemberState::Drained => return format!("{name}: drained"),
         _ => format!(
-            "{name}: {doing} ({unreplicated} sessions only it knows, {owned} it still carries, {votes} votes)"
+            "{name}: {doing} ({unreplicated} unreplicated sessions, {owned} owned, {votes} votes)"
         ),
     };
     for note in &status.notes {
@@ -239,7 +239,7 @@ mod tests {
         };
         assert_eq!(
             line(&status),
-            "d2: moving clients to the others (0 sessions only it knows, 12 it still carries, 0 votes); \
+            "d2: moving clients to other directors (0 unreplicated sessions, 12 owned, 0 votes); \
              the router ignores the signal"
         );
     }

@@ -100,7 +100,7 @@ fn set(health: &mut HealthSpec, args: &HealthArgs) -> Result<(), Failure> {
         HealthCheck::Tcp { port } => *port = health_port.or(*port),
         HealthCheck::None if health_port.is_some() => {
             return Err(Failure::usage(
-                "--health-port means nothing without a check",
+                "--health-port has no effect without a check",
                 "add --health tcp or --health http",
             ));
         }

@@ -102,7 +102,7 @@ fn set(listener: &mut ListenerSpec, policy: &ListenerPolicy) -> Result<(), Failu
         (None, _) => {}
         (Some(_), Protocol::Tcp) => {
             return Err(Failure::usage(
-                "--new-udp means nothing for a TCP listener",
+                "--new-udp has no effect for a TCP listener",
                 "omit it, or add the listener with --protocol udp",
             ));
         }
@@ -115,7 +115,7 @@ fn set(listener: &mut ListenerSpec, policy: &ListenerPolicy) -> Result<(), Failu
 fn set_options(listener: &mut ListenerSpec, policy: &ListenerPolicy) -> Result<(), Failure> {
     if policy.tunnel.is_some() && listener.mode != ForwardingMode::DsrTunnel {
         let hint = "add --mode dsr-tunnel, or omit it";
-        return Err(Failure::usage("--tunnel means nothing without mode `dsr-tunnel`", hint));
+        return Err(Failure::usage("--tunnel has no effect without mode `dsr-tunnel`", hint));
     }
     for (flag, given) in [
         ("--client-address", policy.client_address.is_some()),
@@ -123,7 +123,7 @@ fn set_options(listener: &mut ListenerSpec, policy: &ListenerPolicy) -> Result<(
         ("--reset-dead-after", policy.reset_dead_after.is_some()),
     ] {
         if given && listener.protocol == Protocol::Udp {
-            let message = format!("{flag} means nothing for a UDP listener");
+            let message = format!("{flag} has no effect for a UDP listener");
             return Err(Failure::usage(message, "omit it"));
         }
     }

@@ -53,7 +53,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
 pub fn no_cluster(director: &str) -> Failure {
     Failure::unhealthy(
         format!("director {director} belongs to no cluster yet"),
-        "`holdfast cluster init` begins one; `holdfast node add NAME` on a member lets it join one",
+        "create a cluster with `holdfast cluster init`, or run `holdfast node add NAME` on a member to join one",
     )
 }
 
@@ -104,10 +104,10 @@ async fn add(context: &Context, name: String, expires_in_s: u64) -> Result<(), F
         let millis = u32::try_from(expires_in_s.saturating_mul(1_000)).unwrap_or(u32::MAX);
         let within = format_millis(millis);
         format!(
-            "There is a slot for director {name}. On the new machine, with `id = \"{name}\"` in its \
+            "Director {name} can now join. On the new machine, with `id = \"{name}\"` in its \
              node file, run:\n\n  {command}\n\nor, to keep the token out of the process list:\n\n  \
              HOLDFAST_JOIN_TOKEN={token} holdfastd --config /etc/holdfast/node.toml\n\n\
-             token: {token}\nIt works once and for {within}. Whoever has it can join: pass it on \
+             token: {token}\nThe token can be used once, within {within}. Any machine with it can join, so treat it \
              like a password."
         )
     })

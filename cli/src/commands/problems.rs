@@ -87,7 +87,7 @@ pub fn switch_off(cluster: &ClusterStatus, name: &str) -> String {
         .filter(others)
         .any(|n| n.state == MemberState::Active && n.ready == Some(true))
     {
-        return format!("{name} must not be switched off: no other director serves");
+        return format!("{name} must not be switched off: no other director is serving");
     }
     // How many more voters a group can lose without this director. The group with the fewest decides.
     let spare = |voters: &Vec<String>| {

@@ -32,8 +32,8 @@ pub async fn recover(
     let answer = context.client.send::<Done>(Method::POST, PATH, &request).await?;
     context.output.result(&answer.json, || {
         format!(
-            "{}\nnext: `holdfast status` shows how the session groups come back; `holdfast node add NAME` \
-             brings a new director",
+            "{}\nnext: `holdfast status` shows the recovery of the session groups; `holdfast node add NAME` \
+             adds a new director",
             answer.value.message
         )
     })
@@ -45,15 +45,15 @@ fn describe(plan: &RecoveryPlan) -> String {
         names => names.join(", "),
     };
     let mut text = format!(
-        "{}\nanswers: {}\nsilent:  {}",
+        "{}\nreachable:   {}\nunreachable: {}",
         plan.message,
         list(&plan.answering),
         list(&plan.silent)
     );
     if let (Some(command), Some(run_on)) = (&plan.command, &plan.run_on) {
         text += &format!(
-            "\n\nStart the silent ones if you can. If they never come back, run on director {run_on}:\n\n  \
-             {command}\n\nTheir machines must not start again with their old data directories."
+            "\n\nStart the unreachable directors if you can. If they are permanently lost, run on director \
+             {run_on}:\n\n  {command}\n\nTheir machines must not start again with their old data directories."
         );
     }
     text
@@ -69,7 +69,7 @@ pub async fn back_up(
     let path = "/v1/cluster/backup";
     let made = context.client.send::<BackupMade>(Method::POST, path, &request).await?.value;
     private_file::write(file, &made.file.0).map_err(|e| {
-        let hint = "nothing was written; name a file in a folder that you may write to";
+        let hint = "nothing was written; choose a file in a writable folder";
         Failure::error(format!("{}: {e}", file.display()), hint)
     })?;
     let BackupMade { cluster_id, revision, directors, file: Blob(bytes) } = made;
@@ -82,8 +82,8 @@ pub async fn back_up(
     });
     context.output.result(&json, || {
         format!(
-            "{}: cluster {cluster_id}, configuration revision {revision}, directors {}\nKeep it and its \
-             passphrase apart: together they are the keys of the cluster.",
+            "{}: cluster {cluster_id}, configuration revision {revision}, directors {}\nStore the file and its \
+             passphrase separately: together they reveal the cluster's keys.",
             file.display(),
             directors.join(", ")
         )
@@ -102,7 +102,7 @@ pub async fn restore(
         .and_then(|file| file.take(MOST_BYTES + 1).read_to_end(&mut bytes))
         .map_err(|e| failed(e.to_string()))?;
     if bytes.len() as u64 > MOST_BYTES {
-        return Err(failed("it is too large for a backup".to_owned()));
+        return Err(failed("the file is too large to be a backup".to_owned()));
     }
     let passphrase = passphrase::known(passphrase_file).await?;
     let request = RestoreRequest { file: Blob(bytes), passphrase };
@@ -116,12 +116,12 @@ pub async fn restore(
         let Restored { cluster_id, revision, director, removed } = answer.value;
         let others: Vec<&String> = removed.iter().filter(|name| **name != director).collect();
         let mut text = format!(
-            "cluster {cluster_id} begins again with director {director}, at configuration revision \
+            "cluster {cluster_id} was restored on director {director}, at configuration revision \
              {revision}\nno longer members: {}",
             removed.join(", ")
         );
         if !others.is_empty() {
-            text += "\nTo bring the others back, empty their data directories and let them join:";
+            text += "\nTo add the other directors again, empty their data directories and let them join:";
             others.iter().for_each(|name| text += &format!("\n  holdfast node add {name}"));
         }
         text

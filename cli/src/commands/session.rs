@@ -52,7 +52,7 @@ async fn list(context: &Context, query: &SessionQuery) -> Result<(), Failure> {
     if list.truncated && !context.output.for_programs() {
         let shown = list.sessions.len();
         context.output.note(&format!(
-            "note: there are more than these {shown}; filter with --client, --vip, --backend, --state, or raise --limit"
+            "note: showing only {shown} sessions; filter with --client, --vip, --backend, --state, or raise --limit"
         ));
     }
     warn(context.output, &list.missing);
@@ -108,8 +108,8 @@ async fn show(context: &Context, client: Endpoint) -> Result<(), Failure> {
     warn(context.output, &list.missing);
     if list.sessions.is_empty() {
         return Err(Failure::not_found(
-            format!("no director knows a session of {client}"),
-            "`holdfast session list` shows those there are",
+            format!("no director has a session of {client}"),
+            "`holdfast session list` lists the existing sessions",
         ));
     }
     context

@@ -28,7 +28,7 @@ pub async fn run(context: &Context, args: &StatusArgs) -> Result<(), Failure> {
     }
     match problems.is_empty() {
         true => Ok(()),
-        false => Err(Failure::unhealthy(problems.join("; "), "`holdfast status` shows the whole")),
+        false => Err(Failure::unhealthy(problems.join("; "), "`holdfast status` shows details")),
     }
 }
 
@@ -46,8 +46,9 @@ fn services(status: &Status) -> Result<Vec<String>, Failure> {
     all.ok_or_else(|| {
         let Status { director, version, .. } = status;
         Failure::error(
-            format!("{director} runs holdfastd {version}, which does not say whether listeners have healthy backends"),
-            "ask a director that is upgraded",
+            format!("{director} runs holdfastd {version}, which does not report whether listeners have healthy \
+                 backends"),
+            "run the check on an upgraded director",
         )
     })
 }
@@ -157,8 +158,10 @@ fn format_text(format: &FormatStatus) -> String {
     let FormatStatus { in_use, newest, waits_for } = format;
     match (in_use < newest, waits_for.is_empty()) {
         (false, _) => in_use.to_string(),
-        (true, true) => format!("{in_use}, in a minute {newest}"),
-        (true, false) => format!("{in_use}, not yet {newest}: {}", waits_for.join(", ")),
+        (true, true) => format!("{in_use}, upgrading to {newest} in a minute"),
+        (true, false) => {
+            format!("{in_use}, upgrade to {newest} is waiting: {}", waits_for.join(", "))
+        }
     }
 }
 

@@ -42,7 +42,7 @@ fn node_add_prints_token_and_join_command() {
         "{out}"
     );
     assert!(out.contains("HOLDFAST_JOIN_TOKEN=hfj1-secret holdfastd"), "{out}");
-    assert!(out.contains("It works once and for 30m."), "{out}");
+    assert!(out.contains("The token can be used once, within 30m."), "{out}");
     assert_eq!(fake.seen()[0].line(), "POST /v1/nodes");
     assert_eq!(fake.seen()[0].body, json!({ "name": "d2", "expires_in_s": 1_800 }));
     assert_eq!(fake.json(&["node", "add", "d2"]).value()["token"], "hfj1-secret");
@@ -51,8 +51,8 @@ fn node_add_prints_token_and_join_command() {
 
 #[test]
 fn nodes_are_undrained_and_removed() {
-    let fake = Fake::always(|| done(3, "so it is"));
-    assert_eq!(fake.run(&["node", "undrain", "d2"]).ok(), "so it is\n");
+    let fake = Fake::always(|| done(3, "d2 is undrained"));
+    assert_eq!(fake.run(&["node", "undrain", "d2"]).ok(), "d2 is undrained\n");
     fake.run(&["node", "remove", "d2"]).ok();
     fake.run(&["node", "remove", "d2", "--force", "the machine burnt down"]).ok();
     assert_eq!(
@@ -244,7 +244,7 @@ fn single_change_is_retried_after_revision_conflict() {
     let fake = with_config(example(), 99);
     let err = fake.run(&["backend", "set", "web", "web-1", "--weight", "1"]).failed(6);
     assert!(err.contains("the configuration is at revision"), "{err}");
-    assert_eq!(fake.lines().len(), 10, "five times read and written, then given up");
+    assert_eq!(fake.lines().len(), 10, "the client gives up after five reads and writes");
 }
 
 const OTHER: &str = r#"kind = "cluster"
@@ -318,7 +318,7 @@ fn dry_run_is_validated_by_the_cluster() {
     let dry = apply(&fake, OTHER, &["--dry-run", "--force", "tested"]).ok();
     assert_eq!(
         dry,
-        format!("{DIFFERENCE}the cluster would take this; nothing was changed (revision 7)\n")
+        format!("{DIFFERENCE}the cluster would accept this; nothing was changed (revision 7)\n")
     );
     let asked = fake.seen().pop().unwrap().body;
     assert_eq!((&asked["expected_revision"], &asked["force"]), (&json!(7), &json!("tested")));
@@ -345,7 +345,7 @@ fn apply_sends_defaults_for_omitted_keys() {
     let written = put(&fake)["spec"]["listeners"][0].clone();
     assert_eq!(written, every_key);
     for key in ["fast_lane", "reset_dead_after_ms", "tunnel", "client_address", "mss"] {
-        assert!(written.get(key).is_some(), "{key} is said");
+        assert!(written.get(key).is_some(), "{key} must be sent");
     }
 }
 
@@ -370,7 +370,7 @@ fn stale_file_does_not_undo_later_changes() {
         (shown.replace("weight = 50", "weight = 40"), shown.replace("port = 443", "port = 444"));
     let ran = apply(&fake, &first, &[]);
     assert_eq!(ran.code, 0);
-    assert!(ran.err.contains("still says `revision = 7`; write 8 there"), "{}", ran.err);
+    assert!(ran.err.contains("still has `revision = 7`; change it to 8"), "{}", ran.err);
     for more in [&[][..], &["--yes"], &["--dry-run"]] {
         let ran = apply(&fake, &second, more);
         assert_eq!(ran.code, 6, "{ran:?}");
@@ -416,14 +416,14 @@ fn apply_reports_invalid_files_and_director_refusals() {
     let err = apply(&fake, &OTHER.replace("port = 80", "prot = 80"), &[]).failed(1);
     assert!(err.contains("c.toml:6:1: unknown key `prot`"), "{err}");
     assert!(err.contains("hint: did you mean `port`?"), "{err}");
-    assert!(fake.lines().is_empty(), "the director was not even asked");
+    assert!(fake.lines().is_empty(), "no request is sent for an invalid file");
     let err = fake.run(&["apply", "-f", "/nonexistent/c.toml"]).failed(1);
     assert!(err.contains("cannot read /nonexistent/c.toml"), "{err}");
     let conflict = with_config(example(), 99);
     let ran = apply(&conflict, OTHER, &[]);
     assert_eq!(ran.code, 6);
-    assert!(ran.err.contains("apply it again"), "{}", ran.err);
-    assert_eq!(conflict.lines().len(), 2, "what was shown is not what would be changed: no retry");
+    assert!(ran.err.contains("apply the file again"), "{}", ran.err);
+    assert_eq!(conflict.lines().len(), 2, "a retry would apply changes that were not shown");
     let live = Fake::start(|seen| match seen.method.as_str() {
         "GET" => ok(&json!({ "revision": 7, "spec": example() })),
         _ => error(

@@ -59,8 +59,8 @@ fn drain_is_watched_until_it_finishes() {
     assert_eq!(
         ran.err,
         "\
-d2: replicating every session (9 sessions only it knows, 5 it still carries, 0 votes)
-d2: moving clients to the others (0 sessions only it knows, 5 it still carries, 0 votes)
+d2: replicating every session (9 unreplicated sessions, 5 owned, 0 votes)
+d2: moving clients to other directors (0 unreplicated sessions, 5 owned, 0 votes)
 d2: drained
 "
     );
@@ -94,7 +94,7 @@ fn timeout_exits_with_7() {
     let ran = fake.run(&["node", "drain", "d2", "--timeout", "600ms"]);
     assert_eq!((ran.code, ran.out.as_str()), (7, ""));
     assert!(
-        ran.err.contains("error: d2 is not drained after 600ms; the drain goes on\n"),
+        ran.err.contains("error: d2 is not drained after 600ms; the drain continues\n"),
         "{}",
         ran.err
     );
@@ -113,7 +113,7 @@ fn interruption_reports_that_the_drain_continues() {
         let err = ran(child.wait_with_output().unwrap()).failed(130);
         let err: serde_json::Value = serde_json::from_str(&err).unwrap();
         assert_eq!(err["code"], "interrupted");
-        assert_eq!(err["message"], "interrupted: the drain of d2 goes on");
+        assert_eq!(err["message"], "interrupted: the drain of d2 continues");
     }
 }
 
@@ -138,7 +138,7 @@ fn concurrent_undrain_or_removal_ends_the_watch() {
     let fake = steps(&[|| at("flushing", 9), || at("active", 0)]);
     let ran = fake.run(&["node", "drain", "d2"]);
     assert_eq!(ran.code, 6);
-    assert!(ran.err.contains("somebody has undrained it"), "{}", ran.err);
+    assert!(ran.err.contains("another request undrained it"), "{}", ran.err);
     let fake = steps(&[
         || at("flushing", 9),
         || error(ErrorCode::NotFound, "there is no director d2", ""),
@@ -146,7 +146,7 @@ fn concurrent_undrain_or_removal_ends_the_watch() {
     let ran = fake.run(&["node", "drain", "d2"]);
     assert_eq!(ran.code, 1);
     assert!(
-        ran.err.contains("the drain goes on, but it cannot be watched: there is no director d2"),
+        ran.err.contains("the drain continues, but it cannot be watched: there is no director d2"),
         "{}",
         ran.err
     );

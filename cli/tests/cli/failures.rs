@@ -25,7 +25,7 @@ fn an_unreachable_socket_is_explained() {
     let stale = dir.path().join("stale.sock");
     drop(UnixListener::bind(&stale).unwrap());
     let err = run(&stale, &["status"]).failed(3);
-    assert!(err.contains("exists, but nobody listens on it"), "{err}");
+    assert!(err.contains("exists, but no process is listening on it"), "{err}");
 
     let file = dir.path().join("file");
     std::fs::write(&file, "").unwrap();
@@ -64,16 +64,16 @@ fn forbidden_socket_exits_with_4() {
         command.uid(65_534).gid(65_534);
     }
     let err = ran(command.output().unwrap()).failed(4);
-    assert!(err.contains(&format!("may not open {} (owner ", socket.display())), "{err}");
+    assert!(err.contains(&format!("no permission to open {} (owner ", socket.display())), "{err}");
     assert!(err.contains("mode 0000)\n hint: run it as root"), "{err}");
 }
 
 #[test]
 fn socket_defaults_to_the_environment_variable() {
-    let fake = Fake::always(|| error(ErrorCode::Internal, "so be it", ""));
+    let fake = Fake::always(|| error(ErrorCode::Internal, "test error", ""));
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_holdfast"));
     command.env("HOLDFAST_SOCKET", fake.socket()).arg("status");
-    assert_eq!(ran(command.output().unwrap()).failed(1), "error: so be it\n");
+    assert_eq!(ran(command.output().unwrap()).failed(1), "error: test error\n");
 }
 
 #[test]
@@ -105,18 +105,18 @@ fn each_api_error_has_its_exit_code() {
 fn malformed_responses_are_errors_not_panics() {
     let old = Fake::always(|| Reply::Text(404, "not found"));
     let err = old.run(&["status"]).failed(1);
-    assert!(err.contains("the director does not know GET /v1/status"), "{err}");
+    assert!(err.contains("the director does not support GET /v1/status"), "{err}");
     let broken = Fake::always(|| Reply::Text(500, "<html>\u{1b}[31m"));
     let err = broken.run(&["status"]).failed(1);
     assert!(err.contains("500") && !err.contains('\u{1b}'), "{err}");
     let nonsense = Fake::always(|| Reply::Text(200, "{\"director\": 5}"));
     let err = nonsense.run(&["status"]).failed(1);
-    assert!(err.contains("makes no sense"), "{err}");
+    assert!(err.contains("is malformed"), "{err}");
     let no_json = Fake::always(|| Reply::Text(200, "hello"));
-    assert!(no_json.run(&["status"]).failed(1).contains("makes no sense"));
+    assert!(no_json.run(&["status"]).failed(1).contains("is malformed"));
     let silent = Fake::always(|| Reply::Silence);
     let err = silent.run(&["status"]).failed(3);
-    assert!(err.contains("broke off"), "{err}");
+    assert!(err.contains("lost the connection"), "{err}");
 }
 
 #[test]

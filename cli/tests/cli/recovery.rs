@@ -23,9 +23,9 @@ fn recover_without_arguments_shows_the_plan() {
     let out = fake.run(&["cluster", "recover"]).ok();
     assert_eq!(
         out,
-        "the control group has lost its majority\nanswers: d1\nsilent:  d2, d3\n\nStart the silent ones if \
-         you can. If they never come back, run on director d1:\n\n  holdfast cluster recover --lost d2 --lost \
-         d3\n\nTheir machines must not start again with their old data directories.\n"
+        "the control group has lost its majority\nreachable:   d1\nunreachable: d2, d3\n\nStart the unreachable \
+         directors if you can. If they are permanently lost, run on director d1:\n\n  holdfast cluster recover \
+         --lost d2 --lost d3\n\nTheir machines must not start again with their old data directories.\n"
     );
     assert_eq!(fake.json(&["cluster", "recover"]).value()["run_on"], "d1");
     assert_eq!(fake.lines()[0], "GET /v1/cluster/recover");

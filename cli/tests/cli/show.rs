@@ -58,7 +58,7 @@ fn status_check_fails_unless_settled_and_ready() {
     assert_eq!(ran.code, 5);
     assert_eq!(
         ran.err,
-        "error: d2 is draining; shard-1 has no leader\n hint: `holdfast status` shows the whole\n"
+        "error: d2 is draining; shard-1 has no leader\n hint: `holdfast status` shows details\n"
     );
     with_status(healthy()).run(&["status", "--check"]).ok();
     let mut lonely = healthy();
@@ -116,7 +116,7 @@ fn listener_without_backends_fails_only_the_service_check() {
     // The check must not pass against a director that does not report listener health.
     let err = with_status(healthy()).run(&["status", "--check-services"]);
     assert_eq!(err.code, 1);
-    assert!(err.err.contains("d1 runs holdfastd 0.1.0, which does not say"), "{}", err.err);
+    assert!(err.err.contains("d1 runs holdfastd 0.1.0, which does not report"), "{}", err.err);
     let mut headless = serving(None);
     headless.cluster.as_mut().unwrap().leader = None;
     assert_eq!(with_status(headless).run(&["status", "--check-services"]).code, 5);
@@ -216,7 +216,7 @@ fn status_shows_whether_drained_director_may_be_switched_off() {
         drained(&["d1", "d2", "d3"], true).starts_with("d2 may be switched off; until it is back")
     );
     assert!(drained(&["d2"], true).ends_with("without its vote there is no majority"));
-    assert!(drained(&["d1"], false).ends_with("no other director serves"));
+    assert!(drained(&["d1"], false).ends_with("no other director is serving"));
 }
 
 #[test]
@@ -304,7 +304,7 @@ CLIENT            VIP               PROTOCOL  LISTENER  BACKEND    STATE        
     );
     assert_eq!(
         ran.err,
-        "note: there are more than these 2; filter with --client, --vip, --backend, --state, or raise --limit\n\
+        "note: showing only 2 sessions; filter with --client, --vip, --backend, --state, or raise --limit\n\
          note: d3 did not answer; their sessions may be missing\n"
     );
     assert_eq!(
@@ -353,7 +353,7 @@ tcp 192.0.2.77:40000 > 203.0.113.10:443
     let nobody =
         Fake::start(|_| ok(&SessionList { sessions: vec![], truncated: false, missing: vec![] }));
     let err = nobody.run(&["session", "show", "192.0.2.9"]).failed(1);
-    assert!(err.starts_with("error: no director knows a session of 192.0.2.9\n"), "{err}");
+    assert!(err.starts_with("error: no director has a session of 192.0.2.9\n"), "{err}");
     let list = nobody.run(&["session", "list"]).ok();
     assert_eq!(list.lines().count(), 1);
 }

@@ -24,7 +24,7 @@ fn conversation(fake: &Fake, args: &str, answers: &[(&str, &str)]) -> (i32, Stri
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
-        .expect("script(1) is there");
+        .expect("script(1) must be installed");
     let (mut input, mut output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
     let (mut shown, mut answers) = (String::new(), answers.iter().peekable());
     let mut part = [0; 4_096];
@@ -76,7 +76,7 @@ fn json_apply_shows_the_difference_before_prompting() {
     let fake = with_config(example(), 0);
     let (code, shown) = at_a_terminal(&fake, &apply, asked, "n\n");
     assert_eq!(code, 1, "{shown}");
-    let (before, _) = shown.split_once(asked).expect("the question");
+    let (before, _) = shown.split_once(asked).expect("the prompt must appear");
     assert!(before.contains("~ listener web  port: 443 -> 444"), "{shown}");
     let (code, shown) = at_a_terminal(&fake, &format!("{apply} --yes"), asked, "");
     assert_eq!(code, 0, "{shown}");
@@ -100,7 +100,7 @@ fn a_drain_overwrites_its_line() {
     });
     let (code, shown) = at_a_terminal(&fake, "node drain d2", "no question", "");
     assert_eq!(code, 0, "{shown}");
-    assert!(shown.contains("\r\u{1b}[Kd2: replicating every session (4 sessions"), "{shown:?}");
+    assert!(shown.contains("\r\u{1b}[Kd2: replicating every session (4 unreplicated"), "{shown:?}");
     assert!(shown.contains("d2 is drained ("), "{shown:?}");
 }
 
@@ -118,7 +118,7 @@ fn a_new_passphrase_is_typed_twice_and_not_shown() {
                 file: Blob(vec![1]),
             })
         });
-        let answers = [("for the backup: ", "correct horse\n"), ("Once more: ", again)];
+        let answers = [("for the backup: ", "correct horse\n"), ("Repeat the passphrase: ", again)];
         let (ended, shown) = conversation(&fake, &backup, &answers);
         assert_eq!(ended, code, "{shown}");
         assert!(!shown.contains("horse"), "{shown}");

@@ -148,7 +148,7 @@ mod tests {
         let set: ShardSet = [ShardId(0), ShardId(63)].into_iter().collect();
         assert!(set.contains(ShardId(0)) && set.contains(ShardId(63)));
         assert!(!set.contains(ShardId(1)) && !ShardSet::NONE.contains(ShardId(63)));
-        assert!(!ShardSet::ALL.contains(ShardId(64)), "there is none");
+        assert!(!ShardSet::ALL.contains(ShardId(64)), "shard 64 cannot exist");
         assert_eq!(set.without(ShardId(63)), ShardSet::NONE.with(ShardId(0)));
     }
 

@@ -110,8 +110,8 @@ pub struct ControlForm {
     pub generation: u32,
     /// The replica that began this generation.
     pub first: u64,
-    /// The seats of directors whose control replica lost its data and was replaced. A seat is the director's boot count
-    /// at the time of the replacement.
+    /// The seats of directors whose control replica lost its data and was replaced. A *seat* distinguishes a director's
+    /// successive replicas: it is the director's boot count at the time of the replacement.
     pub seats: BTreeMap<DirectorId, u32>,
 }
 

@@ -12,7 +12,7 @@ use crate::cluster::{ClusterState, DirectorId};
 /// Copies of a young session besides its owner's.
 pub const HOMES: usize = 2;
 
-/// Directors to ask for a young session of unknown owner.
+/// Number of directors to query for a young session of unknown owner.
 pub const ASKED: usize = HOMES + 1;
 
 /// The witness candidates of every bucket, for one set of live members.
@@ -104,7 +104,10 @@ mod tests {
         let table = table(&[1, 2, 3, 4, 5, 6, 7, 8]);
         for id in 1..=8 {
             let asked = Bucket::all().filter(|b| table.asked(*b).contains(&DirectorId(id))).count();
-            assert!((10..=40).contains(&asked), "director {id} is asked for {asked} of 64 buckets");
+            assert!(
+                (10..=40).contains(&asked),
+                "director {id} is queried for {asked} of 64 buckets"
+            );
         }
     }
 

@@ -33,7 +33,7 @@ pub enum PrefixError {
         most: u8,
     },
     /// Host bits are set.
-    #[error("`{given}` has bits behind its prefix length; did you mean `{meant}`?")]
+    #[error("`{given}` has host bits set; did you mean `{meant}`?")]
     HostBits {
         /// The prefix as given.
         given: String,
@@ -151,7 +151,7 @@ mod tests {
         let error = "10.1.2.3/24".parse::<Prefix>().unwrap_err();
         assert_eq!(
             error.to_string(),
-            "`10.1.2.3/24` has bits behind its prefix length; did you mean `10.1.2.0/24`?"
+            "`10.1.2.3/24` has host bits set; did you mean `10.1.2.0/24`?"
         );
     }
 

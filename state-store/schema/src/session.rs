@@ -109,7 +109,7 @@ impl SessionFlags {
         self.0 & ends.0 != 0
     }
 
-    /// How long a session with these flags may go without a packet before it is forgotten.
+    /// How long a session with these flags may go without a packet before it expires.
     #[inline]
     pub fn idle_limit_ms(self, idle_timeout_ms: u32) -> u32 {
         if self.closing() {
@@ -209,7 +209,7 @@ pub struct SessionRecord {
     pub created_age_ms: u32,
     /// The listener's idle timeout when the session began.
     pub idle_timeout_ms: u32,
-    /// Added to the client's sequence numbers towards the backend (0: no rewriting).
+    /// Reserved and always 0. It remains because it is part of the stored and transmitted record.
     pub isn_delta: u32,
     /// Added to the client's TCP timestamps towards the backend (0: no rewriting).
     pub timestamp_delta: u32,
@@ -258,7 +258,7 @@ impl SessionRecord {
         self.client.age_ms.min(self.backend_seen.age_ms)
     }
 
-    /// How long it may be idle before it is forgotten.
+    /// How long it may be idle before it expires.
     pub fn idle_limit_ms(&self) -> u32 {
         self.flags.idle_limit_ms(self.idle_timeout_ms)
     }
@@ -456,7 +456,10 @@ mod tests {
             assert!(!prevails((&older, half), (&newer, half)));
         }
         assert!(prevails((&made(6, 1, 0), half), (&made(5, 2, 0), half)));
-        assert!(!prevails((&made(6, 1, 0), half), (&made(5, 2, 0), open)), "as ever");
+        assert!(
+            !prevails((&made(6, 1, 0), half), (&made(5, 2, 0), open)),
+            "an established session wins"
+        );
     }
 
     #[test]

@@ -23,14 +23,15 @@ fn replace(lab: &Lab, director: &Director, daemon: Option<Background>) -> Result
     match daemon {
         Some(mut daemon) => {
             daemon.signal("TERM")?;
-            ensure!(daemon.wait(SOON)? == 0, "the daemon did not end in order");
+            ensure!(daemon.wait(SOON)? == 0, "the daemon did not exit cleanly");
         }
         None => director.end_daemon(SOON)?,
     }
-    let folder = Path::new(&director.admin_socket).parent().context("a socket is in a folder")?;
+    let folder =
+        Path::new(&director.admin_socket).parent().context("the socket path has no parent")?;
     let mut next = lab.command_in(&director.netns, binary("holdfastd"));
     let next = Background::start(next.arg("--config").arg(folder.join("node.toml")))?;
-    eventually("it serves again", SOON, || {
+    eventually("the director serves again", SOON, || {
         let status = lab.ask(director, &["status"])?;
         ensure!(status["cluster"]["nodes"][0]["announcement"] == "announced", "not yet");
         Ok(())
@@ -54,13 +55,14 @@ fn exchange_continues_without_daemon() -> Result<()> {
     listen(&lab, "kept", &vip, "7", &format!("{addr}:7007"))?;
 
     director.end_daemon(SOON)?;
-    let folder = Path::new(&director.admin_socket).parent().context("a socket is in a folder")?;
+    let folder =
+        Path::new(&director.admin_socket).parent().context("the socket path has no parent")?;
     let manager = Manager::start(&folder.join("manager.sock"))?;
     let (program, file) = (binary("holdfastd"), folder.join("node.toml"));
     let words = [&program.display().to_string(), "--config", &file.display().to_string()];
     let start = || -> Result<Background> {
         let daemon = Background::start(&mut manager.command(&director.netns, &words)?)?;
-        eventually("it serves", SOON, || {
+        eventually("the director serves", SOON, || {
             let status = lab.ask(&director, &["status"])?;
             ensure!(status["cluster"]["nodes"][0]["announcement"] == "announced", "not yet");
             ensure!(manager.keeps() == ["program", "routes", "sessions"], "{:?}", manager.keeps());
@@ -70,7 +72,7 @@ fn exchange_continues_without_daemon() -> Result<()> {
     };
     let mut daemon = start()?;
     let to = format!("{vip}:7").parse()?;
-    let exchange = eventually("it connects", SOON, || Exchange::tcp(&client, to))?;
+    let exchange = eventually("the client connects", SOON, || Exchange::tcp(&client, to))?;
     let goes_on = |what: &str| {
         let before = exchange.rounds();
         eventually(what, SOON, || {
@@ -84,11 +86,11 @@ fn exchange_continues_without_daemon() -> Result<()> {
             kill(daemon);
         } else {
             daemon.signal("TERM")?;
-            ensure!(daemon.wait(SOON)? == 0, "the daemon did not end in order");
+            ensure!(daemon.wait(SOON)? == 0, "the daemon did not exit cleanly");
         }
         goes_on("without a daemon")?;
         daemon = start()?;
-        goes_on("with the next one")?;
+        goes_on("with the next daemon")?;
         eventually("new connections", SOON, || Exchange::tcp(&client, to)?.finish())?;
     }
     exchange.finish()?;
@@ -108,14 +110,17 @@ fn upgrade_from_release_without_fast_lane_logs_plain_restart() -> Result<()> {
     let (vip, addr) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
     let _echo = Echo::start(&backend, format!("{addr}:7007").parse()?)?;
     listen(&lab, "kept", &vip, "7", &format!("{addr}:7007"))?;
-    ensure!(lab.ask(&director, &["status"])?["fast_lane"].is_null(), "that release has a lane");
+    ensure!(
+        lab.ask(&director, &["status"])?["fast_lane"].is_null(),
+        "the older release has a fast lane"
+    );
     let to = format!("{vip}:7").parse()?;
-    let exchange = eventually("it connects", SOON, || Exchange::tcp(&client, to))?;
-    eventually("it is replicated", SOON, || carrier(&lab, &exchange.client.to_string()))?;
+    let exchange = eventually("the client connects", SOON, || Exchange::tcp(&client, to))?;
+    eventually("the session is replicated", SOON, || carrier(&lab, &exchange.client.to_string()))?;
 
     let mut daemon = replace(&lab, &director, None)?;
     daemon.line(SOON, |line| line.contains("a plain restart").then_some(()))?;
-    eventually("it goes on, in the lane", SOON, || {
+    eventually("the exchange continues in the fast lane", SOON, || {
         let lane = &lab.ask(&director, &["status"])?["fast_lane"];
         ensure!(lane["packets"].as_u64() > Some(50), "{lane}");
         Ok(())
@@ -154,19 +159,19 @@ fn young_sessions_outlive_a_stop_and_a_start() -> Result<()> {
             })
         })
     })?;
-    let exchange = eventually("it connects", SOON, || Exchange::tcp(&client, to))?;
+    let exchange = eventually("the client connects", SOON, || Exchange::tcp(&client, to))?;
     let stored = || -> Result<u64> {
         let status = lab.ask(&director, &["status"])?;
-        let groups = status["cluster"]["groups"].as_array().context("status names groups")?;
+        let groups = status["cluster"]["groups"].as_array().context("the status has no groups")?;
         Ok(groups.iter().filter_map(|group| group["sessions"].as_u64()).sum())
     };
-    assert_eq!(stored()?, 0, "all are young");
+    assert_eq!(stored()?, 0, "no session is replicated yet");
 
     let daemon = replace(&lab, &director, None)?;
     let found = stored()?;
     ensure!(found > u64::from(FLOWS), "only {found} sessions are in the store");
     let before = exchange.rounds();
-    eventually("it goes on", SOON, || {
+    eventually("the exchange continues", SOON, || {
         ensure!(exchange.rounds() > before + 1, "not yet");
         Ok(())
     })?;
@@ -193,7 +198,7 @@ fn a_download_outlives_ten_daemons() -> Result<()> {
     listen(&lab, "files", &vip, "80", &format!("{addr}:8081"))?;
 
     let to = format!("{vip}:80").parse()?;
-    let mut stream = eventually("it connects", SOON, || {
+    let mut stream = eventually("the client connects", SOON, || {
         within(&client, || {
             fs::write("/proc/sys/net/ipv4/tcp_rmem", "4096 65536 65536")?;
             Ok(TcpStream::connect_timeout(&to, SOON)?)
@@ -217,7 +222,10 @@ fn a_download_outlives_ten_daemons() -> Result<()> {
     }
     stream.read_to_end(&mut got).context("at the end")?;
     let head = got.strip_suffix(&file[..]).context("the download is damaged")?;
-    ensure!(head.starts_with(b"HTTP/1.1 200") && head.ends_with(b"\r\n\r\n"), "a wrong header");
+    ensure!(
+        head.starts_with(b"HTTP/1.1 200") && head.ends_with(b"\r\n\r\n"),
+        "unexpected response header"
+    );
     drop(daemon);
     lab.down()
 }

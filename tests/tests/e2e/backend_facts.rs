@@ -12,7 +12,7 @@ const SOON: Duration = Duration::from_secs(20);
 #[test]
 fn certified_backend_can_fetch_facts() -> Result<()> {
     let lab = Lab::up(1, 1, 1)?;
-    let director = lab.directors()?.into_iter().next().context("there is one")?;
+    let director = lab.directors()?.into_iter().next().context("the lab has no director")?;
     let backend = lab.text("/backends/0/netns")?;
     let url = format!("https://{}:7443/v1/backend-facts", lab.text("/directors/0/addr")?);
     let folder = lab.dir().join("certificates");
@@ -27,19 +27,19 @@ fn certified_backend_can_fetch_facts() -> Result<()> {
         }
         curl
     };
-    let folder_text = folder.to_str().context("a path of this test")?;
+    let folder_text = folder.to_str().context("the path is not UTF-8")?;
     let certify = ["cluster", "backend-certificate", "b1", "--folder", folder_text];
     lab.holdfast(&director, &certify)?.ok()?;
     let mode = std::fs::metadata(at("backend.key"))?.permissions().mode();
     assert_eq!(mode & 0o077, 0, "others can read the key");
 
-    assert!(run(&mut ask(false), SOON)?.ok().is_err(), "strangers learn nothing");
+    assert!(run(&mut ask(false), SOON)?.ok().is_err(), "a client without a certificate is refused");
     let facts: serde_json::Value = serde_json::from_str(&run(&mut ask(true), SOON)?.ok()?)?;
     assert_eq!(facts["directors"][0], lab.text("/directors/0/addr")?);
     assert_eq!(facts["vips"][0]["mode"], "full-nat");
-    assert!(!facts["lips"].as_array().context("a list")?.is_empty());
+    assert!(!facts["lips"].as_array().context("expected a list")?.is_empty());
 
-    // The certificate grants no other access, because the peer port accepts only the keys of members.
+    // The command fails if the output folder does not exist.
     let missing =
         lab.holdfast(&director, &["cluster", "backend-certificate", "b1", "--folder", "/no/such"]);
     assert!(missing?.ok().is_err());

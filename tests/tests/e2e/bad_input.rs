@@ -17,7 +17,7 @@ fn fingerprint(lab: &Lab) -> Result<String> {
     let status = lab.ask(&directors[0], &["status"])?;
     let names: Vec<&Value> = status["cluster"]["nodes"]
         .as_array()
-        .context("a cluster has nodes")?
+        .context("the status has no nodes")?
         .iter()
         .map(|n| &n["name"])
         .collect();
@@ -38,7 +38,7 @@ fn refused(
     let said = format!("{}{}", finished.stdout, finished.stderr);
     ensure!(finished.code != 0, "{what}: was accepted\n{said}");
     for word in words {
-        ensure!(said.contains(word), "{what}: the error does not say `{word}`:\n{said}");
+        ensure!(said.contains(word), "{what}: the error does not contain `{word}`:\n{said}");
     }
     ensure!(fingerprint(lab)? == before, "{what}: something changed");
     Ok(finished.code)
@@ -47,7 +47,10 @@ fn refused(
 fn apply(lab: &Lab, director: &Director, text: &str) -> Result<Finished> {
     let file = lab.dir().join("cluster.toml");
     fs::write(&file, text)?;
-    lab.holdfast(director, &["apply", "--yes", "-f", file.to_str().context("a path in UTF-8")?])
+    lab.holdfast(
+        director,
+        &["apply", "--yes", "-f", file.to_str().context("the path is not UTF-8")?],
+    )
 }
 
 /// The cluster's current configuration, with `tail` appended and optionally with another LIP pool.
@@ -93,16 +96,16 @@ fn invalid_configurations_are_refused() -> Result<()> {
     let vip = lab.text("/spare_vips/0")?;
     let lip = lab.ask(first, &["status"])?["cluster"]["nodes"][0]["lips"][0]
         .as_str()
-        .context("a director has a LIP")?
+        .context("the director has no LIP")?
         .to_owned();
     let own = directors[1]
         .metrics
         .trim_start_matches("http://")
         .split(':')
         .next()
-        .context("a host")?
+        .context("no host")?
         .to_owned();
-    let subnet = format!("\"{}.0/24\"", own.rsplit_once('.').context("an IPv4 address")?.0);
+    let subnet = format!("\"{}.0/24\"", own.rsplit_once('.').context("not an IPv4 address")?.0);
 
     refused(&lab, "broken TOML", &["cluster.toml:1"], || apply(&lab, first, "kind = \"cluster"))?;
     let unknown = with(first, None, &listener(&vip, "replicate-aftr = \"3s\""))?;
@@ -134,10 +137,10 @@ fn invalid_configurations_are_refused() -> Result<()> {
     let backend = "[[group.backend]]\nname = \"far\"\naddress = \"192.0.2.77:9\"\n";
     let text = with(first, None, &format!("{listener_there}{backend}"))?;
     let words = ["takes packets of 590 bytes", "leaves 570", "raise the MTU"];
-    eventually("the director knows how narrow the way is", SOON, || {
+    eventually("the director detects the route's MTU", SOON, || {
         let file = lab.dir().join("narrow.toml");
         fs::write(&file, &text)?;
-        let file = file.to_str().context("a path in UTF-8")?;
+        let file = file.to_str().context("the path is not UTF-8")?;
         let tried = lab.holdfast(first, &["apply", "--dry-run", "-f", file])?;
         ensure!(tried.stderr.contains(words[0]), "{tried:?}");
         Ok(())
@@ -188,15 +191,15 @@ fn invalid_joins_and_removals_are_refused() -> Result<()> {
     refused(&lab, "unknown key in a node file", &["interfce", "interface"], || {
         daemon(&lab, last, &config.replace("interface", "interfce"), &[])
     })?;
-    refused(&lab, "a token that is none", &["token"], || {
+    refused(&lab, "a malformed token", &["token"], || {
         daemon(&lab, last, &config, &["--join", "hfj1-nonsense"])
     })?;
 
     let added = lab.ask(first, &["node", "add", "d9", "--expires", "1s"])?;
-    let expired = added["token"].as_str().context("a token")?.to_owned();
+    let expired = added["token"].as_str().context("no token")?.to_owned();
     let issued = Instant::now();
-    eventually("the token's second is over", SOON, || {
-        ensure!(issued.elapsed() > Duration::from_millis(2_100), "it still lives");
+    eventually("the token expires", SOON, || {
+        ensure!(issued.elapsed() > Duration::from_millis(2_100), "the token is still valid");
         Ok(())
     })?;
     refused(&lab, "an expired token", &["token", "expired"], || {
@@ -211,7 +214,7 @@ fn invalid_joins_and_removals_are_refused() -> Result<()> {
     // three voters are left, and removing one of them would lose the quorum.
     let second = &directors[1];
     lab.holdfast(first, &["node", "drain", &second.id])?.ok()?;
-    eventually("it is drained", SOON, || {
+    eventually("the director is drained", SOON, || {
         let status = lab.ask(first, &["status"])?;
         let nodes = status["cluster"]["nodes"].as_array().context("nodes")?.clone();
         let drained = |n: &Value| n["name"] == *second.id && n["state"] == "drained";
@@ -219,7 +222,7 @@ fn invalid_joins_and_removals_are_refused() -> Result<()> {
         Ok(())
     })?;
     run(Command::new("kill").args(["-KILL", &last.daemon.to_string()]), SOON)?.ok()?;
-    eventually("the dead one is down", SOON, || {
+    eventually("the killed director is down", SOON, || {
         let status = lab.ask(first, &["status"])?;
         let nodes = status["cluster"]["nodes"].as_array().context("nodes")?.clone();
         ensure!(nodes.iter().any(|n| n["name"] == *last.id && n["up"] == false), "{nodes:?}");
@@ -236,7 +239,7 @@ fn invalid_joins_and_removals_are_refused() -> Result<()> {
     let said = format!("{}{}", refusal.stdout, refusal.stderr);
     assert_eq!(refusal.code, REFUSED_BY_PRECONDITION, "{said}");
     for word in ["there is no quorum", &format!("down: {}", last.id), "after the removal: 1"] {
-        ensure!(said.contains(word), "the refusal does not say `{word}`: {said}");
+        ensure!(said.contains(word), "the refusal does not contain `{word}`: {said}");
     }
     assert_eq!(members()?, before, "something changed");
     lab.down()
@@ -264,7 +267,7 @@ fn used_join_token_is_refused() -> Result<()> {
     let directors = lab.directors()?;
     let (first, second) = (&directors[0], &directors[1]);
     let token =
-        lab.ask(first, &["node", "add", "d9"])?["token"].as_str().context("a token")?.to_owned();
+        lab.ask(first, &["node", "add", "d9"])?["token"].as_str().context("no token")?.to_owned();
     let file = lab.dir().join("node.toml");
     fs::write(&file, node_file(&lab, "d9", second)?)?;
     // This namespace's director already uses the data interface, so the new member gets no traffic. Joining still uses
@@ -280,7 +283,7 @@ fn used_join_token_is_refused() -> Result<()> {
     drop(newcomer);
     fs::remove_dir_all(lab.dir().join("data"))?;
     let again = daemon(&lab, second, &node_file(&lab, "d9", second)?, &["--join", &token])?;
-    ensure!(again.code != 0, "a used token was taken again");
+    ensure!(again.code != 0, "a used token was accepted again");
     let said = format!("{}{}", again.stdout, again.stderr);
     ensure!(said.contains("token"), "{said}");
     lab.down()

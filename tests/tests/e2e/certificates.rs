@@ -29,7 +29,7 @@ impl Years {
 
     fn folder(&self, director: usize) -> Result<PathBuf> {
         let socket = Path::new(&self.directors[director].admin_socket);
-        Ok(socket.parent().context("a socket is in a folder")?.to_owned())
+        Ok(socket.parent().context("the socket path has no parent")?.to_owned())
     }
 
     /// Sets all clocks `day` days ahead of real time.
@@ -52,7 +52,7 @@ impl Years {
         run(Command::new("kill").arg(pid.to_string()), SOON)?.ok()?;
         eventually("the daemon has ended", SOON, || {
             let gone = fs::read_to_string(format!("/proc/{pid}/stat"));
-            ensure!(gone.map_or(true, |stat| stat.contains(") Z ")), "it runs");
+            ensure!(gone.map_or(true, |stat| stat.contains(") Z ")), "the daemon is still running");
             Ok(())
         })
     }
@@ -73,17 +73,18 @@ impl Years {
     /// Waits until the first director reports exactly these directors as up and ready, with certificates that are valid
     /// for another two months by its clock.
     fn serve(&self, names: &[&str]) -> Result<()> {
-        eventually("they serve with good certificates", SOON, || {
+        eventually("the directors serve with valid certificates", SOON, || {
             let status = self.lab.ask(&self.directors[0], &["status"])?;
             let cluster = &status["cluster"];
             let nodes = cluster["nodes"].as_array().context("nodes")?;
             let ready = nodes.iter().filter(|n| n["up"] == true && n["ready"] == true);
             let ready: Vec<&str> = ready.filter_map(|n| n["name"].as_str()).collect();
-            ensure!(ready == names, "ready are {ready:?}: {}", cluster["unsettled"]);
+            ensure!(ready == names, "ready directors are {ready:?}: {}", cluster["unsettled"]);
             let certificates = cluster["certificates"].as_array().context("certificates")?;
             for name in names {
                 let of = certificates.iter().find(|c| c["director"] == *name);
-                let left = of.and_then(|c| c["ends_in_s"].as_i64()).context("it does not say")?;
+                let left =
+                    of.and_then(|c| c["ends_in_s"].as_i64()).context("no expiry is reported")?;
                 ensure!(left > 59 * DAY, "{name} has {} days left", left / DAY);
             }
             ensure!(cluster["groups"][0]["leader"].is_string(), "no leader");
@@ -93,7 +94,7 @@ impl Years {
 
     fn token(&self, name: &str) -> Result<String> {
         let added = self.lab.ask(&self.directors[0], &["node", "add", name])?;
-        Ok(added["token"].as_str().context("a token")?.to_owned())
+        Ok(added["token"].as_str().context("no token")?.to_owned())
     }
 
     /// Removes the third director, and adds it again as a new one.
@@ -128,7 +129,7 @@ fn a_cluster_outlives_its_certificates() -> Result<()> {
     (0..3).try_for_each(|director| years.start(director, None))?;
     years.serve(&["d1", "d2", "d3"]).context("all were off for 400 days")?;
     years.replace_third()?;
-    years.serve(&["d1", "d2", "d3"]).context("a new one joins on day 800")?;
+    years.serve(&["d1", "d2", "d3"]).context("a new director joins on day 800")?;
 
     // Rotate the CA repeatedly under traffic. Unused join tokens refer to the previous CA and become void.
     let mut workload = Command::new(binary("holdfast-chaos"));
@@ -137,7 +138,7 @@ fn a_cluster_outlives_its_certificates() -> Result<()> {
     let ended = loop {
         years.token("d4")?;
         let said = years.lab.ask(&years.directors[0], &["cluster", "rotate-ca"])?;
-        let said = said["message"].as_str().context("a message")?;
+        let said = said["message"].as_str().context("no message")?;
         ensure!(said.contains("void") && said.ends_with("d4"), "{said}");
         if let Ok(code) = workload.wait(Duration::from_secs(1)) {
             break code;
@@ -149,7 +150,7 @@ fn a_cluster_outlives_its_certificates() -> Result<()> {
         workload.line(SOON, |line| Some(line.to_owned()))
     );
     years.replace_third()?;
-    years.serve(&["d1", "d2", "d3"]).context("a new one joins under the new CA")?;
+    years.serve(&["d1", "d2", "d3"]).context("a new director joins under the new CA")?;
     years.daemons.clear();
     years.lab.down()
 }

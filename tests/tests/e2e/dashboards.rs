@@ -40,13 +40,15 @@ fn of_console(text: &str) -> Vec<String> {
 fn of_dashboard(text: &str) -> Result<Vec<String>> {
     let dashboard: Value = serde_json::from_str(text)?;
     let mut queries = Vec::new();
-    for panel in dashboard["panels"].as_array().context("it has no panels")? {
+    for panel in dashboard["panels"].as_array().context("the dashboard has no panels")? {
         let targets = panel["targets"].as_array().context("a panel has no targets")?;
         for target in targets {
             queries.push(target["expr"].as_str().context("a target has no query")?.to_owned());
         }
     }
-    for variable in dashboard["templating"]["list"].as_array().context("it has no variables")? {
+    for variable in
+        dashboard["templating"]["list"].as_array().context("the dashboard has no variables")?
+    {
         queries.extend(selector(variable)?.map(str::to_owned));
     }
     Ok(queries)
@@ -56,12 +58,12 @@ fn of_dashboard(text: &str) -> Result<Vec<String>> {
 fn selector(variable: &Value) -> Result<Option<&str>> {
     let Some(query) = variable["definition"].as_str() else { return Ok(None) };
     let inner = query.split_once('(').and_then(|(_, rest)| rest.rsplit_once(')'));
-    let (inner, _) = inner.with_context(|| format!("{query} is no function"))?;
+    let (inner, _) = inner.with_context(|| format!("{query} is not a function call"))?;
     // `label_values(SELECTOR, LABEL)`, `query_result(QUERY)`
     if !query.starts_with("label_values(") {
         return Ok(Some(inner));
     }
-    Ok(Some(inner.rsplit_once(", ").context("it asks for no label")?.0))
+    Ok(Some(inner.rsplit_once(", ").context("label_values has no label argument")?.0))
 }
 
 /// A query in which the variables of a dashboard match everything.
@@ -276,9 +278,9 @@ fn dashboards_show_dead_listener_and_dead_director() -> Result<()> {
     let mut empty = all_queries()?;
     let lab = Lab::up_with(2, 1, 1, &["--prometheus"])?;
     let consoles = lab.text("/consoles")?;
-    let address = consoles.split("/consoles/").next().context("an address")?.to_owned();
+    let address = consoles.split("/consoles/").next().context("no address")?.to_owned();
     let prometheus = Prometheus { address };
-    let [first, second] = &lab.directors()?[..] else { anyhow::bail!("there are two directors") };
+    let [first, second] = &lab.directors()?[..] else { anyhow::bail!("expected two directors") };
     let listeners = eventually("listeners are scraped", SOON, || {
         prometheus.query("holdfast_listener_info{listener='echo'}")?.pop().context("not yet")
     })?;
@@ -326,6 +328,6 @@ fn dashboards_show_dead_listener_and_dead_director() -> Result<()> {
     // This lab has no outage in the network, so only the list of outages may stay empty.
     prometheus.keep_empty(&mut empty)?;
     empty.retain(|(_, query)| query != "sum by (kind) (holdfast_outages) > 0");
-    ensure!(empty.is_empty(), "nothing is found by {empty:#?}");
+    ensure!(empty.is_empty(), "these queries return no data: {empty:#?}");
     lab.down()
 }

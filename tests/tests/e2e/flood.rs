@@ -60,16 +60,19 @@ fn clients_and_drain_succeed_during_syn_flood() -> Result<()> {
     let mut ip = lab.command_in(&router, "ip");
     run(ip.args(["route", "add", "blackhole", &format!("{MADE_UP}/10")]), SOON)?.ok()?;
     let connect = || Exchange::tcp(&client, vip.into());
-    let held = eventually("it connects", SOON, connect)?;
+    let held = eventually("the client connects", SOON, connect)?;
     let its_director = || carrier(&lab, &held.client.to_string());
-    let director = eventually("it is replicated", SOON, its_director)?;
+    let director = eventually("the session is replicated", SOON, its_director)?;
 
     let (flooding, until) = channel();
     let netns = client.clone();
     let flooder = std::thread::spawn(move || flood(&netns, vip, &until));
     eventually("there is no more room for half-open sessions", SOON, || {
         ensure!(!flooder.is_finished(), "the flood could not be sent");
-        ensure!(counted(&lab, &router, &director.metrics, GAVE_WAY)? > 0, "none gave way");
+        ensure!(
+            counted(&lab, &router, &director.metrics, GAVE_WAY)? > 0,
+            "no half-open session was evicted"
+        );
         let status = lab.ask(&director, &["status"])?;
         ensure!(status.to_string().contains("a flood of SYNs"), "{}", status["warnings"]);
         Ok(())
@@ -83,8 +86,8 @@ fn clients_and_drain_succeed_during_syn_flood() -> Result<()> {
     newcomers()?;
     lab.holdfast(&director, &["node", "drain", &director.id])?.ok()?;
     newcomers()?;
-    eventually("the connection goes on at the other director", SOON, || {
-        ensure!(its_director()?.id != director.id, "it has not moved");
+    eventually("the connection continues on the other director", SOON, || {
+        ensure!(its_director()?.id != director.id, "the session has not moved");
         Ok(())
     })?;
     held.finish()?;

@@ -97,7 +97,7 @@ fn proxy_v2_passes_client_addresses_of_both_families() -> Result<()> {
     let backend = lab.text("/backends/0/netns")?;
     let (file, log) = (random_file(&lab)?, access_log(&lab));
     let directives = format!("access_log {} proxied;", log.display());
-    let www = file.parent().context("it is in a folder")?;
+    let www = file.parent().context("the path has no parent")?;
     let listen = "[::]:8081 ipv6only=off proxy_protocol";
     let _nginx = web::nginx(&lab, &backend, www, listen, &directives)?;
 
@@ -152,7 +152,7 @@ fn clients_learn_path_mtu_to_dnat_backend() -> Result<()> {
         let family = if name == "six" { "-6" } else { "-4" };
         let way = ["route", "replace", &server, "dev", "b1", "mtu", "lock", NARROW];
         let narrowed = lab.command_in(&router, "ip").arg(family).args(way).status()?;
-        ensure!(narrowed.success(), "the way to {server} stays wide");
+        ensure!(narrowed.success(), "cannot lower the MTU of the route to {server}");
         let (server, vip) = (SocketAddr::new(server.parse()?, PORT), address(&lab, vip)?);
         let _echo = Echo::start(&backend, server)?;
         let options = ["--mode", "dnat"];
@@ -199,27 +199,28 @@ fn connections_to_a_dead_backend_are_reset_in_time() -> Result<()> {
             stream.read_exact(&mut [0])?;
             let from = stream.local_addr()?.to_string();
             let shown = lab.ask(director, &["session", "list", "--client", &from])?;
-            let backend = shown["sessions"][0]["backend"].as_str().context("it has a backend")?;
+            let backend =
+                shown["sessions"][0]["backend"].as_str().context("the session has no backend")?;
             Ok((stream, backend.to_owned()))
         })
     };
     let (mut idle, dead) = connect()?;
-    let (mut busy, _) = eventually("another one has the same backend", SOON, || {
+    let (mut busy, _) = eventually("a second connection uses the same backend", SOON, || {
         let (stream, backend) = connect()?;
         ensure!(backend == dead, "{backend}");
         Ok((stream, backend))
     })?;
     // Take down the router's end of the backend's link, so that the backend's own kernel sends no resets.
-    let link = dead.rsplit('/').next().context("a backend has a name")?;
+    let link = dead.rsplit('/').next().context("the backend has no name")?;
     let begun = Instant::now();
     lab.command_in(&router, "ip").args(["link", "set", link, "down"]).status()?;
     busy.write_all(b"!")?;
     let said = busy.read(&mut [0]).map_err(|error| error.kind());
     let took = begun.elapsed();
     ensure!(said == Err(ErrorKind::ConnectionReset), "after {took:?}: {said:?}");
-    ensure!(took > Duration::from_secs(4), "reset after {took:?}, before its time");
+    ensure!(took > Duration::from_secs(4), "reset too early, after {took:?}");
     // The client retransmits at growing intervals, and the reset answers a retransmission.
-    ensure!(took < Duration::from_secs(15), "reset after {took:?} only");
+    ensure!(took < Duration::from_secs(15), "reset too late, after {took:?}");
     // An idle client is reset too.
     let said = idle.read(&mut [0]).map_err(|error| error.kind());
     ensure!(said == Err(ErrorKind::ConnectionReset), "idle: {said:?}");
@@ -235,7 +236,7 @@ fn toa_shows_client_address_to_unmodified_server() -> Result<()> {
     let (file, log) = (random_file(&lab)?, access_log(&lab));
     let agent = Agent::start(&lab, &backend, &[])?;
     let directives = format!("access_log {} direct;", log.display());
-    let www = file.parent().context("it is in a folder")?;
+    let www = file.parent().context("the path has no parent")?;
     let listen = "[::]:8081 ipv6only=off";
     let _nginx = web::nginx_by(&lab, agent.command("nginx"), www, listen, &directives)?;
 
@@ -278,7 +279,7 @@ fn answers_directly(ways: &[(&str, &str, Option<&str>)]) -> Result<()> {
     server.line(SOON, |line| line.contains("ready").then_some(()))?;
     let (file, log) = (random_file(&lab)?, access_log(&lab));
     let directives = format!("access_log {} direct;", log.display());
-    let www = file.parent().context("it is in a folder")?;
+    let www = file.parent().context("the path has no parent")?;
     let nginx =
         web::nginx_by(&lab, agent.command("nginx"), www, "[::]:80 ipv6only=off", &directives)?;
 
@@ -368,9 +369,10 @@ fn a_backend_without_its_agent_gets_no_connections() -> Result<()> {
     let listener = ["listener", "add", "two", "--vip", &ip, "--port", &port, "--group", "two"];
     tell(&[&listener[..], &["--mode", "dsr-tunnel"]].concat())?;
     // Before the deadline, the cluster will have been unchanged for ten seconds.
-    eventually("the one without an agent is found", Duration::from_secs(60), || {
+    eventually("the backend without an agent is unhealthy", Duration::from_secs(60), || {
         let status = lab.ask(director, &["status"])?;
-        let backends = status["cluster"]["backends"].as_array().context("it has backends")?;
+        let backends =
+            status["cluster"]["backends"].as_array().context("the status has no backends")?;
         let of = |name: &str| backends.iter().find(|b| b["group"] == "two" && b["name"] == name);
         let (one, two) = (of("b1").context("b1")?, of("b2").context("b2")?);
         ensure!(one["healthy"] == true && two["healthy"] == false, "{one} {two}");

@@ -23,7 +23,7 @@ fn divide(lab: &Lab, router: &str, vip: IpAddr) -> Result<()> {
     let tell = |words: &str| -> Result<String> {
         run(Command::new("ip").args(["-n", router, family]).args(words.split(' ')), SOON)?.ok()
     };
-    let ways = eventually("the VIP has a way over each director", SOON, || {
+    let ways = eventually("the VIP has a route through each director", SOON, || {
         let shown = tell(&format!("route show {vip}"))?;
         let words: Vec<&str> = shown.split_whitespace().collect();
         let ways = words.windows(4).filter(|words| words[0] == "via" && words[2] == "dev");
@@ -73,6 +73,6 @@ fn fragments_split_across_directors_are_forwarded() -> Result<()> {
         ensure!(forwarded >= 200, "{} has forwarded {forwarded} fragments", director.id);
         found += count("holdfast_misses_total{result=\"found\"}")?;
     }
-    ensure!(found >= 200, "the directors have told each other of {found} packets");
+    ensure!(found >= 200, "queries found the sessions of only {found} packets");
     lab.down()
 }

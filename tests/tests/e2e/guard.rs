@@ -22,7 +22,7 @@ fn director_recovers_after_slow_guard_start() -> Result<()> {
     let director = lab.directors()?.remove(0);
     let not_ready =
         || -> Result<String> { Ok(lab.ask(&director, &["status"])?["not_ready"].to_string()) };
-    ensure!(not_ready()? == "[]", "it does not serve: {}", not_ready()?);
+    ensure!(not_ready()? == "[]", "the director is not ready: {}", not_ready()?);
 
     std::fs::write(&slow, "")?;
     let guard = lab.json()?["directors"][0]["pids"]["guard"].as_u64().context("no guard")?;
@@ -37,7 +37,7 @@ fn director_recovers_after_slow_guard_start() -> Result<()> {
         Ok(())
     })?;
     std::fs::remove_file(&slow)?;
-    eventually("it serves again", Duration::from_secs(60), || {
+    eventually("the director serves again", Duration::from_secs(60), || {
         let said = not_ready()?;
         ensure!(said == "[]", "{said}");
         Ok(())

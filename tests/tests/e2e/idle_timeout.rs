@@ -18,9 +18,9 @@ use nix::sys::socket::{setsockopt, sockopt};
 const IDLE: Duration = Duration::from_secs(8);
 
 /// The longest time from the end of the idle timeout to the reset. It covers a quarter of the timeout for the report of
-/// the last packet, two seconds to detect the owner's death, the leader's clock and walk, the time in which an expiry
-/// can be cancelled, and the probes with their retries. That is a quarter of the timeout plus eight seconds; the rest
-/// is a margin for a shared machine.
+/// the last packet, two seconds to detect the owner's death, the leader's clock and expiry scan, the time in which an
+/// expiry can be cancelled, and the probes with their retries. That is a quarter of the timeout plus eight seconds; the
+/// rest is a margin for a shared machine.
 const BOUND: Duration = Duration::from_secs(24);
 
 /// In each round, this many connections lose their client, and as many lose their backend.
@@ -135,7 +135,7 @@ fn all_reset(ends: &Receiver<End>, expected: usize, bound: Duration) -> Result<(
 /// Names of the directors that carry replicated sessions of a listener; fails until there are `expected`.
 fn carriers(lab: &Lab, ask: &Director, vip: &str, expected: usize) -> Result<Vec<String>> {
     let shown = lab.ask(ask, &["session", "list", "--vip", vip])?;
-    let all = shown["sessions"].as_array().context("a list")?;
+    let all = shown["sessions"].as_array().context("expected a list")?;
     let open = all.iter().filter(|s| s["state"] == "established" && s["replicated"] == true);
     let names: Vec<String> =
         open.filter_map(|s| s["director"].as_str().map(str::to_owned)).collect();
@@ -183,7 +183,7 @@ fn abandoned_connections_are_reset_even_after_takeover() -> Result<()> {
             watch("client", stream, client_ends.clone());
         }
         let expected = 2 * CONNECTIONS + others;
-        let owners = eventually("all are replicated", IDLE, || {
+        let owners = eventually("all sessions are replicated", IDLE, || {
             carriers(&lab, &directors[0], &vip, expected)
         })?;
         leaving.append(&mut backends_leaving.lock().expect("no panic"));
@@ -203,12 +203,12 @@ fn abandoned_connections_are_reset_even_after_takeover() -> Result<()> {
     all_reset(&at_client, CONNECTIONS, IDLE + BOUND)?;
     all_reset(&at_backend, CONNECTIONS, BOUND)?;
     let over = IDLE + IDLE / 4 + Duration::from_secs(8);
-    eventually("the time of idle connections is over", IDLE + BOUND, || {
-        ensure!(since.elapsed() > over, "it is not");
+    eventually("the idle timeout and its margin have passed", IDLE + BOUND, || {
+        ensure!(since.elapsed() > over, "not yet");
         Ok(())
     })?;
     for mut stream in both_there {
-        exchange(&mut stream, b'u').context("both ends had it")?;
+        exchange(&mut stream, b'u').context("an idle connection with two live ends was broken")?;
     }
 
     // Repeat, and kill the director that carries most of the connections.
@@ -216,7 +216,7 @@ fn abandoned_connections_are_reset_even_after_takeover() -> Result<()> {
     let names: BTreeSet<&String> = owners.iter().collect();
     let most = names.into_iter().max_by_key(|name| owners.iter().filter(|o| o == name).count());
     let victim =
-        directors.iter().find(|d| Some(&d.id) == most).context("a carrier is a director")?;
+        directors.iter().find(|d| Some(&d.id) == most).context("the owner is not in the lab")?;
     println!("killing {}, which carries {owners:?}", victim.id);
     run(Command::new("kill").args(["-KILL", &victim.daemon.to_string()]), Duration::from_secs(5))?
         .ok()?;
@@ -226,8 +226,11 @@ fn abandoned_connections_are_reset_even_after_takeover() -> Result<()> {
 
     for connection in in_use {
         let exchanges = connection.finish()?;
-        ensure!(exchanges >= 4, "it was used {exchanges} times only");
+        ensure!(exchanges >= 4, "only {exchanges} exchanges completed");
     }
-    ensure!(at_client.try_recv().is_err() && at_backend.try_recv().is_err(), "nobody else ended");
+    ensure!(
+        at_client.try_recv().is_err() && at_backend.try_recv().is_err(),
+        "another connection ended"
+    );
     lab.down()
 }

@@ -14,7 +14,7 @@ fn the_archive_installs_the_programs_that_its_units_start() -> Result<()> {
     };
     let built = binary("holdfastd");
     let mut dist = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/dist.sh"));
-    call(dist.arg(built.parent().context("it is in a folder")?).arg("holdfast-1.tar.gz"))?;
+    call(dist.arg(built.parent().context("the path has no parent")?).arg("holdfast-1.tar.gz"))?;
     call(Command::new("tar").args(["xf", "holdfast-1.tar.gz"]))?;
     let root = dir.path().join("a root");
     call(Command::new(dir.path().join("holdfast-1/deploy/install.sh")).env("DESTDIR", &root))?;
@@ -23,7 +23,7 @@ fn the_archive_installs_the_programs_that_its_units_start() -> Result<()> {
         let text =
             std::fs::read_to_string(root.join(format!("etc/systemd/system/{unit}.service")))?;
         let start = text.split_whitespace().find_map(|word| word.strip_prefix("ExecStart=/"));
-        let program = root.join(start.context("a unit starts something")?);
+        let program = root.join(start.context("the unit has no ExecStart")?);
         call(Command::new(&program).arg("--version"))?;
         ensure!(program.with_file_name("holdfast-guard").exists(), "the guard is missing");
     }

@@ -79,7 +79,7 @@ fn lab_workload_uses_both_families() -> Result<()> {
         for backend in ["b1", "b2"] {
             for transport in ["tcp", "udp"] {
                 let combination = (v6, backend, transport);
-                ensure!(met.contains(&combination), "nobody met {combination:?}: {met:?}");
+                ensure!(met.contains(&combination), "no connection used {combination:?}: {met:?}");
             }
         }
     }

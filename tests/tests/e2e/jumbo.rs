@@ -37,9 +37,10 @@ fn jumbo_frames_outlive_their_director() -> Result<()> {
     let cut = within(&client, || {
         let text = std::fs::read_to_string("/proc/thread-self/net/snmp")?;
         let mut lines = text.lines().filter(|line| line.starts_with("Ip:"));
-        let (names, values) = lines.next().zip(lines.next()).context("it counts IP packets")?;
+        let (names, values) = lines.next().zip(lines.next()).context("no IP counters")?;
         let mut both = names.split(' ').zip(values.split(' '));
-        let made = both.find(|(name, _)| *name == "FragCreates").context("and fragments")?;
+        let made =
+            both.find(|(name, _)| *name == "FragCreates").context("no FragCreates counter")?;
         Ok(made.1.parse::<u64>()?)
     })?;
     ensure!(cut == 0, "{cut} fragments");

@@ -11,7 +11,7 @@ const DEADLINE: Duration = Duration::from_secs(180);
 
 fn chaos(arguments: &[&str]) -> Result<Finished> {
     let chaos = binary("holdfast-chaos");
-    let folder = chaos.parent().context("a binary has a folder")?;
+    let folder = chaos.parent().context("the binary's path has no parent")?;
     run(Command::new(&chaos).args(["chaos", "--bin-dir"]).arg(folder).args(arguments), DEADLINE)
 }
 

@@ -55,15 +55,15 @@ fn narrow(lab: &Lab, netns: &str, to: IpAddr, mtu: u64) -> Result<()> {
     let route = route(lab, netns, to)?;
     let mut ip = lab.command_in(netns, "ip");
     ip.args(["route", "replace", &to.to_string(), "mtu", "lock", &mtu.to_string()]);
-    ip.args(["dev", route["dev"].as_str().context("a route has an interface")?]);
+    ip.args(["dev", route["dev"].as_str().context("the route has no interface")?]);
     ip.args(route["gateway"].as_str().iter().flat_map(|gateway| ["via", gateway]));
     run(&mut ip, SOON)?.ok().map(|_| ())
 }
 
 fn goes_on(service: &Service, exchange: &Exchange) -> Result<()> {
     let before = exchange.rounds();
-    eventually(&format!("{} goes on", service.name), SOON, || {
-        ensure!(exchange.rounds() > before + 3, "it stands still");
+    eventually(&format!("{} continues", service.name), SOON, || {
+        ensure!(exchange.rounds() > before + 3, "the exchange has stalled");
         Ok(())
     })
 }
@@ -97,7 +97,7 @@ fn every_mode_survives_shrinking_mtu_and_takeover() -> Result<()> {
     }
     // The client learns an MTU only if its packets were larger.
     let client_learns = |service: &Service, exchange, mtu| {
-        eventually(&format!("the client of {} learns of {mtu}", service.name), SOON, || {
+        eventually(&format!("the client of {} learns MTU {mtu}", service.name), SOON, || {
             let route = route(&lab, &client, service.vip.ip())?;
             ensure!(route["metrics"][0]["mtu"].as_u64().is_some_and(|is| is <= mtu), "{route}");
             Ok(())

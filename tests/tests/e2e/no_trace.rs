@@ -21,7 +21,7 @@ fn nothing_since(before: &Traces) -> Result<()> {
 fn lab_down_leaves_nothing() -> Result<()> {
     let before = Traces::look()?;
     let lab = Lab::up(2, 1, 1)?;
-    ensure!(!Traces::look()?.since(&before).is_empty(), "a standing lab has to be seen");
+    ensure!(!Traces::look()?.since(&before).is_empty(), "a running lab was not detected");
     lab.down()?;
     nothing_since(&before)
 }
@@ -34,11 +34,11 @@ fn ctrl_c_leaves_nothing() -> Result<()> {
     let mut command = Command::new(&chaos);
     command
         .args(["demo", "--steps", "kill-daemon", "--bin-dir"])
-        .arg(chaos.parent().context("a binary has a folder")?)
+        .arg(chaos.parent().context("the binary's path has no parent")?)
         .arg("--report")
         .arg(dir.path().join("report.json"));
     let mut demo = Background::start(&mut command)?;
-    eventually("the lab is being raised", Duration::from_secs(60), || {
+    eventually("the lab is starting", Duration::from_secs(60), || {
         let now = Traces::look()?.since(&before);
         ensure!(now.iter().any(|t| t.starts_with("process: holdfastd")), "no daemon yet");
         Ok(())
@@ -63,7 +63,7 @@ fn failed_run_leaves_nothing() -> Result<()> {
     std::fs::remove_file(&daemon)?;
     script(&daemon, "#!/bin/sh\necho this daemon ends at once >&2\nexit 1\n")?;
     let path = broken.path().join("report.json");
-    std::fs::write(&path, "an older one")?;
+    std::fs::write(&path, "an old report")?;
     let finished = run(
         Command::new(binary("holdfast-chaos"))
             .args(["demo", "--steps", "kill-daemon", "--bin-dir"])
@@ -72,8 +72,12 @@ fn failed_run_leaves_nothing() -> Result<()> {
             .arg(&path),
         Duration::from_secs(120),
     )?;
-    assert_eq!(finished.code, 2, "nothing is known: {}", finished.stderr);
-    assert!(finished.stdout.contains("cluster init on d1"), "half-way up: {}", finished.stdout);
+    assert_eq!(finished.code, 2, "expected the verdict unknown: {}", finished.stderr);
+    assert!(
+        finished.stdout.contains("cluster init on d1"),
+        "the lab should start partially: {}",
+        finished.stdout
+    );
     assert!(finished.stderr.contains("this daemon ends at once"), "{}", finished.stderr);
     let report: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(&path)?)?;
     assert_eq!(report["verdict"], "unknown");
@@ -86,13 +90,13 @@ fn run_that_cannot_start_leaves_nothing() -> Result<()> {
     let before = Traces::look()?;
     let empty = folder()?;
     let path = empty.path().join("report.json");
-    std::fs::write(&path, "an older one")?;
+    std::fs::write(&path, "an old report")?;
     let mut command = Command::new(binary("holdfast-chaos"));
     command.arg("demo").arg("--bin-dir").arg(empty.path()).arg("--report").arg(&path);
     let finished = run(&mut command, Duration::from_secs(60))?;
     assert_eq!(finished.code, 3, "neither fail nor unknown: {}", finished.stderr);
     assert!(finished.stderr.contains("holdfastd is not in"), "{}", finished.stderr);
-    assert!(!path.exists(), "an older report speaks for this run");
+    assert!(!path.exists(), "the old report was not removed");
     drop(empty);
     nothing_since(&before)
 }
@@ -106,12 +110,16 @@ fn stale_lab_of_killed_test_is_removed() -> Result<()> {
     let mut up = Command::new(&chaos);
     up.args(["lab", "up", "--no-cluster", "--directors", "1", "--owner", &owner.pid().to_string()]);
     // With BPF programs and their file system on the backends.
-    up.args(["--modes", "--bin-dir"]).arg(chaos.parent().context("a binary has a folder")?);
+    up.args(["--modes", "--bin-dir"])
+        .arg(chaos.parent().context("the binary's path has no parent")?);
     run(up.arg("--lab").arg(dir.path().join("lab.json")), Duration::from_secs(60))?.ok()?;
     let stale = || run(Command::new(&chaos).args(["lab", "down", "--stale"]), SOON)?.ok();
     stale()?;
     let namespace = |t: &String| t.starts_with("namespace: hf-x");
-    ensure!(Traces::look()?.since(&before).iter().any(namespace), "it went with its owner alive");
+    ensure!(
+        Traces::look()?.since(&before).iter().any(namespace),
+        "removed while its owner is alive"
+    );
     owner.signal("KILL")?;
     owner.wait(SOON)?;
     stale()?;

@@ -53,7 +53,7 @@ struct Network {
 
 impl Network {
     fn run(&self, netns: &str, words: &str) -> Result<()> {
-        let (program, arguments) = words.split_once(' ').context("a command has arguments")?;
+        let (program, arguments) = words.split_once(' ').context("the command has no arguments")?;
         run(self.lab.command_in(netns, program).args(arguments.split(' ')), SOON)?.ok().map(drop)
     }
 
@@ -149,7 +149,7 @@ impl Network {
             });
             let watched = eventually(verb, 2 * SOON, || {
                 let outage = self.no_outage();
-                ensure!(outage.is_err() || change.is_finished(), "it is under way");
+                ensure!(outage.is_err() || change.is_finished(), "the change is in progress");
                 Ok(outage)
             });
             change.join().expect("no panic")?;
@@ -170,7 +170,7 @@ fn network_faults_are_reported_with_cause_and_remedy() -> Result<()> {
         let (front, back) = (at(&vip, port)?, at(&server, port)?);
         Echo::start(&backend, back)?;
         listen_with(&lab, name, &vip, &port.to_string(), &back.to_string(), &["--mode", mode])?;
-        eventually("it is served", SOON, || Exchange::tcp(&client, front)?.finish())?;
+        eventually("the listener is served", SOON, || Exchange::tcp(&client, front)?.finish())?;
         let connect = move || drop(TcpStream::connect_timeout(&front, Duration::from_millis(300)));
         clients.push(repeat(&client, 100, connect));
     }
@@ -185,7 +185,7 @@ fn network_faults_are_reported_with_cause_and_remedy() -> Result<()> {
 
     let (directors, router) = (lab.directors()?, lab.text("/routers/0/netns")?);
     let folder = Path::new(&directors[0].admin_socket).ancestors().nth(2);
-    let folder = folder.context("the lab has a folder")?.join("r1");
+    let folder = folder.context("cannot find the lab's folder")?.join("r1");
     let bird = (folder.clone(), fs::read_to_string(folder.join("bird.conf"))?);
     let net = Network { lab, directors, router, backend, bird };
 
@@ -259,7 +259,10 @@ fn lost_answers_and_small_mtus_without_bfd(net: &Network) -> Result<()> {
 fn rejected_routes(net: &Network, vip: &str) -> Result<()> {
     net.configure_router(&[("import filter from_directors;", "import none;")])?;
     eventually("the router has no route", SOON, || {
-        ensure!(net.run(&net.router, &format!("ip route get {vip}")).is_err(), "it has one");
+        ensure!(
+            net.run(&net.router, &format!("ip route get {vip}")).is_err(),
+            "the route still exists"
+        );
         Ok(())
     })?;
     // Connections that began just before the routes went may be reported as unanswered, so other kinds are allowed.

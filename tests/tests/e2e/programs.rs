@@ -21,7 +21,7 @@ fn asks(lab: &Lab, netns: &str, vip: &str, port: &str) -> Result<()> {
         let mut curl = lab.command_in(netns, "curl");
         curl.args(["-sS", "--fail", "--max-time", "2", "-w", "|%{local_ip} %{local_port}"]);
         let said = run(curl.arg(format!("http://{vip}:{port}/")), SOON)?.ok()?;
-        let (seen, own) = said.split_once('|').context("curl says who it was")?;
+        let (seen, own) = said.split_once('|').context("curl printed no local address")?;
         ensure!(seen == own, "HAProxy sees {seen} instead of {own}");
         Ok(())
     })
@@ -87,7 +87,7 @@ fn haproxy_dns_and_quic_work_behind_vip() -> Result<()> {
     let killed = takeover.kill()?;
     killed.moved(connection.client)?;
     let before = connection.rounds();
-    eventually("QUIC goes on", SOON, || {
+    eventually("QUIC continues", SOON, || {
         ensure!(connection.rounds() >= before + 50, "{} rounds", connection.rounds() - before);
         Ok(())
     })?;

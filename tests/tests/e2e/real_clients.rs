@@ -141,9 +141,9 @@ fn ssh_curl_and_iperf3_outlive_their_director() -> Result<()> {
         .directors()?
         .into_iter()
         .find(|d| d.id != victim.id)
-        .context("a lab of three has a survivor")?;
+        .context("the lab has no other director")?;
     // The victim's kernel may have forwarded that line after the daemon died. Later lines go through a survivor.
-    eventually("the CLI names the new carrier", SOON, || {
+    eventually("the CLI shows the new owner", SOON, || {
         shell.type_line("true")?;
         let shown = lab.ask(&survivor, &["session", "list", "--client", &port])?;
         match shown["sessions"][0]["director"].as_str() {

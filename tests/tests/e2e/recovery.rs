@@ -50,7 +50,7 @@ fn kill(pid: u32) -> Result<()> {
 }
 
 fn folder(director: &Director) -> Result<&Path> {
-    Path::new(&director.admin_socket).parent().context("a socket is in a folder")
+    Path::new(&director.admin_socket).parent().context("the socket path has no parent")
 }
 
 fn daemon(lab: &Lab, director: &Director) -> Result<Command> {
@@ -68,14 +68,14 @@ fn fresh(lab: &Lab, director: &Director, token: Option<&str>) -> Result<Backgrou
         command.env("HOLDFAST_JOIN_TOKEN", token);
     }
     let daemon = Background::start(&mut command)?;
-    eventually("it answers", SOON, || lab.ask(director, &["status"]))?;
+    eventually("the daemon responds", SOON, || lab.ask(director, &["status"]))?;
     Ok(daemon)
 }
 
 fn joins(lab: &Lab, at: &Director, newcomer: &Director) -> Result<Background> {
     let added = lab.ask(at, &["node", "add", &newcomer.id])?;
-    let daemon = fresh(lab, newcomer, Some(added["token"].as_str().context("a token")?))?;
-    eventually("it serves", SETTLED, || {
+    let daemon = fresh(lab, newcomer, Some(added["token"].as_str().context("no token")?))?;
+    eventually("the director serves", SETTLED, || {
         let status = lab.ask(at, &["status"])?;
         let nodes = status["cluster"]["nodes"].as_array().context("nodes")?;
         let serves = |n: &Value| n["name"] == *newcomer.id && n["state"] == "active";
@@ -95,7 +95,7 @@ fn turned_away(lab: &Lab, director: &Director) -> Result<()> {
     let said = said(&ended);
     ensure!(ended.code != 0, "{} came back: {said}", director.id);
     for word in ["was removed from the cluster", "empty its data directory"] {
-        ensure!(said.contains(word), "it does not say `{word}`: {said}");
+        ensure!(said.contains(word), "the output does not contain `{word}`: {said}");
     }
     Ok(())
 }
@@ -119,9 +119,9 @@ fn cluster_recovers_from_majority_and_total_loss() -> Result<()> {
     for _ in 1..CONNECTIONS {
         open.push(connect(&client, to)?);
     }
-    eventually("all are replicated", SOON, || {
+    eventually("all sessions are replicated", SOON, || {
         let shown = lab.ask(third, &["session", "list", "--vip", &vip])?;
-        let all = shown["sessions"].as_array().context("a list")?;
+        let all = shown["sessions"].as_array().context("expected a list")?;
         let replicated = all.iter().filter(|s| s["replicated"] == true).count();
         ensure!(replicated >= CONNECTIONS, "{replicated}");
         Ok(())
@@ -134,7 +134,7 @@ fn cluster_recovers_from_majority_and_total_loss() -> Result<()> {
     let command = eventually("the majority is lost", SOON, || {
         let plan = lab.ask(third, &["cluster", "recover"])?;
         ensure!(plan["silent"].as_array().is_some_and(|s| s.len() == 2), "{plan}");
-        Ok(plan["command"].as_str().context("a command")?.to_owned())
+        Ok(plan["command"].as_str().context("no command")?.to_owned())
     })?;
     ensure!(command == "holdfast cluster recover --lost d1 --lost d2", "{command}");
     let words: Vec<&str> = command.split(' ').skip(1).collect();

@@ -22,7 +22,7 @@ fn one_step(step: &str, report: &Path, extra: &[&str]) -> Result<Finished> {
         Command::new(&chaos)
             // A busy machine opens fewer connections in three seconds than the demo requires by default.
             .args(["demo", "--steps", step, "--young", "420", "--bin-dir"])
-            .arg(chaos.parent().context("a binary has a folder")?)
+            .arg(chaos.parent().context("the binary's path has no parent")?)
             .arg("--report")
             .arg(report)
             .args(extra),

@@ -19,7 +19,7 @@ fn address(lab: &Lab, pointer: &str) -> Result<IpAddr> {
 
 /// Runs a command in a namespace.
 fn inside(lab: &Lab, netns: &str, command: &str) -> Result<String> {
-    let (program, words) = command.split_once(' ').context("a command has arguments")?;
+    let (program, words) = command.split_once(' ').context("the command has no arguments")?;
     run(lab.command_in(netns, program).args(words.split(' ')), SOON)?.ok()
 }
 

@@ -36,7 +36,8 @@ fn clients_and_backends_are_behind_different_interfaces() -> Result<()> {
     ip(&format!("-n {backend} route add 198.51.100.0/26 via 10.80.0.1"))?;
 
     director.end_daemon(SOON)?;
-    let folder = Path::new(&director.admin_socket).parent().context("a socket is in a folder")?;
+    let folder =
+        Path::new(&director.admin_socket).parent().context("the socket path has no parent")?;
     let file = folder.join("node.toml");
     let text = fs::read_to_string(&file)?;
     fs::write(
@@ -53,7 +54,7 @@ fn clients_and_backends_are_behind_different_interfaces() -> Result<()> {
     ensure!(said.contains("and inside lookup"), "{said}");
     let start = || -> Result<Background> {
         let started = Background::start(&mut daemon(&[]))?;
-        eventually("it serves", SOON, || {
+        eventually("the director serves", SOON, || {
             let status = lab.ask(&director, &["status"])?;
             ensure!(status["cluster"]["nodes"][0]["announcement"] == "announced", "{status:#}");
             Ok(())
@@ -68,7 +69,7 @@ fn clients_and_backends_are_behind_different_interfaces() -> Result<()> {
         listen_with(&lab, &format!("inside-{protocol}"), &vip, "7007", "10.80.0.2:7007", &options)?;
     }
     let to = format!("{vip}:7007").parse()?;
-    let stream = eventually("it connects", SOON, || Exchange::tcp(&client, to))?;
+    let stream = eventually("the client connects", SOON, || Exchange::tcp(&client, to))?;
     let datagrams = eventually("datagrams", SOON, || Exchange::datagrams(&client, to, 1_400))?;
     let go_on = |what: &str| {
         for exchange in [&stream, &datagrams] {
@@ -80,7 +81,7 @@ fn clients_and_backends_are_behind_different_interfaces() -> Result<()> {
         }
         Ok::<_, anyhow::Error>(())
     };
-    go_on("both go on")?;
+    go_on("both exchanges continue")?;
     // Replies use the direct link to the second interface.
     let counted =
         run(Command::new("ip").args(["-n", &backend, "-s", "-j", "link", "show", "inside"]), SOON)?;
@@ -88,9 +89,9 @@ fn clients_and_backends_are_behind_different_interfaces() -> Result<()> {
     ensure!(counted[0]["stats64"]["tx"]["packets"].as_u64() > Some(100), "{counted:#}");
 
     first.signal("TERM")?;
-    ensure!(first.wait(SOON)? == 0, "the daemon did not end in order");
+    ensure!(first.wait(SOON)? == 0, "the daemon did not exit cleanly");
     let second = start()?;
-    go_on("both go on with the next daemon")?;
+    go_on("both exchanges continue with the next daemon")?;
     stream.finish()?;
     datagrams.finish()?;
     drop(second);

@@ -19,7 +19,7 @@ fn upgrade_and_downgrade_lose_no_connection() -> Result<()> {
         Command::new(&chaos)
             .args(["demo", "--steps", "upgrade,downgrade", "--young", "280", "--seed", "31"])
             .args(["--older-bin-dir", &older, "--bin-dir"])
-            .arg(chaos.parent().context("a binary has a folder")?)
+            .arg(chaos.parent().context("the binary's path has no parent")?)
             .arg("--report")
             .arg(&path),
         DEADLINE,

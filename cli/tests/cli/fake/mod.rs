@@ -106,7 +106,7 @@ impl Fake {
         self.seen().iter().map(Seen::line).collect()
     }
 
-    /// Runs `holdfast` against it.
+    /// Runs `holdfast` against this fake director.
     pub fn run(&self, args: &[&str]) -> Ran {
         run(&self.socket(), args)
     }
@@ -115,7 +115,7 @@ impl Fake {
         run(&self.socket(), &[&["--output", "json"], args].concat())
     }
 
-    /// `holdfast` with pipes, not started yet.
+    /// Builds a `holdfast` command with piped output, without starting it.
     pub fn command(&self, args: &[&str]) -> std::process::Command {
         command(&self.socket(), args)
     }
@@ -124,7 +124,11 @@ impl Fake {
     pub fn wait_for(&self, line: &str) {
         let deadline = Instant::now() + Duration::from_secs(20);
         while !self.lines().iter().any(|l| l == line) {
-            assert!(Instant::now() < deadline, "{line} was not asked; seen {:?}", self.lines());
+            assert!(
+                Instant::now() < deadline,
+                "{line} was not requested; received {:?}",
+                self.lines()
+            );
             std::thread::sleep(Duration::from_millis(5));
         }
     }

@@ -188,15 +188,15 @@ fn listener(table: &Table<'_, '_>) -> Option<ListenerSpec> {
     let options = options(table);
     let protocol = protocol?;
     if mode != Some(ForwardingMode::DsrTunnel) && table.has("tunnel") {
-        table.wrong("tunnel", "means nothing without mode = \"dsr-tunnel\"", "omit it");
+        table.wrong("tunnel", "has no effect without mode = \"dsr-tunnel\"", "omit it");
     }
     for key in ["client-address", "mss", "reset-dead-after"] {
         if protocol == Protocol::Udp && table.has(key) {
-            table.wrong(key, "means nothing with protocol = \"udp\"", "omit it");
+            table.wrong(key, "has no effect with protocol = \"udp\"", "omit it");
         }
     }
     if protocol == Protocol::Tcp && table.has("new-udp") {
-        table.wrong("new-udp", "means nothing with protocol = \"tcp\"", "omit it");
+        table.wrong("new-udp", "has no effect with protocol = \"tcp\"", "omit it");
     }
     if protocol == Protocol::Udp && unknown_session == Some(UnknownSession::Reset) {
         let hint = "UDP has no resets; omit it";
@@ -257,7 +257,7 @@ fn health(table: &Table<'_, '_>) -> Option<HealthSpec> {
     };
     for key in meaningless.iter().filter(|key| table.has(key)) {
         let hint = if *key == "port" { "omit it" } else { "did you mean type = \"http\"?" };
-        table.wrong(key, &format!("means nothing with type = \"{kind}\""), hint);
+        table.wrong(key, &format!("has no effect with type = \"{kind}\""), hint);
     }
     let interval_ms = interval_ms?;
     Some(HealthSpec {

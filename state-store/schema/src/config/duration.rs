@@ -12,7 +12,7 @@ pub enum DurationError {
     )]
     Syntax,
     /// Longer than 49 days (milliseconds are kept in 32 bits).
-    #[error("that is longer than 49 days")]
+    #[error("the duration is longer than 49 days")]
     TooLong,
 }
 

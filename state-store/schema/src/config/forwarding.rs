@@ -41,7 +41,7 @@ impl Rules<'_> {
         {
             let message =
                 format!("listener \"{name}\" has `client-address`, but not mode \"full-nat\"");
-            let hint = "in the other modes backends see the client's address anyway: omit the key";
+            let hint = "omit the key: in the other modes backends already see the client's address";
             self.add(Place::Listener(at, "client-address"), message, hint);
         }
     }
@@ -91,7 +91,7 @@ impl Rules<'_> {
                     self.add(
                         place,
                         message,
-                        "packets to a backend come from a LIP of its family: add a prefix",
+                        "packets to a backend come from a LIP of the same address family: add such a prefix",
                     );
                 }
             }

@@ -88,18 +88,18 @@ pub struct Refused {
 
 const NOT_YET_DEFAULT_GROUP: &str = "only `default` groups are supported";
 const NOT_YET_MAGLEV: &str = "only `maglev` is supported";
-const CLIENT_ADDRESS: &str = "write `client-address` at the listener";
+const CLIENT_ADDRESS: &str = "set `client-address` on the listener";
 
 /// A node file: the settings of one machine.
 pub static NODE: Section = Section {
     title: "",
-    intro: "What one machine is. Read by `holdfastd --config FILE` when it starts.",
+    intro: "The settings of one machine. `holdfastd --config FILE` reads them at startup.",
     keys: &[
         Key {
             name: "kind",
             kind: Kind::OneOf(&["node"], &[]),
             presence: Presence::Required,
-            meaning: "Says which kind of file this is. Write it first.",
+            meaning: "The kind of file. Write this key first.",
         },
         Key {
             name: "id",
@@ -111,7 +111,7 @@ pub static NODE: Section = Section {
             name: "peer-address",
             kind: Kind::Socket,
             presence: Presence::Required,
-            meaning: "Where the other directors reach this one (QUIC over UDP), and what it listens on.",
+            meaning: "The address on which this director listens for the other directors (QUIC over UDP).",
         },
         Key {
             name: "interface",
@@ -122,86 +122,102 @@ pub static NODE: Section = Section {
         Key {
             name: "second-interface",
             kind: Kind::Interface,
-            presence: Presence::Absent("there is only one"),
-            meaning: "A second interface that carries VIP and LIP traffic, for instance the one towards the backends. Packets leave by the interface that their route names.",
+            presence: Presence::Absent("only `interface` is used"),
+            meaning: "A second interface that carries VIP and LIP traffic, for example towards the backends. Packets \
+                      leave through the interface of their route.",
         },
         Key {
             name: "data-dir",
             kind: Kind::Path,
             presence: Presence::Default("\"/var/lib/holdfast\""),
-            meaning: "The data directory: identity, Raft log, checkpoints. Never copy it to another machine.",
+            meaning: "The directory for the director's identity, Raft log and checkpoints. Never copy it to another \
+                      machine.",
         },
         Key {
             name: "workers",
             kind: Kind::Integer(limits::WORKERS),
             presence: Presence::Default("1"),
-            meaning: "How many receive queues of `interface` (and of `second-interface`, which has as many) have a worker: one thread and one AF_XDP socket each.",
+            meaning: "The number of receive queues of `interface` that have a worker, each with one thread and one \
+                      AF_XDP socket. The same number applies to `second-interface`.",
         },
         Key {
             name: "xdp-mode",
             kind: Kind::OneOf(&["auto", "native", "skb"], &[]),
             presence: Presence::Default("\"auto\""),
-            meaning: "How the XDP program is attached. `auto`: native, or SKB mode where the driver cannot; `native`: native or do not start; `skb`: SKB mode.",
+            meaning: "How the XDP program is attached. `auto`: in native mode if the driver supports it, otherwise in \
+                      SKB mode. `native`: in native mode; the daemon does not start if that fails. `skb`: in SKB \
+                      mode.",
         },
         Key {
             name: "fast-lane",
             kind: Kind::Bool,
             presence: Presence::Default("true"),
-            meaning: "Whether the XDP program forwards packets of established sessions by itself. `false`: every packet goes by a worker.",
+            meaning: "Whether the XDP program forwards packets of established sessions by itself. With `false`, \
+                      workers forward every packet.",
         },
         Key {
             name: "admin-socket",
             kind: Kind::Path,
             presence: Presence::Default("\"/run/holdfast/admin.sock\""),
-            meaning: "The unix socket of the admin API that the command `holdfast` talks to. Anyone who can open it can change everything.",
+            meaning: "The unix socket of the admin API, to which `holdfast` connects. Any user who can open it has \
+                      full control of the cluster.",
         },
         Key {
             name: "metrics-address",
             kind: Kind::Socket,
             presence: Presence::Absent("no metrics are served"),
-            meaning: "Where `/metrics` is served over HTTP (Prometheus).",
+            meaning: "The address on which Prometheus metrics are served over HTTP, at `/metrics`.",
         },
         Key {
             name: "backends-address",
             kind: Kind::Socket,
-            presence: Presence::Absent("backends cannot ask"),
-            meaning: "Where `holdfast-backend` learns what the cluster is: HTTPS, for certificates of `holdfast cluster backend-certificate` only.",
+            presence: Presence::Absent("backends cannot fetch this information"),
+            meaning: "The address from which `holdfast-backend` fetches the cluster's addresses and listeners over \
+                      HTTPS. Clients need a certificate from `holdfast cluster backend-certificate`.",
         },
         Key {
             name: "max-sessions",
             kind: Kind::Integer(limits::MAX_SESSIONS),
             presence: Presence::Default("1000000"),
-            meaning: "Most sessions this director can hold, its own and replicated ones. The session table and the fast lane are allocated for this number at start, and memory grows further with every replicated session: see [memory](performance.md#memory).",
+            meaning: "The maximum number of sessions on this director, including those replicated from other \
+                      directors. The session table and the fast lane are allocated for this number at startup, and \
+                      each replicated session uses additional memory; see [memory](performance.md#memory).",
         },
         Key {
             name: "max-young-sessions",
             kind: Kind::Integer(limits::MAX_YOUNG_SESSIONS),
             presence: Presence::Absent("a quarter of `max-sessions`"),
-            meaning: "Most young sessions of other directors that this one keeps in memory as their home (about 500 bytes each, taken as they come). Beyond that it turns the newest away and says for a while that it cannot be sure.",
+            meaning: "The maximum number of young (not yet replicated) sessions that this director holds as a witness \
+                      for other directors. Each uses about 500 bytes, allocated on demand. At the limit the director \
+                      rejects new sessions, and for a while its \"no such session\" answers are not authoritative.",
         },
         Key {
             name: "asks-per-second",
             kind: Kind::Integer(limits::ASKS_PER_SECOND),
             presence: Presence::Default("20000"),
-            meaning: "How many questions about packets of unknown sessions this director puts to others a second. Above that such packets are dropped and counted; known sessions do not notice.",
+            meaning: "The maximum number of queries per second that this director sends for packets of unknown \
+                      sessions. Above the limit, such packets are dropped and counted. Known sessions are not \
+                      affected.",
         },
         Key {
             name: "asks-per-second-and-prefix",
             kind: Kind::Integer(limits::ASKS_PER_SECOND),
             presence: Presence::Default("5000"),
-            meaning: "Of them, how many about clients of one /24.",
+            meaning: "The maximum number of these queries per second for the clients in one /24.",
         },
         Key {
             name: "guard-timeout",
             kind: Kind::Millis(limits::GUARD_TIMEOUT_MS),
             presence: Presence::Default("\"50ms\""),
-            meaning: "How long the control loop or a worker may be silent before the guard withdraws the routes.",
+            meaning: "How long the control loop or a worker may be unresponsive before the guard withdraws the routes.",
         },
         Key {
             name: "udp-ask",
             kind: Kind::Millis(limits::UDP_ASK_MS),
             presence: Presence::Default("\"10s\""),
-            meaning: "For how long after a membership or announcement change unknown UDP flows ask the other directors before they are scheduled. A listener whose queries find no sessions stops early.",
+            meaning: "For this long after a membership or announcement change, the director queries the other \
+                      directors before it selects a backend for an unknown UDP flow. It stops early for a listener \
+                      whose queries find no sessions.",
         },
         Key {
             name: "announce",
@@ -216,7 +232,8 @@ pub static NODE: Section = Section {
 /// `[announce]` of a node file.
 pub static ANNOUNCE: Section = Section {
     title: "[announce]",
-    intro: "How VIP and LIP routes reach the router: the guard holds them in a routing table of their own on a TUN device, and BIRD announces that table.",
+    intro: "How VIP and LIP routes reach the router. The guard holds the routes on a TUN device, in a dedicated \
+            routing table, and BIRD announces that table.",
     keys: &[
         Key {
             name: "bird-socket",
@@ -228,19 +245,21 @@ pub static ANNOUNCE: Section = Section {
             name: "device",
             kind: Kind::Interface,
             presence: Presence::Default("\"hf0\""),
-            meaning: "Name of the TUN device. It vanishes, and the routes with it, when its holder dies.",
+            meaning: "The name of the TUN device. When the process that holds it dies, the kernel removes the device \
+                      and its routes.",
         },
         Key {
             name: "table",
             kind: Kind::Integer(limits::ROUTING_TABLE),
             presence: Presence::Default("4242"),
-            meaning: "The routing table that BIRD learns from.",
+            meaning: "The routing table from which BIRD imports the routes.",
         },
         Key {
             name: "blackhole-table",
             kind: Kind::Integer(limits::ROUTING_TABLE),
             presence: Presence::Default("4243"),
-            meaning: "The routing table with the blackholes that keep the kernel from answering for VIPs and LIPs.",
+            meaning: "The routing table for the blackhole routes that prevent the kernel from responding to packets \
+                      for VIPs and LIPs.",
         },
     ],
     refused: &[],
@@ -249,31 +268,35 @@ pub static ANNOUNCE: Section = Section {
 /// A cluster file: what the cluster serves.
 pub static CLUSTER: Section = Section {
     title: "",
-    intro: "What the cluster serves. Given to `holdfast apply -f FILE`, which shows the difference and makes it so on all directors.",
+    intro: "The cluster's services. `holdfast apply -f FILE` shows the changes and applies them to all directors.",
     keys: &[
         Key {
             name: "kind",
             kind: Kind::OneOf(&["cluster"], &[]),
             presence: Presence::Required,
-            meaning: "Says which kind of file this is. Write it first.",
+            meaning: "The kind of file. Write this key first.",
         },
         Key {
             name: "revision",
             kind: Kind::Integer(limits::REVISION),
             presence: Presence::Absent("the file applies to any revision"),
-            meaning: "The configuration revision that the file was made from; `holdfast config show` writes it. `holdfast apply` refuses the file when the configuration has changed since, unless `--overwrite` is given.",
+            meaning: "The configuration revision that the file was made from; `holdfast config show` writes it. \
+                      `holdfast apply` refuses the file when the configuration has changed since, unless `--overwrite` \
+                      is given.",
         },
         Key {
             name: "lip-pool",
             kind: Kind::Prefixes,
             presence: Presence::Default("[]"),
-            meaning: "Prefixes that LIPs are taken from. They must be routed to the directors by nobody else and lie in no subnet a director is connected to. 65,536 addresses at the most: an IPv6 prefix of 112 bits or longer. Needed as soon as there is a listener.",
+            meaning: "The prefixes from which LIPs are allocated. Only Holdfast may announce routes for them, and they \
+                      must not lie in a subnet that a director is connected to. The pool has at most 65,536 addresses, \
+                      so an IPv6 prefix must be /112 or longer. Required if there is a listener.",
         },
         Key {
             name: "lips-per-director",
             kind: Kind::Integer(limits::LIPS_PER_DIRECTOR),
             presence: Presence::Default("2"),
-            meaning: "How many LIPs each director gets. One LIP carries about 64,000 sessions to each backend.",
+            meaning: "The number of LIPs for each director. One LIP supports about 64,000 sessions to each backend.",
         },
         Key {
             name: "listener",
@@ -294,19 +317,20 @@ pub static CLUSTER: Section = Section {
 /// `[[listener]]` of a cluster file.
 pub static LISTENER: Section = Section {
     title: "[[listener]]",
-    intro: "VIP, port and protocol that clients connect to, and how that traffic is treated.",
+    intro: "The VIP, port and protocol that clients connect to, and how their traffic is handled.",
     keys: &[
         Key {
             name: "name",
             kind: Kind::Name,
             presence: Presence::Required,
-            meaning: "Unique among the listeners.",
+            meaning: "The listener's name, unique among the listeners.",
         },
         Key {
             name: "vip",
             kind: Kind::Address,
             presence: Presence::Required,
-            meaning: "The virtual IP that clients connect to. It lies in no subnet a director is connected to and not in the LIP pool.",
+            meaning: "The virtual IP that clients connect to. It must not lie in the LIP pool, or in a subnet that a \
+                      director is connected to.",
         },
         Key {
             name: "port",
@@ -324,13 +348,17 @@ pub static LISTENER: Section = Section {
             name: "group",
             kind: Kind::Name,
             presence: Presence::Required,
-            meaning: "The server group whose backends get the sessions.",
+            meaning: "The server group whose backends receive the sessions.",
         },
         Key {
             name: "mode",
             kind: Kind::OneOf(&["full-nat", "dnat", "dsr-l2", "dsr-tunnel"], &[]),
             presence: Presence::Default("\"full-nat\""),
-            meaning: "How packets reach the backends. `full-nat`: source becomes a LIP, destination the backend. `dnat`: only the destination changes, and replies have to come back by a director. `dsr-l2`: only the destination MAC address changes; `dsr-tunnel`: the whole packet goes through a tunnel; with both, backends answer clients directly. See docs/forwarding.md.",
+            meaning: "How packets reach the backends. `full-nat`: the source is rewritten to a LIP and the destination \
+                      to the backend. `dnat`: only the destination is rewritten, and replies must return through a \
+                      director. `dsr-l2`: only the destination MAC address is rewritten. `dsr-tunnel`: the whole \
+                      packet is sent through a tunnel. In both `dsr` modes, backends reply directly to clients. See \
+                      docs/forwarding.md.",
         },
         Key {
             name: "scheduler",
@@ -345,55 +373,72 @@ pub static LISTENER: Section = Section {
                 ],
             ),
             presence: Presence::Default("\"maglev\""),
-            meaning: "How a new session finds its backend. `maglev`: consistent hashing with weights.",
+            meaning: "How the backend for a new session is selected. `maglev`: weighted consistent hashing.",
         },
         Key {
             name: "replicate-after",
             kind: Kind::MillisOrNever(limits::REPLICATE_AFTER_MS),
             presence: Presence::Default("\"3s\""),
-            meaning: "Age from which an established session is replicated and so survives its director. 0: at once. `\"never\"`: not at all (DNS-like UDP); such sessions end with their director, drained or dead.",
+            meaning: "The age at which an established session is replicated, so that it survives its director. 0 \
+                      replicates immediately. `\"never\"` disables replication, which suits DNS-like UDP; such \
+                      sessions end when their director is drained or fails.",
         },
         Key {
             name: "idle-timeout",
             kind: Kind::Millis(limits::IDLE_TIMEOUT_MS),
             presence: Presence::Absent("`\"15m\"` for TCP, `\"2m\"` for UDP"),
-            meaning: "How long an established session may go without a packet. Then a datagram's flow is forgotten, and the ends of a TCP connection are asked: if both answer, it stays; if one is gone, the other gets a reset. That happens up to a quarter of this time and eight seconds later. If its director ends meanwhile, the time begins anew; while there is no quorum, nothing is forgotten.",
+            meaning: "How long an established session may be idle. After this time a UDP flow expires, and both ends \
+                      of a TCP connection are probed. If both respond, the session is kept; if one is gone, the other \
+                      receives a reset. This can be delayed by up to a quarter of the timeout plus eight seconds. The \
+                      timeout restarts if the session's director stops, and no session expires while there is no \
+                      quorum.",
         },
         Key {
             name: "unknown-session",
             kind: Kind::OneOf(&["reset", "drop"], &[]),
-            presence: Presence::Absent("`\"reset\"` for TCP; UDP has nothing but `\"drop\"`"),
-            meaning: "What the client gets for a TCP packet whose session no director knows: a RST, or nothing. The RST comes only when all directors have denied the session twice, at least 150 ms apart, because the news of a new session may still be on its way.",
+            presence: Presence::Absent("`\"reset\"` for TCP; UDP supports only `\"drop\"`"),
+            meaning: "The action for a TCP packet whose session exists on no director: send a RST, or drop the packet \
+                      silently. The RST is sent only after all directors have denied the session twice, at least 150 \
+                      ms apart, because the record of a new session may still be in transit.",
         },
         Key {
             name: "new-udp",
             kind: Kind::OneOf(&["schedule", "ask"], &[]),
             presence: Presence::Default("\"schedule\""),
-            meaning: "What the first datagram of an unknown UDP flow gets: a backend at once, or a question to the other directors first. Without an answer within 20 ms it gets a backend, too. UDP only.",
+            meaning: "The action for the first datagram of an unknown UDP flow. `schedule`: select a backend \
+                      immediately. `ask`: query the other directors first, and select a backend if no answer arrives \
+                      within 20 ms. UDP only.",
         },
         Key {
             name: "tunnel",
             kind: Kind::OneOf(&["ipip", "gre", "gue"], &[]),
-            presence: Presence::Absent("`\"ipip\"`; other modes than `dsr-tunnel` have none"),
-            meaning: "The tunnel to the backends. `gue`: the packet directly behind UDP, port 6080, whose source port spreads the sessions over paths.",
+            presence: Presence::Absent("`\"ipip\"`; only mode `dsr-tunnel` uses a tunnel"),
+            meaning: "The tunnel to the backends. With `gue`, the packet directly follows a UDP header with \
+                      destination port 6080, and the UDP source port spreads sessions over network paths.",
         },
         Key {
             name: "client-address",
             kind: Kind::OneOf(&["none", "toa", "proxy-v2"], &[]),
             presence: Presence::Default("\"none\""),
-            meaning: "How backends learn the client's address when they would see a LIP. `toa`: by TCP option 254, which `holdfast-backend` reads. `proxy-v2`: by a PROXY protocol header in front of the client's data, which the server has to expect. TCP only.",
+            meaning: "How the client's address is passed to backends, which otherwise see only a LIP. `toa`: in TCP \
+                      option 254, which `holdfast-backend` reads. `proxy-v2`: in a PROXY protocol header before the \
+                      client's data; the server must expect this header. TCP only.",
         },
         Key {
             name: "mss",
             kind: Kind::Integer(limits::MSS),
-            presence: Presence::Absent("what the two ends announce stays"),
-            meaning: "Largest TCP segment that client and backend may announce to each other, in bytes. TCP only. With `dsr-l2` and `dsr-tunnel`, `holdfast-backend` applies it to the backend's SYN-ACK, which directors do not see.",
+            presence: Presence::Absent("the announced values are not changed"),
+            meaning: "Largest TCP segment that client and backend may announce to each other, in bytes. TCP only. With \
+                      `dsr-l2` and `dsr-tunnel`, `holdfast-backend` applies it to the backend's SYN-ACK, which \
+                      directors do not see.",
         },
         Key {
             name: "reset-dead-after",
             kind: Kind::MillisOrNever(limits::RESET_DEAD_MS),
             presence: Presence::Default("\"never\""),
-            meaning: "How long after health checks have found its backend dead a client of an established TCP connection is reset, so that it connects again. `\"never\"`: it is left alone, because a server that fails its check may still serve who is connected. TCP only.",
+            meaning: "The delay before clients of established TCP connections are reset, so that they reconnect, after \
+                      health checks have marked their backend unhealthy. With `\"never\"` they are not reset, because \
+                      a server that fails its check may still serve existing connections. TCP only.",
         },
         Key {
             name: "fast-lane",
@@ -418,7 +463,7 @@ pub static GROUP: Section = Section {
             name: "name",
             kind: Kind::Name,
             presence: Presence::Required,
-            meaning: "Unique among the groups.",
+            meaning: "The group's name, unique among the groups.",
         },
         Key {
             name: "kind",
@@ -441,7 +486,7 @@ pub static GROUP: Section = Section {
         Key {
             name: "backend",
             kind: Kind::Tables(&BACKEND),
-            presence: Presence::Absent("no backends: its listeners have nobody to send to"),
+            presence: Presence::Absent("no backends: its listeners drop new sessions"),
             meaning: "The backends.",
         },
     ],
@@ -451,7 +496,8 @@ pub static GROUP: Section = Section {
 /// `health` of a group.
 pub static HEALTH: Section = Section {
     title: "health = { ... }",
-    intro: "How the backends of a group are checked; also written as a table `[group.health]`. Every director checks every backend.",
+    intro: "How the backends of a group are checked; also written as a table `[group.health]`. Every director checks \
+            every backend.",
     keys: &[
         Key {
             name: "type",
@@ -470,7 +516,8 @@ pub static HEALTH: Section = Section {
                 ],
             ),
             presence: Presence::Required,
-            meaning: "`tcp`: a connection can be opened. `http`: `GET path` gets the expected status. `none`: always healthy.",
+            meaning: "The kind of check. `tcp`: passes if a connection can be opened. `http`: passes if `GET path` \
+                      returns the expected status. `none`: the backend is always healthy.",
         },
         Key {
             name: "interval",
@@ -482,7 +529,7 @@ pub static HEALTH: Section = Section {
             name: "timeout",
             kind: Kind::Millis(limits::HEALTH_TIMEOUT_MS),
             presence: Presence::Absent("`\"1s\"`, or `interval` if that is shorter"),
-            meaning: "Time after which a check has failed; not longer than `interval`.",
+            meaning: "The time after which a check counts as failed. It must not exceed `interval`.",
         },
         Key {
             name: "rise",
@@ -506,7 +553,7 @@ pub static HEALTH: Section = Section {
             name: "path",
             kind: Kind::Text,
             presence: Presence::Absent("`\"/\"`"),
-            meaning: "What to ask for (`http`).",
+            meaning: "The request path (`http`).",
         },
         Key {
             name: "host",
@@ -527,31 +574,33 @@ pub static HEALTH: Section = Section {
 /// `[[group.backend]]` of a cluster file.
 pub static BACKEND: Section = Section {
     title: "[[group.backend]]",
-    intro: "One real server of the group above it.",
+    intro: "One server of the preceding `[[group]]`.",
     keys: &[
         Key {
             name: "name",
             kind: Kind::Name,
             presence: Presence::Required,
-            meaning: "Unique within the group. A backend that changes its address is a new one.",
+            meaning: "The backend's name, unique within the group. A backend whose address changes is treated as a new \
+                      backend.",
         },
         Key {
             name: "address",
             kind: Kind::Socket,
             presence: Presence::Required,
-            meaning: "Where it listens.",
+            meaning: "The backend's address and port.",
         },
         Key {
             name: "weight",
             kind: Kind::Integer(limits::WEIGHT),
             presence: Presence::Default("100"),
-            meaning: "Its share of new sessions, relative to the other backends of the group. 0: none.",
+            meaning: "The backend's share of new sessions, relative to the other backends of the group. With 0 it \
+                      receives none.",
         },
         Key {
             name: "drain",
             kind: Kind::Bool,
             presence: Presence::Default("false"),
-            meaning: "No new sessions; existing ones go on.",
+            meaning: "If `true`, the backend receives no new sessions. Existing sessions continue.",
         },
     ],
     refused: &[Refused { name: "proxy-protocol", instead: CLIENT_ADDRESS }],

@@ -19,7 +19,11 @@ fn node(top: &Table<'_, '_>) -> Option<NodeSpec> {
     let interface = top.interface("interface");
     let second_interface = top.interface("second-interface");
     if second_interface.is_some() && second_interface == interface {
-        top.wrong("second-interface", "is the same as `interface`", "leave it out if there is one");
+        top.wrong(
+            "second-interface",
+            "is the same as `interface`",
+            "omit it if there is only one interface",
+        );
     }
     let data_dir = top.path("data-dir");
     let workers = top.integer("workers");
@@ -66,17 +70,13 @@ fn announce(table: &Table<'_, '_>, interfaces: [Option<&str>; 2]) -> Option<Anno
     let bird_socket = socket_path(table, "bird-socket");
     let device = table.interface("device");
     if device.is_some() && interfaces.contains(&device.as_deref()) {
-        table.wrong(
-            "device",
-            "is an interface that carries the traffic",
-            "choose a name that is free",
-        );
+        table.wrong("device", "is an interface that carries the traffic", "choose an unused name");
     }
     let routing_table = |key| {
         let number = table.integer(key)?;
         if (253..=255).contains(&number) {
             let message = format!("is {number}, one of the kernel's own tables");
-            table.wrong(key, &message, "choose a table of its own, such as 4242");
+            table.wrong(key, &message, "choose an unused table, such as 4242");
         }
         Some(number)
     };
@@ -108,7 +108,11 @@ fn peer_reachable(top: &Table<'_, '_>, address: &SocketAddr) -> bool {
     let ip = address.ip();
     if ip.is_unspecified() || ip.is_multicast() {
         let message = format!("is {address}, which no other director can send to");
-        top.wrong("peer-address", &message, "use an address of this machine that the others reach");
+        top.wrong(
+            "peer-address",
+            &message,
+            "use an address of this machine that the other directors can reach",
+        );
         return false;
     }
     true

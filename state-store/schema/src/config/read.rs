@@ -89,7 +89,7 @@ pub(super) fn read_file<T>(
             text.len(),
             limits::FILE_BYTES
         );
-        report.add(&(0..0), Class::Value, message, "split what is served over several clusters");
+        report.add(&(0..0), Class::Value, message, "split the services over several clusters");
         return Err(report.finish());
     }
     let (document, syntax) = DeTable::parse_recoverable(text);
@@ -102,7 +102,7 @@ pub(super) fn read_file<T>(
         // Report a single error instead of an "unknown key" for every line.
         let span = document.get_ref().get("kind").map_or(0..0, Spanned::span);
         let message =
-            format!("this is a {} file, a {} file is wanted here", found.word(), kind.word());
+            format!("this is a {} file, but a {} file is expected", found.word(), kind.word());
         report.add(&span, Class::Value, message, format!("{} reads it", found.reader()));
         return Err(report.finish());
     }
@@ -257,7 +257,7 @@ impl<'r, 'd> Table<'r, 'd> {
 
     fn key(&self, name: &str) -> &'static Key {
         let at = self.section.keys.iter().position(|key| key.name == name);
-        let at = at.expect("readers ask for keys of the key table only");
+        let at = at.expect("the key must be in the key table");
         self.asked.set(self.asked.get() | 1 << at);
         &self.section.keys[at]
     }
@@ -281,7 +281,9 @@ impl<'r, 'd> Table<'r, 'd> {
     fn missing(&self, key: &Key) {
         let message = format!("`{}` is missing{}", key.name, self.place);
         let example = match key.name {
-            "kind" => "the first line says what the file is: kind = \"node\" or kind = \"cluster\"",
+            "kind" => {
+                "the first line must give the kind of file: kind = \"node\" or kind = \"cluster\""
+            }
             _ => key.meaning,
         };
         self.report.add(&self.span, Class::Missing, message, example);
@@ -343,7 +345,7 @@ impl<'r, 'd> Table<'r, 'd> {
     pub(super) fn integer(&self, name: &str) -> Option<u32> {
         self.value(name, |value, key| {
             let Kind::Integer(range) = &key.kind else {
-                unreachable!("{} is no integer", key.name)
+                unreachable!("{} is not an integer key", key.name)
             };
             let must = || format!("a whole number from {} to {}", range.start(), range.end());
             let number = value.as_integer().ok_or_else(|| {
@@ -360,7 +362,9 @@ impl<'r, 'd> Table<'r, 'd> {
 
     pub(super) fn millis(&self, name: &str) -> Option<u32> {
         self.value(name, |value, key| {
-            let Kind::Millis(range) = &key.kind else { unreachable!("{} is no time", key.name) };
+            let Kind::Millis(range) = &key.kind else {
+                unreachable!("{} is not a duration key", key.name)
+            };
             duration(value, range)
         })
     }
@@ -369,7 +373,7 @@ impl<'r, 'd> Table<'r, 'd> {
     pub(super) fn millis_or_never(&self, name: &str) -> Option<Option<u32>> {
         self.value(name, |value, key| {
             let Kind::MillisOrNever(range) = &key.kind else {
-                unreachable!("{} is never never", key.name)
+                unreachable!("{} does not allow `never`", key.name)
             };
             match value.as_str() {
                 Some("never") => Ok(None),
@@ -399,7 +403,7 @@ impl<'r, 'd> Table<'r, 'd> {
             if !text.starts_with('/') || text.contains('\0') {
                 let message =
                     format!("is \"{}\", which is not an absolute path", text.escape_debug());
-                return Err(problem(message, "it begins with `/`"));
+                return Err(problem(message, "it must begin with `/`"));
             }
             Ok(PathBuf::from(text))
         })
@@ -443,7 +447,10 @@ impl<'r, 'd> Table<'r, 'd> {
         for item in items.iter() {
             let read = string(item.get_ref()).and_then(|text| {
                 text.parse::<Prefix>().map_err(|e| {
-                    problem(format!("holds a wrong prefix: {e}"), "for example \"198.51.100.0/28\"")
+                    problem(
+                        format!("contains an invalid prefix: {e}"),
+                        "for example \"198.51.100.0/28\"",
+                    )
                 })
             });
             match read {
@@ -459,7 +466,9 @@ impl<'r, 'd> Table<'r, 'd> {
 
     /// The table under a key, if present.
     pub(super) fn table(&self, name: &str) -> Option<Table<'r, 'd>> {
-        let Kind::Table(section) = self.key(name).kind else { unreachable!("{name} is no table") };
+        let Kind::Table(section) = self.key(name).kind else {
+            unreachable!("{name} is not a table")
+        };
         let value = self.table.get(name)?;
         match value.get_ref().as_table() {
             Some(table) => {
@@ -475,7 +484,9 @@ impl<'r, 'd> Table<'r, 'd> {
 
     /// The tables under a key.
     pub(super) fn tables(&self, name: &str) -> Vec<Table<'r, 'd>> {
-        let Kind::Tables(section) = self.key(name).kind else { unreachable!("{name} is no list") };
+        let Kind::Tables(section) = self.key(name).kind else {
+            unreachable!("{name} is not a list of tables")
+        };
         let Some(value) = self.table.get(name) else { return Vec::new() };
         let Some(items) = value.get_ref().as_array() else {
             let message = format!("must be a list of tables, not {}", what(value.get_ref()));

@@ -10,13 +10,13 @@ use super::keys::{
 const HEAD: &str = "\
 # Configuration
 
-<!-- Generated from the key table of `schema::config`. Do not edit; write it anew with
+<!-- Generated from the key table of `schema::config`. Do not edit; regenerate it with
      HOLDFAST_WRITE_DOCS=1 cargo test -p holdfast-schema reference -->
 
-Holdfast reads two kinds of file, both TOML, told apart by their first key `kind`: a *node file*
-says what one machine is, a *cluster file* says what the cluster serves. Unknown keys are errors.
-`holdfast config check FILE` checks either kind without touching anything and reports every error
-with its line, the cause and a hint.
+Holdfast reads two kinds of TOML file, distinguished by their first key `kind`. A *node file* configures
+one machine, and a *cluster file* configures the cluster's services. Unknown keys are errors.
+`holdfast config check FILE` checks either kind offline and reports every error with its line, the
+cause and a hint.
 
 Durations are strings with a unit: `\"500ms\"`, `\"3s\"`, `\"15m\"`, `\"1h\"`, `\"2d\"`, `\"1m30s\"`; `0` needs none.
 Names have 1 to 63 letters, digits, `.`, `_` or `-` and begin with a letter or digit.
@@ -102,7 +102,7 @@ fn print(out: &mut String, section: &Section) {
         }
     }
     if !later.is_empty() {
-        let _ = writeln!(out, "\nRefused by name:\n");
+        let _ = writeln!(out, "\nRecognised but not supported:\n");
         for line in later {
             let _ = writeln!(out, "- {line}.");
         }

@@ -40,7 +40,12 @@ impl SpecError {
     /// The message to display. The wording of `message` itself must not change: in clusters at format 1 it is part of
     /// the replicated state, which must be identical on all releases.
     pub fn text(&self) -> String {
-        let plain = [("not there yet", "not supported yet"), (" at the most", " at most")];
+        let plain = [
+            ("not there yet", "not supported yet"),
+            (" at the most are of use", " at most can be used"),
+            (" at the most", " at most"),
+            ("which nobody can be reached at", "which is not a usable address"),
+        ];
         plain.iter().fold(self.message.clone(), |text, (old, new)| text.replace(old, new))
     }
 }
@@ -98,20 +103,20 @@ pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
         } else if !group.backends.iter().any(takes) {
             rules.add(
                 Place::Group(at, "name"),
-                format!("every backend of group \"{name}\" has weight 0 or drains"),
+                format!("every backend of group \"{name}\" has weight 0 or is draining"),
                 "new sessions of its listeners are dropped",
             );
         }
         if !only_udp.contains_key(name.as_str()) {
             let message = format!("no listener uses group \"{name}\"");
-            rules.add(Place::Group(at, "name"), message, "name it in a listener, or remove it");
+            rules.add(Place::Group(at, "name"), message, "use it in a listener, or remove it");
         } else if matches!(group.health.check, HealthCheck::Tcp { port: None })
             && only_udp.get(name.as_str()) == Some(&true)
         {
             let message = format!(
                 "group \"{name}\" serves UDP only, but is checked by TCP connections to the same port"
             );
-            let hint = "name the port that answers TCP: health = { type = \"tcp\", port = ... }, or type = \"none\"";
+            let hint = "set a port that accepts TCP: health = { type = \"tcp\", port = ... }, or type = \"none\"";
             rules.add(Place::Group(at, "health"), message, hint);
         }
     }
@@ -251,7 +256,7 @@ impl Rules<'_> {
             self.name(place("name"), "a listener", name);
             if !names.insert(name) {
                 let message = format!("two listeners are called \"{name}\"");
-                self.add(place("name"), message, "names of listeners are unique");
+                self.add(place("name"), message, "listener names must be unique");
             }
             self.vip(at, listener);
             let what = format!("the port of listener \"{name}\"");
@@ -324,7 +329,7 @@ impl Rules<'_> {
             self.name(Place::Group(at, "name"), "a group", name);
             if !names.insert(name) {
                 let message = format!("two groups are called \"{name}\"");
-                self.add(Place::Group(at, "name"), message, "names of groups are unique");
+                self.add(Place::Group(at, "name"), message, "group names must be unique");
             }
             self.health(at, group, only_udp.get(name.as_str()) == Some(&true));
             let mut backends = HashSet::new();
@@ -335,7 +340,7 @@ impl Rules<'_> {
                 self.name(place("name"), "a backend", &backend.name);
                 if !backends.insert(&backend.name) {
                     let message = format!("two backends are called \"{full}\"");
-                    self.add(place("name"), message, "names are unique within a group");
+                    self.add(place("name"), message, "backend names must be unique within a group");
                 }
                 if let Some(other) = addresses.insert(backend.address, &backend.name) {
                     let message = format!(
@@ -402,7 +407,7 @@ impl Rules<'_> {
                 format_millis(timeout),
                 format_millis(interval)
             );
-            self.add(place("timeout"), message, "a check ends before the next one begins");
+            self.add(place("timeout"), message, "a check must end before the next one begins");
         }
         self.number(place("rise"), what("rise"), u32::from(health.rise), &limits::HEALTH_COUNT);
         self.number(place("fall"), what("fall"), u32::from(health.fall), &limits::HEALTH_COUNT);
@@ -416,7 +421,7 @@ impl Rules<'_> {
         let bad = |c: char| c.is_control() || c.is_whitespace() || !c.is_ascii();
         if !path.starts_with('/') || path.contains(bad) {
             let message = format!("{} is \"{}\"", what("path"), path.escape_debug());
-            self.add(place("path"), message, "it begins with `/` and holds no spaces");
+            self.add(place("path"), message, "it must begin with `/` and contain no spaces");
         }
         if let Some(host) = host.as_deref().filter(|host| host.is_empty() || host.contains(bad)) {
             let message = format!("{} is \"{}\"", what("host"), host.escape_debug());
@@ -429,7 +434,7 @@ impl Rules<'_> {
             let message = format!(
                 "group \"{name}\" serves UDP only, but is checked by HTTP on the same port"
             );
-            self.add(place("health"), message, "name the port that answers HTTP with `port`");
+            self.add(place("health"), message, "set `port` to a port that serves HTTP");
         }
     }
 }

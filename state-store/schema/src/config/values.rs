@@ -154,7 +154,7 @@ impl Key {
     /// Returns the word if it is a valid value for this key ([`Kind::OneOf`]).
     pub fn word(&self, text: &str) -> Result<&'static str, WordError> {
         let Kind::OneOf(words, refused) = &self.kind else {
-            let message = "takes no words".to_owned();
+            let message = "does not take a keyword".to_owned();
             return Err(WordError { message, hint: String::new() });
         };
         if let Some(word) = words.iter().find(|word| **word == text) {
@@ -177,7 +177,7 @@ impl Key {
         let range = match &self.kind {
             Kind::MillisOrNever(_) if text == "never" => return Ok(None),
             Kind::MillisOrNever(range) | Kind::Millis(range) => range,
-            _ => return Err("takes no duration".to_owned()),
+            _ => return Err("does not take a duration".to_owned()),
         };
         match parse_millis(text) {
             Ok(millis) if range.contains(&millis) => Ok(Some(millis)),
@@ -188,7 +188,9 @@ impl Key {
 
     /// Parses a number within this key's range.
     pub fn number(&self, text: &str) -> Result<u32, String> {
-        let Kind::Integer(range) = &self.kind else { return Err("takes no number".to_owned()) };
+        let Kind::Integer(range) = &self.kind else {
+            return Err("does not take a number".to_owned());
+        };
         let number = text.parse().ok().filter(|number| range.contains(number));
         number.ok_or_else(|| {
             format!("it must be a whole number from {} to {}", range.start(), range.end())

@@ -74,11 +74,11 @@ fn promised_names_still_exist() {
     let mut releases = 0;
     for file in std::fs::read_dir(folder).unwrap() {
         let promised = std::fs::read_to_string(file.unwrap().path()).unwrap();
-        assert!(promised.lines().count() > 250, "that is not all");
+        assert!(promised.lines().count() > 250, "the list of promised names is incomplete");
         let gone: Vec<&str> = promised.lines().filter(|line| !there.contains(*line)).collect();
         assert!(
             gone.is_empty(),
-            "promised in docs/compatibility.md, and gone:\n{}",
+            "names promised in docs/compatibility.md are missing:\n{}",
             gone.join("\n")
         );
         releases += 1;

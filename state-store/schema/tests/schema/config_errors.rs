@@ -7,11 +7,11 @@ use holdfast_schema::config::{
 };
 
 fn cluster_errors(text: &str) -> String {
-    parse_cluster(text, "c.toml").expect_err("the file is wrong").to_string()
+    parse_cluster(text, "c.toml").expect_err("the file must be rejected").to_string()
 }
 
 fn node_errors(text: &str) -> String {
-    parse_node(text, "n.toml").expect_err("the file is wrong").to_string()
+    parse_node(text, "n.toml").expect_err("the file must be rejected").to_string()
 }
 
 const GROUP: &str =
@@ -48,7 +48,7 @@ health = { type = "tcp", path = "/" }
 name = "b 1"
 weight = "5"
 "#;
-    let expected = r#"c.toml:2:13: `lip-pool` holds a wrong prefix: `198.51.100.1/28` has bits behind its prefix length; did you mean `198.51.100.0/28`?
+    let expected = r#"c.toml:2:13: `lip-pool` contains an invalid prefix: `198.51.100.1/28` has host bits set; did you mean `198.51.100.0/28`?
    2 | lip-pool = ["198.51.100.1/28", "198.51.100.0/30"]
      |             ^^^^^^^^^^^^^^^^^
   hint: for example "198.51.100.0/28"
@@ -81,19 +81,19 @@ c.toml:12:16: `idle-timeout` in [[listener]] "web" is "soon": a duration is a wh
 c.toml:13:1: `proxy-protocol` in [[listener]] "web" is not a key
   13 | proxy-protocol = true
      | ^^^^^^^^^^^^^^
-  hint: write `client-address` at the listener
+  hint: set `client-address` on the listener
 c.toml:16:8: `kind` in [[group]] "web" = "virtual" is not supported yet
   16 | kind = "virtual"
      |        ^^^^^^^^^
   hint: only `default` groups are supported
-c.toml:17:33: `path` in health = { ... } in [[group]] "web" means nothing with type = "tcp"
+c.toml:17:33: `path` in health = { ... } in [[group]] "web" has no effect with type = "tcp"
   17 | health = { type = "tcp", path = "/" }
      |                                 ^^^
   hint: did you mean type = "http"?
 c.toml:18:1: `address` is missing in [[group.backend]] "b 1" in [[group]] "web"
   18 | [[group.backend]]
      | ^^^^^^^^^^^^^^^^^
-  hint: Where it listens.
+  hint: The backend's address and port.
 c.toml:19:8: `name` in [[group.backend]] "b 1" in [[group]] "web" is "b 1"; a name has 1 to 63 letters, digits, `.`, `_` or `-` and begins with a letter or digit
   19 | name = "b 1"
      |        ^^^^^
@@ -158,7 +158,7 @@ address = "198.51.100.3:80"
 #[test]
 fn modes_that_do_not_fit_their_backends_are_refused() {
     let six = |line: &str| listener_with(line).replace("203.0.113.10", "2001:db8::10");
-    assert_eq!(parse_cluster(&six(""), "c.toml").map(|_| ()), Ok(()), "full NAT takes any family");
+    assert_eq!(parse_cluster(&six(""), "c.toml").map(|_| ()), Ok(()), "full NAT allows any family");
     assert!(parse_cluster(&six("mode = \"dsr-tunnel\""), "c.toml").is_ok());
     let pool = six("").replace("198.51.100.0/28", "2001:db8:9::/124");
     for (text, says) in [
@@ -176,8 +176,8 @@ fn modes_that_do_not_fit_their_backends_are_refused() {
             "does not change the port 81",
         ),
         (listener_with("mode = \"dnat\"\nclient-address = \"toa\""), "but not mode \"full-nat\""),
-        (listener_with("tunnel = \"gre\""), "means nothing without mode = \"dsr-tunnel\""),
-        (listener_with("protocol = \"udp\"\nmss = 1400"), "means nothing with protocol = \"udp\""),
+        (listener_with("tunnel = \"gre\""), "has no effect without mode = \"dsr-tunnel\""),
+        (listener_with("protocol = \"udp\"\nmss = 1400"), "has no effect with protocol = \"udp\""),
         (pool, "but `lip-pool` has no IPv4 prefix"),
     ] {
         let errors = cluster_errors(&text);
@@ -212,7 +212,7 @@ fn syntax_errors_are_reported_by_line() {
     let lines: Vec<usize> = errors.0.iter().map(|e| e.line).collect();
     assert!(lines.contains(&3), "{errors}");
     assert!(lines.contains(&4), "{errors}");
-    assert!(lines.contains(&6), "unknown keys are reported all the same: {errors}");
+    assert!(lines.contains(&6), "unknown keys are still reported: {errors}");
     assert!(errors.0.iter().filter(|e| e.line < 5).all(|e| e.message.starts_with("TOML: ")));
     assert!(!errors.to_string().contains("missing"), "{errors}");
     for text in ["kind = \"cluster\"\n[[listener", "\u{0}", "= 1", "kind", "a = \"\"\"", "[a]\n[a]"]
@@ -266,12 +266,12 @@ fn node_and_cluster_files_are_distinguished() {
     assert_eq!(kind_of(""), None);
     assert_eq!(
         node_errors(reference::EXAMPLE_CLUSTER),
-        "n.toml:1:8: this is a cluster file, a node file is wanted here\n   1 | kind = \"cluster\"\n     \
+        "n.toml:1:8: this is a cluster file, but a node file is expected\n   1 | kind = \"cluster\"\n     \
          |        ^^^^^^^^^\n  hint: `holdfast apply -f FILE` reads it"
     );
     let errors = cluster_errors("");
     assert!(errors.starts_with("c.toml:1:1: `kind` is missing"), "{errors}");
-    assert!(errors.contains("hint: the first line says what the file is"), "{errors}");
+    assert!(errors.contains("hint: the first line must give the kind of file"), "{errors}");
 }
 
 #[test]
@@ -312,13 +312,13 @@ device = "hf 0"
         ),
         (
             3,
-            "`peer-address` is 0.0.0.0:7411, which no other director can send to (use an address of this machine that the others reach)",
+            "`peer-address` is 0.0.0.0:7411, which no other director can send to (use an address of this machine that the other directors can reach)",
         ),
         (
             4,
             "`interface` is \"a-name-that-is-too-long\", which is not the name of an interface (1 to 15 bytes, as `ip link` shows it)",
         ),
-        (5, "`admin-socket` is \"run/x\", which is not an absolute path (it begins with `/`)"),
+        (5, "`admin-socket` is \"run/x\", which is not an absolute path (it must begin with `/`)"),
         (
             6,
             "`metrics-address` is \"192.0.2.1\", which is not ADDRESS:PORT (add the port: \"192.0.2.1:8080\")",
@@ -329,11 +329,11 @@ device = "hf 0"
         (10, "unknown key `max_sessions` (did you mean `max-sessions`?)"),
         (
             12,
-            "`table` in [announce] is 254, one of the kernel's own tables (choose a table of its own, such as 4242)",
+            "`table` in [announce] is 254, one of the kernel's own tables (choose an unused table, such as 4242)",
         ),
         (
             13,
-            "`blackhole-table` in [announce] is 254, one of the kernel's own tables (choose a table of its own, such as 4242)",
+            "`blackhole-table` in [announce] is 254, one of the kernel's own tables (choose an unused table, such as 4242)",
         ),
         (
             13,
@@ -356,7 +356,7 @@ device = "hf 0"
 fn policies_of_the_other_protocol_are_refused() {
     assert!(
         cluster_errors(&listener_with("new-udp = \"ask\""))
-            .contains("means nothing with protocol = \"tcp\"")
+            .contains("has no effect with protocol = \"tcp\"")
     );
     let udp = listener_with("protocol = \"udp\"\nunknown-session = \"reset\"");
     assert!(cluster_errors(&udp).contains("cannot be \"reset\" with protocol = \"udp\""));
@@ -399,7 +399,7 @@ fn file_with_warnings_is_accepted() {
     assert_eq!(
         found,
         [
-            (10, "every backend of group \"web\" has weight 0 or drains"),
+            (10, "every backend of group \"web\" has weight 0 or is draining"),
             (
                 9,
                 "group \"web\" serves UDP only, but is checked by TCP connections to the same port"

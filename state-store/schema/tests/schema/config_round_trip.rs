@@ -147,7 +147,7 @@ proptest! {
     }
 
     #[test]
-    fn nothing_makes_the_readers_panic(
+    fn parsers_never_panic(
         picks in vec(proptest::sample::select(words()), 0..40),
         cut in 0usize..700,
         insert in "\\PC{0,4}",
@@ -173,7 +173,7 @@ proptest! {
 }
 
 #[test]
-fn the_examples_of_the_reference_are_right() {
+fn reference_examples_are_valid() {
     parse_cluster(reference::EXAMPLE_CLUSTER, "cluster.toml").unwrap();
     parse_node(reference::EXAMPLE_NODE, "node.toml").unwrap();
 }

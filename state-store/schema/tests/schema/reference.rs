@@ -14,7 +14,7 @@ fn the_reference_has_not_drifted() {
     let found = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
         found == wanted,
-        "docs/configuration.md is not what the key table says; write it anew with \
+        "docs/configuration.md does not match the key table; regenerate it with \
          HOLDFAST_WRITE_DOCS=1 cargo test -p holdfast-schema reference"
     );
 }
