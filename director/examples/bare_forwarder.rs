@@ -24,7 +24,9 @@ fn main() -> Result<()> {
     }
     let addresses = addresses
         .iter()
-        .map(|text| text.parse::<IpAddr>().with_context(|| format!("`{text}` is no IP address")))
+        .map(|text| {
+            text.parse::<IpAddr>().with_context(|| format!("`{text}` is not an IP address"))
+        })
         .collect::<Result<Vec<_>>>()?;
     let pool = Pool::start(
         &PoolConfig::new(interface.as_str()),
@@ -32,7 +34,7 @@ fn main() -> Result<()> {
         [],
         |_, _| reflector::Reflector,
     )?;
-    println!("{:?}; packets a second: received, sent, dropped for want of room", pool.mode());
+    println!("{:?}; packets per second: received, sent, dropped (no ring space)", pool.mode());
     let mut before = pool.counters()?.queues;
     loop {
         std::thread::sleep(Duration::from_secs(1));

@@ -58,11 +58,15 @@ fn options() -> Result<Options, String> {
             "--sessions" => options.sessions = vec![number()? as u32],
             "--packets" => options.packets = number()?,
             "--callgrind" => options.callgrind = Some(number()?),
-            _ => return Err(format!("{name}: unknown; see the head of core_bench.rs")),
+            _ => {
+                return Err(format!(
+                    "unknown option {name}; known: --sessions, --packets, --callgrind"
+                ));
+            }
         }
     }
     if options.callgrind.is_some_and(|n| n > CALLGRIND_MOST) {
-        return Err(format!("--callgrind: {CALLGRIND_MOST} packets at the most"));
+        return Err(format!("--callgrind: at most {CALLGRIND_MOST} packets"));
     }
     Ok(options)
 }

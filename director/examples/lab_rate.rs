@@ -52,7 +52,7 @@ fn arguments() -> Result<Arguments> {
     let mut parsed = Arguments { flows: vec![1_000, 100_000], rounds: 5, seconds: 2 };
     let mut words = std::env::args().skip(1);
     while let Some(option) = words.next() {
-        let value = words.next().with_context(|| format!("{option} wants a value"))?;
+        let value = words.next().with_context(|| format!("{option} needs a value"))?;
         let bad = || format!("{option}: `{value}` is not a number");
         match option.as_str() {
             "--flows" => {
@@ -83,7 +83,7 @@ fn forwarding_tables(mode: ForwardingMode) -> Arc<ForwardingTables> {
     // `dsr-l2` requires the backends to be neighbours.
     let hosts = backends.iter().map(|backend| format!("{}/32", backend.ip()));
     let prefixes = hosts.chain(["0.0.0.0/0".to_owned()]);
-    let hops = prefixes.map(|prefix| (prefix.parse().expect("a prefix"), hop)).collect();
+    let hops = prefixes.map(|prefix| (prefix.parse().expect("valid prefix"), hop)).collect();
     let hops = Arc::new(NextHops::new(hops));
     Arc::new(ForwardingTables::build(&cluster, ME, &|_| true, hops, None))
 }
@@ -108,7 +108,7 @@ const WAYS: [(Way, &str); 8] = [
     (Way::Program, "bare XDP"),
     (Way::Bare, "bare AF_XDP"),
     (Way::Holdfast, "Holdfast"),
-    (Way::Worker, "its worker"),
+    (Way::Worker, "worker only"),
     (Way::Mode(ForwardingMode::Dnat), "dnat"),
     (Way::Mode(ForwardingMode::DsrL2), "dsr-l2"),
     (Way::Mode(ForwardingMode::DsrTunnel), "dsr-tunnel"),
@@ -141,7 +141,7 @@ impl Bench {
             end.run(|| -> Result<()> {
                 let status =
                     Command::new("unshare").args(["-m", "sh", "-c", &threaded]).status()?;
-                ensure!(status.success(), "{interface} takes packets in on no thread of its own");
+                ensure!(status.success(), "cannot enable threaded NAPI on {interface}");
                 Ok(())
             })?;
         }
@@ -229,13 +229,13 @@ impl Bench {
         ensure!(
             sessions.sessions() as usize == self.flows.len()
                 && counters.dropped_packets() * 100 < counters.forwarded_packets(),
-            "not what was to be measured: {} sessions, {counters:?}",
+            "invalid measurement (wrong session count or too many drops): {} sessions, {counters:?}",
             sessions.sessions()
         );
         let in_lane = director.fast_lane().0.to_backend_packets * 3;
         ensure!(
             !fast_lane || mode.is_direct() || in_lane > counters.forwarded_packets(),
-            "not in the fast lane: {counters:?}"
+            "too few packets used the fast lane: {counters:?}"
         );
         director.stop();
         Ok(rate)
@@ -263,7 +263,7 @@ impl Bench {
 
     /// Sends two packets of each flow so that all flows are known, and then measures.
     fn settled(&mut self, seconds: u64) -> Result<Rate> {
-        wait_for("the link takes packets in", || !cpu::receiving("d0").is_empty());
+        wait_for("the link's NAPI thread starts", || !cpu::receiving("d0").is_empty());
         let mut forwarder = cpu::receiving("d0");
         forwarder.extend(cpu::threads("hf-worker-"));
         forwarder.iter().for_each(|thread| cpu::bind(*thread, FORWARDER_CPU));
@@ -309,7 +309,7 @@ fn main() -> Result<()> {
             });
             rounds.push(rates.into_iter().collect::<Result<Vec<Rate>>>()?);
         }
-        println!("{flows} flows    CPU ns a packet   of kernel NAT     Mpps");
+        println!("{flows} flows  CPU ns per packet   of kernel NAT     Mpps");
         for (at, (_, name)) in WAYS.iter().enumerate() {
             let middle = |of: &dyn Fn(&Vec<Rate>) -> f64| median(rounds.iter().map(of).collect());
             println!(

@@ -28,9 +28,9 @@ const CHUNK: usize = 256;
 /// Processor time of this thread (ns).
 fn thread_ns() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the call writes a timespec, and this is one.
+    // SAFETY: `time` is a valid, writable timespec.
     let failed = unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
-    assert_eq!(failed, 0, "the clock is always there");
+    assert_eq!(failed, 0, "cannot read the thread's CPU clock");
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
@@ -83,7 +83,7 @@ fn round(syns: &[Vec<u8>], tell: bool) -> f64 {
         assert!(verdicts.iter().all(|v| *v == Verdict::Transmit), "{verdicts:?}");
     }
     done.store(true, Ordering::Relaxed);
-    let told = thread.join().expect("the thread of the homes");
+    let told = thread.join().expect("the registration thread panicked");
     assert_eq!(told + lost, if tell { SESSIONS } else { 0 });
     spent as f64 / f64::from(SESSIONS)
 }

@@ -1,8 +1,8 @@
 //! Measures session changes per second through three replicas in one process.
 //!
-//! Three real stores: raft-rs, RocksDB in temporary directories, the byte formats of the wire; only
-//! the network is in memory. Changes are proposed at one director, a given number at a time, and
-//! count when all three have applied them. `--seconds N` sets the time for each row (default 3).
+//! The three stores are real: they use raft-rs, RocksDB in temporary directories, and the wire encodings. Only the
+//! network is in memory. One director proposes changes in batches of a given size, and a change counts when all three
+//! have applied it. `--seconds N` sets the time for each row (default 3).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -162,7 +162,7 @@ async fn measure(
         all
     };
     let entries = || stores[0].metrics().applied_entries.load(Ordering::Relaxed);
-    let cluster = stores[0].cluster().borrow().clone().expect("a member");
+    let cluster = stores[0].cluster().borrow().clone().expect("the store is a cluster member");
     let shard = |n: u32| {
         let k = key(n);
         cluster.shards.shard(cluster.bucket_key.bucket(k.protocol, &k.src, k.src_port))
@@ -217,15 +217,19 @@ async fn cluster(dirs: &[tempfile::TempDir]) -> (Vec<Store>, Vec<Arc<Count>>) {
         let name = format!("d{at}");
         let listen = ([127, 0, 0, 1], 1 + at as u16).into();
         let config = StoreConfig::new(dir.path().join("d"), name.clone(), listen, Arc::new(Silent));
-        let store = Store::open_with(config, Arc::new(network.clone())).await.expect("opens");
+        let store = Store::open_with(config, Arc::new(network.clone()))
+            .await
+            .expect("cannot open the store");
         let count = Arc::new(Count::default());
         store.attach_sink(count.clone());
         match stores.first() {
-            None => store.init_cluster(SHARDS).await.expect("a new cluster"),
+            None => store.init_cluster(SHARDS).await.expect("cannot create the cluster"),
             Some(first) => {
-                let token =
-                    first.issue_token(&name, Duration::from_secs(60)).await.expect("a token");
-                store.join(&token).await.expect("joins");
+                let token = first
+                    .issue_token(&name, Duration::from_secs(60))
+                    .await
+                    .expect("cannot issue a token");
+                store.join(&token).await.expect("cannot join the cluster");
             }
         }
         stores.push(store);
@@ -257,10 +261,10 @@ fn main() {
         .worker_threads(2)
         .enable_all()
         .build()
-        .expect("a runtime");
+        .expect("cannot start the runtime");
     runtime.block_on(async {
         let dirs: Vec<tempfile::TempDir> =
-            (0..DIRECTORS).map(|_| tempfile::tempdir().expect("a directory")).collect();
+            (0..DIRECTORS).map(|_| tempfile::tempdir().expect("cannot create a directory")).collect();
         let (stores, counts) = cluster(&dirs).await;
         println!(
             "{DIRECTORS} replicas in one process, {SHARDS} shards, session groups not synced to disk; \
@@ -268,7 +272,7 @@ fn main() {
         );
         println!(
             "{:<8} {:>9} {:>12} {:>14} {:>15} {:>12} {:>12}",
-            "change", "at once", "changes", "changes/s", "changes/entry", "commit p50", "commit p99"
+            "change", "batch", "changes", "changes/s", "changes/entry", "commit p50", "commit p99"
         );
         for (what, make) in [("create", create as Make), ("refresh", refresh)] {
             for at_once in [1, 64, 512] {

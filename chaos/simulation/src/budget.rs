@@ -93,9 +93,9 @@ impl Bill {
             let (name, most) =
                 (format!("{:?} {:?}", what.0, what.1), Budget::of(what.0, what.1, self.seeds));
             let Item { losses, seeds, most: (at_once, seed) } = item;
-            let word = if self.exceeds(*what, item) { "EXCUSED TOO OFTEN" } else { "excused" };
+            let word = if self.exceeds(*what, item) { "OVER BUDGET" } else { "permitted" };
             format!(
-                "{name:>22}  {losses} ({word}: {most} may be; in {seeds} seeds, {at_once} in seed {seed})"
+                "{name:>22}  {losses} ({word}: limit {most}; in {seeds} seeds, {at_once} in seed {seed})"
             )
         };
         self.items.iter().map(line).collect::<Vec<_>>().join("\n")
@@ -130,9 +130,6 @@ mod tests {
         let never = (Cause::Flooded, Loss::Reset);
         assert!(bill(10_000, 2, never).is_paid() && !bill(10_000, 3, never).is_paid());
         let told = bill(5, 3, never).table();
-        assert!(
-            told.contains("3 (EXCUSED TOO OFTEN: 2 may be; in 1 seeds, 3 in seed 5)"),
-            "{told}"
-        );
+        assert!(told.contains("3 (OVER BUDGET: limit 2; in 1 seeds, 3 in seed 5)"), "{told}");
     }
 }

@@ -1,4 +1,4 @@
-//! `holdfast-simulate`: replays a seed, or runs many.
+//! `holdfast-simulate`: replays one seed, or runs many seeds.
 #![forbid(unsafe_code)]
 
 use std::io::{ErrorKind, IsTerminal, Write};
@@ -11,7 +11,7 @@ use holdfast_simulation::run;
 use holdfast_simulation::soak::Soak;
 use holdfast_simulation::world::marks::Mark;
 
-/// Runs the cores of a whole cluster in a simulated world, where a seed decides everything.
+/// Simulates a whole cluster deterministically. A seed determines all traffic, timing and faults.
 #[derive(Parser)]
 #[command(name = "holdfast-simulate", version)]
 struct Args {
@@ -23,48 +23,48 @@ struct Args {
 enum Command {
     /// Replays a seed exactly.
     Run {
-        /// The seed.
+        /// The seed to replay.
         seed: u64,
-        /// Switch something off, to see the run fail.
+        /// Disable a protection, to check that the run then fails.
         #[arg(long)]
         without: Option<Off>,
-        /// Without partitions into groups, a bad network between directors, and disks that stall.
+        /// Omit partitions into groups, a degraded peer network, stalled disks, upgrades and attacks.
         #[arg(long, conflicts_with = "fair")]
         mild: bool,
-        /// Without faults, in fair weather.
+        /// Run without faults, packet loss or duplication.
         #[arg(long)]
         fair: bool,
     },
     /// Runs many seeds.
     Soak {
-        /// How many.
+        /// Number of seeds to run.
         #[arg(long, default_value_t = 300)]
         seeds: u64,
-        /// The first one.
+        /// The first seed.
         #[arg(long, default_value_t = 1)]
         from: u64,
-        /// Threads; by default one a processor.
+        /// Number of threads. The default is one per processor.
         #[arg(long)]
         jobs: Option<usize>,
-        /// Switch something off, to see runs fail.
+        /// Disable a protection, to check that runs then fail.
         #[arg(long)]
         without: Option<Off>,
-        /// Without partitions into groups, a bad network between directors, and disks that stall.
+        /// Omit partitions into groups, a degraded peer network, stalled disks, upgrades and attacks.
         #[arg(long)]
         mild: bool,
-        /// End at the first failure.
+        /// Stop at the first failure.
         #[arg(long)]
         stop: bool,
-        /// Fail if a rare path was never reached: any that so many seeds have to reach between them.
+        /// Fail if the seeds together miss a coverage point that is required for this number of seeds.
         #[arg(long)]
         marks: bool,
-        /// Tell which seeds reach this mark, and how often.
-        #[arg(long, value_name = "MARK", value_parser = mark)]
+        /// List the seeds that reach this coverage point, and how often each does.
+        #[arg(long, value_name = "POINT", value_parser = mark)]
         reaching: Vec<Mark>,
     },
 }
 
-/// A part that can be switched off.
+/// A value of `--without`.
 #[derive(Clone, Copy)]
 struct Off(Without);
 
@@ -87,12 +87,12 @@ impl ValueEnum for Off {
     }
 }
 
-/// A mark by its name.
+/// Parses the name of a coverage point.
 fn mark(name: &str) -> Result<Mark, String> {
-    Mark::named(name).ok_or_else(|| format!("one of {:?}", Mark::ALL))
+    Mark::named(name).ok_or_else(|| format!("expected one of {:?}", Mark::ALL))
 }
 
-/// Says something to whoever reads. Who has read enough (`head`) need not hear the rest; how it ends tells the exit code.
+/// Prints a line. A closed pipe (as with `head`) is ignored, so the exit code still reflects the result.
 fn say(text: &str) {
     if let Err(why) = writeln!(std::io::stdout(), "{text}")
         && why.kind() != ErrorKind::BrokenPipe
@@ -112,7 +112,7 @@ fn main() -> ExitCode {
             let plan = Plan { without: without.map(|off| off.0), ..plan };
             say(&format!("{plan:#?}"));
             let mut outcome = run::plan(plan.clone());
-            // Once more, with more to tell of the flow concerned.
+            // Run again with a detailed trace of the affected flow.
             let watch = outcome.violation.as_ref().and_then(|violation| violation.flow);
             if watch.is_some() {
                 outcome = run::plan(Plan { watch, ..plan });
@@ -145,7 +145,7 @@ fn main() -> ExitCode {
                     elapsed.as_secs_f64()
                 );
                 let end = if std::io::stderr().is_terminal() { '\r' } else { '\n' };
-                // Nobody to tell it to is no reason to stop.
+                // Keep running even if standard error is closed.
                 let _ = write!(std::io::stderr(), "{line}{end}");
             });
             say(&format!("\n{}", tally.report()));

@@ -144,10 +144,10 @@ impl Outcome {
             self.hash.0,
         );
         if let Some(violation) = &self.violation {
-            let _ = writeln!(report, "BROKEN at {violation}");
+            let _ = writeln!(report, "VIOLATION at {violation}");
             let _ = write!(report, "{}", self.words);
             if let Some(again) = &self.again {
-                let _ = writeln!(report, "again: {again}");
+                let _ = writeln!(report, "replay: {again}");
             }
         }
         report
@@ -173,7 +173,11 @@ mod tests {
         let clean = checked_out(&here).unwrap();
         assert!(clean.len() == 12 && clean.chars().all(|c| c.is_ascii_hexdigit()), "{clean}");
         std::fs::write(here.join("new.rs"), "").unwrap();
-        assert_eq!(checked_out(&here).unwrap(), format!("{clean}-dirty"), "not even added");
+        assert_eq!(
+            checked_out(&here).unwrap(),
+            format!("{clean}-dirty"),
+            "an untracked file counts"
+        );
         std::fs::remove_dir_all(&here).unwrap();
         assert_eq!(checked_out(&here), None);
     }
@@ -186,7 +190,11 @@ mod tests {
             assert_eq!(again(&plan), Some(format!("{command}{how}")));
             let plan = Plan { without: Some(Without::Veto), watch: Some(7), ..plan };
             assert_eq!(again(&plan), Some(format!("{command} --without veto{how}")));
-            assert_eq!(again(&Plan { backends: 9, ..plan }), None, "no seed stands for it");
+            assert_eq!(
+                again(&Plan { backends: 9, ..plan }),
+                None,
+                "a modified plan has no replay command"
+            );
         }
         let outcome = plan(Plan { without: Some(Without::Flush), ..Plan::mild(1) });
         let report = outcome.report();
@@ -206,7 +214,7 @@ mod tests {
             (Rule::NoPanic, "something that must never happen")
         );
         assert!(violation.at_us > 0 && outcome.connections.0 > 0 && outcome.hash.1 > 0);
-        let flow = violation.flow.expect("packets were on their way");
+        let flow = violation.flow.expect("the panic is attributed to a flow");
         assert!(outcome.words.contains(&format!(":{} ", flow & 0xffff)), "{report}");
         assert!(report.contains(&format!("seed 1, commit {}", commit())), "{report}");
     }

@@ -131,20 +131,25 @@ impl Tally {
         for outcome in &self.failed {
             if let Some(violation) = &outcome.violation {
                 lines.push(format!("seed {}, commit {commit}: {violation}", outcome.drawn()));
-                lines.extend(outcome.again.as_ref().map(|again| format!("  again: {again}")));
+                lines.extend(outcome.again.as_ref().map(|again| format!("  replay: {again}")));
             }
         }
         for seed in &self.unlike {
-            lines.push(format!("seed {seed} did something else the second time"));
+            lines.push(format!(
+                "seed {seed} is not deterministic: its second run had a different trace"
+            ));
         }
         for (mark, seeds) in &self.reaching {
             let seeds = seeds.iter().map(|(seed, times)| format!("{seed} ({times})"));
-            lines.push(format!("{mark:?} by {}", seeds.collect::<Vec<_>>().join(", ")));
+            lines.push(format!(
+                "{mark:?} was reached by seeds {}",
+                seeds.collect::<Vec<_>>().join(", ")
+            ));
         }
         lines.push(self.marks.table());
         lines.push(self.excused.table());
         lines.push(format!(
-            "{} seeds, {} failed, {} connections, {:.0} s simulated, {:.1} ms CPU a seed",
+            "{} seeds, {} failed, {} connections, {:.0} s simulated, {:.1} ms CPU per seed",
             self.ran,
             self.failed.len(),
             self.connections,
@@ -186,7 +191,8 @@ mod tests {
         for seed in 1..=5 {
             let line =
                 report.lines().position(|line| line.starts_with(&format!("seed {seed}, commit")));
-            let all = report.lines().filter(|line| *line == format!("  again: run {seed}")).count();
+            let all =
+                report.lines().filter(|line| *line == format!("  replay: run {seed}")).count();
             assert!(line.is_some() && all == 1, "{report}");
         }
     }
@@ -204,6 +210,6 @@ mod tests {
         let mut excused = Tally::default();
         let many = Excused::of_a_test(Cause::Orphaned, Loss::Reset, 1_000);
         excused.take(Outcome { excused: many, ..outcome(7, None) });
-        assert!(!excused.good() && excused.report().contains("EXCUSED TOO OFTEN"));
+        assert!(!excused.good() && excused.report().contains("OVER BUDGET"));
     }
 }

@@ -43,7 +43,7 @@ pub struct Traffic {
 /// Attaches one of the programs. It stays attached until the result is dropped.
 fn attached(name: &str, interface: &str) -> Result<Ebpf> {
     let mut ebpf = EbpfLoader::new().load(PROGRAMS).context("loading the benchmarks' programs")?;
-    let program: &mut Xdp = ebpf.program_mut(name).context("it is not there")?.try_into()?;
+    let program: &mut Xdp = ebpf.program_mut(name).context("program not found")?.try_into()?;
     program.load().with_context(|| format!("loading `{name}`"))?;
     let attached = program.attach(interface, XdpMode::Driver);
     attached.with_context(|| format!("attaching `{name}` to {interface}"))?;
@@ -59,8 +59,8 @@ impl Traffic {
     /// Attaches the sink. Run it in the peer's namespace.
     fn start() -> Result<Traffic> {
         let mut ebpf = attached("sink", "p0")?;
-        let arrived = ebpf.take_map("arrived").context("map `arrived`")?.try_into()?;
-        let socket = socket().context("a packet socket on p0")?;
+        let arrived = ebpf.take_map("arrived").context("map `arrived` not found")?.try_into()?;
+        let socket = socket().context("opening a packet socket on p0")?;
         Ok(Traffic { socket, frames: Vec::new(), next: 0, arrived, _sink: ebpf })
     }
 

@@ -2,7 +2,7 @@
 //! router, through Holdfast, through the kernel's NAT, and through two proxies.
 //!
 //! ```text
-//! peers [--rounds N] [--seconds N] [--only WAY,WAY...]      (as root)
+//! peers [--rounds N] [--seconds N] [--only SETUP,SETUP...]      (as root)
 //! ```
 //!
 //! - *connections*: HTTP requests a second, each on a connection of its own, 64 at a time (`wrk`).
@@ -33,7 +33,7 @@ fn options() -> Result<Options> {
     let mut options = Options { rounds: 5, seconds: 3, ways: Way::ALL.to_vec() };
     let mut words = std::env::args().skip(1);
     while let Some(option) = words.next() {
-        let value = words.next().with_context(|| format!("{option} wants a value"))?;
+        let value = words.next().with_context(|| format!("{option} needs a value"))?;
         let number =
             || value.parse::<u64>().with_context(|| format!("{option}: `{value}` is not a number"));
         match option.as_str() {
@@ -109,7 +109,7 @@ fn main() -> Result<()> {
 
 /// Prints the medians, and the medians of each round's ratio to the kernel's NAT.
 fn print(ways: &[Way], measured: &[Vec<Figures>]) {
-    let nat = ways.iter().position(|way| *way == Way::Nat).expect("it is always measured");
+    let nat = ways.iter().position(|way| *way == Way::Nat).expect("NAT is always measured");
     println!(
         "{:<16} {:>13} {:>8}   {:>12} {:>8}   {:>10} {:>8}",
         "", "connections/s", "of nat", "bulk, Gbit/s", "of nat", "request us", "of nat"

@@ -68,7 +68,9 @@ impl Way {
         ];
         match known.iter().find(|(name, _)| *name == word) {
             Some((_, way)) => Ok(*way),
-            None => bail!("--only: `{word}` is none of {}", known.map(|(name, _)| name).join(", ")),
+            None => {
+                bail!("--only: `{word}` is not one of {}", known.map(|(name, _)| name).join(", "))
+            }
         }
     }
 }
@@ -186,7 +188,9 @@ impl Bench {
     /// Adds or deletes the routes that send traffic between client and backend through the bare router.
     fn detour(&self, change: &str) -> Result<()> {
         const TABLE: &str = "100";
-        let [(client, from), _, (_, to), (hop, _)] = &self.links[..] else { bail!("four links") };
+        let [(client, from), _, (_, to), (hop, _)] = &self.links[..] else {
+            bail!("expected four links")
+        };
         let ip = |words: &[&str]| -> Result<()> {
             run(self.lab.command_in(&self.router, "ip").args(words), SOON)?.ok().map(|_| ())
         };
@@ -226,7 +230,7 @@ fn address(netns: &str) -> Result<std::net::IpAddr> {
 /// Configures Holdfast's listeners for the page and the stream.
 fn listen(lab: &Lab, vip: std::net::IpAddr, backend: std::net::IpAddr) -> Result<()> {
     let directors = lab.directors()?;
-    let director = directors.first().context("a lab has a director")?;
+    let director = directors.first().context("the lab has no director")?;
     for (name, port) in [("page", PAGE), ("stream", STREAM)] {
         let (vip, port) = (vip.to_string(), port.to_string());
         let address = format!("{backend}:{port}");

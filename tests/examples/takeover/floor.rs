@@ -28,7 +28,7 @@ pub fn inside<T: Send>(netns: &str, work: impl FnOnce() -> Result<T> + Send) -> 
             setns(file, CloneFlags::CLONE_NEWNET).with_context(|| format!("entering {netns}"))?;
             work()
         });
-        thread.join().expect("it does not panic")
+        thread.join().expect("the namespace thread panicked")
     })
 }
 

@@ -9,12 +9,12 @@
 //! packet in both directions on the router's end of the director's link.
 //!
 //! - *known*: the session was replicated long ago, so every director has it in its shared table (L2).
-//! - *asked*: the session is a few hundred milliseconds old and the director is not one of its witnesses, so it must
+//! - *queried*: the session is a few hundred milliseconds old and the director is not one of its witnesses, so it must
 //!   query them.
 //!
 //! The same rounds measure two baselines. *bare* is the same hop through a bare AF_XDP forwarder (one process, no
-//! lookups). *there and back* is a datagram's round trip between two threads on two directors' machines. All threads go
-//! to sleep between packets, so the times include waking up.
+//! lookups). *round trip* is a datagram's round trip between two threads on two directors' machines. All threads go to
+//! sleep between packets, so the times include waking up.
 //!
 //! After an interrupted run, `holdfast-chaos lab down --stale` removes the lab.
 
@@ -101,7 +101,7 @@ fn machine_mac(netns: &str) -> Result<[u8; 6]> {
     let text = links[0]["address"].as_str().context("data0 has no address")?;
     let octets: Vec<u8> =
         text.split(':').map(|o| u8::from_str_radix(o, 16)).collect::<Result<_, _>>()?;
-    octets.try_into().map_err(|_| anyhow::anyhow!("{text} is no hardware address"))
+    octets.try_into().map_err(|_| anyhow::anyhow!("{text} is not a MAC address"))
 }
 
 impl Bench {
@@ -174,20 +174,24 @@ impl Bench {
             let young = self.opener.open(&self.directors[from].tap, YOUNG)?;
             std::thread::sleep(YOUNG_AGE);
             let times = self.moved(from, &young)?;
-            ensure!(!times.is_empty(), "nothing came out of the other directors");
+            ensure!(!times.is_empty(), "the other directors forwarded no packets");
             asked.extend(times);
         }
         let questions = self.questions()? - before;
         ensure!(
             questions * 100 >= 99 * asked.len() as u64,
-            "only {questions} of {} young sessions were asked for",
+            "only {questions} of {} young sessions caused a query",
             asked.len()
         );
         std::thread::sleep(LONG_AGE.saturating_sub(opened.elapsed()));
         let before = self.questions()?;
         let known = self.moved(from, &long)?;
         let unknown = self.questions()? - before;
-        ensure!(known.len() * 100 > packets * 99, "only {} of {packets} came out", known.len());
+        ensure!(
+            known.len() * 100 > packets * 99,
+            "only {} of {packets} packets were forwarded",
+            known.len()
+        );
         Ok(Round {
             bare: Times::sorted(bare),
             known: Times::sorted(known),
@@ -208,15 +212,16 @@ fn options() -> Result<(usize, usize)> {
     let (mut rounds, mut packets) = (5, 2_000);
     let mut words = std::env::args().skip(1);
     while let Some(option) = words.next() {
-        let value = words.next().with_context(|| format!("{option} wants a value"))?;
-        let number = || value.parse().with_context(|| format!("{option}: `{value}` is no number"));
+        let value = words.next().with_context(|| format!("{option} needs a value"))?;
+        let number =
+            || value.parse().with_context(|| format!("{option}: `{value}` is not a number"));
         match option.as_str() {
             "--rounds" => rounds = number()?,
             "--packets" => packets = number()?,
             _ => bail!("unknown option {option}; known: --rounds, --packets"),
         }
     }
-    ensure!(rounds > 0 && (1..=5_000).contains(&packets), "--packets: 1 to 5000 a round");
+    ensure!(rounds > 0 && (1..=5_000).contains(&packets), "--packets: 1 to 5000 per round");
     Ok((rounds, packets))
 }
 
@@ -244,17 +249,17 @@ fn main() -> Result<()> {
     let (rounds, packets) = options()?;
     let mut bench = Bench::start()?;
     println!(
-        "{DIRECTORS} directors, {packets} packets a case and round, microseconds: p50 p90 p99"
+        "{DIRECTORS} directors, {packets} packets per case and round, microseconds: p50 p90 p99"
     );
     println!(
-        "round          bare                  known (L2)          there and back              asked"
+        "round          bare                  known (L2)          round trip                 queried"
     );
     let mut done: Vec<Round> = Vec::new();
     for number in 1..=rounds {
         let round = bench.round(number, packets)?;
         print(&number.to_string(), |case, part| case(&round).us(part));
         if round.unknown > 0 {
-            println!("       {} of {packets} long sessions had to be asked for", round.unknown);
+            println!("       {} of {packets} replicated sessions caused a query", round.unknown);
         }
         done.push(round);
     }
@@ -262,14 +267,14 @@ fn main() -> Result<()> {
     print("median", middle);
     let (known, asked) = (middle(KNOWN, 0.5), middle(ASKED, 0.99));
     println!(
-        "known: {known:.1} us, {:.2} times the bare hop (aim: p50 under {KNOWN_P50_US:.0} us); \
-         asked: {asked:.0} us, {:.1} times there and back (aim: p99 under {ASKED_P99_US:.0} us)",
+        "known: {known:.1} us, {:.2} times the bare hop (target: p50 under {KNOWN_P50_US:.0} us); \
+         queried: {asked:.0} us, {:.1} times the round trip (target: p99 under {ASKED_P99_US:.0} us)",
         known / middle(BARE, 0.5),
         asked / middle(THERE_AND_BACK, 0.99),
     );
     let others = median(done.iter().map(|r| r.others).collect());
     if others > CALM {
-        println!("void: others had {:.0}% of this machine's processors", others * 100.0);
+        println!("unreliable: other processes used {:.0}% of the CPU time", others * 100.0);
     }
     bench.lab.down()
 }

@@ -6,7 +6,7 @@ use etherparse::{NetSlice, PacketBuilder, SlicedPacket, TransportSlice};
 
 use crate::tap::Tap;
 
-/// What kind of segment.
+/// The kind of a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     Syn,
@@ -38,7 +38,7 @@ impl Segment {
             Kind::Reset => builder.rst(),
         };
         let mut frame = Vec::with_capacity(60);
-        builder.write(&mut frame, &[]).expect("a vector takes everything");
+        builder.write(&mut frame, &[]).expect("writing to a Vec cannot fail");
         frame
     }
 

@@ -47,7 +47,7 @@ impl Tap {
         let raw = |protocol: Option<SockProtocol>| -> Result<OwnedFd> {
             let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
             let fd = socket(AddressFamily::Packet, SockType::Raw, flags, protocol)
-                .context("a raw socket (it needs root)")?;
+                .context("opening a raw socket (requires root)")?;
             bind(fd.as_raw_fd(), &address).with_context(|| format!("binding to {interface}"))?;
             Ok(fd)
         };
@@ -76,13 +76,13 @@ impl Tap {
             let message = match recvmsg::<LinkAddr>(fd, &mut parts, Some(&mut control), flags) {
                 Ok(message) => message,
                 Err(Errno::EAGAIN) => return Ok(all),
-                Err(error) => return Err(error).context("looking at a link"),
+                Err(error) => return Err(error).context("capturing frames"),
             };
             let at = message.cmsgs()?.find_map(|c| match c {
                 ControlMessageOwned::ScmTimestampns(at) => Some(at),
                 _ => None,
             });
-            let at = at.context("the kernel gives no timestamps")?;
+            let at = at.context("the kernel provided no timestamp")?;
             let outgoing = message.address.is_some_and(|a| a.pkttype() == OUTGOING);
             let length = message.bytes;
             all.push(Seen {

@@ -88,8 +88,8 @@ impl Director {
     }
 
     /// Records whether the process is in contact with a leader of every group.
-    pub fn hears(&mut self, hears: bool, now_us: u64) {
-        match (hears, self.cut_since) {
+    pub fn hears(&mut self, in_contact: bool, now_us: u64) {
+        match (in_contact, self.cut_since) {
             (true, Some(_)) => {
                 self.cut_since = None;
                 self.hears_since = now_us;

@@ -1,11 +1,11 @@
-//! Models how a disk writes its backlog in batches, called runs. The store's writer covers all waiting jobs with one
+//! Models how a disk writes its backlog in batches. The store's writer covers all waiting jobs with one
 //! sync, whose duration is fixed when it begins. Jobs that queue behind a slow disk therefore complete quickly once
 //! the disk is fast again.
 
 /// The most jobs that share a sync, as in the store's `raft/writer.rs`.
 const JOBS: u32 = 64;
 
-/// The run that was started or scheduled last.
+/// The batch that was started or scheduled last.
 #[derive(Default)]
 pub struct Runs {
     begins_us: u64,
@@ -37,14 +37,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queued_jobs_share_syncs_in_consecutive_runs() {
+    fn queued_jobs_share_syncs_in_consecutive_batches() {
         let mut runs = Runs::default();
-        assert_eq!((runs.done_at(5, 10), runs.done_at(6, 100)), (15, 106), "nothing waits");
+        assert_eq!(
+            (runs.done_at(5, 10), runs.done_at(6, 100)),
+            (15, 106),
+            "an idle disk does not batch"
+        );
         runs.go_on(1_000);
         let done: Vec<u64> = (0..=JOBS).map(|_| runs.done_at(1_000, 100)).collect();
         assert!(done[..64].iter().all(|at| *at == 1_101) && done[64] == 1_201, "{done:?}");
-        assert_eq!(runs.done_at(1_050, 7), 1_201, "it joins the run that has not begun");
-        assert_eq!(runs.done_at(1_150, 7), 1_208, "and none that has");
+        assert_eq!(runs.done_at(1_050, 7), 1_201, "a job joins a pending batch");
+        assert_eq!(runs.done_at(1_150, 7), 1_208, "a job cannot join a running batch");
         assert_eq!(runs.done_at(1_208, 7), 1_215);
     }
 

@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     fn record(port: u16, stamp: u64, flags: SessionFlags) -> SessionRecord {
-        let at = |at: &str| at.parse().expect("a socket");
+        let at = |at: &str| at.parse().expect("valid socket address");
         let key = |src, dst| FlowKey::new(Protocol::Tcp, src, dst);
         let client = std::net::SocketAddr::new([198, 51, 100, 1].into(), port);
         let lip = std::net::SocketAddr::new([10, 9, 0, 1].into(), port);
@@ -178,10 +178,14 @@ mod tests {
             watched.expired(&record.key, &record.incarnation);
             (told(&watched.seen.expired), told(&watched.seen.late))
         };
-        assert_eq!(expire(record(1_000, 6, open())), (0, 0), "it has not heard of that yet");
+        assert_eq!(
+            expire(record(1_000, 6, open())),
+            (0, 0),
+            "the incarnation is newer than the table's"
+        );
         assert_eq!(expire(record(1_000, 4, open())), (0, 1));
-        assert_eq!(expire(record(1_001, 5, closed)), (0, 1), "it was over");
-        assert_eq!(expire(record(1_002, 5, open())), (0, 1), "nobody has it");
+        assert_eq!(expire(record(1_001, 5, closed)), (0, 1), "the session was closed");
+        assert_eq!(expire(record(1_002, 5, open())), (0, 1), "the session is unknown");
         assert_eq!(expire(record(1_000, 5, open())), (1, 1));
     }
 
@@ -193,12 +197,12 @@ mod tests {
         let other = ShardId(1 - mine.0);
         let seen = || (told(&watched.seen.snapshots), told(&watched.seen.over_live));
         [mine, other].into_iter().for_each(|shard| watched.installed(shard, &[]));
-        assert_eq!(seen(), (0, 0), "they are loaded");
+        assert_eq!(seen(), (0, 0), "the initial load does not count");
         watched.created(&live);
         watched.installed(other, &[]);
-        assert_eq!(seen(), (1, 0), "another shard's");
+        assert_eq!(seen(), (1, 0), "the snapshot is of another shard");
         watched.installed(mine, std::slice::from_ref(&live));
-        assert_eq!(seen(), (2, 0), "it has it");
+        assert_eq!(seen(), (2, 0), "the snapshot contains the session");
         watched.installed(mine, &[]);
         assert_eq!(seen(), (3, 1));
     }

@@ -110,7 +110,7 @@ mod tests {
         assert!(has(&|n, fault| matches!(fault, Fault::Cut(a, b) if a != b && n > 2)));
         assert!(
             !has(&|n, fault| n == 2 && matches!(fault, Fault::Cut(..))),
-            "nobody else sees both"
+            "a cut link needs a third director"
         );
         for stream in [Stream::Control, Stream::Log] {
             assert!(has(

@@ -50,7 +50,7 @@ pub enum Without {
 }
 
 impl Without {
-    /// All of them.
+    /// All mechanisms that can be disabled.
     pub const ALL: [Without; 13] = [
         Without::Replication,
         Without::Tier1,
@@ -123,11 +123,11 @@ pub struct Plan {
     pub fast_lane: bool,
     /// Whether the memory of a process that died is kept for the next one.
     pub keeps_memory: bool,
-    /// Session groups.
+    /// Number of session groups.
     pub shards: u16,
-    /// LIPs of each director.
+    /// Number of LIPs per director.
     pub lips: u16,
-    /// Backends.
+    /// Number of backends.
     pub backends: u32,
     /// When a session is replicated (ms).
     pub replicate_after_ms: u32,
@@ -149,15 +149,15 @@ pub struct Plan {
     pub weather: PacketWeather,
     /// Shortest and longest delay of a message between directors (us).
     pub peer_us: (u64, u64),
-    /// Parts in a million by which each director's clock is off.
+    /// The largest drift of a director's clock, in parts per million.
     pub drift_ppm: u32,
-    /// Connections that clients open.
+    /// Number of connections that clients open.
     pub connections: u32,
     /// Whether some clients open another connection from the same port right after a close.
     pub reuses_ports: bool,
     /// Whether there are also three connections that advance past 4 GiB: up, down, and in both directions.
     pub huge_transfers: bool,
-    /// When the first client comes (us).
+    /// The earliest start (us) of a client connection.
     pub clients_from_us: u64,
     /// When the safety phase ends: faults heal, no new connection begins.
     pub heal_us: u64,

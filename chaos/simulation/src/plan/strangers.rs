@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attacks_only_extend_the_trusting_plan() {
+    fn attacks_only_extend_the_base_plan() {
         let (mut floods, mut forgers) = (0, 0);
         for seed in 1..=400 {
             let (plan, trusting) = (Plan::of(seed), Plan::trusting(seed));

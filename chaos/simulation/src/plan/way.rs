@@ -1,7 +1,7 @@
 //! The forwarding mode of the listeners, and the addresses of all hosts.
 //!
-//! A host's *name* is its IPv4 address, and its IPv6 address ends in the same 32 bits. The simulation identifies hosts
-//! and connections by name in both families.
+//! A host's *canonical address* is its IPv4 address, and its IPv6 address ends in the same 32 bits. The simulation
+//! identifies hosts and connections by canonical address in both families.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 
@@ -11,7 +11,7 @@ use holdfast_schema::session::{ForwardingMode, SessionRecord};
 use super::Plan;
 use crate::rng::Rng;
 
-/// The VIP's name.
+/// The VIP's canonical address.
 const VIP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
 
 /// An address family.
@@ -24,7 +24,7 @@ pub enum Family {
 }
 
 impl Family {
-    /// The address in this family of the host with this name.
+    /// The address in this family of the host with this canonical address.
     pub fn address(self, name: Ipv4Addr) -> IpAddr {
         let [a, b, c, d] = name.octets();
         let half = |high, low| u16::from_be_bytes([high, low]);
@@ -35,7 +35,7 @@ impl Family {
     }
 }
 
-/// The name of the host that has this address.
+/// The canonical address of the host that has this address.
 pub fn name(address: IpAddr) -> Ipv4Addr {
     match address {
         IpAddr::V4(name) => name,
@@ -43,7 +43,7 @@ pub fn name(address: IpAddr) -> Ipv4Addr {
     }
 }
 
-/// Replaces the IP address of a socket by its host's name.
+/// Replaces the IP address of a socket by its host's canonical address.
 pub fn named(at: SocketAddr) -> SocketAddrV4 {
     SocketAddrV4::new(name(at.ip()), at.port())
 }
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_map_to_names_and_backend_numbers() {
+    fn addresses_map_to_canonical_form_and_backend_numbers() {
         for clients in [Family::V4, Family::V6] {
             let way = Way { clients, backends: clients, ..Way::default() };
             assert_eq!(way.client(1).is_ipv6(), clients == Family::V6);

@@ -105,27 +105,32 @@ mod tests {
     fn stalled_control_stream_prevents_registration() {
         let still = |until_us, stream| [(12 * S, until_us, Fault::StallStream(1, 2, stream))];
         assert!(untold(&still(20 * S, Stream::Control), 14 * S) > 0);
-        assert_eq!(untold(&still(13 * S, Stream::Control), 14 * S), 0, "it has arrived");
-        assert_eq!(untold(&still(20 * S, Stream::Log), 14 * S), 0, "it does not wait for that");
+        assert_eq!(untold(&still(13 * S, Stream::Control), 14 * S), 0, "the stall has ended");
+        assert_eq!(
+            untold(&still(20 * S, Stream::Log), 14 * S),
+            0,
+            "registrations use another stream"
+        );
     }
 
     #[test]
-    fn director_with_unconfirmed_start_is_no_witness() {
+    fn director_with_unconfirmed_start_is_not_a_witness() {
         let again = (12 * S, 13 * S, Fault::Kill(2));
         let still = (12 * S, 20 * S, Fault::StallStream(1, 2, Stream::Log));
         assert!(untold(&[again.clone(), still], 18 * S) > 0);
-        assert_eq!(untold(&[again], 18 * S), 0, "he knows");
+        assert_eq!(untold(&[again], 18 * S), 0, "the start is recorded");
     }
 
     /// Restarts a follower among three directors at 12 s, while the log stream to it from the leader or from the third
     /// director stalls until 17 s. Returns `is_unrecorded` for the follower as if the leader died at `now_us`.
     fn unrecorded(of_leader: bool, now_us: u64) -> bool {
         let three = |plan: &Plan| plan.directors == 3 && plan.founding == 3;
-        let mut world = World::new((1..).map(Plan::fair).find(three).expect("one of them"));
+        let mut world =
+            World::new((1..).map(Plan::fair).find(three).expect("some seed has three directors"));
         world.begin();
         while world.step(12 * S) {}
         let leads = |d: &&Director| d.process.as_deref().is_some_and(|p| p.share.leads_control());
-        let leader = world.directors.iter().find(leads).expect("one leads").id;
+        let leader = world.directors.iter().find(leads).expect("the control group has a leader").id;
         let others: Vec<u32> = (1..=3).filter(|id| *id != leader).collect();
         let (home, third) = (others[0], others[1]);
         let from = if of_leader { leader } else { third };
@@ -135,18 +140,21 @@ mod tests {
         world.kill(home, Death::Process);
         world.start(home);
         while world.step(now_us) {}
-        let process = world.directors[leader as usize - 1].process.as_deref().expect("it runs");
+        let process = world.directors[leader as usize - 1]
+            .process
+            .as_deref()
+            .expect("the director is running");
         world.is_unrecorded(home, process, now_us)
     }
 
     #[test]
     fn only_leader_log_stall_delays_start_record() {
-        assert!(!unrecorded(true, 14 * S), "it is not declared down");
+        assert!(!unrecorded(true, 14 * S), "the follower is not declared down yet");
         assert!(unrecorded(true, 17 * S - S / 2));
-        assert!(unrecorded(true, 17 * S + S / 4), "it has just heard");
-        assert!(!unrecorded(true, 18 * S), "and can have been told since");
+        assert!(unrecorded(true, 17 * S + S / 4), "the entry has only just arrived");
+        assert!(!unrecorded(true, 18 * S), "there has been time to register since");
         for now_us in [14 * S, 17 * S - S / 2, 17 * S + S / 4] {
-            assert!(!unrecorded(false, now_us), "the third does not lead");
+            assert!(!unrecorded(false, now_us), "the stalled stream is not the leader's");
         }
     }
 
@@ -157,7 +165,7 @@ mod tests {
         world.peers.hold(0, 3 * S, stream);
         assert!(world.stood_still(stream, 3 * S + 1));
         assert!(!world.stood_still(stream, 3 * S));
-        assert!(!world.stood_still((2, 1, Stream::Control), 3 * S + 1), "the other way");
+        assert!(!world.stood_still((2, 1, Stream::Control), 3 * S + 1), "the opposite direction");
         assert!(!world.stood_still((1, 2, Stream::Log), 3 * S + 1), "another stream");
     }
 }

@@ -399,7 +399,7 @@ mod tests {
         assert!(judge(&mut excuses, Loss::Reset, true));
         assert_eq!(excuses.counts.0, [((Cause::Stranded, Loss::Reset), 1)].into());
         excuses.begin(7, None);
-        assert!(!judge(&mut excuses, Loss::Reset, false), "a new connection has none");
+        assert!(!judge(&mut excuses, Loss::Reset, false), "a new connection has no permitted loss");
     }
 
     #[test]
@@ -407,12 +407,16 @@ mod tests {
         let mut excuses = Excuses::default();
         let (first, second) = (ConnectionId(1), ConnectionId(2));
         excuses.begin(7, Some(first));
-        assert_eq!(excuses.judge_earlier(7, Some(first)), None, "it is judged as what it is");
+        assert_eq!(
+            excuses.judge_earlier(7, Some(first)),
+            None,
+            "the connection is still the current one"
+        );
         excuses.begin(7, Some(second));
         assert_eq!(
             excuses.judge_earlier(7, Some(first)),
             Some(false),
-            "its client had lost nothing"
+            "the client has not lost the connection"
         );
         excuses.gone.insert(first);
         assert_eq!(excuses.judge_earlier(7, Some(first)), Some(true));
@@ -433,9 +437,9 @@ mod tests {
     fn recent_drop_in_a_flood_permits_a_timeout() {
         let mut excuses = Excuses::default();
         excuses.flooded(7, 13_000_000);
-        assert!(!judge(&mut excuses, Loss::TimedOut, false), "it could have tried again");
+        assert!(!judge(&mut excuses, Loss::TimedOut, false), "the client had time to retry");
         excuses.flooded(7, 19_000_000);
-        assert!(!judge(&mut excuses, Loss::Reset, false), "nobody may reset it");
+        assert!(!judge(&mut excuses, Loss::Reset, false), "a flood never permits a reset");
         assert!(judge(&mut excuses, Loss::TimedOut, false));
         assert_eq!(excuses.counts.times(Cause::Flooded), 1);
     }
@@ -451,7 +455,10 @@ mod tests {
         assert!(judge(&mut excuses, Loss::Reset, true));
         assert_eq!(excuses.counts.0, [((Cause::InVain, Loss::Reset), 1)].into());
         excuses.begin(7, None);
-        assert!(!judge(&mut excuses, Loss::TimedOut, false), "a new connection has none");
+        assert!(
+            !judge(&mut excuses, Loss::TimedOut, false),
+            "a new connection has no permitted loss"
+        );
     }
 
     #[test]
@@ -463,15 +470,18 @@ mod tests {
         assert!(judge(&mut excuses, Loss::TimedOut, false));
         assert_eq!(excuses.counts.0, [((Cause::Orphaned, Loss::TimedOut), 1)].into());
         excuses.begin(7, None);
-        assert!(!judge(&mut excuses, Loss::TimedOut, false), "a new connection has none");
+        assert!(
+            !judge(&mut excuses, Loss::TimedOut, false),
+            "a new connection has no permitted loss"
+        );
     }
 
     #[test]
     fn unserved_client_may_lose_connection_for_limited_time() {
         let mut excuses = Excuses::default();
         excuses.unserved(7, 13_000_000);
-        assert!(!judge(&mut excuses, Loss::TimedOut, false), "it could have tried again");
-        assert!(judge(&mut excuses, Loss::Reset, false), "it expired meanwhile");
+        assert!(!judge(&mut excuses, Loss::TimedOut, false), "the client had time to retry");
+        assert!(judge(&mut excuses, Loss::Reset, false), "the session expired while unserved");
         let mut excuses = Excuses::default();
         excuses.unserved(7, 19_000_000);
         assert!(judge(&mut excuses, Loss::TimedOut, true));

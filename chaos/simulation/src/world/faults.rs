@@ -178,7 +178,13 @@ impl World {
             let stored = known.iter().filter(|(_, acknowledged)| *acknowledged);
             let stored = stored.map(|(record, _)| (record.key, record.incarnation)).collect();
             self.director(id).stored = stored;
-            let memory = || process.table.memory().try_clone_to_owned().expect("a descriptor");
+            let memory = || {
+                process
+                    .table
+                    .memory()
+                    .try_clone_to_owned()
+                    .expect("the descriptor can be duplicated")
+            };
             self.director(id).memory = self.plan.keeps_memory.then(memory);
         }
         let mut kept = process.young.records(now_ms);

@@ -8,7 +8,7 @@ use holdfast_director::core::DropReason;
 use crate::director::frame;
 use crate::plan::Fault;
 
-/// Where something happens.
+/// The location of an event.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Place {
     /// A client host.
@@ -76,18 +76,18 @@ impl fmt::Display for Glance {
     }
 }
 
-/// Something that happened.
+/// An event in the trace.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Happening {
     /// A packet arrived.
     Packet(Place, Glance),
-    /// A packet was lost on its way to this place.
+    /// A packet was lost on its way to this location.
     Lost(Place, Glance),
     /// A director dropped a packet.
     Dropped(u32, DropReason, Option<Glance>),
     /// A director parked a packet while it queries other directors.
     Parked(u32, Glance),
-    /// A director sent a packet that had waited or that answers one.
+    /// A director transmitted a packet.
     Released(u32, Glance),
     /// An endpoint recorded an event.
     Noticed(Place, String),
@@ -122,17 +122,17 @@ impl fmt::Display for Happening {
                 write!(f, "director {id} drops ({reason:?}): {glance}")
             }
             Happening::Dropped(id, reason, None) => {
-                write!(f, "director {id} drops a packet that waited ({reason:?})")
+                write!(f, "director {id} drops a parked packet ({reason:?})")
             }
-            Happening::Parked(id, glance) => write!(f, "director {id} asks about: {glance}"),
+            Happening::Parked(id, glance) => write!(f, "director {id} parks: {glance}"),
             Happening::Released(id, glance) => write!(f, "director {id} sends: {glance}"),
-            Happening::Noticed(place, what) => write!(f, "{place} notices: {what}"),
+            Happening::Noticed(place, what) => write!(f, "{place} reports: {what}"),
             Happening::Begins(fault) => write!(f, "FAULT begins: {fault}"),
             Happening::Ends(fault) => write!(f, "FAULT ends: {fault}"),
             Happening::Started(id, incarnation) => {
                 write!(f, "director {id} starts, incarnation {incarnation}")
             }
-            Happening::GaveUp(id, why) => write!(f, "director {id} ends: {why}"),
+            Happening::GaveUp(id, why) => write!(f, "director {id} exits: {why}"),
             Happening::Announces(id, Some(metric)) => {
                 write!(f, "router: director {id} announces the VIP with metric {metric}")
             }
@@ -140,7 +140,7 @@ impl fmt::Display for Happening {
             Happening::Stage(id, stage) => write!(f, "director {id} is {stage}"),
             Happening::Stalled(id) => write!(f, "director {id} was stalled"),
             Happening::Message(from, to, word) => write!(f, "director {from} to {to}: {word}"),
-            Happening::Knows(id, what) => write!(f, "director {id} knows: {what}"),
+            Happening::Knows(id, what) => write!(f, "director {id} has the record: {what}"),
             Happening::Phase(phase) => write!(f, "== {phase}"),
         }
     }

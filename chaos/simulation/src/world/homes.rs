@@ -56,7 +56,7 @@ impl World {
                 self.excuses.grant(flow, Cause::Orphaned);
             } else if record.flags.established() && quorum_ms > PROMOTION_MS.into() {
                 let what = format!(
-                    "director {id} died, a home that had {had_ms} ms to hand over {} (age {} ms)",
+                    "witness {id} died after it had {had_ms} ms to hand over {} (age {} ms)",
                     record.key, record.created_age_ms
                 );
                 self.violate(Rule::Young, what, Some(flow));
@@ -92,9 +92,9 @@ mod tests {
             let us = |(from, until): &(u64, u64)| (from * 1_000_000, until * 1_000_000);
             had_ms(5_000_000, &spells.iter().map(us).collect::<Vec<_>>())
         };
-        assert_eq!(heard(&[(1, 9)]), 4_000, "from the death on");
-        assert_eq!(heard(&[(8, 9)]), 1_000, "from the quorum on");
-        assert_eq!(heard(&[(1, 4)]), 0, "it was cut off before");
-        assert_eq!(heard(&[(1, 8), (9, 10), (14, 16)]), 6_000, "a short cut takes nothing back");
+        assert_eq!(heard(&[(1, 9)]), 4_000, "counted from the owner's death");
+        assert_eq!(heard(&[(8, 9)]), 1_000, "counted from contact with the quorum");
+        assert_eq!(heard(&[(1, 4)]), 0, "contact ended before the owner died");
+        assert_eq!(heard(&[(1, 8), (9, 10), (14, 16)]), 6_000, "periods of contact add up");
     }
 }

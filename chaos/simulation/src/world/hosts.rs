@@ -101,12 +101,12 @@ impl Hosts {
         Hosts { clients, backends: backends.collect(), wraps }
     }
 
-    /// Whether no client has anything open.
+    /// Whether all client connections have ended.
     pub(super) fn all_gone(&self) -> bool {
         self.clients.iter().all(|client| client.host.open().is_empty())
     }
 
-    /// The sockets of what clients still have open.
+    /// The local sockets of the clients' open connections.
     pub(super) fn sockets(&self) -> BTreeSet<SocketAddr> {
         let open = self.clients.iter().flat_map(|client| client.host.open());
         open.map(|connection| connection.local).collect()
@@ -140,7 +140,7 @@ impl Hosts {
 }
 
 impl World {
-    /// Lets all hosts begin.
+    /// Starts all clients.
     pub(super) fn wake_hosts(&mut self) {
         for n in 0..self.hosts.clients.len() as u32 {
             self.wake_client(n, 0);

@@ -139,7 +139,7 @@ pub enum Mark {
 }
 
 impl Mark {
-    /// All of them.
+    /// All coverage points.
     pub const ALL: [Mark; 63] = [
         Mark::MissFound,
         Mark::MissDenied,
@@ -311,12 +311,15 @@ impl Marks {
     pub fn verdict(&self, seeds: u64) -> String {
         let (missed, due) = (self.missed(seeds), Mark::due(seeds).count());
         let rare = match seeds < RARE_SEEDS {
-            true => format!("; {:?} are due from {RARE_SEEDS} seeds on", Mark::RARE),
+            true => format!("; {:?} are required from {RARE_SEEDS} seeds on", Mark::RARE),
             false => String::new(),
         };
         match missed.is_empty() {
-            true => format!("all marks reached ({due} of {} are due{rare})", Mark::ALL.len()),
-            false => format!("marks never reached: {missed:?} ({due} are due{rare})"),
+            true => format!(
+                "all coverage points reached ({due} of {} are required{rare})",
+                Mark::ALL.len()
+            ),
+            false => format!("coverage points not reached: {missed:?} ({due} are required{rare})"),
         }
     }
 }
@@ -326,21 +329,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rare_marks_are_due_when_there_are_many_seeds() {
+    fn rare_points_are_required_with_many_seeds() {
         let mut marks = Marks::default();
         Mark::due(1).for_each(|mark| marks.reach(mark, 1));
         assert!(marks.missed(RARE_SEEDS - 1).is_empty());
-        assert!(marks.verdict(RARE_SEEDS - 1).starts_with("all marks reached"));
+        assert!(marks.verdict(RARE_SEEDS - 1).starts_with("all coverage points reached"));
         assert_eq!(marks.missed(RARE_SEEDS), Mark::RARE);
-        assert!(marks.verdict(RARE_SEEDS).starts_with("marks never reached: ["));
+        assert!(marks.verdict(RARE_SEEDS).starts_with("coverage points not reached: ["));
         Mark::RARE.iter().for_each(|mark| marks.reach(*mark, 1));
-        assert!(marks.verdict(RARE_SEEDS).starts_with("all marks reached"));
+        assert!(marks.verdict(RARE_SEEDS).starts_with("all coverage points reached"));
         let others = Mark::RARE.len() + Mark::OF_TESTS.len();
         assert_eq!(Marks::default().missed(1).len(), Mark::ALL.len() - others);
     }
 
     #[test]
-    fn a_mark_is_found_by_its_name() {
+    fn coverage_point_is_found_by_name() {
         for mark in Mark::ALL {
             assert_eq!(Mark::named(&format!("{mark:?}")), Some(mark));
         }

@@ -410,7 +410,7 @@ impl World {
         let Some(process) = &mut director.process else { return };
         if reads < Format::NEWEST && message.newest() > reads {
             let what = format!(
-                "director {to}, which reads up to format {reads}, gets a message of format {} from director {from}",
+                "director {to} reads formats up to {reads}, but received format {} from director {from}",
                 message.newest()
             );
             return self.violate(Rule::Readable, what, None);
@@ -487,7 +487,7 @@ impl World {
         if let Some((revision, health, hash)) = effects.tables {
             let first = *self.hashes.entry((revision, health)).or_insert(hash);
             if first != hash {
-                let what = format!("director {id} has other tables of revision {revision}");
+                let what = format!("director {id} has different tables for revision {revision}");
                 self.violate(Rule::SameTables, what, None);
             }
         }

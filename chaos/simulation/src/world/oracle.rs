@@ -295,7 +295,9 @@ impl World {
                 let flow = self.flow_of(packet);
                 self.violate(
                     Rule::OneBackend,
-                    format!("director {id} sends a packet that has not come, or was sent before"),
+                    format!(
+                        "director {id} sent a packet that it never received or had already sent"
+                    ),
                     flow,
                 );
             }
@@ -341,7 +343,8 @@ impl World {
             Token::Other => false,
         };
         if open && same {
-            let what = format!("director {id} drops ({reason:?}) a packet of a session it knows");
+            let what =
+                format!("director {id} dropped ({reason:?}) a packet of a session in its table");
             self.violate(Rule::WithoutLeader, what, Some(flow));
         }
     }
@@ -370,9 +373,9 @@ mod tests {
     fn segments_may_go_only_to_accepted_backend() {
         let mut oracle = agreed(u32::MAX);
         assert_eq!(oracle.segment(7, 1, 0, ACK), None);
-        assert!(oracle.segment(7, 2, 0, ACK).is_some(), "its twin");
-        assert!(oracle.segment(7, 3, 4_000, ACK).is_some(), "anybody");
-        assert_eq!(oracle.segment(7, 2, 0, Flags::RST), None, "who is not meant is told so");
+        assert!(oracle.segment(7, 2, 0, ACK).is_some(), "the duplicate session's backend");
+        assert!(oracle.segment(7, 3, 4_000, ACK).is_some(), "an unrelated backend");
+        assert_eq!(oracle.segment(7, 2, 0, Flags::RST), None, "a bare reset may go to any backend");
     }
 
     #[test]
@@ -383,7 +386,7 @@ mod tests {
         assert!(oracle.segment(7, 2, 1_001, ACK).is_some());
         oracle.answered(7, (3, 13), 500_000, 1);
         oracle.taken(7, 500_000, 1);
-        assert!(oracle.segment(7, 1, 500_001, ACK).is_some(), "the new one at the old backend");
+        assert!(oracle.segment(7, 1, 500_001, ACK).is_some(), "new connection, previous backend");
     }
 
     #[test]

@@ -116,7 +116,7 @@ impl World {
                 (false, false, false) => continue,
             };
             let what = format!(
-                "director {id} died, and nobody else knows {} (age {} ms, {:?})",
+                "director {id} died, and no other director has {} (age {} ms, {:?})",
                 record.key, record.created_age_ms, record.flags
             );
             self.violate(rule, what, Some(flow));
@@ -208,12 +208,14 @@ mod tests {
 
     /// Three directors without faults, and the clients whose sessions are replicated.
     fn stored() -> (World, Vec<u64>) {
-        let seed = (1..).find(|seed| Plan::fair(*seed).founding == 3).expect("one of them");
+        let seed = (1..)
+            .find(|seed| Plan::fair(*seed).founding == 3)
+            .expect("some seed has three directors");
         let mut world = World::new(Plan::fair(seed));
         world.begin();
         while world.step(12_000_000) {}
         let mut flows = Vec::new();
-        let process = world.directors[0].process.as_deref().expect("it runs");
+        let process = world.directors[0].process.as_deref().expect("the director is running");
         process.table.for_each(0, |record, acknowledged| {
             if acknowledged && record.flags.established() && !record.flags.closing() {
                 flows.push(way::number(record.key.source()));

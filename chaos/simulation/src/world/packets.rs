@@ -161,21 +161,21 @@ impl World {
     }
 
     /// Checks and carries out a director's verdict on a packet.
-    pub(super) fn sent(&mut self, id: u32, sent: Sent) {
-        let waited = self.judge_sent(id, &sent);
-        let before = waited.as_deref().or(sent.before.as_deref());
+    pub(super) fn sent(&mut self, id: u32, outcome: Sent) {
+        let waited = self.judge_sent(id, &outcome);
+        let before = waited.as_deref().or(outcome.before.as_deref());
         let flow = before.and_then(|before| self.flow_of(before));
-        match (&sent.packet, flow, before) {
+        match (&outcome.packet, flow, before) {
             (Some(packet), Some(flow), _) => {
-                self.note_carrier(id, flow, sent.backend.is_some());
-                self.note_passed(id, flow, &sent, packet);
+                self.note_carrier(id, flow, outcome.backend.is_some());
+                self.note_passed(id, flow, &outcome, packet);
             }
-            (None, Some(flow), Some(before)) => self.note_unsent(id, flow, &sent, before),
+            (None, Some(flow), Some(before)) => self.note_unsent(id, flow, &outcome, before),
             _ => {}
         }
-        let Some(packet) = sent.packet else {
+        let Some(packet) = outcome.packet else {
             let glance = before.and_then(Glance::at);
-            match (sent.dropped, glance) {
+            match (outcome.dropped, glance) {
                 (Some(reason), glance) => {
                     if let (DropReason::MissUnknown, Some(flow), Some(before)) =
                         (reason, flow, before)
@@ -186,7 +186,7 @@ impl World {
                     self.note(flow, Happening::Dropped(id, reason, glance));
                 }
                 (None, Some(glance)) => {
-                    self.marks.reach(Mark::Doubted, u64::from(sent.known.is_some()));
+                    self.marks.reach(Mark::Doubted, u64::from(outcome.known.is_some()));
                     self.note(flow, Happening::Parked(id, glance));
                 }
                 (None, None) => {}
@@ -194,7 +194,7 @@ impl World {
             return;
         };
         let Some((src, dst, _)) = frame::tuple(&packet) else { return };
-        let to_backend = sent.backend;
+        let to_backend = outcome.backend;
         let made_up = to_backend.is_some() && self.strangers.made_up(&packet);
         self.marks.reach(Mark::MadeUp, u64::from(made_up));
         if to_backend.is_some()

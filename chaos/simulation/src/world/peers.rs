@@ -48,7 +48,7 @@ pub struct Weather {
     pub late_us: u64,
 }
 
-/// Rare things that happened on the links.
+/// Counters of rare events on the links.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Seen {
     /// Messages that have overtaken an earlier one.
@@ -174,12 +174,12 @@ impl Peers {
         Vec::new()
     }
 
-    /// Whether every message gets through.
+    /// Whether no link is cut.
     pub fn whole(&self) -> bool {
         self.cuts.is_empty()
     }
 
-    /// Whether a message gets from one to the other.
+    /// Whether the link from `from` to `to` is intact.
     pub fn passes(&self, from: u32, to: u32) -> bool {
         !self.cuts.values().any(|pairs| pairs.contains(&(from, to)))
     }
@@ -322,7 +322,10 @@ mod tests {
         let beats = arrivals(2, &beat);
         assert!((100..180).contains(&beats.len()) && !beats.is_sorted(), "{}", beats.len());
         let requests = arrivals(2, &|_| Message::Applied);
-        assert!(requests.len() == 200 && !requests.is_sorted(), "a request is late, and not lost");
+        assert!(
+            requests.len() == 200 && !requests.is_sorted(),
+            "requests are delayed but not lost"
+        );
         let elsewhere = arrivals(3, &beat);
         assert!(elsewhere.len() == 200 && elsewhere.is_sorted());
         let overtook = peers.seen.overtook;
@@ -337,7 +340,7 @@ mod tests {
         peers.hold(4, 0, (1, 2, Stream::Control));
         assert!((0..5).all(|now| peers.send(now, 1, 2, batch()).is_none()));
         assert!(peers.send(5, 1, 2, beat(1)).is_some() && peers.send(5, 2, 1, batch()).is_some());
-        assert!(peers.send(5, 1, 2, Message::Applied).is_some(), "a request");
+        assert!(peers.send(5, 1, 2, Message::Applied).is_some(), "a request has its own stream");
         let freed = peers.release(4, 4_000_000);
         assert!(freed.len() == 5 && freed.iter().map(|m| m.0).is_sorted());
         assert_eq!((freed[0].0 > 4_000_000, peers.seen.waited), (true, 5));
@@ -353,7 +356,7 @@ mod tests {
             assert!(peers.send(0, 1, 2, batch()).is_none());
             peers.cut(5, [(1, 2)].into());
             assert!(peers.send(1_000_000, 1, 2, batch()).is_none());
-            assert!(peers.mend(5, mended_us).is_empty(), "it stands still");
+            assert!(peers.mend(5, mended_us).is_empty(), "the stream is still stalled");
             assert_eq!(peers.release(4, mended_us).len(), left);
         }
         // A stream that resumes while the link is cut.

@@ -87,13 +87,17 @@ impl World {
             };
             let stages: Vec<_> =
                 self.directors.iter().filter_map(|d| d.process.as_deref()).map(stage).collect();
-            self.violate(Rule::Liveness, format!("not all directors serve: {stages:?}"), None);
+            self.violate(
+                Rule::Liveness,
+                format!("not all directors are serving: {stages:?}"),
+                None,
+            );
             return;
         }
         if self.plan.format < Format::NEWEST && !self.goes_over() {
             return;
         }
-        // Clients finish on their own. A client that waits in vain reports a timeout or a stall.
+        // Clients finish on their own. A client that gets no response reports a timeout or a stall.
         let until_us = self.queue.now_us() + 2 * self.plan.patience_us();
         self.until(until_us, |world| world.hosts.all_gone());
         if self.violations.is_empty() && !self.hosts.all_gone() {
@@ -102,7 +106,11 @@ impl World {
             let gone = self.until(until_us, |world| world.hosts.all_gone());
             if let (false, Some((_, what))) = (gone, self.hosts.open().first()) {
                 let what = what.clone();
-                self.violate(Rule::Liveness, format!("a client cannot end: {what}"), None);
+                self.violate(
+                    Rule::Liveness,
+                    format!("a client connection did not end: {what}"),
+                    None,
+                );
             }
         }
     }
@@ -115,7 +123,7 @@ impl World {
         let over = self.until(until_us, |world| world.directors.iter().all(newest));
         if !over {
             let formats: Vec<_> = self.directors.iter().filter_map(format).collect();
-            let what = format!("all directors are upgraded, but go by the formats {formats:?}");
+            let what = format!("all directors are upgraded, but still use the formats {formats:?}");
             self.violate(Rule::Liveness, what, None);
         }
         let over = over && self.violations.is_empty();
@@ -147,7 +155,7 @@ impl World {
             }
         }
         let lost = self.lost_packets().filter_map(|(id, packet)| Some((id, Glance::at(packet)?)));
-        remains.extend(lost.map(|(id, at)| format!("director {id} has lost what waited: {at}")));
+        remains.extend(lost.map(|(id, at)| format!("director {id} lost a parked packet: {at}")));
         remains
     }
 
@@ -183,12 +191,12 @@ mod tests {
     use crate::plan::Plan;
 
     #[test]
-    fn remains_lists_session_state_until_it_is_gone() {
+    fn remaining_state_is_listed_until_it_expires() {
         let mut world = World::new(Plan::fair(1));
         world.begin();
         while world.step(12 * S) {}
         let named = |world: &World, what: &str| world.remains().iter().any(|r| r.ends_with(what));
-        for what in [" sessions", " sessions in the store", " home entries"] {
+        for what in [" sessions", " sessions in the store", " witness entries"] {
             assert!(named(&world, what), "{what}: {:?}", world.remains());
         }
         let leftovers = world.directors[0].process.as_ref().unwrap().table.leftovers();

@@ -24,7 +24,7 @@ fn may_attract(stage: &Stage) -> bool {
 }
 
 impl World {
-    /// A director has come to a stage of its announcement.
+    /// Checks a director that has entered a new announcement stage.
     pub(super) fn judge_readiness(&mut self, id: u32, stage: &str) {
         let now_us = self.queue.now_us();
         match stage {
@@ -49,7 +49,10 @@ impl World {
     /// Checks the metric with which the router has learned a director's VIP against the director's stage.
     pub(super) fn judge_attraction(&mut self, id: u32, metric: Option<u32>, stage: &Stage) {
         if attracts(metric) && !may_attract(stage) {
-            let what = format!("director {id} announces the VIP as usual, and is {}", stage.word());
+            let what = format!(
+                "director {id} announces the VIP with the best metric in stage {}",
+                stage.word()
+            );
             self.violate(Rule::Ready, what, None);
         }
     }
@@ -92,7 +95,7 @@ impl World {
                         return;
                     }
                     let what = format!(
-                        "director {} knows {} for {} ms, and it does not",
+                        "it lacks a session that director {} has: {} (age {} ms)",
                         other.id, record.key, record.created_age_ms
                     );
                     lacking = Some((Some(flow), what));

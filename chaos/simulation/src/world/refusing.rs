@@ -11,7 +11,7 @@ use crate::plan::Without;
 /// Interval (us) at which a daemon checks whether its store has failed.
 pub(super) const STORE_WATCH_US: u64 = 200_000;
 
-/// After what time (us) the service manager starts a daemon again.
+/// The delay (us) after which the service manager restarts a daemon.
 const AGAIN_US: u64 = 1_000_000;
 
 impl World {
@@ -117,19 +117,25 @@ mod tests {
 
     /// Three directors without faults, and the ID of one that leads a session group.
     fn world() -> (World, u32) {
-        let seed = (1..).find(|seed| Plan::fair(*seed).founding == 3).expect("one of them");
+        let seed = (1..)
+            .find(|seed| Plan::fair(*seed).founding == 3)
+            .expect("some seed has three directors");
         let mut world = World::new(Plan::fair(seed));
         world.begin();
         while world.step(12_000_000) {}
         let leads = |d: &&crate::director::Director| {
             d.process.as_deref().is_some_and(|p| !p.share.shards_led().is_empty())
         };
-        let leader = world.directors.iter().find(leads).expect("a leader").id;
+        let leader = world.directors.iter().find(leads).expect("a shard has a leader").id;
         (world, leader)
     }
 
     fn outstanding(world: &World, id: u32) -> usize {
-        let share = &world.directors[id as usize - 1].process.as_deref().expect("it runs").share;
+        let share = &world.directors[id as usize - 1]
+            .process
+            .as_deref()
+            .expect("the director is running")
+            .share;
         share.outstanding(Which::Control) + share.outstanding(Which::Sessions)
     }
 
@@ -164,7 +170,7 @@ mod tests {
         let before = led(&world).map(|(led, _)| led);
         world.stall_disk(leader, true);
         while world.step(16_000_000) {}
-        assert_eq!(led(&world), before.map(|led| (led, 0)), "while it is short, nobody notices");
+        assert_eq!(led(&world), before.map(|led| (led, 0)), "a short stall moves no leadership");
         while world.step(20_000_000) {}
         assert!(led(&world).is_some_and(|(led, given)| led == 0 && given > 0), "{:?}", led(&world));
         world.stall_disk(leader, false);
@@ -183,6 +189,6 @@ mod tests {
         world.stall_disk(leader, false);
         while world.step(20_000_000) {}
         assert!(world.director(leader).process.is_some());
-        assert_eq!(world.marks.count(Mark::StartHindered), 0, "that is for a full disk");
+        assert_eq!(world.marks.count(Mark::StartHindered), 0, "only a full disk counts");
     }
 }

@@ -15,7 +15,7 @@ pub struct Router {
 }
 
 impl Router {
-    /// Without routes.
+    /// Creates a router without routes.
     pub fn new(resilient: bool, hash_seed: u64) -> Router {
         Router { announced: BTreeMap::new(), resilient, hash_seed }
     }
@@ -30,7 +30,7 @@ impl Router {
         self.announced.remove(&director);
     }
 
-    /// The hash changes: many flows move.
+    /// Changes the hash seed, which moves many flows.
     pub fn reshuffle(&mut self) {
         self.hash_seed = mix(self.hash_seed.wrapping_add(1));
     }

@@ -56,20 +56,22 @@ impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Rule::OneBackend => "rule 1: a session's packets go to the backend it began with",
-            Rule::SameTables => "rule 2: same revision and health version, same tables",
-            Rule::Acknowledged => "rule 3: an acknowledged session survives a minority",
+            Rule::SameTables => "rule 2: the same revision and health version give the same tables",
+            Rule::Acknowledged => {
+                "rule 3: an acknowledged session survives the failure of a minority"
+            }
             Rule::WithoutLeader => "rule 5: forwarding does not depend on a leader",
             Rule::Counted => "rule 6: a dropped packet is counted under exactly one reason",
             Rule::Ready => "rule 7: a director that is not ready does not attract traffic",
-            Rule::NoReset => "rule 11: a living connection is never reset",
+            Rule::NoReset => "rule 11: a live connection is never reset",
             Rule::Long => "tier 2: a long session survives its director",
             Rule::Young => "tier 1: a young session survives its director",
-            Rule::Conservation => "conservation: nothing remains of clients that have left",
+            Rule::Conservation => "conservation: no state remains after all clients have left",
             Rule::Liveness => "liveness: when faults have healed, everything converges",
             Rule::Readable => {
-                "mixed releases: a director gets nothing that its release cannot read"
+                "mixed releases: a director receives only formats that its release can read"
             }
-            Rule::NoPanic => "rule 4: it never panics",
+            Rule::NoPanic => "rule 4: a director never panics",
         })
     }
 }
@@ -108,7 +110,7 @@ impl World {
         let what = match rule == Rule::Acknowledged && !forgetful.is_empty() {
             true => format!(
                 "acknowledged entries are lost (directors {forgetful:?} have lost their sessions and kept their \
-                 replica numbers): {what}"
+                 replica IDs): {what}"
             ),
             false => what,
         };

@@ -19,7 +19,7 @@ use super::trace::FlowId;
 use crate::director::frame;
 use crate::endpoint::packet::{TCP, UDP};
 
-/// The fate of a connection's packets since a director last received one.
+/// What happened to a connection's packets since a director last received one.
 #[derive(Clone, Copy)]
 struct Silence {
     since_us: u64,
@@ -157,26 +157,26 @@ mod tests {
     fn expiry_needs_full_timeout_of_router_drops() {
         let at = |us, happens: fn(&mut Unheard)| {
             let mut unheard = Unheard::default();
-            assert!(!unheard.taken(7, 1_000_000, IDLE_US), "the first one");
+            assert!(!unheard.taken(7, 1_000_000, IDLE_US), "the first packet");
             happens(&mut unheard);
             unheard.taken(7, us, IDLE_US)
         };
         assert!(at(5_000_000, |unheard| unheard.unserved(7)));
         assert!(!at(4_999_999, |unheard| unheard.unserved(7)), "too soon");
-        assert!(!at(9_000_000, |_| {}), "it had nothing to say");
-        assert!(!at(9_000_000, |unheard| unheard.unserved(8)), "somebody else had");
+        assert!(!at(9_000_000, |_| {}), "the client was idle");
+        assert!(!at(9_000_000, |unheard| unheard.unserved(8)), "another flow was unserved");
         assert!(!at(9_000_000, |unheard| unheard.lost_elsewhere(7)));
         let both = |unheard: &mut Unheard| {
             unheard.unserved(7);
             unheard.lost_elsewhere(7);
         };
-        assert!(!at(9_000_000, both), "the router might have passed it on");
+        assert!(!at(9_000_000, both), "the lost packet might have been delivered");
         let heard = |unheard: &mut Unheard| {
             unheard.unserved(7);
             assert!(!unheard.taken(7, 3_000_000, IDLE_US));
             unheard.unserved(7);
         };
-        assert!(!at(6_000_000, heard), "it was heard between");
+        assert!(!at(6_000_000, heard), "a packet arrived in between");
         assert!(!at(9_000_000, |unheard| unheard.begin(7)), "another connection");
     }
 
@@ -195,13 +195,22 @@ mod tests {
         use Knowers::{Beyond, Gone, Within};
         assert!(at(&[(1_000_000, Beyond), (4_000_000, Beyond), (5_000_000, Gone)], None));
         assert!(!at(&[(1_000_000, Beyond), (4_999_999, Gone)], None), "too soon");
-        assert!(!at(&[(1_000_000, Beyond), (9_000_000, Beyond)], None), "somebody knows it");
+        assert!(
+            !at(&[(1_000_000, Beyond), (9_000_000, Beyond)], None),
+            "a director still has the session"
+        );
         assert!(
             !at(&[(1_000_000, Beyond), (2_000_000, Within), (9_000_000, Gone)], None),
-            "was asked"
+            "a director with the session was reachable"
         );
-        assert!(!at(&[(1_000_000, Gone), (9_000_000, Gone)], None), "nobody knew it");
-        assert!(!at(&[(1_000_000, Beyond), (9_000_000, Gone)], Some(2_000_000)), "it went on");
+        assert!(
+            !at(&[(1_000_000, Gone), (9_000_000, Gone)], None),
+            "no director ever had the session"
+        );
+        assert!(
+            !at(&[(1_000_000, Beyond), (9_000_000, Gone)], Some(2_000_000)),
+            "a packet was forwarded"
+        );
     }
 
     #[test]
@@ -211,7 +220,7 @@ mod tests {
         while world.step(12_000_000) {}
         let idle_us = u64::from(world.plan.idle_timeout_ms) * 1_000;
         let flow = world.sockets_used.iter().copied().find(|flow| world.is_known(*flow));
-        let flow = flow.expect("somebody has a session");
+        let flow = flow.expect("a director has a session");
         let unheard = |world: &mut World, flow| {
             let now_us = world.queue.now_us();
             world.excuses.begin(flow, None);
@@ -220,9 +229,9 @@ mod tests {
             world.note_heard(flow, &[]);
             world.excuses.has(flow)
         };
-        assert!(!unheard(&mut world, flow), "it has not expired");
+        assert!(!unheard(&mut world, flow), "the session has not expired");
         assert_eq!(world.marks.count(Mark::ExpiredUnheard), 0);
-        assert!(unheard(&mut world, 7), "nobody knows it");
+        assert!(unheard(&mut world, 7), "no director has the session");
         assert_eq!(world.marks.count(Mark::ExpiredUnheard), 1);
     }
 }

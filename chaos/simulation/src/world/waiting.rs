@@ -140,11 +140,19 @@ mod tests {
         let (reset, other) = (Flags::RST, "10.9.0.1:1064");
         assert!(!waiting.answered_in_place(1, flow, &segment(other, backend, 9, reset)));
         let left = |waiting: &Waiting| waiting.at(1).map(<[u8]>::to_vec).collect::<Vec<_>>();
-        assert_eq!(left(&waiting), [segment(backend, local, 7, ACK)], "the client's may be");
+        assert_eq!(
+            left(&waiting),
+            [segment(backend, local, 7, ACK)],
+            "the client's packet counts as answered"
+        );
         for (seq, flags) in [(9, ACK), (8, reset)] {
             assert!(!waiting.answered_in_place(1, flow, &segment(local, backend, seq, flags)));
         }
-        assert_eq!(left(&waiting).len(), 1, "a question, or a reset where it is not expected");
+        assert_eq!(
+            left(&waiting).len(),
+            1,
+            "a probe or a reset with a wrong number answers nothing"
+        );
         assert!(waiting.answered_in_place(1, flow, &segment(local, backend, 9, reset)));
         assert_eq!(left(&waiting).len(), 0);
     }
@@ -159,8 +167,8 @@ mod tests {
         waiting.waits(1, datagram("198.51.100.1:1000", b"one"));
         let rewritten = datagram("10.9.0.1:4000", b"one");
         assert!(waiting.waited(1, &datagram("10.9.0.1:4000", b"two")).is_none());
-        assert!(waiting.waited(2, &rewritten).is_none(), "elsewhere");
+        assert!(waiting.waited(2, &rewritten).is_none(), "parked at another director");
         assert_eq!(waiting.waited(1, &rewritten), Some(datagram("198.51.100.1:1000", b"one")));
-        assert!(waiting.waited(1, &rewritten).is_none(), "twice");
+        assert!(waiting.waited(1, &rewritten).is_none(), "already released");
     }
 }

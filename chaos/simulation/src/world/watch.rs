@@ -17,7 +17,7 @@ impl World {
             if way::number(record.key.source()) == flow {
                 let stored = if acknowledged { ", stored" } else { "" };
                 known.push(format!(
-                    "{} by {} no {} ({:?}, owner {}{stored})",
+                    "{} created by {}, counter {} ({:?}, owner {}{stored})",
                     record.reply,
                     record.incarnation.creator,
                     record.incarnation.counter & 0xffff_ffff,
@@ -27,7 +27,7 @@ impl World {
             }
         });
         let words = match known.is_empty() {
-            true => "nothing".to_owned(),
+            true => "none".to_owned(),
             false => known.join("; "),
         };
         let before = self.watched.insert(id, words.clone());

@@ -70,11 +70,11 @@ mod tests {
         for flow in 0..400 {
             let places = [(1, 1, 9), (1, 2, 9), (1, 1, 8), (50_000, 1, 9), (90_000, 3, 9)];
             let may = places.map(|place| wraps.may(flow, place));
-            assert_eq!(may, places.map(|place| wraps.may(flow, place)), "asked again");
+            assert_eq!(may, places.map(|place| wraps.may(flow, place)), "repeated calls agree");
             assert!(may.iter().filter(|may| **may).count() <= 1, "{may:?}");
             first += u32::from(may[0]);
             any += u32::from(may.contains(&true));
-            assert!(!may[1] && !may[2], "others of the first opening");
+            assert!(!may[1] && !may[2], "duplicates of the first opening must not wrap");
         }
         assert!((150..250).contains(&first) && (320..380).contains(&any), "{first} {any}");
     }

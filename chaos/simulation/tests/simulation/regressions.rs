@@ -255,7 +255,7 @@ fn start_on_a_full_disk_is_retried() {
 
 /// A partitioned director died with the record of a connection that had ended. The simulation reported a lost session.
 #[test]
-fn record_that_outlives_its_connection_is_no_loss() {
+fn record_that_outlives_its_connection_is_not_a_loss() {
     schedule(|seed| {
         let plan = Plan::scheduled(seed, 3, 90, 2_000..16_000)
             .during(5_000..15_000, Partition(vec![1]))
@@ -348,7 +348,7 @@ fn permitted_loss_may_reach_the_backend_late() {
 
 /// A restarted director ignored its own earlier updates in the log, and so lacked a session's last sequence numbers.
 #[test]
-fn restarted_director_learns_the_numbers_that_it_reported() {
+fn restarted_director_recovers_its_reported_sequence_numbers() {
     replay(Plan::mild, &[5644, 9059]).reach(&[Mark::OwnEarlierLife]);
 }
 

@@ -162,10 +162,10 @@ impl Process {
 
     /// Records that the guard has withdrawn the routes. The director returns to service like a joining one.
     pub fn fall(&mut self, now_us: u64) {
-        self.announcer.fell(now_us / 1_000, "the guard let go of the routes");
+        self.announcer.fell(now_us / 1_000, "the guard withdrew the routes");
     }
 
-    /// Whether it is in service.
+    /// Whether the director is in service.
     pub fn serves(&self) -> bool {
         *self.announcer.stage() == Stage::Serving
     }

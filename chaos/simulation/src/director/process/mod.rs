@@ -144,7 +144,7 @@ pub struct Process {
     packets: Packets,
     pass: Pass,
     flushes: Mutex<Flushes>,
-    /// Its share of the store.
+    /// The local replicas of the store.
     pub share: Share,
     questions: Questions,
     /// Registrar and witness store for young sessions.
@@ -172,7 +172,7 @@ pub struct Process {
 /// Every host is reached through the router, except backends on the directors' subnet.
 fn next_hops(me: DirectorId, cluster: &ClusterState) -> Arc<NextHops> {
     let by = |dst_mac| Some(NextHop { src_mac: mac(me.0), dst_mac, mtu: 9_000 });
-    let all = ["0.0.0.0/0", "::/0"].map(|all| (all.parse().expect("a prefix"), by(ROUTER_MAC)));
+    let all = ["0.0.0.0/0", "::/0"].map(|all| (all.parse().expect("valid prefix"), by(ROUTER_MAC)));
     let connected = cluster.members.get(&me).map_or(&[][..], |member| &member.connected);
     let backends = cluster.groups.values().flat_map(|group| &group.backends);
     let addresses = backends.map(|(_, backend)| backend.spec.address.ip());
@@ -205,14 +205,15 @@ impl Process {
             _ => {}
         }
         let noted = birth.disks.identity.borrow().cluster.clone();
-        let cluster = noted.expect("a member has noted the cluster");
+        let cluster = noted.expect("a member has a saved cluster state");
         let tables =
             ForwardingTables::build(&cluster, me, &|_| true, next_hops(me, &cluster), None);
         tables.ports().set_incarnation(incarnation);
         let (key, shards) = tables.cluster_keys();
         table.set_cluster(key, shards);
         table.configure(tables.configured());
-        let former = birth.memory.map(|memory| Former::open(memory).expect("this release's"));
+        let former =
+            birth.memory.map(|memory| Former::open(memory).expect("memory has the current layout"));
         // A director that has crashed too often starts with an empty table.
         let taken_over = former.map_or(0, |former| table.take_over(&former, now_ms).unwrap_or(0));
         let young = YoungSessions::new(me, incarnation, &table, &cluster, birth.without);
@@ -484,13 +485,13 @@ impl Process {
             (u64::from(stats.half_open), "half-open sessions"),
             (stats.unreplicated, "unreplicated sessions"),
             (u64::from(self.parked()), "waiting packets"),
-            (self.questions.pending() as u64, "questions under way"),
-            (confirming, "questions that wait for a quorum"),
+            (self.questions.pending() as u64, "pending queries"),
+            (confirming, "queries that wait for a quorum"),
             (self.share.sessions(), "sessions in the store"),
             (changes, "changes that wait for the store"),
-            (u64::from(self.pass.behind()), "steps of the sweep that the store has no room for"),
-            (self.young.kept(now_ms), "home entries"),
-            (self.young.queued(), "sessions that wait to be told to homes"),
+            (u64::from(self.pass.behind()), "sweep steps that wait for room in the store"),
+            (self.young.kept(now_ms), "witness entries"),
+            (self.young.queued(), "pending registrations"),
         ];
         remains.retain(|(count, _)| *count > 0);
         if remains.is_empty() {

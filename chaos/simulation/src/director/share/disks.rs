@@ -56,10 +56,10 @@ impl Disks {
         let replica = record.cluster.members[&me].replica.0;
         let written =
             found(&control, place(Address::CONTROL, u64::from(me.0)), &control_records(record));
-        written.expect("an empty disk takes it");
+        written.expect("writing to an empty disk succeeds");
         for shard in 0..record.cluster.shard_count {
             found(&sessions, place(shard, replica), &Records::new())
-                .expect("an empty disk takes it");
+                .expect("writing to an empty disk succeeds");
         }
         let identity = Identity {
             incarnation: 1,

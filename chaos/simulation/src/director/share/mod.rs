@@ -1,4 +1,4 @@
-//! A director's share of the store: the real drivers of the control group and of the session groups
+//! A director's part of the store: the real drivers of the control group and of the session groups
 //! on simulated disks, and a replacement for the store's I/O shell.
 
 mod barrier;
@@ -48,7 +48,7 @@ const LOG_BYTES: u64 = 24_000;
 /// Timeout (us) for the transfer of a snapshot.
 const SNAPSHOT_US: u64 = 5_000_000;
 
-/// Which of the two drivers.
+/// Selects one of the two Raft drivers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Which {
     /// The control group's driver.
@@ -57,7 +57,7 @@ pub enum Which {
     Sessions,
 }
 
-/// The share of one process.
+/// The store of one process.
 pub struct Share {
     me: DirectorId,
     disks: Disks,
@@ -112,7 +112,7 @@ impl Share {
         let published = Arc::new(Published::default());
         let metrics = Arc::new(Metrics::default());
         let identity = disks.identity.borrow().clone();
-        let cluster = identity.cluster.clone().expect("a member has noted the cluster");
+        let cluster = identity.cluster.clone().expect("a member has a saved cluster state");
         let form = |generation: &u32| ShardForm { generation: *generation, first: ReplicaId(0) };
         published.publish(View {
             cluster: cluster.clone(),

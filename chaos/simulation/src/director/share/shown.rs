@@ -53,7 +53,7 @@ impl Share {
     /// Checks that this director has caught up with every group since it started. The error gives the reason if not.
     pub fn caught_up(&self) -> Result<(), String> {
         if self.sessions.is_none() {
-            return Err("waits for a new replica number".to_owned());
+            return Err("waiting for a new replica ID".to_owned());
         }
         if !self.announced {
             return Err("this start is not recorded yet".to_owned());

@@ -289,7 +289,7 @@ impl Tcp {
 
     /// Writes data. Nothing is sent before [`Tcp::flush`].
     pub fn write(&mut self, data: &[u8]) {
-        debug_assert!(self.fin.is_none(), "written behind the end");
+        debug_assert!(self.fin.is_none(), "write after close");
         // The first message is sent in full, because it announces the strides.
         if self.unacked > 1 && self.buffer.is_empty() {
             self.unacked += self.strides.0;

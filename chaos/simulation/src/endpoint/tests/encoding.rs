@@ -19,7 +19,7 @@ fn builder(v6: bool) -> etherparse::PacketBuilderStep<etherparse::IpHeaders> {
     match addresses(v6) {
         (IpAddr::V4(src), IpAddr::V4(dst)) => PacketBuilder::ipv4(src.octets(), dst.octets(), 9),
         (IpAddr::V6(src), IpAddr::V6(dst)) => PacketBuilder::ipv6(src.octets(), dst.octets(), 9),
-        _ => unreachable!("of one family"),
+        _ => unreachable!("both addresses have the same family"),
     }
 }
 
@@ -52,7 +52,7 @@ proptest! {
             (IpAddr::V6(s), IpAddr::V6(d)) => {
                 header.calc_checksum_ipv6_raw(s.octets(), d.octets(), &data)
             }
-            _ => unreachable!("of one family"),
+            _ => unreachable!("both addresses have the same family"),
         };
         prop_assert_eq!(check.unwrap(), tcp.checksum());
         if let Some(etherparse::NetSlice::Ipv4(ip)) = &sliced.net {

@@ -114,7 +114,7 @@ impl Network {
             let Some(next_us) = hosts.chain(packet_us).min().filter(|at| *at <= until_us) else {
                 return;
             };
-            assert!(next_us >= self.now_us, "something was due and was not done");
+            assert!(next_us >= self.now_us, "an earlier deadline was missed");
             self.now_us = next_us;
             let mut out = Vec::new();
             if packet_us == Some(next_us) {

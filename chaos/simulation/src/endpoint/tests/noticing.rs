@@ -32,7 +32,7 @@ fn elsewhere(segment: &mut Segment<'_>) -> Vec<u8> {
 }
 
 #[test]
-fn a_clean_connection_is_no_fault() {
+fn clean_connection_reports_no_fault() {
     for ending in [
         Ending::ClientCloses,
         Ending::BackendCloses,
@@ -55,7 +55,7 @@ fn a_clean_connection_is_no_fault() {
 }
 
 #[test]
-fn a_misrouted_segment_is_noticed() {
+fn misrouted_segment_is_detected() {
     let mut network = simple(vec![connection(5, 6, Ending::ClientCloses)]);
     network.add_backend(backend_config(2, OTHER), 2);
     network.on_path = change(|count| count == 4, elsewhere);
@@ -91,7 +91,7 @@ fn connection_moved_to_other_backend_is_reset() {
 }
 
 #[test]
-fn a_flipped_bit_is_noticed_with_and_without_its_checksum() {
+fn flipped_bit_is_detected_with_valid_or_invalid_checksum() {
     for (fixed, expected) in [
         (false, EventKind::Damaged(Damage::TcpChecksum)),
         (true, EventKind::Corrupt { offset: 0, belongs_to: None }),
@@ -188,7 +188,7 @@ fn forged_in_window_reset_is_ignored() {
 }
 
 #[test]
-fn a_port_is_used_again_within_time_wait() {
+fn port_is_reused_during_time_wait() {
     // With an initial sequence number ahead of the previous connection's, and with one behind.
     for (ahead, isn) in [(true, 100_000), (false, 0_u32.wrapping_sub(2_000_000))] {
         let first = connection(5, 2, Ending::BackendCloses);
