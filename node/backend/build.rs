@@ -22,7 +22,7 @@ fn compile(root: &Path, out: &Path) -> Result<(), String> {
     let output = command.output().map_err(|e| {
         format!(
             "cannot run `{clang}` ({e}), which compiles the BPF programs. Remedy: `apt-get install clang`, \
-             or name another clang in the variable CLANG."
+             or set the variable CLANG to another clang."
         )
     })?;
     if output.status.success() {
@@ -41,7 +41,7 @@ fn main() -> ExitCode {
     println!("cargo::rerun-if-changed={SHARED}/helpers.h");
     let (Some(root), Some(out)) = (env::var_os("CARGO_MANIFEST_DIR"), env::var_os("OUT_DIR"))
     else {
-        println!("cargo::error=this build script is run by cargo only");
+        println!("cargo::error=this build script must be run by cargo");
         return ExitCode::FAILURE;
     };
     if let Err(message) = compile(&PathBuf::from(root), &PathBuf::from(out)) {

@@ -3,8 +3,8 @@
 #include <linux/bpf.h>
 #include <linux/pkt_cls.h>
 
-#include "answers.h"
 #include "clients.h"
+#include "replies.h"
 #include "tunnels.h"
 
 char license_text[] SEC("license") = "Dual BSD/GPL";

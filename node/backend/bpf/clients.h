@@ -16,12 +16,12 @@
 #define TOA_IPV6 20
 
 /* Option numbers for getsockopt(IPPROTO_IP, ...), and the layouts of their results. */
-#define ASK_CLIENT 1345     /* family (host order), port, address; as the module kgwttm */
-#define ASK_IPV6_CLIENT 4096 /* address, port, padding; as the module of DPVS, for IPv6 clients of IPv4 sockets */
-#define ANSWER_BYTES 20
+#define GET_CLIENT 1345      /* family (host order), port, address; as in the kgwttm module */
+#define GET_IPV6_CLIENT 4096 /* address, port, padding; as in the DPVS module, for IPv6 clients of IPv4 sockets */
+#define RESULT_BYTES 20
 
 /* Context fields may only be accessed one at a time, at fixed offsets. This stops clang from merging accesses. */
-#define SEPARATELY() asm volatile("" ::: "memory")
+#define COMPILER_BARRIER() asm volatile("" ::: "memory")
 
 struct client {
 	struct address address;
@@ -89,14 +89,14 @@ static __always_inline int is_from_full_nat(struct bpf_sock_ops *ops)
 	peer = mapped(ops->remote_ip4);
 	local = mapped(ops->local_ip4);
 	/* Stops clang from merging these reads with those below at a variable offset, which the kernel rejects. */
-	SEPARATELY();
+	COMPILER_BARRIER();
 	if (ops->family == AF_INET6) {
 		struct address peer6 = { { ops->remote_ip6[0], ops->remote_ip6[1], ops->remote_ip6[2],
 					   ops->remote_ip6[3] } };
 		struct address local6 = { { ops->local_ip6[0], ops->local_ip6[1], ops->local_ip6[2],
 					    ops->local_ip6[3] } };
 
-		SEPARATELY();
+		COMPILER_BARRIER();
 		/* An IPv4 connection to an IPv6 socket has both addresses mapped. If only the peer's is mapped,
 		 * that address was the source of an IPv6 packet. */
 		if (is_mapped(&peer6) != is_mapped(&local6) || (is_mapped(&peer6) && peer6.words[3] != peer.words[3]))
@@ -112,16 +112,16 @@ SEC("sockops")
 int learn_client(struct bpf_sock_ops *ops)
 {
 	struct client client = {};
-	int said, trusted;
+	int has_toa, trusted;
 
 	if (ops->op != BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB)
 		return 1;
 	trusted = is_from_full_nat(ops);
-	said = read_toa(ops, &client);
-	if (said && trusted && ops->sk &&
+	has_toa = read_toa(ops, &client);
+	if (has_toa && trusted && ops->sk &&
 	    bpf_sk_storage_get(&clients, ops->sk, &client, BPF_SK_STORAGE_GET_F_CREATE))
 		count(CLIENTS_LEARNED);
-	else if (said && !trusted)
+	else if (has_toa && !trusted)
 		count(CLIENTS_FOREIGN);
 	else if (trusted)
 		count(CLIENTS_ABSENT);
@@ -169,10 +169,10 @@ int show_client6(struct bpf_sock_addr *ctx)
  */
 static __always_inline int keep_result(struct bpf_sockopt *ctx)
 {
-	long room = (long)ctx->optval_end - (long)ctx->optval;
+	long capacity = (long)ctx->optval_end - (long)ctx->optval;
 
-	SEPARATELY();
-	if (ctx->retval || ctx->optlen > room)
+	COMPILER_BARRIER();
+	if (ctx->retval || ctx->optlen > capacity)
 		ctx->optlen = 0;
 	return 1;
 }
@@ -181,33 +181,33 @@ SEC("cgroup/getsockopt")
 int tell_client(struct bpf_sockopt *ctx)
 {
 	struct client *client;
-	__u8 *answer = ctx->optval;
+	__u8 *result = ctx->optval;
 
-	if (ctx->level != 0 || (ctx->optname != ASK_CLIENT && ctx->optname != ASK_IPV6_CLIENT))
+	if (ctx->level != 0 || (ctx->optname != GET_CLIENT && ctx->optname != GET_IPV6_CLIENT))
 		return keep_result(ctx);
 	client = client_of(ctx->sk);
-	if (!client || answer + ANSWER_BYTES > (__u8 *)ctx->optval_end)
+	if (!client || result + RESULT_BYTES > (__u8 *)ctx->optval_end)
 		return keep_result(ctx);
-	if (ctx->optname == ASK_CLIENT) {
-		__builtin_memcpy(answer, &client->family, 2);
-		__builtin_memcpy(answer + 2, &client->port, 2);
+	if (ctx->optname == GET_CLIENT) {
+		__builtin_memcpy(result, &client->family, 2);
+		__builtin_memcpy(result + 2, &client->port, 2);
 		if (client->family == AF_INET) {
-			__builtin_memset(answer + 4, 0, 16);
-			__builtin_memcpy(answer + 4, &client->address.words[3], 4);
+			__builtin_memset(result + 4, 0, 16);
+			__builtin_memcpy(result + 4, &client->address.words[3], 4);
 		} else {
-			__builtin_memcpy(answer + 4, &client->address, 16);
+			__builtin_memcpy(result + 4, &client->address, 16);
 		}
 	} else if (client->family == AF_INET6) {
-		__builtin_memcpy(answer, &client->address, 16);
-		__builtin_memcpy(answer + 16, &client->port, 2);
-		answer[18] = 0;
-		answer[19] = 0;
+		__builtin_memcpy(result, &client->address, 16);
+		__builtin_memcpy(result + 16, &client->port, 2);
+		result[18] = 0;
+		result[19] = 0;
 	} else {
 		return keep_result(ctx);
 	}
-	SEPARATELY();
-	ctx->optlen = ANSWER_BYTES;
-	SEPARATELY();
+	COMPILER_BARRIER();
+	ctx->optlen = RESULT_BYTES;
+	COMPILER_BARRIER();
 	ctx->retval = 0;
 	return 1;
 }

@@ -83,9 +83,9 @@ struct {
 	__type(value, __u64);
 } counters SEC(".maps");
 
-static __always_inline void count(__u32 which)
+static __always_inline void count(__u32 counter)
 {
-	__u64 *value = bpf_map_lookup_elem(&counters, &which);
+	__u64 *value = bpf_map_lookup_elem(&counters, &counter);
 
 	if (value)
 		__sync_fetch_and_add(value, 1); /* cgroup programs can be preempted */
@@ -93,7 +93,7 @@ static __always_inline void count(__u32 which)
 
 /* The roles of an address. */
 #define IS_DIRECTOR 1 /* tunnel packets may come from it */
-#define IS_VIP 2      /* clients are answered from it directly */
+#define IS_VIP 2      /* replies go from it directly to clients */
 #define IS_TUNNELLED 4 /* a VIP whose packets come through tunnels */
 #define IS_RETIRING 8  /* a VIP that keeps one of these roles only for its remaining sessions */
 
@@ -107,9 +107,9 @@ struct {
 
 static __always_inline __u32 role(const struct address *address)
 {
-	__u32 *is = bpf_map_lookup_elem(&roles, address);
+	__u32 *bits = bpf_map_lookup_elem(&roles, address);
 
-	return is ? *is : 0;
+	return bits ? *bits : 0;
 }
 
 /* A retiring role (IS_VIP or IS_TUNNELLED) of a VIP. */
@@ -177,9 +177,9 @@ struct {
 /* Whether an address is a LIP. */
 static __always_inline int is_lip(const struct address *address)
 {
-	struct prefix one = { .length = 128, .address = *address };
+	struct prefix key = { .length = 128, .address = *address };
 
-	return !!bpf_map_lookup_elem(&lips, &one);
+	return !!bpf_map_lookup_elem(&lips, &key);
 }
 
 #define NO_TUNNEL_CLAMP (1u << 31) /* only a listener's `mss` lowers the MSS */
@@ -211,7 +211,7 @@ static __always_inline struct settings *get_settings(void)
  */
 struct change {
 	__u32 kind;
-	__u32 which;
+	__u32 index;
 	struct address address;
 };
 

@@ -9,7 +9,7 @@
 #ifndef HOLDFAST_BACKEND_TUNNELS_H
 #define HOLDFAST_BACKEND_TUNNELS_H
 
-#include "answers.h"
+#include "replies.h"
 
 #define GUE_PORT 6080
 #define GRE_CHECKSUM 0x8000
@@ -79,7 +79,7 @@ static __always_inline struct tunnel read_tunnel(struct __sk_buff *skb, const st
 }
 
 /* Copies a congestion mark to the inner header (RFC 6040, section 4.2). Returns 0 if the sender is not ECN-capable. */
-static __always_inline int carry_congestion(struct __sk_buff *skb, __u32 at, int version, __u8 class)
+static __always_inline int propagate_congestion(struct __sk_buff *skb, __u32 at, int version, __u8 class)
 {
 	__u8 congested = class | ECN_CONGESTED;
 
@@ -101,15 +101,15 @@ static __always_inline int carry_congestion(struct __sk_buff *skb, __u32 at, int
 	return 1;
 }
 
-static __always_inline int drop(__u32 why)
+static __always_inline int drop(__u32 reason)
 {
-	count(why);
+	count(reason);
 	return TC_ACT_SHOT;
 }
 
-static __always_inline int leave(__u32 why)
+static __always_inline int pass_to_kernel(__u32 reason)
 {
-	count(why);
+	count(reason);
 	return TC_ACT_UNSPEC;
 }
 
@@ -128,18 +128,18 @@ int receive(struct __sk_buff *skb)
 		return TC_ACT_UNSPEC;
 	tunnel = read_tunnel(skb, &outer);
 	if (outer.has_mapped)
-		return tunnel.kind ? leave(TUNNEL_NOT_DIRECTOR) : TC_ACT_UNSPEC;
+		return tunnel.kind ? pass_to_kernel(TUNNEL_NOT_DIRECTOR) : TC_ACT_UNSPEC;
 	if (!tunnel.kind || (!is_lip(&outer.source) && !(role(&outer.source) & IS_DIRECTOR))) {
 		vip_role = role(&outer.destination);
 		if (vip_role & IS_RETIRING)
 			mark_in_use(&outer.destination, IS_VIP);
-		learn_question(skb, ETHERNET_BYTES, version, &outer, vip_role);
-		return tunnel.kind ? leave(TUNNEL_NOT_DIRECTOR) : TC_ACT_UNSPEC;
+		record_request(skb, ETHERNET_BYTES, version, &outer, vip_role);
+		return tunnel.kind ? pass_to_kernel(TUNNEL_NOT_DIRECTOR) : TC_ACT_UNSPEC;
 	}
 	if (!(settings->tunnels & 1 << tunnel.kind))
-		return leave(TUNNEL_NOT_ACCEPTED);
+		return pass_to_kernel(TUNNEL_NOT_ACCEPTED);
 	if (outer.fragment)
-		return leave(TUNNEL_FRAGMENT);
+		return pass_to_kernel(TUNNEL_FRAGMENT);
 	at = ETHERNET_BYTES + tunnel.bytes;
 	if (!tunnel.version || !read_ip(skb, at, tunnel.version, &inner) || inner.has_mapped)
 		return drop(TUNNEL_MALFORMED);
@@ -150,9 +150,9 @@ int receive(struct __sk_buff *skb)
 		mark_in_use(&inner.destination, IS_VIP);
 		mark_in_use(&inner.destination, IS_TUNNELLED);
 	}
-	if ((outer.class & ECN_MASK) == ECN_CONGESTED && !carry_congestion(skb, at, tunnel.version, inner.class))
+	if ((outer.class & ECN_MASK) == ECN_CONGESTED && !propagate_congestion(skb, at, tunnel.version, inner.class))
 		return drop(TUNNEL_MALFORMED);
-	learn_question(skb, at, tunnel.version, &inner, vip_role);
+	record_request(skb, at, tunnel.version, &inner, vip_role);
 	/* If the outer header is IPv6, the kernel refuses to shrink the packet below the size of that header. So pad
 	 * it. The added bytes follow the end of the inner packet, like the padding of short frames. */
 	if (version == 6 && skb->len < at + sizeof(struct ipv6) &&

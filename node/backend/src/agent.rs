@@ -42,7 +42,7 @@ pub fn lock(pins: &Path) -> anyhow::Result<Flock<File>> {
     let file = File::open(&folder).with_context(|| format!("cannot open {}", folder.display()))?;
     Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, error)| {
         anyhow::anyhow!(
-            "another holdfast-backend uses {} ({error}). `systemctl stop holdfast-backend` ends that of the unit",
+            "another holdfast-backend uses {} ({error}). `systemctl stop holdfast-backend` stops the systemd service",
             folder.display()
         )
     })
@@ -265,7 +265,7 @@ async fn detach(
     if machine.filters(link.index, direction).await?.ours {
         detach_from_interface(&link.name, direction);
         if machine.filters(link.index, direction).await?.ours {
-            bail!("the program at `{}` does not go away; `tc filter show dev {0}`", link.name);
+            bail!("cannot detach the program from `{}`; see `tc filter show dev {0}`", link.name);
         }
     }
     Ok(())

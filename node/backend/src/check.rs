@@ -1,4 +1,4 @@
-//! `holdfast-backend check`: everything that this machine lacks, each with its remedy.
+//! `holdfast-backend check`: lists this machine's problems, each with its remedy.
 
 use std::path::PathBuf;
 
@@ -61,7 +61,7 @@ fn kernel(config: &Config) -> Finding {
     match result {
         Ok(()) => Finding::fine("kernel"),
         Err(error) => {
-            let remedy = "Linux 5.10 or newer, root, and /sys/fs/bpf mounted".to_owned();
+            let remedy = "use Linux 5.10 or newer, run as root, and mount /sys/fs/bpf".to_owned();
             Finding::lack("kernel", format!("{error:#}"), remedy)
         }
     }

@@ -174,7 +174,8 @@ fn director(url: &str) -> anyhow::Result<SocketAddr> {
     let address = url.strip_prefix("https://").map(|rest| rest.trim_end_matches('/'));
     address.and_then(|text| text.parse().ok()).with_context(|| {
         format!(
-            "`directors` has `{url}`. Write `https://ADDRESS:PORT` with an IP address, like `https://10.0.0.1:7443`"
+            "invalid URL `{url}` in `directors`. Write `https://ADDRESS:PORT` with an IP address, like \
+             `https://10.0.0.1:7443`"
         )
     })
 }
@@ -184,7 +185,7 @@ impl Config {
     pub fn read(path: &Path) -> anyhow::Result<Config> {
         let text = std::fs::read_to_string(path).with_context(|| {
             format!(
-                "cannot read the configuration {}. Name another file with --config, or write this one: \
+                "cannot read the configuration {}. Select another file with --config, or create this one: \
                  `facts = \"FILE\"` is enough",
                 path.display()
             )
@@ -212,18 +213,18 @@ impl Config {
                     (file.certificate, file.key, file.ca)
                 else {
                     bail!(
-                        "`directors` needs `certificate`, `key` and `ca` as well: PEM files by which both sides \
-                         know each other"
+                        "`directors` also needs `certificate`, `key` and `ca`: the PEM files for mutual \
+                         authentication"
                     );
                 };
                 let addresses = urls.iter().map(|url| director(url)).collect::<Result<_, _>>()?;
                 Source::Directors(Directors { addresses, certificate, key, ca })
             }
             (Some(_), Some(_)) => {
-                bail!("`facts` and `directors` exclude each other: keep the one that is right")
+                bail!("`facts` and `directors` are mutually exclusive: remove one of them")
             }
             _ => bail!(
-                "nothing says where LIPs, directors and VIPs are known from. Add `facts = \"FILE\"` or \
+                "no source of LIPs, directors and VIPs is configured. Add `facts = \"FILE\"` or \
                  `directors = [\"https://ADDRESS:PORT\"]`"
             ),
         };
@@ -295,7 +296,7 @@ mod tests {
     #[test]
     fn config_errors_include_a_remedy() {
         assert!(wrong("").contains("Add `facts"));
-        assert!(wrong("facts = \"f\"\ndirectors = [\"https://1.2.3.4:5\"]").contains("exclude"));
+        assert!(wrong("facts = \"f\"\ndirectors = [\"https://1.2.3.4:5\"]").contains("exclusive"));
         assert!(wrong("facts = \"f\"\ntunnel = []").contains("unknown field `tunnel`"));
         assert!(wrong("facts = \"f\"\ntunnels = [\"vxlan\"]").contains("`ipip`, `gre`, `gue`"));
         assert!(wrong("facts = \"f\"\ninterfaces = 3").contains("\"auto\" or a list"));

@@ -39,43 +39,51 @@ pub struct Family {
 pub const FAMILIES: [Family; 5] = [
     Family {
         name: "holdfast_backend_connections_total",
-        help: "TCP connections from LIPs, or with a client's address from elsewhere.",
+        help: "TCP connections that came from a LIP or carried a client address option.",
         counters: &[
             (ClientsLearned, "client=\"known\"", "connections whose client is known"),
             (
                 ClientsAbsent,
                 "client=\"unknown\"",
-                "connections of a LIP without the client's address",
+                "connections from a LIP without a client address",
             ),
             (
                 ClientsForeign,
                 "client=\"refused\"",
-                "client's address from no LIP or to a VIP, ignored",
+                "client addresses ignored: source is not a LIP, or destination is a VIP",
             ),
         ],
     },
     Family {
         name: "holdfast_backend_tunnel_packets_total",
-        help: "Packets taken out of tunnels; those that the kernel merged before count once.",
+        help: "Decapsulated tunnel packets. Packets that the kernel has merged (GRO) count once.",
         counters: &[
-            (TunnelIpip, "kind=\"ipip\"", "packets out of IPIP"),
-            (TunnelGre, "kind=\"gre\"", "packets out of GRE"),
-            (TunnelGue, "kind=\"gue\"", "packets out of GUE"),
+            (TunnelIpip, "kind=\"ipip\"", "packets decapsulated from IPIP"),
+            (TunnelGre, "kind=\"gre\"", "packets decapsulated from GRE"),
+            (TunnelGue, "kind=\"gue\"", "packets decapsulated from GUE"),
         ],
     },
     Family {
         name: "holdfast_backend_tunnel_refused_total",
         help: "Tunnel packets that were dropped (not_vip, malformed) or left to the kernel (the others).",
         counters: &[
-            (TunnelNotVip, "reason=\"not_vip\"", "for no VIP of a tunnel, dropped"),
-            (TunnelMalformed, "reason=\"malformed\"", "unreadable, dropped"),
-            (TunnelNotDirector, "reason=\"not_director\"", "from no director, left to the kernel"),
+            (TunnelNotVip, "reason=\"not_vip\"", "not addressed to a tunnel VIP, dropped"),
+            (TunnelMalformed, "reason=\"malformed\"", "malformed, dropped"),
+            (
+                TunnelNotDirector,
+                "reason=\"not_director\"",
+                "not from a director, left to the kernel",
+            ),
             (
                 TunnelNotAccepted,
                 "reason=\"switched_off\"",
-                "tunnel is switched off, left to the kernel",
+                "tunnel type is disabled, left to the kernel",
             ),
-            (TunnelFragment, "reason=\"fragment\"", "fragmented outside, left to the kernel"),
+            (
+                TunnelFragment,
+                "reason=\"fragment\"",
+                "outer packet is fragmented, left to the kernel",
+            ),
         ],
     },
     Family {

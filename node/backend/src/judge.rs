@@ -36,9 +36,9 @@ pub struct Way {
     pub arp: [u32; 2],
     /// Names of the features that are on.
     pub features: Vec<String>,
-    /// Tunnel packets of directors arrive here.
+    /// The directors' tunnel packets arrive on this interface.
     pub from_directors: bool,
-    /// Answers to clients leave here.
+    /// Replies to clients leave through this interface.
     pub to_clients: bool,
     /// The qdisc `ingress` occupies the place of the `clsact` that our filters need. Never set with tcx.
     pub ingress_qdisc: bool,
@@ -134,7 +134,7 @@ fn capabilities(survey: &Survey) -> Vec<Finding> {
         return Vec::new();
     }
     let problem = format!("this process lacks {}", survey.capabilities.join(", "));
-    let remedy = "run it as root, or by the unit holdfast-backend.service".to_owned();
+    let remedy = "run it as root, or through the unit holdfast-backend.service".to_owned();
     vec![Finding::refusal("capabilities", problem, remedy)]
 }
 
@@ -147,10 +147,11 @@ fn cgroup(config: &Config, wanted: &Wanted, survey: &Survey) -> Vec<Finding> {
     if survey.cgroup {
         return Vec::new();
     }
-    let problem = format!("there is no cgroup v2 to be seen, and {for_whom} needs one");
-    let remedy = "`mount -t cgroup2 none /sys/fs/cgroup/unified` and name it as `cgroup`; or, if `ip netns exec` \
-                  hides it, use `nsenter --net`; or switch that off"
-        .to_owned();
+    let problem = format!("no cgroup v2 hierarchy is visible, but {for_whom} requires one");
+    let remedy =
+        "run `mount -t cgroup2 none /sys/fs/cgroup/unified` and set `cgroup` to that path; or, if \
+         `ip netns exec` hides it, use `nsenter --net`; or disable that feature"
+            .to_owned();
     vec![Finding::refusal("cgroup v2", problem, remedy)]
 }
 
@@ -159,18 +160,25 @@ fn interfaces(config: &Config, wanted: &Wanted, survey: &Survey) -> Vec<Finding>
     let mut found = Vec::new();
     for name in &survey.absent {
         let problem = format!("there is no interface `{name}`");
-        found.push(Finding::refusal(subject, problem, "`ip link` lists what there is".to_owned()));
+        found.push(Finding::refusal(
+            subject,
+            problem,
+            "`ip link` lists the existing interfaces".to_owned(),
+        ));
     }
     if survey.ways.is_empty() && found.is_empty() && wanted.has(IS_VIP) {
-        let problem = format!("no route leads to a director or out ({:?})", config.interfaces);
+        let problem = format!(
+            "there is no route to a director and no default route ({:?})",
+            config.interfaces
+        );
         let remedy = "name the interface, like `interfaces = [\"eth0\"]`".to_owned();
         found.push(Finding::lack(subject, problem, remedy));
     }
     for way in &survey.ways {
         let name = &way.link.name;
         if !way.link.ethernet {
-            let problem = format!("`{name}` is no Ethernet interface");
-            let remedy = "name another one as `interfaces`".to_owned();
+            let problem = format!("`{name}` is not an Ethernet interface");
+            let remedy = "set `interfaces` to another interface".to_owned();
             found.push(Finding::refusal(subject, problem, remedy));
         } else if !way.link.up {
             let remedy = format!("`ip link set {name} up`");
@@ -185,7 +193,7 @@ fn listed(wanted: &Wanted) -> Vec<Finding> {
         return Vec::new();
     }
     let problem =
-        "no address of this machine is a backend of any listener, so it takes no VIP".to_owned();
+        "no address of this machine is a backend of any listener, so it serves no VIP".to_owned();
     let remedy = "add it to a group; if the directors reach it through NAT, list that address in `addresses`".to_owned();
     vec![Finding::lack("backend address", problem, remedy)]
 }
@@ -243,16 +251,17 @@ fn order(survey: &Survey) -> Vec<Finding> {
     found
 }
 
-/// Full NAT delivers a client's datagram from a LIP. At the GUE port, its payload would be unpacked as a director's.
+/// Full NAT delivers a client's datagram from a LIP. At the GUE port, its payload would pass as a director's packet.
 fn gue_port(config: &Config, wanted: &Wanted) -> Vec<Finding> {
     let Some(listener) = wanted.gue_conflict.filter(|_| config.tunnels.contains(&Tunnel::Gue))
     else {
         return Vec::new();
     };
     let problem = format!(
-        "the full-nat listener {listener} forwards to UDP port {GUE_PORT} of this machine, so its clients could forge GUE packets"
+        "the full-nat listener {listener} forwards to UDP port {GUE_PORT} of this machine, so its clients could \
+         forge GUE packets"
     );
-    let remedy = "move that backend to another port, or take \"gue\" out of `tunnels`".to_owned();
+    let remedy = "move that backend to another port, or remove \"gue\" from `tunnels`".to_owned();
     vec![Finding::refusal("GUE port", problem, remedy)]
 }
 
@@ -266,7 +275,7 @@ fn reverse_path(survey: &Survey) -> Vec<Finding> {
     let judge = |way: &Way| {
         let name = &way.link.name;
         let problem = format!(
-            "strict rp_filter on `{name}` drops what comes out of tunnels, because answers leave by another interface"
+            "strict rp_filter on `{name}` drops decapsulated packets, because replies leave through another interface"
         );
         // The kernel uses the larger of the interface's and the global value, so setting the interface's is enough.
         let remedy = format!("`sysctl -w net/ipv4/conf/{name}/rp_filter=2`");
@@ -293,10 +302,11 @@ fn mtu(config: &Config, wanted: &Wanted, survey: &Survey) -> Vec<Finding> {
     if config.clamp_mss || fits >= USUAL_MTU {
         return Vec::new();
     }
-    let problem = format!("packets of {USUAL_MTU} bytes do not fit into the tunnel ({fits} do)");
+    let problem =
+        format!("packets of {USUAL_MTU} bytes do not fit into the tunnel (the maximum is {fits})");
     let needed = USUAL_MTU + wanted.overhead(tunnel_bytes(config));
     let remedy = format!(
-        "`clamp-mss = true`, or an MTU of {needed} here, at the directors and between them"
+        "set `clamp-mss = true`, or use an MTU of {needed} on this machine, the directors and the path between them"
     );
     vec![Finding::refusal("MTU", problem, remedy)]
 }
@@ -310,10 +320,10 @@ fn merging(config: &Config, survey: &Survey) -> Vec<Finding> {
         for feature in MERGING.iter().filter(|f| way.features.iter().any(|on| on == *f)) {
             let name = &way.link.name;
             let problem = format!(
-                "{feature} is on at `{name}`: the kernel merges GUE packets before they are unpacked, and they are lost"
+                "{feature} is enabled on `{name}`: the kernel merges GUE packets before decapsulation, so they are lost"
             );
             let remedy =
-                format!("`ethtool -K {name} {feature} off`, or take \"gue\" out of `tunnels`");
+                format!("`ethtool -K {name} {feature} off`, or remove \"gue\" from `tunnels`");
             found.push(Finding::refusal("GRO", problem, remedy));
         }
     }
@@ -329,7 +339,8 @@ fn arp(survey: &Survey) -> Vec<Finding> {
             if !enough {
                 let name = &way.link.name;
                 let problem = format!(
-                    "{setting} is {value} at `{name}`: this machine answers ARP for VIPs, and takes them from the routers"
+                    "{setting} is {value} on `{name}`: this machine answers ARP for VIPs, which diverts their traffic \
+                     from the routers"
                 );
                 let remedy = format!(
                     "`holdfast-backend run` sets it, or `sysctl -w net.ipv4.conf.all.{setting}={least}`"
@@ -347,9 +358,12 @@ fn held(config: &Config, survey: &Survey) -> Vec<Finding> {
     }
     let problem = format!("not on `lo`: {}", survey.not_held.join(", "));
     let remedy = if config.hold_vips {
-        "`holdfast-backend run` puts them there".to_owned()
+        "`holdfast-backend run` adds them".to_owned()
     } else {
-        format!("`ip address add {} dev lo` and so on, or `hold-vips = true`", survey.not_held[0])
+        format!(
+            "`ip address add {} dev lo` (likewise for the others), or set `hold-vips = true`",
+            survey.not_held[0]
+        )
     };
     vec![Finding::lack("VIPs on lo", problem, remedy)]
 }

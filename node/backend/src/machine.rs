@@ -67,7 +67,7 @@ pub struct Filters {
     pub earlier: BTreeSet<u32>,
 }
 
-/// A connection to the kernel.
+/// A netlink connection to the kernel.
 pub struct Machine(Handle);
 
 fn errno(error: &rtnetlink::Error) -> Option<i32> {
@@ -81,7 +81,9 @@ fn errno(error: &rtnetlink::Error) -> Option<i32> {
 pub fn setting(interface: &str, name: &str) -> anyhow::Result<u32> {
     let path = setting_path(interface, name);
     let text = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-    text.trim().parse().with_context(|| format!("{} holds `{}`", path.display(), text.trim()))
+    text.trim().parse().with_context(|| {
+        format!("{} contains `{}`, which is not a number", path.display(), text.trim())
+    })
 }
 
 /// Writes a setting under `/proc/sys/net/ipv4/conf`.
@@ -138,7 +140,9 @@ impl Machine {
             Err(error) if matches!(errno(&error), Some(libc::ENETUNREACH | libc::EHOSTUNREACH)) => {
                 Ok(None)
             }
-            Err(error) => Err(error).with_context(|| format!("cannot find the way to {address}")),
+            Err(error) => {
+                Err(error).with_context(|| format!("cannot look up the route to {address}"))
+            }
         }
     }
 
@@ -207,7 +211,7 @@ impl Machine {
         let length = if address.is_ipv4() { 32 } else { 128 };
         match self.0.address().add(LOOPBACK, address, length).execute().await {
             Err(error) if errno(&error) != Some(libc::EEXIST) => {
-                Err(error).with_context(|| format!("cannot put {address} on `lo`"))
+                Err(error).with_context(|| format!("cannot add {address} to `lo`"))
             }
             _ => Ok(()),
         }
@@ -219,7 +223,7 @@ impl Machine {
         while let Some(message) = dump.try_next().await.context("cannot list addresses")? {
             if message.attributes.contains(&AddressAttribute::Address(address)) {
                 let done = self.0.address().del(message).execute().await;
-                return done.with_context(|| format!("cannot take {address} off `lo`"));
+                return done.with_context(|| format!("cannot remove {address} from `lo`"));
             }
         }
         Ok(())

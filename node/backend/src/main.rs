@@ -1,7 +1,8 @@
-//! `holdfast-backend`: shows backends their clients and takes packets out of the directors' tunnels.
+//! `holdfast-backend`: restores client addresses on backends and decapsulates the directors' tunnel packets.
 //!
-//! [`agent`] changes the machine, [`programs`] and [`maps`] are the BPF side of it, [`machine`] the rest.
-//! [`judge`] decides what is missing, from what [`survey`] has seen; [`wanted`] what the cluster's facts mean here.
+//! [`wanted`] derives the desired state from the cluster's facts. [`survey`] collects the machine's actual state, and
+//! [`judge`] validates it. [`agent`] applies changes, through [`programs`] and [`maps`] for BPF and through
+//! [`machine`] for addresses and kernel settings.
 #![deny(unsafe_code)]
 
 mod agent;
@@ -30,17 +31,17 @@ use clap::{Parser, Subcommand};
 use config::Config;
 use tracing_subscriber::EnvFilter;
 
-/// Shows backends their clients and takes packets out of the directors' tunnels.
+/// Restores client addresses on backends and decapsulates the directors' tunnel packets.
 #[derive(Parser, Debug)]
 #[command(
     name = "holdfast-backend",
     version,
     about,
-    after_help = "Logging: HOLDFAST_LOG=debug (or as in RUST_LOG).\nExit codes: 0 ok, 1 error or something \
-                  missing, 2 usage."
+    after_help = "Logging: HOLDFAST_LOG=debug (same syntax as RUST_LOG).\nExit codes: 0 success, 1 error or failed \
+                  check, 2 usage error."
 )]
 struct Arguments {
-    /// The configuration.
+    /// The configuration file.
     #[arg(long, global = true, value_name = "FILE", default_value = config::DEFAULT_FILE)]
     config: PathBuf,
     #[command(subcommand)]
@@ -49,21 +50,21 @@ struct Arguments {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Attach everything and keep it up to date. What is attached goes on when this ends.
+    /// Attach the BPF programs and keep their maps up to date. The programs keep running after this command exits.
     Run,
-    /// Name everything that this machine lacks, with its remedy.
+    /// Check this machine, and list each problem with its remedy.
     Check {
-        /// As JSON.
+        /// Print the output as JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Show what is attached, known and counted.
+    /// Show the attached programs, the known addresses and the counters.
     Status {
-        /// As JSON.
+        /// Print the output as JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Take programs, pins, addresses and settings away again.
+    /// Remove the programs, pins and addresses, and restore the kernel settings.
     Uninstall,
 }
 

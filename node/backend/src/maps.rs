@@ -16,9 +16,9 @@ use crate::counters::Counter;
 /// maps. If you increase this, make the new release remove the old folder once its own links are pinned.
 pub const LAYOUT: &str = "v1";
 
-/// Tunnel packets may come from it.
+/// A director's address: a permitted source of tunnel packets.
 pub const IS_DIRECTOR: u32 = 1;
-/// Clients are answered from it directly.
+/// A VIP from which this machine replies directly to clients.
 pub const IS_VIP: u32 = 2;
 /// A VIP whose packets come through tunnels.
 pub const IS_TUNNELLED: u32 = 4;
@@ -104,7 +104,8 @@ where
     let data =
         MapData::from_pin(&path).with_context(|| format!("cannot open {}", path.display()))?;
     let map = Map::from_map_data(data)?;
-    T::try_from(map).with_context(|| format!("{} has another shape", path.display()))
+    T::try_from(map)
+        .with_context(|| format!("{} has an unexpected map type or size", path.display()))
 }
 
 impl Maps {
@@ -167,7 +168,7 @@ impl Maps {
     /// Replaces the trusted LIP prefixes.
     pub fn set_lips(&mut self, wanted: &BTreeSet<Prefix>) -> anyhow::Result<()> {
         let there = self.lips()?;
-        fits(wanted.len(), MOST_LIPS, "prefixes of LIPs")?;
+        fits(wanted.len(), MOST_LIPS, "LIP prefixes")?;
         for prefix in wanted.difference(&there) {
             self.lips.insert(&trie_key(prefix), 1, 0)?;
         }
@@ -234,7 +235,7 @@ impl DaemonMaps {
         roles: &BTreeSet<(IpAddr, u32)>,
         idle: &BTreeSet<(IpAddr, u32)>,
     ) -> anyhow::Result<()> {
-        // Only what was read as in use is marked again, so a packet that has arrived since is not overlooked.
+        // Mark only the roles that were in use when `idle` was read, so that a later packet is not overlooked.
         for role in roles.difference(idle) {
             self.idle_roles.insert(pair_key(*role), 1, 0)?;
         }
@@ -290,7 +291,8 @@ fn entries(map: &HashMap<MapData, [u8; 20], u32>) -> anyhow::Result<BTreeMap<(Ip
 }
 
 fn fits(wanted: usize, most: usize, what: &str) -> anyhow::Result<()> {
-    let error = || anyhow!("the cluster has {wanted} {what}, and {most} is the most for a backend");
+    let error =
+        || anyhow!("the cluster has {wanted} {what}, but a backend supports at most {most}");
     (wanted <= most).then_some(()).ok_or_else(error)
 }
 

@@ -67,14 +67,14 @@ impl Programs {
         let folder = folder(pins);
         std::fs::create_dir_all(&folder).with_context(|| {
             format!(
-                "cannot make {}. `pins` has to be in a BPF file system: `mount -t bpf bpf /sys/fs/bpf`",
+                "cannot create {}. `pins` must be in a BPF file system: `mount -t bpf bpf /sys/fs/bpf`",
                 folder.display()
             )
         })?;
         let ebpf = EbpfLoader::new().default_map_pin_directory(&folder).load(OBJECT);
         let ebpf = ebpf.map_err(|error| {
             anyhow!(
-                "the kernel does not take the BPF maps ({}). They need Linux 5.10 or newer, CAP_BPF and \
+                "the kernel rejected the BPF maps ({}). They need Linux 5.10 or newer, CAP_BPF and \
                  CAP_NET_ADMIN, and `pins` in a BPF file system",
                 short(&chain(&error))
             )
@@ -96,7 +96,7 @@ impl Programs {
             };
             result.map_err(|error| {
                 anyhow!(
-                    "the kernel does not take the BPF program `{name}` ({}). It needs Linux 5.10 or newer, CAP_BPF, \
+                    "the kernel rejected the BPF program `{name}` ({}). It needs Linux 5.10 or newer, CAP_BPF, \
                      CAP_NET_ADMIN and CAP_PERFMON",
                     short(&chain(&error))
                 )
@@ -132,7 +132,7 @@ impl Programs {
             let link =
                 sys::link(program.as_fd(), root.as_fd(), *attach_type).with_context(|| {
                     format!(
-                        "cannot attach the BPF program `{name}` to {}. It has to be a cgroup v2",
+                        "cannot attach the BPF program `{name}` to {}. The path must be a cgroup v2",
                         cgroup.display()
                     )
                 })?;

@@ -36,7 +36,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let health = Arc::new(Health::default());
     let listener = match config.metrics {
         Some(address) => Some(TcpListener::bind(address).await.with_context(|| {
-            format!("cannot serve metrics at {address}; name another address as `metrics`")
+            format!("cannot serve metrics at {address}; set `metrics` to another address")
         })?),
         None => None,
     };
@@ -45,7 +45,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         // An unreadable file is fatal, whereas unreachable directors may come back.
         Err(error) if matches!(config.source, Source::File(_)) => return Err(error),
         Err(error) => {
-            tracing::warn!("{error:#}; going on with what was known before");
+            tracing::warn!("{error:#}; continuing with the previous facts");
             health.failures.fetch_add(1, Ordering::Relaxed);
             None
         }
@@ -79,7 +79,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
             Ok(revision) => {
                 note(&health, begun, revision);
                 if !last_error.is_empty() {
-                    tracing::info!("all is well again");
+                    tracing::info!("refreshing the facts succeeded again");
                     last_error.clear();
                 }
             }
@@ -133,13 +133,13 @@ fn metrics(pins: &std::path::Path, begun: Instant, health: &Health) -> anyhow::R
         (
             "facts_revision",
             "gauge",
-            "Revision of the facts that are in force.",
+            "Revision of the facts that are currently applied.",
             health.revision.load(Ordering::Relaxed).to_string(),
         ),
         (
             "refresh_failures_total",
             "counter",
-            "Times that the facts could not be read or applied.",
+            "Failed attempts to fetch or apply the facts.",
             health.failures.load(Ordering::Relaxed).to_string(),
         ),
     ] {

@@ -43,7 +43,7 @@ fn read(path: &Path) -> anyhow::Result<BackendFacts> {
     let bytes = std::fs::read(path)
         .with_context(|| format!("cannot read the cluster's facts from {}", path.display()))?;
     serde_json::from_slice(&bytes)
-        .with_context(|| format!("{} does not hold the facts of a cluster", path.display()))
+        .with_context(|| format!("{} does not contain valid cluster facts", path.display()))
 }
 
 /// Tries the directors in order until one answers. Every director has the complete facts.
@@ -55,10 +55,12 @@ async fn ask(directors: &Directors) -> anyhow::Result<BackendFacts> {
         match tokio::time::timeout(PATIENCE, ask_one(*address, &tls)).await {
             Ok(Ok(facts)) => return Ok(facts),
             Ok(Err(error)) => errors.push(format!("{address}: {error:#}")),
-            Err(_) => errors.push(format!("{address}: no answer within {} s", PATIENCE.as_secs())),
+            Err(_) => {
+                errors.push(format!("{address}: no response within {} s", PATIENCE.as_secs()))
+            }
         }
     }
-    bail!("no director tells the cluster's facts ({})", errors.join("; "))
+    bail!("cannot fetch the cluster's facts from any director ({})", errors.join("; "))
 }
 
 async fn ask_one(address: SocketAddr, tls: &TlsConnector) -> anyhow::Result<BackendFacts> {
@@ -72,14 +74,14 @@ async fn ask_one(address: SocketAddr, tls: &TlsConnector) -> anyhow::Result<Back
     let status = answer.status();
     let body = Limited::new(answer.into_body(), MOST_BYTES).collect().await;
     connection.abort();
-    let body = body.map_err(|e| anyhow!("the answer broke off: {e}"))?.to_bytes();
+    let body = body.map_err(|e| anyhow!("cannot read the response body: {e}"))?.to_bytes();
     if status != StatusCode::OK {
         bail!(
-            "answered {status}: {}",
+            "HTTP status {status}: {}",
             String::from_utf8_lossy(&body[..body.len().min(200)]).trim()
         );
     }
-    serde_json::from_slice(&body).context("the answer does not hold the facts of a cluster")
+    serde_json::from_slice(&body).context("the response does not contain valid cluster facts")
 }
 
 fn certificates(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
@@ -87,7 +89,7 @@ fn certificates(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
         .and_then(Iterator::collect)
         .map_err(|e| anyhow!("cannot read certificates from {}: {e}", path.display()))?;
     if found.is_empty() {
-        bail!("{} has no certificate (PEM)", path.display());
+        bail!("{} contains no PEM certificate", path.display());
     }
     Ok(found)
 }
@@ -107,7 +109,7 @@ fn tls(directors: &Directors) -> anyhow::Result<ClientConfig> {
         .with_client_auth_cert(certificates(&directors.certificate)?, key)
         .with_context(|| {
             format!(
-                "{} and {} do not belong together",
+                "the certificate {} does not match the key {}",
                 directors.certificate.display(),
                 directors.key.display()
             )
@@ -147,7 +149,7 @@ impl ServerCertVerifier for AnyDirector {
         _cert: &CertificateDer<'_>,
         _dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
-        Err(TlsError::General("TLS 1.2 is not spoken here".to_owned()))
+        Err(TlsError::General("TLS 1.2 is not supported".to_owned()))
     }
 
     fn verify_tls13_signature(

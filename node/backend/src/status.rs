@@ -42,7 +42,7 @@ struct Status {
 
 async fn look(config: &Config) -> anyhow::Result<Status> {
     let maps = Maps::open(&config.pins)
-        .context("nothing is attached here. `systemctl start holdfast-backend` attaches it")?;
+        .context("no programs are attached. `systemctl start holdfast-backend` attaches them")?;
     let machine = Machine::open()?;
     let links = machine.links().await?;
     let settings = maps.settings()?;

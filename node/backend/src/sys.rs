@@ -223,11 +223,11 @@ pub fn features(interface: &str) -> io::Result<Vec<String>> {
     let mut size = [GET_SIZE, 0, 1 << FEATURES, 0, 0];
     ethtool(&socket, interface, &mut size)?;
     let count = size[4].min(MOST_FEATURES);
-    // Command, set, how many, then the names.
+    // Command, set, count, then the names.
     let mut names = vec![0; 3 + count as usize * NAME_BYTES / 4];
     names[..3].copy_from_slice(&[GET_STRINGS, FEATURES, count]);
     ethtool(&socket, interface, &mut names)?;
-    // Command, how many blocks; of each: available, requested, active, never changed.
+    // Command, number of blocks, then four words per block: available, requested, active, never changed.
     let blocks = count.div_ceil(32);
     let mut bits = vec![0; 2 + blocks as usize * 4];
     bits[..2].copy_from_slice(&[GET_FEATURES, blocks]);

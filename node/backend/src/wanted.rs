@@ -47,7 +47,7 @@ pub struct Wanted {
 }
 
 impl Wanted {
-    /// Selects what concerns the machine with the addresses `own`.
+    /// Derives the desired state of the machine that has the addresses `own`.
     pub fn new(facts: &BackendFacts, own: &BTreeSet<IpAddr>) -> anyhow::Result<Wanted> {
         let mut wanted = Wanted {
             roles: facts.directors.iter().map(|director| (*director, IS_DIRECTOR)).collect(),
@@ -68,7 +68,9 @@ impl Wanted {
             let mut local = Vec::new();
             if let Some(group) = &vip.group {
                 let backends = facts.groups.get(group).with_context(|| {
-                    format!("the facts give {listener} the group {group:?}, which `groups` lacks")
+                    format!(
+                        "the facts give {listener} the group {group:?}, which is not in `groups`"
+                    )
                 })?;
                 local
                     .extend(backends.iter().copied().filter(|backend| own.contains(&backend.ip())));
@@ -125,7 +127,7 @@ impl Wanted {
         self.that_are(role).next().is_some()
     }
 
-    /// The most bytes that a tunnel puts in front of a packet.
+    /// The maximum number of bytes that encapsulation adds to a packet.
     pub fn overhead(&self, tunnel_bytes: u32) -> u32 {
         let lips = self.lips.iter().map(|prefix| prefix.address());
         let ipv6 = self.that_are(IS_DIRECTOR).chain(lips).any(|address| address.is_ipv6());
@@ -177,7 +179,9 @@ mod tests {
         assert!(other.roles.is_empty() && other.unlisted);
 
         facts.groups.remove("db");
-        assert!(of(&facts, 1).unwrap_err().to_string().contains("\"db\", which `groups` lacks"));
+        assert!(
+            of(&facts, 1).unwrap_err().to_string().contains("\"db\", which is not in `groups`")
+        );
         facts.vips[0].mss = Some(0);
         assert!(of(&facts, 1).unwrap_err().to_string().contains("`mss` below 536"));
     }

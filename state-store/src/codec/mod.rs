@@ -86,7 +86,7 @@ pub enum Kind {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     /// Fewer bytes than the header announces.
-    #[error("frame is cut short: {have} bytes of {want}")]
+    #[error("frame is truncated: {have} bytes of {want}")]
     Short {
         /// Bytes present.
         have: usize,
@@ -94,7 +94,7 @@ pub enum CodecError {
         want: usize,
     },
     /// Extra bytes after the frame.
-    #[error("{0} bytes behind the frame")]
+    #[error("{0} trailing bytes after the frame")]
     Trailing(usize),
     /// Another type of frame.
     #[error("frame type {found:#06x} where {expected:?} was expected")]
@@ -115,7 +115,7 @@ pub enum CodecError {
         known: u16,
     },
     /// The body does not decode.
-    #[error("{kind:?} does not decode: {cause}")]
+    #[error("cannot decode {kind:?}: {cause}")]
     Body {
         /// The type.
         kind: Kind,
@@ -145,7 +145,7 @@ pub trait Framed: bincode::Encode + bincode::Decode<()> {
 pub fn encode<T: Framed>(value: &T) -> Vec<u8> {
     let mut out = vec![0; HEADER];
     bincode::encode_into_std_write(value, &mut out, CONFIG)
-        .expect("encoding into memory fails only when memory does");
+        .expect("encoding into a Vec cannot fail");
     let length = (out.len() - HEADER) as u32;
     out[0..2].copy_from_slice(&(T::KIND as u16).to_le_bytes());
     out[2..4].copy_from_slice(&value.layout().to_le_bytes());
@@ -258,6 +258,6 @@ mod tests {
         let at = liar.windows(8).position(|w| w == 1_000u64.to_le_bytes()).unwrap();
         liar[at..at + 8].copy_from_slice(&(100u64 << 20).to_le_bytes());
         let error = decode::<JoinAsk>(&liar).unwrap_err().to_string();
-        assert!(error.contains("LimitExceeded"), "refused before it is allocated: {error}");
+        assert!(error.contains("LimitExceeded"), "must be rejected before allocation: {error}");
     }
 }

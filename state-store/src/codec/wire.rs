@@ -87,7 +87,7 @@ pub struct Address {
     pub generation: u32,
     /// The sending replica.
     pub from: u64,
-    /// The replica it is for.
+    /// The receiving replica.
     pub to: u64,
 }
 
@@ -105,7 +105,7 @@ pub struct RaftEnvelope {
     pub message: Vec<u8>,
 }
 
-/// Session changes on their way to the leader of their shard.
+/// Session changes that are forwarded to the leader of their shard.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Forward {
     /// The shard.
@@ -242,7 +242,7 @@ impl Form {
     }
 }
 
-/// A control command on its way into the log.
+/// A control command that is proposed to the control group.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Proposal {
     /// Identifies retries of the same command.
@@ -295,9 +295,9 @@ pub enum JoinAnswer {
 /// An entry of a session group's log.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct ShardEntry {
-    /// What the shard's clock advances by before the changes are applied.
+    /// The shard's clock advances by this much before the changes are applied.
     pub elapsed_ms: u32,
-    /// [`ChangeBatch`] frames, opaque on their way through the log.
+    /// [`ChangeBatch`] frames. They are decoded only by the state machine.
     pub batches: Vec<Vec<u8>>,
 }
 

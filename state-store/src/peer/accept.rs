@@ -115,7 +115,7 @@ fn refuse(connection: &Connection, reason: HandshakeFailure, text: &str) -> Fail
 async fn admit(shared: &Shared, incoming: Incoming) -> Result<Admitted, Failure> {
     let late = || Failure {
         reason: HandshakeFailure::Timeout,
-        text: "the handshake was not finished in time".to_owned(),
+        text: "the handshake timed out".to_owned(),
     };
     let connecting = incoming.accept().map_err(|e| Failure::of(&e))?;
     let connection =
@@ -125,14 +125,14 @@ async fn admit(shared: &Shared, incoming: Incoming) -> Result<Admitted, Failure>
         Some(ALPN_PEER) => {}
         // TLS negotiates one of the two protocols or fails. This arm guards against a change in that behaviour.
         _ => {
-            let text = "no protocol was agreed on";
+            let text = "no application protocol was negotiated";
             return Err(refuse(&connection, HandshakeFailure::Protocol, text));
         }
     }
     let (peer, key) = identify(shared, &connection)?;
     let hello = timeout(HANDSHAKE, greet(shared, &connection, peer));
     let purpose = hello.await.map_err(|_| {
-        connection.close(close::PROTOCOL, b"no hello came in time");
+        connection.close(close::PROTOCOL, b"timed out waiting for the hello");
         late()
     })??;
     let entry = Entry { peer, key, purpose, accepted: true, connection };
@@ -150,21 +150,25 @@ fn identify(
 ) -> Result<(DirectorId, Fingerprint), Failure> {
     let refuse = |reason, text: &str| refuse(connection, reason, text);
     let Some(certificate) = tls::certificate(connection) else {
-        return Err(refuse(HandshakeFailure::NoCertificate, "you showed no certificate"));
+        return Err(refuse(HandshakeFailure::NoCertificate, "the client presented no certificate"));
     };
     let facts = inspect(&certificate);
     let named = facts.as_ref().ok().and_then(|facts| facts.director);
     let (Ok(facts), Some((peer, cluster))) = (&facts, named) else {
-        return Err(refuse(HandshakeFailure::WrongName, "your certificate names no director"));
+        return Err(refuse(
+            HandshakeFailure::WrongName,
+            "the client certificate does not name a director",
+        ));
     };
     if cluster != shared.cluster {
-        let text = format!("your certificate is of cluster {cluster}, this is {}", shared.cluster);
+        let text =
+            format!("the client certificate is for cluster {cluster}, not {}", shared.cluster);
         return Err(refuse(HandshakeFailure::WrongName, &text));
     }
     match shared.pinned(peer) {
         None => Err(refuse_unlisted(shared, connection, peer)),
         Some(pinned) if pinned != facts.key_fingerprint => {
-            let text = format!("your key is not the one pinned for director {peer}");
+            let text = format!("the client's key is not the one pinned for director {peer}");
             Err(refuse(HandshakeFailure::KeyNotPinned, &text))
         }
         Some(pinned) => Ok((peer, pinned)),
@@ -182,16 +186,16 @@ async fn greet(
     let bytes = recv.read_to_end(1 + HELLO_LEN).await.unwrap_or_default();
     let hello = match bytes.split_first() {
         Some((&kind::HELLO, hello)) => Hello::decode(hello).map_err(|e| e.to_string()),
-        _ => Err("it is none".to_owned()),
+        _ => Err("the stream does not start with a hello".to_owned()),
     };
     let purpose = match hello {
         Ok(hello) if hello.director == peer => hello.purpose,
         Ok(_) => {
-            let text = "your hello is of another director than your certificate";
+            let text = "the hello and the client certificate name different directors";
             return Err(refuse(connection, HandshakeFailure::Protocol, text));
         }
         Err(cause) => {
-            let text = format!("your hello makes no sense: {cause}");
+            let text = format!("malformed hello: {cause}");
             return Err(refuse(connection, HandshakeFailure::Protocol, &text));
         }
     };
@@ -206,7 +210,7 @@ async fn greet(
 async fn serve(shared: Arc<Shared>, entry: Entry) {
     let (peer, purpose, connection) = (entry.peer, entry.purpose, &entry.connection);
     add(&shared.metrics.accepted, 1);
-    tracing::debug!(%peer, lane = purpose.name(), "accepted a peer");
+    tracing::debug!(%peer, class = purpose.name(), "accepted a peer");
     if purpose == Purpose::Control {
         shared.liveness.lock().reconnected(peer);
         if let Ok(peer) = shared.peer(peer) {
@@ -235,13 +239,13 @@ async fn serve(shared: Arc<Shared>, entry: Entry) {
     if says_gone(&ended) {
         shared.told_gone(peer);
     }
-    tracing::debug!(%peer, lane = purpose.name(), reason = describe(&ended), "a peer's connection ended");
+    tracing::debug!(%peer, class = purpose.name(), reason = describe(&ended), "a peer's connection ended");
 }
 
 /// Closes a connection after a protocol violation.
 fn nonsense(shared: &Shared, entry: &Entry, what: &str) {
     add(&shared.metrics.protocol_violations, 1);
-    tracing::warn!(peer = %entry.peer, lane = entry.purpose.name(), what, "a peer broke the protocol");
+    tracing::warn!(peer = %entry.peer, class = entry.purpose.name(), what, "a peer violated the protocol");
     entry.connection.close(close::PROTOCOL, what.as_bytes());
 }
 
@@ -262,7 +266,9 @@ async fn one_way(shared: Arc<Shared>, entry: Entry, mut stream: RecvStream) {
             let task = messages(shared.clone(), entry, lane, stream);
             shared.spawn(&shared.main, task);
         }
-        (other, _) => nonsense(&shared, &entry, &format!("a one-way stream of kind {other} here")),
+        (other, _) => {
+            nonsense(&shared, &entry, &format!("unexpected unidirectional stream of kind {other}"))
+        }
     }
 }
 
@@ -278,7 +284,9 @@ async fn both_ways(shared: Arc<Shared>, entry: Entry, send: SendStream, mut recv
         (kind::SNAPSHOT, Purpose::Snapshot) => {
             snapshot::receive(&shared, &entry, send, recv).await;
         }
-        (other, _) => nonsense(&shared, &entry, &format!("a two-way stream of kind {other} here")),
+        (other, _) => {
+            nonsense(&shared, &entry, &format!("unexpected bidirectional stream of kind {other}"))
+        }
     }
 }
 
@@ -298,7 +306,7 @@ async fn messages(shared: Arc<Shared>, entry: Entry, lane: Lane, mut stream: Rec
                 }
                 Ok(None) => break,
                 Err(malformed) => {
-                    return nonsense(&shared, &entry, &format!("a message: {malformed}"));
+                    return nonsense(&shared, &entry, &format!("malformed message: {malformed}"));
                 }
             }
         }

@@ -23,7 +23,7 @@ pub enum NetError {
     #[error("the director's certificate cannot be used: {0}")]
     Identity(String),
     /// The director is not a member, or is this director itself.
-    #[error("director {0} is no peer")]
+    #[error("director {0} is not a peer")]
     UnknownPeer(DirectorId),
     /// There is no connection.
     #[error("director {peer} is not connected: {cause}")]
@@ -34,7 +34,7 @@ pub enum NetError {
         cause: String,
     },
     /// The connection broke.
-    #[error("the connection to director {peer} broke: {cause}")]
+    #[error("the connection to director {peer} was lost: {cause}")]
     Broken {
         /// The peer.
         peer: DirectorId,
@@ -52,7 +52,7 @@ pub enum NetError {
         after: Duration,
     },
     /// A size limit was exceeded.
-    #[error("{what} of {bytes} bytes is above the limit of {limit}")]
+    #[error("{what} of {bytes} bytes exceeds the limit of {limit}")]
     TooLarge {
         /// The kind of data.
         what: &'static str,
@@ -70,7 +70,7 @@ pub enum NetError {
         cause: String,
     },
     /// The peer violated the protocol.
-    #[error("director {peer} broke the protocol: {cause}")]
+    #[error("director {peer} violated the protocol: {cause}")]
     Protocol {
         /// The peer.
         peer: DirectorId,
@@ -92,12 +92,12 @@ impl From<PkiError> for NetError {
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum JoinError {
     /// Every address failed.
-    #[error("no member of the cluster could be asked to join: {}", each(.0))]
+    #[error("the join request failed at every cluster member: {}", each(.0))]
     Unreachable(Vec<(SocketAddr, String)>),
     /// The request cannot be sent.
-    #[error("the join request of {bytes} bytes is above the limit of {limit}")]
+    #[error("the join request of {bytes} bytes exceeds the limit of {limit}")]
     TooLarge {
-        /// How large it is.
+        /// Its size.
         bytes: usize,
         /// The limit.
         limit: usize,
@@ -137,7 +137,7 @@ pub(super) fn describe(error: &ConnectionError) -> String {
         ConnectionError::ApplicationClosed(closed) => {
             let reason = String::from_utf8_lossy(&closed.reason);
             if closed.error_code == close::SHUTDOWN {
-                "the peer stops".to_owned()
+                "the peer is shutting down".to_owned()
             } else if reason.is_empty() {
                 format!("the peer closed the connection (code {})", closed.error_code)
             } else {
@@ -145,19 +145,19 @@ pub(super) fn describe(error: &ConnectionError) -> String {
             }
         }
         ConnectionError::ConnectionClosed(closed) => match alert(closed.error_code) {
-            Some(text) => format!("the peer refused us in the TLS handshake: {text}"),
+            Some(text) => format!("the peer rejected the TLS handshake: {text}"),
             None => format!("the peer aborted the connection: {closed}"),
         },
         ConnectionError::TransportError(inner) if failed_in_tls(error) => {
             let cause = &inner.reason;
             let foreign = cause.contains("UnknownIssuer") || cause.contains("BadSignature");
-            let hint = if foreign { " (it is of another authority than ours)" } else { "" };
+            let hint = if foreign { " (the certificate is from a different CA)" } else { "" };
             format!("TLS failed: {cause}{hint}")
         }
         ConnectionError::TransportError(error) => error.to_string(),
         ConnectionError::Reset => "the peer has restarted".to_owned(),
-        ConnectionError::TimedOut => "the peer does not answer".to_owned(),
-        ConnectionError::LocallyClosed => "closed by us".to_owned(),
+        ConnectionError::TimedOut => "the peer does not respond".to_owned(),
+        ConnectionError::LocallyClosed => "closed locally".to_owned(),
         other => other.to_string(),
     }
 }
@@ -174,9 +174,9 @@ fn alert(code: quinn::TransportErrorCode) -> Option<String> {
         44 => "certificate revoked",
         45 => "certificate expired (or the clocks differ)",
         46 => "certificate unknown",
-        48 => "the certificate is of another authority",
-        49 => "our key is not the one pinned for us",
-        51 => "bad signature: the certificate is of another authority",
+        48 => "the certificate is from a different CA",
+        49 => "this director's key does not match its pinned key",
+        51 => "bad signature: the certificate is from a different CA",
         80 => "internal error",
         116 => "certificate required",
         120 => "no application protocol in common",

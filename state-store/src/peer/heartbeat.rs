@@ -32,7 +32,10 @@ pub(super) async fn run(shared: Arc<Shared>) {
         };
         if let Some(slept_ms) = slept {
             add(&shared.metrics.stalls, 1);
-            tracing::warn!(slept_ms, "this director was stalled; nobody is judged by that time");
+            tracing::warn!(
+                slept_ms,
+                "this director was stalled; failure detection ignores that period"
+            );
         }
         let incarnation = shared.incarnation.load(Ordering::Relaxed);
         if incarnation == 0 {
@@ -75,7 +78,7 @@ pub(super) async fn receive(shared: &Shared, entry: &Entry, mut stream: RecvStre
         Ok(beat) => beat,
         Err(malformed) => {
             add(&shared.metrics.heartbeats_malformed, 1);
-            tracing::debug!(from = %entry.peer, reason = %malformed, "a heartbeat makes no sense");
+            tracing::debug!(from = %entry.peer, reason = %malformed, "malformed heartbeat");
             return;
         }
     };

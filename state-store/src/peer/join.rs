@@ -30,7 +30,7 @@ const REQUEST: Duration = Duration::from_secs(5);
 /// How long the cluster may take for its answer.
 const ANSWER: Duration = Duration::from_secs(30);
 
-/// How long one address may take to be connected.
+/// Timeout for connecting to one address.
 const CONNECT: Duration = Duration::from_secs(3);
 
 /// How long to wait for the close frame to be sent before dropping the socket.
@@ -54,10 +54,10 @@ pub(super) async fn serve(shared: Arc<Shared>, connection: Connection) {
     });
     let Ok(Some((mut send, request))) = request.await else {
         shared.metrics.failed(HandshakeFailure::Protocol);
-        connection.close(close::PROTOCOL, b"no join request of a sensible size came in time");
+        connection.close(close::PROTOCOL, b"the join request was too large or timed out");
         return;
     };
-    tracing::info!(%from, "somebody asks to join");
+    tracing::info!(%from, "received a join request");
     // The handler may take locks and wait for the cluster, so it must not run on this thread.
     let handler = shared.handler.clone();
     let answer = shared.main.spawn(async move { handler.join(from, request.into()).await });
@@ -87,10 +87,10 @@ pub async fn join(
     let mut failures = Vec::new();
     for &address in &token.addresses {
         let one = timeout_at(until, ask(token, address, &request)).await;
-        match one.unwrap_or_else(|_| Err("no answer in time".to_owned())) {
+        match one.unwrap_or_else(|_| Err("timed out".to_owned())) {
             Ok(answer) => return Ok(answer),
             Err(cause) => {
-                tracing::warn!(%address, cause, "a member could not be asked to join");
+                tracing::warn!(%address, cause, "the join request to a member failed");
                 failures.push((address, cause));
             }
         }
@@ -123,15 +123,15 @@ fn socket(to: SocketAddr) -> std::io::Result<Endpoint> {
 }
 
 async fn ask(token: &JoinToken, address: SocketAddr, request: &[u8]) -> Result<Bytes, String> {
-    let endpoint = socket(address).map_err(|e| format!("no socket: {e}"))?;
+    let endpoint = socket(address).map_err(|e| format!("cannot create a socket: {e}"))?;
     let verifier = OfToken { cluster: token.cluster, authority: token.authority };
     let config = tls::stranger(Arc::new(verifier)).map_err(|e| e.to_string())?;
-    // Which director answers at the address is not known; the verifier accepts any of the cluster.
+    // The ID of the director at this address is unknown, so the verifier accepts any director of the cluster.
     let name = director_name(Default::default(), token.cluster);
     let connecting = endpoint.connect_with(config, address, &name).map_err(|e| e.to_string())?;
     let connection = timeout(CONNECT, connecting)
         .await
-        .map_err(|_| "nobody answers there".to_owned())?
+        .map_err(|_| "no response from this address".to_owned())?
         .map_err(|e| describe(&e))?;
     let ended = |e: &dyn std::fmt::Display| {
         connection.close_reason().map_or_else(|| e.to_string(), |reason| describe(&reason))

@@ -80,7 +80,7 @@ impl Peer {
         &self.links[lane as usize]
     }
 
-    /// The peer has reached us, so it can be reached: dial now.
+    /// Dials at once. Called when the peer has connected to us, which shows that it is reachable.
     pub(super) fn sign_of_life(&self) {
         self.links.iter().for_each(|link| link.sign_of_life.notify_one());
     }
@@ -173,7 +173,7 @@ impl Failure {
     }
 }
 
-/// Dials a peer for `purpose`: completes TLS, checks the pinned key, sends our hello and reads the welcome.
+/// Dials a peer for `purpose`: completes TLS, checks the pinned key, sends our hello and reads the reply.
 pub(super) async fn dial(
     shared: &Shared,
     info: &PeerInfo,
@@ -185,7 +185,7 @@ pub(super) async fn dial(
         let pinned = Arc::new(Pinned::new(info.key_fingerprint));
         let config = shared.tls.read().client(purpose, pinned.clone()).map_err(|e| other(&e))?;
         let name = director_name(info.id, shared.cluster);
-        let endpoint = shared.endpoint().ok_or_else(|| other(&"this director stops"))?;
+        let endpoint = shared.endpoint().ok_or_else(|| other(&"this director is shutting down"))?;
         let connecting =
             endpoint.connect_with(config, info.address, &name).map_err(|e| other(&e))?;
         let connection = connecting.await.map_err(|e| match pinned.refused() {
@@ -209,21 +209,21 @@ pub(super) async fn dial(
         match Hello::decode(&answer) {
             Ok(welcome) if welcome == (Hello { director: info.id, purpose }) => Ok(connection),
             Ok(_) => {
-                connection.close(close::PROTOCOL, b"the welcome is of somebody else");
-                let text = "the welcome is of somebody else";
+                connection.close(close::PROTOCOL, b"the hello reply does not match the request");
+                let text = "the hello reply does not match the request";
                 Err(Failure::new(HandshakeFailure::Protocol, text))
             }
             Err(_) if connection.close_reason().is_some() => Err(ended().await),
             Err(malformed) => {
-                connection.close(close::PROTOCOL, b"the welcome makes no sense");
-                let text = format!("its welcome makes no sense: {malformed}");
+                connection.close(close::PROTOCOL, b"malformed hello reply");
+                let text = format!("malformed hello reply: {malformed}");
                 Err(Failure::new(HandshakeFailure::Protocol, text))
             }
         }
     };
-    timeout(ATTEMPT, attempt)
-        .await
-        .unwrap_or_else(|_| Err(Failure::new(HandshakeFailure::Timeout, "no answer in time")))
+    timeout(ATTEMPT, attempt).await.unwrap_or_else(|_| {
+        Err(Failure::new(HandshakeFailure::Timeout, "the connection attempt timed out"))
+    })
 }
 
 /// Keeps one link up until its task is aborted.

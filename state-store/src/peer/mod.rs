@@ -22,7 +22,7 @@
 //! With ALPN `hf-peer/1`, both sides present certificates. Each side compares the other's public key with the key
 //! pinned in the member list for the director that the certificate names. This alone authenticates the peer: the
 //! certificate's issuer and expiry are ignored, except by joiners and by directors of the first release. The dialer
-//! considers itself connected only after the acceptor's welcome, because with TLS 1.3 a rejected client certificate
+//! considers itself connected only after the acceptor's hello, because with TLS 1.3 a rejected client certificate
 //! looks like success until the first response.
 //!
 //! With ALPN `hf-join/1`, the client has no certificate and may send only one small join request per connection. Such
@@ -79,7 +79,7 @@ pub use network::Network;
 pub use queue::QueueLimits;
 pub use snapshot::SnapshotReader;
 
-/// A member as the transport needs it.
+/// The fields of a member that the transport uses.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PeerInfo {
     /// Director ID.
@@ -124,7 +124,7 @@ pub enum Lane {
     Log,
 }
 
-/// What [`Network::bind`] needs.
+/// The parameters of [`Network::bind`].
 #[derive(Debug)]
 pub struct NetworkConfig {
     /// Where to listen (UDP).
@@ -185,7 +185,7 @@ impl Default for Limits {
     }
 }
 
-/// A peer as the transport sees it now.
+/// The current connection and heartbeat state of a peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PeerLiveness {
     /// Director ID.

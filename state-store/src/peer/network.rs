@@ -166,12 +166,12 @@ impl StopOnDrop {
     fn stop(&self) {
         let shared = &self.shared;
         if let Some(endpoint) = shared.endpoint.write().take() {
-            endpoint.close(close::SHUTDOWN, b"the director stops");
+            endpoint.close(close::SHUTDOWN, b"the director is shutting down");
         }
         shared.stopping.send_replace(true);
         // Connections that are still held keep the socket open.
         shared.peers.write().clear();
-        shared.registry.close_where(|_| true, close::SHUTDOWN, "the director stops");
+        shared.registry.close_where(|_| true, close::SHUTDOWN, "the director is shutting down");
     }
 }
 
@@ -351,7 +351,9 @@ impl Network {
     /// certificate.
     pub fn set_identity(&self, identity: &Identity) -> Result<(), NetError> {
         if (identity.director(), identity.cluster()) != (self.shared.me, self.shared.cluster) {
-            return Err(NetError::Identity("it is of another director or cluster".to_owned()));
+            return Err(NetError::Identity(
+                "it was issued for a different director or cluster".to_owned(),
+            ));
         }
         let tls = Tls::new(identity)?;
         if let Some(endpoint) = self.shared.endpoint() {
@@ -462,7 +464,7 @@ impl Network {
             }
         };
         if tokio::time::timeout(CLOSED, closed).await.is_err() {
-            tracing::warn!(address = ?self.stop.address, "the peers' socket is still in use");
+            tracing::warn!(address = ?self.stop.address, "the peer socket is still in use");
         }
     }
 }

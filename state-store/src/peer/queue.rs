@@ -146,11 +146,11 @@ mod tests {
             dropped += queue.push(message(2, 200));
         }
         assert_eq!(dropped, 0);
-        assert!(batches > 5, "some go ahead: {batches}");
+        assert!(batches > 5, "some batches must be queued: {batches}");
         while !queue.take_now(1 << 20).is_empty() {}
         assert!(!queue.crowded());
         (0..600).for_each(|_| assert_eq!(queue.push(message(3, 1)), 0));
-        assert!(queue.crowded(), "small ones, too");
+        assert!(queue.crowded(), "many small messages also count as a backlog");
     }
 
     #[test]

@@ -54,7 +54,7 @@ pub(super) async fn ask(
     });
     let Ok(answer) = answer.await else {
         add(&shared.metrics.request_timeouts, 1);
-        return Err(NetError::Timeout { peer: to, what: "its answer", after: deadline });
+        return Err(NetError::Timeout { peer: to, what: "its response", after: deadline });
     };
     let answer = Bytes::from(answer?);
     match answer.first() {
@@ -63,7 +63,10 @@ pub(super) async fn ask(
             let cause = String::from_utf8_lossy(&answer[1..]).into_owned();
             Err(NetError::Refused { peer: to, cause })
         }
-        _ => Err(NetError::Protocol { peer: to, cause: "an answer without status".to_owned() }),
+        _ => Err(NetError::Protocol {
+            peer: to,
+            cause: "the response has no status byte".to_owned(),
+        }),
     }
 }
 
@@ -83,11 +86,12 @@ pub(super) async fn answer(
     let length = u32::from_be_bytes([e, f, g, h]) as usize;
     let reply = async {
         if length > limit {
-            return Err(format!("a request of {length} bytes is above the limit of {limit}"));
+            return Err(format!("a request of {length} bytes exceeds the limit of {limit}"));
         }
-        let body = recv.read_to_end(length).await.map_err(|e| format!("the request broke: {e}"))?;
+        let body =
+            recv.read_to_end(length).await.map_err(|e| format!("cannot read the request: {e}"))?;
         if body.len() != length {
-            return Err("the request was cut off".to_owned());
+            return Err("the request is truncated".to_owned());
         }
         let counters = shared.metrics.lane(entry.purpose);
         add(&counters.messages_in, 1);
@@ -95,12 +99,12 @@ pub(super) async fn answer(
         let answer = shared.handler.request(entry.peer, body.into()).await;
         if answer.len() > limit {
             let bytes = answer.len();
-            return Err(format!("an answer of {bytes} bytes is above the limit of {limit}"));
+            return Err(format!("a response of {bytes} bytes exceeds the limit of {limit}"));
         }
         Ok(answer)
     };
     let reply = timeout(deadline, reply).await;
-    let reply = reply.unwrap_or_else(|_| Err("not answered by the deadline".to_owned()));
+    let reply = reply.unwrap_or_else(|_| Err("the request's deadline expired".to_owned()));
     let mut chunks = match reply {
         Ok(answer) => [Bytes::from_static(&[status::OK]), answer],
         Err(cause) => [Bytes::from_static(&[status::ERROR]), cause.into_bytes().into()],

@@ -92,7 +92,7 @@ where
             Err(NetError::Refused { peer: to, cause })
         }
         _ => {
-            let cause = "an answer to a snapshot without status".to_owned();
+            let cause = "the snapshot response has no status byte".to_owned();
             Err(NetError::Protocol { peer: to, cause })
         }
     }
@@ -140,7 +140,8 @@ where
 }
 
 async fn put(to: DirectorId, send: &mut SendStream, chunks: &mut [Bytes]) -> Result<(), Stopped> {
-    let late = || NetError::Timeout { peer: to, what: "taking a snapshot", after: PROGRESS };
+    let late =
+        || NetError::Timeout { peer: to, what: "receiving a snapshot chunk", after: PROGRESS };
     match timeout(PROGRESS, send.write_all_chunks(chunks)).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(quinn::WriteError::Stopped(_))) => Err(Stopped::ByReceiver),
@@ -169,8 +170,11 @@ impl SnapshotReader {
             return Ok(None);
         }
         let from = self.from;
-        let late =
-            NetError::Timeout { peer: from, what: "a snapshot's next chunk", after: PROGRESS };
+        let late = NetError::Timeout {
+            peer: from,
+            what: "sending the next snapshot chunk",
+            after: PROGRESS,
+        };
         let chunk = timeout(PROGRESS, self.chunk()).await.map_err(|_| late)??;
         match &chunk {
             None => self.complete = true,
@@ -190,7 +194,7 @@ impl SnapshotReader {
             length => length as usize,
         };
         if length == 0 || length > MAX_CHUNK {
-            let cause = format!("a snapshot's chunk of {length} bytes");
+            let cause = format!("invalid snapshot chunk size of {length} bytes");
             return Err(NetError::Protocol { peer, cause });
         }
         read_bytes(&mut self.stream, length, peer).await.map(Some)
@@ -199,7 +203,7 @@ impl SnapshotReader {
 
 fn broke_off(peer: DirectorId, error: &quinn::ReadExactError) -> NetError {
     let cause = match error {
-        quinn::ReadExactError::FinishedEarly(_) => "the snapshot is cut off".to_owned(),
+        quinn::ReadExactError::FinishedEarly(_) => "the snapshot is truncated".to_owned(),
         quinn::ReadExactError::ReadError(quinn::ReadError::ConnectionLost(lost)) => describe(lost),
         other => other.to_string(),
     };
@@ -240,7 +244,9 @@ pub(super) async fn receive(
             read_bytes(&mut recv, length, from).await
         };
         let header = timeout(PROGRESS, header).await;
-        let header = header.map_err(|_| "no header came".to_owned())?.map_err(|e| e.to_string())?;
+        let header = header
+            .map_err(|_| "timed out waiting for the header".to_owned())?
+            .map_err(|e| e.to_string())?;
         let metrics = shared.metrics.clone();
         let reader = SnapshotReader { from, stream: recv, metrics, complete: false };
         shared.handler.snapshot(from, header, reader).await

@@ -20,7 +20,7 @@ const ASK: Duration = Duration::from_secs(2);
 pub(super) async fn says_gone(shared: &Shared, info: &PeerInfo) -> Option<DirectorId> {
     let asked = async {
         let config = shared.tls.read().anybody.clone();
-        // Which director answers is not known; the verifier accepts any of the cluster.
+        // The ID of the director at this address is unknown, so the verifier accepts any director of the cluster.
         let name = director_name(DirectorId::default(), shared.cluster);
         let connecting = shared.endpoint()?.connect_with(config, info.address, &name).ok()?;
         let connection = connecting.await.ok()?;

@@ -25,7 +25,7 @@ macro_rules! proof_of_possession {
             _dss: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, TlsError> {
             // QUIC has TLS 1.3 only (RFC 9001 section 4.2).
-            Err(TlsError::General("TLS 1.2 is not spoken here".to_owned()))
+            Err(TlsError::General("TLS 1.2 is not supported".to_owned()))
         }
 
         fn verify_tls13_signature(
@@ -131,9 +131,7 @@ impl ServerCertVerifier for OfToken {
                 .is_ok_and(|facts| facts.authority && facts.key_fingerprint == self.authority)
         };
         let authority = intermediates.iter().find(is_ours).ok_or_else(|| {
-            TlsError::General(
-                "the token is for a cluster with another authority than this member's".to_owned(),
-            )
+            TlsError::General("the token names a different CA than this member uses".to_owned())
         })?;
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone())?;

@@ -63,19 +63,19 @@ impl Purpose {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Malformed {
     /// The input is truncated.
-    #[error("it is cut off")]
+    #[error("the data is truncated")]
     Short,
     /// The input has trailing bytes.
-    #[error("it goes on behind its end")]
+    #[error("the data has trailing bytes")]
     Long,
     /// Another version.
-    #[error("it has version {0}, we speak {VERSION}")]
+    #[error("unsupported protocol version {0}, expected {VERSION}")]
     Version(u16),
     /// A field has an invalid value.
-    #[error("its {0} has an impossible value")]
+    #[error("invalid {0}")]
     Value(&'static str),
     /// Too large.
-    #[error("its {0} bytes are above the limit")]
+    #[error("the size of {0} bytes exceeds the limit")]
     TooLarge(usize),
 }
 

@@ -74,7 +74,7 @@ impl Authority {
     /// Makes the authority of a new cluster.
     pub fn create(cluster: ClusterId, now: SystemTime) -> Result<Authority, PkiError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
-            .map_err(|e| make_error("the authority's key", e))?;
+            .map_err(|e| make_error("the CA key", e))?;
         let mut params = CertificateParams::default();
         params.distinguished_name = named(format!("ca.{cluster}.holdfast"));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -83,7 +83,7 @@ impl Authority {
         params.not_after = (now + AUTHORITY_VALID).into();
         params.serial_number = Some(serial());
         let certificate =
-            params.self_signed(&key).map_err(|e| make_error("the authority's certificate", e))?;
+            params.self_signed(&key).map_err(|e| make_error("the CA certificate", e))?;
         let fingerprint = sha256(&key.subject_public_key_info());
         let certificate_pem = certificate.pem();
         Ok(Authority { issuer: Issuer::new(params, key), certificate_pem, fingerprint, cluster })
@@ -95,13 +95,13 @@ impl Authority {
         key_pem: &str,
         cluster: ClusterId,
     ) -> Result<Authority, PkiError> {
-        let what = "the authority's certificate";
-        let key = KeyPair::from_pem(key_pem).map_err(|e| parse_error("the authority's key", e))?;
+        let what = "the CA certificate";
+        let key = KeyPair::from_pem(key_pem).map_err(|e| parse_error("the CA key", e))?;
         let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
             .map_err(|e| parse_error(what, e))?;
         let facts = inspect(&certificate)?;
         if !facts.authority {
-            return Err(parse_error(what, "it is not one of an authority"));
+            return Err(parse_error(what, "it is not a CA certificate"));
         }
         if facts.key_fingerprint != sha256(&key.subject_public_key_info()) {
             return Err(PkiError::KeyMismatch);

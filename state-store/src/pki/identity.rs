@@ -119,7 +119,7 @@ impl Identity {
         }
         let authority = inspect(authority)?;
         if !authority.authority {
-            return Err(parse_error(what, "the second certificate is not one of an authority"));
+            return Err(parse_error(what, "the second certificate is not a CA certificate"));
         }
         Ok(Identity {
             director,

@@ -37,7 +37,7 @@ pub type Fingerprint = [u8; 32];
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
     /// A key pair or certificate could not be made.
-    #[error("cannot make {what}: {cause}")]
+    #[error("cannot create {what}: {cause}")]
     Make {
         /// The object being created.
         what: &'static str,
@@ -54,7 +54,7 @@ pub enum PkiError {
     },
     /// Certificate and key do not belong together.
     #[error(
-        "the private key does not belong to the certificate; restore both from one backup or join again"
+        "the private key does not match the certificate; restore both from one backup or join again"
     )]
     KeyMismatch,
     /// The certificate is invalid or has expired.
@@ -86,7 +86,7 @@ pub(crate) fn make_error(what: &'static str, cause: impl std::fmt::Display) -> P
     PkiError::Make { what, cause: cause.to_string() }
 }
 
-/// SHA-256 of anything.
+/// Computes the SHA-256 hash of `bytes`.
 pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     Sha256::digest(bytes).into()
 }
@@ -111,7 +111,7 @@ pub fn inspect(certificate: &CertificateDer<'_>) -> Result<CertificateFacts, Pki
     let (rest, x509) = X509Certificate::from_der(certificate.as_ref())
         .map_err(|e| parse_error("certificate", e))?;
     if !rest.is_empty() {
-        return Err(parse_error("certificate", "bytes behind its end"));
+        return Err(parse_error("certificate", "it has trailing bytes"));
     }
     let names = x509.subject_alternative_name().map_err(|e| parse_error("certificate", e))?;
     // Require exactly one name, because a certificate for two directors would make the identity ambiguous.

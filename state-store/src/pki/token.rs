@@ -74,11 +74,11 @@ pub enum TokenError {
     Prefix,
     /// Made by another version of Holdfast.
     #[error(
-        "this join token has version {0}, this version of Holdfast knows {VERSION}; install the cluster's version"
+        "this join token has version {0}, but this Holdfast supports {VERSION}; install the cluster's version"
     )]
     Version(u8),
     /// The end is missing.
-    #[error("the join token is cut off; copy all of it")]
+    #[error("the join token is truncated; copy all of it")]
     Truncated,
     /// The token was altered.
     #[error("the join token was damaged ({0}); copy it again")]
@@ -176,7 +176,7 @@ impl FromStr for JoinToken {
         }
         let bytes = URL_SAFE_NO_PAD.decode(encoded).map_err(|e| match e {
             base64::DecodeError::InvalidByte(..) => {
-                TokenError::Damaged("it has a character that does not belong there")
+                TokenError::Damaged("it contains an invalid character")
             }
             // An invalid length or last character means that the end of the text is missing.
             _ => TokenError::Truncated,
@@ -200,14 +200,14 @@ impl FromStr for JoinToken {
             let ip = match byte(&mut rest)? {
                 4 => IpAddr::from(octets::<4>(&mut rest)?),
                 6 => IpAddr::from(octets::<16>(&mut rest)?),
-                _ => return Err(TokenError::Damaged("an address is of no known family")),
+                _ => return Err(TokenError::Damaged("an address has an unknown family")),
             };
             addresses.push(SocketAddr::new(ip, u16::from_be_bytes(octets(&mut rest)?)));
         }
         let covered = bytes.len() - rest.len();
         let checksum: [u8; CHECKSUM] = octets(&mut rest)?;
         if !rest.is_empty() {
-            return Err(TokenError::Damaged("something follows its end"));
+            return Err(TokenError::Damaged("it has trailing data"));
         }
         if checksum != sha256(&bytes[..covered])[..CHECKSUM] {
             return Err(TokenError::Damaged("its checksum is wrong"));
@@ -215,10 +215,10 @@ impl FromStr for JoinToken {
         let name =
             String::from_utf8(name).map_err(|_| TokenError::Damaged("the name is not UTF-8"))?;
         if name.is_empty() || name.len() > MAX_NAME {
-            return Err(TokenError::Damaged("the name has an impossible length"));
+            return Err(TokenError::Damaged("the name has an invalid length"));
         }
         if addresses.is_empty() || addresses.len() > MAX_ADDRESSES {
-            return Err(TokenError::Damaged("it has an impossible number of addresses"));
+            return Err(TokenError::Damaged("it has an invalid number of addresses"));
         }
         Ok(JoinToken { cluster, authority, secret, name, addresses })
     }
@@ -265,7 +265,7 @@ mod tests {
         let parse = |t: &str| t.parse::<JoinToken>().unwrap_err();
         assert_eq!(parse("hello"), TokenError::Prefix);
         assert_eq!(parse(""), TokenError::Prefix);
-        assert_eq!(parse(&format!("{text}AAAA")), TokenError::Damaged("something follows its end"));
+        assert_eq!(parse(&format!("{text}AAAA")), TokenError::Damaged("it has trailing data"));
         assert!(matches!(parse(&text.replacen("hfj1-AQ", "hfj1-A*", 1)), TokenError::Damaged(_)));
         let mut later = URL_SAFE_NO_PAD.decode(&text[PREFIX.len()..]).unwrap();
         later.truncate(later.len() - CHECKSUM);

@@ -151,6 +151,6 @@ impl Disk {
     }
 
     fn ended(&self, _: Ended) -> String {
-        self.failed.clone().unwrap_or_else(|| "the storage thread has ended".to_owned())
+        self.failed.clone().unwrap_or_else(|| "the storage thread has exited".to_owned())
     }
 }

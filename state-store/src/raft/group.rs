@@ -33,7 +33,7 @@ const DEAF_TICKS: usize = 2 * ELECTION_TICKS;
 /// Bytes of entries that may wait until the storage thread can take them.
 const UNSTABLE_BYTES: usize = 32 << 20;
 
-/// Which replica of which generation of a group this is.
+/// Identifies a replica by its group, the group's generation and its replica ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Place {
     /// The group.
@@ -118,7 +118,7 @@ fn write_start(
     db.write(&batch, true)
 }
 
-/// A snapshot on its way to a peer.
+/// A snapshot that is being sent to a peer.
 pub(super) struct Sending {
     pub index: u64,
     pub since: Duration,
@@ -147,7 +147,7 @@ pub struct Group<M> {
     pub(super) checkpoints: VecDeque<u64>,
     pub(super) leader: u64,
     pub(super) joint_since: Option<Duration>,
-    /// No leader's heartbeat has shown yet how much of the log this replica had acknowledged before it started.
+    /// Set until a leader's heartbeat shows how much of the log this replica had acknowledged before it started.
     unproven: bool,
     halted: bool,
 }
@@ -229,7 +229,7 @@ impl<M: Machine> Group<M> {
     /// Stops this replica permanently and records the reason.
     pub(super) fn halt(&mut self, why: &str) {
         if !self.halted {
-            tracing::error!(group = self.place.name(), why, "this replica stops");
+            tracing::error!(group = self.place.name(), why, "halting this replica");
         }
         self.halted = true;
         self.state.halt(why);
@@ -337,8 +337,7 @@ impl<M: Machine> Group<M> {
             && message.commit > last;
         lacks.then(|| {
             format!(
-                "the disk has lost what was written through: this replica has acknowledged entry {}, and its log \
-                 ends at {last}",
+                "the disk has lost synced writes: this replica has acknowledged entry {}, but its log ends at {last}",
                 message.commit
             )
         })
@@ -357,7 +356,7 @@ impl<M: Machine> Group<M> {
         let heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
         self.unproven &= !(heartbeat && message.term >= self.raw.raft.term);
         if let Err(e) = self.raw.step(message) {
-            tracing::trace!(group = self.place.name(), %e, "message not taken");
+            tracing::trace!(group = self.place.name(), %e, "message rejected");
         }
     }
 
@@ -385,7 +384,9 @@ impl<M: Machine> Group<M> {
                 // joint configuration.)
                 EntryType::EntryNormal if entry.data.is_empty() => Ok(()),
                 EntryType::EntryNormal => self.machine.apply(index, &entry.data),
-                EntryType::EntryConfChange => Err("an old form of change".to_owned()),
+                EntryType::EntryConfChange => {
+                    Err("unsupported legacy configuration change".to_owned())
+                }
                 EntryType::EntryConfChangeV2 => {
                     let mut cc = ConfChangeV2::default();
                     match cc.merge_from_bytes(&entry.data) {

@@ -1,4 +1,4 @@
-//! What a driver does besides raft-rs' own work: proposals, membership, checkpoints, snapshots.
+//! A driver's work outside raft-rs: proposals, membership changes, checkpoints and snapshots.
 
 use std::time::Duration;
 
@@ -179,7 +179,7 @@ impl<M: Machine> Driver<M> {
                     // A sole voter need not wait for the election timeout. raft-rs refuses to campaign while a
                     // configuration change is unapplied.
                     if let Err(e) = group.raw.campaign() {
-                        tracing::debug!(group = group.place.name(), %e, "no campaign");
+                        tracing::debug!(group = group.place.name(), %e, "cannot start an election");
                     }
                 }
             }
@@ -293,7 +293,7 @@ impl<M: Machine> Driver<M> {
         self.disk_looks = (awaited, looks);
         if looks >= DISK_PATIENCE {
             let driver = self.config.name;
-            tracing::warn!(driver, looks, "the disk does not answer: others shall lead");
+            tracing::warn!(driver, looks, "the disk is not responding; transferring leadership");
             self.resign();
         }
     }
@@ -388,6 +388,6 @@ fn manage_members<M: Machine>(group: &mut Group<M>, now: Duration) {
 fn propose_change<M: Machine>(group: &mut Group<M>, change: &ConfChangeV2) {
     count(&group.metrics.conf_changes);
     if let Err(e) = group.raw.propose_conf_change(Vec::new(), change.clone()) {
-        tracing::debug!(group = group.place.name(), %e, "configuration change not taken");
+        tracing::debug!(group = group.place.name(), %e, "configuration change rejected");
     }
 }

@@ -66,7 +66,7 @@ impl Log {
         conf.merge_from_bytes(&meta.conf_state).map_err(|e| db.corrupt(e))?;
         let truncated = match db.get(&storage::key(group, Tag::Truncated, &[]))? {
             None => (meta.applied, meta.applied_term),
-            Some(bytes) => pair(&bytes).ok_or_else(|| db.corrupt("bad truncation mark"))?,
+            Some(bytes) => pair(&bytes).ok_or_else(|| db.corrupt("invalid truncation record"))?,
         };
         let mut hard = HardState::default();
         if let Some(bytes) = db.get(&storage::key(group, Tag::HardState, &[]))? {
@@ -464,6 +464,9 @@ mod tests {
             made: std::time::Duration::ZERO,
         });
         assert_eq!(log.snapshot(0, 9).unwrap().get_metadata().index, 5);
-        assert!(log.snapshot(0, 8).is_err(), "it was made before replica 8 was added");
+        assert!(
+            log.snapshot(0, 8).is_err(),
+            "the snapshot was prepared before replica 8 was added"
+        );
     }
 }

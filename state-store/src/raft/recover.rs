@@ -47,7 +47,7 @@ impl<M: Machine> Driver<M> {
     ) -> Result<Result<(), String>, String> {
         let Some(at) = self.groups.iter().position(|g| g.place.group == number && !g.halted())
         else {
-            return Ok(Err("its replica here has stopped".to_owned()));
+            return Ok(Err("the local replica has halted".to_owned()));
         };
         // Pending writes of the old generation must not overwrite the new one.
         self.disk.wait_idle()?;
@@ -59,11 +59,7 @@ impl<M: Machine> Driver<M> {
         let place = Place { generation, ..group.place };
         let (db, state, term) = (group.db.clone(), group.state.clone(), group.raw.raft.term + 1);
         let mut machine = group.into_machine();
-        tracing::warn!(
-            group = place.name(),
-            generation,
-            "the group is formed anew from this replica"
-        );
+        tracing::warn!(group = place.name(), generation, "re-creating the group from this replica");
         bootstrap_in_term(&db, place, term, &records).map_err(|e| e.to_string())?;
         machine.install(records)?;
         // Everything has just been written.
@@ -104,18 +100,18 @@ impl<M: Machine> Group<M> {
     /// may have been committed without this replica learning of it.
     fn rebuilt(&self, rebuild: Rebuild) -> Result<(u32, Records), String> {
         if self.leader() != 0 {
-            return Err("it has a leader again".to_owned());
+            return Err("the group has a leader again".to_owned());
         }
         let log = &self.raw.raft.raft_log;
         if log.unstable_snapshot().is_some() {
-            return Err("its replica here takes a snapshot now: try again".to_owned());
+            return Err("the local replica is installing a snapshot; try again".to_owned());
         }
         let next = self.raw.store().applied() + 1;
         let entries = match next > log.last_index() {
             true => Vec::new(),
             false => log
                 .entries(next, None, GetEntriesContext::empty(false))
-                .map_err(|e| format!("its log cannot be read: {e}"))?,
+                .map_err(|e| format!("the local log cannot be read: {e}"))?,
         };
         let normal = |e: &raft::eraftpb::Entry| {
             e.get_entry_type() == EntryType::EntryNormal && !e.data.is_empty()
@@ -124,7 +120,7 @@ impl<M: Machine> Group<M> {
         let (generation, records) = rebuild(self.machine.image(), entries)?;
         match generation > self.place.generation {
             true => Ok((generation, records)),
-            false => Err(format!("it is in generation {} already", self.place.generation)),
+            false => Err(format!("the group is already in generation {}", self.place.generation)),
         }
     }
 }

@@ -32,7 +32,7 @@ pub(super) fn renew<M: Machine>(
     let place = Place { generation, ..group.place };
     let (db, state) = (group.db.clone(), group.state.clone());
     let mut machine = group.into_machine();
-    tracing::warn!(group = place.name(), generation, first, "the group is formed anew");
+    tracing::warn!(group = place.name(), generation, first, "re-creating the group");
     if first == place.replica {
         bootstrap(&db, place, &machine.image())?;
         // Everything has just been written.

@@ -27,12 +27,12 @@ use crate::transport::Transport;
 const INPUTS: usize = 16_384;
 /// Bytes of peers' messages that may wait for a driver.
 const INPUT_BYTES: usize = 256 << 20;
-/// Inputs taken before the groups get to work.
+/// Maximum number of inputs that are handled between two polls.
 const INPUTS_PER_ROUND: usize = 256;
 /// Retry interval for reporting a snapshot's outcome while the driver's queue is full.
 const AGAIN: Duration = Duration::from_millis(10);
 
-/// What a driver's thread works with.
+/// The resources that a driver's thread uses.
 pub struct Surroundings {
     /// Its database.
     pub db: Database,
@@ -174,7 +174,7 @@ impl Drop for Running {
     }
 }
 
-/// The network as a driver sees it.
+/// Sends a driver's messages and snapshots through the transport.
 struct Network {
     transport: Arc<dyn Transport>,
     runtime: tokio::runtime::Handle,
@@ -232,7 +232,7 @@ pub fn start<M: Machine>(
             Ok(Err(why)) => why,
             Err(panic) => panic_text(panic.as_ref()),
         };
-        tracing::error!(driver = name, why, "driver of Raft groups ends");
+        tracing::error!(driver = name, why, "the Raft driver failed");
         shown.iter().for_each(|s| s.halt(&why));
     })?;
     Ok(Running { handle, states, thread: Some(thread) })

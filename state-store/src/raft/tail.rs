@@ -133,7 +133,7 @@ mod tests {
         (3..=8).for_each(|index| push(&mut tail, index, 2));
         tail.appended(2);
         tail.written(1);
-        assert_eq!(tail.first(), Some(3), "only the second entry is on the disk as it is now");
+        assert_eq!(tail.first(), Some(3), "only entry 2 is on disk in its current form");
         tail.written(2);
         assert_eq!(tail.get(8).map(|e| e.term), Some(2));
         assert_eq!(tail.first(), Some(8));

@@ -190,11 +190,11 @@ mod tests {
         for number in 1..=50 {
             disk.submit(job(b"k", true, number)).unwrap();
         }
-        assert_eq!(disk.next_written().unwrap(), None, "not before it is written");
+        assert_eq!(disk.next_written().unwrap(), None, "no report before the write");
         db.gate.set(Gate::Open);
         disk.wait_idle().unwrap();
         let syncs = metrics.synced_writes.load(Ordering::Relaxed);
-        assert!(syncs <= 2, "the first, and the others together: {syncs}");
+        assert!(syncs <= 2, "expected one sync for the first job and one for the rest: {syncs}");
         let woken = queue.recv_timeout(Duration::from_secs(10));
         assert!(matches!(woken, Ok(Input::Written)), "the driver is woken");
     }

@@ -356,7 +356,7 @@ impl World {
             if self.directors.iter().all(complete) && self.directors.iter().all(votes) {
                 break;
             }
-            assert!(self.now < end, "it never converges");
+            assert!(self.now < end, "the replicas did not converge");
         }
         (0..self.directors.len()).for_each(|at| {
             self.directors[at].check_all(&self.acknowledged);
@@ -487,10 +487,7 @@ fn wiped_replica_rejoins_with_new_id() {
 #[test]
 fn wiped_replica_reusing_its_id_is_detected() {
     let noticed = |seed: &u64| std::panic::catch_unwind(|| amnesia(*seed, false)).is_err();
-    assert!(
-        (0..5).any(|seed| noticed(&seed)),
-        "replica ids may be reused without anybody noticing"
-    );
+    assert!((0..5).any(|seed| noticed(&seed)), "the reuse of a replica ID was not detected");
 }
 
 #[test]
@@ -505,11 +502,7 @@ fn partitioned_learner_reports_no_leader() {
     let (voter, other) = (DirectorId(1), DirectorId(2));
     world.cut.extend([(voter, other), (other, voter)]);
     world.run_for(Duration::from_secs(2));
-    assert_eq!(
-        learner(&world).progress().leader,
-        0,
-        "it takes no part in elections, but it is deaf"
-    );
+    assert_eq!(learner(&world).progress().leader, 0, "a partitioned learner must report no leader");
     world.cut.clear();
     world.run_for(Duration::from_secs(1));
     assert_eq!(learner(&world).progress().leader, 1);
@@ -529,7 +522,7 @@ fn group_without_majority_is_recreated_from_survivor() {
         world.directors[at].disk.replace();
     }
     world.run_for(Duration::from_millis(1_100));
-    assert_eq!(world.leader(), None, "a third of it decides nothing");
+    assert_eq!(world.leader(), None, "one of three voters cannot elect a leader");
     *world.form.lock() = Some((2, world.directors[2].replica));
     world.tell_members();
     let alike = |world: &World| {
@@ -550,12 +543,12 @@ fn group_without_majority_is_recreated_from_survivor() {
     let end = world.now + Duration::from_secs(30);
     while !(alike(&world) && has(&world, old.unwrap())) {
         world.run_for(Duration::from_millis(100));
-        assert!(world.now < end, "never formed anew");
+        assert!(world.now < end, "the group was not re-created");
     }
     world.propose(5);
     let last = world.proposed;
     while !(alike(&world) && has(&world, last)) {
         world.run_for(Duration::from_millis(100));
-        assert!(world.now < end, "it does not go on");
+        assert!(world.now < end, "the group makes no progress");
     }
 }

@@ -7,12 +7,12 @@ use std::sync::Arc;
 /// How writes are treated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Gate {
-    /// They pass.
+    /// Writes succeed.
     #[default]
     Open,
-    /// They wait.
+    /// Writes block.
     Stalled,
-    /// They fail, including those that are waiting.
+    /// Writes fail, including those that are blocked.
     Broken,
 }
 

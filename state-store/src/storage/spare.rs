@@ -50,6 +50,6 @@ mod tests {
         let mut contents = std::fs::read(&path).unwrap();
         contents[50] ^= 1;
         std::fs::write(&path, contents).unwrap();
-        assert_eq!(read(folder.path()), None, "a damaged one is none");
+        assert_eq!(read(folder.path()), None, "a damaged copy must be ignored");
     }
 }

@@ -73,7 +73,7 @@ async fn director(
 const FACTS: &str = "HTTP/1.1 200 OK\r\ncontent-length: 14\r\n\r\n{\"revision\":9}";
 
 #[tokio::test]
-async fn the_first_director_that_answers_is_enough() {
+async fn facts_come_from_first_valid_director() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str, text: &str| {
         let path = folder.path().join(name);
@@ -106,7 +106,7 @@ async fn the_first_director_that_answers_is_enough() {
 
     directors.key = path("key", &ours.sign(ExtendedKeyUsagePurpose::ClientAuth).1);
     let error = ask(&directors).await.unwrap_err().to_string();
-    assert!(error.contains("do not belong together"), "{error}");
+    assert!(error.contains("does not match the key"), "{error}");
     directors.ca = path("ca", "nothing");
-    assert!(ask(&directors).await.unwrap_err().to_string().contains("has no certificate"));
+    assert!(ask(&directors).await.unwrap_err().to_string().contains("contains no PEM certificate"));
 }

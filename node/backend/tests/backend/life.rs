@@ -44,11 +44,11 @@ fn restart_keeps_clients_and_uninstall_reverts_everything() {
     assert!(code == 1 && errors.contains("systemctl stop"), "{errors}");
 
     world.stop();
-    assert!(connection.ask(&mut port, &plain).starts_with(client), "while nothing runs");
+    assert!(connection.ask(&mut port, &plain).starts_with(client), "while the daemon is stopped");
     world.start();
     assert!(connection.ask(&mut port, &plain).starts_with(client), "after the restart");
     assert_eq!(world.status()["programs"], programs);
-    assert_eq!(world.counter("connections.known"), 1, "counters go on");
+    assert_eq!(world.counter("connections.known"), 1, "counters survive the restart");
 
     world.stop();
     // Uninstalling works even if the configuration has other errors.
@@ -60,10 +60,10 @@ fn restart_keeps_clients_and_uninstall_reverts_everything() {
     let text = connection.ask(&mut port, &plain);
     assert!(text.contains("peer=10.50.0.1:2001;1345=error"), "no program is left: {text}");
     let (code, _, errors) = world.ask(&["uninstall"]);
-    assert_eq!(code, 0, "once more does no harm: {errors}");
+    assert_eq!(code, 0, "a second uninstall must succeed: {errors}");
     world.write_config("");
     let (code, _, errors) = world.ask(&["status"]);
-    assert!(code == 1 && errors.contains("nothing is attached"), "{errors}");
+    assert!(code == 1 && errors.contains("no programs are attached"), "{errors}");
 }
 
 #[test]
@@ -75,7 +75,9 @@ fn valid_facts_are_applied_and_invalid_ones_ignored() {
     assert_eq!(vips(&world), json!([VIP4, VIP6]));
 
     world.write_these_facts(&json!({ "vips": "all of them" }));
-    wait_for("an error", || world.log().contains("does not hold the facts").then_some(()));
+    wait_for("an error", || {
+        world.log().contains("does not contain valid cluster facts").then_some(())
+    });
     assert_eq!(vips(&world), json!([VIP4, VIP6]));
 
     let vip = json!({ "address": "203.0.113.99", "protocol": "tcp", "port": 80, "mode": "dsr-l2" });
@@ -110,7 +112,7 @@ fn check_reports_problems_with_remedies() {
     let mut world = World::new();
     let (code, output, errors) = world.ask(&["check"]);
     assert_eq!(code, 1, "{output}{errors}");
-    for part in ["ok       kernel", "not on `lo`: 203.0.113.10", "arp_ignore is 0 at `b0`"] {
+    for part in ["ok       kernel", "not on `lo`: 203.0.113.10", "arp_ignore is 0 on `b0`"] {
         assert!(output.contains(part), "{part} in {output}");
     }
     world.start();
@@ -130,7 +132,7 @@ fn check_reports_problems_with_remedies() {
         assert!(code == 1 && errors.contains(why) && errors.contains(remedy), "{errors}");
     };
     world.shell("ethtool -K b0 rx-udp-gro-forwarding on");
-    refused("rx-udp-gro-forwarding is on at `b0`", "ethtool -K b0 rx-udp-gro-forwarding off");
+    refused("rx-udp-gro-forwarding is enabled on `b0`", "ethtool -K b0 rx-udp-gro-forwarding off");
     world.shell("ethtool -K b0 rx-udp-gro-forwarding off");
 
     world.write_config("clamp-mss = false");
@@ -138,7 +140,7 @@ fn check_reports_problems_with_remedies() {
     world.write_config("interfaces = [\"b0\", \"b7\"]");
     refused("there is no interface `b7`", "ip link");
     world.write_config("interfaces = \"lo\"");
-    refused("`lo` is no Ethernet interface", "another");
+    refused("`lo` is not an Ethernet interface", "another");
 
     // Replies leave through a different interface than the one on which tunnel packets arrive.
     world.write_config("");

@@ -127,7 +127,7 @@ fn syn_ack_obeys_listener_mss() {
         Connection::open(&mut port, wrap, at(client, client_port), server, &[]).mss
     };
     assert_eq!(mss(&ipip, CLIENT4, at(VIP4, IPV4_PORT)), 1200);
-    assert_eq!(mss(&ipip, CLIENT4, at(VIP4, DUAL_PORT)), 1416, "the tunnel is narrower");
+    assert_eq!(mss(&ipip, CLIENT4, at(VIP4, DUAL_PORT)), 1416, "the tunnel's limit is lower");
     assert_eq!(mss(&plain, CLIENT6, at(VIP6, DUAL_PORT)), 1100);
     assert_eq!(mss(&plain, CLIENT4, at(BACKEND4, IPV4_PORT)), 1460);
 

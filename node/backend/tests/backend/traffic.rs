@@ -70,7 +70,7 @@ fn servers_see_their_clients() {
     assert_eq!(
         world.status()["interfaces"].as_object().unwrap().len(),
         0,
-        "nothing is unpacked here"
+        "full NAT needs no interface programs"
     );
 }
 
@@ -148,7 +148,7 @@ fn families() -> [(IpAddr, IpAddr, &'static str, &'static str); 4] {
 }
 
 #[test]
-fn tunnels_of_every_kind_and_family_are_unpacked() {
+fn tunnels_of_every_kind_and_family_are_decapsulated() {
     let mut world = World::new();
     world.start();
     world.serve();
@@ -161,7 +161,7 @@ fn tunnels_of_every_kind_and_family_are_unpacked() {
             let tunnel = |packet: Vec<u8>| wrap(kind, from, to, 0, &packet);
             let (client, server) = (at(client, number), at(vip, DUAL_PORT));
             let mut connection = Connection::open(&mut port, &tunnel, client, server, &[]);
-            // 1500 bytes less 64 of the longest tunnel, less the headers.
+            // 1500 bytes, minus 64 for the largest tunnel overhead, minus the IP and TCP headers.
             assert_eq!(connection.mss, if vip == VIP4 { 1396 } else { 1376 }, "{what}");
             let text = connection.ask(&mut port, &tunnel);
             assert!(text.contains(&format!("{}]:{number};peer=", client.ip())), "{what}: {text}");
@@ -188,7 +188,7 @@ fn tunnels_of_every_kind_and_family_are_unpacked() {
 }
 
 #[test]
-fn only_directors_packets_for_vips_are_unpacked() {
+fn only_directors_packets_for_vips_are_decapsulated() {
     let mut world = World::new();
     world.write_config("tunnels = [\"gre\", \"gue\"]");
     world.start();
@@ -235,7 +235,7 @@ fn only_directors_packets_for_vips_are_unpacked() {
     port.send(&whole);
     assert!(
         port.receive(Duration::from_secs(5), udp).is_some(),
-        "the packet that all others are made of"
+        "the unmodified packet must be answered"
     );
 }
 

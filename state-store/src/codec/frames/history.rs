@@ -54,16 +54,19 @@ pub(crate) fn compare(format: u16, name: &str, sum: &Sum) {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/frames");
     let file = folder.join(format!("{format}/{name}.sum"));
     let mut text = String::new();
-    sum.0.iter().for_each(|byte| write!(text, "{byte:02x}").expect("memory takes it"));
+    sum.0
+        .iter()
+        .for_each(|byte| write!(text, "{byte:02x}").expect("writing to a String cannot fail"));
     if format == Format::NEWEST.0 && std::env::var_os("HOLDFAST_WRITE_FRAMES").is_some() {
-        std::fs::create_dir_all(folder.join(format.to_string())).expect("a folder");
-        std::fs::write(&file, format!("{text}\n")).expect("the file can be written");
+        std::fs::create_dir_all(folder.join(format.to_string())).expect("cannot create the folder");
+        std::fs::write(&file, format!("{text}\n")).expect("cannot write the file");
     }
     let stored = std::fs::read_to_string(&file).unwrap_or_default();
     assert_eq!(
         text,
         stored.trim(),
-        "{name}, format {format}: the same entries lead to another state than in earlier releases. What they do may \
-         change with a new format only; while no release writes the newest one, HOLDFAST_WRITE_FRAMES=1 notes its sum"
+        "{name}, format {format}: the same entries produce a different state than in earlier releases. Their effect \
+         may change only with a new format. If no release writes the newest format yet, HOLDFAST_WRITE_FRAMES=1 \
+         updates its checksum"
     );
 }

@@ -33,7 +33,7 @@ impl Frame {
         let bytes = encode(&value);
         let judge = move |stored: &[u8]| match decode::<T>(stored) {
             Ok(read) if read == value => None,
-            Ok(read) => Some(format!("is read as {read:?}, not as {value:?}")),
+            Ok(read) => Some(format!("decodes to {read:?}, expected {value:?}")),
             Err(error) => Some(error.to_string()),
         };
         Frame { name, bytes, judge: Box::new(judge) }
@@ -76,8 +76,9 @@ fn write(format: u16, kind: Kind, frames: &Stored) {
     match text.is_empty() {
         true => drop(std::fs::remove_file(file)),
         false => {
-            std::fs::create_dir_all(file.parent().expect("it is in a folder")).expect("a folder");
-            std::fs::write(file, text).expect("the file can be written");
+            std::fs::create_dir_all(file.parent().expect("the path has a parent"))
+                .expect("cannot create the folder");
+            std::fs::write(file, text).expect("cannot write the file");
         }
     }
 }
@@ -97,9 +98,9 @@ fn frames_match_fixtures_of_every_format() {
             let mut stored = read(format, kind);
             for frame in own {
                 let problem = match stored.remove(frame.name) {
-                    None => Some("has no frame in this format".to_owned()),
+                    None => Some("has no fixture in this format".to_owned()),
                     Some(bytes) if bytes != frame.bytes => {
-                        Some("is written differently".to_owned())
+                        Some("is encoded differently from its fixture".to_owned())
                     }
                     Some(bytes) => (frame.judge)(&bytes),
                 };
@@ -112,21 +113,21 @@ fn frames_match_fixtures_of_every_format() {
                 let said = layout(&frame.bytes).unwrap_or_default();
                 if read(said, kind).get(frame.name) != Some(&frame.bytes) {
                     wrong.push(format!(
-                        "{kind:?} {} holds something of format {format}, but `Framed::layout` says {said}",
+                        "{kind:?} {} contains data of format {format}, but `Framed::layout` returns {said}",
                         frame.name
                     ));
                 }
             }
             let left = stored
                 .keys()
-                .map(|name| format!("format {format}, {kind:?} {name} is written no more"));
+                .map(|name| format!("format {format}, {kind:?} {name} is no longer written"));
             wrong.extend(left);
         }
     }
     assert!(
         wrong.is_empty(),
-        "{}\nA format that a release writes never changes: give what is new a newer layout \
-         (src/codec/mod.rs). While no release writes the newest one, HOLDFAST_WRITE_FRAMES=1 writes its files anew.",
+        "{}\nA released format must never change: use a newer layout for new data (src/codec/mod.rs). If no release \
+         writes the newest format yet, HOLDFAST_WRITE_FRAMES=1 regenerates its fixtures.",
         wrong.join("\n")
     );
 }

@@ -23,7 +23,7 @@ macro_rules! each {
         let known = |value: &$enum| match value { $($pattern => $since <= $format,)+ };
         let mut all: Vec<(&'static str, $enum)> = vec![$({
             let value = $value;
-            assert!(matches!(value, $pattern), "a value of another variant");
+            assert!(matches!(value, $pattern), "the value does not match its pattern");
             (name(stringify!($pattern)), value)
         }),+];
         all.retain(|(_, value)| known(value));

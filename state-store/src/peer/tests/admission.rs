@@ -27,7 +27,7 @@ async fn pinned_key_is_accepted_despite_expiry_or_issuer() {
     // A certificate of another cluster is refused even if its key is pinned.
     let foreign = Node::start(before.identity(4));
     introduce(&[&nodes[2], &foreign]);
-    until("the words", || foreign.error_to(3).contains("is of cluster")).await;
+    until("the error message", || foreign.error_to(3).contains("is for cluster")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -50,7 +50,7 @@ async fn forged_certificate_is_refused() {
     client.client_auth_cert_resolver = Arc::new(rustls::sign::SingleCertAndKey::from(shown));
     let connection = dial(&endpoint(client), &honest, &paper).await;
     let text = crate::peer::error::describe(&connection.closed().await);
-    assert!(text.contains("refused us in the TLS handshake"), "{text}");
+    assert!(text.contains("rejected the TLS handshake"), "{text}");
     assert_eq!(honest.network.metrics().accepted.load(Ordering::Relaxed), 0);
 }
 
@@ -58,16 +58,16 @@ async fn forged_certificate_is_refused() {
 async fn a_key_that_is_not_pinned_is_refused_by_both_sides() {
     let paper = Paper::new();
     let (honest, other) = pair(paper.identity(1), paper.identity(2));
-    // The list has another key for the second, although its certificate is good.
+    // The member list pins a different key for the second director, although its certificate is valid.
     let mut listed = other.info.clone();
     listed.key_fingerprint = paper.identity(2).fingerprint();
     honest.network.set_members(&[honest.info.clone(), listed]);
     other.network.set_members(&[honest.info.clone(), other.info.clone()]);
     // The failure is counted on both the outgoing and the incoming connections.
     until("refusals", || honest.failures(HandshakeFailure::KeyNotPinned) >= 4).await;
-    until("the refused to know", || other.error_to(1).contains("pinned")).await;
-    until("the words", || honest.error_to(2).contains("not the one pinned for d2")).await;
-    until("the count", || other.failures(HandshakeFailure::Refused) > 0).await;
+    until("the refusal to reach the dialer", || other.error_to(1).contains("pinned")).await;
+    until("the error message", || honest.error_to(2).contains("not the one pinned for d2")).await;
+    until("the failure counter", || other.failures(HandshakeFailure::Refused) > 0).await;
     assert!(!honest.connected_to(2) && !other.connected_to(1));
     // With a corrected member list, they connect.
     introduce(&[&honest, &other]);
@@ -80,7 +80,7 @@ async fn non_member_is_refused_until_added() {
     let (first, second) = pair(paper.identity(1), paper.identity(2));
     second.network.set_members(&[first.info.clone(), second.info.clone()]);
     until("refusals", || first.failures(HandshakeFailure::NotAMember) > 0).await;
-    until("the refused to know", || second.error_to(1).contains("member list")).await;
+    until("the refusal to reach the dialer", || second.error_to(1).contains("member list")).await;
     introduce(&[&first, &second]);
     all_connected(&[&first, &second]).await;
 }
@@ -100,7 +100,7 @@ async fn a_certificate_for_another_cluster_or_director_is_refused() {
     let connection = dial(&foreign, &node, &paper).await;
     let reason = connection.closed().await.to_string();
     assert!(reason.contains("cluster"), "{reason}");
-    until("the count", || node.failures(HandshakeFailure::WrongName) == 1).await;
+    until("the failure counter", || node.failures(HandshakeFailure::WrongName) == 1).await;
     // A member whose hello names another director.
     let liar = careless(Some(&member), &paper);
     let connection = dial(&liar, &node, &paper).await;
@@ -110,7 +110,7 @@ async fn a_certificate_for_another_cluster_or_director_is_refused() {
     send.write_all(&hello.encode()).await.unwrap();
     send.finish().unwrap();
     let reason = connection.closed().await.to_string();
-    assert!(reason.contains("another director"), "{reason}");
+    assert!(reason.contains("different directors"), "{reason}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -122,7 +122,7 @@ async fn peer_connection_without_certificate_is_refused() {
     let connection = dial(&endpoint, &node, &paper).await;
     let reason = connection.closed().await.to_string();
     assert!(reason.contains("no certificate"), "{reason}");
-    until("the count", || node.failures(HandshakeFailure::NoCertificate) == 1).await;
+    until("the failure counter", || node.failures(HandshakeFailure::NoCertificate) == 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -165,7 +165,7 @@ async fn protocol_violation_closes_the_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_member_is_cut_off_at_once() {
+async fn removed_member_is_disconnected_at_once() {
     let (_paper, nodes) = connected(3).await;
     until("accepted connections", || {
         nodes[0].network.metrics().accepted.load(Ordering::Relaxed) >= 4
@@ -176,12 +176,14 @@ async fn a_removed_member_is_cut_off_at_once() {
     assert!(nodes[0].network.metrics().revoked.load(Ordering::Relaxed) >= 2);
     assert!(!nodes[0].connected_to(3));
     // The removed member is notified and cannot reconnect.
-    until("the removed to know", || !nodes[2].connected_to(1)).await;
-    until("it to be refused", || nodes[2].error_to(1).contains("member list")).await;
+    until("the removed member to disconnect", || !nodes[2].connected_to(1)).await;
+    until("the removed member to be refused", || nodes[2].error_to(1).contains("member list"))
+        .await;
     let before = nodes[0].recorder.messages.lock().len();
     nodes[2].network.send(id(1), Lane::Control, "still there?".into());
     nodes[1].network.send(id(1), Lane::Control, "I am".into());
-    until("the other's message", || nodes[0].recorder.messages.lock().len() > before).await;
+    until("the remaining member's message", || nodes[0].recorder.messages.lock().len() > before)
+        .await;
     assert!(nodes[0].recorder.messages.lock().iter().all(|(from, ..)| *from != id(3)));
     // The other connections are unaffected.
     assert!(nodes[0].connected_to(2) && nodes[1].connected_to(3));
@@ -236,5 +238,5 @@ async fn successor_at_peer_address_reports_removal() {
     until("more refusals", || old.failures(HandshakeFailure::KeyNotPinned) > refused + 1).await;
     assert_eq!(*old.recorder.removed.lock(), []);
     old.network.set_numbers_given(id(3));
-    until("told", || *old.recorder.removed.lock() == [id(9)]).await;
+    until("the removal report", || *old.recorder.removed.lock() == [id(9)]).await;
 }

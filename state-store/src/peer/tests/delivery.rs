@@ -82,7 +82,7 @@ async fn failed_requests_report_their_cause() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_queue_drops_its_oldest_and_counts() {
+async fn full_queue_drops_and_counts_oldest_messages() {
     let paper = Paper::new();
     let node = Node::start_with(paper.identity(1), LOOPBACK, Recorder::new(), |config| {
         config.limits.log_queue = QueueLimits { messages: 10, bytes: 1_000 };
@@ -113,7 +113,7 @@ async fn a_full_queue_drops_its_oldest_and_counts() {
     // Stale messages were dropped as well. The remaining messages are the newest, and arrive in order.
     node.network.send(id(2), Lane::Log, vec![15].into());
     let got = &other.recorder.messages;
-    until("the last", || got.lock().iter().any(|(_, _, m)| m[0] == 15)).await;
+    until("the last message", || got.lock().iter().any(|(_, _, m)| m[0] == 15)).await;
     // The 16th message causes one more drop if the log connection came up later than the control connection.
     let full = log.dropped_full.load(Ordering::Relaxed);
     let stale = log.dropped_stale.load(Ordering::Relaxed);

@@ -35,7 +35,7 @@ async fn joiner_trusts_only_the_cluster_in_its_token() {
     let mut wrong = good.clone();
     wrong.authority[0] ^= 1;
     let error = try_token(&wrong).await;
-    assert!(error.contains("another authority"), "{error}");
+    assert!(error.contains("different CA"), "{error}");
     assert!(error.contains(&node.info.address.to_string()), "{error}");
     let mut wrong = good.clone();
     wrong.cluster = ClusterId::random();
@@ -94,7 +94,7 @@ async fn joiners_are_limited_in_rate() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_joiner_can_do_nothing_else() {
+async fn join_connection_allows_only_a_join_request() {
     let paper = Paper::new();
     let node = Node::start(paper.identity(1));
     let mut endpoint = quinn::Endpoint::client(LOOPBACK).unwrap();
@@ -118,6 +118,6 @@ async fn a_joiner_can_do_nothing_else() {
     let _ = send.write_all(&vec![0; 200_000]).await;
     let _ = send.finish();
     let reason = connection.closed().await.to_string();
-    assert!(reason.contains("sensible size"), "{reason}");
+    assert!(reason.contains("too large"), "{reason}");
     assert_eq!(node.recorder.joins.lock().len(), 1);
 }

@@ -17,13 +17,13 @@ async fn peers_reconnect_after_a_restart_on_the_same_port() {
     all_connected(&[&first, &second]).await;
     let address = second.info.address;
     second.network.shutdown().await;
-    until("the loss to be seen", || !first.connected_to(2)).await;
+    until("the disconnection", || !first.connected_to(2)).await;
     let again = Node::start_with(identity(), address, Recorder::new(), |config| {
         config.incarnation = 2;
     });
     introduce(&[&first, &again]);
     all_connected(&[&first, &again]).await;
-    until("heartbeats of the second life", || {
+    until("heartbeats of the second incarnation", || {
         first.recorder.heartbeats.lock().iter().any(|(from, inc, _)| (*from, *inc) == (id(2), 2))
     })
     .await;
@@ -35,7 +35,7 @@ async fn peers_reconnect_after_a_restart_on_the_same_port() {
 /// A peer crashes without closing its connections and restarts immediately. The old connection must end through the
 /// peer's first packet or its stateless reset, not through the idle timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_crash_and_a_quick_return_are_noticed_by_reset() {
+async fn quick_restart_is_detected_by_stateless_reset() {
     let paper = Paper::new();
     let first = Node::start(paper.identity(1));
     let key = DirectorKey::generate().unwrap();
@@ -134,7 +134,7 @@ async fn stopped_director_is_declared_down_then_up_on_return() {
     let since = Instant::now();
     third.network.shutdown().await;
     let mut judgements = Vec::new();
-    until("a judgement", || {
+    until("the down verdict", || {
         judgements.extend(first.network.judge());
         !judgements.is_empty()
     })
@@ -150,7 +150,7 @@ async fn stopped_director_is_declared_down_then_up_on_return() {
     let again = Node::start_with(identity(), address, Recorder::new(), |_| {});
     again.network.set_members(&members);
     let mut judgements = Vec::new();
-    until("a second judgement", || {
+    until("the up verdict", || {
         judgements.extend(first.network.judge());
         !judgements.is_empty()
     })

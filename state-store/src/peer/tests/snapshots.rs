@@ -113,7 +113,7 @@ async fn a_removal_ends_a_snapshot_on_both_sides() {
     until("chunks", || lane.messages_in.load(Ordering::Relaxed) > 3).await;
     nodes[0].network.set_members(&[nodes[0].info.clone()]);
     let sent = tokio::time::timeout(PATIENCE, sending).await;
-    let error = sent.expect("the removal ends it").unwrap().unwrap_err();
+    let error = sent.expect("the removal must end the transfer").unwrap().unwrap_err();
     assert!(matches!(error, NetError::Broken { .. }), "{error}");
     until("the receiver to notice", || !nodes[1].recorder.snapshots.lock().is_empty()).await;
     assert!(nodes[1].recorder.snapshots.lock()[0].2.is_err());

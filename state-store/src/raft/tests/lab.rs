@@ -171,7 +171,7 @@ impl Transport for End {
         _: Bytes,
         _: Duration,
     ) -> BoxFuture<'static, Result<Bytes, String>> {
-        unreachable!("drivers ask nobody")
+        unreachable!("drivers send no requests")
     }
     fn crowded(&self, _: DirectorId, _: Lane) -> bool {
         false
@@ -333,7 +333,7 @@ impl Lab {
     pub fn until(&self, what: &str, done: impl Fn(&Lab) -> bool) {
         let begun = Instant::now();
         while !done(self) {
-            assert!(begun.elapsed() < PATIENCE, "never {what}");
+            assert!(begun.elapsed() < PATIENCE, "timed out waiting for: {what}");
             for node in &self.nodes {
                 assert_eq!(node.running.states[0].halted(), None, "replica {}", node.replica);
             }
@@ -389,7 +389,7 @@ impl Lab {
                 }
                 std::thread::sleep(Duration::from_millis(2));
             }
-            assert!(begun.elapsed() < PATIENCE, "it does not go on");
+            assert!(begun.elapsed() < PATIENCE, "the group makes no progress");
         }
     }
 

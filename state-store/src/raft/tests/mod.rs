@@ -45,7 +45,7 @@ fn stall(of_leader: bool) {
             lab.nodes.iter().filter(|n| n.replica != stalled).all(|n| Lab::has(n, last))
         });
         std::thread::sleep(Duration::from_millis(5));
-        assert_eq!(lab.terms(), terms, "nobody was elected");
+        assert_eq!(lab.terms(), terms, "no election may take place");
     }
     let last = lab.proposed;
     assert!(!Lab::has(lab.node(stalled), last), "not applied before it is written");
@@ -55,7 +55,7 @@ fn stall(of_leader: bool) {
     });
     assert_eq!((lab.terms(), lab.leader()), (terms, leader));
     let slow = lab.metrics(stalled).slow_writes.load(Ordering::Relaxed);
-    assert!(slow > 0, "it is counted, unless nothing was stalled");
+    assert!(slow > 0, "the stalled write must be counted as slow");
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn crash_loses_no_acknowledged_entry_or_vote() {
         note(&lab, &mut acknowledged);
     }
     let checkpoints = |replica| lab.metrics(replica).checkpoints.load(Ordering::Relaxed);
-    assert!((1..=3).any(|replica| checkpoints(replica) > 0), "checkpoints were under way as well");
+    assert!((1..=3).any(|replica| checkpoints(replica) > 0), "the test must include checkpoints");
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn replica_missing_acknowledged_entries_halts() {
     };
     group.step(heartbeat(3, 0));
     group.step(heartbeat(2, 5));
-    assert!(!group.halted(), "an old leader's word does not count");
+    assert!(!group.halted(), "a stale leader's heartbeat must be ignored");
     group.step(heartbeat(3, 5));
     assert!(group.halted() && group.state().forgetful());
 }
@@ -142,20 +142,20 @@ fn sole_voter_is_silent_until_vote_is_written() {
     lab.start(1);
     // The replica campaigns on a tick, so the disk stalls before that.
     lab.node(1).db.gate.set(Gate::Stalled);
-    lab.until("it campaigned", |lab| lab.leads(1));
+    lab.until("the replica is elected", |lab| lab.leads(1));
     let begun = Instant::now();
     lab.propose(1, 1);
     while begun.elapsed() < Duration::from_millis(300) {
-        assert!(lab.net.leaders.lock().is_empty(), "nobody has heard of it");
-        assert!(!Lab::has(lab.node(1), 1), "nothing counts before the vote is written");
+        assert!(lab.net.leaders.lock().is_empty(), "the leader must not send messages yet");
+        assert!(!Lab::has(lab.node(1), 1), "nothing is applied before the vote is written");
         std::thread::sleep(Duration::from_millis(5));
     }
     lab.node(1).db.gate.set(Gate::Open);
-    lab.until("it goes on", |lab| Lab::has(lab.node(1), 1));
+    lab.until("the entry is applied", |lab| Lab::has(lab.node(1), 1));
     let syncs = lab.metrics(1).synced_writes.load(Ordering::Relaxed);
-    assert!(syncs > 0, "the vote is, though entries are not synced here");
+    assert!(syncs > 0, "the vote must be synced even though entries are not");
     (2..=3).for_each(|replica| lab.start(replica));
-    lab.until("all have it", |lab| lab.nodes.iter().all(|n| Lab::has(n, 1)));
+    lab.until("all replicas have the entry", |lab| lab.nodes.iter().all(|n| Lab::has(n, 1)));
 }
 
 #[test]
@@ -164,17 +164,17 @@ fn leader_with_hung_disk_transfers_leadership() {
     let leader = lab.leader();
     lab.node(leader).db.gate.set(Gate::Stalled);
     lab.propose(leader, 10);
-    lab.until("others lead", |lab| (1..=3).any(|r| r != leader && lab.leads(r)));
+    lab.until("another replica leads", |lab| (1..=3).any(|r| r != leader && lab.leads(r)));
     let heir = (1..=3).find(|r| *r != leader && lab.leads(*r)).unwrap();
     lab.propose(heir, 1);
     let last = lab.proposed;
     let others = |lab: &Lab, number| {
         lab.nodes.iter().filter(|n| n.replica != leader).all(|n| Lab::has(n, number))
     };
-    lab.until("the others go on", |lab| others(lab, last));
-    assert!((1..=last).all(|number| others(&lab, number)), "what the old leader took is there");
+    lab.until("the other replicas apply the entry", |lab| others(lab, last));
+    assert!((1..=last).all(|number| others(&lab, number)), "the old leader's entries must survive");
     lab.node(leader).db.gate.set(Gate::Open);
-    lab.until("all have all", |lab| {
+    lab.until("all replicas have all entries", |lab| {
         lab.nodes.iter().all(|n| (1..=last).all(|number| Lab::has(n, number)))
     });
 }
@@ -205,7 +205,7 @@ fn stored_hard(db: &Database) -> HardState {
 /// Truncating the log after a checkpoint also writes the vote of that moment. No other thread can reorder that write
 /// after a newer vote.
 #[test]
-fn a_checkpoint_never_brings_an_older_vote_back() {
+fn checkpoint_never_restores_an_older_vote() {
     let dir = tempfile::tempdir().unwrap();
     let db = Database::open(dir.path()).unwrap();
     let meta = GroupMeta { applied: 1, applied_term: 1, ..GroupMeta::default() };
@@ -243,8 +243,8 @@ fn updates_bypass_a_full_input_queue() {
     handle.members(|| Routes::from([(2, DirectorId(2))]));
     // The driver starts without routes, so it can send only if the membership update reaches it.
     lab.start_with(1, Routes::new(), (handle, queue), attached.clone());
-    lab.until("a message to the other one", |lab| !lab.net.leaders.lock().is_empty());
-    lab.until("told of the sink", |_| attached.load(Ordering::Relaxed));
+    lab.until("a message to the other replica", |lab| !lab.net.leaders.lock().is_empty());
+    lab.until("the sink is attached", |_| attached.load(Ordering::Relaxed));
 }
 
 #[test]
@@ -335,5 +335,5 @@ fn replicas_agree_under_random_faults() {
     }
     let changes: u64 = (1..=5).map(|r| lab.metrics(r).conf_changes.load(Ordering::Relaxed)).sum();
     println!("{} entries of {}, {changes} changes", acknowledged.len(), lab.proposed);
-    assert!(changes > 3 && acknowledged.len() > 20, "it was not put to the test");
+    assert!(changes > 3 && acknowledged.len() > 20, "the run had too few changes or entries");
 }

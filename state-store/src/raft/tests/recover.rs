@@ -116,7 +116,7 @@ fn a_crash_leaves_the_old_generation_or_the_new_one() {
     let (reply, mut answer) = oneshot::channel();
     let input = Input::Recover(Address::CONTROL, rebuild(), reply);
     driver.take(input, Duration::from_secs(5)).unwrap_err();
-    assert!(answer.try_recv().is_err(), "nobody is told that it worked");
+    assert!(answer.try_recv().is_err(), "success must not be reported");
     disk.fail(None);
     disk.lose_machine(0);
     assert_eq!(stored(&disk), before);
@@ -130,15 +130,15 @@ fn a_crash_leaves_the_old_generation_or_the_new_one() {
     disk.lose_machine(0);
     let (generation, record) = stored(&disk);
     assert_eq!((generation, record.cluster.control.generation), (2, 2));
-    assert!(record.cluster.tokens.contains_key("d4"), "the last entry counts");
+    assert!(record.cluster.tokens.contains_key("d4"), "the unapplied entry must be included");
     let (mut driver, _) = start(&disk);
     assert!(leads(&mut driver, &disk));
-    assert!(driver.states()[0].progress().term > 4, "terms do not begin again");
+    assert!(driver.states()[0].progress().term > 4, "the term must keep increasing");
     let (reply, mut answer) = oneshot::channel();
     driver
         .take(Input::Recover(Address::CONTROL, rebuild(), reply), Duration::from_secs(5))
         .unwrap();
-    assert!(answer.try_recv().unwrap().unwrap_err().contains("it has a leader"));
+    assert!(answer.try_recv().unwrap().unwrap_err().contains("has a leader"));
 }
 
 #[test]
@@ -153,9 +153,9 @@ fn a_replica_follows_members_to_newer_generations_only() {
         stored_place(&disk.database(), Address::CONTROL).unwrap().unwrap()
     };
     let place = |generation| Place { group: Address::CONTROL, generation, replica: ME };
-    assert_eq!(hear(9, 2, ME), place(1), "from a stranger");
+    assert_eq!(hear(9, 2, ME), place(1), "from a non-member");
     assert_eq!(hear(2, 2, 7), place(1), "for another replica");
     assert_eq!(hear(2, 3, ME), place(3));
-    assert_eq!(hear(2, 2, ME), place(3), "an older one");
-    assert!(!leads(&mut driver, &disk), "it waits for a snapshot");
+    assert_eq!(hear(2, 2, ME), place(3), "an older generation");
+    assert!(!leads(&mut driver, &disk), "the replica waits for a snapshot");
 }

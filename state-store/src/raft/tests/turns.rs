@@ -118,7 +118,7 @@ impl Pair {
         let both = [1, 2].map(|id| director(id, &clock, &members));
         let mut pair = Pair { clock, members, both };
         pair.member(1);
-        pair.until("it leads", |pair| {
+        pair.until("the first director leads all groups", |pair| {
             pair.both[0].driver.states().iter().all(|s| s.progress().leads)
         });
         pair
@@ -143,7 +143,7 @@ impl Pair {
     fn until(&mut self, what: &str, mut done: impl FnMut(&Pair) -> bool) {
         let end = self.now() + Duration::from_secs(60);
         while !done(self) {
-            assert!(self.now() < end, "never: {what}");
+            assert!(self.now() < end, "timed out waiting for: {what}");
             for at in [0, 1] {
                 let mail = std::mem::take(&mut *self.both[1 - at].out.mail.lock());
                 for input in mail {
@@ -157,7 +157,7 @@ impl Pair {
                 let (now, before) = (self.now(), self.clock.load(Ordering::Relaxed));
                 self.both[at].driver.poll(now).unwrap();
                 let took = self.clock.load(Ordering::Relaxed) - before;
-                assert!(took <= 2 * SLOW_MS, "{took} ms in one go");
+                assert!(took <= 2 * SLOW_MS, "one poll took {took} ms");
             }
             let next = self.both.iter().map(|d| d.driver.next()).min().unwrap();
             let next = (next.as_millis() as u64).max(self.clock.load(Ordering::Relaxed) + 1);
@@ -186,7 +186,7 @@ fn heartbeats_continue_while_sink_is_synced() {
     let now = pair.now();
     pair.both[0].driver.take(Input::Attached, now).unwrap();
     let told = |pair: &Pair| pair.both[0].attached.iter().all(|a| a.load(Ordering::Relaxed));
-    pair.until("every group was told", told);
+    pair.until("every group has synced the sink", told);
     let until = pair.now() + Duration::from_secs(1);
     pair.until("a second passes", |pair| pair.now() >= until);
     pair.assert_heard();
@@ -214,8 +214,12 @@ fn sink_is_complete_only_after_its_groups_turn() {
     let knows_all = |pair: &Pair| -> Vec<bool> {
         pair.both[0].driver.states().iter().map(|state| state.sink_knows_all()).collect()
     };
-    assert_eq!(knows_all(&pair).last(), Some(&false), "it answers, but has not told");
-    pair.until("every group was told", |pair| !knows_all(pair).contains(&false));
+    assert_eq!(
+        knows_all(&pair).last(),
+        Some(&false),
+        "the group is confirmed before it has synced the sink"
+    );
+    pair.until("every group has synced the sink", |pair| !knows_all(pair).contains(&false));
 }
 
 #[test]
@@ -230,6 +234,6 @@ fn changes_stay_in_feed_while_link_is_congested() {
     pair.until("a second passes", |pair| pair.now() >= now + Duration::from_secs(1));
     assert_eq!((feed.waiting(), out.forwarded.load(Ordering::Relaxed)), (3, 0));
     out.crowded.store(false, Ordering::Relaxed);
-    pair.until("they leave", |_| feed.waiting() == 0);
+    pair.until("the changes are forwarded", |_| feed.waiting() == 0);
     assert_eq!(out.forwarded.load(Ordering::Relaxed), 1);
 }

@@ -57,7 +57,10 @@ impl Alone {
         let (begun, mut settled) = (self.now, None);
         // Run for one more second after the outcome, in which the driver may write a checkpoint.
         while settled.is_none_or(|at| self.now < at + Duration::from_secs(1)) {
-            assert!(self.now < begun + Duration::from_secs(60), "there is no outcome");
+            assert!(
+                self.now < begun + Duration::from_secs(60),
+                "timed out waiting for the outcome"
+            );
             if settled.is_none() && outcome.try_recv().is_ok() {
                 settled = Some(self.now);
             }

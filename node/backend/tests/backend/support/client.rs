@@ -136,7 +136,7 @@ impl Connection {
         port.send(&wrap(connection.segment(true, &[2, 4, 0x05, 0xb4], &[])));
         let answer = connection.receive(port).expect("no SYN-ACK");
         let (seq, ack, syn, reset, options) = answer.tcp.unwrap();
-        assert!(syn && !reset && ack == 1001, "no SYN-ACK but a reset");
+        assert!(syn && !reset && ack == 1001, "expected a SYN-ACK for the SYN");
         assert_eq!(options[..2], [2, 4], "the MSS is the first option");
         connection.mss = u16::from_be_bytes([options[2], options[3]]);
         connection.next = 1001;
@@ -148,7 +148,7 @@ impl Connection {
         let builder = match (self.from.ip(), self.to.ip()) {
             (IpAddr::V4(a), IpAddr::V4(b)) => PacketBuilder::ipv4(a.octets(), b.octets(), 64),
             (IpAddr::V6(a), IpAddr::V6(b)) => PacketBuilder::ipv6(a.octets(), b.octets(), 64),
-            _ => panic!("two families"),
+            _ => panic!("the address families differ"),
         };
         let tcp = builder.tcp(self.from.port(), self.to.port(), self.next, 60_000);
         let tcp = if syn { tcp.syn() } else { tcp.ack(self.seen).psh() };
@@ -182,7 +182,7 @@ impl Connection {
         loop {
             let answer = self.receive(port).expect("no answer");
             let (seq, _, _, reset, _) = answer.tcp.unwrap();
-            assert!(!reset, "reset");
+            assert!(!reset, "the connection was reset");
             if !answer.payload.is_empty() && seq == self.seen {
                 self.seen = seq.wrapping_add(answer.payload.len() as u32);
                 port.send(&wrap(self.segment(false, &[], &[])));

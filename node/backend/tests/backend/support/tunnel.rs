@@ -45,7 +45,7 @@ pub fn header(from: IpAddr, to: IpAddr, protocol: IpNumber, class: u8, length: u
             };
             header.write(&mut bytes).unwrap();
         }
-        _ => panic!("{from} and {to} are of two families"),
+        _ => panic!("{from} and {to} are in different address families"),
     }
     bytes
 }
@@ -83,7 +83,7 @@ pub fn datagram(from: (IpAddr, u16), to: (IpAddr, u16), payload: &[u8]) -> Vec<u
     let builder = match (from.0, to.0) {
         (IpAddr::V4(a), IpAddr::V4(b)) => PacketBuilder::ipv4(a.octets(), b.octets(), 64),
         (IpAddr::V6(a), IpAddr::V6(b)) => PacketBuilder::ipv6(a.octets(), b.octets(), 64),
-        _ => panic!("two families"),
+        _ => panic!("the address families differ"),
     };
     let mut bytes = Vec::new();
     builder.udp(from.1, to.1).write(&mut bytes, payload).unwrap();

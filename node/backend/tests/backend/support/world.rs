@@ -53,7 +53,7 @@ pub fn wait_for<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
         if let Some(answer) = ask() {
             return answer;
         }
-        assert!(begun.elapsed() < PATIENCE, "waited in vain for {what}");
+        assert!(begun.elapsed() < PATIENCE, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -197,7 +197,7 @@ impl World {
         let mut message = [0; 64];
         wait_for("the daemon", || {
             let ended = self.agent.as_mut().unwrap().try_wait().unwrap();
-            assert_eq!(ended, None, "the daemon ended");
+            assert_eq!(ended, None, "the daemon exited");
             listener.recv(&mut message).ok()
         });
         assert!(message.starts_with(b"READY=1"));
@@ -252,7 +252,7 @@ impl World {
         while !said.contains(super::server::READY) {
             let mut byte = [0; 64];
             let n = stdout.read(&mut byte).unwrap();
-            assert!(n > 0, "the server ended: {said}");
+            assert!(n > 0, "the server exited: {said}");
             said.push_str(&String::from_utf8_lossy(&byte[..n]));
         }
     }

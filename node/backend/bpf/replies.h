@@ -3,8 +3,8 @@
  * Handles replies that backends send directly to clients, bypassing the directors. Datagrams get the VIP of the
  * request as their source, and SYN-ACKs announce an MSS that fits into the tunnel and obeys the listener's `mss`.
  */
-#ifndef HOLDFAST_BACKEND_ANSWERS_H
-#define HOLDFAST_BACKEND_ANSWERS_H
+#ifndef HOLDFAST_BACKEND_REPLIES_H
+#define HOLDFAST_BACKEND_REPLIES_H
 
 #include "packet.h"
 
@@ -24,7 +24,7 @@ struct {
 } asked SEC(".maps");
 
 /* Records the VIP that a datagram is addressed to. A datagram to any other address clears the record. */
-static __always_inline void learn_question(struct __sk_buff *skb, __u32 at, int version, const struct ip *ip,
+static __always_inline void record_request(struct __sk_buff *skb, __u32 at, int version, const struct ip *ip,
 					   __u32 destination_role)
 {
 	struct flow flow = { ip->source };
@@ -116,10 +116,10 @@ int clamp_mss(struct __sk_buff *skb)
 {
 	int version = ip_version(skb);
 	struct settings *settings = get_settings();
-	__u32 tcp, overhead, *limit, most = 0xffff;
+	__u32 tcp, overhead, *limit, max_mss = 0xffff;
 	struct listener listener;
 	__u8 header[TCP_BYTES + 4];
-	__u16 said, fits;
+	__u16 announced, clamped;
 	struct ip ip;
 
 	if (!version || !settings || !read_ip(skb, ETHERNET_BYTES, version, &ip) || ip.protocol != PROTOCOL_TCP)
@@ -131,20 +131,20 @@ int clamp_mss(struct __sk_buff *skb)
 		return TC_ACT_UNSPEC;
 	if (ip.fragment)
 		return TC_ACT_UNSPEC;
-	if (!(settings->tunnels & NO_TUNNEL_CLAMP) && settings->mtu > overhead && settings->mtu - overhead < most &&
+	if (!(settings->tunnels & NO_TUNNEL_CLAMP) && settings->mtu > overhead && settings->mtu - overhead < max_mss &&
 	    (role(&ip.source) & IS_TUNNELLED))
-		most = settings->mtu - overhead;
+		max_mss = settings->mtu - overhead;
 	listener.vip = ip.source;
 	listener.port = header[0] << 8 | header[1];
 	limit = bpf_map_lookup_elem(&mss_limits, &listener);
-	if (limit && *limit < most)
-		most = *limit;
-	__builtin_memcpy(&said, header + TCP_BYTES + 2, 2);
-	fits = hf_htons(most);
-	if (hf_htons(said) <= hf_htons(fits))
+	if (limit && *limit < max_mss)
+		max_mss = *limit;
+	__builtin_memcpy(&announced, header + TCP_BYTES + 2, 2);
+	clamped = hf_htons(max_mss);
+	if (hf_htons(announced) <= hf_htons(clamped))
 		return TC_ACT_UNSPEC;
-	bpf_l4_csum_replace(skb, tcp + TCP_CHECKSUM, said, fits, 2);
-	bpf_skb_store_bytes(skb, tcp + TCP_BYTES + 2, &fits, 2, 0);
+	bpf_l4_csum_replace(skb, tcp + TCP_CHECKSUM, announced, clamped, 2);
+	bpf_skb_store_bytes(skb, tcp + TCP_BYTES + 2, &clamped, 2, 0);
 	count(MSS_CLAMPED);
 	return TC_ACT_UNSPEC;
 }
