@@ -5,7 +5,6 @@ mod labels;
 mod lanes;
 mod lost;
 mod matrix;
-mod older;
 mod quantiles;
 mod queries;
 mod run;
@@ -32,13 +31,9 @@ pub fn of_file(report: &Path, to: Option<&Path>) -> Result<PathBuf> {
     let no_report = || format!("{name} is not a report of a run");
     let read: serde_json::Value = serde_json::from_str(&json).with_context(no_report)?;
     let html = if read.get("runs").is_some() {
-        let mut matrix = serde_json::from_value(read).with_context(no_report)?;
-        older::complete_all(&mut matrix).with_context(|| name.to_string())?;
-        of_matrix(&matrix)
+        of_matrix(&serde_json::from_value(read).with_context(no_report)?)
     } else {
-        let mut run = serde_json::from_value(read).with_context(no_report)?;
-        older::complete(&mut run).with_context(|| name.to_string())?;
-        of_run(&run)
+        of_run(&serde_json::from_value(read).with_context(no_report)?)
     };
     let to = to.map_or_else(|| beside(report), Path::to_owned);
     files::write_for_caller(&to, &html)?;

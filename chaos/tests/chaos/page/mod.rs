@@ -279,7 +279,6 @@ fn real_matrix_is_drawn_completely() {
             "1,636 lost; of 20 that are known one by one 20 silence; 1 not opened",
             "and 1,617 more that an older program did not list",
             "≤ 565",
-            "routes moved after 5 s",
             "in a checkout of commit d674058",
         ] {
             assert!(text.contains(part), "{part}: {text}");
@@ -358,31 +357,6 @@ fn checks_detect_broken_page() {
     assert!(seen.console.iter().any(|line| line.contains("noSuchFunction")), "{:?}", seen.console);
     let plots = seen.found["plots"].as_array().unwrap();
     assert_eq!(plots.last().unwrap()["outside"].as_array().unwrap().len(), 1);
-}
-
-/// Rules change over time. A page must agree with the run's original verdict, or it is not generated.
-#[test]
-fn an_older_report_gets_no_page_that_contradicts_its_verdict() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut report = fixture::report();
-    for step in report["steps"].as_array_mut().unwrap() {
-        for age in step["ages"].as_array_mut().unwrap() {
-            age.as_object_mut().unwrap().remove("excess");
-        }
-    }
-    let file = dir.path().join("report.json");
-    std::fs::write(&file, report.to_string()).unwrap();
-    let refused = Command::new(CHAOS).arg("html").arg(&file).output().unwrap();
-    assert!(!refused.status.success());
-    let said = String::from_utf8_lossy(&refused.stderr);
-    assert!(said.contains("the 1 newborn connections that kill-daemon lost"), "{said}");
-    report["verdict"] = "pass".into();
-    report["steps"][1]["ages"][0]["lost"] = 0.into();
-    let page = page_of(&report, dir.path());
-    assert!(
-        page.contains("all 1,400 connections that had to survive did"),
-        "nothing was held against it"
-    );
 }
 
 #[test]
