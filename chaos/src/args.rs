@@ -1,5 +1,6 @@
 //! The command line.
 
+use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
@@ -109,6 +110,20 @@ pub enum LabAction {
     Up(LabUp),
     /// Take a lab away, whatever state it is in
     Down(LabDown),
+    /// Run an interactive shell or a command on a machine of a running lab
+    ///
+    /// The directory of the Holdfast binaries is first on PATH. HOLDFAST_SOCKET is set to the machine's own admin
+    /// socket on a director, and to that of the first director on other machines. The exit code is the command's.
+    Shell {
+        /// The machine: a director (d1, d2, ...), a backend (b1, ...), a client (c1, ...) or the router (r1)
+        machine: String,
+        /// The lab's description file
+        #[arg(long, default_value = "lab.json")]
+        lab: PathBuf,
+        /// The command and its arguments [default: $SHELL]
+        #[arg(last = true)]
+        command: Vec<OsString>,
+    },
     /// Describe a standing lab anew: process ids change when a daemon is restarted
     Refresh {
         /// Its description

@@ -61,6 +61,9 @@ async fn act(action: Action) -> Result<ExitCode> {
         Action::Doctor => return doctor().await,
         Action::Lab(LabAction::Up(up)) => return lab_up(up).await,
         Action::Lab(LabAction::Down(down)) => lab_down(down).await?,
+        Action::Lab(LabAction::Shell { machine, lab, command }) => {
+            match lab::shell::exec(&load_plan(&lab)?, &machine, &command)? {}
+        }
         Action::Lab(LabAction::Refresh { lab }) => refresh(&lab).await?,
         Action::Lab(LabAction::List) => list(),
         Action::Demo(demo) => return scenario::demo(demo).await,
@@ -192,6 +195,7 @@ async fn lab_up(up: LabUp) -> Result<ExitCode> {
     let code = match outcome {
         Outcome::Done(Ok(())) => {
             println!("Lab {} stands; it is described in {}.", plan.run, up.lab.display());
+            print_next_commands(&plan, &up.lab, !up.no_cluster);
             return Ok(ExitCode::SUCCESS);
         }
         Outcome::Done(Err(error)) => {
@@ -203,6 +207,22 @@ async fn lab_up(up: LabUp) -> Result<ExitCode> {
     };
     down::remove(&plan.run).await?;
     Ok(ExitCode::from(code))
+}
+
+/// Prints the environment for using a new lab, and some commands to try.
+fn print_next_commands(plan: &lab::Plan, file: &Path, has_cluster: bool) {
+    let quote = |path: &Path| scenario::again::quoted(&path.display().to_string());
+    let is_default = std::path::absolute(file).ok() == std::path::absolute("lab.json").ok();
+    let option = if is_default { String::new() } else { format!(" --lab {}", quote(file)) };
+    println!("\nTo use it, run as root:\n");
+    println!("export PATH={}:\"$PATH\"", quote(&plan.bin_dir));
+    println!("export {}={}", lab::shell::SOCKET_VARIABLE, quote(&lab::shell::default_socket(plan)));
+    println!("\nThen try:\n");
+    if has_cluster {
+        println!("holdfast status");
+    }
+    println!("holdfast-chaos lab shell c1{option}    # opens a shell on the first client");
+    println!("holdfast-chaos lab down{option}        # removes the lab");
 }
 
 fn started(pid: u32) -> Result<u64> {
@@ -266,9 +286,14 @@ async fn lab_down_stale() -> Result<()> {
     failed.map_or(Ok(()), Err)
 }
 
-async fn refresh(file: &Path) -> Result<()> {
+/// Loads the plan of the running lab that `file` describes.
+fn load_plan(file: &Path) -> Result<lab::Plan> {
     let run = describe::read(file)?.run;
-    let plan = lab::Plan::load(&run).with_context(|| format!("lab {run} is not there any more"))?;
+    lab::Plan::load(&run).with_context(|| format!("lab {run} is not there any more"))
+}
+
+async fn refresh(file: &Path) -> Result<()> {
+    let plan = load_plan(file)?;
     describe::write(&describe::describe(&plan).await?, file)
 }
 

@@ -19,6 +19,7 @@ pub mod modes;
 pub mod plan;
 pub mod prometheus;
 pub mod relay;
+pub mod shell;
 pub mod spawn;
 
 use std::path::PathBuf;

@@ -1,6 +1,7 @@
 //! Checks on this kernel that the lab without a cluster comes up, works, and leaves nothing behind. Needs root, which
 //! `tests/run.sh` provides.
 
+use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -145,6 +146,50 @@ fn lab_without_cluster_works_and_cleans_up() {
     until("everything is gone", || traces(&run).is_empty());
     let nothing = output(CHAOS, &["lab", "down", "--lab", &lab.display().to_string()]);
     assert!(nothing.status.success(), "taking away nothing is no error");
+}
+
+#[test]
+fn lab_shell_runs_commands_on_the_named_machine() {
+    if !privileged() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let lab = dir.path().join("lab.json");
+    let started = up(&lab).output().unwrap();
+    assert!(started.status.success(), "{}", String::from_utf8_lossy(&started.stderr));
+    let _down = Down(&lab);
+    let (run, file) = (run_id(&lab), lab.to_str().unwrap());
+    let socket = |director: &str| format!("/tmp/hf-{run}/{director}/admin.sock");
+
+    let hints = String::from_utf8_lossy(&started.stdout);
+    assert!(hints.contains(&format!("\nexport HOLDFAST_SOCKET={}\n", socket("d1"))), "{hints}");
+    assert!(hints.contains(&format!("holdfast-chaos lab shell c1 --lab {file}")), "{hints}");
+
+    let program = Path::new(CHAOS).canonicalize().unwrap();
+    let script = "ip netns identify; echo $HOLDFAST_SOCKET; command -v holdfast-chaos";
+    for (machine, director) in [("d2", "d2"), ("c1", "d1"), ("b1", "d1"), ("r1", "d1")] {
+        let printed =
+            text(CHAOS, &["lab", "shell", machine, "--lab", file, "--", "sh", "-c", script]);
+        let expected = format!("hf-{run}-{machine}\n{}\n{}\n", socket(director), program.display());
+        assert_eq!(printed, expected);
+    }
+
+    let failed = output(CHAOS, &["lab", "shell", "c1", "--lab", file, "--", "sh", "-c", "exit 42"]);
+    assert_eq!(failed.status.code(), Some(42));
+
+    // Without a command, the user's shell reads standard input.
+    let mut shell = Command::new(CHAOS);
+    shell.args(["lab", "shell", "b1", "--lab", file]).env("SHELL", "/bin/sh");
+    let mut shell = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    shell.stdin.take().unwrap().write_all(b"ip netns identify; exit 7\n").unwrap();
+    let ended = shell.wait_with_output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&ended.stdout), format!("hf-{run}-b1\n"));
+    assert_eq!(ended.status.code(), Some(7));
+
+    let unknown = output(CHAOS, &["lab", "shell", "d3", "--lab", file, "--", "true"]);
+    let error = String::from_utf8_lossy(&unknown.stderr);
+    assert_eq!(unknown.status.code(), Some(1));
+    assert!(error.contains("no machine \"d3\"; its machines are d1, d2, b1, c1, r1"), "{error}");
 }
 
 #[test]

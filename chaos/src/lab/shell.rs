@@ -1,0 +1,60 @@
+//! `lab shell`: runs a shell or a command in the network namespace of a lab machine.
+
+use std::convert::Infallible;
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::{Context, Result, bail, ensure};
+
+use super::plan::{Kind, Plan, director};
+use crate::command::search_path;
+
+/// The environment variable from which `holdfast` takes the path of the admin socket.
+pub const SOCKET_VARIABLE: &str = "HOLDFAST_SOCKET";
+
+/// The admin socket of the lab's first director.
+pub fn default_socket(plan: &Plan) -> PathBuf {
+    plan.admin_socket(plan.directors().next().unwrap_or(director(1)))
+}
+
+/// Returns the namespace of the machine `name`, and the admin socket to use on it.
+fn find_machine(plan: &Plan, name: &str) -> Result<(String, PathBuf)> {
+    const ROUTER: &str = "r1";
+    if name == ROUTER {
+        return Ok((plan.router(), default_socket(plan)));
+    }
+    let sites = || plan.directors().chain(plan.backends()).chain(plan.clients());
+    let Some(site) = sites().find(|site| site.name() == name) else {
+        let names: Vec<String> = sites().map(|site| site.name()).chain([ROUTER.into()]).collect();
+        bail!("the lab has no machine \"{name}\"; its machines are {}", names.join(", "));
+    };
+    let socket = match site.kind {
+        Kind::Director => plan.admin_socket(site),
+        Kind::Client | Kind::Backend => default_socket(plan),
+    };
+    Ok((plan.netns(site), socket))
+}
+
+/// Replaces this process with `command`, or with the user's shell if `command` is empty. The caller of this program
+/// therefore receives the command's exit code, and signals reach the command directly.
+pub fn exec(plan: &Plan, machine: &str, command: &[OsString]) -> Result<Infallible> {
+    let (netns, socket) = find_machine(plan, machine)?;
+    ensure!(
+        nix::unistd::geteuid().is_root(),
+        "entering a network namespace requires root: run this command as root or through sudo"
+    );
+    let shell = std::env::var_os("SHELL").filter(|shell| !shell.is_empty());
+    let shell = [shell.unwrap_or_else(|| "/bin/sh".into())];
+    if command.is_empty() {
+        eprintln!("Starting a shell on {machine}. Type `exit` to leave it.");
+    }
+    let error = Command::new("ip")
+        .args(["netns", "exec", &netns])
+        .args(if command.is_empty() { &shell } else { command })
+        .env("PATH", format!("{}:{}", plan.bin_dir.display(), search_path()))
+        .env(SOCKET_VARIABLE, socket)
+        .exec();
+    Err(error).context("cannot start `ip netns exec`")
+}
