@@ -19,9 +19,9 @@ const DEADLINE: Duration = Duration::from_secs(3);
 pub async fn status(socket: &Path) -> Result<Status> {
     let body = match tokio::time::timeout(DEADLINE, get(socket, "/v1/status")).await {
         Ok(body) => body?,
-        Err(_) => bail!("{} does not answer within {DEADLINE:?}", socket.display()),
+        Err(_) => bail!("{} did not respond within {DEADLINE:?}", socket.display()),
     };
-    serde_json::from_slice(&body).context("the answer is not a status")
+    serde_json::from_slice(&body).context("the response is not a valid status")
 }
 
 async fn get(socket: &Path, path: &str) -> Result<Bytes> {
@@ -56,7 +56,7 @@ pub fn fetch(address: SocketAddr, path: &str) -> Result<String> {
     write!(stream, "GET {path} HTTP/1.0\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;
-    let (head, body) = text.split_once("\r\n\r\n").context("no HTTP answer")?;
+    let (head, body) = text.split_once("\r\n\r\n").context("invalid HTTP response")?;
     if head.split(' ').nth(1) != Some("200") {
         bail!("{path} answered {}", head.lines().next().unwrap_or_default());
     }

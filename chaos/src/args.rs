@@ -10,105 +10,105 @@ use crate::lab::Families;
 use crate::lab::relay::Badness;
 use crate::scenario::steps::StepName;
 
-/// The lab of Holdfast: real programs in network namespaces, real traffic, real faults, a verdict.
+/// Runs Holdfast in network namespaces, injects faults under traffic, and reports which connections survived.
 ///
-/// Exit codes of `demo` and `chaos`: 0 pass, 1 fail, 2 unknown (the run proves nothing), 3 the run could not begin
-/// or could not be cleaned up after, 128 + N ended by signal N. Everything else ends with 0, or with
-/// 1 where it failed. A command line that makes no sense is 3 everywhere.
+/// Exit codes of `demo` and `chaos`: 0 pass, 1 fail, 2 unknown (the run is inconclusive), 3 setup or cleanup
+/// failed, 128 + N interrupted by signal N. `lab shell` exits with its command's code. Other commands exit with 0 on
+/// success and 1 on failure. An invalid command line always exits with 3.
 #[derive(Parser, Debug)]
 #[command(name = "holdfast-chaos", version)]
 pub struct Arguments {
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub action: Action,
 }
 
-/// What can be done.
+/// The subcommands.
 #[derive(Subcommand, Debug)]
 pub enum Action {
-    /// Check whether this machine can run the lab; one sentence with the remedy for what is missing
+    /// Check whether this machine can run the lab, and suggest a remedy for each unmet requirement
     Doctor,
-    /// Raise a lab, take it away, look at it
+    /// Create, enter, list and remove labs
     #[command(subcommand)]
     Lab(LabAction),
-    /// Raise a lab, run a cluster through its faults on real traffic, say what survived, clean up
+    /// Create a lab, inject faults under traffic, report which connections survived, and clean up
     ///
-    /// Exit codes: 0 pass, 1 fail, 2 unknown (the run proves nothing), 3 the run could not begin or could
-    /// not be cleaned up after, 128 + N ended by signal N.
+    /// Exit codes: 0 pass, 1 fail, 2 unknown (the run is inconclusive), 3 setup or cleanup failed,
+    /// 128 + N interrupted by signal N.
     #[command(alias = "run")]
     Demo(Demo),
-    /// Raise labs, run a matrix of faults on real traffic, say what survived by fault and age, clean up
+    /// Run the fault matrix in several labs, report the surviving connections by fault and age, and clean up
     ///
-    /// Exit codes as those of `demo`.
+    /// The exit codes are the same as for `demo`.
     Chaos(Chaos),
-    /// Put the reports of several runs side by side: survivors added up, the worst stalls
+    /// Summarize the reports of several runs: total surviving connections and worst stalls
     Summary {
-        /// What `demo --report` wrote
+        /// Reports written by `demo --report`
         #[arg(required = true, value_name = "REPORT")]
         reports: Vec<PathBuf>,
     },
-    /// Make the page of a report: one HTML file that needs nothing else
+    /// Render a report as a self-contained HTML file
     Html {
-        /// What `demo --report` or `chaos --report` wrote
+        /// A report written by `demo --report` or `chaos --report`
         report: PathBuf,
-        /// Where it is written; beside the report if absent
+        /// The output file [default: next to the report]
         #[arg(short, long, value_name = "FILE")]
         output: Option<PathBuf>,
     },
-    /// Run the scenario's traffic against a standing lab, without faults
+    /// Run the scenario's traffic against a running lab, without faults
     Workload(Workload),
-    /// The client process of the scenario; obeys orders on standard input
+    /// Run a client process of the scenario, which reads commands from standard input
     #[command(hide = true)]
     Client {
-        /// The numbers of its records begin here
+        /// The first connection record ID
         #[arg(long, default_value_t = 0)]
         base: u64,
     },
-    /// The servers of a backend
+    /// Run the servers of a backend
     #[command(hide = true)]
     Backend {
-        /// Its name, which is part of its answers
+        /// The backend's name, which it includes in its replies
         #[arg(long)]
         name: String,
-        /// Where it listens
+        /// An address to listen on
         #[arg(long = "address", required = true)]
         addresses: Vec<IpAddr>,
     },
-    /// Pass on what directors send to each other, late and incomplete; run in the router's namespace
+    /// Relay traffic between directors with delay and loss; run this in the router's namespace
     #[command(hide = true)]
     Relay {
-        /// Their addresses
+        /// The directors' addresses
         #[arg(long, value_delimiter = ',', required = true)]
         directors: Vec<Ipv4Addr>,
-        /// How bad the network shall be
+        /// The loss and delay to apply
         #[command(flatten)]
         badness: Badness,
     },
-    /// Send a packet for each connection on standard input, so that the router notes its path
+    /// Send a probe packet for each connection listed on standard input, so that the router records its path
     #[command(hide = true)]
     Probe,
-    /// Join what connects to the listening socket at standard input with an address in the namespace this is run in
-    #[command(hide = true)]
+    /// Forward connections from the listening socket on standard input to an address in the current namespace
+    #[command(hide = true, name = "way-to")]
     WayTo {
-        /// That address
+        /// The destination address
         inside: SocketAddr,
     },
-    /// Fetch a page over HTTP from the namespace it is run in
+    /// Fetch a page over HTTP from the current namespace
     #[command(hide = true)]
     Fetch {
-        /// From where
+        /// The server's address
         address: SocketAddr,
-        /// What
+        /// The URL path
         path: String,
     },
 }
 
-/// What can be done with a lab.
+/// The subcommands of `lab`.
 #[derive(Subcommand, Debug)]
 pub enum LabAction {
-    /// Raise a lab and leave it standing
+    /// Create a lab and leave it running
     Up(LabUp),
-    /// Take a lab away, whatever state it is in
+    /// Remove a lab, regardless of its state
     Down(LabDown),
     /// Run an interactive shell or a command on a machine of a running lab
     ///
@@ -124,9 +124,9 @@ pub enum LabAction {
         #[arg(last = true)]
         command: Vec<OsString>,
     },
-    /// Describe a standing lab anew: process ids change when a daemon is restarted
+    /// Update the description file of a running lab; process IDs change when a daemon restarts
     Refresh {
-        /// Its description
+        /// The lab's description file
         #[arg(long, default_value = "lab.json")]
         lab: PathBuf,
     },
@@ -134,22 +134,22 @@ pub enum LabAction {
     List,
 }
 
-/// What every lab can be told.
+/// The options common to all labs.
 #[derive(Args, Debug, Clone)]
 pub struct Ground {
-    /// How many directors
+    /// Number of directors
     #[arg(long, default_value_t = 3)]
     pub directors: u8,
-    /// How many backends
+    /// Number of backends
     #[arg(long, default_value_t = 3)]
     pub backends: u8,
-    /// How many clients
+    /// Number of clients
     #[arg(long, default_value_t = 1)]
     pub clients: u8,
-    /// Folder of holdfastd, holdfast-guard and holdfast; the one of this program if absent
+    /// Directory of holdfastd, holdfast-guard and holdfast [default: the directory of this program]
     #[arg(long)]
     pub bin_dir: Option<PathBuf>,
-    /// Folder of an older release's holdfastd and holdfast-guard: the directors begin with those
+    /// Start the directors with an older release's holdfastd and holdfast-guard from this directory
     #[arg(long, value_name = "DIR")]
     pub older_bin_dir: Option<PathBuf>,
     /// guard-timeout of the directors, in milliseconds
@@ -158,16 +158,16 @@ pub struct Ground {
     /// replicate-after of the lab's listeners: a duration, or `never`
     #[arg(long, default_value = "3s")]
     pub replicate_after: String,
-    /// Directors whose XDP programs forward nothing by themselves
+    /// Disable the fast lane, so that the workers forward all packets
     #[arg(long)]
     pub no_fast_lane: bool,
-    /// What the lab serves besides IPv4
+    /// The address families that the lab's traffic uses
     #[arg(long, value_enum, default_value_t)]
     pub families: Families,
-    /// Listeners of every way to forward, and traffic through them; needs holdfast-backend in the folder of programs
+    /// Add listeners and traffic for every forwarding mode; requires holdfast-backend next to the other binaries
     #[arg(long)]
     pub modes: bool,
-    /// Put directors, clients and backends on one bridge and in one subnet, not each on its own link to the router
+    /// Put directors, clients and backends on one bridge and in one subnet, instead of separate links to the router
     #[arg(long)]
     pub bridge: bool,
     /// MTU of all links
@@ -178,22 +178,22 @@ pub struct Ground {
 /// `lab up`.
 #[derive(Args, Debug)]
 pub struct LabUp {
-    /// What it shall be.
+    /// The lab's options.
     #[command(flatten)]
     pub ground: Ground,
-    /// Where its description is written
+    /// The file to write the lab's description to
     #[arg(long, default_value = "lab.json")]
     pub lab: PathBuf,
-    /// Stop before the cluster: namespaces, links, BIRD and the backends' servers only
+    /// Do not form a cluster; set up only the namespaces, links, BIRD and the backends' servers
     #[arg(long)]
     pub no_cluster: bool,
-    /// Give each daemon a wall clock of its own: it adds the seconds (eight bytes) in the file `clock` beside its log
+    /// Offset each daemon's wall clock by the seconds (an 8-byte integer) in the file `clock` next to its log
     #[arg(long)]
     pub clocks: bool,
-    /// Start a Prometheus with the shipped rules and consoles, and print where they are
+    /// Start Prometheus with the shipped rules and consoles, and print the consoles' URL
     #[arg(long, conflicts_with = "no_cluster")]
     pub prometheus: bool,
-    /// The process that the lab is for; once it is gone, `lab down --stale` takes the lab away
+    /// The process that owns the lab; after it has exited, `lab down --stale` removes the lab
     #[arg(long, value_name = "PID")]
     pub owner: Option<u32>,
 }
@@ -201,57 +201,57 @@ pub struct LabUp {
 /// `lab down`.
 #[derive(Args, Debug)]
 pub struct LabDown {
-    /// Its description
+    /// The lab's description file
     #[arg(long, default_value = "lab.json", conflicts_with_all = ["run", "stale"])]
     pub lab: PathBuf,
-    /// The id of its run, where there is no description
+    /// Select the lab by its run ID instead of its description file
     #[arg(long, conflicts_with = "stale")]
     pub run: Option<String>,
-    /// Everything whose process is gone: labs of runs that were killed, labs raised for an --owner,
-    /// namespaces and folders of tests
+    /// Remove everything whose owning process has exited: labs of killed runs, labs created with --owner, and
+    /// the namespaces and directories of tests
     #[arg(long)]
     pub stale: bool,
 }
 
-/// Of so many young connections far more than a thousand are there when the fault comes.
+/// The default burst size. It ensures that well over a thousand young connections are open at the time of the fault.
 pub const YOUNG: u32 = 1_920;
-/// More do not fit into the ports of a client.
+/// The maximum burst size, which is limited by a client's port range.
 const MOST_YOUNG: i64 = 8_000;
 
 /// `demo`.
 #[derive(Args, Debug, Clone)]
 pub struct Demo {
-    /// What the lab shall be.
+    /// The lab's options.
     #[command(flatten)]
     pub ground: Ground,
-    /// Decides who is hit
+    /// The seed that selects the target of each step
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// Where the report is written (JSON), and beside it a page of it for people
+    /// Write the report to this file as JSON, and next to it as HTML
     #[arg(long)]
     pub report: Option<PathBuf>,
-    /// Where that page is written (HTML), if not beside the report
+    /// Write the HTML report to this file instead of next to the JSON report
     #[arg(long, value_name = "FILE")]
     pub html: Option<PathBuf>,
-    /// Only these steps, in this order; those of the matrix, too
+    /// Run only these steps, in this order; faults of the matrix are also accepted
     #[arg(long, value_enum, value_delimiter = ',')]
     pub steps: Vec<StepName>,
-    /// How many young connections sit on the director that fails; five in seven have to be there
+    /// Number of young connections to open on the failing director; five in seven (at most 1000) must change director
     #[arg(long, default_value_t = YOUNG, value_name = "N", value_parser = clap::value_parser!(u32).range(..=MOST_YOUNG))]
     pub young: u32,
-    /// Start a Prometheus with the shipped rules and consoles, and print where they are
+    /// Start Prometheus with the shipped rules and consoles, and print the consoles' URL
     #[arg(long)]
     pub prometheus: bool,
-    /// Positive control: do everything but the faults; the verdict has to be unknown
+    /// Positive control: run without injecting the faults; the verdict must be unknown
     #[arg(long)]
     pub no_inject: bool,
-    /// Positive control: listeners with replicate-after = "never"; connections have to be lost
+    /// Positive control: set replicate-after = "never" on the listeners; connections must be lost
     #[arg(long, value_enum)]
     pub control: Option<Control>,
-    /// The commit that was built; the report repeats it
+    /// The commit that was built, to be recorded in the report
     #[arg(long)]
     pub commit: Option<String>,
-    /// Keep logs and configurations of the run in this folder
+    /// Save the run's logs and configuration files in this directory
     #[arg(long)]
     pub keep_logs: Option<PathBuf>,
 }
@@ -259,46 +259,46 @@ pub struct Demo {
 /// `chaos`.
 #[derive(Args, Debug, Clone)]
 pub struct Chaos {
-    /// Only these faults
+    /// Run only these faults
     #[arg(long, value_enum, value_delimiter = ',')]
     pub faults: Vec<StepName>,
-    /// Run the whole with this many seeds, from 1 on
+    /// Run the matrix with each seed from 1 to N
     #[arg(long, default_value_t = 1, value_name = "N")]
     pub seeds: u64,
-    /// Run it with this seed only
+    /// Run the matrix with this seed only
     #[arg(long, conflicts_with = "seeds")]
     pub seed: Option<u64>,
-    /// How many young connections sit on the directors that fail; five in seven have to be there
+    /// Number of young connections to open on the failing directors; five in seven (at most 1000) must change director
     #[arg(long, default_value_t = YOUNG, value_name = "N", value_parser = clap::value_parser!(u32).range(..=MOST_YOUNG))]
     pub young: u32,
-    /// Where the report is written (JSON), and beside it a page of it for people
+    /// Write the report to this file as JSON, and next to it as HTML
     #[arg(long, value_name = "FILE")]
     pub report: Option<PathBuf>,
-    /// Where that page is written (HTML), if not beside the report
+    /// Write the HTML report to this file instead of next to the JSON report
     #[arg(long, value_name = "FILE")]
     pub html: Option<PathBuf>,
-    /// Directors whose XDP programs forward nothing by themselves
+    /// Disable the fast lane, so that the workers forward all packets
     #[arg(long)]
     pub no_fast_lane: bool,
-    /// What the labs serve besides IPv4
+    /// The address families that the labs' traffic uses
     #[arg(long, value_enum, default_value_t = Families::Both)]
     pub families: Families,
-    /// Start a Prometheus with the shipped rules and consoles in each lab, and print where they are
+    /// Start Prometheus with the shipped rules and consoles in each lab, and print the consoles' URL
     #[arg(long)]
     pub prometheus: bool,
-    /// Folder of holdfastd, holdfast-guard and holdfast; the one of this program if absent
+    /// Directory of holdfastd, holdfast-guard and holdfast [default: the directory of this program]
     #[arg(long)]
     pub bin_dir: Option<PathBuf>,
-    /// The commit that was built; the report repeats it
+    /// The commit that was built, to be recorded in the report
     #[arg(long)]
     pub commit: Option<String>,
-    /// Keep logs and configurations of the runs in this folder
+    /// Save the runs' logs and configuration files in this directory
     #[arg(long)]
     pub keep_logs: Option<PathBuf>,
 }
 
 impl Chaos {
-    /// The labs, but for the number of directors.
+    /// The options of the matrix's labs. Each lab overrides the number of directors and the topology.
     pub fn ground(&self) -> Ground {
         Ground {
             directors: 3,
@@ -317,23 +317,23 @@ impl Chaos {
     }
 }
 
-/// The positive controls that switch something off.
+/// The positive controls that disable a feature.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Control {
-    /// Nothing is replicated.
+    /// Never replicate sessions.
     Never,
 }
 
 /// `workload`.
 #[derive(Args, Debug)]
 pub struct Workload {
-    /// The description of the lab
+    /// The lab's description file
     #[arg(long, default_value = "lab.json")]
     pub lab: PathBuf,
-    /// For how long
+    /// The duration in seconds
     #[arg(long, default_value_t = 30)]
     pub seconds: u64,
-    /// Where all records are written (JSON)
+    /// Write all connection records to this file as JSON
     #[arg(long)]
     pub records: Option<PathBuf>,
 }

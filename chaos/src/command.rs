@@ -70,7 +70,7 @@ pub async fn finish<S: AsRef<OsStr>>(
     let both = async { tokio::join!(feed, child.wait_with_output()).1 };
     let output = match tokio::time::timeout(deadline, both).await {
         Ok(output) => output.with_context(|| format!("waiting for `{line}`"))?,
-        Err(_) => bail!("`{line}` did not end within {deadline:?}"),
+        Err(_) => bail!("`{line}` did not finish within {deadline:?}"),
     };
     Ok(Finished {
         code: output.status.code().unwrap_or(-1),
@@ -88,7 +88,7 @@ pub async fn run_within<S: AsRef<OsStr>>(
     let done = finish(argv, stdin, deadline).await?;
     if done.code != 0 {
         let said = if done.stderr.trim().is_empty() { &done.stdout } else { &done.stderr };
-        bail!("`{}` ended with {}: {}", describe(argv), done.code, said.trim());
+        bail!("`{}` exited with {}: {}", describe(argv), done.code, said.trim());
     }
     Ok(done.stdout)
 }
@@ -126,7 +126,7 @@ mod tests {
     async fn error_includes_tool_stderr() {
         let error = run(&["sh", "-c", "echo no such thing >&2; exit 3"]).await.unwrap_err();
         let text = error.to_string();
-        assert!(text.contains("ended with 3: no such thing"), "{text}");
+        assert!(text.contains("exited with 3: no such thing"), "{text}");
         let error = run(&["/nonexistent/tool"]).await.unwrap_err();
         assert!(error.to_string().contains("cannot start `/nonexistent/tool`"));
     }
@@ -136,6 +136,6 @@ mod tests {
         let text = run_within(&["cat"], Some("line"), SOON).await.unwrap();
         assert_eq!(text, "line");
         let late = finish(&["sleep", "60"], None, Duration::from_millis(50)).await.unwrap_err();
-        assert!(late.to_string().contains("did not end within"));
+        assert!(late.to_string().contains("did not finish within"));
     }
 }

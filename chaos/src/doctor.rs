@@ -13,12 +13,12 @@ pub struct Finding(pub String);
 
 /// Programs, and the Debian package that brings each.
 const PROGRAMS: [(&str, &str, &str); 9] = [
-    ("ip", "iproute2", "makes namespaces and links"),
-    ("ss", "iproute2", "shows who listens"),
+    ("ip", "iproute2", "creates namespaces and links"),
+    ("ss", "iproute2", "lists listening sockets"),
     ("bird", "bird2", "speaks BGP and BFD"),
-    ("birdc", "bird2", "asks BIRD"),
+    ("birdc", "bird2", "controls BIRD"),
     ("nft", "nftables", "drops frames"),
-    ("ethtool", "ethtool", "switches offloads"),
+    ("ethtool", "ethtool", "configures offloads"),
     ("nginx", "nginx-light", "serves downloads"),
     ("sysctl", "procps", "sets kernel parameters"),
     ("setsid", "util-linux", "detaches processes"),
@@ -36,14 +36,16 @@ pub async fn examine() -> Vec<Finding> {
         }
     }
     if !nix::unistd::geteuid().is_root() {
-        say("The lab makes network namespaces, which needs root: run it as root or through sudo."
-            .into());
+        say(
+            "The lab creates network namespaces, which needs root: run it as root or through sudo."
+                .into(),
+        );
         return findings;
     }
     let capabilities = effective_capabilities();
     for (bit, name, what) in [
-        (12, "CAP_NET_ADMIN", "makes links and routes"),
-        (21, "CAP_SYS_ADMIN", "makes namespaces and loads BPF programs"),
+        (12, "CAP_NET_ADMIN", "creates links and routes"),
+        (21, "CAP_SYS_ADMIN", "creates namespaces and loads BPF programs"),
         (13, "CAP_NET_RAW", "opens AF_XDP sockets"),
     ] {
         if capabilities & (1 << bit) == 0 {
@@ -111,7 +113,7 @@ async fn try_all(a: &str, b: &str) -> Vec<Finding> {
         let made = run(&["ip", "netns", "add", netns]).await;
         if !note(
             made,
-            "Network namespaces cannot be made",
+            "Network namespaces cannot be created",
             "use a kernel with CONFIG_NET_NS=y, outside an unprivileged container",
         ) {
             return findings;
@@ -121,7 +123,7 @@ async fn try_all(a: &str, b: &str) -> Vec<Finding> {
         ["ip", "link", "add", "v0", "netns", a, "type", "veth", "peer", "name", "v1", "netns", b];
     if !note(
         run(&link).await,
-        "veth links cannot be made",
+        "veth links cannot be created",
         "use a kernel with CONFIG_VETH, or load the module `veth`",
     ) {
         return findings;
@@ -149,17 +151,17 @@ async fn try_all(a: &str, b: &str) -> Vec<Finding> {
     );
     note(
         run_in(a, &["ip", "tuntap", "add", "t0", "mode", "tun"]).await,
-        "TUN devices cannot be made",
+        "TUN devices cannot be created",
         "load the module `tun`, or give the container /dev/net/tun",
     );
     note(
         run_in(a, &["ip", "rule", "add", "iif", "v0", "lookup", "4243"]).await,
-        "Routing rules cannot be made",
+        "Routing rules cannot be created",
         "use a kernel with CONFIG_IP_MULTIPLE_TABLES=y",
     );
     note(
         run_in(b, &["ethtool", "-K", "v1", "tx", "off", "gro", "on"]).await,
-        "Offloads of veth links cannot be switched",
+        "Offloads of veth links cannot be configured",
         "use Linux 5.13 or newer",
     );
     findings

@@ -24,7 +24,7 @@ pub async fn guarded<T: 'static>(
     let code = tokio::select! {
         ended = &mut task => return Ok(Outcome::Done(match ended {
             Ok(result) => result,
-            Err(error) => Err(anyhow!("the program panicked, which is a bug in it: {error}")),
+            Err(error) => Err(anyhow!("the program panicked, which is a bug: {error}")),
         })),
         () = came(&mut interrupt) => 130,
         () = came(&mut terminate) => 143,

@@ -1,4 +1,4 @@
-//! The lab, its faults, its workloads and its verdicts.
+//! `holdfast-chaos`: creates a lab, generates traffic, injects faults and evaluates the results.
 #![forbid(unsafe_code)]
 
 mod admin;
@@ -71,7 +71,7 @@ async fn act(action: Action) -> Result<ExitCode> {
         Action::Summary { reports } => print!("{}", scenario::summary::of_files(&reports)?),
         Action::Html { report, output } => {
             let page = html::of_file(&report, output.as_deref())?;
-            println!("The page is in {}.", page.display());
+            println!("Wrote the HTML report to {}.", page.display());
         }
         Action::Workload(workload) => return scenario::workload_only(workload).await,
         Action::Client { base } => workload::client::main(base).await?,
@@ -85,7 +85,7 @@ async fn act(action: Action) -> Result<ExitCode> {
                 serving.spawn_local(async move { services.serve(&name).await });
             }
             while let Some(ended) = serving.join_next().await {
-                ended.context("a server")??;
+                ended.context("a backend server failed")??;
             }
         }
         Action::Relay { directors, badness } => lab::relay::main(directors, badness).await?,
@@ -125,7 +125,7 @@ async fn ready_for_a_lab() -> Result<()> {
     let stale = down::stale_runs();
     if !stale.is_empty() {
         eprintln!(
-            "note: labs of killed runs are still there: {}. Remove them with `holdfast-chaos lab down --stale`.",
+            "note: killed runs left these labs behind: {}. Remove them with `holdfast-chaos lab down --stale`.",
             stale.join(", ")
         );
     }
@@ -135,7 +135,7 @@ async fn ready_for_a_lab() -> Result<()> {
 fn wish(ground: &Ground, cluster: bool) -> Result<Wish> {
     let beside = || -> Result<PathBuf> {
         let exe = std::env::current_exe().context("the path of this program")?;
-        Ok(exe.parent().context("a program is in a folder")?.to_owned())
+        Ok(exe.parent().context("the path of this program has no directory")?.to_owned())
     };
     Ok(Wish {
         older_bin_dir: ground.older_bin_dir.clone(),
@@ -160,7 +160,7 @@ async fn lab_up(up: LabUp) -> Result<ExitCode> {
     let plan = Wish { clocks: up.clocks, ..wish(&up.ground, !up.no_cluster)? }.plan()?;
     if up.lab.exists() {
         bail!(
-            "{} exists: take that lab away first (`lab down`), or name another file",
+            "{} exists: remove that lab first (`lab down`), or choose another file with --lab",
             up.lab.display()
         );
     }
@@ -183,7 +183,11 @@ async fn lab_up(up: LabUp) -> Result<ExitCode> {
             // From now on the lab does not count as left behind.
             None => raised.standing = true,
             Some(owner) => {
-                ensure!(started(owner.0)? == owner.1, "process {} is another one now", owner.0);
+                ensure!(
+                    started(owner.0)? == owner.1,
+                    "process {} has exited and its PID was reused",
+                    owner.0
+                );
                 raised.owner = owner;
             }
         }
@@ -194,7 +198,7 @@ async fn lab_up(up: LabUp) -> Result<ExitCode> {
     doctor::clean_up(!plan.made_netns_mount).await;
     let code = match outcome {
         Outcome::Done(Ok(())) => {
-            println!("Lab {} stands; it is described in {}.", plan.run, up.lab.display());
+            println!("Lab {} is running. Its description is in {}.", plan.run, up.lab.display());
             print_next_commands(&plan, &up.lab, !up.no_cluster);
             return Ok(ExitCode::SUCCESS);
         }
@@ -238,8 +242,8 @@ fn keep_logs(from: &Path, to: Option<&Path>, run: &str) {
         return;
     }
     match files::copy_logs(from, &to) {
-        Ok(()) => eprintln!("logs are kept in {}", to.display()),
-        Err(error) => eprintln!("warning: logs could not be kept: {error:#}"),
+        Ok(()) => eprintln!("logs were saved in {}", to.display()),
+        Err(error) => eprintln!("warning: logs could not be saved: {error:#}"),
     }
 }
 
@@ -249,18 +253,18 @@ async fn lab_down(what: LabDown) -> Result<()> {
     }
     if let Some(run) = what.run {
         down::remove(&run).await?;
-        println!("Lab {run} is gone.");
+        println!("Lab {run} was removed.");
         return Ok(());
     }
     if !what.lab.exists() {
-        println!("There is no {}, so nothing to take away.", what.lab.display());
+        println!("{} does not exist, so there is nothing to remove.", what.lab.display());
         list();
         return Ok(());
     }
     let run = describe::read(&what.lab)?.run;
     down::remove(&run).await?;
     std::fs::remove_file(&what.lab).with_context(|| format!("removing {}", what.lab.display()))?;
-    println!("Lab {run} is gone.");
+    println!("Lab {run} was removed.");
     Ok(())
 }
 
@@ -268,18 +272,18 @@ async fn lab_down(what: LabDown) -> Result<()> {
 async fn lab_down_stale() -> Result<()> {
     let (runs, leftovers) = (down::stale_runs(), leftovers::find());
     if runs.is_empty() && leftovers.is_empty() {
-        println!("There is nothing of a process that is gone.");
+        println!("There are no stale labs, namespaces or directories.");
     }
     let mut failed = None;
     for run in runs {
         match down::remove(&run).await {
-            Ok(()) => println!("Lab {run} is gone."),
+            Ok(()) => println!("Lab {run} was removed."),
             Err(error) => failed = Some(error),
         }
     }
     for leftover in leftovers {
         match leftover.remove().await {
-            Ok(()) => println!("{leftover} is gone."),
+            Ok(()) => println!("{leftover} was removed."),
             Err(error) => failed = Some(error),
         }
     }
@@ -289,7 +293,7 @@ async fn lab_down_stale() -> Result<()> {
 /// Loads the plan of the running lab that `file` describes.
 fn load_plan(file: &Path) -> Result<lab::Plan> {
     let run = describe::read(file)?.run;
-    lab::Plan::load(&run).with_context(|| format!("lab {run} is not there any more"))
+    lab::Plan::load(&run).with_context(|| format!("lab {run} no longer exists"))
 }
 
 async fn refresh(file: &Path) -> Result<()> {
@@ -300,7 +304,7 @@ async fn refresh(file: &Path) -> Result<()> {
 fn list() {
     let stale = down::stale_runs();
     for run in down::all_runs() {
-        let state = if stale.contains(&run) { "left behind by a killed run" } else { "stands" };
-        println!("lab {run}: {state}; take it away with `holdfast-chaos lab down --run {run}`");
+        let state = if stale.contains(&run) { "left behind by a killed run" } else { "running" };
+        println!("lab {run}: {state}; remove it with `holdfast-chaos lab down --run {run}`");
     }
 }

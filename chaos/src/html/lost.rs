@@ -30,11 +30,11 @@ struct Fate<'a> {
     how: How,
     /// The error message.
     error: &'a str,
-    /// What may be lost, and why.
+    /// The rule that applies to these losses.
     why: &'a str,
 }
 
-/// What became of the lost connections of each step.
+/// Renders the lost connections of each step.
 pub fn fates(report: &Report) -> String {
     let mut html = String::new();
     for (index, step) in report.steps.iter().enumerate().filter(|(_, step)| !step.lost.is_empty()) {
@@ -58,11 +58,8 @@ pub fn fates(report: &Report) -> String {
         let listed = step.lost.len() as u64;
         if all > listed {
             let more = number(all - listed);
-            write!(
-                html,
-                "<p class=\"note\">and {more} more that an older program did not list</p>"
-            )
-            .ok();
+            write!(html, "<p class=\"note\">and {more} more that this report does not list</p>")
+                .ok();
         }
         html.push_str("</details>");
     }
@@ -125,7 +122,7 @@ fn sum_of_opened(step: &StepReport) -> String {
     let all: u64 = step.ages.iter().map(|a| a.lost).sum();
     let listed = opened().count() as u64;
     let of = match all > listed {
-        true => format!("of {} that are known one by one ", number(listed)),
+        true => format!("of the {} listed: ", number(listed)),
         false => String::new(),
     };
     format!("{} lost; {of}{}", number(all.max(listed)), told.join(", "))
@@ -139,10 +136,10 @@ fn word(how: How) -> String {
 
 fn group(html: &mut String, fault: &str, fate: &Fate, lost: &[&LostConnection]) {
     let (class, name, words) = match fate.standing {
-        Standing::Held => ("bad", "held", "held against the run"),
-        Standing::TooMany => ("bad", "too-many", "more than may be"),
-        Standing::Within => ("some", "within", "no more than may be"),
-        Standing::Excused => ("note", "excused", "could not live"),
+        Standing::Held => ("bad", "held", "not permitted"),
+        Standing::TooMany => ("bad", "too-many", "more than permitted"),
+        Standing::Within => ("some", "within", "within the permitted share"),
+        Standing::Excused => ("note", "excused", "unavoidable"),
     };
     let open = if fate.standing == Standing::Held && lost.len() <= SHOWN { " open" } else { "" };
     let how = word(fate.how);
@@ -218,7 +215,7 @@ mod tests {
             lost: lost.len() as u64 - unopened,
             unconnected: unopened,
             excess: Some(excess),
-            ..AgeReport::new(age, "so says the rule".into())
+            ..AgeReport::new(age, "the rule's text".into())
         }];
         StepReport { ages, lost: lost.to_vec(), ..StepReport::of_a_crash() }
     }
@@ -238,10 +235,10 @@ mod tests {
     fn losses_are_grouped_by_cause_failures_first() {
         let young = |how, error, excused| lost(Age::Young, how, error, excused);
         let all = [
-            young(How::Silence, "it fell silent", true),
+            young(How::Silence, "no data was received in time", true),
             young(How::Reset, "reading: reset", false),
-            young(How::Silence, "it fell silent (opened after 2000 ms)", true),
-            young(How::Silence, "it fell silent", false),
+            young(How::Silence, "no data was received in time (opened after 2000 ms)", true),
+            young(How::Silence, "no data was received in time", false),
             young(How::NotOpened, "connecting: refused", true),
         ];
         let expected = [
@@ -256,7 +253,8 @@ mod tests {
 
     #[test]
     fn excess_over_share_is_not_attributed_individually() {
-        let two = [(); 2].map(|()| lost(Age::Young, How::Silence, "it fell silent", false));
+        let two =
+            [(); 2].map(|()| lost(Age::Young, How::Silence, "no data was received in time", false));
         let standing = |excess| groups(step(Age::Young, excess, &two))[0].0.clone();
         assert_eq!([0, 1, 2].map(standing), ["within", "too-many", "held"]);
     }
@@ -271,7 +269,7 @@ mod tests {
         let mut older = step(Age::Young, 0, &many[..200]);
         older.ages[0].lost = 2_000;
         let html = of(older);
-        assert!(html.contains("2,000 lost; of 200 that are known one by one 200 reset"), "{html}");
-        assert!(html.contains("and 1,800 more that an older program did not list"), "{html}");
+        assert!(html.contains("2,000 lost; of the 200 listed: 200 reset"), "{html}");
+        assert!(html.contains("and 1,800 more that this report does not list"), "{html}");
     }
 }

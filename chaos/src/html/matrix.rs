@@ -21,7 +21,7 @@ pub fn head(report: &MatrixReport) -> Head {
     let mut toll = Toll::default();
     report.faults.iter().for_each(|f| toll.add(f.name, &f.ages));
     let headline = match report.faults.is_empty() {
-        true => "Nothing could be judged.".to_owned(),
+        true => "No step was evaluated.".to_owned(),
         false => run::sentence(&toll, report.verdict, report.faults.iter().map(|f| f.runs).sum()),
     };
     Head {
@@ -31,27 +31,29 @@ pub fn head(report: &MatrixReport) -> Head {
             span(report.took_ms)
         ),
         headline,
-        reason: run::reason(&report.reason, report.verdict, &toll),
+        reason: report.reason.clone(),
     }
 }
 
 /// The rest of the page.
 pub fn body(report: &MatrixReport) -> String {
-    let mut html = section("Every fault, all seeds together", AGES, &tables::faults(report));
+    let mut html = section("Results by fault, over all seeds", AGES, &tables::faults(report));
     let modes = tables::modes(report);
     if !modes.is_empty() {
-        let note = "Those that the fault had no right to lose. Taken over: another director had to carry them on.";
+        let note =
+            "Connections that had to survive. Taken over: another director had to continue them.";
         html += &section("By forwarding mode", note, &modes);
     }
     html += &queries::of_steps(report.runs.iter().flat_map(|run| &run.steps));
     let beneath = match report.runs.iter().any(|run| repeats(run).is_some()) {
-        true => " The command beneath repeats that lab only.",
+        true => " The command below each reason reruns only that lab.",
         false => "",
     };
-    let note = format!("A lab is raised for each seed; its faults follow one another.{beneath}");
+    let note =
+        format!("Each lab is created once per seed and runs its faults in sequence.{beneath}");
     html += &section("Labs", &note, &labs(report));
     let commit = report.runs.first().map_or("", |r| r.environment.commit.as_str());
-    html += &section("How to repeat it", "", &run::again(commit, &report.command));
+    html += &section("Reproduction", "", &run::again(commit, &report.command));
     for (index, one) in report.runs.iter().enumerate() {
         let open = if one.verdict == Verdict::Pass && report.runs.len() > 1 { "" } else { " open" };
         writeln!(
@@ -84,7 +86,7 @@ fn repeats(report: &Report) -> Option<&str> {
 fn labs(report: &MatrixReport) -> String {
     let mut html = String::from(
         "<table class=\"whole\"><thead><tr><th>lab<th class=\"n\">faults<th class=\"n\">took<th>verdict\
-         <th>why</thead><tbody>",
+         <th>reason</thead><tbody>",
     );
     for (index, one) in report.runs.iter().enumerate() {
         write!(

@@ -10,7 +10,7 @@
     root.dataset.theme = dark ? "light" : "dark";
   });
 
-  // The numbers of the time line under the pointer.
+  // Show the timeline's values under the pointer.
   const tip = document.createElement("div");
   tip.id = "tip";
   tip.hidden = true;
@@ -43,7 +43,7 @@
       }
       lines.splice(1, 0, `${sum} connections alive`);
       lines.push(`silence: p99 ${data.p99[index]} ms, longest ${data.max[index]} ms`);
-      // What is drawn there says more.
+      // Append the title of the shape under the pointer.
       const title = event.target.querySelector && event.target.querySelector("title");
       if (title && event.target !== plot) lines.push("", title.textContent);
       tip.textContent = lines.join("\n");

@@ -50,17 +50,17 @@ pub fn draw(
         svg.text("tick", (place, BOTTOM + 16.0), Anchor::Middle, name);
     }
     let middle = (LEFT + RIGHT) / 2.0;
-    svg.text(
-        "tick",
-        (middle, BOTTOM + 34.0),
-        Anchor::Middle,
-        "% of the connections stalled no longer",
-    );
+    svg.text("tick", (middle, BOTTOM + 34.0), Anchor::Middle, "percentile of connections");
     // Mark the target for the 99th percentile.
     if let Some(ms) = aim_ms {
         let (at, aim) = (x.at(0.99), y.at(ms));
         svg.line("aim", &[(at - 16.0, aim), (at + 16.0, aim)]);
-        svg.text("small", (at - 20.0, aim + 4.0), Anchor::End, &format!("aim: p99 < {}", span(ms)));
+        svg.text(
+            "small",
+            (at - 20.0, aim + 4.0),
+            Anchor::End,
+            &format!("target: p99 < {}", span(ms)),
+        );
     }
     for ((class, _), distribution) in PHASES.iter().zip(phases(all, step)) {
         svg.line(&format!("quantile {class}"), &curve(distribution, &x, &y));

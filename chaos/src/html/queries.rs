@@ -7,9 +7,9 @@ use super::text::number;
 use crate::scenario::queries::by_fault;
 use crate::scenario::report::StepReport;
 
-const NOTE: &str = "Each query is a new UDP flow and is sent once. <b>In outage</b> are the unanswered queries \
-    that were sent before the router had left a failed director. The <b>limit</b> applies to the other \
-    unanswered queries of each run; <b class=\"bad\">red</b> means that a run exceeded it. Partitions have no limit.";
+const NOTE: &str = "Each query is a new UDP flow and is sent once. <b>In outage</b> counts the unanswered queries \
+    that were sent while the router still used a failed director. The <b>limit</b> applies to the other unanswered \
+    queries of each run; <b class=\"bad\">red</b> means that a run exceeded it. Partitions have no limit.";
 
 /// The queries of these steps, summed by fault; empty if none were sent.
 pub fn of_steps<'a>(steps: impl IntoIterator<Item = &'a StepReport>) -> String {

@@ -9,15 +9,16 @@ use crate::scenario::report::{Report, Verdict};
 use crate::scenario::toll::Toll;
 
 /// The explanation of the age groups and of permitted losses.
-pub const AGES: &str = "By age when the fault came: <b>long</b> (older than <code>replicate-after</code> \
-    and a second), <b>young</b> (from 50 ms), <b>newborn</b>, and those opened <b>later</b>, while it went \
-    on. <b>Moved</b> are those that changed director, at the router, be it for a while. <b>Reset</b> are those \
-    that were lost by one: who was silent for too long before it came was lost by silence. Bold: all are judged. Grey: some could \
-    not live; where one was lost a line says which may be. <b class=\"bad\">Red</b> is what the verdict holds \
-    against it; <b class=\"some\">amber</b> is within what may be lost. <b>Not opened</b> is held against it \
-    wherever some director served, but for those that got an error because the router still sent them to one \
-    that was gone; what takes 10 s to open (<code>kill-all</code>: 40 s) was not opened. A share with &lt; is a bound: none of \
-    <i>n</i> was lost, so the true share is below 3/<i>n</i> with 95 % confidence.";
+pub const AGES: &str = "Connections are grouped by their age at the time of the fault: <b>long</b> (older than \
+    <code>replicate-after</code> plus one second), <b>young</b> (at least 50 ms), <b>newborn</b>, and opened \
+    <b>later</b>, during the fault. <b>Moved</b> connections were routed to another director, even if only briefly. \
+    <b>Reset</b> counts losses by a reset; a connection that was already silent for too long counts as lost by \
+    silence. In bold rows, every connection is expected to survive. In grey rows, some losses are unavoidable. If a \
+    row has losses, its rule is shown below it. <b class=\"bad\">Red</b> losses fail the run, and \
+    <b class=\"some\">amber</b> ones are within the permitted share. <b>Not opened</b> counts connections that failed \
+    to open or took 10 s (<code>kill-all</code>: 40 s). They fail the run if any director was serving, unless they \
+    got an error because the router still sent them to a failed director. A share with &lt; is an upper bound: none \
+    of <i>n</i> connections was lost, so the true share is below 3/<i>n</i> with 95 % confidence.";
 
 /// The page header.
 pub fn head(report: &Report) -> Head {
@@ -33,21 +34,21 @@ pub fn head(report: &Report) -> Head {
             span(report.took_ms)
         ),
         headline: headline(report, &toll),
-        reason: reason(&report.reason, report.verdict, &toll),
+        reason: report.reason.clone(),
     }
 }
 
 /// What happened, in one sentence.
 fn headline(report: &Report, toll: &Toll) -> String {
     if report.steps.is_empty() {
-        return "The run broke off before anything could be judged.".to_owned();
+        return "The run was aborted before any step was evaluated.".to_owned();
     }
     sentence(toll, report.verdict, report.steps.len() as u64)
 }
 
 /// Summarizes the losses in sentences, which precede the verdict's reason.
 pub fn sentence(toll: &Toll, verdict: Verdict, faults: u64) -> String {
-    let each = if faults == 1 { "" } else { " (each counts once a fault)" };
+    let each = if faults == 1 { "" } else { " (counted once per fault)" };
     let faults = match faults {
         1 => "One fault".to_owned(),
         n => format!("{} faults", number(n)),
@@ -58,7 +59,7 @@ pub fn sentence(toll: &Toll, verdict: Verdict, faults: u64) -> String {
         allowed.iter().filter(|a| !a.is_empty()).map(|a| format!(" {a}.")).collect();
     let refused = match toll.refused {
         0 => String::new(),
-        n => format!(" {} could not be opened that had to be.", number(n)),
+        n => format!(" {} connections could not be opened, which is not permitted.", number(n)),
     };
     if toll.lost > 0 {
         return format!(
@@ -68,25 +69,16 @@ pub fn sentence(toll: &Toll, verdict: Verdict, faults: u64) -> String {
     let survived = match toll.within {
         0 => format!("{faults}: all {all} connections that had to survive did{each}"),
         n => format!(
-            "{faults}: {} of {all} connections that had to survive did{each}, and no more than may be were \
-             lost",
+            "{faults}: {} of {all} connections that had to survive did{each}, and the losses are within the \
+             permitted share",
             number(toll.all.saturating_sub(n))
         ),
     };
     match verdict {
         Verdict::Pass => format!("{survived}; {moved} of them changed director.{allowed}"),
         Verdict::Fail if toll.refused > 0 => format!("{survived}.{allowed} But{refused}"),
-        Verdict::Fail => format!("{survived}.{allowed} But not everything went as it had to:"),
-        Verdict::Unknown => format!("{survived}.{allowed} But that proves too little:"),
-    }
-}
-
-/// The verdict's reason. Appends the permitted losses if they are missing, as in an older report.
-pub fn reason(reason: &str, verdict: Verdict, toll: &Toll) -> String {
-    let ending = toll.ending();
-    match verdict == Verdict::Pass && !reason.contains(&ending) {
-        true => reason.to_owned() + &ending,
-        false => reason.to_owned(),
+        Verdict::Fail => format!("{survived}.{allowed} But the run failed other checks:"),
+        Verdict::Unknown => format!("{survived}.{allowed} But the run is inconclusive:"),
     }
 }
 
@@ -94,39 +86,41 @@ pub fn reason(reason: &str, verdict: Verdict, toll: &Toll) -> String {
 pub fn body(report: &Report) -> String {
     let mut html = String::new();
     if !report.steps.is_empty() {
-        html += &section("What became of the connections", AGES, &tables::survivors(report));
+        html += &section("Results by fault", AGES, &tables::survivors(report));
     }
     html += &queries::of_steps(&report.steps);
     html += &section(
         "Lost connections",
-        "What became of each, grouped by fate: what its client saw, and whether the fault may cost it that. \
-         What is held against the run comes first, grey ones could not live; open a group for its \
-         connections one by one. Those that could not be opened are among them. Times count from the fault. \
-         The director is the one that the router sent it to before the fault, and when it had taken effect; \
-         ? where nobody asked, because it was opened or over in between.",
+        "Lost connections, including those that could not be opened, are grouped by what the client observed and by \
+         whether the loss is permitted. Groups that fail the run come first, and unavoidable losses are grey. Expand \
+         a group to list its connections. Times are relative to the fault. The director column shows the router's \
+         choice before the fault and after it took effect. A ? means that the path was not queried, because the \
+         connection was opened or ended in between.",
         &lost::fates(report),
     );
     html += &time_line(report);
     html + &stalls(report)
 }
 
-/// Where it ran, and how to repeat it.
+/// The section on the environment and on how to reproduce the run.
 pub fn environment(report: &Report) -> String {
     let again = again(&report.environment.commit, &report.environment.command);
     let content = format!("{}{again}", tables::environment(report));
-    section("Where it ran, and how to repeat it", "", &content)
+    section("Environment and reproduction", "", &content)
 }
 
 /// Renders the repeat command and the checkout in which to run it.
 pub fn again(commit: &str, command: &str) -> String {
     let (checkout, command) = (escape(&checkout(commit)), escape(command));
-    format!("<p class=\"note\">Again, {checkout}:</p><pre class=\"command\">{command}</pre>")
+    format!(
+        "<p class=\"note\">To reproduce, run {checkout}:</p><pre class=\"command\">{command}</pre>"
+    )
 }
 
 fn time_line(report: &Report) -> String {
     if report.timeline.stalls.max_ms.is_empty() {
-        let nothing = "<p>The run broke off before anything could be recorded.</p>";
-        return section("Time line", "", nothing);
+        let nothing = "<p>The run was aborted before any data was recorded.</p>";
+        return section("Timeline", "", nothing);
     }
     // Within a script element only a `<` could end it.
     let series = timeline::series(&report.timeline).to_string().replace('<', "\\u003c");
@@ -135,10 +129,10 @@ fn time_line(report: &Report) -> String {
         timeline::draw(&report.timeline)
     );
     section(
-        "Time line",
-        "Shaded: a fault, dark until it had taken effect at the router, light until everything was restored \
-         and had settled. The humps of connections are bursts of young ones: one without a fault, then \
-         one before each. Point at anything for its numbers.",
+        "Timeline",
+        "Faults are shaded: dark until they took effect at the router, and light until the cluster was repaired and \
+         had settled. The peaks are bursts of young connections: one in the baseline, and one before each fault. \
+         Hover over the chart to see values.",
         &content,
     )
 }
@@ -166,12 +160,12 @@ fn stalls(report: &Report) -> String {
     plots.push_str("</div>\n");
     section(
         "How long connections stalled",
-        "Silence beyond the gap that a connection would have had anyway. Each connection that was there \
-         when a phase began counts once, with its longest stall in it; lost ones are left out. A line that \
-         stays low until 90 and then rises says that one in ten stalled. <i>Without faults</i> is before the \
-         first fault: the load, the burst of young connections and the length of a crash, but nothing was \
-         done; <i>before</i> and <i>after</i> are from one fault to the \
-         next, while a burst of young connections begins.",
+        "A stall is silence beyond a connection's expected gap. Each connection that was open at the start of a \
+         phase counts once, with its longest stall in that phase; lost connections are excluded. A curve that stays \
+         low until 90 and then rises means that one connection in ten stalled. <i>Without faults</i> is a baseline \
+         before the first fault, with the load, burst of young connections and duration of a crash step. \
+         <i>Before</i> and <i>after</i> cover the time between two faults, in which a burst of young connections \
+         begins.",
         &plots,
     )
 }
@@ -189,33 +183,31 @@ mod tests {
             sentence(&toll, verdict, 6)
         };
         let all =
-            "6 faults: all 3,178 connections that had to survive did (each counts once a fault)";
+            "6 faults: all 3,178 connections that had to survive did (counted once per fault)";
         assert_eq!(of(Verdict::Pass, 0, 0), format!("{all}; 890 of them changed director."));
-        let lost = "6 faults: 7 of 3,178 connections that had to survive were lost (each counts once a fault).";
+        let lost = "6 faults: 7 of 3,178 connections that had to survive were lost (counted once per fault).";
         assert_eq!(of(Verdict::Fail, 7, 1), lost);
-        assert!(of(Verdict::Fail, 0, 0).contains(". But not everything"));
-        assert!(of(Verdict::Unknown, 0, 0).contains(". But that proves too little"));
+        assert!(of(Verdict::Fail, 0, 0).contains(". But the run failed"));
+        assert!(of(Verdict::Unknown, 0, 0).contains(". But the run is inconclusive"));
         let within = of(Verdict::Pass, 0, 1);
         assert!(
-            within.contains("3,177 of 3,178") && within.contains("no more than may be"),
+            within.contains("3,177 of 3,178") && within.contains("within the permitted share"),
             "{within}"
         );
     }
 
     #[test]
-    fn passing_header_lists_permitted_losses_with_reasons() {
+    fn passing_header_lists_permitted_losses() {
         let none = AgeReport::new(Age::Young, String::new());
         let young = AgeReport { eligible: 1_700, lost: 1_664, excess: Some(0), ..none };
         let step =
             StepReport { name: StepName::KillAll, ages: vec![young], ..StepReport::of_a_crash() };
-        let reason = "nothing was lost that had to survive".to_owned();
-        let mut report =
+        let reason = "no connection that had to survive was lost".to_owned();
+        let report =
             Report { verdict: Verdict::Pass, reason, steps: vec![step], ..Report::default() };
-        let older = head(&report);
-        let words = "1,664 more were lost that may be: 1,664 in kill-all.";
-        assert!(older.headline.ends_with(words), "{}", older.headline);
-        assert!(older.reason.contains("1664 in kill-all (no daemon lives on"), "{}", older.reason);
-        report.reason = older.reason.clone();
-        assert_eq!(head(&report).reason, older.reason, "it is told once");
+        let head = head(&report);
+        let words = "1,664 more were lost, which is permitted: 1,664 in kill-all.";
+        assert!(head.headline.ends_with(words), "{}", head.headline);
+        assert_eq!(head.reason, report.reason, "the stored reason is shown unchanged");
     }
 }

@@ -20,7 +20,7 @@ pub fn survivors(report: &Report) -> String {
     let mut kinds = String::from(
         "<div class=\"wide\"><table class=\"whole kinds\"><thead><tr><th>fault<th>kind\
          <th class=\"n\">connec-<br>tions<th class=\"n\">survived<th class=\"n\">lost\
-         <th class=\"n\">wrong<br>backend<th class=\"n\">damaged<th class=\"n\">share<br>lost</thead>",
+         <th class=\"n\">wrong<br>backend<th class=\"n\">corrupt<th class=\"n\">share<br>lost</thead>",
     );
     for (index, step) in report.steps.iter().enumerate() {
         kinds.push_str("<tbody>");
@@ -31,8 +31,8 @@ pub fn survivors(report: &Report) -> String {
         kinds.push_str("</tbody>");
     }
     format!(
-        "{ages}</table></div><details><summary>By kind of connection: those that the fault had no right \
-         to lose</summary>{kinds}</table></div></details>\n"
+        "{ages}</table></div><details><summary>Connections that had to survive, by kind</summary>\
+         {kinds}</table></div></details>\n"
     )
 }
 
@@ -41,9 +41,9 @@ pub fn faults(report: &MatrixReport) -> String {
     let mut html = String::from(AGES_HEAD);
     for of in &report.faults {
         let happened = match of.happened == of.runs {
-            true => format!("happened in {} of {} runs", of.happened, of.runs),
+            true => format!("took effect in {} of {} runs", of.happened, of.runs),
             false => {
-                format!("<b class=\"doubt\">happened in {} of {} runs</b>", of.happened, of.runs)
+                format!("<b class=\"doubt\">took effect in {} of {} runs</b>", of.happened, of.runs)
             }
         };
         let first = |rows: usize| {
@@ -166,7 +166,7 @@ fn fault(index: usize, step: &StepReport, rows: usize) -> String {
             (None, _) => write!(html, "no route had to move").ok(),
         };
     } else {
-        html.push_str("<b class=\"doubt\">did not really happen</b>");
+        html.push_str("<b class=\"doubt\">did not take effect</b>");
     }
     write!(html, ", settled after {}", span(step.took_s.ms + step.repair_s.ms)).ok();
     if let Some(ms) = step.slowest_opening_ms {

@@ -43,7 +43,7 @@ pub fn draw(line: &Timeline) -> String {
     let height = drawing.y + 42.0;
     drawing.svg.height(height);
     let label = format!(
-        "Time line of {}: {} faults, {} directors",
+        "Timeline of {}: {} faults, {} directors",
         span(end - line.from_ms),
         line.faults.len(),
         line.directors.len()
@@ -135,7 +135,7 @@ impl Drawing<'_> {
                 (self.at(fault.begin_ms), self.at(fault.done_ms), self.at(fault.end_ms));
             let name = fault_name(index, fault);
             let title = format!(
-                "{name}\nbegan at {}, had its effect after {}, restored and settled {} later",
+                "{name}\nbegan at {}, took effect after {}, restored and settled {} later",
                 span(fault.begin_ms),
                 span(fault.done_ms.saturating_sub(fault.begin_ms)),
                 span(fault.end_ms.saturating_sub(fault.done_ms)),
@@ -219,7 +219,7 @@ impl Drawing<'_> {
             outline.push((RIGHT, bottom));
             self.svg.area(class, &outline);
         }
-        let names = [("stall-max", "longest of all"), ("stall-p99", "p99 of all connections")];
+        let names = [("stall-max", "maximum"), ("stall-p99", "p99 of all connections")];
         self.legend(top, &names.map(|(class, name)| (class.to_owned(), name.to_owned())));
     }
 
@@ -249,7 +249,7 @@ impl Drawing<'_> {
         }
         let names = [
             ("lane announced", "announced"),
-            ("lane worse", "announced as worse"),
+            ("lane worse", "lower preference"),
             ("lane withdrawn", "withdrawn"),
             ("lane silent", "no answer"),
         ];
@@ -298,7 +298,7 @@ impl Drawing<'_> {
 
     fn leader(&mut self) {
         let (top, _) = self.panel("leader of the control group, and its term", DIRECTOR);
-        self.legend(top, &[("lane silent".to_owned(), "nobody leads".to_owned())]);
+        self.legend(top, &[("lane silent".to_owned(), "no leader".to_owned())]);
         for leads in lanes::leaders(&self.line.directors, self.end) {
             let class = match &leads.what {
                 Some((name, _)) => format!("lane k{}", self.index_of(name) % 8),
@@ -306,7 +306,7 @@ impl Drawing<'_> {
             };
             self.bar(&class, &leads, top + 1.0, DIRECTOR - 3.0, "control", |leader| match leader {
                 Some((name, term)) => format!("{name}, term {term}"),
-                None => "nobody".to_owned(),
+                None => "no leader".to_owned(),
             });
         }
     }
@@ -355,7 +355,7 @@ impl Drawing<'_> {
     fn tables(&mut self) {
         let count = self.directors_shown();
         let (top, _) =
-            self.panel("revision of the tables that each forwards by", count as f64 * TABLE);
+            self.panel("revision of each director's forwarding tables", count as f64 * TABLE);
         let all = lanes::tables(&self.line.directors, self.end);
         for (index, (lane, spans)) in self.line.directors.iter().zip(all).take(count).enumerate() {
             let y = top + index as f64 * TABLE;
@@ -370,7 +370,10 @@ impl Drawing<'_> {
                 self.bar(class, &tables, y + 1.0, TABLE - 2.0, &lane.name, |tables| match tables {
                     None => "no tables known".to_owned(),
                     Some(t) if t.differs => {
-                        format!("{} with hash {:x}, others have another", t.revision, t.hash)
+                        format!(
+                            "{} with hash {:x}, which differs from other directors",
+                            t.revision, t.hash
+                        )
                     }
                     // A change of health does not change the revision.
                     Some(t) => t.revision.to_string(),
@@ -390,7 +393,7 @@ impl Drawing<'_> {
         let planned = lanes::planned(&self.line.directors, self.end);
         let rows = rows_of(&planned, &self.x);
         let (top, _) = self.panel(
-            "planned changes: directors that join, drain, come back",
+            "planned changes: joins, drains and undrains",
             self.planned_rows() as f64 * PLANNED,
         );
         if planned.is_empty() {
@@ -412,7 +415,7 @@ impl Drawing<'_> {
     }
 
     fn busy(&mut self) {
-        let (top, bottom) = self.panel("how busy the machine was, all processors together", BUSY);
+        let (top, bottom) = self.panel("CPU utilization of the host, over all processors", BUSY);
         let y = Linear::new((0.0, 100.0), (bottom, top));
         self.grid(&y, 2.0, &|v| format!("{v:.0} %"));
         let busy = &self.line.busy;

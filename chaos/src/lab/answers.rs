@@ -27,9 +27,9 @@ pub fn config_file(plan: &Plan) -> PathBuf {
 /// Routes replies to the current directors. A director that joins later receives replies once it announces one of
 /// their LIPs.
 pub async fn lead(plan: &Plan) -> Result<()> {
-    let first = plan.directors().next().context("a lab has a director")?;
+    let first = plan.directors().next().context("the lab has no director")?;
     let status = admin::status(&plan.admin_socket(first)).await?;
-    let nodes = status.cluster.context("it belongs to no cluster")?.nodes;
+    let nodes = status.cluster.context("the director is not in a cluster")?.nodes;
     let lips = nodes.iter().map(|node| {
         let lip = node.lips.iter().find(|lip| !lip.contains(':'));
         Ok(lip.with_context(|| format!("{} has no IPv4 LIP", node.name))?.as_str())
@@ -38,10 +38,10 @@ pub async fn lead(plan: &Plan) -> Result<()> {
     let router = plan.router();
     ip_batch(Some(&router), &rules()).await?;
     bird::reconfigure_router(plan).await?;
-    until("answers have a way by each director", SOON, async || {
+    until("replies have a next hop through each director", SOON, async || {
         let shown = run(&["ip", "-n", &router, "route", "show", "table", TABLE]).await?;
         let ways = shown.matches(" dev d").count();
-        ensure!(ways == plan.directors.len(), "{ways} ways: {shown}");
+        ensure!(ways == plan.directors.len(), "{ways} next hops: {shown}");
         Ok(())
     })
     .await

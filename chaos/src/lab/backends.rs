@@ -51,7 +51,7 @@ pub fn groups(plan: &Plan) -> Vec<String> {
 /// Starts the servers on every backend and waits until they listen.
 pub async fn start(plan: &Plan) -> Result<()> {
     let file = bulk_file(plan);
-    let www = file.parent().context("the file is in a folder")?.to_owned();
+    let www = file.parent().context("the download file has no directory")?.to_owned();
     std::fs::create_dir_all(&www)?;
     let mut bytes = vec![0; BULK_SIZE];
     SmallRng::seed_from_u64(u64::from(plan.owner.0)).fill_bytes(&mut bytes);
@@ -121,7 +121,11 @@ async fn listening(plan: &Plan, site: Site, port: u16) -> Result<()> {
     until(&format!("{} listens on port {port}", site.name()), SOON, async || {
         let filter = format!("sport = :{port}");
         let said = run(&in_netns(&netns, &["ss", "-Hltn", &filter])).await?;
-        ensure!(!said.trim().is_empty(), "nobody listens; logs are in {}", plan.dir().display());
+        ensure!(
+            !said.trim().is_empty(),
+            "the port is not open; logs are in {}",
+            plan.dir().display()
+        );
         Ok(())
     })
     .await

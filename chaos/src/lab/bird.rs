@@ -26,7 +26,7 @@ pub async fn reconfigure_router(plan: &Plan) -> Result<()> {
     write_router(plan)?;
     let said = birdc(plan, "r1", &["configure"]).await?;
     if !said.contains("Reconfigured") && !said.contains("Reconfiguration in progress") {
-        bail!("the router's BIRD refuses its configuration: {said}");
+        bail!("the router's BIRD rejected its configuration: {said}");
     }
     Ok(())
 }
@@ -120,7 +120,7 @@ fn fill(template: &str, words: &[(&str, String)]) -> Result<String> {
         text = text.replace(&format!("@{word}@"), value);
     }
     if let Some(line) = text.lines().find(|line| line.contains('@')) {
-        bail!("a word of BIRD's template is not filled: {line}");
+        bail!("a placeholder in BIRD's template has no value: {line}");
     }
     Ok(text)
 }

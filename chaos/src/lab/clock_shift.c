@@ -1,6 +1,6 @@
-/* Shifts the wall clock of one process of the lab. Loaded with LD_PRELOAD; the seconds to add stand, as
- * eight bytes, in the file that HOLDFAST_LAB_CLOCK names, and may be changed at any time. Monotonic
- * clocks are left alone, as they are on a machine whose time is set. */
+/* Shifts the wall clock of one lab process. Load it with LD_PRELOAD. The offset in seconds is an 8-byte
+ * integer in the file that HOLDFAST_LAB_CLOCK names, and may be changed at any time. Monotonic
+ * clocks are unaffected, as on a machine whose time is set. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>
@@ -13,9 +13,9 @@
 #include <unistd.h>
 
 static const volatile int64_t *shift;
-static int (*real)(clockid_t, struct timespec *);
+static int (*real_clock_gettime)(clockid_t, struct timespec *);
 
-__attribute__((constructor)) static void begin(void) {
+__attribute__((constructor)) static void init(void) {
     const char *path = getenv("HOLDFAST_LAB_CLOCK");
     int file = path ? open(path, O_RDONLY | O_CLOEXEC) : -1;
     if (file >= 0) {
@@ -24,14 +24,14 @@ __attribute__((constructor)) static void begin(void) {
             shift = page;
         close(file);
     }
-    real = (int (*)(clockid_t, struct timespec *))dlsym(RTLD_NEXT, "clock_gettime");
+    real_clock_gettime = (int (*)(clockid_t, struct timespec *))dlsym(RTLD_NEXT, "clock_gettime");
 }
 
 int clock_gettime(clockid_t clock, struct timespec *at) {
-    int ended = real ? real(clock, at) : (int)syscall(SYS_clock_gettime, clock, at);
-    if (ended == 0 && shift && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE))
+    int result = real_clock_gettime ? real_clock_gettime(clock, at) : (int)syscall(SYS_clock_gettime, clock, at);
+    if (result == 0 && shift && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE))
         at->tv_sec += (time_t)*shift;
-    return ended;
+    return result;
 }
 
 int gettimeofday(struct timeval *restrict at, void *restrict zone) {

@@ -19,7 +19,7 @@ pub async fn make(plan: &Plan) -> Result<()> {
     let (source, library) = (source.display().to_string(), library.display().to_string());
     run(&["cc", "-shared", "-fPIC", "-O2", "-o", &library, &source, "-ldl"])
         .await
-        .context("clocks that can be set need a C compiler (apt-get install gcc)")?;
+        .context("adjustable clocks need a C compiler (apt-get install gcc)")?;
     Ok(())
 }
 
@@ -30,7 +30,7 @@ fn library(plan: &Plan) -> PathBuf {
 /// Sets the offset of a director's wall clock from the machine's.
 pub fn set(plan: &Plan, site: Site, seconds: i64) -> Result<()> {
     let file = plan.file(&site.name(), "clock");
-    std::fs::create_dir_all(file.parent().context("it is in a folder")?)?;
+    std::fs::create_dir_all(file.parent().context("the clock file has no directory")?)?;
     // Write in place, because a process that reads a mapped file while it is truncated receives a signal.
     std::fs::OpenOptions::new()
         .create(true)
@@ -57,7 +57,7 @@ pub fn environment(plan: &Plan, site: Site) -> Vec<(&'static str, String)> {
 pub fn has_own(plan: &Plan, pid: u32) -> Result<()> {
     let maps = std::fs::read_to_string(format!("/proc/{pid}/maps"))?;
     let library = library(plan).display().to_string();
-    ensure!(maps.contains(&library), "process {pid} has no clock of its own");
+    ensure!(maps.contains(&library), "process {pid} has not loaded the clock library");
     Ok(())
 }
 

@@ -22,11 +22,11 @@ const TOKEN_VARIABLE: &str = "HOLDFAST_JOIN_TOKEN";
 /// Starts the daemons, initializes a cluster on the first and joins the others to it.
 pub async fn form(plan: &Plan, say: &dyn Fn(&str)) -> Result<()> {
     let mut directors = plan.directors();
-    let first = directors.next().context("a lab has a director")?;
+    let first = directors.next().context("the lab has no director")?;
     say("cluster init on d1");
     start(plan, first, None).await?;
     holdfast(plan, first, &["cluster", "init"]).await?;
-    until("the cluster begins", SOON, async || {
+    until("the cluster is initialized", SOON, async || {
         let status = admin::status(&plan.admin_socket(first)).await?;
         ensure!(status.phase == "member", "d1 is {}", status.phase);
         ensure!(status.cluster.is_some_and(|c| c.leader.is_some()), "no leader yet");
@@ -84,7 +84,7 @@ pub async fn start(plan: &Plan, site: Site, token: Option<&str>) -> Result<u32> 
     let mut argv: Vec<&str> = words.iter().map(String::as_str).collect();
     argv.extend([daemon.as_str(), "--config", &config]);
     let pid = spawn(&netns, &argv, Priority::Normal, &log, &env).await?;
-    let ready = until("the daemon answers", SOON, async || {
+    let ready = until("the daemon responds", SOON, async || {
         if !alive(pid) {
             return Ok(false);
         }
@@ -92,7 +92,7 @@ pub async fn start(plan: &Plan, site: Site, token: Option<&str>) -> Result<u32> 
     });
     match ready.await {
         Ok(true) => Ok(pid),
-        Ok(false) => bail!("holdfastd on {name} has ended: {}", last_lines(&log, 12)),
+        Ok(false) => bail!("holdfastd on {name} has exited: {}", last_lines(&log, 12)),
         Err(error) => Err(error.context(format!("holdfastd on {name}: {}", last_lines(&log, 12)))),
     }
 }
@@ -123,8 +123,8 @@ pub async fn settled(plan: &Plan, deadline: Duration) -> Result<()> {
             let name = site.name();
             let status = admin::status(&plan.admin_socket(site))
                 .await
-                .with_context(|| format!("asking {name}"))?;
-            all_well(&status, plan.directors.len()).with_context(|| format!("{name} says"))?;
+                .with_context(|| format!("querying {name}"))?;
+            all_well(&status, plan.directors.len()).with_context(|| format!("status of {name}"))?;
         }
         Ok(())
     })
@@ -134,7 +134,7 @@ pub async fn settled(plan: &Plan, deadline: Duration) -> Result<()> {
 
 /// Checks that a director's status shows no change in progress.
 fn all_well(status: &Status, directors: usize) -> Result<()> {
-    let cluster = status.cluster.as_ref().context("it belongs to no cluster yet")?;
+    let cluster = status.cluster.as_ref().context("the director is not in a cluster yet")?;
     ensure!(cluster.settled, "unsettled: {}", cluster.unsettled.join("; "));
     let up = cluster.nodes.iter().filter(|n| n.up).count();
     ensure!(up == directors, "{up} of {directors} directors are up");
@@ -238,7 +238,7 @@ mod tests {
         assert_eq!(
             names,
             backends::groups(&plan),
-            "whoever drains a backend has to know all of them"
+            "draining a backend requires the complete list of groups"
         );
         assert_eq!(names.len(), 16);
     }

@@ -64,7 +64,10 @@ pub async fn remove(run_id: &str) -> Result<()> {
     }
     let left = ours();
     if !left.is_empty() {
-        bail!("namespaces stay behind: {}; remove each with `ip netns del NAME`", left.join(", "));
+        bail!(
+            "these namespaces could not be removed: {}; remove each with `ip netns del NAME`",
+            left.join(", ")
+        );
     }
     if plan.is_some_and(|plan| plan.made_netns_mount) {
         unmount_netns().await?;
@@ -75,7 +78,7 @@ pub async fn remove(run_id: &str) -> Result<()> {
 
 /// Kills the processes in a namespace and removes it, together with its links, rules and routes.
 pub async fn remove_netns(netns: &str) -> Result<()> {
-    kill_all(netns).await.with_context(|| format!("ending what runs in {netns}"))?;
+    kill_all(netns).await.with_context(|| format!("killing the processes in {netns}"))?;
     if let Err(error) = run(&["ip", "netns", "del", netns]).await {
         // It is not an error if the namespace has disappeared in the meantime.
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -158,9 +161,9 @@ mod tests {
         let me = std::process::id();
         let started = start_time(me).unwrap();
         assert!(!is_stale(Some(&plan((me, started), false))));
-        assert!(is_stale(Some(&plan((me, started + 1), false))), "the pid was given away again");
+        assert!(is_stale(Some(&plan((me, started + 1), false))), "the PID was reused");
         assert!(is_stale(Some(&plan((u32::MAX / 4, 1), false))));
-        assert!(!is_stale(Some(&plan((u32::MAX / 4, 1), true))), "left standing on purpose");
+        assert!(!is_stale(Some(&plan((u32::MAX / 4, 1), true))), "left running on purpose");
         assert!(is_stale(None));
     }
 }

@@ -1,4 +1,4 @@
-//! The address families that a lab serves, and its traffic uses.
+//! The address families of a lab's listeners and traffic.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -9,27 +9,27 @@ use super::plan::{LIP_POOL, Site, VIPS};
 
 /// IPv6 VIPs of the lab's own listeners.
 pub const VIPS6: [Ipv6Addr; 2] = [vip6(0x10), vip6(0x11)];
-/// IPv6 VIPs that nobody uses, for listeners that people add.
+/// Unused IPv6 VIPs, for listeners that users add.
 pub const SPARE_VIPS6: [Ipv6Addr; 4] = [vip6(0x100), vip6(0x101), vip6(0x102), vip6(0x103)];
-/// Where all IPv6 VIPs are.
+/// The prefix that contains all IPv6 VIPs.
 pub const VIP_PREFIX6: &str = "2001:db8:1::/64";
-/// Where IPv6 LIPs are taken from.
+/// The pool of IPv6 LIPs.
 pub const LIP_POOL6: &str = "2001:db8:2::/122";
 
 const fn vip6(last: u16) -> Ipv6Addr {
     Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, last)
 }
 
-/// What a lab serves besides IPv4, and how much of its traffic goes there.
+/// How much of a lab's traffic uses IPv6. The IPv4 listeners always exist.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Families {
-    /// Nothing: VIPs, LIPs and backends have IPv4 addresses
+    /// IPv4 only, for VIPs, LIPs and backends
     #[default]
     Ipv4,
-    /// IPv6 VIPs for a quarter of the connections, and every other backend by its IPv6 address
+    /// A quarter of the connections use IPv6 VIPs, and every second backend is configured by its IPv6 address
     Both,
-    /// IPv6 VIPs for all connections, and all backends by their IPv6 addresses
+    /// All connections use IPv6 VIPs, and all backends are configured by their IPv6 addresses
     Ipv6,
 }
 
@@ -40,12 +40,12 @@ impl Families {
         VIPS.into_iter().map(IpAddr::V4).chain(v6).collect()
     }
 
-    /// Where LIPs are taken from.
+    /// The LIP pools.
     pub fn lip_pools(self) -> &'static [&'static str] {
         if self == Families::Ipv4 { &[LIP_POOL] } else { &[LIP_POOL, LIP_POOL6] }
     }
 
-    /// What connections to a service take turns with: the VIPs in this place of both lists.
+    /// The VIPs that a service's connections use round-robin. `place` is an index into [`VIPS`] and [`VIPS6`].
     pub fn turns(self, place: usize) -> Vec<IpAddr> {
         let (v4, v6) = (VIPS[place].into(), VIPS6[place].into());
         match self {
@@ -55,7 +55,7 @@ impl Families {
         }
     }
 
-    /// The address that the cluster knows a backend by.
+    /// A backend's address in the cluster configuration.
     pub fn of_backend(self, site: Site) -> IpAddr {
         match self {
             Families::Both if site.number.is_multiple_of(2) => site.addr6().into(),
@@ -73,7 +73,7 @@ mod tests {
     use crate::lab::plan::backend;
 
     #[test]
-    fn both_mixes_clients_and_backends_of_both_families() {
+    fn dual_stack_mixes_vips_and_backends_of_both_families() {
         let both = Families::Both;
         assert_eq!(both.turns(1).iter().filter(|vip| vip.is_ipv6()).count(), 1);
         let of = |number| both.of_backend(backend(number)).is_ipv6();
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn every_ipv6_vip_is_in_the_prefix_that_the_router_holds() {
+    fn ipv6_vips_are_within_the_vip_prefix() {
         let prefix: Prefix = VIP_PREFIX6.parse().unwrap();
         assert!(VIPS6.into_iter().chain(SPARE_VIPS6).all(|vip| prefix.contains(vip.into())));
     }

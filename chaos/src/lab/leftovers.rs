@@ -28,7 +28,7 @@ impl fmt::Display for Leftover {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Leftover::Namespace(name) => write!(to, "Namespace {name}"),
-            Leftover::Folder(name) => write!(to, "Folder {RUN_BASE}/{name}"),
+            Leftover::Folder(name) => write!(to, "Directory {RUN_BASE}/{name}"),
         }
     }
 }
@@ -39,7 +39,7 @@ impl Leftover {
         match self {
             Leftover::Namespace(name) => {
                 remove_netns(name).await?;
-                ensure!(!netns_is_there(name), "namespace {name} stays behind");
+                ensure!(!netns_is_there(name), "namespace {name} could not be removed");
                 Ok(())
             }
             Leftover::Folder(name) => remove_folder(&Path::new(RUN_BASE).join(name)),

@@ -48,8 +48,8 @@ pub async fn raise_router(plan: &Plan) -> Result<()> {
     hash_by(plan, HashFields::All).await?;
     run_in(&router, &["nft", probes::RULES]).await?;
     run_in(&router, &["nft", NO_REDIRECTS]).await?;
-    // BIRD replaces an IPv6 route by taking it away first. What comes in between is dropped, as on the way
-    // through a router that does it in one; without this the sender would be told that there is no route.
+    // BIRD replaces an IPv6 route by deleting it first. The blackhole routes silently drop packets during that gap.
+    // Without them, the sender would get a "no route" error, which a router with atomic replacement never sends.
     ip_batch(
         Some(&router),
         &format!(

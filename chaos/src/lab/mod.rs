@@ -69,13 +69,13 @@ impl Wish {
     pub fn plan(self) -> Result<Plan> {
         ensure!(
             !self.modes || self.older_bin_dir.is_none(),
-            "--modes and --older-bin-dir exclude each other: older releases know no mode but full-nat"
+            "--modes and --older-bin-dir exclude each other: older releases support only full-nat"
         );
         let cluster = ["holdfastd", "holdfast-guard", "holdfast"].iter().filter(|_| self.cluster);
         for binary in cluster.chain([&modes::PROGRAM].into_iter().filter(|_| self.modes)) {
             if !self.bin_dir.join(binary).is_file() {
                 bail!(
-                    "{binary} is not in {}: build it (`make build`) or name its folder with --bin-dir",
+                    "{binary} is not in {}: build it (`make build`) or specify its directory with --bin-dir",
                     self.bin_dir.display()
                 );
             }
@@ -106,7 +106,10 @@ impl Wish {
             bridge: self.bridge,
             mtu: self.mtu,
             replicate_after: self.replicate_after,
-            bin_dir: self.bin_dir.canonicalize().context("the folder of the binaries")?,
+            bin_dir: self
+                .bin_dir
+                .canonicalize()
+                .context("resolving the directory of the binaries")?,
             clocks: self.clocks,
             own_disk: self.own_disk,
             owner: (me, spawn::start_time(me).unwrap_or(0)),
@@ -121,7 +124,7 @@ impl Wish {
 /// Sets up everything except the cluster: namespaces, links, BIRD and the servers on the backends.
 pub async fn raise_ground(plan: &Plan, say: &dyn Fn(&str)) -> Result<()> {
     std::fs::create_dir(plan.dir())
-        .with_context(|| format!("making the folder {}", plan.dir().display()))?;
+        .with_context(|| format!("creating the directory {}", plan.dir().display()))?;
     plan.save()?;
     say("namespaces and links");
     links::raise_router(plan).await?;

@@ -128,7 +128,7 @@ pub async fn prepare(plan: &Plan, site: Site) -> Result<()> {
     let (netns, log) = (plan.netns(site), path("holdfast-backend.log"));
     let argv = [program.as_str(), "--config", &config, "run"];
     let pid = spawn(&netns, &argv, Priority::Normal, &log, &[]).await?;
-    let held = until("VIPs are held", SOON, async || {
+    let held = until("the VIPs are configured", SOON, async || {
         if !alive(pid) {
             return Ok(false);
         }
@@ -140,7 +140,7 @@ pub async fn prepare(plan: &Plan, site: Site) -> Result<()> {
         Ok(true)
     });
     let held = held.await.with_context(|| machine.clone())?;
-    ensure!(held, "{PROGRAM} on {machine} has ended; it says why in {}", log.display());
+    ensure!(held, "{PROGRAM} on {machine} has exited; see {}", log.display());
     Ok(())
 }
 

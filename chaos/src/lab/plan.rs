@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::families::Families;
 use super::modes::WAYS;
 
-/// Under this folder each lab has one of its own, `hf-RUN`.
+/// The parent of each lab's directory, `hf-RUN`.
 pub const RUN_BASE: &str = "/tmp";
 /// The plan of a lab, in its folder.
 pub const PLAN_FILE: &str = "holdfast-lab.json";
@@ -44,11 +44,11 @@ pub const DATA_INTERFACE: &str = "data0";
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
-    /// Forwards.
+    /// A director, which forwards connections.
     Director,
-    /// Opens connections.
+    /// A client, which opens connections.
     Client,
-    /// Answers them.
+    /// A backend, which accepts connections.
     Backend,
 }
 
@@ -63,7 +63,7 @@ impl Kind {
 /// A machine of the lab, numbered from 1 within its kind.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Site {
-    /// What it is.
+    /// The kind of machine.
     pub kind: Kind,
     /// Its number.
     pub number: u8,
@@ -185,6 +185,7 @@ pub struct Plan {
     /// The PID and start time (clock ticks since boot) of the process that created the lab.
     pub owner: (u32, u64),
     /// Whether the lab is fully set up and is meant to outlive that process.
+    #[serde(rename = "standing")]
     pub standing: bool,
     /// Whether /run/netns was not a mount point before the lab was created. If so, it is unmounted afterwards.
     pub made_netns_mount: bool,
@@ -199,10 +200,10 @@ impl Plan {
     pub fn check(&self) -> Result<()> {
         ensure!(
             (1..=16).contains(&self.directors.len()),
-            "--directors has to be 1 to 16: a director has two of the 64 LIPs, and ECMP 16 paths"
+            "--directors must be 1 to 16: each director needs two of the 64 LIPs, and ECMP is limited to 16 paths"
         );
-        ensure!((1..=32).contains(&self.backends), "--backends has to be 1 to 32");
-        ensure!((1..=32).contains(&self.clients), "--clients has to be 1 to 32");
+        ensure!((1..=32).contains(&self.backends), "--backends must be 1 to 32");
+        ensure!((1..=32).contains(&self.clients), "--clients must be 1 to 32");
         Ok(())
     }
 

@@ -63,15 +63,15 @@ pub fn follow(plan: &Plan) -> Result<()> {
     Ok(std::fs::rename(new, file)?)
 }
 
-/// Starts it, and waits until it answers. Returns the address of its consoles.
+/// Starts Prometheus and waits until it responds. Returns the address of its consoles.
 pub async fn start(plan: &Plan) -> Result<String> {
     if find("prometheus").is_none() {
-        bail!("there is no prometheus: install Debian's package of that name");
+        bail!("prometheus is not installed: apt-get install prometheus");
     }
     let path = |name: &str| plan.file(MACHINE, name);
     for (name, text) in SHIPPED {
         let path = path(name);
-        std::fs::create_dir_all(path.parent().context("a file has a folder")?)?;
+        std::fs::create_dir_all(path.parent().context("a Prometheus file has no directory")?)?;
         std::fs::write(path, text)?;
     }
     follow(plan)?;
@@ -119,7 +119,7 @@ async fn open_way(plan: &Plan) -> Result<SocketAddr> {
         .stdout(log.try_clone()?)
         .stderr(log)
         .spawn()
-        .context("starting the way to Prometheus")?;
+        .context("starting the port forwarder for Prometheus")?;
     Ok(address)
 }
 

@@ -1,8 +1,8 @@
-//! A bad network between directors: their datagrams come here, where some are lost and the others are late
-//! by different times, so that they overtake each other. (The kernel's netem is missing on many machines.)
+//! Simulates a bad network between directors, because many kernels lack netem. The relay drops some datagrams and
+//! delays the others by random times, which also reorders them.
 //!
-//! The router rewrites the destination of what one director sends to another to a port of this program,
-//! which sends it on with the director's own address as the source.
+//! The router redirects the datagrams between directors to ports of this program. The relay forwards each datagram
+//! with the sending director's address as its source.
 
 use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket as StdSocket};
 use std::os::fd::AsRawFd;
@@ -20,30 +20,30 @@ use tokio::task::spawn_local;
 
 use super::plan::PEER_PORT;
 
-/// How bad the network is.
+/// The loss and delay that the relay applies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::Args)]
 pub struct Badness {
-    /// How many of a hundred datagrams are lost
+    /// The percentage of datagrams to drop
     #[arg(long, default_value_t = 10)]
     pub loss_percent: u32,
-    /// The least delay (ms)
+    /// The minimum delay (ms)
     #[arg(long, default_value_t = 2)]
     pub least_ms: u64,
-    /// The longest delay (ms)
+    /// The maximum delay (ms)
     #[arg(long, default_value_t = 8)]
     pub most_ms: u64,
-    /// Decides which are lost, and how late the others are
+    /// The seed for the random losses and delays
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
 }
 
-/// The port that takes what the director `from` sends to `to` (their places in the list).
+/// The relay's port for datagrams from director `from` to director `to`. Both are indices into the list of directors.
 pub fn port(from: usize, to: usize) -> u16 {
     20_000 + (from * 64 + to) as u16
 }
 
 impl Badness {
-    /// What becomes of a datagram: how late it is, or none: it is lost.
+    /// Chooses a datagram's delay. Returns `None` if the datagram is to be dropped.
     fn fate(&self, random: &mut SmallRng) -> Option<Duration> {
         if random.random_range(0..100) < self.loss_percent {
             return None;
@@ -53,14 +53,14 @@ impl Badness {
     }
 }
 
-/// Passes datagrams on until the process ends. Runs in a `LocalSet`.
+/// Relays datagrams until the process exits. Must run in a `LocalSet`.
 pub async fn main(directors: Vec<Ipv4Addr>, badness: Badness) -> Result<()> {
     let senders: Vec<Rc<UdpSocket>> =
         directors.iter().map(|d| as_director(*d).map(Rc::new)).collect::<Result<_>>()?;
     for (from, sender) in senders.iter().enumerate() {
         for (to, target) in directors.iter().enumerate().filter(|(to, _)| *to != from) {
             let place = (Ipv4Addr::UNSPECIFIED, port(from, to));
-            let taker = UdpSocket::bind(place).await.context("a port of the relay")?;
+            let taker = UdpSocket::bind(place).await.context("binding a relay port")?;
             let target = SocketAddrV4::new(*target, PEER_PORT);
             let random = SmallRng::seed_from_u64(badness.seed ^ u64::from(port(from, to)));
             spawn_local(pass_on(taker, sender.clone(), target, badness, random));
@@ -70,7 +70,7 @@ pub async fn main(directors: Vec<Ipv4Addr>, badness: Badness) -> Result<()> {
     std::future::pending().await
 }
 
-/// A socket that sends with a director's address.
+/// Creates a socket that sends from a director's address.
 fn as_director(director: Ipv4Addr) -> Result<UdpSocket> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let socket = socket(AddressFamily::Inet, SockType::Datagram, flags, None)?;
@@ -99,9 +99,10 @@ async fn pass_on(
     }
 }
 
-/// The router's rules that bring what directors send to each other here, but not what comes from here; to be
-/// given one after another. Until the last one no packet is tracked: one that came while half of them are
-/// there would make its flow known without a new destination, and all that follow would go past.
+/// The router's nftables rules that redirect traffic between directors to the relay, except for the relay's own output.
+/// Apply the three batches in order. Connection tracking is disabled until the last batch: otherwise a packet that
+/// arrives while the rules are incomplete would create a tracking entry without DNAT, and its flow would bypass the
+/// relay.
 pub fn rules(directors: &[(String, Ipv4Addr, Ipv4Addr)]) -> [String; 3] {
     let not_yet = format!(
         "add table ip relay\n\
@@ -130,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn some_are_lost_and_the_others_late_by_different_times() {
+    fn datagrams_are_dropped_or_randomly_delayed() {
         let badness = Badness { loss_percent: 10, least_ms: 2, most_ms: 8, seed: 1 };
         let mut random = SmallRng::seed_from_u64(1);
         let fates: Vec<_> = (0..10_000).map(|_| badness.fate(&mut random)).collect();
@@ -138,11 +139,14 @@ mod tests {
         assert!((800..1_200).contains(&lost), "{lost}");
         let late: Vec<Duration> = fates.into_iter().flatten().collect();
         assert!(late.iter().all(|d| (2_000..=8_000).contains(&(d.as_micros() as u64))));
-        assert!(late.windows(2).any(|w| w[0] > w[1] + Duration::from_millis(1)), "overtaking");
+        assert!(
+            late.windows(2).any(|w| w[0] > w[1] + Duration::from_millis(1)),
+            "delays differ enough to reorder datagrams"
+        );
     }
 
     #[test]
-    fn each_pair_has_a_port_of_its_own() {
+    fn each_director_pair_has_a_distinct_port() {
         let mut ports: Vec<u16> =
             (0..16).flat_map(|from| (0..16).map(move |to| port(from, to))).collect();
         ports.sort();

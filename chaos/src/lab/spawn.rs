@@ -62,7 +62,7 @@ pub async fn spawn(
         .stderr(err)
         .spawn()
         .with_context(|| format!("cannot start `{}`", argv.join(" ")))?;
-    child.id().with_context(|| format!("`{}` ended at once", argv.join(" ")))
+    child.id().with_context(|| format!("`{}` exited immediately", argv.join(" ")))
 }
 
 /// Whether this system grants real-time priority (containers often do not).
@@ -142,7 +142,7 @@ pub async fn kill_all(netns: &str) -> Result<()> {
             signal(process.pid, Signal::SIGKILL)?;
         }
         if tokio::time::Instant::now() > deadline {
-            anyhow::bail!("processes in {netns} do not end: {left:?}");
+            anyhow::bail!("processes in {netns} did not exit: {left:?}");
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -172,7 +172,7 @@ pub async fn kill_strays(run_id: &str) -> Result<()> {
             signal(*pid, Signal::SIGKILL)?;
         }
         if tokio::time::Instant::now() > deadline {
-            anyhow::bail!("processes of lab {run_id} do not end: {left:?}");
+            anyhow::bail!("processes of lab {run_id} did not exit: {left:?}");
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

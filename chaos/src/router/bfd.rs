@@ -35,7 +35,7 @@ cut off in the mid";
         assert_eq!(
             lost(LOG, Ipv4Addr::new(10, 71, 1, 2), at),
             None,
-            "another's loss is not its own"
+            "other neighbours are ignored"
         );
     }
 }

@@ -171,7 +171,7 @@ impl Watcher {
 
     /// Consumes the unprocessed changes and returns the affected `destinations`.
     fn unknown(&mut self, destinations: &[String]) -> BTreeSet<String> {
-        let history = self.history.lock().expect("no holder panics");
+        let history = self.history.lock().expect("the lock is not poisoned");
         let new = history.changes.get(self.known..).unwrap_or_default();
         self.known = history.changes.len();
         let of = new.iter().map(|c| &c.destination).filter(|d| destinations.contains(d));
@@ -207,7 +207,7 @@ impl Monitor {
             while let Ok(Some(line)) = lines.next_line().await {
                 if let Some((unix, destination, devices)) = parse_event(&line) {
                     let at_ms = monotonic_of(unix);
-                    to.lock().expect("no holder panics").changes.push(Change {
+                    to.lock().expect("the lock is not poisoned").changes.push(Change {
                         at_ms,
                         destination,
                         devices,
@@ -221,19 +221,19 @@ impl Monitor {
             let shown = run(&["ip", "-n", router, family, "-o", "route", "show"]).await?;
             first.extend(shown.lines().filter_map(parse_route));
         }
-        history.lock().expect("no holder panics").first = first;
+        history.lock().expect("the lock is not poisoned").first = first;
         Ok(Monitor { history, told, _child: child })
     }
 
     /// Creates a watcher for future changes.
     pub fn watcher(&self) -> Watcher {
-        let known = self.history.lock().expect("no holder panics").changes.len();
+        let known = self.history.lock().expect("the lock is not poisoned").changes.len();
         Watcher { history: self.history.clone(), told: self.told.clone(), known }
     }
 
     /// What has been seen so far.
     pub fn history(&self) -> History {
-        self.history.lock().expect("no holder panics").clone()
+        self.history.lock().expect("the lock is not poisoned").clone()
     }
 }
 
@@ -269,8 +269,8 @@ mod tests {
     fn device_is_left_when_last_route_moves() {
         let h = history();
         assert_eq!(h.left("d1", 90), Some(130));
-        assert_eq!(h.left("d2", 90), None, "it never was");
-        assert_eq!(h.left("d4", 90), None, "it had nothing");
+        assert_eq!(h.left("d2", 90), None, "d2 never lost a route");
+        assert_eq!(h.left("d4", 90), None, "d4 had no routes");
         assert_eq!(h.left("d1", 951), None, "after it came back");
         assert_eq!(h.span("d1", 800), Some((900, 950)));
         assert_eq!(h.span("d1", 0), Some((100, 950)));
@@ -286,7 +286,7 @@ mod tests {
         h.first.insert("vip2".into(), devices(&["d1", "d2", "d3"]));
         h.changes.push(change(951, "vip2", &["d1", "d2", "d3"]));
         let both = ["vip".to_owned(), "vip2".to_owned()];
-        assert_eq!(h.changes_since(&both, 100), 2, "a route that is told again has not changed");
+        assert_eq!(h.changes_since(&both, 100), 2, "a repeated route is not a change");
         assert_eq!(h.changes_since(&both, 101), 1);
         assert_eq!(h.changes_since(&both[1..], 0), 0);
     }
@@ -315,11 +315,17 @@ mod tests {
             tell.send(()).unwrap();
         };
         add(change(960, "lip1", &["d2"]));
-        assert!(tokio::time::timeout(soon, watcher.changed(&vip)).await.is_err(), "not his");
+        assert!(
+            tokio::time::timeout(soon, watcher.changed(&vip)).await.is_err(),
+            "other destination"
+        );
         add(change(970, "vip", &["d2"]));
         add(change(980, "vip", &["d3"]));
         assert_eq!(watcher.changed(&vip).await, BTreeSet::from(["vip".to_owned()]));
-        assert!(tokio::time::timeout(soon, watcher.changed(&vip)).await.is_err(), "he knows");
+        assert!(
+            tokio::time::timeout(soon, watcher.changed(&vip)).await.is_err(),
+            "already processed"
+        );
         drop(tell);
         assert!(watcher.changed(&vip).await.is_empty());
     }

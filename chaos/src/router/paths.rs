@@ -45,7 +45,7 @@ async fn ask_kernel(router: &str, interface: &str, flows: &[Flow]) -> Result<Pat
     let argv = ["ip", "-n", router, "-o", "-force", "-batch", "-"];
     let done = finish(&argv, Some(&lines), SOON).await?;
     let answers = parse(&done.stdout, &done.stderr, flows.len())
-        .with_context(|| format!("asking {router} for paths: {}", done.stderr.trim()))?;
+        .with_context(|| format!("querying {router} for paths: {}", done.stderr.trim()))?;
     Ok(flows.iter().zip(answers).filter_map(|(f, dev)| Some((f.id, dev?))).collect())
 }
 
@@ -63,10 +63,10 @@ fn parse(stdout: &str, stderr: &str, questions: usize) -> Result<Vec<Option<Stri
             out.push(None);
             continue;
         }
-        let answer = answers.next().context("fewer answers than questions")?;
+        let answer = answers.next().context("fewer answers than queries")?;
         out.push(word_after(answer, "dev").map(str::to_owned));
     }
-    ensure!(answers.next().is_none(), "more answers than questions");
+    ensure!(answers.next().is_none(), "more answers than queries");
     Ok(out)
 }
 

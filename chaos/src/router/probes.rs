@@ -57,10 +57,10 @@ pub async fn ask(router: &str, interface: &str, flows: &[Flow]) -> Result<Paths>
     let me = std::env::current_exe().context("the path of this program")?.display().to_string();
     run_within(&in_netns(&format!("{run_of}{interface}"), &[&me, "probe"]), Some(&lines), SOON)
         .await?;
-    until("probes come through the router", SOON, async || {
+    until("the router records the probes", SOON, async || {
         let shown = run_in(router, &["nft", "-j", "list", "set", "ip6", "probes", "seen"]).await?;
         let seen = parse(&shown)?;
-        ensure!(seen.contains_key(&key(&last)), "the last one is missing");
+        ensure!(seen.contains_key(&key(&last)), "the last probe is missing");
         Ok(flows.iter().filter_map(|f| Some((f.id, seen.get(&key(f))?.clone()))).collect())
     })
     .await
@@ -92,7 +92,7 @@ fn parse(shown: &str) -> Result<BTreeMap<Key, String>> {
         let key = (protocol.as_str()?.to_owned(), port(from)?, port(to)?, client);
         Some((key, interface.as_str()?.to_owned()))
     };
-    elements.map(|e| read(e).with_context(|| format!("{e} is no probe"))).collect()
+    elements.map(|e| read(e).with_context(|| format!("{e} is not a probe"))).collect()
 }
 
 /// Runs in the client's namespace and sends a probe for each input line `PROTOCOL FROM TO`.
@@ -103,7 +103,7 @@ pub fn send(lines: impl Iterator<Item = std::io::Result<String>>) -> Result<()> 
     for line in lines {
         let line = line?;
         let words: Vec<&str> = line.split(' ').collect();
-        let [protocol, from, to] = words[..] else { bail!("this is no connection: {line}") };
+        let [protocol, from, to] = words[..] else { bail!("invalid connection: {line}") };
         let protocol = if protocol == "tcp" { libc::IPPROTO_TCP } else { libc::IPPROTO_UDP } as u8;
         let (from, to): (SocketAddrV6, SocketAddrV6) = (from.parse()?, to.parse()?);
         let target = SockaddrIn6::from(SocketAddrV6::new(*to.ip(), 0, 0, 0));

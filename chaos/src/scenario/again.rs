@@ -47,10 +47,10 @@ impl Again {
 pub fn checkout(commit: &str) -> String {
     match commit.strip_suffix("-dirty") {
         Some(commit) => {
-            format!("in a checkout of commit {commit} with the changes that were not committed")
+            format!("in a checkout of commit {commit} with the same uncommitted changes")
         }
         None if ["", "unknown"].contains(&commit) => {
-            "in a checkout of the same commit (nobody told which)".into()
+            "in a checkout of the same commit (which was not recorded)".into()
         }
         None => format!("in a checkout of commit {commit}"),
     }
@@ -106,7 +106,7 @@ mod tests {
     fn dirty_tree_is_distinguished_from_commit() {
         assert_eq!(checkout("0123456789ab"), "in a checkout of commit 0123456789ab");
         let dirty = checkout("0123456789ab-dirty");
-        assert!(dirty.ends_with("commit 0123456789ab with the changes that were not committed"));
-        assert!(checkout("unknown").contains("nobody told"));
+        assert!(dirty.ends_with("commit 0123456789ab with the same uncommitted changes"));
+        assert!(checkout("unknown").contains("not recorded"));
     }
 }

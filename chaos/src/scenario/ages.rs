@@ -240,7 +240,7 @@ mod tests {
         let mut over = record(1, 9_000);
         over.finished(9_999);
         assert_eq!(of(&over), None);
-        assert_eq!(of(&record(1, 30_000)), None, "the next step's");
+        assert_eq!(of(&record(1, 30_000)), None, "it belongs to the next step");
         let mut half_open = Record::new(4, Cohort::Young, Transport::Tcp, over.remote, 9_000);
         assert_eq!(of(&half_open), Some(Age::Newborn), "the handshake was not done");
         half_open.connected(10_400);
@@ -265,7 +265,7 @@ mod tests {
         assert_eq!((young.not_spared, young.excess), (1, Some(1)), "no share covers a reset");
         assert_eq!(young.bound, None);
         let newborn = &ages[Age::Newborn as usize];
-        assert_eq!((newborn.eligible, newborn.unconnected), (0, 1), "it was no connection yet");
+        assert_eq!((newborn.eligible, newborn.unconnected), (0, 1), "it was never established");
         assert_eq!(newborn.refused, 1);
         let [lost, unopened] = &lost[..] else { panic!("{lost:?}") };
         assert_eq!((unopened.how, unopened.age_ms, unopened.at_ms), (How::NotOpened, 20, 1_000));
@@ -289,15 +289,19 @@ mod tests {
         let told = |facts: &Facts, patience: &Patience| {
             let (ages, lost) = tell(&late, facts, u64::MAX, &TERMS, patience);
             let later = ages[Age::Later as usize].clone();
-            assert_eq!((later.lost, later.corrupt), (0, 1), "damage is damage");
+            assert_eq!((later.lost, later.corrupt), (0, 1), "corruption still counts");
             (later.eligible, later.unconnected, later.refused, lost.len())
         };
         let usual = Patience::default();
         assert_eq!(told(&facts(StepName::KillDaemon), &usual), (0, 1, 1, 1), "others served");
         let blocked = Facts { failed: Default::default(), ..facts(StepName::BlockedLinks) };
-        assert_eq!(told(&blocked, &usual), (0, 1, 1, 1), "it was no session yet");
+        assert_eq!(told(&blocked, &usual), (0, 1, 1, 1), "it had no session yet");
         // Repaired at 20,000: the next of its SYNs may have been 11 s later.
-        assert_eq!(told(&facts(StepName::KillAll), &usual), (0, 1, 0, 1), "nobody served");
+        assert_eq!(
+            told(&facts(StepName::KillAll), &usual),
+            (0, 1, 0, 1),
+            "no director was serving"
+        );
         let soon = Facts { repaired_ms: 19_000, ..facts(StepName::KillAll) };
         assert_eq!(told(&soon, &usual), (0, 1, 1, 1));
         assert_eq!(told(&soon, &Patience::of(40_000)), (1, 0, 0, 0));
@@ -357,6 +361,6 @@ mod tests {
             (of.excess, lost.iter().filter(|l| l.excused).count())
         };
         assert_eq!(told(400), (Some(0), 400));
-        assert_eq!(told(401), (Some(1), 0), "there is no telling which one was too many");
+        assert_eq!(told(401), (Some(1), 0), "the excess cannot be attributed to one connection");
     }
 }

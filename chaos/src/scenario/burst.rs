@@ -29,7 +29,7 @@ pub struct Young {
     pub burst: Size,
     /// The burst of planned changes and of faults that stop no director.
     pub planned: Size,
-    /// How many have to change director in a crash for it to prove something.
+    /// How many have to change director in a crash for the run to be conclusive.
     pub needed: u64,
     /// The background rate of young connections per second.
     pub per_second: u32,
@@ -131,7 +131,7 @@ mod tests {
         assert_eq!(more(&ports(4_000, 5), &names, size), Some(5_516));
         assert_eq!(more(&ports(4_000, 80), &names, size), Some(MOST_SOCKETS));
         assert_eq!(more(&ports(16_000, 80), &names, size), None, "there are no more");
-        assert_eq!(more(&ports(4_000, 4), &BTreeSet::new(), size), None, "it is about nobody");
+        assert_eq!(more(&ports(4_000, 4), &BTreeSet::new(), size), None, "the step has no target");
     }
 
     #[test]

@@ -90,7 +90,7 @@ impl ClientProcess {
         let me = std::env::current_exe().context("the path of this program")?.display().to_string();
         let base = (index * BASE).to_string();
         let complaints =
-            std::fs::File::create(log).with_context(|| format!("making {}", log.display()))?;
+            std::fs::File::create(log).with_context(|| format!("creating {}", log.display()))?;
         // Like every lab process, the client runs in its own session, outside our process group.
         let mut argv = OWN_SHARE.map(str::to_owned).to_vec();
         argv.extend(in_netns(&machine.netns, &[&me, "client", "--base", &base]));
@@ -103,8 +103,9 @@ impl ClientProcess {
             .with_context(|| format!("cannot start the client {}", machine.name))?;
         Ok(ClientProcess {
             name: machine.name.clone(),
-            stdin: child.stdin.take().context("it is piped")?,
-            lines: BufReader::new(child.stdout.take().context("it is piped")?).lines(),
+            stdin: child.stdin.take().context("the client process has no pipe")?,
+            lines: BufReader::new(child.stdout.take().context("the client process has no pipe")?)
+                .lines(),
             number: 0,
             _child: child,
         })
@@ -119,9 +120,9 @@ impl ClientProcess {
             loop {
                 let answer = self.lines.next_line().await?;
                 let answer =
-                    answer.with_context(|| format!("the client {} has ended", self.name))?;
+                    answer.with_context(|| format!("the client {} has exited", self.name))?;
                 let answer: Answer =
-                    serde_json::from_str(&answer).context("the client's answer")?;
+                    serde_json::from_str(&answer).context("parsing the client's reply")?;
                 // Skip replies to earlier commands that arrived after their deadline.
                 if answer.number >= self.number {
                     return Ok(answer.said);
@@ -130,7 +131,7 @@ impl ClientProcess {
         };
         match tokio::time::timeout(DEADLINE, exchange).await {
             Ok(said) => said,
-            Err(_) => bail!("the client {} does not answer within {DEADLINE:?}", self.name),
+            Err(_) => bail!("the client {} did not reply within {DEADLINE:?}", self.name),
         }
     }
 }
@@ -194,7 +195,7 @@ impl Clients {
                     all.answered_ms.extend(log.answered_ms);
                     all.unanswered_ms.extend(log.unanswered_ms);
                 }
-                other => bail!("an unexpected answer: {other:?}"),
+                other => bail!("unexpected reply: {other:?}"),
             }
         }
         Ok(all)
@@ -209,7 +210,7 @@ impl Clients {
             let targets = targets(self.ways, Cohort::Young);
             let ways = match process.ask(Command::Reserve { count, targets }).await? {
                 Said::Reserved { ways } => ways,
-                other => bail!("an unexpected answer: {other:?}"),
+                other => bail!("unexpected reply: {other:?}"),
             };
             let flow =
                 |(id, (local, remote))| Flow { id, transport: Transport::Tcp, local, remote };
@@ -259,7 +260,7 @@ impl Clients {
                     all.overdue_ms = all.overdue_ms.max(look.overdue_ms);
                     all.pending.extend(look.pending);
                 }
-                other => bail!("an unexpected answer: {other:?}"),
+                other => bail!("unexpected reply: {other:?}"),
             }
         }
         Ok(all)
@@ -271,7 +272,7 @@ impl Clients {
         for (client, process) in self.all.iter_mut().enumerate() {
             match process.ask(Command::Flows { since_ms }).await? {
                 Said::Flows { flows } => all.extend(flows.into_iter().map(|f| (client, f))),
-                other => bail!("an unexpected answer: {other:?}"),
+                other => bail!("unexpected reply: {other:?}"),
             }
         }
         Ok(all)
@@ -302,7 +303,7 @@ impl Clients {
                     at = at.max(now_ms);
                     all.extend(records);
                 }
-                other => bail!("an unexpected answer: {other:?}"),
+                other => bail!("unexpected reply: {other:?}"),
             }
         }
         Ok((at, all))

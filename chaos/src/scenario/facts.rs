@@ -162,12 +162,12 @@ mod tests {
             ..Facts::of_a_test(StepName::OneWay, 10_000)
         };
         let moved = |id, ended_ms| facts.moved(&record(id, ended_ms));
-        assert!(moved(1, 15_000), "it came back");
-        assert!(!moved(1, 14_999), "it had come to its end");
-        assert!(moved(2, 10_100) && !moved(2, 10_099), "it is somebody else's for good");
+        assert!(moved(1, 15_000), "it moved and returned");
+        assert!(!moved(1, 14_999), "it ended before the move");
+        assert!(moved(2, 10_100) && !moved(2, 10_099), "it moved permanently");
         assert!(!moved(3, 50_000));
         assert!(moved(4, 16_000), "it was opened later");
-        assert!(facts.taken_over(&record(1, 15_000)), "whoever it was had to carry it on");
+        assert!(facts.taken_over(&record(1, 15_000)), "a brief move is a takeover");
         let then = |id, ended_ms| facts.then(&record(id, ended_ms)).map(String::as_str);
         assert_eq!([then(1, 16_000), then(1, 14_000)], [Some("d3"), Some("d1")]);
         assert_eq!([then(2, 16_000), then(3, 16_000)], [Some("d2"), Some("d1")]);

@@ -46,36 +46,34 @@ pub struct Loss {
 /// The rule for the newest connections of a director that fails.
 const fn on_its_way(one_in: u64) -> Rule {
     Rule::Excused(Excuse {
-        why: "what is known of them may still be on its way to the other directors",
+        why: "their sessions may not have reached the other directors yet",
         all: false,
         reset: false,
         one_in,
     })
 }
 
-/// What a fault does.
+/// Describes a fault for the report.
 pub fn what(step: StepName) -> &'static str {
     match step {
         StepName::AddNode => "a director joins with a one-time token",
-        StepName::DrainNode => "a director gives its traffic away and is drained",
-        StepName::UndrainNode => "it comes back",
+        StepName::DrainNode => "a director is drained, and its traffic moves to the others",
+        StepName::UndrainNode => "the drained director is undrained",
         StepName::KillDaemon => "kill -9 of a director's daemon",
         StepName::HangDaemon => "SIGSTOP of a daemon for 10 s",
-        StepName::LoseMachine => "no frame in or out, everything on the machine stopped",
-        StepName::AddThree => "three directors join at the same moment",
-        StepName::DrainTwo => {
-            "two directors are told to drain at the same moment, and then to come back"
+        StepName::LoseMachine => {
+            "all frames of a machine are dropped, and all its processes are stopped"
         }
+        StepName::AddThree => "three directors join at the same moment",
+        StepName::DrainTwo => "two directors are drained at the same moment, and then undrained",
         StepName::RollingRestart => {
-            "every director in turn, without a pause: drained, its daemon told to end and started again at \
-             once, undrained"
+            "each director in turn is drained, restarted and undrained, without a pause"
         }
         StepName::Upgrade => {
-            "every director in turn, without a pause, as in a rolling restart: from the older release to this \
-             one, while an operator holds the cluster at its format"
+            "a rolling restart from the older release to this one, with the cluster's format held"
         }
-        StepName::Downgrade => "the same, back to the older release",
-        StepName::EndDaemon => "SIGTERM of a daemon whose director nobody has drained",
+        StepName::Downgrade => "a rolling restart back to the older release",
+        StepName::EndDaemon => "SIGTERM of a daemon whose director has not been drained",
         StepName::KillWithLeader => {
             "kill -9 of two daemons at the same moment; the second leads more shards than any other"
         }
@@ -83,44 +81,39 @@ pub fn what(step: StepName) -> &'static str {
             "kill -9 of all daemons at the same moment; they are started again at once"
         }
         StepName::FreezeFollower => {
-            "SIGSTOP for 30 s of a daemon that does not lead the control group, of those one that leads most \
-             session groups: it is declared down, and others lead what it led"
+            "SIGSTOP for 30 s of the control group follower that leads the most session groups; it is declared \
+                 down, and its groups elect new leaders"
         }
-        StepName::OneWay => {
-            "for 12 s one director's packets do not reach another one, who can still reach the first"
-        }
+        StepName::OneWay => "for 12 s packets between two directors are dropped in one direction",
         StepName::CutOff => {
-            "for 12 s a director and all its peers do not hear each other; clients and backends still \
-             reach it"
+            "for 12 s a director is partitioned from all its peers; clients and backends still reach it"
         }
         StepName::Reshuffle => {
-            "of two backends one is drained and comes back, one is drained and removed when its last \
-             connection has ended; meanwhile the router hashes by other fields"
+            "the router changes its hash fields while two backends are drained; one is undrained, and the other is \
+             removed after its last connection has ended"
         }
         StepName::BadLinks => {
-            "for 12 s what directors send to each other is 2 to 8 ms late, out of order, and one datagram in \
-             ten is lost; the router hashes by other fields meanwhile"
+            "for 12 s datagrams between directors are delayed by 2 to 8 ms and reordered, and one in ten is dropped; \
+             the router also changes its hash fields"
         }
         StepName::BlockedLinks => {
-            "for 12 s no director hears any other; clients and backends reach all"
+            "for 12 s all packets between directors are dropped; clients and backends still reach every director"
         }
         StepName::ClockJump => {
-            "the wall clocks of two directors jump, one 5 min back and one 7 min ahead, and the first is \
-             drained and restarted with it (a library in front of the daemons' own: the machine's clock is \
-             everybody's)"
+            "the wall clocks of two directors jump, one 5 min back and one 7 min ahead, and the first director is \
+             drained and restarted (a preloaded library shifts the time, because all directors share the host's clock)"
         }
         StepName::DiskStall => {
-            "for 12 s whoever writes to a director's disk waits (fsfreeze); the router hashes by other fields \
-             meanwhile"
+            "for 12 s all writes to a director's disk block (fsfreeze); the router also changes its hash fields"
         }
-        StepName::DiskFull => "for 12 s there is no free byte on a director's disk",
+        StepName::DiskFull => "for 12 s a director's disk is full",
         StepName::DamageLog => {
             "kill -9 of a director's daemon, and a byte of its control log is changed before it is started again"
         }
     }
 }
 
-/// What a step may cost connections of an age.
+/// The losses that a step permits among connections of an age.
 pub fn rule(step: StepName, age: Age) -> Rule {
     match (step, age) {
         // No director fails, so no session state is lost.
@@ -136,14 +129,14 @@ pub fn rule(step: StepName, age: Age) -> Rule {
         (_, Age::Long) => Rule::Nothing,
         // Session memory survives each daemon. The new daemons correctly deny the few sessions that it lacks.
         (StepName::KillAll, _) => Rule::Excused(Excuse {
-            why: "no daemon lives on, and the next ones know what was in the memory of their predecessors",
+            why: "all daemons were killed, and their successors recover only the sessions left in memory",
             all: false,
             reset: true,
             one_in: 100,
         }),
         (StepName::CutOff, Age::Later) => Rule::Excused(Excuse {
-            why: "what began at a director that nobody hears is known to it alone; when the router leaves it, \
-                  nobody can ask it",
+            why: "only the isolated director has the sessions that it opened, and the directors that take over its \
+                  traffic cannot query it",
             all: false,
             reset: false,
             one_in: 3,
@@ -151,8 +144,8 @@ pub fn rule(step: StepName, age: Age) -> Rule {
         // Path changes are known only for the clients' packets. Replies arrive through the LIPs, whose routes also
         // move.
         (StepName::BlockedLinks, _) => Rule::Excused(Excuse {
-            why: "directors that hear nobody say so to the router one after another, which moves paths to \
-                  others; and nobody can ask who knows the session",
+            why: "isolated directors lower their route preference one after another, which moves connections to \
+                  directors that cannot query the sessions' owners",
             all: true,
             reset: false,
             one_in: 10,
@@ -189,9 +182,9 @@ impl Refusal {
     /// The reason as human-readable text.
     pub fn why(self) -> &'static str {
         match self {
-            Refusal::Never => "some director serves all the time",
-            Refusal::UntilLeft => "the router still sent them to a director that was gone",
-            Refusal::UntilRepaired => "no director served",
+            Refusal::Never => "at least one director was serving at all times",
+            Refusal::UntilLeft => "the router still sent them to a failed director",
+            Refusal::UntilRepaired => "no director was serving",
         }
     }
 }
@@ -203,19 +196,20 @@ impl Rule {
             Rule::Nothing => "none may be lost".into(),
             Rule::AtMost(per_mille) => {
                 format!(
-                    "of those that changed director at most {per_mille} in 1000 may be lost, but none by a \
-                     reset, of others none"
+                    "at most {per_mille} in 1000 of those that changed director may be lost, but none by a reset; \
+                     no others may be lost"
                 )
             }
             Rule::Excused(Excuse { why, all, reset, one_in }) => {
                 let of = match all {
                     true => "",
-                    false => "of those that a director had that was hit, or may have had, ",
+                    false => " of those that may have used an affected director",
                 };
                 let resets = if reset { "" } else { ", but none by a reset" };
-                let others = if all { "" } else { ", of others none" };
+                let others = if all { "" } else { "; no others may be lost" };
                 format!(
-                    "{of}at most 1 in {one_in} may be lost (of a few half, up to {FEW}){resets}{others}: {why}"
+                    "at most 1 in {one_in}{of} may be lost (of a small group: half, up to {FEW}){resets}{others}; \
+                     reason: {why}"
                 )
             }
         }
@@ -224,7 +218,7 @@ impl Rule {
     /// Why the rule permits losses. A rule that permits none today may have permitted some in an older report.
     pub fn why(self) -> String {
         match self {
-            Rule::Nothing => "by the rules of then".into(),
+            Rule::Nothing => "permitted by the rules of the version that wrote the report".into(),
             Rule::AtMost(per_mille) => {
                 format!("at most {per_mille} in 1000 of those that changed director")
             }
@@ -283,7 +277,11 @@ mod tests {
         assert_eq!(Rule::AtMost(1).excess(&cohort(1_000, 1, 1)), 0);
         assert_eq!(Rule::AtMost(1).excess(&cohort(999, 1, 1)), 1, "a share is not rounded up");
         assert_eq!(Rule::AtMost(1).excess(&cohort(1_000, 2, 2)), 1);
-        assert_eq!(Rule::AtMost(1).excess(&cohort(1_000, 0, 1)), 1, "it stayed, and was lost");
+        assert_eq!(
+            Rule::AtMost(1).excess(&cohort(1_000, 0, 1)),
+            1,
+            "the lost connection did not move"
+        );
         assert_eq!(Rule::Nothing.excess(&cohort(1_000, 1, 1)), 1);
     }
 
@@ -306,7 +304,7 @@ mod tests {
             assert_eq!((excess(rule, of, most), excess(rule, of, most + 1)), (0, 1), "{of}");
         }
         let others = AgeReport { maybe_hit: 1_000, ..cohort(1_000, 9, 12) };
-        assert_eq!(on_its_way(50).excess(&others), 3, "what it does not excuse");
+        assert_eq!(on_its_way(50).excess(&others), 3, "losses that the rule does not cover");
         let blocked = rule(StepName::BlockedLinks, Age::Young);
         let all = |lost| AgeReport { eligible: 300, ..cohort(150, lost, lost) };
         assert_eq!((blocked.excess(&all(30)), blocked.excess(&all(31))), (0, 1));
@@ -338,25 +336,29 @@ mod tests {
         let text = |step, age| rule(step, age).text();
         let share = text(StepName::KillDaemon, Age::Young);
         assert!(
-            share.contains("at most 1 in 1000 may be lost, but none by a reset, of"),
+            share.contains(
+                "at most 1 in 1000 of those that changed director may be lost, but none by a reset;"
+            ),
             "{share}"
         );
         let crash = text(StepName::KillDaemon, Age::Later);
         assert!(
             crash.contains(
-                "at most 1 in 50 may be lost (of a few half, up to 3), but none by a reset, of others none: what"
+                "at most 1 in 50 of those that may have used an affected director may be lost (of a small group: \
+                 half, up to 3), but none by a reset; no others may be lost; reason: their sessions"
             ),
             "{crash}"
         );
         let all = text(StepName::KillAll, Age::Young);
         assert!(
             all.contains(
-                "at most 1 in 100 may be lost (of a few half, up to 3), of others none: no"
+                "at most 1 in 100 of those that may have used an affected director may be lost (of a small group: \
+                 half, up to 3); no others may be lost; reason: all daemons"
             )
         );
         let blocked = text(StepName::BlockedLinks, Age::Young);
         assert!(blocked.starts_with(
-            "at most 1 in 10 may be lost (of a few half, up to 3), but none by a reset: dir"
+            "at most 1 in 10 may be lost (of a small group: half, up to 3), but none by a reset; reason: isolated"
         ));
     }
 

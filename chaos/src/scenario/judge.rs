@@ -129,11 +129,11 @@ fn before(records: &[Record], first_ms: u64, terms: &Terms, patience: &Patience)
     if corrupt > 0 {
         before
             .failures
-            .push(format!("before the first step the data of {corrupt} connections was damaged"));
+            .push(format!("before the first step the data of {corrupt} connections was corrupted"));
     }
     if terms.releases_before > 0 {
         before.doubts.push(format!(
-            "before the first step guards let go {} times without an injected fault",
+            "before the first step guards withdrew routes {} times without an injected fault",
             terms.releases_before
         ));
     }
@@ -149,7 +149,7 @@ struct Tally {
     stalls: Vec<u64>,
 }
 
-/// Judges one step; `until` is when the next began.
+/// Evaluates one step; `until` is when the next began.
 pub fn judge_step(
     records: &[Record],
     facts: &Facts,
@@ -211,7 +211,7 @@ pub fn judge_step(
     let mut notes = [facts.missing.as_slice(), &facts.notes].concat();
     let done = |r: &&Record| r.ended_ms().is_some_and(|at| at < facts.repaired_ms);
     if !downloads.is_empty() && downloads.iter().all(done) {
-        notes.push("every download ended before the repair did: none outlasted the step".into());
+        notes.push("all downloads ended before the repair was complete".into());
     }
     let (ages, lost) = ages::tell(records, facts, until, terms, patience);
     let unopened = lost.iter().filter(|l| l.how == How::NotOpened && !l.excused);
@@ -278,10 +278,10 @@ fn judge_ages(
             let (lost, all, text) = (cohort.lost, cohort.eligible, rule.text());
             let of_them = match rule {
                 Rule::Excused(_) if cohort.not_spared > 0 => {
-                    format!(", {} of them without an excuse", cohort.not_spared)
+                    format!(", {} of them not covered by the rule", cohort.not_spared)
                 }
                 Rule::Excused(excuse) => {
-                    format!(", {} more than may be", lost - excuse.most(cohort))
+                    format!(", {} more than permitted", lost - excuse.most(cohort))
                 }
                 _ if cohort.moved > 0 => {
                     format!(", {} of {} that changed director", cohort.moved_lost, cohort.moved)
@@ -299,7 +299,7 @@ fn judge_ages(
         let all: u64 = step.ages.iter().map(|a| a.unconnected).sum();
         let of = match all - refused {
             0 => String::new(),
-            n => format!(", and {n} more that may be ({why})"),
+            n => format!(", and {n} more, which is permitted ({why})"),
         };
         failures.push(format!("in {name} {refused} connections could not be opened{of}"));
     }
@@ -347,10 +347,10 @@ fn verdict(before: &Before, steps: &[StepReport], terms: &Terms) -> (Verdict, St
             failures.push(format!("{name} moved {moved} connections to another backend"));
         }
         if corrupt > 0 {
-            failures.push(format!("{name} damaged the data of {corrupt} connections"));
+            failures.push(format!("{name} corrupted the data of {corrupt} connections"));
         }
         if !step.happened {
-            doubts.push(format!("{name} did not really happen: {}", step.notes.join("; ")));
+            doubts.push(format!("{name} did not take effect: {}", step.notes.join("; ")));
         } else if step.name.has_to_move() && step.eligible_taken_over < ENOUGH_TAKEOVERS {
             doubts.push(format!(
                 "in {name} only {} eligible connections were taken over, {ENOUGH_TAKEOVERS} are needed",
@@ -363,7 +363,7 @@ fn verdict(before: &Before, steps: &[StepReport], terms: &Terms) -> (Verdict, St
         }
         if step.guard_releases > 0 {
             doubts.push(format!(
-                "in {name} guards let go {} times without an injected fault",
+                "in {name} guards withdrew routes {} times without an injected fault",
                 step.guard_releases
             ));
         }
@@ -381,12 +381,12 @@ fn verdict(before: &Before, steps: &[StepReport], terms: &Terms) -> (Verdict, St
         let fewest = steps.iter().filter_map(|s| Some((young_moved(s)?, s.name.name()))).min();
         let few = fewest.filter(|(moved, _)| *moved < ENOUGH_YOUNG).map(|(moved, name)| {
             format!(
-                "; with only {moved} young connections that changed director in {name} (fewer than \
-                 {ENOUGH_YOUNG}) it does not show that at most one in a thousand is lost"
+                "; only {moved} young connections changed director in {name} (fewer than {ENOUGH_YOUNG}), so the \
+                 run does not show that at most one in a thousand is lost"
             )
         });
         let reason = format!(
-            "nothing was lost that had to survive, {taken} takeovers of eligible connections{}{}",
+            "no connection that had to survive was lost, {taken} takeovers of eligible connections{}{}",
             toll.ending(),
             few.unwrap_or_default()
         );

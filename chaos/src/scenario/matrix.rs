@@ -54,7 +54,8 @@ const BEDS: [Bed; 4] = [
             StepName::Reshuffle,
             StepName::BadLinks,
             StepName::BlockedLinks,
-            // Until the links between all directors were blocked, one director led every group.
+            // This step follows `blocked-links`, whose elections spread the leaderships. Before that, one director
+            // leads every group, so a frozen follower would have no session group to lose.
             StepName::FreezeFollower,
             StepName::DamageLog,
             StepName::KillAll,
@@ -134,7 +135,7 @@ fn jobs(faults: &[StepName], seeds: impl Iterator<Item = u64> + Clone) -> Result
 /// Runs the matrix, reports the results and cleans up.
 pub async fn chaos(chaos: Chaos) -> Result<ExitCode> {
     let began_ms = now_ms();
-    ensure!(chaos.seeds > 0, "--seeds has to be 1 or more");
+    ensure!(chaos.seeds > 0, "--seeds must be at least 1");
     let seeds = match chaos.seed {
         Some(seed) => seed..=seed,
         None => 1..=chaos.seeds,
@@ -183,16 +184,16 @@ pub async fn chaos(chaos: Chaos) -> Result<ExitCode> {
             let mut report = combine(&command, &runs.borrow(), now_ms() - began_ms);
             if let Err(error) = ended {
                 eprintln!("error: {error:#}");
-                report.reason = format!("the matrix broke off: {error:#}; {}", report.reason);
+                report.reason = format!("the matrix was aborted: {error:#}; {}", report.reason);
                 report.verdict = report.verdict.worse(Verdict::Unknown);
             }
             println!("{}", render(&report));
             write(&chaos, &report)?;
             if let Some(file) = &chaos.report {
-                println!("The report is in {}.", file.display());
+                println!("Wrote the JSON report to {}.", file.display());
             }
             if let Some(page) = page(&chaos) {
-                println!("For people it is in {}.", page.display());
+                println!("Wrote the HTML report to {}.", page.display());
             }
             Ok(ExitCode::from(report.verdict.exit_code()))
         }
@@ -233,7 +234,7 @@ async fn one(
             chaos.keep_logs.as_ref().map(|to| to.join(format!("{}-{}", job.bed.name, job.seed)));
         crate::keep_logs(&plan.dir(), to.as_deref(), &plan.run);
     }
-    down::remove(&plan.run).await.context("taking the lab away")?;
+    down::remove(&plan.run).await.context("removing the lab")?;
     *standing.borrow_mut() = None;
     println!("{} (seed {}): {}: {}", job.bed.name, job.seed, word(report.verdict), report.reason);
     Ok(report)
@@ -316,7 +317,10 @@ fn combine(command: &str, runs: &[Report], took_ms: u64) -> MatrixReport {
         let happened: u64 = faults.iter().map(|f| f.happened).sum();
         let mut toll = Toll::default();
         faults.iter().for_each(|f| toll.add(f.name, &f.ages));
-        format!("{happened} faults, and nothing was lost that had to survive{}", toll.ending())
+        format!(
+            "{happened} faults, and no connection that had to survive was lost{}",
+            toll.ending()
+        )
     } else {
         told.join("; ")
     };
@@ -351,11 +355,11 @@ fn render(report: &MatrixReport) -> String {
     let took = report.took_ms / 1000;
     writeln!(text, "\n{}: {} ({took} s)", word(report.verdict), report.reason).ok();
     let commit = report.runs.first().map_or("", |r| r.environment.commit.as_str());
-    writeln!(text, "Again, {}: {}", checkout(commit), report.command).ok();
+    writeln!(text, "To reproduce, run {}: {}", checkout(commit), report.command).ok();
     // Repeating one lab takes minutes, while repeating all of them takes hours.
     for bad in report.runs.iter().filter(|r| r.verdict != Verdict::Pass && report.runs.len() > 1) {
         let Report { seed, lab, environment, .. } = bad;
-        writeln!(text, "Only lab {lab} of seed {seed}: {}", environment.command).ok();
+        writeln!(text, "To run only lab {lab} with seed {seed}: {}", environment.command).ok();
     }
     text
 }
@@ -488,13 +492,13 @@ mod tests {
         let (whole, lab) =
             ("commit 0123456789ab: make chaos SEEDS=2\n", "seed 2: make chaos SEED=2\n");
         assert!(text.contains(whole) && text.ends_with(lab), "{text}");
-        assert!(!text.contains("make chaos SEED=1"), "a lab that passed needs none: {text}");
+        assert!(!text.contains("make chaos SEED=1"), "a lab that passed needs no command: {text}");
         let failed = combine(given, &[run(1, Verdict::Fail, 3), run(2, Verdict::Unknown, 0)], 5);
         assert_eq!((failed.verdict, failed.faults[0].ages[1].lost), (Verdict::Fail, 3));
         let order = combine(given, &[run(1, Verdict::Unknown, 0), run(2, Verdict::Fail, 3)], 5);
         assert_eq!(order.reason, "seed 2, three: FAIL: so; seed 1, three: UNKNOWN: so");
         let passed = combine(given, &[run(1, Verdict::Pass, 0)], 5);
-        assert_eq!(passed.reason, "1 faults, and nothing was lost that had to survive");
+        assert_eq!(passed.reason, "1 faults, and no connection that had to survive was lost");
         // One loss exceeds the limit if fewer than a thousand connections moved, regardless of the other seeds.
         let share = |seed, moved, lost, excess| {
             let mut run = run(seed, Verdict::Fail, lost);
@@ -509,8 +513,7 @@ mod tests {
         all.steps[0].name = StepName::KillAll;
         all.steps[0].ages[1].excess = Some(0);
         let excused = combine(given, &[all], 5).reason;
-        let words =
-            "had to survive; 400 more were lost that may be: 400 in kill-all (no daemon lives on";
+        let words = "was lost; 400 more were lost, which is permitted: 400 in kill-all (all daemons were killed";
         assert!(excused.contains(words), "{excused}");
     }
 }

@@ -1,4 +1,4 @@
-//! The scenario: a lab, traffic, steps one after another, a verdict.
+//! The scenario: creates a lab, starts traffic, runs the steps in sequence and computes a verdict.
 
 pub mod again;
 pub mod ages;
@@ -79,7 +79,10 @@ pub async fn demo(demo: Demo) -> Result<ExitCode> {
         );
     }
     if let Some(step) = steps.iter().find(|s| s.changes_release() && plan.older_bin_dir.is_none()) {
-        bail!("--steps: {} needs programs of an older release: --older-bin-dir DIR", step.name());
+        bail!(
+            "--steps: {} needs the binaries of an older release: use --older-bin-dir DIR",
+            step.name()
+        );
     }
     steps::check("--steps", &steps, plan.directors.len())?;
     let planned = plan.clone();
@@ -127,11 +130,11 @@ fn tell(report: &Report, file: Option<&Path>, page: Option<&Path>) -> Result<()>
     println!("{}", table::render(report));
     if let Some(file) = file {
         files::write_for_caller(file, &(serde_json::to_string_pretty(report)? + "\n"))?;
-        println!("The report is in {}.", file.display());
+        println!("Wrote the JSON report to {}.", file.display());
     }
     if let Some(page) = page {
         files::write_for_caller(page, &html::of_run(report))?;
-        println!("For people it is in {}.", page.display());
+        println!("Wrote the HTML report to {}.", page.display());
     }
     Ok(())
 }
@@ -154,7 +157,7 @@ async fn whole_run(
     began_ms: u64,
 ) -> Result<Report> {
     progress.say(&format!(
-        "raising lab {}: {} directors, {} backends, {} clients",
+        "creating lab {}: {} directors, {} backends, {} clients",
         plan.run,
         plan.directors.len(),
         plan.backends,
@@ -188,7 +191,7 @@ async fn whole_run(
         if report.verdict == Verdict::Pass {
             report.verdict = Verdict::Unknown;
         }
-        report.reason = format!("the run broke off: {error:#}; {}", report.reason);
+        report.reason = format!("the run was aborted: {error:#}; {}", report.reason);
     }
     Ok(report)
 }
@@ -205,11 +208,11 @@ fn judged(ended: Ended) -> Report {
     report
 }
 
-/// The scenario's traffic against a standing lab, without faults.
+/// Runs the scenario's traffic against a running lab, without faults.
 pub async fn workload_only(workload: Workload) -> Result<ExitCode> {
     let description = describe::read(&workload.lab)?;
     let plan = Plan::load(&description.run)
-        .with_context(|| format!("lab {} is not there any more", description.run))?;
+        .with_context(|| format!("lab {} no longer exists", description.run))?;
     let records_file = workload.records.clone();
     let work = async move {
         let settings = Settings {

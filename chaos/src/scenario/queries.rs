@@ -46,7 +46,7 @@ pub fn judge(report: &mut Report, log: &QueryLog, facts: &[Facts]) {
     let early = count(&log.unanswered_ms, &(0..start(0)));
     if early > LIMIT {
         failures.push(format!(
-            "before the first step {early} DNS-like queries were unanswered (at most {LIMIT} may be)"
+            "before the first step {early} DNS-like queries were unanswered (the limit is {LIMIT})"
         ));
     }
     for (index, (step, facts)) in report.steps.iter_mut().zip(facts).enumerate() {
@@ -59,7 +59,7 @@ pub fn judge(report: &mut Report, log: &QueryLog, facts: &[Facts]) {
         if queries.exceeds_limit() {
             let beyond = if outage.is_empty() { "" } else { " outside its outage" };
             failures.push(format!(
-                "{name} left {} of {sent} DNS-like queries unanswered{beyond} (at most {LIMIT} may be)",
+                "{name} left {} of {sent} DNS-like queries unanswered{beyond} (the limit is {LIMIT})",
                 queries.unexplained()
             ));
         }
@@ -143,7 +143,7 @@ mod tests {
             assert_eq!(verdict(name, &[(BEGIN, LIMIT), (BEGIN + 20_000, 1)]), Verdict::Fail);
         }
         let report = judged(Facts::of_a_test(StepName::DrainNode, BEGIN), &[(BEGIN, 26)]);
-        let reason = "drain-node left 26 of 1026 DNS-like queries unanswered (at most 25 may be)";
+        let reason = "drain-node left 26 of 1026 DNS-like queries unanswered (the limit is 25)";
         assert_eq!(report.reason, reason);
     }
 
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn step_without_queries_proves_nothing() {
+    fn step_without_queries_is_inconclusive() {
         let facts = [BEGIN, 2 * BEGIN].map(|at| Facts::of_a_test(StepName::KillDaemon, at));
         let log = QueryLog { answered_ms: vec![BEGIN], unanswered_ms: Vec::new() };
         for (before, after) in [(Verdict::Pass, Verdict::Unknown), (Verdict::Fail, Verdict::Fail)] {

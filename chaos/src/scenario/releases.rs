@@ -44,7 +44,9 @@ impl Releases {
             };
             let then = self.last.insert(*site, now).unwrap_or(0);
             let count = now.checked_sub(then).unwrap_or_else(|| {
-                since.doubts.push(format!("nobody started {name} anew, but it counts from zero"));
+                since
+                    .doubts
+                    .push(format!("the counters of {name} were reset by an unexpected restart"));
                 now
             });
             since.count.insert(*site, count);
@@ -91,7 +93,7 @@ mod tests {
         releases.since(&reading([Some(3), Some(0)]), &[]);
         let since = releases.since(&reading([Some(1), Some(0)]), &[]);
         assert_eq!(counts(&since), [1, 0]);
-        assert!(since.doubts[0].contains("nobody started d1 anew"), "{:?}", since.doubts);
+        assert!(since.doubts[0].contains("the counters of d1 were reset"), "{:?}", since.doubts);
     }
 
     #[test]

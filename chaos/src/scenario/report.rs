@@ -21,11 +21,11 @@ use super::steps::StepName;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
-    /// Nothing was lost, moved or damaged, and every step really happened.
+    /// Nothing was lost, moved or damaged, and every step took effect.
     Pass,
     /// A connection was lost, moved to another backend or corrupted.
     Fail,
-    /// The run proves nothing.
+    /// The run is inconclusive.
     #[default]
     Unknown,
 }
@@ -55,7 +55,7 @@ impl Verdict {
 pub struct Report {
     /// The verdict.
     pub verdict: Verdict,
-    /// Why, in a sentence.
+    /// The reason for the verdict.
     pub reason: String,
     /// The seed.
     pub seed: u64,
@@ -69,7 +69,7 @@ pub struct Report {
     pub environment: Environment,
     /// The steps, in order.
     pub steps: Vec<StepReport>,
-    /// What went on at which time.
+    /// The timeline of the run.
     #[serde(default)]
     pub timeline: Timeline,
     /// How long connections stalled: without faults, and around each step.
@@ -78,11 +78,11 @@ pub struct Report {
 }
 
 impl Report {
-    /// A report without steps: the run broke off before it could judge anything.
+    /// A report without steps: the run was aborted before any step was evaluated.
     pub fn nothing_known(error: &anyhow::Error, seed: u64, took_ms: u64) -> Report {
         Report {
             verdict: Verdict::Unknown,
-            reason: format!("the run broke off: {error:#}"),
+            reason: format!("the run was aborted: {error:#}"),
             seed,
             took_ms,
             ..Report::default()
@@ -95,11 +95,11 @@ impl Report {
 pub struct MatrixReport {
     /// The verdict.
     pub verdict: Verdict,
-    /// Why, in a sentence.
+    /// The reason for the verdict.
     pub reason: String,
     /// The command that repeats the matrix in a checkout of the runs' commit. Each run also has its own command.
     pub command: String,
-    /// How long the whole took (ms).
+    /// The total duration (ms).
     pub took_ms: u64,
     /// Each fault over all seeds.
     pub faults: Vec<FaultReport>,
@@ -107,16 +107,17 @@ pub struct MatrixReport {
     pub runs: Vec<Report>,
 }
 
-/// What became of the connections in a fault, all seeds together.
+/// The results of a fault, summed over all seeds.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct FaultReport {
     /// The fault.
     pub name: StepName,
-    /// What it does.
+    /// A description of the fault.
+    #[serde(rename = "what")]
     pub what: String,
     /// How many times it was injected.
     pub runs: u64,
-    /// How many times it really happened, as measured at the router.
+    /// How many times it took effect, as measured at the router.
     pub happened: u64,
     /// By age, added up.
     pub ages: Vec<AgeReport>,
@@ -124,19 +125,19 @@ pub struct FaultReport {
     pub eligible: u64,
     /// How many of the eligible connections were lost.
     pub lost: u64,
-    /// The same by forwarding mode; empty: all had full NAT.
+    /// The counts by forwarding mode. Empty if all connections used full NAT.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub modes: Vec<ModeReport>,
 }
 
-/// What became of the connections in a step.
+/// The results of a step.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct StepReport {
     /// The step.
     pub name: StepName,
     /// The director it concerned.
     pub director: String,
-    /// Whether it really happened, as measured at the router.
+    /// Whether it took effect, as measured at the router.
     pub happened: bool,
     /// Reasons why the step did not take effect, and other notes.
     pub notes: Vec<String>,
@@ -163,7 +164,7 @@ pub struct StepReport {
     pub young: Young,
     /// Eligible connections by kind.
     pub cohorts: Vec<CohortReport>,
-    /// Eligible connections by forwarding mode; empty: all had full NAT.
+    /// Eligible connections by forwarding mode. Empty if all used full NAT.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub modes: Vec<ModeReport>,
     /// DNS-like queries; `None` if the run sent none, as in the demo and in earlier releases.
@@ -227,11 +228,11 @@ impl CohortReport {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Age {
-    /// Older than `replicate-after` and a second.
+    /// Older than `replicate-after` plus one second.
     Long,
     /// Older than 50 ms.
     Young,
-    /// Begun, and not older than 50 ms.
+    /// Connecting, or established for less than 50 ms.
     Newborn,
     /// Opened during the fault or its repair. A harmed connection counts if it was opened before the next step.
     Later,
@@ -280,7 +281,7 @@ pub struct AgeReport {
     #[serde(default)]
     pub silent_reset: Option<u64>,
     /// Losses of a kind that the rule never permits, regardless of their number.
-    #[serde(default)]
+    #[serde(default, rename = "not_spared")]
     pub not_spared: u64,
     /// Losses that count against the run. `None` in reports from older versions.
     #[serde(default)]

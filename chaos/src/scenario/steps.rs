@@ -1,36 +1,36 @@
-//! The steps of the scenario: their names, and whether they can be done in some order.
+//! The steps of the scenario, their properties, and the validation of a sequence of steps.
 
 use anyhow::{Result, bail, ensure};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-/// What can be done to a cluster.
+/// A fault or a planned change.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum StepName {
     /// A new director joins.
     AddNode,
-    /// A director gives its traffic away.
+    /// A director is drained.
     DrainNode,
-    /// It comes back.
+    /// The drained director is undrained.
     UndrainNode,
     /// `kill -9` of a daemon.
     KillDaemon,
     /// SIGSTOP of a daemon for ten seconds.
     HangDaemon,
-    /// No frame in or out although the link stays up, everything on it stopped.
+    /// A director's processes are stopped and all its frames are dropped, while its link stays up.
     LoseMachine,
     /// Three directors join at once.
     AddThree,
-    /// Two directors are drained at once, and come back.
+    /// Two directors are drained at once, and then undrained.
     DrainTwo,
     /// Every daemon is restarted, one after another without a pause.
     RollingRestart,
-    /// As a rolling restart, from the older release to this one.
+    /// A rolling restart that upgrades from the older release to this one.
     Upgrade,
-    /// And back.
+    /// A rolling restart that downgrades to the older release.
     Downgrade,
-    /// A daemon is told to end, and nobody drains its director before.
+    /// SIGTERM of a daemon whose director has not been drained.
     EndDaemon,
     /// `kill -9` of two daemons, one of which leads more shards than any other.
     KillWithLeader,
@@ -38,27 +38,27 @@ pub enum StepName {
     KillAll,
     /// SIGSTOP for 30 s of a daemon that does not lead the control group.
     FreezeFollower,
-    /// One director does not hear another one any more, who hears it.
+    /// Packets between two directors are dropped in one direction.
     OneWay,
-    /// A director and its peers do not hear each other, while its traffic goes on.
+    /// A director is partitioned from its peers, but still reaches clients and backends.
     CutOff,
     /// The router's ECMP is reshuffled while one backend is drained and another one removed.
     Reshuffle,
-    /// What directors say to each other is late, out of order, and lost now and then.
+    /// Packets between directors are delayed, reordered and occasionally dropped.
     BadLinks,
-    /// No director hears any other.
+    /// All packets between directors are dropped.
     BlockedLinks,
     /// The wall clocks of two directors jump by minutes.
     ClockJump,
-    /// A director's disk stands still.
+    /// All writes to a director's disk block.
     DiskStall,
     /// A director's disk is full.
     DiskFull,
-    /// `kill -9` of a daemon whose control log is damaged when it comes back.
+    /// `kill -9` of a daemon whose control log is then corrupted before it restarts.
     DamageLog,
 }
 
-/// Whether the steps can be done in this order on so many directors; `option` named them.
+/// Checks that the steps can run in this order with this many directors. `option` is the flag to name in errors.
 pub fn check(option: &str, steps: &[StepName], directors: usize) -> Result<()> {
     let (mut directors, mut drained) = (directors, false);
     for (index, step) in steps.iter().enumerate() {
@@ -73,7 +73,7 @@ pub fn check(option: &str, steps: &[StepName], directors: usize) -> Result<()> {
         if *step == StepName::DrainNode {
             ensure!(
                 !drained,
-                "{option}: one director can be drained at a time, step {number} ({name}) \
+                "{option}: only one director can be drained at a time, step {number} ({name}) \
                  would be the second: put undrain-node in between"
             );
             ensure!(
@@ -142,7 +142,7 @@ impl StepName {
         }
     }
 
-    /// Whether an operator asks for it, so that it may cost nothing at all.
+    /// Whether the step is a change that an operator requests. Such a step permits no loss.
     pub fn is_planned(self) -> bool {
         matches!(
             self,
@@ -158,7 +158,7 @@ impl StepName {
         )
     }
 
-    /// Whether a director stops to forward, so that the router has to leave it.
+    /// Whether a director stops forwarding, so that the router must stop using it.
     pub fn is_crash(self) -> bool {
         matches!(
             self,
@@ -172,7 +172,7 @@ impl StepName {
         )
     }
 
-    /// Whether the daemons it is about have been started anew when it is over.
+    /// Whether the step restarts the daemons of its targets.
     pub fn restarts(self) -> bool {
         matches!(
             self,
@@ -188,12 +188,12 @@ impl StepName {
         )
     }
 
-    /// Whether it takes programs of an older release.
+    /// Whether the step needs the binaries of an older release.
     pub fn changes_release(self) -> bool {
         matches!(self, StepName::Upgrade | StepName::Downgrade)
     }
 
-    /// Whether it proves nothing unless connections change director.
+    /// Whether the step is inconclusive unless connections change director.
     pub fn has_to_move(self) -> bool {
         self.is_crash()
             || matches!(
@@ -206,7 +206,7 @@ impl StepName {
             )
     }
 
-    /// How many directors it brings.
+    /// How many directors the step adds.
     pub fn newcomers(self) -> usize {
         match self {
             StepName::AddNode => 1,
@@ -215,15 +215,15 @@ impl StepName {
         }
     }
 
-    /// Whether it needs machines that only a lab of the matrix has.
+    /// Whether the step needs adjustable clocks or a separate disk, which only a lab of the matrix has.
     pub fn is_of_the_matrix(self) -> bool {
         matches!(self, StepName::ClockJump | StepName::DiskStall | StepName::DiskFull)
     }
 
-    /// How many directors have to serve before it.
+    /// How many directors must be serving before the step.
     fn serving_needed(self) -> usize {
         match self {
-            // Someone has to be left for a majority.
+            // A majority must remain after two directors are killed.
             StepName::KillWithLeader => 5,
             StepName::DrainTwo => 3,
             StepName::OneWay
@@ -238,7 +238,7 @@ impl StepName {
         }
     }
 
-    /// The aim for the 99th percentile of stalls (ms), where there is one. Shown, not judged.
+    /// The target for the 99th percentile of stalls (ms), if any. It is reported but does not affect the verdict.
     pub fn stall_bound_ms(self) -> Option<u64> {
         match self {
             StepName::KillDaemon => Some(800),
@@ -249,7 +249,7 @@ impl StepName {
         }
     }
 
-    /// The aim for the time until the router has moved its routes (ms). Shown, not judged.
+    /// The target time for the router to move its routes (ms), if any. It is reported but does not affect the verdict.
     pub fn routes_bound_ms(self) -> Option<u64> {
         match self {
             StepName::KillDaemon => Some(100),
@@ -266,9 +266,9 @@ mod tests {
     use StepName::{AddNode, AddThree, DrainNode, KillDaemon, KillWithLeader, UndrainNode};
 
     #[test]
-    fn steps_that_cannot_be_done_are_refused_before_anything_is_raised() {
+    fn impossible_step_sequences_are_rejected() {
         let check = |steps: &[StepName], directors| check("--steps", steps, directors);
-        assert!(check(&StepName::DEMO, 1).is_ok(), "the first step brings a second director");
+        assert!(check(&StepName::DEMO, 1).is_ok(), "the first step adds a second director");
         assert!(check(&[KillDaemon], 1).is_ok());
         assert!(check(&[AddThree, KillWithLeader], 2).is_ok());
         for (steps, directors, word) in [

@@ -31,8 +31,8 @@ pub fn render(reports: &[Report]) -> String {
     let mut rows = vec![head.map(str::to_owned).to_vec()];
     rows.extend(steps.iter().map(|(name, runs)| row(*name, runs)));
     let mut text = String::from(
-        "\nConnections of all runs together. Times (ms) are the worst of any run: reports hold no \
-         single stalls,\nso no percentile over all runs can be told; it is at most the one shown.\n\n",
+        "\nTotals of all runs. Times (ms) are the worst of any run. Reports do not contain individual stalls, so the\n\
+         percentile over all runs cannot be computed; it is at most the value shown.\n\n",
     );
     text += &aligned(&rows);
     text += &queries(reports.iter().flat_map(|r| &r.steps));

@@ -25,7 +25,7 @@ pub fn render(report: &Report) -> String {
     ];
     let mut rows = vec![head.map(str::to_owned).to_vec()];
     rows.extend(report.steps.iter().map(step_row));
-    text += "\nEach step as a whole. Stalls are in ms beyond the expected gap, over eligible connections.\n\n";
+    text += "\nBy step. Stalls are the ms of silence beyond the expected gap, over all eligible connections.\n\n";
     text += &aligned(&rows);
     let head = [
         "step",
@@ -65,12 +65,12 @@ pub fn render(report: &Report) -> String {
     writeln!(text, "\n{verdict}: {} (seed {seed}, {took} s)", report.reason).ok();
     let Environment { commit, command, .. } = &report.environment;
     if !command.is_empty() {
-        writeln!(text, "Again, {}: {command}", checkout(commit)).ok();
+        writeln!(text, "To reproduce, run {}: {command}", checkout(commit)).ok();
     }
     text
 }
 
-/// The verdict as people read it.
+/// The verdict's label in reports.
 pub fn word(verdict: Verdict) -> &'static str {
     match verdict {
         Verdict::Pass => "PASS",
@@ -140,9 +140,9 @@ pub const AGE_HEAD: [&str; 10] = [
 ];
 
 /// The introduction to a table of ages.
-pub const AGE_INTRO: &str = "\nBy age when the fault came: long, young (from 50 ms), newborn, opened \
-    later. Reset: lost by a reset, not by\nsilence that a reset came after. Bound: where none was lost, the \
-    share that is lost at the most, with 95 %\nconfidence (3/n).\n\n";
+pub const AGE_INTRO: &str = "\nBy age at the fault: long, young (at least 50 ms), newborn, or opened later.\n\
+    Reset: lost by a reset; a connection that was already lost by silence does not count.\n\
+    Bound: if none was lost, the upper limit of the loss rate with 95 % confidence (3/n).\n\n";
 
 /// The rows of a step in a table of ages.
 pub fn age_rows(step: &str, runs: &str, ages: &[AgeReport]) -> Vec<Vec<String>> {
@@ -177,8 +177,8 @@ pub fn by_mode<'a>(steps: impl Iterator<Item = (&'a str, &'a [ModeReport])>) -> 
             modes.iter().map(|m| format!("{} of {} ({})", m.lost, m.eligible, m.taken_over));
         rows.push([step.to_owned()].into_iter().chain(cells).collect());
     }
-    let intro = "\nLost by forwarding mode, of those that had to survive; in parentheses, how many of them were \
-                 taken over.\n\n";
+    let intro = "\nLosses among the connections that had to survive, by forwarding mode. Takeovers are in \
+                 parentheses.\n\n";
     format!("{intro}{}", aligned(&rows))
 }
 
@@ -198,8 +198,8 @@ pub fn queries<'a>(steps: impl IntoIterator<Item = &'a StepReport>) -> String {
         row.push(total.limit.map_or("-".into(), |limit| format!("{limit}{mark}")));
         rows.push(row);
     }
-    let intro = "\nDNS-like queries: each is a new UDP flow, sent once. In outage: sent before the router had left a failed\n\
-                 director. The limit applies to the other unanswered queries of each run.\n\n";
+    let intro = "\nDNS-like queries: each is a new UDP flow, sent once. In outage: sent while the router still used a\n\
+                 failed director. The limit applies to the other unanswered queries of each run.\n\n";
     format!("{intro}{}", aligned(&rows))
 }
 
@@ -208,7 +208,7 @@ pub fn unconnected(ages: &[AgeReport]) -> Option<String> {
     let count: u64 = ages.iter().map(|a| a.unconnected).sum();
     let held = match ages.iter().map(|a| a.refused).sum::<u64>() {
         0 => String::new(),
-        refused => format!(", {refused} held against it"),
+        refused => format!(", {refused} of them not permitted"),
     };
     (count > 0).then(|| format!("{count} connections could not be opened{held}"))
 }
@@ -273,13 +273,13 @@ mod tests {
             ..Report::default()
         };
         let text = render(&report);
-        let unopened = "kill-daemon: 3 connections could not be opened, 1 held against it";
+        let unopened = "kill-daemon: 3 connections could not be opened, 1 of them not permitted";
         assert!(text.contains(unopened), "{text}");
         assert!(text.contains("7 ms (< 100)"), "{text}");
         assert!(text.contains("120 of 120"), "{text}");
         assert!(text.contains("< 800 !"), "a bound that was missed is marked: {text}");
         assert!(text.contains("PASS: nothing was lost (seed 3, 200 s)"), "{text}");
-        let again = "Again, in a checkout of commit 0123456789ab: make demo SEED=3\n";
+        let again = "To reproduce, run in a checkout of commit 0123456789ab: make demo SEED=3\n";
         assert!(text.ends_with(again), "{text}");
     }
 

@@ -104,7 +104,7 @@ impl Toll {
             faults.join(", ") + &why
         });
         let told: Vec<String> = told.collect();
-        format!("{} more were lost that may be: {}", number(all), told.join(", "))
+        format!("{} more were lost, which is permitted: {}", number(all), told.join(", "))
     }
 
     /// Formats the permitted losses and connect failures as a suffix for the verdict's reason.
@@ -136,7 +136,7 @@ mod tests {
         reshuffled.add(StepName::Reshuffle, &[AgeReport { lost: 1, ..of(Age::Later) }]);
         let Toll { all, moved, lost, within, .. } = reshuffled;
         assert_eq!((all, moved, lost, within), (1_000, 1_000, 1, 0));
-        assert_eq!(reshuffled.ending(), "", "what had no excuse is no matter of excuses");
+        assert_eq!(reshuffled.ending(), "", "only permitted losses are listed");
     }
 
     #[test]
@@ -149,18 +149,18 @@ mod tests {
         toll.add(StepName::KillDaemon, &[lost(Age::Young, 1), lost(Age::Later, 2)]);
         toll.add(StepName::HangDaemon, &[lost(Age::Newborn, 3)]);
         let short = toll.allowed(false, |n| n.to_string());
-        let words = "25 more were lost that may be: 19 in kill-all, 1 in kill-daemon, 2 in kill-daemon, \
+        let words = "25 more were lost, which is permitted: 19 in kill-all, 1 in kill-daemon, 2 in kill-daemon, \
                      3 in hang-daemon";
         assert_eq!(short, words);
         let none = AgeReport::new(Age::Later, String::new());
         toll.add(StepName::KillAll, &[AgeReport { unconnected: 3, refused: 1, ..none }]);
         assert_eq!(toll.refused, 1);
         let ending = toll.ending();
-        assert!(ending.ends_with("; 2 could not be opened in kill-all (no director served)"));
+        assert!(ending.ends_with("; 2 could not be opened in kill-all (no director was serving)"));
         for part in [
-            "; 25 more were lost that may be: 19 in kill-all (no daemon lives on",
+            "; 25 more were lost, which is permitted: 19 in kill-all (all daemons were killed",
             "1 in kill-daemon (at most 1 in 1000 of those that changed director)",
-            "2 in kill-daemon, 3 in hang-daemon (what is known of them may still be on its way",
+            "2 in kill-daemon, 3 in hang-daemon (their sessions may not have reached",
         ] {
             assert!(ending.contains(part), "{part}: {ending}");
         }

@@ -24,7 +24,8 @@ impl Reserved {
     pub fn bind(count: u32, targets: &[SocketAddr]) -> Result<Reserved> {
         let mut sources = Vec::new();
         for target in targets {
-            let source = source(*target).with_context(|| format!("the way to {target}"))?;
+            let source = source(*target)
+                .with_context(|| format!("finding the source address for {target}"))?;
             sources.push((source, *target));
         }
         let one = |(source, target): (IpAddr, SocketAddr)| -> io::Result<_> {

@@ -93,7 +93,9 @@ impl Client {
     ) -> Result<()> {
         let file = match (cohort, file) {
             (Cohort::Bulk, Some(path)) => Some(self.file(&path)?),
-            (Cohort::Bulk, None) => anyhow::bail!("downloads need the file that has to come"),
+            (Cohort::Bulk, None) => {
+                anyhow::bail!("downloads need a file with the expected content")
+            }
             _ => None,
         };
         // Use each target twice in a row, so that both kinds of UDP flow reach every target.
@@ -159,14 +161,14 @@ fn some_of(over_ms: u64) -> Duration {
     Duration::from_millis(rand::rng().random_range(0..=over_ms))
 }
 
-/// Reads orders until standard input ends. Runs in a `LocalSet`.
+/// Reads commands until standard input ends. Runs in a `LocalSet`.
 pub async fn main(base: u64) -> Result<()> {
     let mut client = Client::new(base);
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
     let mut out = tokio::io::stdout();
     while let Some(line) = lines.next_line().await? {
         let order: Order =
-            serde_json::from_str(&line).with_context(|| format!("this is no order: {line}"))?;
+            serde_json::from_str(&line).with_context(|| format!("invalid command: {line}"))?;
         let said = client.obey(order.command)?;
         let mut answer = serde_json::to_vec(&Answer { number: order.number, said })?;
         answer.push(b'\n');

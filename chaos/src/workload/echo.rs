@@ -139,7 +139,7 @@ async fn close(page: &Page, mut stream: TcpStream) {
         }),
         Ok(_) => {
             page.note(|r| r.corrupt(now_ms()));
-            page.failed("bytes that nobody asked for");
+            page.failed("received unexpected data");
         }
         Err(error) => page.broke("closing", &error),
     }

@@ -66,6 +66,7 @@ pub enum Command {
         over_ms: u64,
     },
     /// Trigger an exchange on the idle connections that have had none since `since_ms`, spread over a period.
+    #[serde(rename = "speak")]
     Speak {
         /// Since when.
         since_ms: u64,
@@ -73,6 +74,7 @@ pub enum Command {
         over_ms: u64,
     },
     /// Return the current connection counts.
+    #[serde(rename = "look")]
     Look {
         /// A connection counts as pending if it has exchanged nothing since this time.
         since_ms: u64,
@@ -107,12 +109,14 @@ pub enum Said {
     /// It is done, or under way.
     Done,
     /// The current connection counts.
+    #[serde(rename = "look")]
     Look(Look),
     /// The log of DNS-like queries.
     QueryLog(QueryLog),
     /// The sockets that were bound.
     Reserved {
         /// The local address and destination of each socket.
+        #[serde(rename = "ways")]
         ways: Vec<(SocketAddr, SocketAddr)>,
     },
     /// The connections that were asked for.
@@ -139,6 +143,7 @@ pub struct Look {
     /// Connections that were lost so far, young ones left out.
     pub lost: u64,
     /// Open connections that are expected to end by themselves.
+    #[serde(rename = "passing")]
     pub passing: u64,
     /// Young connections that were lost so far.
     pub young_lost: u64,

@@ -71,6 +71,7 @@ pub struct Stall {
     /// When it was due.
     pub due_ms: u64,
     /// When it came.
+    #[serde(rename = "came_ms")]
     pub came_ms: u64,
 }
 
@@ -289,8 +290,8 @@ impl Record {
     pub fn loss(&self) -> String {
         match self.ended.as_ref().and_then(|e| e.error.as_deref()) {
             Some(error) => error.to_owned(),
-            None if self.connected_ms.is_none() => "nobody answered its opening".to_owned(),
-            None => "it fell silent".to_owned(),
+            None if self.connected_ms.is_none() => "the connection attempt got no reply".to_owned(),
+            None => "no data was received in time".to_owned(),
         }
     }
 
@@ -343,7 +344,7 @@ mod tests {
         r.progress(4504, 4754); // 1 s late
         assert_eq!(r.stalls, [Stall { due_ms: 3504, came_ms: 4504 }]);
         assert_eq!(r.worst_stall_ms(0, 10_000, 4504), 1000);
-        assert_eq!(r.worst_stall_ms(4000, 10_000, 4504), 1000, "begun before, felt within");
+        assert_eq!(r.worst_stall_ms(4000, 10_000, 4504), 1000, "overlaps the interval");
         assert_eq!(r.worst_stall_ms(4505, 10_000, 4600), 0, "over before");
         assert_eq!(r.worst_stall_ms(0, 3400, 4504), 0, "begun after");
         assert_eq!(r.worst_stall_ms(5000, 10_000, 5054), 300, "still waiting");
@@ -358,7 +359,7 @@ mod tests {
         assert_eq!(r.lost_ms(13_250), Some(4_250));
         r.progress(14_000, 14_250);
         assert_eq!(r.lost_ms(14_001), Some(4_250));
-        assert_eq!(r.loss(), "it fell silent");
+        assert_eq!(r.loss(), "no data was received in time");
     }
 
     #[test]
@@ -385,7 +386,7 @@ mod tests {
         let mut r = record();
         r.finished(5000);
         assert_eq!(r.lost_ms(90_000), None);
-        assert_eq!(r.worst_stall_ms(0, 100_000, 90_000), 0, "an ended one waits for nothing");
+        assert_eq!(r.worst_stall_ms(0, 100_000, 90_000), 0, "an ended connection does not stall");
     }
 
     #[test]
@@ -396,7 +397,7 @@ mod tests {
             Record::new(1, Cohort::Young, Transport::Tcp, "203.0.113.10:1".parse().unwrap(), 1000);
         assert_eq!(never.lost_ms(10_999), None);
         assert_eq!(never.lost_ms(11_000), Some(2_000));
-        assert_eq!(never.loss(), "nobody answered its opening");
+        assert_eq!(never.loss(), "the connection attempt got no reply");
     }
 
     #[test]
@@ -412,7 +413,11 @@ mod tests {
         assert_eq!(opened_after(Cohort::Young, 9_999, &usual), (None, false));
         assert_eq!(opened_after(Cohort::Young, 10_000, &usual), (Some(2_000), true));
         assert_eq!(opened_after(Cohort::Young, 30_000, &Patience::of(40_000)), (None, false));
-        assert_eq!(opened_after(Cohort::Bulk, 10_000, &usual), (None, false), "it is waited for");
+        assert_eq!(
+            opened_after(Cohort::Bulk, 10_000, &usual),
+            (None, false),
+            "the run waits for it"
+        );
     }
 
     #[test]

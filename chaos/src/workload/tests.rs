@@ -121,7 +121,8 @@ async fn idle_connections_exchange_on_command() {
             tokio::time::sleep(Duration::from_millis(5)).await;
             assert_eq!(look(&mut client, since_ms).pending, [(Cohort::Idle, 3)]);
             client.obey(Command::Speak { since_ms, over_ms: 20 }).unwrap();
-            wait(&mut client, "all have spoken", |r| r.iter().all(|r| r.progress == 2)).await;
+            wait(&mut client, "all have exchanged again", |r| r.iter().all(|r| r.progress == 2))
+                .await;
             assert_eq!(look(&mut client, since_ms).pending, []);
         })
         .await;
@@ -173,7 +174,7 @@ async fn a_burst_comes_from_the_ports_that_were_chosen() {
             assert_eq!(look(&mut client, 0).passing, 10);
             let again = Command::Burst { locals: vec![locals[1]], over_ms: 0 };
             let error = client.obey(again).unwrap_err().to_string();
-            assert!(error.contains("is not reserved"), "the others were given up: {error}");
+            assert!(error.contains("is not reserved"), "the other sockets were closed: {error}");
         })
         .await;
 }
@@ -308,7 +309,7 @@ async fn a_proxied_connection_begins_with_its_header() {
 
             let mut stream = TcpStream::connect(ports.proxied).await.unwrap();
             stream.write_all(&ask).await.unwrap();
-            assert_eq!(stream.read(&mut [0; 9]).await.unwrap_or(0), 0, "nobody answers");
+            assert_eq!(stream.read(&mut [0; 9]).await.unwrap_or(0), 0, "the server does not reply");
         })
         .await;
 }

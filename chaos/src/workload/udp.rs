@@ -111,7 +111,10 @@ impl Flow<'_> {
             }
         });
         if frame.source != first {
-            return Err(format!("the backend sees {}, it saw {first} before", frame.source));
+            return Err(format!(
+                "the source address at the backend changed from {first} to {}",
+                frame.source
+            ));
         }
         Ok(())
     }

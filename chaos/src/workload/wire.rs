@@ -20,10 +20,10 @@ const MAGIC: &[u8; 4] = b"HFW1";
 /// The source in a client's frame.
 const NOBODY: SocketAddr = SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), 0);
 
-/// What a frame is.
+/// The type of a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// Answer this.
+    /// A request, which the backend echoes.
     Ask,
     /// The answer: same sequence number and payload, and the backend's name.
     Answer,
@@ -36,7 +36,7 @@ pub enum Kind {
 /// A frame.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Frame {
-    /// What it is.
+    /// The frame's type.
     pub kind: Kind,
     /// Its number.
     pub seq: u64,

@@ -97,7 +97,7 @@ fn lab_without_cluster_works_and_cleans_up() {
     let down = Down(&lab);
     let run = run_id(&lab);
     let netns = |name: &str| format!("hf-{run}-{name}");
-    assert!(!traces(&run).is_empty(), "a standing lab has to be seen");
+    assert!(!traces(&run).is_empty(), "a running lab is detected");
 
     let again = up(&lab).output().unwrap();
     assert!(!again.status.success(), "a lab is not overwritten");
@@ -125,7 +125,7 @@ fn lab_without_cluster_works_and_cleans_up() {
         routes.contains("dev d1") && !routes.contains("dev d2")
     });
     text("ip", &["-n", &netns("d1"), "link", "del", "hf0"]);
-    until("it is the last resort", || routes().contains("dev d2"));
+    until("the draining director is the last resort", || routes().contains("dev d2"));
 
     // The real nginx answers through the router.
     let (client, bytes) = (netns("c1"), "http://10.73.1.2:8080/bulk.bin");
@@ -145,7 +145,7 @@ fn lab_without_cluster_works_and_cleans_up() {
     drop(down);
     until("everything is gone", || traces(&run).is_empty());
     let nothing = output(CHAOS, &["lab", "down", "--lab", &lab.display().to_string()]);
-    assert!(nothing.status.success(), "taking away nothing is no error");
+    assert!(nothing.status.success(), "removing a missing lab is not an error");
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn interrupted_lab_cleans_up_and_killed_lab_is_listed() {
         let before = folders();
         let mut child = up(&lab).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         let mut run = String::new();
-        until("it is being raised", || {
+        until("the lab is being created", || {
             let mine = |name: &&String| {
                 let plan = std::fs::read_to_string(format!("/tmp/{name}/holdfast-lab.json"));
                 plan.is_ok_and(|p| p.contains(&format!("\n    {},", child.id())))

@@ -56,7 +56,7 @@ pub async fn add(run: &mut Run) -> Result<()> {
             hashes.push(hash_with(&status, &name)?);
         }
         hashes.dedup();
-        ensure!(hashes.len() == 1, "their tables differ");
+        ensure!(hashes.len() == 1, "the directors' tables differ");
         Ok(())
     })
     .await
@@ -64,12 +64,12 @@ pub async fn add(run: &mut Run) -> Result<()> {
 
 /// The hash of a director's tables. Fails until they have the newest revision and the backend is healthy.
 fn hash_with(status: &Status, name: &str) -> Result<u64> {
-    let cluster = status.cluster.as_ref().context("it belongs to no cluster")?;
+    let cluster = status.cluster.as_ref().context("the director is not in a cluster")?;
     let known = cluster.backends.iter().find(|b| b.group == GROUP && b.name == name);
     let healthy = known.with_context(|| format!("{name} is not known"))?.healthy;
     ensure!(healthy == Some(true), "{name} is not known to be healthy");
-    let tables = status.tables.context("it has no tables yet")?;
-    ensure!(tables.revision == cluster.revision, "its tables are of an older revision");
+    let tables = status.tables.context("the director has no tables yet")?;
+    ensure!(tables.revision == cluster.revision, "the director's tables have an older revision");
     Ok(tables.hash)
 }
 
@@ -85,7 +85,9 @@ pub async fn reshuffle(run: &mut Run) -> Result<Effect> {
     effect.done_ms = now_ms();
     let count = count(run, &leaves).await?;
     if count == 0 {
-        effect.missing.push(format!("nobody used {leaves}, which was to leave"));
+        effect
+            .missing
+            .push(format!("backend {leaves}, which is to be removed, had no connections"));
     }
     effect.notes.push(format!("{leaves} had {count} connections when it was drained"));
     Ok(effect)
@@ -96,7 +98,7 @@ async fn count(run: &Run, name: &str) -> Result<u64> {
     let of = format!("{GROUP}/{name}");
     let said = ask(run, &["session", "count", "--backend", &of]).await?;
     let count: SessionCount =
-        serde_json::from_str(&said).with_context(|| format!("no count of sessions: {said}"))?;
+        serde_json::from_str(&said).with_context(|| format!("invalid session count: {said}"))?;
     let open = count.by_state.iter().filter(|(state, _)| state != "closed" && state != "reset");
     Ok(open.map(|(_, n)| n).sum())
 }
@@ -105,13 +107,15 @@ async fn count(run: &Run, name: &str) -> Result<u64> {
 /// refuses a removal that would end a connection.
 pub async fn remove(run: &mut Run, effect: &mut Effect) -> Result<()> {
     let (leaves, stays) = (newcomer(&run.plan).name(), drained(&run.plan).name());
-    let removed = until_every("it is removed", LEAVES, EVERY, async || {
+    let removed = until_every("the backend is removed", LEAVES, EVERY, async || {
         ask(run, &["backend", "remove", GROUP, &leaves]).await
     });
     match removed.await {
         Ok(_) => {
             let after_ms = now_ms().saturating_sub(effect.begin_ms);
-            effect.notes.push(format!("it was removed after {:.1} s", after_ms as f64 / 1000.0));
+            effect
+                .notes
+                .push(format!("{leaves} was removed after {:.1} s", after_ms as f64 / 1000.0));
         }
         Err(error) => effect.missing.push(format!("{leaves} was not removed: {error:#}")),
     }

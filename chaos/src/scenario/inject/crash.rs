@@ -25,8 +25,8 @@ pub async fn with_leader(run: &Run, serving: &[Site]) -> Result<Vec<Site>> {
         }
     }
     let led = |site: &Site| leads.get(&site.name()).copied().unwrap_or(0);
-    let leader = *serving.iter().max_by_key(|s| led(s)).context("nobody serves")?;
-    ensure!(led(&leader) > 0, "no director that serves leads a shard");
+    let leader = *serving.iter().max_by_key(|s| led(s)).context("no director is serving")?;
+    ensure!(led(&leader) > 0, "no serving director leads a shard");
     let others: Vec<Site> = serving.iter().copied().filter(|s| *s != leader).collect();
     let others = run.draw(StepName::KillWithLeader, others);
     Ok(vec![*others.first().context("a second director is needed")?, leader])
@@ -38,15 +38,17 @@ pub async fn router_leaves(run: &Run, targets: &[Site], effect: &mut Effect) {
     effect.done_ms = effect.begin_ms;
     for target in targets {
         let name = target.name();
-        let left =
-            until_every("the router leaves", EFFECT, Duration::from_millis(10), async || {
-                run.monitor.history().left(&name, effect.begin_ms).context("not yet")
-            });
+        let left = until_every(
+            "the router drops the routes",
+            EFFECT,
+            Duration::from_millis(10),
+            async || run.monitor.history().left(&name, effect.begin_ms).context("not yet"),
+        );
         match left.await {
             Ok(at) => effect.done_ms = effect.done_ms.max(at),
             Err(_) => {
                 effect.done_ms = now_ms();
-                effect.missing.push(format!("the router never left the routes of {name}"));
+                effect.missing.push(format!("the router never dropped the routes through {name}"));
             }
         }
     }
@@ -64,12 +66,12 @@ pub async fn kill(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     }
     router_leaves(run, targets, &mut effect).await;
     for pid in pids {
-        let gone = until("the daemon is gone", EFFECT, async || {
-            ensure!(!spawn::alive(pid), "it is there");
+        let gone = until("the daemon exits", EFFECT, async || {
+            ensure!(!spawn::alive(pid), "the daemon is still running");
             Ok(())
         });
         if gone.await.is_err() {
-            effect.missing.push(format!("process {pid} outlived its SIGKILL"));
+            effect.missing.push(format!("process {pid} did not exit after SIGKILL"));
         }
     }
     Ok(effect)
@@ -86,9 +88,9 @@ pub async fn kill_and_damage(run: &mut Run, target: Site) -> Result<Effect> {
 pub async fn has_its_vote_back(run: &Run, target: Site, effect: &mut Effect) -> Result<()> {
     let status = admin::status(&run.plan.admin_socket(target)).await?;
     if !status.warnings.iter().any(|w| w.contains("control log of this director was damaged")) {
-        effect.missing.push(format!("{} did not notice that its log is damaged", target.name()));
+        effect.missing.push(format!("{} did not detect that its log is damaged", target.name()));
     }
-    let cluster = status.cluster.context("it belongs to no cluster")?;
+    let cluster = status.cluster.context("the director is not in a cluster")?;
     let control = cluster.groups.first().context("there is no control group")?;
     if !control.voters.contains(&target.name()) {
         effect.missing.push(format!("{} has no vote in the control group", target.name()));
@@ -119,7 +121,7 @@ pub async fn lose_machine(run: &mut Run, target: Site) -> Result<Effect> {
     }
     router_leaves(run, &[target], &mut effect).await;
     let log = bird::log_file(&run.plan, "r1");
-    let lost = until("BFD gives it up", Duration::from_secs(2), async || {
+    let lost = until("BFD detects the failure", Duration::from_secs(2), async || {
         let text = std::fs::read_to_string(&log)?;
         bfd::lost(&text, target.addr(), begin_unix_ms).context("no BFD loss in the router's log")
     });
@@ -132,7 +134,7 @@ pub async fn lose_machine(run: &mut Run, target: Site) -> Result<Effect> {
 
 /// Brings the machine back with the same disk and empty memory.
 pub async fn replace_machine(run: &mut Run, target: Site) -> Result<()> {
-    run.progress.say(&format!("{} is started anew on the same disk", target.name()));
+    run.progress.say(&format!("{} is restarted with the same disk", target.name()));
     spawn::kill_all(&run.plan.netns(target)).await?;
     keeper::forget(&run.plan.notify_socket(target));
     links::mend(&run.plan, target).await?;

@@ -62,10 +62,11 @@ pub async fn choose(run: &Run, serving: &[Site]) -> Result<Vec<Site>> {
     let leader = status.leader.as_deref().context("the control group has no leader")?;
     let led = |site: &Site| Standing::of(&site.name(), &status).led.len();
     let followers: Vec<Site> = serving.iter().copied().filter(|s| s.name() != leader).collect();
-    let most = followers.iter().map(led).max().context("every director leads")?;
+    let most =
+        followers.iter().map(led).max().context("the control group has no serving follower")?;
     let followers: Vec<Site> = followers.into_iter().filter(|s| led(s) == most).collect();
     let followers = run.draw(StepName::FreezeFollower, followers);
-    Ok(vec![*followers.first().context("nobody leads most")?])
+    Ok(vec![*followers.first().context("no follower was selected")?])
 }
 
 /// Sends SIGSTOP and waits until the other directors have declared the target down and lead its groups.
@@ -74,16 +75,17 @@ pub async fn freeze(run: &mut Run, target: Site) -> Result<Effect> {
     let before = Standing::of(&name, &ask(run, &only).await?);
     run.frozen = Some(Frozen { site: target, before: before.clone(), last: None });
     let mut effect = crash::freeze(run, target, LASTS_MS).await?;
-    let down = until("it is declared down", DECLARED_DOWN, async || {
+    let down = until("the director is declared down", DECLARED_DOWN, async || {
         let status = ask(run, &only).await?;
-        let node = status.nodes.iter().find(|n| n.name == name).context("it is no member")?;
-        ensure!(!node.up, "it is up");
+        let node =
+            status.nodes.iter().find(|n| n.name == name).context("the director is not a member")?;
+        ensure!(!node.up, "the director is still up");
         Ok(())
     });
     if down.await.is_err() {
-        effect.missing.push(format!("nobody declared {name} down"));
+        effect.missing.push(format!("{name} was not declared down"));
     }
-    let others = until("others lead what it led", LED_BY_OTHERS, async || {
+    let others = until("its groups elect new leaders", LED_BY_OTHERS, async || {
         led_by_others(&name, &before, &ask(run, &only).await?)
     });
     if let Err(error) = others.await {
@@ -96,7 +98,7 @@ pub async fn freeze(run: &mut Run, target: Site) -> Result<Effect> {
 fn led_by_others(name: &str, before: &Standing, now: &ClusterStatus) -> Result<()> {
     for led in &before.led {
         let group = now.groups.iter().find(|g| g.name == *led).context("a group is gone")?;
-        let leader = group.leader.as_deref().with_context(|| format!("nobody leads {led}"))?;
+        let leader = group.leader.as_deref().with_context(|| format!("{led} has no leader"))?;
         ensure!(leader != name, "{name} still leads {led}");
         ensure!(Some(&group.term) > before.terms.get(led), "{led} has no later term");
     }
@@ -115,7 +117,7 @@ pub async fn last_look(run: &mut Run) {
 pub async fn tell(run: &mut Run, effect: &mut Effect) -> Result<()> {
     let Some(Frozen { site, before, last }) = run.frozen.take() else { return Ok(()) };
     let status = admin::status(&run.plan.admin_socket(site)).await?;
-    let cluster = status.cluster.context("it belongs to no cluster any more")?;
+    let cluster = status.cluster.context("the director is no longer in a cluster")?;
     let woken = Standing::of(&site.name(), &cluster);
     effect.notes.push(story(&site.name(), &before, last.as_ref(), &woken));
     Ok(())
@@ -128,11 +130,11 @@ fn story(name: &str, before: &Standing, last: Option<&Standing>, woken: &Standin
         n => format!("{name} led {n} session groups, which got other leaders"),
     };
     let votes = match last.map(|last| last.votes) {
-        None => format!("what became of its {} votes is unknown", before.votes),
+        None => format!("the state of its {} votes is unknown", before.votes),
         Some(votes) if votes == before.votes => {
-            format!("its {votes} votes were left to it")
+            format!("it kept its {votes} votes")
         }
-        Some(votes) => format!("of its {} votes {votes} were left to it", before.votes),
+        Some(votes) => format!("it kept {votes} of its {} votes", before.votes),
     };
     let later = |group: &&String| woken.terms.get(*group) > before.terms.get(*group);
     let groups = before.terms.keys();
@@ -140,8 +142,7 @@ fn story(name: &str, before: &Standing, last: Option<&Standing>, woken: &Standin
         groups.filter(later).partition(|group| *group == CONTROL);
     let control = if control.is_empty() { "the same term" } else { "a later term" };
     format!(
-        "{led}; {votes}; it woke up to {control} of the control group, and to later terms of {} session \
-         groups",
+        "{led}; {votes}; after resuming, it saw {control} in the control group and later terms in {} session groups",
         session.len()
     )
 }
@@ -174,7 +175,7 @@ mod tests {
         let before = Standing::of("d3", &before);
         assert_eq!((before.led.as_slice(), before.votes), (&["shard-0".to_owned()][..], 3));
         for (leader, term, complaint) in [
-            (None, 5, "nobody leads shard-0"),
+            (None, 5, "shard-0 has no leader"),
             (Some("d3"), 4, "d3 still leads shard-0"),
             (Some("d2"), 4, "shard-0 has no later term"),
         ] {
@@ -183,7 +184,10 @@ mod tests {
             assert_eq!(error, complaint);
         }
         let now = cluster(&[("shard-0", Some("d2"), 5), ("shard-1", None, 4)], 3);
-        assert!(led_by_others("d3", &before, &now).is_ok(), "what it did not lead is no matter");
+        assert!(
+            led_by_others("d3", &before, &now).is_ok(),
+            "groups that d3 did not lead are ignored"
+        );
     }
 
     #[test]
@@ -196,15 +200,15 @@ mod tests {
         let (before, woken) = (of([2, 4], Some("d3"), 2), of([2, 5], Some("d2"), 2));
         assert_eq!(
             story("d3", &before, Some(&woken), &woken),
-            "d3 led 1 session groups, which got other leaders; its 2 votes were left to it; it woke up to \
-             the same term of the control group, and to later terms of 1 session groups"
+            "d3 led 1 session groups, which got other leaders; it kept its 2 votes; after resuming, it saw \
+             the same term in the control group and later terms in 1 session groups"
         );
         let (before, woken) = (of([2, 4], Some("d1"), 2), of([3, 4], Some("d1"), 1));
         let told = story("d3", &before, Some(&woken), &woken);
-        assert!(told.starts_with("d3 led no session group; of its 2 votes 1 were left"), "{told}");
-        assert!(told.ends_with(
-            "a later term of the control group, and to later terms of 0 session groups"
-        ));
+        assert!(told.starts_with("d3 led no session group; it kept 1 of its 2 votes"), "{told}");
+        assert!(
+            told.ends_with("a later term in the control group and later terms in 0 session groups")
+        );
         assert!(story("d3", &before, None, &woken).contains("its 2 votes is unknown"));
     }
 }

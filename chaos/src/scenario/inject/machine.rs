@@ -34,25 +34,25 @@ pub async fn disk_full(run: &mut Run, target: Site) -> Result<Effect> {
     run.lasting =
         Some(Lasting { until_ms: effect.begin_ms + LASTS_MS, end: End::MakeRoom(target) });
     if bytes == 0 {
-        effect.missing.push("there was no room to fill".into());
+        effect.missing.push("the disk was already full".into());
     }
-    let ended = until("the daemon ends", WRITES, async || {
-        ensure!(!spawn::alive(pid), "it runs");
+    let ended = until("the daemon exits", WRITES, async || {
+        ensure!(!spawn::alive(pid), "the daemon is still running");
         Ok(())
     });
     if ended.await.is_ok() {
-        effect.notes.push("its daemon ended, as one should that can write no more".into());
+        effect.notes.push("the daemon exited, as expected when it cannot write".into());
         crash::router_leaves(run, &[target], &mut effect).await;
         return Ok(effect);
     }
     // Free the space now, because the daemon could otherwise exit unnoticed.
     disks::empty(&run.plan, target)?;
     run.lasting = None;
-    run.progress.say("there is room on the disk again");
+    run.progress.say("the disk has free space again");
     if says_no_space(run, target) {
-        effect.notes.push("its daemon went on, and said why it could not write".into());
+        effect.notes.push("the daemon kept running and logged the write error".into());
     } else {
-        effect.missing.push("its daemon did not notice".into());
+        effect.missing.push("the daemon did not detect the full disk".into());
     }
     Ok(effect)
 }
@@ -71,8 +71,8 @@ pub async fn disk_stall(run: &mut Run, target: Site) -> Result<Effect> {
     disks::freeze(&run.plan, target).await?;
     run.lasting =
         Some(Lasting { until_ms: effect.begin_ms + LASTS_MS, end: End::Unfreeze(target) });
-    let waits = until("somebody waits for the disk", WRITES, async || {
-        ensure!(spawn::waits_for_a_disk(pid), "nobody does");
+    let waits = until("a thread blocks on the disk", WRITES, async || {
+        ensure!(spawn::waits_for_a_disk(pid), "no thread is blocked");
         Ok(())
     });
     if waits.await.is_err() {
@@ -86,7 +86,7 @@ pub async fn disk_stall(run: &mut Run, target: Site) -> Result<Effect> {
 /// Restarts the daemon if it exited while the disk was full, as a service manager would.
 pub async fn room_again(run: &mut Run, target: Site) -> Result<()> {
     if cluster::daemon_pid(&run.plan, target).await.is_err() {
-        run.progress.say(&format!("{} is started anew", target.name()));
+        run.progress.say(&format!("{} is being restarted", target.name()));
         cluster::start(&run.plan, target, None).await?;
         run.restarted.push(target);
     }
@@ -106,8 +106,10 @@ pub async fn clock_jump(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     effect.begin_ms = begin_ms;
     match clock_in_log(run, *first) {
         Ok(off) if (off - JUMPS[0]).abs() < 120 => {}
-        Ok(off) => effect.missing.push(format!("its log is {off} s off, not {} s", JUMPS[0])),
-        Err(error) => effect.missing.push(format!("its log tells no time: {error:#}")),
+        Ok(off) => {
+            effect.missing.push(format!("the log's clock offset is {off} s, not {} s", JUMPS[0]))
+        }
+        Err(error) => effect.missing.push(format!("the log has no timestamp: {error:#}")),
     }
     for (target, seconds) in targets.iter().zip(JUMPS) {
         effect.notes.push(format!("the clock of {} jumped by {seconds} s", target.name()));

@@ -151,7 +151,7 @@ pub async fn inject(run: &mut Run, step: StepName, targets: &[Site]) -> Result<E
 }
 
 fn first(targets: &[Site]) -> Result<Site> {
-    targets.first().copied().context("a step of this kind is about somebody")
+    targets.first().copied().context("this step needs a target director")
 }
 
 /// Waits until the ongoing fault's end time and ends it. Does nothing if there is no such fault.
@@ -166,7 +166,7 @@ pub async fn outlast(run: &mut Run) -> Result<()> {
         End::Thaw(pid) => {
             follower::last_look(run).await;
             spawn::signal(pid, Signal::SIGCONT)?;
-            run.progress.say("the daemon goes on");
+            run.progress.say("the daemon was resumed");
         }
         End::Pass => {
             links::pass(&run.plan).await?;
@@ -174,15 +174,15 @@ pub async fn outlast(run: &mut Run) -> Result<()> {
         }
         End::BypassRelay(pid) => {
             network::bypass_relay(run, pid).await?;
-            run.progress.say("the network between the directors is good again");
+            run.progress.say("the network between the directors is restored");
         }
         End::MakeRoom(site) => {
             disks::empty(&run.plan, site)?;
-            run.progress.say("there is room on the disk again");
+            run.progress.say("the disk has free space again");
         }
         End::Unfreeze(site) => {
             disks::thaw(&run.plan, site).await?;
-            run.progress.say("the disk moves again");
+            run.progress.say("the disk accepts writes again");
         }
     }
     Ok(())
@@ -201,7 +201,7 @@ pub async fn repair(
         | StepName::KillAll
         | StepName::DamageLog
         | StepName::EndDaemon => {
-            run.progress.say(&format!("{} started anew", are(targets)));
+            run.progress.say(&format!("{} being restarted", are(targets)));
             start_all(&run.plan, targets).await?;
         }
         StepName::LoseMachine => crash::replace_machine(run, first(targets)?).await?,
@@ -245,7 +245,7 @@ fn are(sites: &[Site]) -> String {
     format!("{} {}", names(sites), if sites.len() == 1 { "is" } else { "are" })
 }
 
-/// Waits until the router sends every VIP to every director that shall serve.
+/// Waits until the router sends every VIP to every director that should be serving.
 async fn routes_agree(run: &Run) -> Result<()> {
     until("the router uses every director", EFFECT, async || {
         let now = run.monitor.history().now();
@@ -255,7 +255,7 @@ async fn routes_agree(run: &Run) -> Result<()> {
                 let wanted = !run.drained.contains(&site);
                 ensure!(
                     devices.contains(&site.name()) == wanted,
-                    "{vip} goes by {devices:?}, {} {} serve",
+                    "{vip} is routed through {devices:?}, {} {} serve",
                     site.name(),
                     if wanted { "should" } else { "should not" }
                 );
@@ -279,7 +279,7 @@ fn any_other(run: &Run, targets: &[Site]) -> Site {
 /// The cluster status as reported by a director other than `targets`.
 async fn ask(run: &Run, targets: &[Site]) -> Result<holdfast_schema::admin::ClusterStatus> {
     let status = admin::status(&run.plan.admin_socket(any_other(run, targets))).await?;
-    status.cluster.context("it belongs to no cluster")
+    status.cluster.context("the director is not in a cluster")
 }
 
 fn span(history: &History, targets: &[Site], since_ms: u64) -> Option<u64> {
@@ -303,7 +303,7 @@ async fn router_follows(
     within: Duration,
     effect: &mut Effect,
 ) {
-    let shown = until("the router follows", within, async || {
+    let shown = until("the router updates its routes", within, async || {
         let history = run.monitor.history();
         let late: BTreeSet<String> = targets
             .iter()

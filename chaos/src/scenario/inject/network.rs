@@ -91,7 +91,7 @@ pub async fn bad_links(run: &mut Run) -> Result<Effect> {
         Ok(())
     });
     if used.await.is_err() {
-        effect.missing.push("not all directors spoke to each other by the relay".into());
+        effect.missing.push("some traffic between directors did not pass through the relay".into());
     }
     links::hash_by(&run.plan, links::HashFields::WithoutProtocol).await?;
     effect.done_ms = now_ms();
@@ -106,7 +106,7 @@ async fn start_relay(run: &Run, directors: &[(String, Ipv4Addr, Ipv4Addr)]) -> R
     std::fs::remove_file(&log).ok();
     let pid = spawn(&run.plan.router(), &argv, Priority::High, &log, &[]).await?;
     until("the relay is ready", SOON, async || {
-        ensure!(std::fs::read_to_string(&log)?.contains("ready"), "it is not");
+        ensure!(std::fs::read_to_string(&log)?.contains("ready"), "the relay has not started");
         Ok(())
     })
     .await?;

@@ -65,7 +65,7 @@ pub async fn drain(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     }
     while let Some(said) = draining.join_next().await {
         if let Err(error) = said.context("draining")? {
-            effect.missing.push(format!("a drain did not end: {error:#}"));
+            effect.missing.push(format!("a drain did not finish: {error:#}"));
         }
     }
     router_follows(run, targets, false, DRAIN, &mut effect).await;
@@ -109,15 +109,15 @@ pub async fn restart(
     change: impl FnOnce(&mut Plan),
 ) -> Result<()> {
     let (name, only) = (site.name(), [site]);
-    run.progress.say(&format!("{name} is drained, ended, started, and comes back"));
+    run.progress.say(&format!("{name} is drained, restarted and undrained"));
     let refused = drain_as_soon_as_possible(run, site).await?;
     if refused > 0 {
         effect.notes.push(format!("the drain of {name} was refused {refused} times at first"));
     }
     let pid = cluster::daemon_pid(&run.plan, site).await?;
     spawn::signal(pid, Signal::SIGTERM)?;
-    until("the daemon ends", STOP, async || {
-        ensure!(!spawn::alive(pid), "{name} is there");
+    until("the daemon exits", STOP, async || {
+        ensure!(!spawn::alive(pid), "{name} is still running");
         Ok(())
     })
     .await?;
@@ -135,14 +135,14 @@ pub async fn end(run: &mut Run, target: Site) -> Result<Effect> {
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
     spawn::signal(pid, Signal::SIGTERM)?;
     super::crash::router_leaves(run, &[target], &mut effect).await;
-    if until("the daemon ends", STOP, async || {
-        ensure!(!spawn::alive(pid), "it is there");
+    if until("the daemon exits", STOP, async || {
+        ensure!(!spawn::alive(pid), "the daemon is still running");
         Ok(())
     })
     .await
     .is_err()
     {
-        effect.missing.push(format!("process {pid} outlived its SIGTERM"));
+        effect.missing.push(format!("process {pid} did not exit after SIGTERM"));
     }
     effect.done_ms = now_ms();
     Ok(effect)

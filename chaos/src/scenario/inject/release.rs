@@ -51,7 +51,7 @@ async fn ended(
 ) -> Result<Effect> {
     router_follows(run, targets, true, JOIN, &mut effect).await;
     if configuration(run).await? != *before {
-        effect.missing.push("the configuration is not what it was before".to_owned());
+        effect.missing.push("the configuration has changed".to_owned());
     }
     Ok(effect)
 }
@@ -59,5 +59,5 @@ async fn ended(
 /// The configuration with its revision, as a director has it. (An older release does not write the newer keys.)
 async fn configuration(run: &Run) -> Result<ConfigDocument> {
     let said = cluster::holdfast(&run.plan, any_other(run, &[]), &["config", "show"]).await?;
-    serde_json::from_str(&said).context("this is no configuration")
+    serde_json::from_str(&said).context("parsing the output of `holdfast config show`")
 }

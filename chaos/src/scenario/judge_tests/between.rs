@@ -95,7 +95,7 @@ fn no_harm_is_permitted_before_first_step() {
     failed(|r| r.failed(9_000, "reset", None), lost);
     let moved = "before the first step 1 connections moved to another backend";
     failed(|r| r.answered_by("b2", 9_000), moved);
-    let damaged = "before the first step the data of 1 connections was damaged";
+    let damaged = "before the first step the data of 1 connections was corrupted";
     failed(|r| r.corrupt(9_000), damaged);
 
     failed(
@@ -125,5 +125,5 @@ fn no_harm_is_permitted_before_first_step() {
     let released = Terms { releases_before: 1, ..TERMS };
     let report = judge(&fifty(1_000), &steps, &released);
     assert_eq!(report.verdict, Verdict::Unknown);
-    assert!(report.reason.contains("before the first step guards let go 1 times"));
+    assert!(report.reason.contains("before the first step guards withdrew routes 1 times"));
 }

@@ -31,8 +31,11 @@ fn covers(name: StepName, opened: u64, all: u64, most: u64) {
         (opened_at(name, opened, all, most), opened_at(name, opened, all, most + 1));
     let words = format!("{} of {all}: {} / {}", name.name(), passed.reason, failed.reason);
     assert_eq!((passed.verdict, failed.verdict), (Verdict::Pass, Verdict::Fail), "{words}");
-    assert!(passed.reason.contains(&format!("; {most} more were lost that may be")), "{words}");
-    assert!(failed.reason.contains(", 1 more than may be (of those that"), "{words}");
+    assert!(
+        passed.reason.contains(&format!("; {most} more were lost, which is permitted")),
+        "{words}"
+    );
+    assert!(failed.reason.contains(", 1 more than permitted (at most 1 in"), "{words}");
 }
 
 const NEWBORN: u64 = 9_970;
@@ -62,7 +65,7 @@ fn kill_all_permits_one_percent_young_losses() {
         judge(&records, &[all], &Terms { young_needed: 1_001, ..TERMS })
     };
     let passed = judged(10);
-    let words = "; 10 more were lost that may be: 10 in kill-all (no daemon lives on";
+    let words = "; 10 more were lost, which is permitted: 10 in kill-all (all daemons were killed";
     assert_eq!(passed.verdict, Verdict::Pass, "{}", passed.reason);
     assert!(passed.reason.contains(words), "{}", passed.reason);
     let step = &passed.steps[0];
@@ -70,7 +73,7 @@ fn kill_all_permits_one_percent_young_losses() {
     assert!(step.lost.iter().all(|l| l.excused));
     let failed = judged(11);
     assert!(failed.reason.starts_with("kill-all lost 11 of 1000 young"), "{}", failed.reason);
-    assert!(failed.steps[0].lost.iter().all(|l| !l.excused), "who was too many nobody knows");
+    assert!(failed.steps[0].lost.iter().all(|l| !l.excused), "the excess cannot be attributed");
     covers(StepName::KillAll, LATER, 400, 4);
 }
 

@@ -86,7 +86,7 @@ fn crash_eligibility_starts_one_second_after_replicate_after() {
     assert!(!eligible(&never, &planned, &TERMS), "connect() has to have returned");
     let mut late = Record::new(6, Cohort::Young, Transport::Tcp, old.remote, 10_100);
     late.connected(20_100);
-    assert!(!eligible(&late, &planned, &TERMS), "in time");
+    assert!(!eligible(&late, &planned, &TERMS), "connect() returned too late");
 }
 
 #[test]
@@ -131,13 +131,13 @@ fn another_backend_and_damage_are_failures() {
     let mut records = fifty(1_000);
     records[0].corrupt(10_300);
     let report = judge(&records, &[facts(StepName::KillDaemon, 10_000)], &TERMS);
-    assert_eq!(report.reason, "kill-daemon damaged the data of 1 connections");
+    assert_eq!(report.reason, "kill-daemon corrupted the data of 1 connections");
     let mut records = fifty(1_000);
     let mut young = talking(60, Cohort::Young, 9_000, 11_000);
     young.corrupt(10_300);
     records.push(young);
     let report = judge(&records, &[facts(StepName::KillDaemon, 10_000)], &TERMS);
-    assert_eq!(report.verdict, Verdict::Fail, "damage is never excused by age");
+    assert_eq!(report.verdict, Verdict::Fail, "corruption is not permitted at any age");
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn a_connection_that_moves_or_is_damaged_counts_once() {
         young.answered_by("b2", 10_300);
         young.corrupt(10_400);
         young.finished(11_250);
-        // Too young to survive a crash for certain, and no young one by kind.
+        // Too young to survive a crash for certain, although not in the young cohort.
         let mut echo = talking(61, Cohort::Echo, 9_000, TERMS.taken_ms);
         echo.answered_by("b2", 10_300);
         records.extend([young, echo]);
@@ -159,7 +159,7 @@ fn a_connection_that_moves_or_is_damaged_counts_once() {
         assert_eq!(verdict, Verdict::Fail);
         let name = name.name();
         let moved = format!("{name} moved 2 connections to another backend");
-        let damaged = format!("{name} damaged the data of 1 connections");
+        let damaged = format!("{name} corrupted the data of 1 connections");
         assert!(reason.contains(&moved) && reason.contains(&damaged), "{reason}");
     }
 }
@@ -173,11 +173,11 @@ fn inconclusive_run_is_unknown() {
         assert_eq!(report.verdict, Verdict::Unknown, "{part}");
         assert!(report.reason.contains(part), "{}", report.reason);
     };
-    unknown(|f| f.missing.push("no BFD loss".into()), "did not really happen: no BFD loss");
+    unknown(|f| f.missing.push("no BFD loss".into()), "did not take effect: no BFD loss");
     unknown(|f| f.before = paths(0..39, "d1"), "only 39 eligible connections");
     unknown(|f| f.before = paths(100..200, "d1"), "only 0 eligible connections");
     unknown(|f| f.failed = BTreeSet::from(["d3".into()]), "only 0 eligible connections");
-    unknown(|f| f.guard_releases = 2, "guards let go 2 times");
+    unknown(|f| f.guard_releases = 2, "guards withdrew routes 2 times");
     assert_eq!(judge(&fifty(1_000), &[], &TERMS).verdict, Verdict::Unknown);
     let nobody = judge(&[], &[facts(StepName::DrainNode, 10_000)], &TERMS);
     assert_eq!(nobody.verdict, Verdict::Unknown);
@@ -265,7 +265,7 @@ fn young_losses_are_limited_when_terms_require() {
     assert_eq!(verdict, Verdict::Fail);
     assert!(reason.contains("kill-daemon lost 2 of 1000 young connections, 2 of 1000"), "{reason}");
     let few = Terms { young_needed: 100, ..TERMS };
-    assert!(!judged(0, &few).1.contains("with only"), "a thousand are enough");
+    assert!(!judged(0, &few).1.contains("fewer than"), "a thousand are enough");
     let more = Terms { young_needed: 1_001, ..TERMS };
     let (verdict, reason) = judged(0, &more);
     assert_eq!(verdict, Verdict::Unknown);
@@ -286,8 +286,8 @@ fn too_few_young_connections_are_always_reported() {
     assert_eq!(judged(demo), (Verdict::Unknown, unknown.into()));
     let (verdict, reason) = judged(Young::of_demo(420).needed);
     assert_eq!(verdict, Verdict::Pass);
-    let words = "; with only 999 young connections that changed director in kill-daemon (fewer than 1000) \
-                 it does not show that at most one in a thousand is lost";
+    let words = "; only 999 young connections changed director in kill-daemon (fewer than 1000), so the \
+                 run does not show that at most one in a thousand is lost";
     assert!(reason.ends_with(words), "{reason}");
 }
 
@@ -316,15 +316,14 @@ fn newborn_loss_is_permitted_only_on_affected_director() {
     let silent: fn(&mut Record) = |_| {};
     let newborn = |director| with_one(StepName::KillDaemon, 9_970, director, silent).0;
     assert_eq!(newborn(Some("d1")), Verdict::Pass);
-    assert_eq!(newborn(None), Verdict::Pass, "nobody asked where it was");
-    assert_eq!(newborn(Some("d2")), Verdict::Fail, "its director lives, and it stayed there");
-    assert_eq!(newborn(Some("d3")), Verdict::Fail, "it moved, but its director lives");
+    assert_eq!(newborn(None), Verdict::Pass, "its path was not queried");
+    assert_eq!(newborn(Some("d2")), Verdict::Fail, "it stayed on a live director");
+    assert_eq!(newborn(Some("d3")), Verdict::Fail, "it moved from a live director");
     let later = |opened| with_one(StepName::KillDaemon, opened, None, silent);
-    assert_eq!(later(11_100).0, Verdict::Pass, "it may have been the one that was killed");
+    assert_eq!(later(11_100).0, Verdict::Pass, "it may have used the killed director");
     let (verdict, reason) = later(11_101);
     assert_eq!(verdict, Verdict::Fail);
-    let words =
-        "kill-daemon lost 1 of 1 later connections, 1 of them without an excuse (of those that";
+    let words = "kill-daemon lost 1 of 1 later connections, 1 of them not covered by the rule (at most 1 in";
     assert!(reason.contains(words), "{reason}");
 }
 
@@ -341,7 +340,11 @@ fn reset_of_live_connection_fails() {
         assert_eq!(newborn(name, Some("d1")), Verdict::Fail, "{}", name.name());
         assert_eq!(newborn(name, None), Verdict::Fail, "{}", name.name());
     }
-    assert_eq!(newborn(StepName::KillAll, Some("d1")), Verdict::Pass, "nobody is left who knew it");
+    assert_eq!(
+        newborn(StepName::KillAll, Some("d1")),
+        Verdict::Pass,
+        "no director may have its session"
+    );
     // After ten seconds of silence the connection was already lost.
     let late: fn(&mut Record) = |r| r.failed(25_000, "reset", RESET);
     assert_eq!(with_one(StepName::KillDaemon, 9_970, Some("d1"), late).0, Verdict::Pass);
@@ -388,9 +391,9 @@ fn downloads_that_end_before_the_repair_are_noted() {
         download.finished(ended_ms);
         records.push(download);
         let report = judge(&records, &[facts(StepName::KillDaemon, 10_000)], &TERMS);
-        assert_eq!(report.verdict, Verdict::Pass, "it is no doubt");
+        assert_eq!(report.verdict, Verdict::Pass, "the note does not affect the verdict");
         report.steps[0].notes.join("")
     };
-    assert!(note(19_999).contains("none outlasted the step"));
+    assert!(note(19_999).contains("before the repair was complete"));
     assert_eq!(note(20_000), "");
 }

@@ -54,7 +54,8 @@ fn failed_connect_fails_run_while_any_director_serves() {
 fn failed_connect_is_permitted_during_outage() {
     let crash = unopened(StepName::KillDaemon, 11_090, None, NO_ROUTE);
     assert_eq!(crash.verdict, Verdict::Pass, "{}", crash.reason);
-    let told = "; 1 could not be opened in kill-daemon (the router still sent them to a director that was gone)";
+    let told =
+        "; 1 could not be opened in kill-daemon (the router still sent them to a failed director)";
     assert!(crash.reason.contains(told), "{}", crash.reason);
     let later = &crash.steps[0].ages[3];
     assert_eq!((later.unconnected, later.refused), (1, 0));
@@ -62,13 +63,17 @@ fn failed_connect_is_permitted_during_outage() {
     let verdict = |name, opened, director, errno| unopened(name, opened, director, errno).verdict;
     let kill = StepName::KillDaemon;
     assert_eq!(verdict(kill, 11_091, None, NO_ROUTE), Verdict::Fail);
-    assert_eq!(verdict(kill, 10_050, Some("d2"), NO_ROUTE), Verdict::Fail, "its director lives");
+    assert_eq!(verdict(kill, 10_050, Some("d2"), NO_ROUTE), Verdict::Fail, "its director is up");
     assert_eq!(verdict(kill, 10_050, Some("d1"), None), Verdict::Fail, "a SYN is repeated");
-    assert_eq!(verdict(kill, 10_050, Some("d1"), REFUSED), Verdict::Fail, "who is dead is silent");
+    assert_eq!(
+        verdict(kill, 10_050, Some("d1"), REFUSED),
+        Verdict::Fail,
+        "a dead host sends no RST"
+    );
     let all = StepName::KillAll;
-    assert_eq!(verdict(all, 20_000, None, NO_ROUTE), Verdict::Pass, "nobody serves");
+    assert_eq!(verdict(all, 20_000, None, NO_ROUTE), Verdict::Pass, "no director is serving");
     assert_eq!(verdict(all, 20_001, None, NO_ROUTE), Verdict::Fail, "all serve again");
-    assert_eq!(verdict(all, 15_000, None, REFUSED), Verdict::Fail, "somebody says no");
+    assert_eq!(verdict(all, 15_000, None, REFUSED), Verdict::Fail, "a refusal is never permitted");
     assert_eq!(verdict(all, 15_000, None, None), Verdict::Fail, "there was time for another SYN");
     let soon = Terms { taken_ms: 27_000, ..TERMS };
     let judged =
@@ -124,6 +129,6 @@ fn connect_pending_at_kill_all_may_await_restart() {
     for earlier in [&crash[..], &[]] {
         let (judged, reason) = verdict(37_000, earlier);
         assert_eq!(judged, Verdict::Pass, "{reason}");
-        assert_eq!(verdict(36_999, earlier).0, Verdict::Fail, "it had time before");
+        assert_eq!(verdict(36_999, earlier).0, Verdict::Fail, "it was due before the fault");
     }
 }

@@ -24,6 +24,7 @@ pub struct LostConnection {
     /// The backend that answered first.
     pub backend: Option<String>,
     /// How it was lost.
+    #[serde(rename = "how")]
     pub how: How,
     /// The error message.
     pub error: String,
@@ -40,6 +41,7 @@ pub struct LostConnection {
     /// Its director once the fault had taken effect or, if that was unchanged, the next director it moved to.
     pub director_after: Option<String>,
     /// Whether the loss is permitted.
+    #[serde(rename = "excused")]
     pub excused: bool,
 }
 

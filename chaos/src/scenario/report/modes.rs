@@ -72,7 +72,7 @@ mod tests {
     fn connections_are_counted_by_vip_mode() {
         let mut modes = Modes::default();
         modes.count(&record("203.0.113.10:7001"), true, false);
-        assert!(modes.clone().told().is_empty(), "there is nothing to tell apart");
+        assert!(modes.clone().told().is_empty(), "all connections use full NAT");
         modes.count(&record("203.0.113.13:7001"), true, true);
         modes.count(&record("203.0.113.13:7004"), false, false);
         let told = modes.told();

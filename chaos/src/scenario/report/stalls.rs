@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 pub struct StallPhases {
     /// The baseline before the first step. It has the same load, the same burst of young connections and about the
     /// same duration as a crash step, but no fault.
+    #[serde(rename = "calm")]
     pub calm: Phase,
     /// Around each step, in the order of the steps.
     pub steps: Vec<StepStalls>,
@@ -55,8 +56,8 @@ const MOST_MS: u64 = 86_400_000;
 impl Distribution {
     /// Builds the distribution of `values`.
     pub fn of(values: impl IntoIterator<Item = u64>) -> Distribution {
-        let mut histogram =
-            Histogram::<u64>::new_with_bounds(1, MOST_MS, 2).expect("they are within its limits");
+        let mut histogram = Histogram::<u64>::new_with_bounds(1, MOST_MS, 2)
+            .expect("the histogram bounds are valid");
         let mut max_ms = 0;
         for value in values {
             max_ms = max_ms.max(value);

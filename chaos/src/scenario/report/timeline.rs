@@ -72,6 +72,7 @@ pub struct Change {
     /// When the change was observed.
     pub at_ms: u64,
     /// The new status, or `None` if the director did not reply.
+    #[serde(rename = "said")]
     pub said: Option<Said>,
 }
 

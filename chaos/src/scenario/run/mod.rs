@@ -51,19 +51,19 @@ const PATIENCE_WITHOUT_DAEMONS_MS: u64 = 40_000;
 /// director is still down.
 const SPEAK_MS: u64 = 2_000;
 
-/// How a run is made.
+/// The settings of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
     /// The seed.
     pub seed: u64,
     /// Whether faults and changes are injected.
     pub inject: bool,
-    /// Whether a Prometheus watches.
+    /// Whether to start Prometheus.
     pub prometheus: bool,
     /// Age from which a crash must not cost a connection (ms).
     pub replicate_after_ms: u64,
-    /// How many young connections shall be on directors that fail, and how many have to be for the run
-    /// to prove something.
+    /// How many young connections to open on failing directors, and how many must move for the run
+    /// to be conclusive.
     pub young: Young,
 }
 
@@ -191,7 +191,7 @@ impl Run {
             }
             if look.lost > 0 || now_ms() > deadline {
                 let (_, records) = self.clients.records().await?;
-                bail!("the traffic does not come up: {}", why_not_up(&records));
+                bail!("the traffic could not be established: {}", why_not_up(&records));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -200,7 +200,7 @@ impl Run {
     /// Runs the baseline: the load, burst of young connections and duration of a crash step, without the fault.
     pub async fn calm(&mut self) -> Result<()> {
         let text = format!(
-            "what {} s are without a fault: the same load, and a burst of young connections",
+            "baseline: {} s without a fault, with the same load and a burst of young connections",
             CALM_MS / 1000
         );
         self.progress.say(&text);
@@ -227,17 +227,18 @@ impl Run {
         self.settings.replicate_after_ms + MARGIN_MS
     }
 
-    /// One step from its preparation to its judgement.
+    /// Runs one step, from its preparation to its evaluation.
     pub async fn step(&mut self, step: StepName) -> Result<()> {
         let targets = inject::choose(self, step).await?;
         let name = step.name();
         let who = if targets.is_empty() { "the router".into() } else { names(&targets) };
-        self.progress.say(&format!("{name}: {who} next: {}", what(step)));
+        self.progress.say(&format!("{name} on {who}: {}", what(step)));
         if step.is_crash() && step.restarts() {
             let directors: Vec<String> = targets.iter().map(|target| target.name()).collect();
             let ms = falls::wait_ms(&self.facts, &directors, self.calm.opened_ms, now_ms());
             if ms > 0 {
-                self.progress.say(&format!("{name}: its daemons have to run for a minute first"));
+                self.progress
+                    .say(&format!("{name}: waiting until the daemons have run for a minute"));
                 self.watch_for(ms).await?;
             }
         }
@@ -273,12 +274,12 @@ impl Run {
             trace.follow(routes, vips.clone());
         }
         if self.monitor.history().changed(before.asked_ms, effect.begin_ms) {
-            effect.missing.push("the router changed its routes just before it".into());
+            effect.missing.push("the router changed its routes just before the step".into());
         }
         // If no director is left to take them over, connections resume after the repair.
         let alone = step.is_crash() && self.serving().all(|d| effect.failed.contains(&d));
         if alone && step != StepName::KillAll {
-            effect.notes.push("no other director was there to serve".into());
+            effect.notes.push("no other director was serving".into());
         }
         let mut facts = Facts {
             name: step,
@@ -301,9 +302,10 @@ impl Run {
             guard_releases: 0,
             guard_releases_injected: 0,
         };
-        let moved = effect.routes_moved_ms.map_or("not".into(), |ms| format!("in {ms} ms"));
+        let moved =
+            effect.routes_moved_ms.map_or("did not move".into(), |ms| format!("moved in {ms} ms"));
         let changed = paths::changed(&facts.before, &facts.after).len();
-        self.progress.say(&format!("{name}: routes moved {moved}, {changed} paths changed"));
+        self.progress.say(&format!("{name}: routes {moved}, {changed} paths changed"));
 
         // Do not wait for connections that are too young to be guaranteed to survive a crash.
         let old_ms = if step.is_planned() { 0 } else { self.old_ms() };
@@ -317,7 +319,7 @@ impl Run {
         if self.settings.inject
             && let Err(error) = inject::repair(self, step, &targets, &mut effect).await
         {
-            effect.missing.push(format!("it was not repaired: {error:#}"));
+            effect.missing.push(format!("the repair failed: {error:#}"));
         }
         facts.repaired_ms = now_ms();
         // Idle connections exchange data in the next step or at the end of the run.
@@ -328,13 +330,13 @@ impl Run {
         facts.routes_changed = self.monitor.history().changes_since(&vips, facts.begin_ms);
         match trace.moves() {
             Ok(moves) => facts.moves = moves,
-            Err(error) => {
-                effect.missing.push(format!("who changed director is unknown: {error:#}"))
-            }
+            Err(error) => effect
+                .missing
+                .push(format!("the connections' paths could not be tracked: {error:#}")),
         }
         (facts.missing, facts.notes) = (effect.missing, effect.notes);
         self.tell(&facts).await?;
-        let broken = facts.missing.iter().find(|m| m.starts_with("it was not repaired")).cloned();
+        let broken = facts.missing.iter().find(|m| m.starts_with("the repair failed")).cloned();
         self.facts.push(facts);
         match broken {
             Some(why) => bail!("{name}: {why}"),
@@ -369,7 +371,7 @@ impl Run {
 
     fn show(&self, look: &Look) {
         self.progress.now(&format!(
-            "{} connections open, {} lost, longest silence beyond its gap {} ms, young lost {}",
+            "{} connections open, {} lost, longest stall {} ms, {} young lost",
             look.open, look.lost, look.overdue_ms, look.young_lost
         ));
     }
@@ -393,7 +395,7 @@ impl Run {
 
     /// Waits until downloads and young connections have ended and all other connections have exchanged data again.
     pub async fn wind_down(&mut self) -> Result<()> {
-        self.progress.say("winding down: the last downloads come to their end");
+        self.progress.say("finishing: waiting for the last downloads to end");
         self.clients.young(0).await?;
         let now = now_ms();
         self.all_exchange(now, now, true).await?;
@@ -406,7 +408,7 @@ impl Run {
                 return Ok(());
             }
             if now_ms() > deadline {
-                bail!("downloads that take {downloads_take_ms} ms are still under way");
+                bail!("downloads that should take {downloads_take_ms} ms have not finished");
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
@@ -483,10 +485,10 @@ fn why_not_up(records: &[Record]) -> String {
     let bad: Vec<&Record> =
         records.iter().filter(|r| r.connected_ms.is_none() || r.ended.is_some()).collect();
     let Some(first) = bad.iter().find(|r| r.cohort != Cohort::Young).or(bad.first()) else {
-        return "it is slow".into();
+        return "timed out".into();
     };
     format!(
-        "{} connections are not there, the first to {}: {}",
+        "{} connections are not open; the first is to {}: {}",
         bad.len(),
         first.remote,
         first.loss()

@@ -33,7 +33,7 @@ impl Run {
             cluster::holdfast(&self.plan, director, &words).await?;
         }
         let status = admin::status(&self.plan.admin_socket(director)).await?;
-        let revision = status.cluster.context("it belongs to no cluster")?.revision;
+        let revision = status.cluster.context("the director is not in a cluster")?.revision;
         until("every director has the DNS listeners", SETTLED, async || {
             for site in self.plan.directors() {
                 let tables = admin::status(&self.plan.admin_socket(site)).await?.tables;

@@ -45,7 +45,7 @@ fn lost(age: &str, how: &str, error: &str, excused: bool) -> Value {
 }
 
 const NONE: &str = "none may be lost";
-const SHOWN: &str = "any may be lost: it may still be on its way";
+const SHOWN: &str = "any may be lost: their sessions may not be registered yet";
 
 fn add_node() -> Value {
     let ages = [age("long", NONE, [1_000, 300, 0, 0, 0]), age("young", NONE, [0, 0, 0, 0, 0])];
@@ -58,7 +58,7 @@ fn kill_daemon() -> Value {
         lost("long", "reset", "connection reset by peer", false),
         lost("long", "silence", "no progress for 10 s beyond its gap", false),
         lost("newborn", "silence", "no progress for 10 s beyond its gap", true),
-        lost("newborn", "not-opened", "nobody answered its opening", true),
+        lost("newborn", "not-opened", "the connection attempt got no reply", true),
     ];
     step(
         "kill-daemon",
@@ -146,7 +146,7 @@ pub const MANY: [(&str, &str, usize, bool); 5] = [
     ("reset", "exchanging: Connection reset by peer (os error 104)", 1, false),
     ("reset", "exchanging: Connection reset by peer (os error 104)", 899, true),
     ("silent-then-reset", "exchanging: Connection reset by peer (os error 104)", 300, true),
-    ("silence", "it fell silent", 600, true),
+    ("silence", "no data was received in time", 600, true),
     ("not-opened", "connecting: Connection timed out (os error 110)", 200, true),
 ];
 

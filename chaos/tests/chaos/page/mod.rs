@@ -20,7 +20,7 @@ static BROWSER: Mutex<()> = Mutex::new(());
 struct Seen {
     /// What [`LOOK`] found.
     found: Value,
-    /// What it wrote on its console.
+    /// The browser's console output.
     console: Vec<String>,
 }
 
@@ -90,7 +90,7 @@ fn open(page: &str, dir: &Path, width: u32) -> Seen {
         .stdout(std::fs::File::create(&stdout).unwrap())
         .stderr(std::fs::File::create(&stderr).unwrap())
         .spawn()
-        .expect("chromium is there (deploy/packages.sh installs it)");
+        .expect("chromium is installed (deploy/packages.sh installs it)");
     let deadline = Instant::now() + DEADLINE;
     while browser.try_wait().unwrap().is_none() {
         if Instant::now() > deadline {
@@ -106,7 +106,11 @@ fn open(page: &str, dir: &Path, width: u32) -> Seen {
     let look = dom.split_once("<pre id=\"look\">").and_then(|(_, rest)| rest.split_once("</pre>"));
     let look = look.map(|(json, _)| json.replace("&lt;", "<").replace("&gt;", ">"));
     let found = look.map(|json| serde_json::from_str(&json.replace("&amp;", "&")).unwrap());
-    Seen { found: found.unwrap_or_else(|| panic!("nothing was seen: {complaints}")), console }
+    Seen {
+        found: found
+            .unwrap_or_else(|| panic!("the inspection script produced no result: {complaints}")),
+        console,
+    }
 }
 
 /// The page of a report, made by the program.
@@ -162,7 +166,7 @@ fn whole(seen: &Seen, steps: &[usize], [timeline, stalls]: Shown) {
             assert!(plot["shapes"][class].as_u64() > Some(0), "no {class} in {plot}");
         }
     }
-    assert_eq!(seen.found["elsewhere"], serde_json::json!([]), "it needs nothing else");
+    assert_eq!(seen.found["elsewhere"], serde_json::json!([]), "the page is self-contained");
     assert_eq!(seen.found["scrolls"], false, "wide parts scroll by themselves, the page does not");
 }
 
@@ -192,8 +196,7 @@ fn a_browser_shows_every_plot_and_the_numbers_of_the_report() {
     let heading = found["heading"].as_str().unwrap();
     assert!(heading.contains("FAIL"), "{heading}");
     assert!(heading.contains("2 of 1,400 connections that had to survive were lost"), "{heading}");
-    let allowed =
-        "1 more were lost that may be: 1 in kill-daemon. 1 could not be opened in kill-daemon.";
+    let allowed = "1 more were lost, which is permitted: 1 in kill-daemon. 1 could not be opened in kill-daemon.";
     assert!(heading.ends_with(allowed), "{heading}");
     has_rows(&seen, "survivors", fixture::AGES);
     has_rows(&seen, "kinds", fixture::KINDS);
@@ -231,8 +234,8 @@ fn a_matrix_has_all_its_runs_and_their_sum() {
     let text = seen.found["text"].as_str().unwrap();
     for part in [
         "lab three, seed 8",
-        "happened in 2 of 2 runs",
-        "Again, in a checkout of commit 0123456789ab:\n",
+        "took effect in 2 of 2 runs",
+        "To reproduce, run in a checkout of commit 0123456789ab:\n",
         "make chaos SEEDS=2\n",
         "make chaos SEED=7 FAULTS=kill-daemon\n",
         "make chaos SEED=8 FAULTS=kill-daemon\n",
@@ -276,8 +279,8 @@ fn real_matrix_is_drawn_completely() {
         }
         let text = seen.found["text"].as_str().unwrap();
         for part in [
-            "1,636 lost; of 20 that are known one by one 20 silence; 1 not opened",
-            "and 1,617 more that an older program did not list",
+            "1,636 lost; of the 20 listed: 20 silence; 1 not opened",
+            "and 1,617 more that this report does not list",
             "≤ 565",
             "in a checkout of commit d674058",
         ] {
@@ -309,7 +312,7 @@ fn two_thousand_losses_are_listed_in_collapsed_groups() {
     let text = seen.found["text"].as_str().unwrap();
     let sum = "1,800 lost; 900 reset, 300 silent-then-reset, 600 silence; 200 not opened";
     assert!(text.contains(sum), "{text}");
-    assert!(!text.contains("did not list"), "{text}");
+    assert!(!text.contains("does not list"), "{text}");
 }
 
 #[test]
@@ -332,18 +335,18 @@ fn hostile_text_stays_text() {
     report["timeline"]["directors"][0]["changes"][1]["said"]["leader"] = bad.into();
     let seen = open(&page_of(&report, dir.path()), dir.path(), 1280);
     assert_eq!(seen.console, [] as [&str; 0]);
-    assert!(seen.found["text"].as_str().unwrap().contains(bad), "it is told as it is");
+    assert!(seen.found["text"].as_str().unwrap().contains(bad), "the text is shown literally");
 }
 
 #[test]
-fn a_run_that_broke_off_has_a_page_too() {
+fn aborted_run_has_a_page() {
     let dir = tempfile::tempdir().unwrap();
     let report = serde_json::json!({
-        "verdict": "unknown", "reason": "the run broke off: no lab", "seed": 1, "took_ms": 5, "steps": [],
+        "verdict": "unknown", "reason": "the run was aborted: no lab", "seed": 1, "took_ms": 5, "steps": [],
     });
     let seen = open(&page_of(&report, dir.path()), dir.path(), 1280);
     assert_eq!(seen.console, [] as [&str; 0]);
-    assert!(seen.found["text"].as_str().unwrap().contains("the run broke off: no lab"));
+    assert!(seen.found["text"].as_str().unwrap().contains("the run was aborted: no lab"));
 }
 
 /// The checks above can fail.
