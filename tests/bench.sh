@@ -42,7 +42,7 @@ echo "== fast lane: ns a packet of the XDP program, without the time to make it 
 if [ -n "$SUDO" ]; then
     export CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER="$SUDO --preserve-env"
 fi
-$CARGO test --release --locked --quiet -p holdfast-director --lib ns_a_packet -- --ignored --nocapture |
+$CARGO test --release --locked --quiet -p holdfast-director --lib ns_per_packet -- --ignored --nocapture |
     grep ns_per_packet
 
 echo

@@ -130,6 +130,6 @@ fn losing_one_interface_is_a_failure() {
     let pool = start(&link).unwrap();
     assert_eq!(pool.failure(), None);
     link.director.ip("link del d1");
-    let gone = |why: String| why == "the interface d1 is gone";
+    let gone = |why: String| why == "the interface d1 no longer exists";
     common::wait_for("a failure that names the interface", || pool.failure().is_some_and(gone));
 }

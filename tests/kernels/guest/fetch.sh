@@ -6,4 +6,4 @@ ip netns exec hf-peer python3 "$HERE/client.py" echo 203.0.113.10 7
 lane=$(holdfast status | grep '^fast lane' || true)
 echo "note: $lane"
 # A driver may keep the lane closed, but every one of these kernels has to take the program.
-case $lane in *"the kernel refuses"*) exit 1 ;; esac
+case $lane in *"the kernel rejected"*) exit 1 ;; esac

@@ -121,7 +121,7 @@ fn invalid_configurations_are_refused() -> Result<()> {
     })?;
     // Backends that do not suit the mode: outside the subnet, on another port, and of the other family.
     for (mode, backend, words) in [
-        ("dsr-l2", "192.0.2.77:9", ["no subnet of director", "dsr-tunnel"]),
+        ("dsr-l2", "192.0.2.77:9", ["not in a subnet of director", "dsr-tunnel"]),
         ("dsr-tunnel", "192.0.2.77:10", ["does not change the port 9", "192.0.2.77:10"]),
         ("dnat", "[2001:db8::77]:9", ["of the other family", "full-nat"]),
     ] {
@@ -136,7 +136,7 @@ fn invalid_configurations_are_refused() -> Result<()> {
     let listener_there = listener(&vip, "mode = \"dsr-tunnel\"");
     let backend = "[[group.backend]]\nname = \"far\"\naddress = \"192.0.2.77:9\"\n";
     let text = with(first, None, &format!("{listener_there}{backend}"))?;
-    let words = ["takes packets of 590 bytes", "leaves 570", "raise the MTU"];
+    let words = ["has MTU 590", "leaves 570", "raise the MTU"];
     eventually("the director detects the route's MTU", SOON, || {
         let file = lab.dir().join("narrow.toml");
         fs::write(&file, &text)?;

@@ -139,7 +139,7 @@ fn a_cluster_outlives_its_certificates() -> Result<()> {
         years.token("d4")?;
         let said = years.lab.ask(&years.directors[0], &["cluster", "rotate-ca"])?;
         let said = said["message"].as_str().context("no message")?;
-        ensure!(said.contains("void") && said.ends_with("d4"), "{said}");
+        ensure!(said.contains("now invalid") && said.ends_with("d4"), "{said}");
         if let Ok(code) = workload.wait(Duration::from_secs(1)) {
             break code;
         }

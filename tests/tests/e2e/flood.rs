@@ -74,7 +74,7 @@ fn clients_and_drain_succeed_during_syn_flood() -> Result<()> {
             "no half-open session was evicted"
         );
         let status = lab.ask(&director, &["status"])?;
-        ensure!(status.to_string().contains("a flood of SYNs"), "{}", status["warnings"]);
+        ensure!(status.to_string().contains("a SYN flood"), "{}", status["warnings"]);
         Ok(())
     })?;
     for thread in ["hf-young", "hf-peers"] {

@@ -128,7 +128,7 @@ fn cluster_recovers_from_majority_and_total_loss() -> Result<()> {
     })?;
 
     let early = lab.holdfast(third, &["cluster", "recover", "--lost", &first.id])?;
-    ensure!(early.code == 6 && said(&early).contains("the control group works"), "{early:?}");
+    ensure!(early.code == 6 && said(&early).contains("the control group is working"), "{early:?}");
     kill(first.daemon)?;
     kill(second.daemon)?;
     let command = eventually("the majority is lost", SOON, || {

@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn lost_acknowledged_entry_panic_maps_to_rule_3() {
-        let lost = "the disk has lost what was written through: this replica has acknowledged entry 37, and its log \
+        let lost = "the disk has lost synced writes: this replica has acknowledged entry 37, but its log \
                     ends at 0";
         assert_eq!(Rule::of_panic(lost), Rule::Acknowledged);
         let other = "entry 7 conflict with committed entry";
