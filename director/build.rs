@@ -35,15 +35,15 @@ fn compile(clang: &str, source: &Path, object: &Path) -> Result<(), String> {
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    let remedy = if said.contains("file not found") {
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let remedy = if stderr.contains("file not found") {
         "A kernel header is missing. Remedy: `apt-get install linux-libc-dev`."
-    } else if said.contains("bpf") && said.contains("target") {
+    } else if stderr.contains("bpf") && stderr.contains("target") {
         "This clang cannot compile for BPF. Remedy: install clang 11 or newer, or set CLANG to its path."
     } else {
         "See clang's output above."
     };
-    Err(format!("{said}\n`{clang}` failed on {} ({}). {remedy}", source.display(), output.status))
+    Err(format!("{stderr}\n`{clang}` failed on {} ({}). {remedy}", source.display(), output.status))
 }
 
 fn main() -> ExitCode {

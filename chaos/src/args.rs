@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use crate::lab::Families;
-use crate::lab::relay::Badness;
+use crate::lab::relay::Impairment;
 use crate::scenario::steps::StepName;
 
 /// Runs Holdfast in network namespaces, injects faults under traffic, and reports which connections survived.
@@ -82,14 +82,14 @@ pub enum Action {
         directors: Vec<Ipv4Addr>,
         /// The loss and delay to apply
         #[command(flatten)]
-        badness: Badness,
+        impairment: Impairment,
     },
     /// Send a probe packet for each connection listed on standard input, so that the router records its path
     #[command(hide = true)]
     Probe,
     /// Forward connections from the listening socket on standard input to an address in the current namespace
     #[command(hide = true, name = "way-to")]
-    WayTo {
+    ForwardPort {
         /// The destination address
         inside: SocketAddr,
     },
@@ -136,7 +136,7 @@ pub enum LabAction {
 
 /// The options common to all labs.
 #[derive(Args, Debug, Clone)]
-pub struct Ground {
+pub struct LabOptions {
     /// Number of directors
     #[arg(long, default_value_t = 3)]
     pub directors: u8,
@@ -180,7 +180,7 @@ pub struct Ground {
 pub struct LabUp {
     /// The lab's options.
     #[command(flatten)]
-    pub ground: Ground,
+    pub options: LabOptions,
     /// The file to write the lab's description to
     #[arg(long, default_value = "lab.json")]
     pub lab: PathBuf,
@@ -214,16 +214,16 @@ pub struct LabDown {
 }
 
 /// The default burst size. It ensures that well over a thousand young connections are open at the time of the fault.
-pub const YOUNG: u32 = 1_920;
+pub const DEFAULT_YOUNG: u32 = 1_920;
 /// The maximum burst size, which is limited by a client's port range.
-const MOST_YOUNG: i64 = 8_000;
+const MAX_YOUNG: i64 = 8_000;
 
 /// `demo`.
 #[derive(Args, Debug, Clone)]
 pub struct Demo {
     /// The lab's options.
     #[command(flatten)]
-    pub ground: Ground,
+    pub options: LabOptions,
     /// The seed that selects the target of each step
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
@@ -237,7 +237,7 @@ pub struct Demo {
     #[arg(long, value_enum, value_delimiter = ',')]
     pub steps: Vec<StepName>,
     /// Number of young connections to open on the failing director; five in seven (at most 1000) must change director
-    #[arg(long, default_value_t = YOUNG, value_name = "N", value_parser = clap::value_parser!(u32).range(..=MOST_YOUNG))]
+    #[arg(long, default_value_t = DEFAULT_YOUNG, value_name = "N", value_parser = clap::value_parser!(u32).range(..=MAX_YOUNG))]
     pub young: u32,
     /// Start Prometheus with the shipped rules and consoles, and print the consoles' URL
     #[arg(long)]
@@ -269,7 +269,7 @@ pub struct Chaos {
     #[arg(long, conflicts_with = "seeds")]
     pub seed: Option<u64>,
     /// Number of young connections to open on the failing directors; five in seven (at most 1000) must change director
-    #[arg(long, default_value_t = YOUNG, value_name = "N", value_parser = clap::value_parser!(u32).range(..=MOST_YOUNG))]
+    #[arg(long, default_value_t = DEFAULT_YOUNG, value_name = "N", value_parser = clap::value_parser!(u32).range(..=MAX_YOUNG))]
     pub young: u32,
     /// Write the report to this file as JSON, and next to it as HTML
     #[arg(long, value_name = "FILE")]
@@ -299,8 +299,8 @@ pub struct Chaos {
 
 impl Chaos {
     /// The options of the matrix's labs. Each lab overrides the number of directors and the topology.
-    pub fn ground(&self) -> Ground {
-        Ground {
+    pub fn lab_options(&self) -> LabOptions {
+        LabOptions {
             directors: 3,
             backends: 3,
             clients: 1,

@@ -77,7 +77,7 @@ mod tests {
     #[test]
     fn wall_time_converts_to_monotonic() {
         let (now, unix) = (now_ms(), unix_ms());
-        let there = monotonic_of(unix - 500);
-        assert!(there.abs_diff(now - 500) < 50, "{there} {now}");
+        let converted = monotonic_of(unix - 500);
+        assert!(converted.abs_diff(now - 500) < 50, "{converted} {now}");
     }
 }

@@ -9,7 +9,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
 /// The default timeout of a tool.
-pub const SOON: Duration = Duration::from_secs(30);
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// PATH plus Debian's directories for administration tools, which not every user has on their PATH.
 pub fn search_path() -> String {
@@ -37,7 +37,7 @@ pub fn in_netns(netns: &str, argv: &[&str]) -> Vec<String> {
 
 /// How a command ended.
 #[derive(Debug)]
-pub struct Finished {
+pub struct CommandOutput {
     /// Its exit code; -1 if a signal ended it.
     pub code: i32,
     /// Its standard output.
@@ -47,11 +47,11 @@ pub struct Finished {
 }
 
 /// Runs a command to completion, regardless of its exit code. Kills it if it takes longer than `deadline`.
-pub async fn finish<S: AsRef<OsStr>>(
+pub async fn run_unchecked<S: AsRef<OsStr>>(
     argv: &[S],
     stdin: Option<&str>,
     deadline: Duration,
-) -> Result<Finished> {
+) -> Result<CommandOutput> {
     let line = describe(argv);
     let mut child = command(argv)
         .stdin(if stdin.is_some() { Stdio::piped() } else { Stdio::null() })
@@ -72,7 +72,7 @@ pub async fn finish<S: AsRef<OsStr>>(
         Ok(output) => output.with_context(|| format!("waiting for `{line}`"))?,
         Err(_) => bail!("`{line}` did not finish within {deadline:?}"),
     };
-    Ok(Finished {
+    Ok(CommandOutput {
         code: output.status.code().unwrap_or(-1),
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
         stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
@@ -85,17 +85,17 @@ pub async fn run_within<S: AsRef<OsStr>>(
     stdin: Option<&str>,
     deadline: Duration,
 ) -> Result<String> {
-    let done = finish(argv, stdin, deadline).await?;
+    let done = run_unchecked(argv, stdin, deadline).await?;
     if done.code != 0 {
-        let said = if done.stderr.trim().is_empty() { &done.stdout } else { &done.stderr };
-        bail!("`{}` exited with {}: {}", describe(argv), done.code, said.trim());
+        let message = if done.stderr.trim().is_empty() { &done.stdout } else { &done.stderr };
+        bail!("`{}` exited with {}: {}", describe(argv), done.code, message.trim());
     }
     Ok(done.stdout)
 }
 
 /// Like [`run_within`], with the default timeout.
 pub async fn run<S: AsRef<OsStr>>(argv: &[S]) -> Result<String> {
-    run_within(argv, None, SOON).await
+    run_within(argv, None, DEFAULT_TIMEOUT).await
 }
 
 /// Runs the lines of an `ip -batch` in a namespace (or in ours); stops at the first that fails.
@@ -105,7 +105,9 @@ pub async fn ip_batch(netns: Option<&str>, lines: &str) -> Result<String> {
         argv.extend(["-n", netns]);
     }
     argv.extend(["-batch", "-"]);
-    run_within(&argv, Some(lines), SOON).await.with_context(|| format!("in the batch\n{lines}"))
+    run_within(&argv, Some(lines), DEFAULT_TIMEOUT)
+        .await
+        .with_context(|| format!("in the batch\n{lines}"))
 }
 
 /// Runs a command in a namespace. Fails if the command fails.
@@ -133,9 +135,10 @@ mod tests {
 
     #[tokio::test]
     async fn standard_input_is_fed_and_deadlines_are_kept() {
-        let text = run_within(&["cat"], Some("line"), SOON).await.unwrap();
+        let text = run_within(&["cat"], Some("line"), DEFAULT_TIMEOUT).await.unwrap();
         assert_eq!(text, "line");
-        let late = finish(&["sleep", "60"], None, Duration::from_millis(50)).await.unwrap_err();
+        let late =
+            run_unchecked(&["sleep", "60"], None, Duration::from_millis(50)).await.unwrap_err();
         assert!(late.to_string().contains("did not finish within"));
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use crate::command::{SOON, find, finish, run, run_in};
+use crate::command::{DEFAULT_TIMEOUT, find, run, run_in, run_unchecked};
 use crate::lab::down;
 
 /// Something that is missing: one sentence, with the remedy.
@@ -25,62 +25,62 @@ const PROGRAMS: [(&str, &str, &str); 9] = [
 ];
 
 /// Checks all requirements. Returns an empty list if they are all met.
-pub async fn examine() -> Vec<Finding> {
+pub async fn check_requirements() -> Vec<Finding> {
     let mut findings = Vec::new();
-    let mut say = |text: String| findings.push(Finding(text));
-    for (program, package, what) in PROGRAMS {
+    let mut add_finding = |text: String| findings.push(Finding(text));
+    for (program, package, purpose) in PROGRAMS {
         if find(program).is_none() {
-            say(format!(
-                "{program} ({what}) is not installed: apt-get install {package}, or run `make packages`."
+            add_finding(format!(
+                "{program} ({purpose}) is not installed: apt-get install {package}, or run `make packages`."
             ));
         }
     }
     if !nix::unistd::geteuid().is_root() {
-        say(
+        add_finding(
             "The lab creates network namespaces, which needs root: run it as root or through sudo."
                 .into(),
         );
         return findings;
     }
     let capabilities = effective_capabilities();
-    for (bit, name, what) in [
+    for (bit, name, purpose) in [
         (12, "CAP_NET_ADMIN", "creates links and routes"),
         (21, "CAP_SYS_ADMIN", "creates namespaces and loads BPF programs"),
         (13, "CAP_NET_RAW", "opens AF_XDP sockets"),
     ] {
         if capabilities & (1 << bit) == 0 {
-            say(format!(
-                "root lacks {name} here ({what}): run outside the container, or start it with --privileged."
+            add_finding(format!(
+                "root lacks {name} here ({purpose}): run outside the container, or start it with --privileged."
             ));
         }
     }
     if !std::path::Path::new("/dev/net/tun").exists() {
-        say("/dev/net/tun is missing (guards hold a TUN device): load the module `tun`, or give the \
+        add_finding("/dev/net/tun is missing (guards hold a TUN device): load the module `tun`, or give the \
              container that device."
             .into());
     }
     let protocols = std::fs::read_to_string("/proc/net/protocols").unwrap_or_default();
     if !protocols.lines().any(|l| l.starts_with("XDP ")) {
-        say("This kernel has no AF_XDP sockets: use one with CONFIG_XDP_SOCKETS=y (Debian's has it).".into());
+        add_finding("This kernel has no AF_XDP sockets: use one with CONFIG_XDP_SOCKETS=y (Debian's has it).".into());
     }
     if findings.is_empty() {
-        findings.extend(try_in_namespaces().await);
+        findings.extend(probe_kernel_features().await);
     }
     findings
 }
 
 /// Creates a minimal lab and tests the features that the full lab needs.
-async fn try_in_namespaces() -> Vec<Finding> {
+async fn probe_kernel_features() -> Vec<Finding> {
     let mounted = down::netns_is_mounted();
     let [a, b] = netns_names();
-    let found = try_all(&a, &b).await;
+    let found = probe_in_namespaces(&a, &b).await;
     clean_up(mounted).await;
     found
 }
 
 fn netns_names() -> [String; 2] {
-    let me = std::process::id();
-    ["a", "b"].map(|end| format!("hf-doctor-{me}-{end}"))
+    let pid = std::process::id();
+    ["a", "b"].map(|end| format!("hf-doctor-{pid}-{end}"))
 }
 
 /// Removes the namespaces of a check, even an interrupted one. `mounted` indicates whether the namespace directory was
@@ -91,8 +91,8 @@ pub async fn clean_up(mounted: bool) {
         if round > 0 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        for netns in netns_names().iter().filter(|n| down::netns_is_there(n)) {
-            finish(&["ip", "netns", "del", netns], None, SOON).await.ok();
+        for netns in netns_names().iter().filter(|n| down::netns_exists(n)) {
+            run_unchecked(&["ip", "netns", "del", netns], None, DEFAULT_TIMEOUT).await.ok();
         }
     }
     if !mounted {
@@ -100,12 +100,12 @@ pub async fn clean_up(mounted: bool) {
     }
 }
 
-async fn try_all(a: &str, b: &str) -> Vec<Finding> {
+async fn probe_in_namespaces(a: &str, b: &str) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let mut note = |result: Result<String>, what: &str, remedy: &str| {
+    let mut note = |result: Result<String>, purpose: &str, remedy: &str| {
         let bad = result.err();
         if let Some(error) = &bad {
-            findings.push(Finding(format!("{what}: {remedy}. ({error:#})")));
+            findings.push(Finding(format!("{purpose}: {remedy}. ({error:#})")));
         }
         bad.is_none()
     };

@@ -5,9 +5,9 @@ use std::path::Path;
 use anyhow::{Context, Result};
 
 /// Writes a file. Under sudo it is given to the user who called it, not left to root.
-pub fn write_for_caller(file: &Path, text: &str) -> Result<()> {
+pub fn write_as_sudo_user(file: &Path, text: &str) -> Result<()> {
     std::fs::write(file, text).with_context(|| format!("writing {}", file.display()))?;
-    give_to_caller(file);
+    chown_to_sudo_user(file);
     Ok(())
 }
 
@@ -22,7 +22,7 @@ pub fn remove(file: &Path) -> Result<()> {
 }
 
 /// Under sudo, gives a file or folder to the user who called it.
-pub fn give_to_caller(path: &Path) {
+pub fn chown_to_sudo_user(path: &Path) {
     let id = |name: &str| std::env::var(name).ok()?.parse::<u32>().ok();
     if let (Some(uid), Some(gid)) = (id("SUDO_UID"), id("SUDO_GID")) {
         // A file system without owners is no reason to fail.
@@ -32,7 +32,7 @@ pub fn give_to_caller(path: &Path) {
 
 /// A folder that version control ignores, for logs of runs that failed: beside the build, if this
 /// program was built by cargo.
-pub fn kept_logs() -> Option<std::path::PathBuf> {
+pub fn saved_logs_dir() -> Option<std::path::PathBuf> {
     let exe = std::env::current_exe().ok()?;
     let build = exe.parent()?.parent()?;
     build.join("CACHEDIR.TAG").is_file().then(|| build.join("chaos-logs"))
@@ -50,11 +50,11 @@ pub fn copy_logs(from: &Path, to: &Path) -> Result<()> {
             };
             let dir = to.join(machine.file_name());
             std::fs::create_dir_all(&dir)?;
-            give_to_caller(&dir);
+            chown_to_sudo_user(&dir);
             std::fs::copy(file.path(), dir.join(text))?;
-            give_to_caller(&dir.join(text));
+            chown_to_sudo_user(&dir.join(text));
         }
     }
-    give_to_caller(to);
+    chown_to_sudo_user(to);
     Ok(())
 }

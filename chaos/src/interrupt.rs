@@ -14,7 +14,7 @@ pub enum Outcome<T> {
 
 /// Runs `work` until it completes or a signal arrives. The signals no longer terminate the process afterwards, so a
 /// second Ctrl-C does not interrupt the cleanup.
-pub async fn guarded<T: 'static>(
+pub async fn run_interruptible<T: 'static>(
     work: impl Future<Output = Result<T>> + 'static,
 ) -> Result<Outcome<T>> {
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -26,9 +26,9 @@ pub async fn guarded<T: 'static>(
             Ok(result) => result,
             Err(error) => Err(anyhow!("the program panicked, which is a bug: {error}")),
         })),
-        () = came(&mut interrupt) => 130,
-        () = came(&mut terminate) => 143,
-        () = came(&mut hangup) => 129,
+        () = wait_for_signal(&mut interrupt) => 130,
+        () = wait_for_signal(&mut terminate) => 143,
+        () = wait_for_signal(&mut hangup) => 129,
     };
     task.abort();
     // Waits until everything the work held is dropped.
@@ -36,7 +36,7 @@ pub async fn guarded<T: 'static>(
     Ok(Outcome::Interrupted(code))
 }
 
-async fn came(signal: &mut Signal) {
+async fn wait_for_signal(signal: &mut Signal) {
     if signal.recv().await.is_none() {
         std::future::pending::<()>().await;
     }

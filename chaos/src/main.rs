@@ -18,14 +18,14 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
-use args::{Action, Arguments, Ground, LabAction, LabDown, LabUp};
+use args::{Action, Arguments, LabAction, LabDown, LabOptions, LabUp};
 use clap::Parser;
-use interrupt::{Outcome, guarded};
-use lab::{Wish, describe, down, leftovers};
+use interrupt::{Outcome, run_interruptible};
+use lab::{LabSpec, describe, down, leftovers};
 use tokio::task::LocalSet;
 
 /// The exit code of a run that could not begin: it is neither a failure nor a run without a result.
-pub const NOT_BEGUN: u8 = 3;
+pub const EXIT_SETUP_FAILED: u8 = 3;
 
 fn main() -> ExitCode {
     let arguments = match Arguments::try_parse() {
@@ -33,11 +33,11 @@ fn main() -> ExitCode {
         Err(error) => {
             error.print().ok();
             // The parser returns help as an error. Exit code 2 is reserved for a verdict.
-            return ExitCode::from(if error.use_stderr() { NOT_BEGUN } else { 0 });
+            return ExitCode::from(if error.use_stderr() { EXIT_SETUP_FAILED } else { 0 });
         }
     };
     let failure = match arguments.action {
-        Action::Demo(_) | Action::Chaos(_) => ExitCode::from(NOT_BEGUN),
+        Action::Demo(_) | Action::Chaos(_) => ExitCode::from(EXIT_SETUP_FAILED),
         _ => ExitCode::FAILURE,
     };
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -47,7 +47,7 @@ fn main() -> ExitCode {
             return failure;
         }
     };
-    match LocalSet::new().block_on(&runtime, act(arguments.action)) {
+    match LocalSet::new().block_on(&runtime, dispatch(arguments.action)) {
         Ok(code) => code,
         Err(error) => {
             eprintln!("error: {error:#}");
@@ -56,7 +56,7 @@ fn main() -> ExitCode {
     }
 }
 
-async fn act(action: Action) -> Result<ExitCode> {
+async fn dispatch(action: Action) -> Result<ExitCode> {
     match action {
         Action::Doctor => return doctor().await,
         Action::Lab(LabAction::Up(up)) => return lab_up(up).await,
@@ -68,9 +68,9 @@ async fn act(action: Action) -> Result<ExitCode> {
         Action::Lab(LabAction::List) => list(),
         Action::Demo(demo) => return scenario::demo(demo).await,
         Action::Chaos(chaos) => return scenario::matrix::chaos(chaos).await,
-        Action::Summary { reports } => print!("{}", scenario::summary::of_files(&reports)?),
+        Action::Summary { reports } => print!("{}", scenario::summary::summarize_files(&reports)?),
         Action::Html { report, output } => {
-            let page = html::of_file(&report, output.as_deref())?;
+            let page = html::render_file(&report, output.as_deref())?;
             println!("Wrote the HTML report to {}.", page.display());
         }
         Action::Workload(workload) => return scenario::workload_only(workload).await,
@@ -88,9 +88,9 @@ async fn act(action: Action) -> Result<ExitCode> {
                 ended.context("a backend server failed")??;
             }
         }
-        Action::Relay { directors, badness } => lab::relay::main(directors, badness).await?,
+        Action::Relay { directors, impairment } => lab::relay::main(directors, impairment).await?,
         Action::Probe => router::probes::send(std::io::stdin().lines())?,
-        Action::WayTo { inside } => lab::prometheus::way_to(inside).await?,
+        Action::ForwardPort { inside } => lab::prometheus::forward_port(inside).await?,
         Action::Fetch { address, path } => print!("{}", admin::fetch(address, &path)?),
     }
     Ok(ExitCode::SUCCESS)
@@ -98,7 +98,7 @@ async fn act(action: Action) -> Result<ExitCode> {
 
 async fn doctor() -> Result<ExitCode> {
     let mounted = down::netns_is_mounted();
-    let outcome = guarded(async { Ok(doctor::examine().await) }).await?;
+    let outcome = run_interruptible(async { Ok(doctor::check_requirements().await) }).await?;
     doctor::clean_up(mounted).await;
     let findings = match outcome {
         Outcome::Done(findings) => findings?,
@@ -116,8 +116,8 @@ async fn doctor() -> Result<ExitCode> {
 
 /// Fails with a list of all unmet requirements, and reports labs that were left behind. The caller must remove the
 /// check's namespaces with [`doctor::clean_up`], even if it is interrupted.
-async fn ready_for_a_lab() -> Result<()> {
-    let findings = doctor::examine().await;
+async fn check_requirements() -> Result<()> {
+    let findings = doctor::check_requirements().await;
     if !findings.is_empty() {
         let list: Vec<&str> = findings.iter().map(|f| f.0.as_str()).collect();
         bail!("this machine cannot run the lab yet.\n{}", list.join("\n"));
@@ -132,24 +132,24 @@ async fn ready_for_a_lab() -> Result<()> {
     Ok(())
 }
 
-fn wish(ground: &Ground, cluster: bool) -> Result<Wish> {
-    let beside = || -> Result<PathBuf> {
+fn lab_spec(options: &LabOptions, cluster: bool) -> Result<LabSpec> {
+    let own_directory = || -> Result<PathBuf> {
         let exe = std::env::current_exe().context("the path of this program")?;
         Ok(exe.parent().context("the path of this program has no directory")?.to_owned())
     };
-    Ok(Wish {
-        older_bin_dir: ground.older_bin_dir.clone(),
-        directors: ground.directors,
-        backends: ground.backends,
-        clients: ground.clients,
-        guard_timeout_ms: ground.guard_timeout,
-        no_fast_lane: ground.no_fast_lane,
-        families: ground.families,
-        modes: ground.modes,
-        bridge: ground.bridge,
-        mtu: ground.mtu,
-        replicate_after: ground.replicate_after.clone(),
-        bin_dir: ground.bin_dir.clone().map_or_else(beside, Ok)?,
+    Ok(LabSpec {
+        older_bin_dir: options.older_bin_dir.clone(),
+        directors: options.directors,
+        backends: options.backends,
+        clients: options.clients,
+        guard_timeout_ms: options.guard_timeout,
+        no_fast_lane: options.no_fast_lane,
+        families: options.families,
+        modes: options.modes,
+        bridge: options.bridge,
+        mtu: options.mtu,
+        replicate_after: options.replicate_after.clone(),
+        bin_dir: options.bin_dir.clone().map_or_else(own_directory, Ok)?,
         cluster,
         clocks: false,
         own_disk: None,
@@ -157,44 +157,45 @@ fn wish(ground: &Ground, cluster: bool) -> Result<Wish> {
 }
 
 async fn lab_up(up: LabUp) -> Result<ExitCode> {
-    let plan = Wish { clocks: up.clocks, ..wish(&up.ground, !up.no_cluster)? }.plan()?;
+    let plan = LabSpec { clocks: up.clocks, ..lab_spec(&up.options, !up.no_cluster)? }.plan()?;
     if up.lab.exists() {
         bail!(
             "{} exists: remove that lab first (`lab down`), or choose another file with --lab",
             up.lab.display()
         );
     }
-    let owner = up.owner.map(|pid| Ok::<_, anyhow::Error>((pid, started(pid)?))).transpose()?;
-    let (mut raised, file) = (plan.clone(), up.lab.clone());
+    let owner =
+        up.owner.map(|pid| Ok::<_, anyhow::Error>((pid, process_start_time(pid)?))).transpose()?;
+    let (mut running_plan, file) = (plan.clone(), up.lab.clone());
     let work = async move {
-        ready_for_a_lab().await?;
-        let say = |text: &str| println!("{text} ...");
+        check_requirements().await?;
+        let progress = |text: &str| println!("{text} ...");
         if up.no_cluster {
-            lab::raise_ground(&raised, &say).await?;
+            lab::create_infrastructure(&running_plan, &progress).await?;
         } else {
-            lab::raise(&raised, &say).await?;
+            lab::create(&running_plan, &progress).await?;
         }
         if up.prometheus {
-            say("Prometheus");
-            let consoles = lab::prometheus::start(&raised).await?;
+            progress("Prometheus");
+            let consoles = lab::prometheus::start(&running_plan).await?;
             println!("The consoles are at {consoles}");
         }
         match owner {
             // From now on the lab does not count as left behind.
-            None => raised.standing = true,
+            None => running_plan.persistent = true,
             Some(owner) => {
                 ensure!(
-                    started(owner.0)? == owner.1,
+                    process_start_time(owner.0)? == owner.1,
                     "process {} has exited and its PID was reused",
                     owner.0
                 );
-                raised.owner = owner;
+                running_plan.owner = owner;
             }
         }
-        raised.save()?;
-        describe::write(&describe::describe(&raised).await?, &file)
+        running_plan.save()?;
+        describe::write(&describe::describe(&running_plan).await?, &file)
     };
-    let outcome = guarded(work).await?;
+    let outcome = run_interruptible(work).await?;
     doctor::clean_up(!plan.made_netns_mount).await;
     let code = match outcome {
         Outcome::Done(Ok(())) => {
@@ -204,7 +205,7 @@ async fn lab_up(up: LabUp) -> Result<ExitCode> {
         }
         Outcome::Done(Err(error)) => {
             eprintln!("error: {error:#}");
-            keep_logs(&plan.dir(), None, &plan.run);
+            save_logs(&plan.dir(), None, &plan.run);
             1
         }
         Outcome::Interrupted(code) => code,
@@ -215,7 +216,7 @@ async fn lab_up(up: LabUp) -> Result<ExitCode> {
 
 /// Prints the environment for using a new lab, and some commands to try.
 fn print_next_commands(plan: &lab::Plan, file: &Path, has_cluster: bool) {
-    let quote = |path: &Path| scenario::again::quoted(&path.display().to_string());
+    let quote = |path: &Path| scenario::reproduce::quoted(&path.display().to_string());
     let is_default = std::path::absolute(file).ok() == std::path::absolute("lab.json").ok();
     let option = if is_default { String::new() } else { format!(" --lab {}", quote(file)) };
     println!("\nTo use it, run as root:\n");
@@ -229,13 +230,14 @@ fn print_next_commands(plan: &lab::Plan, file: &Path, has_cluster: bool) {
     println!("holdfast-chaos lab down{option}        # removes the lab");
 }
 
-fn started(pid: u32) -> Result<u64> {
+fn process_start_time(pid: u32) -> Result<u64> {
     lab::spawn::start_time(pid).with_context(|| format!("there is no process {pid} (--owner)"))
 }
 
 /// Saves a run's logs in a directory that version control ignores, and prints its path.
-fn keep_logs(from: &Path, to: Option<&Path>, run: &str) {
-    let Some(to) = to.map(Path::to_owned).or_else(|| Some(files::kept_logs()?.join(run))) else {
+fn save_logs(from: &Path, to: Option<&Path>, run: &str) {
+    let Some(to) = to.map(Path::to_owned).or_else(|| Some(files::saved_logs_dir()?.join(run)))
+    else {
         return;
     };
     if !from.exists() {
@@ -247,23 +249,23 @@ fn keep_logs(from: &Path, to: Option<&Path>, run: &str) {
     }
 }
 
-async fn lab_down(what: LabDown) -> Result<()> {
-    if what.stale {
+async fn lab_down(args: LabDown) -> Result<()> {
+    if args.stale {
         return lab_down_stale().await;
     }
-    if let Some(run) = what.run {
+    if let Some(run) = args.run {
         down::remove(&run).await?;
         println!("Lab {run} was removed.");
         return Ok(());
     }
-    if !what.lab.exists() {
-        println!("{} does not exist, so there is nothing to remove.", what.lab.display());
+    if !args.lab.exists() {
+        println!("{} does not exist, so there is nothing to remove.", args.lab.display());
         list();
         return Ok(());
     }
-    let run = describe::read(&what.lab)?.run;
+    let run = describe::read(&args.lab)?.run;
     down::remove(&run).await?;
-    std::fs::remove_file(&what.lab).with_context(|| format!("removing {}", what.lab.display()))?;
+    std::fs::remove_file(&args.lab).with_context(|| format!("removing {}", args.lab.display()))?;
     println!("Lab {run} was removed.");
     Ok(())
 }

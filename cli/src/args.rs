@@ -227,7 +227,7 @@ pub enum ListenerCommand {
         #[arg(long, value_parser = values::number::<u16>(&LISTENER, "port"))]
         port: u16,
         /// The transport protocol
-        #[arg(long, default_value = "tcp", value_parser = values::word(&LISTENER, "protocol"))]
+        #[arg(long, default_value = "tcp", value_parser = values::keyword(&LISTENER, "protocol"))]
         protocol: &'static str,
         /// The server group whose backends receive the sessions
         #[arg(long, value_parser = values::name)]
@@ -267,10 +267,10 @@ pub enum ListenerCommand {
 #[derive(Args, Debug)]
 pub struct ListenerPolicy {
     /// How packets reach the backends
-    #[arg(long, value_parser = values::word(&LISTENER, "mode"))]
+    #[arg(long, value_parser = values::keyword(&LISTENER, "mode"))]
     pub mode: Option<&'static str>,
     /// How the backend for a new session is selected
-    #[arg(long, value_parser = values::word(&LISTENER, "scheduler"))]
+    #[arg(long, value_parser = values::keyword(&LISTENER, "scheduler"))]
     pub scheduler: Option<&'static str>,
     /// Age at which a session is replicated: a duration, 0 (immediately) or `never`
     #[arg(long, value_name = "DURATION",
@@ -281,16 +281,16 @@ pub struct ListenerPolicy {
           value_parser = values::millis(&LISTENER, "idle-timeout"))]
     pub idle_timeout: Option<u32>,
     /// Action for a TCP packet whose session exists on no director
-    #[arg(long, value_parser = values::word(&LISTENER, "unknown-session"))]
+    #[arg(long, value_parser = values::keyword(&LISTENER, "unknown-session"))]
     pub unknown_session: Option<&'static str>,
     /// Action for the first datagram of an unknown UDP flow
-    #[arg(long, value_parser = values::word(&LISTENER, "new-udp"))]
+    #[arg(long, value_parser = values::keyword(&LISTENER, "new-udp"))]
     pub new_udp: Option<&'static str>,
     /// The tunnel to the backends, with mode `dsr-tunnel`
-    #[arg(long, value_parser = values::word(&LISTENER, "tunnel"))]
+    #[arg(long, value_parser = values::keyword(&LISTENER, "tunnel"))]
     pub tunnel: Option<&'static str>,
     /// How backends learn the client's address
-    #[arg(long, value_parser = values::word(&LISTENER, "client-address"))]
+    #[arg(long, value_parser = values::keyword(&LISTENER, "client-address"))]
     pub client_address: Option<&'static str>,
     /// Largest TCP segment that either side may announce
     #[arg(long, value_name = "BYTES", value_parser = values::number::<u16>(&LISTENER, "mss"))]
@@ -338,7 +338,7 @@ pub enum GroupCommand {
 #[derive(Args, Debug)]
 pub struct HealthArgs {
     /// How the backends are checked
-    #[arg(long, value_name = "TYPE", value_parser = values::word(&HEALTH, "type"))]
+    #[arg(long, value_name = "TYPE", value_parser = values::keyword(&HEALTH, "type"))]
     pub health: Option<&'static str>,
     /// Time between two checks of a backend
     #[arg(long, value_name = "DURATION", value_parser = values::millis(&HEALTH, "interval"))]

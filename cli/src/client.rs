@@ -17,10 +17,10 @@ use tokio::net::UnixStream;
 use crate::failure::Failure;
 
 /// How long to wait for a response. The director limits its own work on a request to a minute.
-const ANSWER_WITHIN: Duration = Duration::from_secs(65);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(65);
 
 /// Maximum size of a response body.
-const MOST_BYTES: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// A client of a director's admin API.
 #[derive(Clone, Debug)]
@@ -30,7 +30,7 @@ pub struct Client {
 
 /// A response, both as raw JSON and parsed.
 #[derive(Debug)]
-pub struct Answer<T> {
+pub struct Response<T> {
     /// The raw JSON, which `--output json` prints.
     pub json: Value,
     /// The parsed value.
@@ -44,8 +44,8 @@ impl Client {
     }
 
     /// Sends a `GET` request.
-    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Answer<T>, Failure> {
-        self.ask(Method::GET, path, Bytes::new()).await
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Response<T>, Failure> {
+        self.request_json(Method::GET, path, Bytes::new()).await
     }
 
     /// Sends a request with a JSON body.
@@ -54,34 +54,36 @@ impl Client {
         method: Method,
         path: &str,
         body: &impl Serialize,
-    ) -> Result<Answer<T>, Failure> {
+    ) -> Result<Response<T>, Failure> {
         let body = serde_json::to_vec(body)
             .map_err(|e| Failure::error(format!("cannot serialize the request: {e}"), ""))?;
-        self.ask(method, path, body.into()).await
+        self.request_json(method, path, body.into()).await
     }
 
-    async fn ask<T: DeserializeOwned>(
+    async fn request_json<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
         body: Bytes,
-    ) -> Result<Answer<T>, Failure> {
-        let what = format!("{method} {path}");
+    ) -> Result<Response<T>, Failure> {
+        let request_line = format!("{method} {path}");
         let exchange = self.exchange(method, path, body);
         let (status, body) =
-            tokio::time::timeout(ANSWER_WITHIN, exchange).await.map_err(|_| {
-                let seconds = ANSWER_WITHIN.as_secs();
+            tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|_| {
+                let seconds = RESPONSE_TIMEOUT.as_secs();
                 Failure::unreachable(
-                    format!("the director did not respond to {what} within {seconds} s"),
+                    format!("the director did not respond to {request_line} within {seconds} s"),
                     "the request may still take effect; check with `holdfast status`",
                 )
             })??;
         if !status.is_success() {
-            return Err(refusal(status, &body, &what));
+            return Err(error_response(status, &body, &request_line));
         }
-        let json: Value = serde_json::from_slice(&body).map_err(|e| strange(&what, &e))?;
-        let value = serde_json::from_value(json.clone()).map_err(|e| strange(&what, &e))?;
-        Ok(Answer { json, value })
+        let json: Value =
+            serde_json::from_slice(&body).map_err(|e| malformed_response(&request_line, &e))?;
+        let value = serde_json::from_value(json.clone())
+            .map_err(|e| malformed_response(&request_line, &e))?;
+        Ok(Response { json, value })
     }
 
     async fn exchange(
@@ -90,16 +92,18 @@ impl Client {
         path: &str,
         body: Bytes,
     ) -> Result<(StatusCode, Bytes), Failure> {
-        let stream =
-            UnixStream::connect(&self.socket).await.map_err(|e| no_door(&self.socket, &e))?;
-        let broken = |e: hyper::Error| {
+        let stream = UnixStream::connect(&self.socket)
+            .await
+            .map_err(|e| connect_failure(&self.socket, &e))?;
+        let connection_lost = |e: hyper::Error| {
             Failure::unreachable(
                 format!("lost the connection to the director at {}: {e}", self.socket.display()),
                 "holdfastd may have exited, and the request may have taken effect; check with `holdfast status`",
             )
         };
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+            .await
+            .map_err(connection_lost)?;
         tokio::spawn(connection);
         let mut request = Request::builder().method(method).uri(path).header("host", "holdfast");
         if !body.is_empty() {
@@ -108,17 +112,22 @@ impl Client {
         let request = request
             .body(Full::new(body))
             .map_err(|e| Failure::error(format!("cannot build a request for `{path}`: {e}"), ""))?;
-        let response = sender.send_request(request).await.map_err(broken)?;
+        let response = sender.send_request(request).await.map_err(connection_lost)?;
         let status = response.status();
-        let body = Limited::new(response.into_body(), MOST_BYTES).collect().await.map_err(|e| {
-            Failure::unreachable(format!("the director's response is incomplete: {e}"), "try again")
-        })?;
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await.map_err(
+            |e| {
+                Failure::unreachable(
+                    format!("the director's response is incomplete: {e}"),
+                    "try again",
+                )
+            },
+        )?;
         Ok((status, body.to_bytes()))
     }
 }
 
 /// Converts an error response into a failure. The body is either the API's error object or arbitrary text.
-fn refusal(status: StatusCode, body: &[u8], what: &str) -> Failure {
+fn error_response(status: StatusCode, body: &[u8], request_line: &str) -> Failure {
     if let Ok(body) = serde_json::from_slice::<ErrorBody>(body) {
         return Failure::refused(body);
     }
@@ -127,24 +136,27 @@ fn refusal(status: StatusCode, body: &[u8], what: &str) -> Failure {
     match status {
         StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => Failure::refused(ErrorBody {
             code: ErrorCode::Unsupported,
-            message: format!("the director does not support {what}"),
+            message: format!("the director does not support {request_line}"),
             hint: "holdfastd may be older than this client".to_owned(),
         }),
-        _ => Failure::error(format!("the director answered {what} with {status}: {text}"), ""),
+        _ => Failure::error(
+            format!("the director answered {request_line} with {status}: {text}"),
+            "",
+        ),
     }
 }
 
-fn strange(what: &str, error: &serde_json::Error) -> Failure {
+fn malformed_response(request_line: &str, error: &serde_json::Error) -> Failure {
     Failure::error(
-        format!("the director's response to {what} is malformed: {error}"),
+        format!("the director's response to {request_line} is malformed: {error}"),
         "check that the socket belongs to holdfastd, and that it has the same version as this client",
     )
 }
 
 /// Explains why the socket cannot be opened, and suggests a remedy.
-fn no_door(path: &Path, error: &std::io::Error) -> Failure {
+fn connect_failure(path: &Path, error: &std::io::Error) -> Failure {
     let shown = path.display();
-    let name_it = "specify the director's `admin-socket` with --socket or $HOLDFAST_SOCKET";
+    let socket_hint = "specify the director's `admin-socket` with --socket or $HOLDFAST_SOCKET";
     match error.kind() {
         ErrorKind::PermissionDenied => Failure::not_allowed(
             format!("no permission to open {shown}{}", owner(path)),
@@ -153,21 +165,23 @@ fn no_door(path: &Path, error: &std::io::Error) -> Failure {
         ErrorKind::NotFound => Failure::unreachable(
             format!("there is no socket {shown}"),
             format!(
-                "is holdfastd running here? start it (`systemctl start holdfastd`), or {name_it}"
+                "is holdfastd running here? start it (`systemctl start holdfastd`), or {socket_hint}"
             ),
         ),
-        _ if is_something_else(path) => {
-            Failure::unreachable(format!("{shown} exists, but it is not a socket"), name_it)
+        _ if is_non_socket(path) => {
+            Failure::unreachable(format!("{shown} exists, but it is not a socket"), socket_hint)
         }
         ErrorKind::ConnectionRefused => Failure::unreachable(
             format!("the socket {shown} exists, but no process is listening on it"),
-            format!("holdfastd has exited; start it (`systemctl start holdfastd`), or {name_it}"),
+            format!(
+                "holdfastd has exited; start it (`systemctl start holdfastd`), or {socket_hint}"
+            ),
         ),
-        _ => Failure::unreachable(format!("cannot open {shown}: {error}"), name_it),
+        _ => Failure::unreachable(format!("cannot open {shown}: {error}"), socket_hint),
     }
 }
 
-fn is_something_else(path: &Path) -> bool {
+fn is_non_socket(path: &Path) -> bool {
     use std::os::unix::fs::FileTypeExt;
     std::fs::metadata(path).is_ok_and(|meta| !meta.file_type().is_socket())
 }

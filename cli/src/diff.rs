@@ -11,7 +11,7 @@ use serde::Serialize;
 /// The kind of a change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Verb {
+pub enum ChangeKind {
     /// The item is new.
     Added,
     /// The item exists in both configurations, but differs.
@@ -24,7 +24,7 @@ pub enum Verb {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Change {
     /// The kind of change.
-    pub change: Verb,
+    pub change: ChangeKind,
     /// `lip-pool`, `listener`, `group`, `backend`.
     pub what: &'static str,
     /// The item's name.
@@ -36,31 +36,33 @@ pub struct Change {
 /// Lists the changes that turn `old` into `new`.
 pub fn changes(old: &ClusterSpec, new: &ClusterSpec) -> Vec<Change> {
     let mut found = Vec::new();
-    let mut top = Vec::new();
+    let mut pool_changes = Vec::new();
     for prefix in new.lip_pool.iter().filter(|p| !old.lip_pool.contains(p)) {
-        top.push(format!("+{prefix}"));
+        pool_changes.push(format!("+{prefix}"));
     }
     for prefix in old.lip_pool.iter().filter(|p| !new.lip_pool.contains(p)) {
-        top.push(format!("-{prefix}"));
+        pool_changes.push(format!("-{prefix}"));
     }
-    if !top.is_empty() {
-        found.push(changed("lip-pool", "", top));
+    if !pool_changes.is_empty() {
+        found.push(changed("lip-pool", "", pool_changes));
     }
     let mut lips = Vec::new();
-    differ(&mut lips, "", old.lips_per_director, new.lips_per_director);
+    push_if_changed(&mut lips, "", old.lips_per_director, new.lips_per_director);
     if !lips.is_empty() {
         found.push(changed("lips-per-director", "", lips));
     }
-    let (was, is) = (by_name(&old.groups, |g| &g.name), by_name(&new.groups, |g| &g.name));
-    compare(&mut found, "group", &was, &is, group, |old, new| {
+    let (old_items, new_items) =
+        (by_name(&old.groups, |g| &g.name), by_name(&new.groups, |g| &g.name));
+    compare(&mut found, "group", &old_items, &new_items, group, |old, new| {
         let mut details = Vec::new();
-        differ(&mut details, "health", health(&old.health), health(&new.health));
+        push_if_changed(&mut details, "health", health(&old.health), health(&new.health));
         details
     });
-    let (was, is) = (backends(old), backends(new));
-    compare(&mut found, "backend", &was, &is, backend, backend_changes);
-    let (was, is) = (by_name(&old.listeners, |l| &l.name), by_name(&new.listeners, |l| &l.name));
-    compare(&mut found, "listener", &was, &is, listener, listener_changes);
+    let (old_items, new_items) = (backends(old), backends(new));
+    compare(&mut found, "backend", &old_items, &new_items, backend, backend_changes);
+    let (old_items, new_items) =
+        (by_name(&old.listeners, |l| &l.name), by_name(&new.listeners, |l| &l.name));
+    compare(&mut found, "listener", &old_items, &new_items, listener, listener_changes);
     found
 }
 
@@ -70,9 +72,9 @@ pub fn print(changes: &[Change]) -> String {
     let width = changes.iter().map(|c| c.what.len() + c.name.len()).max().unwrap_or(0);
     for change in changes {
         let sign = match change.change {
-            Verb::Added => '+',
-            Verb::Changed => '~',
-            Verb::Removed => '-',
+            ChangeKind::Added => '+',
+            ChangeKind::Changed => '~',
+            ChangeKind::Removed => '-',
         };
         let pad = " ".repeat(width - change.what.len() - change.name.len());
         let line =
@@ -82,47 +84,47 @@ pub fn print(changes: &[Change]) -> String {
     }
     let count = |verb| changes.iter().filter(|c| c.change == verb).count();
     let (added, changed, removed) =
-        (count(Verb::Added), count(Verb::Changed), count(Verb::Removed));
+        (count(ChangeKind::Added), count(ChangeKind::Changed), count(ChangeKind::Removed));
     out + &format!("{added} to add, {changed} to change, {removed} to remove\n")
 }
 
-fn changed(what: &'static str, name: &str, details: Vec<String>) -> Change {
-    Change { change: Verb::Changed, what, name: name.to_owned(), details }
+fn changed(kind: &'static str, name: &str, details: Vec<String>) -> Change {
+    Change { change: ChangeKind::Changed, what: kind, name: name.to_owned(), details }
 }
 
 fn by_name<T>(all: &[T], name: impl Fn(&T) -> &String) -> BTreeMap<String, &T> {
-    all.iter().map(|one| (name(one).clone(), one)).collect()
+    all.iter().map(|item| (name(item).clone(), item)).collect()
 }
 
 fn backends(spec: &ClusterSpec) -> BTreeMap<String, &BackendSpec> {
-    let of = |g: &'_ GroupSpec, b: &BackendSpec| format!("{}/{}", g.name, b.name);
-    spec.groups.iter().flat_map(|g| g.backends.iter().map(move |b| (of(g, b), b))).collect()
+    let full_name = |g: &'_ GroupSpec, b: &BackendSpec| format!("{}/{}", g.name, b.name);
+    spec.groups.iter().flat_map(|g| g.backends.iter().map(move |b| (full_name(g, b), b))).collect()
 }
 
 fn compare<T>(
     found: &mut Vec<Change>,
-    what: &'static str,
-    was: &BTreeMap<String, &T>,
-    is: &BTreeMap<String, &T>,
+    kind: &'static str,
+    old_items: &BTreeMap<String, &T>,
+    new_items: &BTreeMap<String, &T>,
     describe: impl Fn(&T) -> String,
     differences: impl Fn(&T, &T) -> Vec<String>,
 ) {
-    let whole = |change, name: &String, one: &T| Change {
+    let whole_item = |change, name: &String, item: &T| Change {
         change,
-        what,
+        what: kind,
         name: name.clone(),
-        details: vec![describe(one)],
+        details: vec![describe(item)],
     };
-    for (name, old) in was.iter().filter(|(name, _)| !is.contains_key(*name)) {
-        found.push(whole(Verb::Removed, name, old));
+    for (name, old) in old_items.iter().filter(|(name, _)| !new_items.contains_key(*name)) {
+        found.push(whole_item(ChangeKind::Removed, name, old));
     }
-    for (name, new) in is {
-        match was.get(name) {
-            None => found.push(whole(Verb::Added, name, new)),
+    for (name, new) in new_items {
+        match old_items.get(name) {
+            None => found.push(whole_item(ChangeKind::Added, name, new)),
             Some(old) => {
                 let details = differences(old, new);
                 if !details.is_empty() {
-                    found.push(changed(what, name, details));
+                    found.push(changed(kind, name, details));
                 }
             }
         }
@@ -130,7 +132,7 @@ fn compare<T>(
 }
 
 /// Appends `key: old -> new` if the values differ.
-fn differ<T: PartialEq + ToString>(details: &mut Vec<String>, key: &str, old: T, new: T) {
+fn push_if_changed<T: PartialEq + ToString>(details: &mut Vec<String>, key: &str, old: T, new: T) {
     if old != new {
         let key = if key.is_empty() { String::new() } else { format!("{key}: ") };
         details.push(format!("{key}{} -> {}", old.to_string(), new.to_string()));
@@ -138,9 +140,9 @@ fn differ<T: PartialEq + ToString>(details: &mut Vec<String>, key: &str, old: T,
 }
 
 /// The JSON name of a schema enum's variant, such as `full-nat`.
-pub fn word<T: Serialize>(value: &T) -> String {
+pub fn variant_name<T: Serialize>(value: &T) -> String {
     match serde_json::to_value(value) {
-        Ok(serde_json::Value::String(word)) => word,
+        Ok(serde_json::Value::String(variant_name)) => variant_name,
         _ => String::new(),
     }
 }
@@ -160,26 +162,46 @@ fn listener(l: &ListenerSpec) -> String {
 
 fn listener_changes(old: &ListenerSpec, new: &ListenerSpec) -> Vec<String> {
     let mut details = Vec::new();
-    differ(&mut details, "vip", old.vip, new.vip);
-    differ(&mut details, "port", old.port, new.port);
-    differ(&mut details, "protocol", old.protocol, new.protocol);
-    differ(&mut details, "group", old.group.clone(), new.group.clone());
-    differ(&mut details, "mode", word(&old.mode), word(&new.mode));
+    push_if_changed(&mut details, "vip", old.vip, new.vip);
+    push_if_changed(&mut details, "port", old.port, new.port);
+    push_if_changed(&mut details, "protocol", old.protocol, new.protocol);
+    push_if_changed(&mut details, "group", old.group.clone(), new.group.clone());
+    push_if_changed(&mut details, "mode", variant_name(&old.mode), variant_name(&new.mode));
     let after = replicate_after;
-    differ(&mut details, "replicate-after", after(old.replicate_after), after(new.replicate_after));
+    push_if_changed(
+        &mut details,
+        "replicate-after",
+        after(old.replicate_after),
+        after(new.replicate_after),
+    );
     let idle = |l: &ListenerSpec| format_millis(l.idle_timeout_ms);
-    differ(&mut details, "idle-timeout", idle(old), idle(new));
-    differ(&mut details, "unknown-session", word(&old.unknown_session), word(&new.unknown_session));
-    differ(&mut details, "new-udp", word(&old.new_udp), word(&new.new_udp));
+    push_if_changed(&mut details, "idle-timeout", idle(old), idle(new));
+    push_if_changed(
+        &mut details,
+        "unknown-session",
+        variant_name(&old.unknown_session),
+        variant_name(&new.unknown_session),
+    );
+    push_if_changed(
+        &mut details,
+        "new-udp",
+        variant_name(&old.new_udp),
+        variant_name(&new.new_udp),
+    );
     let (old, new) = (&old.options, &new.options);
-    differ(&mut details, "tunnel", word(&old.tunnel), word(&new.tunnel));
-    differ(&mut details, "client-address", word(&old.client_address), word(&new.client_address));
+    push_if_changed(&mut details, "tunnel", variant_name(&old.tunnel), variant_name(&new.tunnel));
+    push_if_changed(
+        &mut details,
+        "client-address",
+        variant_name(&old.client_address),
+        variant_name(&new.client_address),
+    );
     let mss = |o: &ListenerOptions| o.mss.map_or("as announced".to_owned(), |mss| mss.to_string());
-    differ(&mut details, "mss", mss(old), mss(new));
+    push_if_changed(&mut details, "mss", mss(old), mss(new));
     let after =
         |o: &ListenerOptions| o.reset_dead_after_ms.map_or("never".to_owned(), format_millis);
-    differ(&mut details, "reset-dead-after", after(old), after(new));
-    differ(&mut details, "fast-lane", old.fast_lane, new.fast_lane);
+    push_if_changed(&mut details, "reset-dead-after", after(old), after(new));
+    push_if_changed(&mut details, "fast-lane", old.fast_lane, new.fast_lane);
     details
 }
 
@@ -199,8 +221,8 @@ pub fn health(health: &HealthSpec) -> String {
             format!("http{} {path}{host}{status}", port(p))
         }
     };
-    let (every, within) = (format_millis(health.interval_ms), format_millis(health.timeout_ms));
-    format!("{check} every {every} within {within}, rise {} fall {}", health.rise, health.fall)
+    let (interval, timeout) = (format_millis(health.interval_ms), format_millis(health.timeout_ms));
+    format!("{check} every {interval} within {timeout}, rise {} fall {}", health.rise, health.fall)
 }
 
 fn backend(b: &BackendSpec) -> String {
@@ -210,9 +232,9 @@ fn backend(b: &BackendSpec) -> String {
 
 fn backend_changes(old: &BackendSpec, new: &BackendSpec) -> Vec<String> {
     let mut details = Vec::new();
-    differ(&mut details, "address", old.address, new.address);
-    differ(&mut details, "weight", old.weight, new.weight);
-    differ(&mut details, "drain", old.draining, new.draining);
+    push_if_changed(&mut details, "address", old.address, new.address);
+    push_if_changed(&mut details, "weight", old.weight, new.weight);
+    push_if_changed(&mut details, "drain", old.draining, new.draining);
     details
 }
 
@@ -257,7 +279,7 @@ mod tests {
 ";
         assert_eq!(text, expected);
         let all = changes(&ClusterSpec::default(), &example());
-        assert!(all.iter().filter(|c| c.what != "lip-pool").all(|c| c.change == Verb::Added));
+        assert!(all.iter().filter(|c| c.what != "lip-pool").all(|c| c.change == ChangeKind::Added));
         assert_eq!(all.len(), 5);
     }
 }

@@ -129,11 +129,11 @@ impl Failure {
         if errors.0.is_empty() {
             failure.code = "error";
         }
-        let told = |f: &Failure| match f.hint.as_str() {
+        let describe = |f: &Failure| match f.hint.as_str() {
             "" => f.message.clone(),
             hint => format!("{}\n  hint: {hint}", f.message),
         };
-        let mut messages: Vec<String> = unreadable.iter().map(told).collect();
+        let mut messages: Vec<String> = unreadable.iter().map(describe).collect();
         messages.extend(Some(failure.message).filter(|text| !text.is_empty()));
         failure.message = messages.join("\n");
         if let Value::Array(details) = &mut failure.details.1 {
@@ -146,11 +146,11 @@ impl Failure {
     /// A change would make the configuration inconsistent.
     pub fn spec(errors: &[SpecError]) -> Failure {
         let code = if errors.iter().all(|e| e.unsupported) { "unsupported" } else { "invalid" };
-        let told = |e: &SpecError| match e.hint.as_str() {
+        let describe = |e: &SpecError| match e.hint.as_str() {
             "" => e.text(),
             hint => format!("{} ({hint})", e.text()),
         };
-        let message = errors.iter().map(told).collect::<Vec<_>>().join("\n       ");
+        let message = errors.iter().map(describe).collect::<Vec<_>>().join("\n       ");
         let mut failure = Failure::new(1, code, message, "");
         failure.details.1 = errors
             .iter()
@@ -183,14 +183,14 @@ impl Failure {
         self.code
     }
 
-    /// Prefixes the message with `place`.
-    pub fn within(mut self, place: &str) -> Failure {
-        self.message = format!("{place}: {}", self.message);
+    /// Prefixes the message with `context`.
+    pub fn with_context(mut self, context: &str) -> Failure {
+        self.message = format!("{context}: {}", self.message);
         self
     }
 
     /// Replaces the hint.
-    pub fn hinting(mut self, hint: impl Into<String>) -> Failure {
+    pub fn with_hint(mut self, hint: impl Into<String>) -> Failure {
         self.hint = hint.into();
         self
     }

@@ -47,11 +47,12 @@ fn main() -> ExitCode {
 
 /// Handles a command line that is invalid, or that asks for help or the version.
 fn usage(error: &clap::Error) -> ExitCode {
-    let asked = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
-    if asked || !wants_json() {
+    let is_help_or_version =
+        matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
+    if is_help_or_version || !wants_json() {
         // Ignore write errors, such as a closed pipe.
         let _ = error.print();
-        return ExitCode::from(if asked { 0 } else { 2 });
+        return ExitCode::from(if is_help_or_version { 0 } else { 2 });
     }
     let text = error.to_string();
     let message = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
@@ -61,9 +62,9 @@ fn usage(error: &clap::Error) -> ExitCode {
 
 /// Whether a command line that could not be parsed appears to contain `--output json`.
 fn wants_json() -> bool {
-    let typed: Vec<_> = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
-    typed.iter().any(|arg| matches!(arg.as_str(), "--output=json" | "-ojson" | "-o=json"))
-        || typed
+    let args: Vec<_> = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
+    args.iter().any(|arg| matches!(arg.as_str(), "--output=json" | "-ojson" | "-o=json"))
+        || args
             .windows(2)
             .any(|pair| matches!(pair[0].as_str(), "--output" | "-o") && pair[1] == "json")
 }

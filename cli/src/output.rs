@@ -45,7 +45,7 @@ impl Output {
     }
 
     /// Whether the output format is JSON.
-    pub fn for_programs(self) -> bool {
+    pub fn is_json(self) -> bool {
         self.format == Format::Json
     }
 }

@@ -10,15 +10,15 @@ use tokio::sync::oneshot;
 use crate::failure::Failure;
 
 /// Maximum length of a passphrase in bytes.
-const MOST_BYTES: u64 = 4_096;
+const MAX_PASSPHRASE_BYTES: u64 = 4_096;
 
 /// Reads the passphrase for a new backup. At a terminal it must be typed twice.
-pub async fn new(file: Option<&Path>) -> Result<Secret, Failure> {
+pub async fn read_new(file: Option<&Path>) -> Result<Secret, Failure> {
     if let Some(file) = file {
-        return read(file);
+        return read_file(file);
     }
-    let first = ask("Passphrase for the backup: ").await?;
-    match ask("Repeat the passphrase: ").await? == first {
+    let first = prompt("Passphrase for the backup: ").await?;
+    match prompt("Repeat the passphrase: ").await? == first {
         true => Ok(first),
         false => {
             Err(Failure::error("the two passphrases differ; nothing was written", "try again"))
@@ -27,27 +27,27 @@ pub async fn new(file: Option<&Path>) -> Result<Secret, Failure> {
 }
 
 /// Reads the passphrase of an existing backup.
-pub async fn known(file: Option<&Path>) -> Result<Secret, Failure> {
+pub async fn read_existing(file: Option<&Path>) -> Result<Secret, Failure> {
     match file {
-        Some(file) => read(file),
-        None => ask("Passphrase of the backup: ").await,
+        Some(file) => read_file(file),
+        None => prompt("Passphrase of the backup: ").await,
     }
 }
 
 /// Disables terminal echo until it is dropped.
-struct Quiet(Termios);
+struct EchoGuard(Termios);
 
-impl Quiet {
-    fn begin() -> nix::Result<Quiet> {
+impl EchoGuard {
+    fn disable_echo() -> nix::Result<EchoGuard> {
         let before = tcgetattr(io::stdin())?;
-        let mut quiet = before.clone();
-        quiet.local_flags.remove(LocalFlags::ECHO);
-        tcsetattr(io::stdin(), SetArg::TCSANOW, &quiet)?;
-        Ok(Quiet(before))
+        let mut no_echo = before.clone();
+        no_echo.local_flags.remove(LocalFlags::ECHO);
+        tcsetattr(io::stdin(), SetArg::TCSANOW, &no_echo)?;
+        Ok(EchoGuard(before))
     }
 }
 
-impl Drop for Quiet {
+impl Drop for EchoGuard {
     fn drop(&mut self) {
         // If the terminal is gone, there is nothing to restore.
         let _ = tcsetattr(io::stdin(), SetArg::TCSANOW, &self.0);
@@ -55,7 +55,7 @@ impl Drop for Quiet {
     }
 }
 
-async fn ask(question: &str) -> Result<Secret, Failure> {
+async fn prompt(label: &str) -> Result<Secret, Failure> {
     if !io::stdin().is_terminal() {
         return Err(Failure::usage(
             "there is no terminal to ask for the passphrase",
@@ -63,19 +63,19 @@ async fn ask(question: &str) -> Result<Secret, Failure> {
         ));
     }
     let failed = |e: String| Failure::error(format!("cannot read the passphrase: {e}"), "");
-    let _quiet = Quiet::begin().map_err(|e| failed(e.to_string()))?;
+    let _echo_guard = EchoGuard::disable_echo().map_err(|e| failed(e.to_string()))?;
     // Ignore write errors: the user can answer even without seeing the prompt.
-    let _ = write!(io::stderr(), "{question}");
-    let (tell, told) = oneshot::channel();
+    let _ = write!(io::stderr(), "{label}");
+    let (sender, receiver) = oneshot::channel();
     // Read on a separate thread, because the read may still be blocked when the command is interrupted.
     std::thread::spawn(move || {
         let mut line = String::new();
         let read = io::stdin().read_line(&mut line).map(|_| line);
         // After an interruption the receiver is gone.
-        let _ = tell.send(read);
+        let _ = sender.send(read);
     });
     let line = tokio::select! {
-        line = told => line.map_err(|e| failed(e.to_string()))?,
+        line = receiver => line.map_err(|e| failed(e.to_string()))?,
         _ = tokio::signal::ctrl_c() => return Err(Failure::interrupted("nothing was done", "")),
     };
     let line = line.map_err(|e| failed(e.to_string()))?;
@@ -83,15 +83,17 @@ async fn ask(question: &str) -> Result<Secret, Failure> {
 }
 
 /// Reads a passphrase file, without the trailing newline that editors add.
-fn read(path: &Path) -> Result<Secret, Failure> {
+fn read_file(path: &Path) -> Result<Secret, Failure> {
     let shown = path.display();
     let failed = |cause: String| Failure::error(format!("passphrase file {shown}: {cause}"), "");
     let mut bytes = Vec::new();
     std::fs::File::open(path)
-        .and_then(|file| file.take(MOST_BYTES + 1).read_to_end(&mut bytes))
+        .and_then(|file| file.take(MAX_PASSPHRASE_BYTES + 1).read_to_end(&mut bytes))
         .map_err(|e| failed(e.to_string()))?;
-    if bytes.len() as u64 > MOST_BYTES {
-        return Err(failed(format!("more than {MOST_BYTES} bytes; is it the right file?")));
+    if bytes.len() as u64 > MAX_PASSPHRASE_BYTES {
+        return Err(failed(format!(
+            "more than {MAX_PASSPHRASE_BYTES} bytes; is it the right file?"
+        )));
     }
     let text = String::from_utf8(bytes).map_err(|_| failed("it is not UTF-8 text".to_owned()))?;
     match text.trim_end_matches(['\r', '\n']) {

@@ -12,17 +12,18 @@ pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
         Some(folder) if folder != Path::new("") => folder,
         _ => Path::new("."),
     };
-    let fresh = folder.join(format!(".{}.{}.new", name.to_string_lossy(), std::process::id()));
-    let written = || {
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&fresh)?;
+    let temp_path = folder.join(format!(".{}.{}.new", name.to_string_lossy(), std::process::id()));
+    let write_and_rename = || {
+        let mut file =
+            OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path)?;
         file.write_all(bytes)?;
         file.sync_all()?;
-        fs::rename(&fresh, path)?;
+        fs::rename(&temp_path, path)?;
         File::open(folder)?.sync_all()
     };
-    written().inspect_err(|_| {
+    write_and_rename().inspect_err(|_| {
         // Remove the temporary file. This may fail because it was never created.
-        let _ = fs::remove_file(&fresh);
+        let _ = fs::remove_file(&temp_path);
     })
 }
 

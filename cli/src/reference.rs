@@ -48,7 +48,7 @@ fn describe(out: &mut String, command: &Command, parent: &str) {
     let (first, rest) = about.split_once("\n\n").unwrap_or((&about, ""));
     let about = format!("{}.\n\n{rest}", first.trim_end_matches('.'));
     let own = || command.get_arguments().filter(|a| !a.is_global_set() && !is_help(a));
-    let usage: Vec<String> = own().map(shape).collect();
+    let usage: Vec<String> = own().map(usage_form).collect();
     let _ = write!(out, "\n## `{path}`\n\n{}\n\n", about.trim_end());
     let _ = write!(out, "```\n{path} {}", usage.join(" "));
     *out = out.trim_end().to_owned();
@@ -64,7 +64,7 @@ fn is_help(arg: &Arg) -> bool {
 }
 
 /// Formats an argument for the usage line.
-fn shape(arg: &Arg) -> String {
+fn usage_form(arg: &Arg) -> String {
     let flag = flag(arg);
     if arg.is_required_set() { flag } else { format!("[{flag}]") }
 }
@@ -72,13 +72,13 @@ fn shape(arg: &Arg) -> String {
 fn flag(arg: &Arg) -> String {
     let names = arg.get_value_names().unwrap_or_default();
     let value = names.first().map(|name| name.to_string()).unwrap_or_default();
-    let takes = arg.get_action().takes_values();
+    let takes_value = arg.get_action().takes_values();
     let many = if arg.is_positional() && matches!(arg.get_action(), clap::ArgAction::Append) {
         "..."
     } else {
         ""
     };
-    match (arg.get_long(), takes) {
+    match (arg.get_long(), takes_value) {
         (None, _) => format!("{value}{many}"),
         (Some(long), false) => format!("--{long}"),
         (Some(long), true) => format!("--{long} {value}"),
@@ -109,13 +109,13 @@ fn arguments<'a>(out: &mut String, all: impl Iterator<Item = &'a Arg>) {
 #[test]
 fn cli_reference_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/cli.md");
-    let wanted = markdown();
+    let expected = markdown();
     if std::env::var_os("HOLDFAST_WRITE_DOCS").is_some() {
-        std::fs::write(&path, &wanted).expect("docs/cli.md can be written");
+        std::fs::write(&path, &expected).expect("docs/cli.md can be written");
     }
     let found = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
-        found == wanted,
+        found == expected,
         "docs/cli.md does not match the command-line definition; regenerate it with \
          HOLDFAST_WRITE_DOCS=1 cargo test -p holdfast-cli reference"
     );

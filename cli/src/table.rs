@@ -32,11 +32,11 @@ impl Table {
         let mut out = String::new();
         for row in &self.rows {
             let mut line = String::new();
-            for (at, cell) in row.iter().enumerate() {
-                let pad = " ".repeat(widths[at] - chars(cell));
-                let gap = if at > 0 { "  " } else { "" };
+            for (column, cell) in row.iter().enumerate() {
+                let pad = " ".repeat(widths[column] - chars(cell));
+                let gap = if column > 0 { "  " } else { "" };
                 line += gap;
-                line += &if self.right[at] { pad + cell } else { format!("{cell}{pad}") };
+                line += &if self.right[column] { pad + cell } else { format!("{cell}{pad}") };
             }
             out += line.trim_end();
             out.push('\n');

@@ -12,18 +12,18 @@ use holdfast_schema::config::{
 
 /// Parses one of the words that a key allows.
 #[derive(Clone, Copy)]
-pub struct Word(&'static Key);
+pub struct KeywordParser(&'static Key);
 
 /// Returns the parser for a key's allowed words.
-pub fn word(section: &'static Section, key: &str) -> Word {
-    Word(key_of(section, key))
+pub fn keyword(section: &'static Section, key: &str) -> KeywordParser {
+    KeywordParser(key_of(section, key))
 }
 
 fn key_of(section: &'static Section, key: &str) -> &'static Key {
     section.key(key).expect("the key must be in the key table")
 }
 
-impl TypedValueParser for Word {
+impl TypedValueParser for KeywordParser {
     type Value = &'static str;
 
     fn parse_ref(

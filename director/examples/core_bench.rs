@@ -37,7 +37,7 @@ const FRAME: usize = 60;
 const ROUND: usize = 64 * BATCH;
 
 /// Maximum number of packets in a callgrind run. This many are always generated.
-const CALLGRIND_MOST: usize = 200_000;
+const CALLGRIND_MAX: usize = 200_000;
 
 struct Options {
     sessions: Vec<u32>,
@@ -65,8 +65,8 @@ fn options() -> Result<Options, String> {
             }
         }
     }
-    if options.callgrind.is_some_and(|n| n > CALLGRIND_MOST) {
-        return Err(format!("--callgrind: at most {CALLGRIND_MOST} packets"));
+    if options.callgrind.is_some_and(|n| n > CALLGRIND_MAX) {
+        return Err(format!("--callgrind: at most {CALLGRIND_MAX} packets"));
     }
     Ok(options)
 }
@@ -81,10 +81,10 @@ fn keys(n: u32) -> (FlowKey, FlowKey) {
         dst_port: WEB,
         protocol: Protocol::Tcp,
     };
-    let (place, port) = (n / 64_000, 1024 + (n % 64_000) as u16);
+    let (index, port) = (n / 64_000, 1024 + (n % 64_000) as u16);
     let reply = FlowKey {
-        src: Ipv4Addr::new(10, 1, 0, 1 + (place % 200) as u8).into(),
-        dst: Ipv4Addr::new(10, 9, 0, 1 + (place / 200) as u8).into(),
+        src: Ipv4Addr::new(10, 1, 0, 1 + (index % 200) as u8).into(),
+        dst: Ipv4Addr::new(10, 9, 0, 1 + (index / 200) as u8).into(),
         src_port: BACKEND_PORT,
         dst_port: port,
         protocol: Protocol::Tcp,
@@ -134,14 +134,14 @@ fn lab(sessions: u32) -> Lab {
     for n in 0..sessions {
         open(&table, n);
     }
-    Lab::on(table, tables_of(&cluster()), CoreConfig::for_workers(sessions, 1))
+    Lab::with_table(table, tables_of(&cluster()), CoreConfig::for_workers(sessions, 1))
 }
 
-/// Every flow once, in random order, repeated until there are at least `least`.
-fn frames(sessions: u32, least: usize) -> Vec<[u8; FRAME]> {
+/// Every flow once, in random order, repeated until there are at least `min_count`.
+fn frames(sessions: u32, min_count: usize) -> Vec<[u8; FRAME]> {
     let mut flows: Vec<(u32, bool)> = (0..sessions).flat_map(|n| [(n, false), (n, true)]).collect();
     flows.shuffle(&mut StdRng::seed_from_u64(1));
-    let count = least.max(flows.len());
+    let count = min_count.max(flows.len());
     flows.iter().cycle().take(count).map(|(n, reply)| frame(*n, *reply)).collect()
 }
 
@@ -174,13 +174,13 @@ fn measure(sessions: u32, packets: usize) {
     let (mut rounds, mut spent, mut in_round, mut done) = (Vec::new(), 0, 0, 0);
     // Three unmeasured passes fill the flow cache and enter all sessions into the fast lane.
     let warm_up = frames.len() * 3;
-    let mut place = 0;
+    let mut index = 0;
     for batch in frames.chunks_exact(BATCH).cycle() {
         if done >= warm_up + packets {
             break;
         }
-        place = (place + 1) % batches.len();
-        let chunks = &mut *batches[place];
+        index = (index + 1) % batches.len();
+        let chunks = &mut *batches[index];
         receive(chunks, batch, CHUNK, HEADROOM);
         let took = process(&mut lab, chunks, CHUNK, HEADROOM);
         done += BATCH;
@@ -195,7 +195,7 @@ fn measure(sessions: u32, packets: usize) {
         }
     }
     rounds.sort_by(f64::total_cmp);
-    let quantile = |part: f64| rounds[((rounds.len() - 1) as f64 * part) as usize];
+    let quantile = |fraction: f64| rounds[((rounds.len() - 1) as f64 * fraction) as usize];
     println!(
         "sessions={sessions} ns_per_packet={:.1} quartiles={:.1}..{:.1} best={:.1} rounds={} of {ROUND} packets",
         quantile(0.5),
@@ -210,12 +210,12 @@ fn count(sessions: u32, packets: usize) {
     let mut lab = lab(sessions);
     // A callgrind run has few packets, so only this many flows get any. The table has the requested size, but lookups
     // touch only these flows.
-    let flows = sessions.min(CALLGRIND_MOST as u32 / 2);
-    let all = frames(flows, CALLGRIND_MOST);
+    let flows = sessions.min(CALLGRIND_MAX as u32 / 2);
+    let all = frames(flows, CALLGRIND_MAX);
     // Process the same packets twice, from densely packed memory: once to fill the flow cache and once to be counted.
     // All packets are copied both times, however many the second pass processes.
-    for keep in [CALLGRIND_MOST, packets] {
-        let mut memory = vec![0u8; FRAME * CALLGRIND_MOST];
+    for keep in [CALLGRIND_MAX, packets] {
+        let mut memory = vec![0u8; FRAME * CALLGRIND_MAX];
         receive(&mut memory, &all, FRAME, 0);
         for batch in memory[..FRAME * keep].chunks_mut(FRAME * BATCH) {
             process(&mut lab, batch, FRAME, 0);

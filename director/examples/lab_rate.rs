@@ -40,7 +40,7 @@ const SENDER_CPU: usize = 0;
 /// Packets sent between two reads of the clock.
 const RUN: u64 = 100_000;
 /// Enough pairs of LIP and backend for a million flows that are all new at once.
-const PLACES: u8 = 16;
+const ADDRESS_PAIRS: u8 = 16;
 
 struct Arguments {
     flows: Vec<usize>,
@@ -75,8 +75,10 @@ fn client(n: usize) -> (Ipv4Addr, u16) {
 }
 
 fn forwarding_tables(mode: ForwardingMode) -> Arc<ForwardingTables> {
-    let lips: Vec<IpAddr> = (1..=PLACES).map(|n| Ipv4Addr::new(198, 51, 100, n).into()).collect();
-    let backends: Vec<SocketAddr> = (1..=PLACES).map(|n| ([198, 18, 0, n], 5353).into()).collect();
+    let lips: Vec<IpAddr> =
+        (1..=ADDRESS_PAIRS).map(|n| Ipv4Addr::new(198, 51, 100, n).into()).collect();
+    let backends: Vec<SocketAddr> =
+        (1..=ADDRESS_PAIRS).map(|n| ([198, 18, 0, n], 5353).into()).collect();
     let mut cluster = cluster((VIP, PORT).into(), &lips, &backends);
     cluster.listeners.values_mut().for_each(|listener| listener.spec.mode = mode);
     let hop = Some(NextHop { src_mac: DIRECTOR_MAC, dst_mac: PEER_MAC, mtu: 1_500 });
@@ -90,7 +92,7 @@ fn forwarding_tables(mode: ForwardingMode) -> Arc<ForwardingTables> {
 
 /// How a packet is forwarded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Way {
+enum Setup {
     Nat,
     /// An XDP program that only reflects frames.
     Program,
@@ -103,15 +105,15 @@ enum Way {
     Mode(ForwardingMode),
 }
 
-const WAYS: [(Way, &str); 8] = [
-    (Way::Nat, "kernel NAT"),
-    (Way::Program, "bare XDP"),
-    (Way::Bare, "bare AF_XDP"),
-    (Way::Holdfast, "Holdfast"),
-    (Way::Worker, "worker only"),
-    (Way::Mode(ForwardingMode::Dnat), "dnat"),
-    (Way::Mode(ForwardingMode::DsrL2), "dsr-l2"),
-    (Way::Mode(ForwardingMode::DsrTunnel), "dsr-tunnel"),
+const SETUPS: [(Setup, &str); 8] = [
+    (Setup::Nat, "kernel NAT"),
+    (Setup::Program, "bare XDP"),
+    (Setup::Bare, "bare AF_XDP"),
+    (Setup::Holdfast, "Holdfast"),
+    (Setup::Worker, "worker only"),
+    (Setup::Mode(ForwardingMode::Dnat), "dnat"),
+    (Setup::Mode(ForwardingMode::DsrL2), "dsr-l2"),
+    (Setup::Mode(ForwardingMode::DsrTunnel), "dsr-tunnel"),
 ];
 
 /// One measurement.
@@ -155,7 +157,7 @@ impl Bench {
         })?;
         link.director.ip("neigh replace 192.0.2.2 lladdr 02:00:00:00:00:70 dev d0 nud permanent");
         link.director.ip("route add default via 192.0.2.2");
-        let traffic = traffic::on(&link)?;
+        let traffic = traffic::start_on(&link)?;
         Ok(Bench { link, traffic, flows: Vec::new() })
     }
 
@@ -165,17 +167,17 @@ impl Bench {
         self.traffic.set_flows(&self.flows)
     }
 
-    fn measure(&mut self, way: Way, seconds: u64) -> Result<Rate> {
-        match way {
-            Way::Nat => self.nat(seconds),
-            Way::Program => {
+    fn measure(&mut self, setup: Setup, seconds: u64) -> Result<Rate> {
+        match setup {
+            Setup::Nat => self.nat(seconds),
+            Setup::Program => {
                 let _program = traffic::reflect(&self.link)?;
-                self.settled(seconds)
+                self.warm_up_and_measure(seconds)
             }
-            Way::Bare => self.bare(seconds),
-            Way::Holdfast => self.holdfast(seconds, true, ForwardingMode::FullNat),
-            Way::Worker => self.holdfast(seconds, false, ForwardingMode::FullNat),
-            Way::Mode(mode) => self.holdfast(seconds, true, mode),
+            Setup::Bare => self.bare(seconds),
+            Setup::Holdfast => self.holdfast(seconds, true, ForwardingMode::FullNat),
+            Setup::Worker => self.holdfast(seconds, false, ForwardingMode::FullNat),
+            Setup::Mode(mode) => self.holdfast(seconds, true, mode),
         }
     }
 
@@ -183,12 +185,12 @@ impl Bench {
         let rules = format!(
             "table ip nat {{\n\
              chain to {{ type nat hook prerouting priority -100; \
-               ip daddr {VIP} udp dport {PORT} dnat to 198.18.0.1-198.18.0.{PLACES}:5353; }}\n\
+               ip daddr {VIP} udp dport {PORT} dnat to 198.18.0.1-198.18.0.{ADDRESS_PAIRS}:5353; }}\n\
              chain from {{ type nat hook postrouting priority 100; ip daddr 198.18.0.0/24 masquerade; }}\n\
              }}"
         );
         self.nft(&rules)?;
-        let rate = self.settled(seconds);
+        let rate = self.warm_up_and_measure(seconds);
         self.nft("delete table ip nat")?;
         rate
     }
@@ -205,26 +207,26 @@ impl Bench {
             let tables = forwarding_tables(ForwardingMode::FullNat);
             Pool::start(&config, tables.vips(), tables.lips(), |_, _| Reflector)
         })?;
-        let rate = self.settled(seconds);
+        let rate = self.warm_up_and_measure(seconds);
         pool.stop();
         rate
     }
 
     fn holdfast(&mut self, seconds: u64, fast_lane: bool, mode: ForwardingMode) -> Result<Rate> {
-        let room = (self.flows.len() * 2).max(4_096) as u32;
+        let capacity = (self.flows.len() * 2).max(4_096) as u32;
         let config = DirectorConfig {
             mode: XdpMode::Native,
             fast_lane,
-            max_half_open: room,
-            max_sessions: room,
+            max_half_open: capacity,
+            max_sessions: capacity,
             ..DirectorConfig::new("d0", ME, 1)
         };
         let director =
             self.link.director.run(|| Director::start(config, forwarding_tables(mode)))?;
         if !mode.is_direct() {
-            self.answer(&director)?;
+            self.establish_sessions(&director)?;
         }
-        let rate = self.settled(seconds)?;
+        let rate = self.warm_up_and_measure(seconds)?;
         let (counters, sessions) = (director.counters()?.packets, director.sessions());
         ensure!(
             sessions.sessions() as usize == self.flows.len()
@@ -232,9 +234,9 @@ impl Bench {
             "invalid measurement (wrong session count or too many drops): {} sessions, {counters:?}",
             sessions.sessions()
         );
-        let in_lane = director.fast_lane().0.to_backend_packets * 3;
+        let in_fast_lane = director.fast_lane().0.to_backend_packets * 3;
         ensure!(
-            !fast_lane || mode.is_direct() || in_lane > counters.forwarded_packets(),
+            !fast_lane || mode.is_direct() || in_fast_lane > counters.forwarded_packets(),
             "too few packets used the fast lane: {counters:?}"
         );
         director.stop();
@@ -242,7 +244,7 @@ impl Bench {
     }
 
     /// Opens a session for each flow, and establishes it with a reply from its backend.
-    fn answer(&mut self, director: &Director) -> Result<()> {
+    fn establish_sessions(&mut self, director: &Director) -> Result<()> {
         self.traffic.send(self.flows.len() as u64)?;
         let mut answers: Vec<Flow> = Vec::new();
         director.sessions().for_each(0, |session, _| {
@@ -262,12 +264,12 @@ impl Bench {
     }
 
     /// Sends two packets of each flow so that all flows are known, and then measures.
-    fn settled(&mut self, seconds: u64) -> Result<Rate> {
-        wait_for("the link's NAPI thread starts", || !cpu::receiving("d0").is_empty());
-        let mut forwarder = cpu::receiving("d0");
+    fn warm_up_and_measure(&mut self, seconds: u64) -> Result<Rate> {
+        wait_for("the link's NAPI thread starts", || !cpu::napi_threads("d0").is_empty());
+        let mut forwarder = cpu::napi_threads("d0");
         forwarder.extend(cpu::threads("hf-worker-"));
         forwarder.iter().for_each(|thread| cpu::bind(*thread, FORWARDER_CPU));
-        cpu::receiving("p0").iter().for_each(|thread| cpu::bind(*thread, SENDER_CPU));
+        cpu::napi_threads("p0").iter().for_each(|thread| cpu::bind(*thread, SENDER_CPU));
         for _ in 0..2 {
             self.traffic.send(self.flows.len() as u64)?;
         }
@@ -304,19 +306,20 @@ fn main() -> Result<()> {
         bench.set_flows(flows)?;
         let mut rounds = Vec::new();
         for _ in 0..arguments.rounds {
-            let rates = WAYS.map(|(way, name)| {
-                bench.measure(way, arguments.seconds).with_context(|| name.to_owned())
+            let rates = SETUPS.map(|(setup, name)| {
+                bench.measure(setup, arguments.seconds).with_context(|| name.to_owned())
             });
             rounds.push(rates.into_iter().collect::<Result<Vec<Rate>>>()?);
         }
         println!("{flows} flows  CPU ns per packet   of kernel NAT     Mpps");
-        for (at, (_, name)) in WAYS.iter().enumerate() {
-            let middle = |of: &dyn Fn(&Vec<Rate>) -> f64| median(rounds.iter().map(of).collect());
+        for (at, (_, name)) in SETUPS.iter().enumerate() {
+            let median_of =
+                |of: &dyn Fn(&Vec<Rate>) -> f64| median(rounds.iter().map(of).collect());
             println!(
                 "{name:<12} {:>18.0} {:>15.2} {:>8.3}",
-                middle(&|round| round[at].cpu_ns),
-                middle(&|round| round[at].cpu_ns / round[0].cpu_ns),
-                middle(&|round| round[at].mpps)
+                median_of(&|round| round[at].cpu_ns),
+                median_of(&|round| round[at].cpu_ns / round[0].cpu_ns),
+                median_of(&|round| round[at].mpps)
             );
         }
     }

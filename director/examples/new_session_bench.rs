@@ -41,22 +41,23 @@ fn syn(n: u32) -> Vec<u8> {
 }
 
 /// Opens all sessions of a round, and returns the time per session (ns).
-fn round(syns: &[Vec<u8>], tell: bool) -> f64 {
+fn round(syns: &[Vec<u8>], register: bool) -> f64 {
     let table = Arc::new(SessionTable::new(SESSIONS + 1_000, SESSIONS + 1_000, ME, 1));
     let mut lab =
-        Lab::on(table.clone(), tables_of(&cluster()), CoreConfig::for_workers(SESSIONS, 1));
-    let (mut ring, mut homes) = rtrb::RingBuffer::<Slot>::new(16_384);
+        Lab::with_table(table.clone(), tables_of(&cluster()), CoreConfig::for_workers(SESSIONS, 1));
+    let (mut ring, mut consumer) = rtrb::RingBuffer::<Slot>::new(16_384);
     let done = Arc::new(AtomicBool::new(false));
-    let (ended, seen) = (done.clone(), table);
+    let (ended, reader_table) = (done.clone(), table);
     let thread = std::thread::spawn(move || {
-        let mut told = 0u32;
-        while !ended.load(Ordering::Relaxed) || !homes.is_empty() {
+        let mut registered = 0u32;
+        while !ended.load(Ordering::Relaxed) || !consumer.is_empty() {
             std::thread::sleep(Duration::from_micros(500));
-            while let Ok(slot) = homes.pop() {
-                told += u32::from(seen.young(slot, START / 1_000_000).is_some());
+            while let Ok(slot) = consumer.pop() {
+                registered +=
+                    u32::from(reader_table.young_record(slot, START / 1_000_000).is_some());
             }
         }
-        told
+        registered
     });
     let mut spent = 0;
     let mut lost = 0;
@@ -71,26 +72,26 @@ fn round(syns: &[Vec<u8>], tell: bool) -> f64 {
             .collect();
         let mut verdicts = vec![Verdict::Parked; frames.len()];
         lab.now_ns += 50_000;
-        let begun = thread_ns();
+        let started = thread_ns();
         lab.core.process(&lab.tables, lab.now_ns, &mut frames, &mut verdicts);
         lab.core.take_young(|slot| {
-            if tell && ring.push(slot).is_err() {
+            if register && ring.push(slot).is_err() {
                 lost += 1;
             }
             true
         });
-        spent += thread_ns() - begun;
+        spent += thread_ns() - started;
         assert!(verdicts.iter().all(|v| *v == Verdict::Transmit), "{verdicts:?}");
     }
     done.store(true, Ordering::Relaxed);
-    let told = thread.join().expect("the registration thread panicked");
-    assert_eq!(told + lost, if tell { SESSIONS } else { 0 });
+    let registered = thread.join().expect("the registration thread panicked");
+    assert_eq!(registered + lost, if register { SESSIONS } else { 0 });
     spent as f64 / f64::from(SESSIONS)
 }
 
-fn median(mut of: Vec<f64>) -> f64 {
-    of.sort_by(f64::total_cmp);
-    of[of.len() / 2]
+fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values[values.len() / 2]
 }
 
 fn main() {

@@ -72,16 +72,16 @@ fn resident_mb() -> u64 {
 
 /// A stopwatch for this thread's CPU time, so that other work on the machine has little effect. It uses wall-clock time
 /// for intervals that are too short for the kernel's accounting.
-struct Cpu(Duration, Instant);
+struct CpuTimer(Duration, Instant);
 
 fn cpu_time() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     Duration::from_nanos(text.split(' ').next().and_then(|ns| ns.parse().ok()).unwrap_or(0))
 }
 
-impl Cpu {
-    fn now() -> Cpu {
-        Cpu(cpu_time(), Instant::now())
+impl CpuTimer {
+    fn now() -> CpuTimer {
+        CpuTimer(cpu_time(), Instant::now())
     }
 
     fn elapsed(&self) -> Duration {
@@ -90,7 +90,7 @@ impl Cpu {
     }
 }
 
-fn each(name: &str, count: u32, took: Duration) {
+fn print_per_item(name: &str, count: u32, took: Duration) {
     println!("{name:<44} {:>9.1} ns", took.as_nanos() as f64 / f64::from(count));
 }
 
@@ -103,7 +103,7 @@ fn main() {
     let worker = table.register_worker();
     println!("{sessions} sessions; resident before: {} MB", resident_mb());
 
-    let begun = Cpu::now();
+    let started = CpuTimer::now();
     for n in 0..sessions {
         let reply = reply_key(n);
         let new = NewSession {
@@ -124,11 +124,11 @@ fn main() {
         };
         table.open(new, 0).expect("room for every session");
     }
-    each("open", sessions, begun.elapsed());
+    print_per_item("open", sessions, started.elapsed());
 
     // Visit in an order that the hardware cannot predict (an odd step gives a permutation).
     let at = |i: u32| (u64::from(i) * 7_368_787 % u64::from(sessions)) as u32;
-    let begun = Cpu::now();
+    let started = CpuTimer::now();
     let mut cache = FlowCache::new(sessions, 42);
     for n in 0..sessions {
         for (key, side) in [(client_key(n), Side::Client), (reply_key(n), Side::Backend)] {
@@ -137,20 +137,20 @@ fn main() {
             }
         }
     }
-    each("L2 lookup + L1 insert, in order", 2 * sessions, begun.elapsed());
+    print_per_item("L2 lookup + L1 insert, in order", 2 * sessions, started.elapsed());
 
     let keys: Vec<FlowKey> = (0..sessions)
         .map(|i| if i % 2 == 0 { client_key(at(i)) } else { reply_key(at(i)) })
         .collect();
-    let begun = Cpu::now();
+    let started = CpuTimer::now();
     for key in &keys {
         black_box(table.lookup(key));
     }
-    each("L2 lookup, random", sessions, begun.elapsed());
+    print_per_item("L2 lookup, random", sessions, started.elapsed());
 
     let mut out = [None; 32];
     for _ in 0..2 {
-        let begun = Cpu::now();
+        let started = CpuTimer::now();
         let mut found = 0;
         for batch in keys.chunks(32) {
             cache.lookup_batch(&table, batch, &mut out[..batch.len()]);
@@ -162,7 +162,7 @@ fn main() {
             }
             worker.quiescent();
         }
-        each("L1 lookup + touch, random, batches of 32", sessions, begun.elapsed());
+        print_per_item("L1 lookup + touch, random, batches of 32", sessions, started.elapsed());
         println!("    found {:.2}%", f64::from(found) * 100.0 / f64::from(sessions));
     }
 
@@ -174,33 +174,33 @@ fn main() {
         None,
     );
     let mut sweeper = Sweeper::new(&table);
-    let policy = SweepPolicy::CALM;
+    let policy = SweepPolicy::STEADY;
     let mut changes = Vec::with_capacity(sessions as usize);
     let mut pass = |name: &str, now_ms: u64, changes: &mut Vec<_>| {
-        let begun = Cpu::now();
+        let started = CpuTimer::now();
         let mut steps = 0;
         while !sweeper.step(&table, &fw, now_ms, &policy, 10_000, changes).pass_complete {
             steps += 1;
         }
-        each(name, sessions, begun.elapsed());
-        println!("    {} changes, {} steps, {:?}", changes.len(), steps + 1, begun.elapsed());
+        print_per_item(name, sessions, started.elapsed());
+        println!("    {} changes, {} steps, {:?}", changes.len(), steps + 1, started.elapsed());
     };
     pass("sweep pass: too young", 1_000, &mut changes);
     pass("sweep pass: nothing due", 1_001, &mut changes);
     pass("sweep pass: everything is promoted", 3_000, &mut changes);
-    let begun = Cpu::now();
+    let started = CpuTimer::now();
     for (_, change) in &changes {
         if let SessionChange::Create(record) = change {
             table.created(record);
         }
     }
-    each("created: confirmation", sessions, begun.elapsed());
+    print_per_item("created: confirmation", sessions, started.elapsed());
     changes.clear();
     pass("sweep pass: after the confirmations", 3_500, &mut changes);
     pass("sweep pass: nothing due", 3_501, &mut changes);
 
-    let begun = Cpu::now();
+    let started = CpuTimer::now();
     let removed = table.remove_where(|_| true);
-    each("remove", removed as u32, begun.elapsed());
+    print_per_item("remove", removed as u32, started.elapsed());
     println!("{:?}\nresident: {} MB", table.stats(), resident_mb());
 }

@@ -17,14 +17,14 @@ use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::config::XdpMode;
 use parking_lot::Mutex;
 
-use crate::core::{AskLimits, CoreConfig, Count, Counters, MissAnswer, MissQuestion};
-use crate::fast_lane::{FastLane, Forwarded};
+use crate::core::{CoreConfig, Count, Counters, MissAnswer, MissQuery, QueryLimits};
+use crate::fast_lane::{FastLane, FastLaneCounters};
 use crate::reach::ReachCheck;
 use crate::session::{Probe, SessionTable, Slot};
 use crate::tables::ForwardingTables;
 use crate::worker::{
-    Beat, DEFAULT_CHUNKS, Forwarder, Incoming, Pool, PoolConfig, QueueCounters, Shared, Taker,
-    Waker, rings,
+    DEFAULT_CHUNKS, Forwarder, Heartbeat, Incoming, Pool, PoolConfig, QueueCounters, RingConsumer,
+    Shared, Waker, rings,
 };
 use crate::xdp::{AttachedMode, Interface, SteerCounters};
 
@@ -50,7 +50,7 @@ pub struct DirectorConfig {
     /// Maximum number of half-open sessions; by default a quarter of `max_sessions`.
     pub max_half_open: u32,
     /// This director's ID.
-    pub me: DirectorId,
+    pub own_id: DirectorId,
     /// This director's boot count.
     pub incarnation: u64,
     /// Frames of packet memory per worker (a power of two).
@@ -58,23 +58,27 @@ pub struct DirectorConfig {
     /// Nice value of the workers' threads, if it is to be changed.
     pub worker_nice: Option<i32>,
     /// Each worker's heartbeat cell in the memory shared with the guard. Workers without an entry use a private cell.
-    pub beats: Vec<&'static AtomicU64>,
+    pub heartbeats: Vec<&'static AtomicU64>,
     /// Rate limits for queries to other directors about unknown sessions. Ignored if `core` is set.
-    pub asks: AskLimits,
+    pub query_limits: QueryLimits,
     /// Whether the XDP program forwards established sessions by itself.
     pub fast_lane: bool,
     /// Limits of a worker's packet core; by default those of [`CoreConfig::for_workers`].
     pub core: Option<CoreConfig>,
     /// The link that keeps a previous process's XDP program attached in native mode. That program keeps forwarding
     /// until this director's program replaces it.
-    pub former: Option<OwnedFd>,
+    pub previous_link: Option<OwnedFd>,
     /// An existing session table, for callers that need it before the director starts. By default a new one is created.
     pub sessions: Option<Arc<SessionTable>>,
 }
 
 impl DirectorConfig {
     /// Creates a configuration with one worker on `interface`, a million sessions, and defaults for everything else.
-    pub fn new(interface: impl Into<String>, me: DirectorId, incarnation: u64) -> DirectorConfig {
+    pub fn new(
+        interface: impl Into<String>,
+        own_id: DirectorId,
+        incarnation: u64,
+    ) -> DirectorConfig {
         DirectorConfig {
             interface: interface.into(),
             second_interface: None,
@@ -82,15 +86,15 @@ impl DirectorConfig {
             mode: XdpMode::Auto,
             max_sessions: 1 << 20,
             max_half_open: 1 << 18,
-            me,
+            own_id,
             incarnation,
             frames: DEFAULT_CHUNKS,
             worker_nice: None,
-            beats: Vec::new(),
-            asks: AskLimits::default(),
+            heartbeats: Vec::new(),
+            query_limits: QueryLimits::default(),
             fast_lane: true,
             core: None,
-            former: None,
+            previous_link: None,
             sessions: None,
         }
     }
@@ -116,7 +120,7 @@ pub struct CounterSnapshot {
     /// The XDP program's counters.
     pub steer: SteerCounters,
     /// Traffic that the fast lane forwarded.
-    pub fast_lane: Forwarded,
+    pub fast_lane: FastLaneCounters,
     /// Answers dropped because a worker's answer queue was full.
     pub answers_refused: u64,
     /// Probes dropped because a worker's probe queue was full.
@@ -132,7 +136,7 @@ pub struct Director {
     workers: Vec<(Arc<Shared>, Waker)>,
     /// The consumer ends of each worker's rings of queries and young sessions.
     incoming: Mutex<Vec<Incoming>>,
-    taker: Arc<Taker>,
+    consumer: Arc<RingConsumer>,
     answers_refused: AtomicU64,
     probes_refused: AtomicU64,
 }
@@ -157,12 +161,12 @@ impl Director {
             Arc::new(SessionTable::new(
                 config.max_sessions,
                 config.max_half_open,
-                config.me,
+                config.own_id,
                 config.incarnation,
             ))
         });
         let ended = sessions.configure(tables.configured());
-        tell_ended(ended, tables.revision);
+        log_ended_sessions(ended, tables.revision);
         let core = match config.core {
             Some(core) => core,
             None => CoreConfig {
@@ -172,7 +176,7 @@ impl Director {
                     config.second_interface.as_deref(),
                 )?,
                 ..CoreConfig::for_workers(config.max_sessions, config.workers)
-                    .with_asks(&config.asks, config.workers)
+                    .with_query_limits(&config.query_limits, config.workers)
             },
         };
         let pool_config = PoolConfig {
@@ -183,25 +187,31 @@ impl Director {
             chunks: config.frames,
             nice: config.worker_nice,
             fast_lane_sessions: config.max_sessions,
-            beats: config.beats,
+            heartbeats: config.heartbeats,
         };
         let (vips, lips) = (tables.vips(), tables.lips());
-        let starting = tables.clone();
+        let initial_tables = tables.clone();
         let tables = Arc::new(ArcSwap::new(tables));
         let (mut workers, mut incoming) = (Vec::new(), Vec::new());
-        let taker = Arc::new(Taker::default());
-        let pool = Pool::start_after(config.former, &pool_config, vips, lips, |_queue, waker| {
-            let shared = Arc::new(Shared::new());
-            workers.push((shared.clone(), waker));
-            let (outgoing, taken) = rings(taker.clone());
-            incoming.push(taken);
-            Forwarder::new(&sessions, tables.clone(), core.clone(), shared, outgoing)
-        })?;
-        pool.set_sources(starting.dnat_sources())?;
+        let consumer = Arc::new(RingConsumer::default());
+        let pool = Pool::start_replacing(
+            config.previous_link,
+            &pool_config,
+            vips,
+            lips,
+            |_queue, waker| {
+                let shared = Arc::new(Shared::new());
+                workers.push((shared.clone(), waker));
+                let (outgoing, receiver) = rings(consumer.clone());
+                incoming.push(receiver);
+                Forwarder::new(&sessions, tables.clone(), core.clone(), shared, outgoing)
+            },
+        )?;
+        pool.set_sources(initial_tables.dnat_sources())?;
         let fast_lane = pool.fast_lane();
-        fast_lane.prepare(&starting);
-        fast_lane.follow(&starting);
-        sessions.set_lane(fast_lane.clone());
+        fast_lane.prepare(&initial_tables);
+        fast_lane.activate(&initial_tables);
+        sessions.set_fast_lane(fast_lane.clone());
         if !config.fast_lane {
             fast_lane.close("it is disabled in the node file");
         }
@@ -212,7 +222,7 @@ impl Director {
             sessions,
             workers,
             incoming: Mutex::new(incoming),
-            taker,
+            consumer,
             answers_refused: AtomicU64::new(0),
             probes_refused: AtomicU64::new(0),
         })
@@ -227,8 +237,8 @@ impl Director {
         let (vips, lips) = (tables.vips(), tables.lips());
         self.fast_lane.prepare(&tables);
         self.tables.store(tables.clone());
-        self.fast_lane.follow(&tables);
-        tell_ended(self.sessions.configure(tables.configured()), tables.revision);
+        self.fast_lane.activate(&tables);
+        log_ended_sessions(self.sessions.configure(tables.configured()), tables.revision);
         self.pool.set_addresses(vips, lips)?;
         self.pool.set_sources(tables.dnat_sources())
     }
@@ -247,38 +257,38 @@ impl Director {
     /// previous call. Must always be called from the same thread.
     ///
     /// Young sessions do not wake the caller, so it must poll for them often. Those that overflow the ring are counted.
-    pub fn wait_for_questions(&self, most: Duration) {
-        self.taker.wait(most);
+    pub fn wait_for_queries(&self, timeout: Duration) {
+        self.consumer.wait(timeout);
     }
 
     /// Takes up to `most` queries from the workers, and returns whether there may be more. A query that did not fit in
     /// its ring is repeated later.
-    pub fn take_questions(&self, most: usize, take: impl FnMut(WorkerId, MissQuestion)) -> bool {
-        self.take(most, |from| &mut from.questions, take)
+    pub fn take_queries(&self, max: usize, take: impl FnMut(WorkerId, MissQuery)) -> bool {
+        self.take(max, |from| &mut from.queries, take)
     }
 
     /// Takes up to `most` young sessions that must be registered with their witnesses, and returns whether there may be
     /// more.
-    pub fn take_young(&self, most: usize, mut take: impl FnMut(Slot)) -> bool {
-        self.take(most, |from| &mut from.young, |_, slot| take(slot))
+    pub fn take_young(&self, max: usize, mut take: impl FnMut(Slot)) -> bool {
+        self.take(max, |from| &mut from.young, |_, slot| take(slot))
     }
 
     /// Takes an equal share of items from each worker's `ring`.
     fn take<T>(
         &self,
-        most: usize,
+        max: usize,
         ring: fn(&mut Incoming) -> &mut rtrb::Consumer<T>,
         mut take: impl FnMut(WorkerId, T),
     ) -> bool {
         let mut incoming = self.incoming.lock();
-        let share = most.div_ceil(incoming.len().max(1));
+        let share = max.div_ceil(incoming.len().max(1));
         let mut more = false;
         for (worker, from) in (0..).zip(incoming.iter_mut()) {
             let mut left = share;
             while left > 0
-                && let Ok(taken) = ring(from).pop()
+                && let Ok(item) = ring(from).pop()
             {
-                take(WorkerId(worker), taken);
+                take(WorkerId(worker), item);
                 left -= 1;
             }
             more |= left == 0;
@@ -289,7 +299,7 @@ impl Director {
     /// Delivers the answer to a worker's query. Returns false, and drops and counts the answer, if the worker's queue
     /// is full or the worker does not exist. Never blocks.
     pub fn answer(&self, worker: WorkerId, answer: MissAnswer) -> bool {
-        let taken = match self.workers.get(usize::from(worker.0)) {
+        let accepted = match self.workers.get(usize::from(worker.0)) {
             Some((shared, waker)) => {
                 let pushed = shared.answers.push(answer).is_ok();
                 waker.wake();
@@ -297,21 +307,21 @@ impl Director {
             }
             None => false,
         };
-        if !taken {
+        if !accepted {
             self.answers_refused.fetch_add(1, Ordering::Relaxed);
         }
-        taken
+        accepted
     }
 
     /// Asks a worker to probe the endpoints of an expired session. Returns false, and drops and counts the probe, if
     /// the worker's queue is full; the sweep then requests the probe again. Never blocks.
     pub fn probe(&self, probe: Probe) -> bool {
         let worker = probe.slot().index() as usize % self.workers.len().max(1);
-        let taken = self.workers.get(worker).is_some_and(|(w, _)| w.probes.push(probe).is_ok());
-        if !taken {
+        let accepted = self.workers.get(worker).is_some_and(|(w, _)| w.probes.push(probe).is_ok());
+        if !accepted {
             self.probes_refused.fetch_add(1, Ordering::Relaxed);
         }
-        taken
+        accepted
     }
 
     /// Asks a worker to check a direct-server-return backend over the path that clients use. The result appears in
@@ -319,14 +329,14 @@ impl Director {
     pub fn check_reach(&self, check: ReachCheck) -> bool {
         let worker = usize::from(check.local_port()) % self.workers.len().max(1);
         let Some((shared, waker)) = self.workers.get(worker) else { return false };
-        let taken = shared.checks.push(check).is_ok();
+        let accepted = shared.checks.push(check).is_ok();
         waker.wake();
-        taken
+        accepted
     }
 
     /// The workers' heartbeats.
-    pub fn beats(&self) -> &[Arc<Beat>] {
-        self.pool.beats()
+    pub fn heartbeats(&self) -> &[Arc<Heartbeat>] {
+        self.pool.heartbeats()
     }
 
     /// Discards the frames in the receive rings. Workers do this themselves after the process stalls; this method is
@@ -337,8 +347,8 @@ impl Director {
 
     /// Sets whether every UDP miss queries the other directors. This is enabled for a while after a change of
     /// membership or announcements.
-    pub fn set_udp_ask(&self, ask: bool) {
-        self.workers.iter().for_each(|(shared, _)| shared.set_udp_ask(ask));
+    pub fn set_query_udp(&self, enabled: bool) {
+        self.workers.iter().for_each(|(shared, _)| shared.set_query_udp(enabled));
     }
 
     /// Sets whether new sessions are confined to this incarnation's half of the local ports. Tables built from the
@@ -357,8 +367,8 @@ impl Director {
     }
 
     /// Returns the fast lane's traffic counters and, if the fast lane is closed, the reason.
-    pub fn fast_lane(&self) -> (Forwarded, Option<&'static str>) {
-        (self.fast_lane.forwarded(), self.fast_lane.closed())
+    pub fn fast_lane(&self) -> (FastLaneCounters, Option<&'static str>) {
+        (self.fast_lane.forwarded(), self.fast_lane.closed_reason())
     }
 
     /// Returns one packet core counter, summed over all workers. Intended for frequent polling.
@@ -394,8 +404,8 @@ impl Director {
 
     /// Sets how long the fast lane keeps forwarding after the workers stop. `None` selects the default, which is as
     /// long as the guard may need to withdraw the routes.
-    pub fn outlive(&self, patience: Option<Duration>) {
-        self.fast_lane.outlive(patience);
+    pub fn set_fast_lane_lease(&self, lease: Option<Duration>) {
+        self.fast_lane.set_lease(lease);
     }
 
     /// How the XDP program is attached.
@@ -409,8 +419,8 @@ impl Director {
     }
 
     /// Number of workers without a transmit queue. The director is not ready unless this is 0.
-    pub fn mute_workers(&self) -> u32 {
-        self.pool.mute_workers()
+    pub fn workers_without_tx_queue(&self) -> u32 {
+        self.pool.workers_without_tx_queue()
     }
 
     /// Why a worker exited on its own, if any did. That worker's heartbeats have stopped too.
@@ -426,14 +436,14 @@ impl Director {
 
 fn longest_frame(first: &str, second: Option<&str>) -> Result<u32, DirectorError> {
     let mut longest = 0;
-    for interface in Interface::all_usable(first, second)? {
-        longest = longest.max(interface.room()?.frame_bytes);
+    for interface in Interface::open_all(first, second)? {
+        longest = longest.max(interface.frame_layout()?.frame_bytes);
     }
     Ok(longest)
 }
 
 /// Logs the sessions that a configuration change ended, so that operators can trace the broken connections.
-fn tell_ended(sessions: usize, revision: u64) {
+fn log_ended_sessions(sessions: usize, revision: u64) {
     if sessions > 0 {
         tracing::warn!(sessions, revision, "closed the sessions of a removed listener or backend");
     }

@@ -4,8 +4,8 @@
 
 #![deny(unsafe_code)]
 
-pub mod accounts;
 pub mod core;
+pub mod counter_slots;
 pub mod director;
 pub mod fast_lane;
 pub mod reach;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 /// The folder with the BPF helper declarations that are shared with the directors' programs.
-const SHARED: &str = "../../director/bpf";
+const SHARED_HEADERS: &str = "../../director/bpf";
 
 fn compile(root: &Path, out: &Path) -> Result<(), String> {
     let clang = env::var("CLANG").unwrap_or_else(|_| "clang".to_owned());
@@ -13,7 +13,7 @@ fn compile(root: &Path, out: &Path) -> Result<(), String> {
     command.args(["-O2", "-g", "-target", "bpf", "-Wall", "-Werror"]);
     // Keep the build machine's paths out of the object's debug information.
     command.arg(format!("-fdebug-prefix-map={}=.", root.display()));
-    command.arg("-I").arg(root.join(SHARED));
+    command.arg("-I").arg(root.join(SHARED_HEADERS));
     // Where Debian keeps asm/types.h.
     let host = env::var("HOST").unwrap_or_default();
     let arch = host.split('-').next().unwrap_or_default();
@@ -28,9 +28,9 @@ fn compile(root: &Path, out: &Path) -> Result<(), String> {
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     Err(format!(
-        "{said}\n`{clang}` failed ({}). If a header is missing: `apt-get install linux-libc-dev`.",
+        "{stderr}\n`{clang}` failed ({}). If a header is missing: `apt-get install linux-libc-dev`.",
         output.status
     ))
 }
@@ -38,7 +38,7 @@ fn compile(root: &Path, out: &Path) -> Result<(), String> {
 fn main() -> ExitCode {
     println!("cargo::rerun-if-env-changed=CLANG");
     println!("cargo::rerun-if-changed=bpf");
-    println!("cargo::rerun-if-changed={SHARED}/helpers.h");
+    println!("cargo::rerun-if-changed={SHARED_HEADERS}/helpers.h");
     let (Some(root), Some(out)) = (env::var_os("CARGO_MANIFEST_DIR"), env::var_os("OUT_DIR"))
     else {
         println!("cargo::error=this build script must be run by cargo");

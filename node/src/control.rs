@@ -11,7 +11,7 @@ use crate::os;
 use crate::shm::SharedPage;
 
 /// Interval between heartbeats.
-const BEAT: Duration = Duration::from_millis(5);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(5);
 
 /// After a gap this long (ms), the other directors have carried on without this one.
 const STALL_MS: u64 = 300;
@@ -25,14 +25,14 @@ const RUNTIME_SILENT_NS: u64 = 10_000_000_000;
 /// Handle of the heartbeat thread.
 pub struct Heartbeat {
     thread: JoinHandle<()>,
-    over: Arc<AtomicBool>,
+    stop_requested: Arc<AtomicBool>,
 }
 
 impl Heartbeat {
     /// Stops the heartbeat, blocking for the rest of one beat. The guard must already have been commanded to release
     /// the routes, because it treats a missing heartbeat as a fault.
-    pub fn end(self) {
-        self.over.store(true, Ordering::Release);
+    pub fn stop(self) {
+        self.stop_requested.store(true, Ordering::Release);
         // If the thread panicked, the panic has already been reported.
         let _ = self.thread.join();
     }
@@ -42,11 +42,11 @@ impl Heartbeat {
 /// while a stopping daemon withdraws them. After a stall, `stalled` is called with its duration (ms).
 pub fn start(
     page: Option<&'static SharedPage>,
-    runtime_beat: Arc<AtomicU64>,
-    stalled: impl Fn(u64) + Send + 'static,
+    runtime_heartbeat: Arc<AtomicU64>,
+    on_stall: impl Fn(u64) + Send + 'static,
 ) -> std::io::Result<Heartbeat> {
-    let over = Arc::new(AtomicBool::new(false));
-    let until = over.clone();
+    let stop_requested = Arc::new(AtomicBool::new(false));
+    let stop_flag = stop_requested.clone();
     let thread = std::thread::Builder::new().name("hf-control".to_owned()).spawn(move || {
         if let Err(error) = os::realtime_priority(PRIORITY) {
             tracing::warn!(%error, "the heartbeat has no real-time priority: grant CAP_SYS_NICE");
@@ -56,19 +56,19 @@ pub fn start(
         let watchdog = sd_notify::watchdog_enabled().map(|every| every / 2);
         let mut last_ns = mono_ns();
         let mut watchdog_ns = last_ns;
-        while !until.load(Ordering::Acquire) {
-            std::thread::sleep(BEAT);
+        while !stop_flag.load(Ordering::Acquire) {
+            std::thread::sleep(HEARTBEAT_INTERVAL);
             let now_ns = mono_ns();
             let gap_ms = (now_ns - last_ns) / 1_000_000;
             if gap_ms > STALL_MS {
-                stalled(gap_ms);
+                on_stall(gap_ms);
             }
             last_ns = now_ns;
             if let Some(page) = page {
-                page.beat(0).store(now_ns, Ordering::Release);
+                page.heartbeat(0).store(now_ns, Ordering::Release);
             }
-            let runtime_alive =
-                now_ns.saturating_sub(runtime_beat.load(Ordering::Relaxed)) < RUNTIME_SILENT_NS;
+            let runtime_alive = now_ns.saturating_sub(runtime_heartbeat.load(Ordering::Relaxed))
+                < RUNTIME_SILENT_NS;
             if let Some(every) = watchdog
                 && now_ns - watchdog_ns >= every.as_nanos() as u64
                 && runtime_alive
@@ -79,12 +79,12 @@ pub fn start(
             }
         }
     })?;
-    Ok(Heartbeat { thread, over })
+    Ok(Heartbeat { thread, stop_requested })
 }
 
 /// Handles a stall. Unless this is the only director, the packets queued in the rings are discarded, because
 /// other directors have taken over their connections.
-pub fn stalled(node: &Node, gap_ms: u64) {
+pub fn handle_stall(node: &Node, gap_ms: u64) {
     if node.guard.as_ref().is_some_and(|guard| guard.is_alone()) {
         node.counters.stalls.fetch_add(1, Ordering::Relaxed);
         tracing::warn!(
@@ -109,10 +109,10 @@ mod tests {
     use super::*;
     use std::time::Instant;
 
-    fn beats(page: &SharedPage, limit: Duration) -> bool {
-        let (from, before) = (Instant::now(), page.beat(0).load(Ordering::Acquire));
+    fn heartbeat_advances(page: &SharedPage, limit: Duration) -> bool {
+        let (from, before) = (Instant::now(), page.heartbeat(0).load(Ordering::Acquire));
         while from.elapsed() < limit {
-            if page.beat(0).load(Ordering::Acquire) != before {
+            if page.heartbeat(0).load(Ordering::Acquire) != before {
                 return true;
             }
             std::thread::yield_now();
@@ -123,11 +123,11 @@ mod tests {
     #[test]
     fn heartbeat_runs_until_ended() {
         let (page, _fd) = SharedPage::create().unwrap();
-        let heart = start(Some(page), Arc::default(), |_| {}).unwrap();
+        let heartbeat = start(Some(page), Arc::default(), |_| {}).unwrap();
         for _ in 0..3 {
-            assert!(beats(page, Duration::from_secs(10)));
+            assert!(heartbeat_advances(page, Duration::from_secs(10)));
         }
-        heart.end();
-        assert!(!beats(page, Duration::from_millis(100)));
+        heartbeat.stop();
+        assert!(!heartbeat_advances(page, Duration::from_millis(100)));
     }
 }

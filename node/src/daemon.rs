@@ -18,57 +18,57 @@ use crate::bird::BirdWatch;
 use crate::clock::{mono_ms, mono_ns};
 use crate::control::Heartbeat;
 use crate::essential::Essential;
-use crate::format::{self, Hold};
+use crate::fd_store::{FdStorage, StoredFd};
+use crate::format::{self, FormatHold};
 use crate::forward::{self, Forwarder};
 use crate::guard::child::{Guard, default_program};
 use crate::health::service::{self as health, Health};
-use crate::kept::{Item, Kept};
 use crate::netlink::Netlink;
-use crate::node::{Announced, Node, NodeCounters};
+use crate::node::{AnnouncerStatus, Node, NodeCounters};
 use crate::peers::{Inbox, Summaries};
-use crate::sessions::misses::Misses;
+use crate::sessions::misses::MissHandler;
 use crate::sessions::{sweep, young};
 use crate::{
-    admin, caution, control, facts, metrics, netlink, outages, planned, quarantine, readiness,
-    remembered, summary, tables,
+    admin, control, facts, metrics, netlink, outages, planned, precautions, quarantine, readiness,
+    saved_cluster, summary, tables,
 };
 
 /// How long in-flight packets are still forwarded after the routes are withdrawn.
 const LINGER: Duration = Duration::from_millis(300);
 
 /// How long the final replication may continue without progress.
-const REPLICATION: Duration = Duration::from_secs(1);
+const REPLICATION_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Total time limit of the final replication. It runs twice, and both runs must leave time for the rest of the
 /// shutdown within the unit's `TimeoutStopSec`.
-const LONGEST_REPLICATION: Duration = Duration::from_secs(5);
+const MAX_REPLICATION_TIME: Duration = Duration::from_secs(5);
 
 /// How long the withdrawal may take to reach BIRD.
-const WITHDRAWAL: Duration = Duration::from_secs(2);
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the daemon until it receives a stop signal or fails.
-pub async fn run(spec: NodeSpec, token: Option<String>, kept: Kept) -> anyhow::Result<()> {
+pub async fn run(spec: NodeSpec, token: Option<String>, fd_store: FdStorage) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    outlive_hangups()?;
-    let node = prepare(spec, kept).await?;
+    ignore_sighup()?;
+    let node = prepare(spec, fd_store).await?;
     let (fail, mut failures) = mpsc::channel::<anyhow::Error>(4);
     let mut running = Running::default();
     // From here on every exit goes through the orderly shutdown, even during startup or a join. Otherwise the
     // next start would be unclean.
-    let ended = tokio::select! {
+    let result = tokio::select! {
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
         Some(error) = failures.recv() => Err(error),
         Err(error) = serve(&node, token, fail, &mut running) => Err(error),
     };
-    stop(&node, running, ended.is_ok()).await;
-    ended
+    stop(&node, running, result.is_ok()).await;
+    result
 }
 
 /// Ignores SIGHUP. Operators and log rotation send it because many daemons reload their files on it. This daemon
 /// has nothing to reload, and the default action would terminate the process like a crash.
-fn outlive_hangups() -> anyhow::Result<()> {
+fn ignore_sighup() -> anyhow::Result<()> {
     let mut hangups = signal(SignalKind::hangup())?;
     tokio::spawn(async move {
         while hangups.recv().await.is_some() {
@@ -81,7 +81,7 @@ fn outlive_hangups() -> anyhow::Result<()> {
 /// Started components that need an orderly shutdown.
 #[derive(Default)]
 struct Running {
-    heart: Option<Heartbeat>,
+    heartbeat: Option<Heartbeat>,
     /// Whether this process bound the admin socket and must remove it.
     admin: bool,
     announcer: Option<tokio::task::JoinHandle<()>>,
@@ -109,17 +109,17 @@ async fn serve(
     // Without a service manager there is nothing to notify.
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
     tracing::info!(director = node.spec.id, phase = ?node.store.phase(), "holdfastd is running");
-    let announcing = essential(node, "the announcer", &fail);
+    let announcer_marker = essential(node, "the announcer", &fail);
     let serving = serve_when_member(node.clone(), fail);
     running.announcer = Some(tokio::spawn(async move {
-        let _essential = announcing;
+        let _essential = announcer_marker;
         serving.await;
     }));
     std::future::pending().await
 }
 
 /// Opens all resources that can fail, before any service starts.
-async fn prepare(spec: NodeSpec, kept: Kept) -> anyhow::Result<Arc<Node>> {
+async fn prepare(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Arc<Node>> {
     let netlink = Netlink::open()?;
     let interfaces = spec.interfaces().map(str::to_owned).collect();
     let network = netlink::watch::start(netlink.clone(), interfaces).await?;
@@ -133,13 +133,13 @@ async fn prepare(spec: NodeSpec, kept: Kept) -> anyhow::Result<Arc<Node>> {
             let guard =
                 Guard::new(&default_program(), &announce.device, u64::from(spec.guard_timeout_ms))
                     .context("memory shared with the guard")?;
-            if let Some(device) = kept.take(Item::Routes) {
+            if let Some(device) = fd_store.take(StoredFd::Routes) {
                 guard.inherit(device);
             }
             Some(Arc::new(guard))
         }
         None => {
-            drop(kept.take(Item::Routes));
+            drop(fd_store.take(StoredFd::Routes));
             None
         }
     };
@@ -147,7 +147,7 @@ async fn prepare(spec: NodeSpec, kept: Kept) -> anyhow::Result<Arc<Node>> {
     let mut config =
         StoreConfig::new(spec.data_dir.clone(), spec.id.clone(), spec.peer_address, inbox.clone());
     config.connected = connected;
-    config.on_peer_thread = forward::keep_up_with_workers;
+    config.on_peer_thread = forward::use_worker_priority;
     config.limits.young_sessions = spec.max_young_sessions as usize;
     let store = Store::open(config)
         .await
@@ -155,28 +155,28 @@ async fn prepare(spec: NodeSpec, kept: Kept) -> anyhow::Result<Arc<Node>> {
     if store.phase() == Phase::Waiting
         && let Some(guard) = &guard
     {
-        guard.disinherit();
+        guard.close_inherited_device();
     }
-    let remembered = match store.phase() {
-        Phase::Member => remembered::read(&spec.data_dir).map(Arc::new),
+    let saved_cluster = match store.phase() {
+        Phase::Member => saved_cluster::read(&spec.data_dir).map(Arc::new),
         Phase::Waiting => None,
     };
     let node = Arc::new(Node {
-        hold: Hold::read(&spec.data_dir),
+        format_hold: FormatHold::read(&spec.data_dir),
         bird: spec.announce.as_ref().map(|a| BirdWatch::start(a.bird_socket.clone())),
         spec,
         store,
-        kept,
+        fd_store,
         forwarder: OnceLock::new(),
         guard,
         netlink,
         network,
         health: Health::new(),
         summaries: Summaries::default(),
-        announced: Mutex::new(Arc::new(Announced {
+        announced: Mutex::new(Arc::new(AnnouncerStatus {
             not_ready: vec!["just started".to_owned()],
             stage: "down".to_owned(),
-            ..Announced::default()
+            ..AnnouncerStatus::default()
         })),
         flushes: Mutex::default(),
         rule_problems: Mutex::new(vec!["the kernel's rules have not been read yet".to_owned()]),
@@ -187,7 +187,7 @@ async fn prepare(spec: NodeSpec, kept: Kept) -> anyhow::Result<Arc<Node>> {
         leaving: false.into(),
         withdrawing: false.into(),
         stopping: false.into(),
-        remembered,
+        saved_cluster,
     });
     inbox.connect(node.clone());
     Ok(node)
@@ -199,14 +199,14 @@ async fn start_services(
     fail: &mpsc::Sender<anyhow::Error>,
     running: &mut Running,
 ) -> anyhow::Result<()> {
-    let runtime_beat = Arc::new(AtomicU64::new(mono_ns()));
+    let runtime_heartbeat = Arc::new(AtomicU64::new(mono_ns()));
     let page = node.guard.as_ref().map(|g| g.page());
-    let found = node.clone();
-    let stalled = move |gap_ms| control::stalled(&found, gap_ms);
-    running.heart = Some(control::start(page, runtime_beat.clone(), stalled)?);
+    let stalled_node = node.clone();
+    let stalled = move |gap_ms| control::handle_stall(&stalled_node, gap_ms);
+    running.heartbeat = Some(control::start(page, runtime_heartbeat.clone(), stalled)?);
     tokio::spawn(async move {
         loop {
-            runtime_beat.store(mono_ns(), Ordering::Relaxed);
+            runtime_heartbeat.store(mono_ns(), Ordering::Relaxed);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     });
@@ -231,7 +231,7 @@ async fn start_services(
     essential(node, "the planned-change monitor", fail).spawn(planned::run(node.clone()));
     essential(node, "the LIP quarantine task", fail).spawn(quarantine::run(node.clone()));
     essential(node, "the format monitor", fail).spawn(format::run(node.clone()));
-    tokio::spawn(remembered::run(node.clone()));
+    tokio::spawn(saved_cluster::run(node.clone()));
     tokio::spawn(readiness::watch_rules(node.clone()));
     let watched = node.clone();
     std::thread::Builder::new()
@@ -244,11 +244,11 @@ async fn start_services(
 /// Marks work whose termination is fatal unless the daemon is already stopping.
 fn essential(
     node: &Arc<Node>,
-    what: &'static str,
+    name: &'static str,
     fail: &mpsc::Sender<anyhow::Error>,
 ) -> Essential {
     let node = node.clone();
-    Essential::new(what, move || node.withdrawing.load(Ordering::Relaxed), fail.clone())
+    Essential::new(name, move || node.withdrawing.load(Ordering::Relaxed), fail.clone())
 }
 
 /// Fails the daemon when a worker or a replica terminates. Neither is restarted on its own, and the other directors
@@ -258,7 +258,7 @@ async fn watch(node: Arc<Node>, fail: mpsc::Sender<anyhow::Error>) {
         tokio::time::sleep(Duration::from_millis(200)).await;
         let worker = node.forwarder.get().and_then(Forwarder::failure);
         let failure = match worker {
-            Some(why) => Some(anyhow::anyhow!("a worker terminated: {why}")),
+            Some(reason) => Some(anyhow::anyhow!("a worker terminated: {reason}")),
             None => node.store.failure().map(anyhow::Error::msg),
         };
         if let Some(failure) = failure {
@@ -308,25 +308,33 @@ async fn start_forwarder(
         // The cluster state may still show an earlier incarnation.
         first.ports().set_incarnation(incarnation);
         sessions.configure(first.configured());
-        node.kept.pass_on(&sessions, incarnation > 1);
-        let beats = match &node.guard {
-            Some(guard) => (1..=usize::from(spec.workers)).map(|n| guard.page().beat(n)).collect(),
+        node.fd_store.hand_over_sessions(&sessions, incarnation > 1);
+        let heartbeats = match &node.guard {
+            Some(guard) => {
+                (1..=usize::from(spec.workers)).map(|n| guard.page().heartbeat(n)).collect()
+            }
             None => Vec::new(),
         };
-        let (who, former) = ((me, incarnation), node.kept.take(Item::Program));
-        let forwarder =
-            Forwarder::start(spec, who, sessions.clone(), Arc::new(first), beats, former)
-                // The sessions did not cause this failure, because nothing has used them yet.
-                .inspect_err(|_| sessions.end_in_order())
-                .with_context(|| {
-                    let interfaces: Vec<&str> = spec.interfaces().collect();
-                    format!("starting the packet forwarder on {}", interfaces.join(" and "))
-                })?;
+        let (identity, previous_link) = ((me, incarnation), node.fd_store.take(StoredFd::Program));
+        let forwarder = Forwarder::start(
+            spec,
+            identity,
+            sessions.clone(),
+            Arc::new(first),
+            heartbeats,
+            previous_link,
+        )
+        // The sessions did not cause this failure, because nothing has used them yet.
+        .inspect_err(|_| sessions.mark_clean_shutdown())
+        .with_context(|| {
+            let interfaces: Vec<&str> = spec.interfaces().collect();
+            format!("starting the packet forwarder on {}", interfaces.join(" and "))
+        })?;
         if let (_, Some(reason)) = forwarder.mode() {
             tracing::warn!(reason, "XDP runs in SKB mode, which is slower");
         }
         if let Some((guard, link)) = node.guard.as_ref().zip(forwarder.link()) {
-            guard.hold(link);
+            guard.set_xdp_link(link);
         }
         if node.forwarder.set(forwarder).is_err() {
             bail!("the packet forwarder was started twice");
@@ -343,18 +351,19 @@ async fn start_forwarder(
         "the packet forwarder is running"
     );
     essential(node, "the forwarding table builder", fail).spawn(tables::run(node.clone()));
-    essential(node, "the precautions task", fail).spawn(caution::run(node.clone()));
-    let (swept, walking) = (node.clone(), essential(node, "the session sweep", fail));
+    essential(node, "the precautions task", fail).spawn(precautions::run(node.clone()));
+    let (sweep_node, sweep_marker) = (node.clone(), essential(node, "the session sweep", fail));
     std::thread::Builder::new().name("hf-sweep".to_owned()).spawn(move || {
-        let _essential = walking;
-        sweep::run(&swept);
+        let _essential = sweep_marker;
+        sweep::run(&sweep_node);
     })?;
-    let (told, telling) = (node.clone(), essential(node, "the session registration thread", fail));
-    let misses = Misses::new(node.clone());
+    let (registration_node, registration_marker) =
+        (node.clone(), essential(node, "the session registration thread", fail));
+    let misses = MissHandler::new(node.clone());
     std::thread::Builder::new().name("hf-young".to_owned()).spawn(move || {
-        let _essential = telling;
-        forward::keep_up_with_workers();
-        young::run(&told, &misses);
+        let _essential = registration_marker;
+        forward::use_worker_priority();
+        young::run(&registration_node, &misses);
     })?;
     Ok(())
 }
@@ -362,24 +371,24 @@ async fn start_forwarder(
 /// Replicates the sessions that only this director has, for the other directors or, in a single-director cluster,
 /// for the next daemon. A missing quorum is worth waiting for while other directors are up: during a rolling
 /// restart, shards may still be electing leaders.
-async fn replicate_all(node: &Node, longest: Duration) {
+async fn replicate_all(node: &Node, time_limit: Duration) {
     node.leaving.store(true, Ordering::Release);
     let Some(forwarder) = node.forwarder.get() else { return };
     if node.live_others().is_empty() && node.store.shards_with_quorum() == ShardSet::NONE {
         return;
     }
     let since_ms = mono_ms();
-    let latest = Instant::now() + longest;
-    let (mut deadline, mut fewest) = (Instant::now() + REPLICATION, u64::MAX);
+    let latest = Instant::now() + time_limit;
+    let (mut deadline, mut fewest) = (Instant::now() + REPLICATION_STALL_TIMEOUT, u64::MAX);
     loop {
         // Each check scans the whole table.
         let table = forwarder.sessions().clone();
-        let look = tokio::task::spawn_blocking(move || table.unreplicated_before(since_ms));
-        match look.await {
+        let scan = tokio::task::spawn_blocking(move || table.unreplicated_before(since_ms));
+        match scan.await {
             Ok(0) => break,
             Ok(left) if left < fewest && Instant::now() < latest => {
                 fewest = left;
-                deadline = latest.min(Instant::now() + REPLICATION);
+                deadline = latest.min(Instant::now() + REPLICATION_STALL_TIMEOUT);
             }
             Ok(left) if Instant::now() >= deadline => {
                 tracing::warn!(
@@ -398,7 +407,7 @@ async fn replicate_all(node: &Node, longest: Duration) {
     }
     // In a two-director cluster only one director votes, so its committed entries exist nowhere else until the
     // other director has applied them.
-    if let Err(error) = node.store.applied_everywhere(REPLICATION).await {
+    if let Err(error) = node.store.applied_everywhere(REPLICATION_STALL_TIMEOUT).await {
         tracing::warn!(%error, "the other directors may not have applied all of this director's sessions");
     }
 }
@@ -407,16 +416,16 @@ async fn replicate_all(node: &Node, longest: Duration) {
 ///
 /// All sessions are replicated before the traffic moves to the other directors, and again afterwards, because
 /// new connections keep arriving here until the router has processed the withdrawal.
-async fn stop(node: &Arc<Node>, running: Running, well: bool) {
+async fn stop(node: &Arc<Node>, running: Running, clean: bool) {
     tracing::info!("stopping");
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
     // A failed daemon gets less time, because it may be dropping the traffic that it still attracts.
-    let longest = if well { LONGEST_REPLICATION } else { REPLICATION };
-    replicate_all(node, longest).await;
+    let time_limit = if clean { MAX_REPLICATION_TIME } else { REPLICATION_STALL_TIMEOUT };
+    replicate_all(node, time_limit).await;
     node.withdrawing.store(true, Ordering::Release);
     // The announcer withdraws the routes before it returns. It must not block the shutdown indefinitely.
     if let Some(announcer) = running.announcer {
-        let _ = tokio::time::timeout(WITHDRAWAL, announcer).await;
+        let _ = tokio::time::timeout(WITHDRAWAL_TIMEOUT, announcer).await;
     }
     if let Some(guard) = &node.guard {
         guard.command_release();
@@ -426,17 +435,17 @@ async fn stop(node: &Arc<Node>, running: Running, well: bool) {
         if !node.guard.as_ref().is_some_and(|guard| guard.is_alone()) {
             tokio::time::sleep(LINGER).await;
         }
-        replicate_all(node, longest).await;
+        replicate_all(node, time_limit).await;
         // After a failure, the cause may be in the session memory that the next process inherits.
-        if well {
-            forwarder.sessions().end_in_order();
+        if clean {
+            forwarder.sessions().mark_clean_shutdown();
         }
     }
     node.stopping.store(true, Ordering::Release);
     // The XDP program is detached last, when the process exits.
     node.store.clone().shutdown().await;
-    if let Some(heart) = running.heart {
-        let _ = tokio::task::spawn_blocking(move || heart.end()).await;
+    if let Some(heartbeat) = running.heartbeat {
+        let _ = tokio::task::spawn_blocking(move || heartbeat.stop()).await;
     }
     if running.admin {
         // A stale socket file would only confuse.

@@ -7,20 +7,20 @@ use tokio::sync::mpsc;
 /// Held by a thread or task while it runs. Dropping it, including by a panic, fails the daemon unless the daemon
 /// is already stopping. A director that silently stops replicating is worse than no director.
 pub struct Essential {
-    what: &'static str,
+    name: &'static str,
     stopping: Box<dyn Fn() -> bool + Send>,
     fail: mpsc::Sender<anyhow::Error>,
 }
 
 impl Essential {
-    /// Creates the marker for the work named `what`. Its termination is reported to `fail` unless `stopping` returns
+    /// Creates the marker for the work named `name`. Its termination is reported to `fail` unless `stopping` returns
     /// true.
     pub fn new(
-        what: &'static str,
+        name: &'static str,
         stopping: impl Fn() -> bool + Send + 'static,
         fail: mpsc::Sender<anyhow::Error>,
     ) -> Self {
-        Essential { what, stopping: Box::new(stopping), fail }
+        Essential { name, stopping: Box::new(stopping), fail }
     }
 
     /// Spawns `work` as an essential task.
@@ -37,7 +37,7 @@ impl Drop for Essential {
     fn drop(&mut self) {
         if !(self.stopping)() {
             // If the channel is full, another failure is already stopping the daemon.
-            let _ = self.fail.try_send(anyhow::anyhow!("{} terminated unexpectedly", self.what));
+            let _ = self.fail.try_send(anyhow::anyhow!("{} terminated unexpectedly", self.name));
         }
     }
 }
@@ -52,8 +52,8 @@ mod tests {
         Essential::new("one", || true, fail.clone()).spawn(async {});
         Essential::new("two", || false, fail.clone()).spawn(async { panic!("provoked") });
         drop(fail);
-        let told = failures.recv().await.map(|e| e.to_string());
-        assert_eq!(told.as_deref(), Some("two terminated unexpectedly"));
+        let message = failures.recv().await.map(|e| e.to_string());
+        assert_eq!(message.as_deref(), Some("two terminated unexpectedly"));
         assert!(failures.recv().await.is_none(), "nothing else failed");
     }
 }

@@ -25,16 +25,16 @@ use tokio_rustls::server::TlsStream;
 use crate::node::Node;
 
 /// How long a handshake may take.
-const HANDSHAKE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of concurrent handshakes. Further connections wait.
-const HANDSHAKES: usize = 64;
+const MAX_HANDSHAKES: usize = 64;
 
 /// How long the endpoint's certificate is used.
-const MONTH: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+const CERTIFICATE_RENEWAL: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// Extracts the information that backends need from the cluster state.
-pub fn of(cluster: &ClusterState) -> BackendFacts {
+pub fn from_cluster(cluster: &ClusterState) -> BackendFacts {
     let vip = |spec: &holdfast_schema::config::ListenerSpec| VipFacts {
         address: spec.vip,
         protocol: spec.protocol,
@@ -68,16 +68,18 @@ pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 /// Serves the endpoint indefinitely.
 pub async fn run(listener: TcpListener, node: Arc<Node>) {
     let Ok(address) = listener.local_addr() else { return };
-    let router = Router::new().route("/v1/backend-facts", get(answer)).with_state(node.clone());
-    let (ready, streams) = mpsc::channel(HANDSHAKES);
-    tokio::spawn(greet(listener, node, ready));
+    let router = Router::new().route("/v1/backend-facts", get(get_facts)).with_state(node.clone());
+    let (ready, streams) = mpsc::channel(MAX_HANDSHAKES);
+    tokio::spawn(accept_tls(listener, node, ready));
     if let Err(error) = axum::serve(Streams { address, streams }, router).await {
         tracing::error!(%error, "the backend-facts server stopped; backends will receive no updates");
     }
 }
 
-async fn answer(State(node): State<Arc<Node>>) -> Result<Json<BackendFacts>, StatusCode> {
-    node.cluster().map(|cluster| Json(of(&cluster))).ok_or(StatusCode::SERVICE_UNAVAILABLE)
+async fn get_facts(State(node): State<Arc<Node>>) -> Result<Json<BackendFacts>, StatusCode> {
+    node.cluster()
+        .map(|cluster| Json(from_cluster(&cluster)))
+        .ok_or(StatusCode::SERVICE_UNAVAILABLE)
 }
 
 /// Builds the TLS configuration, with a certificate issued by the cluster's current CA.
@@ -87,9 +89,9 @@ fn config(node: &Node) -> Result<Arc<ServerConfig>, String> {
 }
 
 /// Accepts connections and runs their TLS handshakes concurrently, so that a slow client does not block others.
-async fn greet(listener: TcpListener, node: Arc<Node>, ready: mpsc::Sender<Greeted>) {
-    let permits = Arc::new(Semaphore::new(HANDSHAKES));
-    let mut made: Option<(String, Instant, Arc<ServerConfig>)> = None;
+async fn accept_tls(listener: TcpListener, node: Arc<Node>, ready: mpsc::Sender<TlsConnection>) {
+    let permits = Arc::new(Semaphore::new(MAX_HANDSHAKES));
+    let mut cached: Option<(String, Instant, Arc<ServerConfig>)> = None;
     loop {
         let Ok(permit) = permits.clone().acquire_owned().await else { return };
         let (stream, from) = match listener.accept().await {
@@ -101,11 +103,11 @@ async fn greet(listener: TcpListener, node: Arc<Node>, ready: mpsc::Sender<Greet
             }
         };
         let Some(cluster) = node.cluster() else { continue };
-        let good = |(ca, since, _): &(String, Instant, _)| {
-            *ca == cluster.ca_certificate && since.elapsed() < MONTH
+        let is_current = |(ca, since, _): &(String, Instant, _)| {
+            *ca == cluster.ca_certificate && since.elapsed() < CERTIFICATE_RENEWAL
         };
-        if !made.as_ref().is_some_and(good) {
-            made = match config(&node) {
+        if !cached.as_ref().is_some_and(is_current) {
+            cached = match config(&node) {
                 Ok(config) => Some((cluster.ca_certificate.clone(), Instant::now(), config)),
                 Err(error) => {
                     tracing::error!(%error, "cannot configure TLS for the backend-facts server");
@@ -113,10 +115,10 @@ async fn greet(listener: TcpListener, node: Arc<Node>, ready: mpsc::Sender<Greet
                 }
             };
         }
-        let Some((.., config)) = &made else { continue };
+        let Some((.., config)) = &cached else { continue };
         let (acceptor, ready) = (TlsAcceptor::from(config.clone()), ready.clone());
         tokio::spawn(async move {
-            match timeout(HANDSHAKE, acceptor.accept(stream)).await {
+            match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
                 // Sending fails only if the server has stopped.
                 Ok(Ok(stream)) => drop(ready.send((stream, from)).await),
                 Ok(Err(error)) => tracing::debug!(%from, %error, "not a backend of this cluster"),
@@ -127,21 +129,21 @@ async fn greet(listener: TcpListener, node: Arc<Node>, ready: mpsc::Sender<Greet
     }
 }
 
-type Greeted = (TlsStream<TcpStream>, SocketAddr);
+type TlsConnection = (TlsStream<TcpStream>, SocketAddr);
 
 /// Connections that have completed the TLS handshake.
 struct Streams {
     address: SocketAddr,
-    streams: mpsc::Receiver<Greeted>,
+    streams: mpsc::Receiver<TlsConnection>,
 }
 
 impl axum::serve::Listener for Streams {
     type Io = TlsStream<TcpStream>;
     type Addr = SocketAddr;
 
-    async fn accept(&mut self) -> Greeted {
+    async fn accept(&mut self) -> TlsConnection {
         match self.streams.recv().await {
-            Some(greeted) => greeted,
+            Some(connection) => connection,
             None => pending().await,
         }
     }
@@ -158,7 +160,7 @@ mod tests {
     use holdfast_schema::session::ForwardingMode;
 
     use super::*;
-    use crate::announce::wish::tests::cluster;
+    use crate::announce::desired::tests::cluster;
 
     #[test]
     fn facts_list_lips_directors_and_vips() {
@@ -167,7 +169,7 @@ mod tests {
         for listener in cluster.listeners.values_mut() {
             listener.spec.mode = ForwardingMode::DsrTunnel;
         }
-        let facts = of(&cluster);
+        let facts = from_cluster(&cluster);
         assert_eq!((facts.revision, facts.lips), (cluster.revision, cluster.spec.lip_pool));
         assert_eq!(facts.directors.len(), cluster.members.len());
         assert!(facts.vips.iter().all(|vip| vip.mode == ForwardingMode::DsrTunnel));
@@ -190,7 +192,7 @@ mod tests {
             cluster.groups.insert(name.to_owned(), Group { id: GroupId(1), spec, backends });
         }
         cluster.listeners.get_mut("web").unwrap().spec.options.mss = Some(1200);
-        let facts = of(&cluster);
+        let facts = from_cluster(&cluster);
         assert_eq!(facts.groups, [("web".to_owned(), vec![address])].into());
         let vip = &facts.vips[0];
         assert_eq!(

@@ -10,7 +10,7 @@ use std::time::Duration;
 use holdfast_schema::admin::FormatStatus;
 use holdfast_schema::cluster::{ClusterState, ControlCommand, DirectorId};
 use holdfast_schema::format::Format;
-use holdfast_state_store::control::format::Ripening;
+use holdfast_state_store::control::format::FormatSwitch;
 
 use crate::clock::mono_ms;
 use crate::node::Node;
@@ -19,17 +19,17 @@ use crate::node::Node;
 const TICK: Duration = Duration::from_secs(1);
 
 /// An operator's request to keep the cluster at its current format. It is stored in the data directory.
-pub struct Hold {
+pub struct FormatHold {
     file: PathBuf,
     held: AtomicBool,
 }
 
-impl Hold {
+impl FormatHold {
     /// Reads the hold from the data directory.
-    pub fn read(data_dir: &Path) -> Hold {
+    pub fn read(data_dir: &Path) -> FormatHold {
         let file = data_dir.join("hold-format");
         let held = file.exists().into();
-        Hold { file, held }
+        FormatHold { file, held }
     }
 
     /// Whether this director holds the cluster at its current format.
@@ -55,7 +55,7 @@ impl Hold {
 }
 
 /// The newest format that a member can read, or `None` if there is no recent summary from it.
-fn reads(node: &Node, director: DirectorId) -> Option<Format> {
+fn newest_readable(node: &Node, director: DirectorId) -> Option<Format> {
     match node.me() == Some(director) {
         true => Some(Format::NEWEST),
         false => node.summaries.get(director).map(|summary| summary.reads),
@@ -65,7 +65,7 @@ fn reads(node: &Node, director: DirectorId) -> Option<Format> {
 /// The names of the directors on which an operator has set a hold.
 pub fn holders(node: &Node, cluster: &ClusterState) -> Vec<String> {
     let holds = |director: &DirectorId| match node.me() == Some(*director) {
-        true => node.hold.is_held(),
+        true => node.format_hold.is_held(),
         false => node.summaries.get(*director).is_some_and(|summary| summary.holds_format),
     };
     let held = cluster.members.values().filter(|m| holds(&m.id));
@@ -77,7 +77,7 @@ pub fn status(node: &Node, cluster: &ClusterState) -> FormatStatus {
     let mut waits_for = Vec::new();
     if cluster.format < Format::NEWEST {
         for member in cluster.members.values() {
-            match reads(node, member.id) {
+            match newest_readable(node, member.id) {
                 None => waits_for
                     .push(format!("{} has not reported which formats it supports", member.name)),
                 Some(format) if format < Format::NEWEST => {
@@ -95,16 +95,16 @@ pub fn status(node: &Node, cluster: &ClusterState) -> FormatStatus {
 
 /// Tracks the formats that members can read. On the control leader, raises the cluster's format when it is due.
 pub async fn run(node: Arc<Node>) {
-    let mut ripening = Ripening::default();
+    let mut readiness = FormatSwitch::default();
     loop {
         tokio::time::sleep(TICK).await;
         let Some(cluster) = node.cluster() else { continue };
         // Followers track this too, so that a new leader knows how long each member has supported its format.
-        ripening.hear(&cluster, mono_ms(), |director| reads(&node, director));
+        readiness.observe(&cluster, mono_ms(), |director| newest_readable(&node, director));
         if node.control_term().is_none() || !holders(&node, &cluster).is_empty() {
             continue;
         }
-        let Some(to) = ripening.due(&cluster, mono_ms()) else { continue };
+        let Some(to) = readiness.due(&cluster, mono_ms()) else { continue };
         tracing::info!(%to, "all members support this format; switching the cluster to it");
         let command = ControlCommand::RaiseFormat { to, next_director: cluster.next.director };
         if let Err(error) = node.store.control(command, TICK * 5).await {
@@ -120,12 +120,12 @@ mod tests {
     #[test]
     fn hold_survives_restart() {
         let folder = tempfile::tempdir().unwrap();
-        let hold = Hold::read(folder.path());
+        let hold = FormatHold::read(folder.path());
         assert!(!hold.is_held());
         hold.set(false).unwrap();
         hold.set(true).unwrap();
-        assert!(hold.is_held() && Hold::read(folder.path()).is_held());
+        assert!(hold.is_held() && FormatHold::read(folder.path()).is_held());
         hold.set(false).unwrap();
-        assert!(!Hold::read(folder.path()).is_held());
+        assert!(!FormatHold::read(folder.path()).is_held());
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use holdfast_director::core::{AskLimits, Count, MissAnswer, MissQuestion};
+use holdfast_director::core::{Count, MissAnswer, MissQuery, QueryLimits};
 use holdfast_director::director::{
     CounterSnapshot, Director, DirectorConfig, DirectorError, WorkerId,
 };
@@ -17,14 +17,14 @@ use holdfast_schema::admin::FastLaneStatus;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::config::NodeSpec;
 
-use crate::announce::view::Passed;
+use crate::announce::view::TrafficTotals;
 
 /// Workers run before ordinary processes.
 const WORKER_NICE: i32 = -10;
 
 /// Gives the calling thread the workers' priority. Otherwise, on a busy machine, workers would open sessions long
 /// before they are registered with their witnesses, and those sessions would be lost if the director died.
-pub fn keep_up_with_workers() {
+pub fn use_worker_priority() {
     // Without the capability, the workers do not get the higher priority either.
     let _ = crate::os::nice_thread(WORKER_NICE);
 }
@@ -41,8 +41,8 @@ pub fn session_table(spec: &NodeSpec, me: DirectorId, incarnation: u64) -> Arc<S
 }
 
 /// The rate limits on queries to other directors about unknown sessions.
-pub fn asks(spec: &NodeSpec) -> AskLimits {
-    AskLimits {
+pub fn query_limits(spec: &NodeSpec) -> QueryLimits {
+    QueryLimits {
         per_second: spec.asks_per_second,
         prefix_per_second: spec.asks_per_second_and_prefix,
     }
@@ -55,8 +55,8 @@ impl Forwarder {
         (me, incarnation): (DirectorId, u64),
         sessions: Arc<SessionTable>,
         tables: Arc<ForwardingTables>,
-        beats: Vec<&'static AtomicU64>,
-        former: Option<OwnedFd>,
+        heartbeats: Vec<&'static AtomicU64>,
+        previous_link: Option<OwnedFd>,
     ) -> Result<Forwarder, DirectorError> {
         let mut config = DirectorConfig::new(&spec.interface, me, incarnation)
             .with_max_sessions(spec.max_sessions);
@@ -65,10 +65,10 @@ impl Forwarder {
         config.mode = spec.xdp_mode;
         config.fast_lane = spec.fast_lane;
         config.worker_nice = Some(WORKER_NICE);
-        config.beats = beats;
-        config.former = former;
+        config.heartbeats = heartbeats;
+        config.previous_link = previous_link;
         config.sessions = Some(sessions);
-        config.asks = asks(spec);
+        config.query_limits = query_limits(spec);
         Ok(Forwarder { director: Director::start(config, tables)? })
     }
 
@@ -88,19 +88,19 @@ impl Forwarder {
     }
 
     /// Blocks until a worker queues a query, for at most `most`. Must always be called from the same thread.
-    pub fn wait_for_questions(&self, most: Duration) {
-        self.director.wait_for_questions(most);
+    pub fn wait_for_queries(&self, timeout: Duration) {
+        self.director.wait_for_queries(timeout);
     }
 
     /// Takes up to `most` of the workers' queries. Returns whether more may be queued.
-    pub fn take_questions(&self, most: usize, take: impl FnMut(WorkerId, MissQuestion)) -> bool {
-        self.director.take_questions(most, take)
+    pub fn take_queries(&self, limit: usize, take: impl FnMut(WorkerId, MissQuery)) -> bool {
+        self.director.take_queries(limit, take)
     }
 
     /// Takes up to `most` sessions that have to be registered with their witnesses. Returns whether more may be
     /// queued.
-    pub fn take_young(&self, most: usize, take: impl FnMut(Slot)) -> bool {
-        self.director.take_young(most, take)
+    pub fn take_young(&self, limit: usize, take: impl FnMut(Slot)) -> bool {
+        self.director.take_young(limit, take)
     }
 
     /// Reads one counter of the packet cores.
@@ -130,7 +130,7 @@ impl Forwarder {
 
     /// Sets whether other directors are queried about unknown UDP flows before the flows are scheduled.
     pub fn set_udp_ask(&self, ask: bool) {
-        self.director.set_udp_ask(ask);
+        self.director.set_query_udp(ask);
     }
 
     /// Sets whether new sessions are confined to this incarnation's half of the local ports.
@@ -144,8 +144,8 @@ impl Forwarder {
     }
 
     /// The traffic forwarded since the start.
-    pub fn passed(&self) -> Passed {
-        Passed::of(&self.director.packets())
+    pub fn traffic_totals(&self) -> TrafficTotals {
+        TrafficTotals::from_counters(&self.director.packets())
     }
 
     /// A duplicate of the link descriptor that keeps the XDP program attached.
@@ -160,8 +160,8 @@ impl Forwarder {
 
     /// Sets how long the XDP program keeps forwarding without this process. `None` means until the routers have
     /// detected the failure.
-    pub fn outlive(&self, patience: Option<Duration>) {
-        self.director.outlive(patience);
+    pub fn set_grace_period(&self, grace_period: Option<Duration>) {
+        self.director.set_fast_lane_lease(grace_period);
     }
 
     /// The XDP mode, `native` or `skb`. For `skb`, also the reason why native mode is not used.
@@ -174,8 +174,8 @@ impl Forwarder {
 
     /// How much traffic the fast lane forwards, and the reason if it is closed.
     pub fn fast_lane(&self) -> FastLaneStatus {
-        let (lane, closed) = self.director.fast_lane();
-        let packets = lane.to_backend_packets + lane.to_client_packets;
+        let (counters, closed) = self.director.fast_lane();
+        let packets = counters.to_backend_packets + counters.to_client_packets;
         FastLaneStatus {
             packets,
             of_packets: packets + self.director.packets().count(Count::EstablishedByWorker),
@@ -198,7 +198,7 @@ impl Forwarder {
                  queues with `ethtool -L`"
             )),
         }
-        match self.director.mute_workers() {
+        match self.director.workers_without_tx_queue() {
             0 => {}
             n => problems.push(format!(
                 "{n} receive queues have no transmit queue: stop holdfastd, enable all queues of the network card \

@@ -5,8 +5,8 @@ use anyhow::Context;
 use holdfast_schema::config::NodeSpec;
 
 use crate::netlink::Netlink;
-use crate::netlink::rules::{Rules, wanted};
-use crate::remembered;
+use crate::netlink::rules::{Rules, blackhole_prefixes};
+use crate::saved_cluster;
 
 /// Installs the routing rule, and blackhole routes for the VIPs and LIPs of the last known configuration.
 /// Idempotent.
@@ -18,13 +18,13 @@ pub async fn rules(spec: &NodeSpec) -> anyhow::Result<()> {
     let netlink = Netlink::open()?;
     let rules = Rules::of(spec, announce);
     rules.install(&netlink).await?;
-    let known = remembered::read(&spec.data_dir);
+    let known = saved_cluster::read(&spec.data_dir);
     let blackholes = match &known {
-        Some(cluster) => wanted(&cluster.vips(), cluster.lips.keys().copied()),
+        Some(cluster) => blackhole_prefixes(&cluster.vips(), cluster.lips.keys().copied()),
         None => Default::default(),
     };
     if known.is_some() {
-        rules.fill(&netlink, &blackholes).await.context("blackholes")?;
+        rules.sync_blackholes(&netlink, &blackholes).await.context("blackholes")?;
     }
     println!(
         "rule: iif {} lookup {}; {} blackholes",

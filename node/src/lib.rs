@@ -2,25 +2,24 @@
 //!
 //! [`daemon`] assembles the components around [`node::Node`]. Cores make decisions and shells do I/O. The cores
 //! here are [`guard::watch`], [`announce::machine`] with [`announce::steps`] and
-//! [`announce::wish`], [`health::aggregate`] with [`health::judge`], and [`netlink::hops`].
+//! [`announce::desired`], [`health::aggregate`] with [`health::tracker`], and [`netlink::hops`].
 #![deny(unsafe_code)]
 
 pub mod admin;
 pub mod announce;
 pub mod bird;
-pub mod caution;
 pub mod certificates;
 pub mod clock;
 pub mod control;
 pub mod daemon;
 pub mod essential;
 pub mod facts;
+pub mod fd_store;
 pub mod format;
 pub mod forward;
 pub mod guard;
 pub mod health;
 pub mod install;
-pub mod kept;
 pub mod metrics;
 pub mod netlink;
 pub mod node;
@@ -28,11 +27,12 @@ pub mod os;
 pub mod outages;
 pub mod peers;
 pub mod planned;
+pub mod precautions;
 pub mod privileges;
 pub mod quarantine;
 pub mod readiness;
 pub mod recovery;
-pub mod remembered;
+pub mod saved_cluster;
 pub mod sessions;
 pub mod shm;
 pub mod summary;

@@ -13,11 +13,11 @@ use tokio::sync::watch;
 
 use crate::bird::BirdWatch;
 use crate::clock::mono_ms;
-use crate::format::Hold;
+use crate::fd_store::FdStorage;
+use crate::format::FormatHold;
 use crate::forward::Forwarder;
 use crate::guard::child::Guard;
 use crate::health::service::Health;
-use crate::kept::Kept;
 use crate::netlink::Netlink;
 use crate::netlink::watch::Network;
 use crate::outages::watch::Reports;
@@ -29,13 +29,13 @@ pub const NO_DENIAL_MS: u64 = 10_000;
 
 /// The status that the announcer last published.
 #[derive(Clone, Debug, Default)]
-pub struct Announced {
+pub struct AnnouncerStatus {
     /// Whether this director is ready.
     pub ready: bool,
     /// The reasons why it is not ready.
     pub not_ready: Vec<String>,
     /// Current problems on this machine. They do not cause a withdrawal once the director is serving.
-    pub local: Vec<String>,
+    pub local_problems: Vec<String>,
     /// The name of the current stage.
     pub stage: String,
     /// `announced`, `worse` or `withdrawn`; `None` if unknown.
@@ -64,7 +64,7 @@ pub struct NodeCounters {
     /// Admin requests refused because too many were in progress.
     pub admin_busy: AtomicU64,
     /// Admin requests in progress.
-    pub admin_under_way: AtomicU64,
+    pub admin_in_progress: AtomicU64,
     /// Forwarding tables installed.
     pub tables_installed: AtomicU64,
     /// Changes of announced routes.
@@ -78,7 +78,7 @@ pub struct Node {
     /// This director's share of the store.
     pub store: Store,
     /// Descriptors inherited from the previous process.
-    pub kept: Kept,
+    pub fd_store: FdStorage,
     /// The packet forwarder, once this director is a member.
     pub forwarder: OnceLock<Forwarder>,
     /// The guard, if routes are announced.
@@ -92,11 +92,11 @@ pub struct Node {
     /// Health of backends.
     pub health: Health,
     /// An operator's hold on the cluster's format.
-    pub hold: Hold,
+    pub format_hold: FormatHold,
     /// The latest summaries from the other directors.
     pub summaries: Summaries,
     /// The status that the announcer last published.
-    pub announced: Mutex<Arc<Announced>>,
+    pub announced: Mutex<Arc<AnnouncerStatus>>,
     /// The progress of this director's flush for each planned change.
     pub flushes: Mutex<Flushes>,
     /// Missing routing rules and blackhole routes.
@@ -116,13 +116,13 @@ pub struct Node {
     /// Set when no more traffic arrives and the final replication is over. The threads that served it then exit.
     pub stopping: AtomicBool,
     /// The last configuration from disk, while the store has none yet.
-    pub remembered: Option<Arc<ClusterState>>,
+    pub saved_cluster: Option<Arc<ClusterState>>,
 }
 
 impl Node {
     /// The cluster state as last applied locally, or else as saved by the previous run.
     pub fn cluster(&self) -> Option<Arc<ClusterState>> {
-        self.store.cluster().borrow().clone().or_else(|| self.remembered.clone())
+        self.store.cluster().borrow().clone().or_else(|| self.saved_cluster.clone())
     }
 
     /// This director's ID.
@@ -137,20 +137,20 @@ impl Node {
     }
 
     /// Records a change that can move flows or session ownership between directors.
-    pub fn note_change(&self) {
+    pub fn record_change(&self) {
         self.changed_ms.store(mono_ms(), Ordering::Relaxed);
     }
 
     /// Milliseconds since the last change that could move flows or session ownership; 0 during a planned change.
-    pub fn calm_for_ms(&self) -> u64 {
+    pub fn stable_for_ms(&self) -> u64 {
         let planned = self.cluster().is_some_and(|c| c.change_planned());
         let since = self.changed_ms.load(Ordering::Relaxed);
         if planned { 0 } else { mono_ms().saturating_sub(since) }
     }
 
     /// Whether a unanimous denial is authoritative. It is not within ten seconds of a change.
-    pub fn denial_counts(&self) -> bool {
-        self.calm_for_ms() >= NO_DENIAL_MS
+    pub fn denial_is_authoritative(&self) -> bool {
+        self.stable_for_ms() >= NO_DENIAL_MS
     }
 
     /// Whether this director has flushed for a planned change, and how many sessions are currently unreplicated.
@@ -198,19 +198,19 @@ impl Node {
     }
 
     /// Sends a request to another director's node and waits for the response.
-    pub async fn ask(
+    pub async fn request(
         &self,
         to: DirectorId,
         request: &Request,
         deadline: Duration,
     ) -> Result<Response, StoreError> {
-        let odd = |cause: String| StoreError::Peer { peer: to.0, cause };
-        let request = serde_json::to_vec(request).map_err(|e| odd(e.to_string()))?;
+        let peer_error = |cause: String| StoreError::Peer { peer: to.0, cause };
+        let request = serde_json::to_vec(request).map_err(|e| peer_error(e.to_string()))?;
         let answer = self.store.call(to, request, deadline).await?;
         match serde_json::from_slice(&answer) {
-            Ok(Response::Error(cause)) => Err(odd(cause)),
+            Ok(Response::Error(cause)) => Err(peer_error(cause)),
             Ok(response) => Ok(response),
-            Err(error) => Err(odd(format!("cannot parse its response: {error}"))),
+            Err(error) => Err(peer_error(format!("cannot parse its response: {error}"))),
         }
     }
 

@@ -83,7 +83,7 @@ pub fn raise_autogroup() -> io::Result<()> {
 }
 
 /// Disables core dumps, because writing one would keep this process's descriptors open for seconds.
-pub fn forbid_core_dumps() -> io::Result<()> {
+pub fn disable_core_dumps() -> io::Result<()> {
     let none = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: `none` is a valid rlimit that lives across the call.
     if unsafe { libc::setrlimit(libc::RLIMIT_CORE, &none) } != 0 {

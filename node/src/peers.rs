@@ -11,7 +11,7 @@ use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
 use holdfast_schema::format::Format;
 use holdfast_schema::session::SessionRecord;
 use holdfast_state_store::PeerCalls;
-use holdfast_state_store::control::recovery::Standing;
+use holdfast_state_store::control::recovery::RecoveryReport;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -78,7 +78,7 @@ pub struct Summary {
 
 impl Summary {
     /// Why this director cannot take traffic, or `None` if it is ready and BIRD announces its VIPs.
-    pub fn obstacle(&self) -> Option<String> {
+    pub fn unavailable_reason(&self) -> Option<String> {
         if !self.ready {
             return Some(format!("not ready ({})", self.not_ready.join(", ")));
         }
@@ -117,7 +117,7 @@ pub enum Request {
     /// Counts the matching sessions that the director holds.
     Count(SessionQuery),
     /// Counts the open sessions that use any of these resources.
-    Live(Uses),
+    Live(ResourceSet),
     /// Asks for the progress of the director's drain.
     Drain,
     /// Asks for the director's state in the control group, which may have lost its majority.
@@ -129,7 +129,7 @@ pub enum Request {
 
 /// Resources that sessions use.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Uses {
+pub struct ResourceSet {
     /// Listeners.
     #[serde(default)]
     pub listeners: BTreeSet<ListenerId>,
@@ -141,14 +141,14 @@ pub struct Uses {
     pub lips: BTreeSet<IpAddr>,
 }
 
-impl Uses {
+impl ResourceSet {
     /// Whether no resource is listed.
     pub fn is_empty(&self) -> bool {
         self.listeners.is_empty() && self.backends.is_empty() && self.lips.is_empty()
     }
 
     /// Whether a session uses any of them.
-    pub fn concerns(&self, record: &SessionRecord) -> bool {
+    pub fn is_used_by(&self, record: &SessionRecord) -> bool {
         self.listeners.contains(&record.listener)
             || self.backends.contains(&record.backend)
             || self.lips.contains(&record.reply.dst.to_ip())
@@ -173,7 +173,7 @@ pub enum Response {
     /// The progress of the drain.
     Drain(DrainStatus),
     /// The director's state in the control group.
-    Standing(Standing),
+    Standing(RecoveryReport),
     /// The request failed.
     Error(String),
 }
@@ -201,27 +201,29 @@ pub struct HeldCount {
 /// The latest summaries from the other directors.
 #[derive(Default)]
 pub struct Summaries {
-    heard: Mutex<BTreeMap<DirectorId, (Arc<Summary>, u64)>>,
+    received: Mutex<BTreeMap<DirectorId, (Arc<Summary>, u64)>>,
 }
 
 impl Summaries {
     fn put(&self, from: DirectorId, summary: Summary) {
-        self.heard.lock().insert(from, (Arc::new(summary), mono_ms()));
+        self.received.lock().insert(from, (Arc::new(summary), mono_ms()));
     }
 
     /// A director's latest summary, unless it is stale.
     pub fn get(&self, director: DirectorId) -> Option<Arc<Summary>> {
-        let heard = self.heard.lock();
-        let (summary, at_ms) = heard.get(&director)?;
+        let received = self.received.lock();
+        let (summary, at_ms) = received.get(&director)?;
         (mono_ms() < at_ms + SUMMARY_LIFETIME_MS).then(|| summary.clone())
     }
 
     /// Whether another director that is ready and announced has healthy backends for this VIP.
-    pub fn somebody_serves(&self, vip: IpAddr) -> bool {
+    pub fn any_serves(&self, vip: IpAddr) -> bool {
         let now_ms = mono_ms();
-        let heard = self.heard.lock();
-        let fresh = heard.values().filter(|(_, at_ms)| now_ms < at_ms + SUMMARY_LIFETIME_MS);
-        fresh.into_iter().any(|(s, _)| s.obstacle().is_none() && s.healthy_vips.contains(&vip))
+        let received = self.received.lock();
+        let fresh = received.values().filter(|(_, at_ms)| now_ms < at_ms + SUMMARY_LIFETIME_MS);
+        fresh
+            .into_iter()
+            .any(|(s, _)| s.unavailable_reason().is_none() && s.healthy_vips.contains(&vip))
     }
 }
 
@@ -247,7 +249,7 @@ impl PeerCalls for Inbox {
             let response = match (node, serde_json::from_slice::<Request>(&request)) {
                 (None, _) => Response::Error("this director is still starting".to_owned()),
                 (_, Err(error)) => Response::Error(format!("cannot parse the request: {error}")),
-                (Some(node), Ok(request)) => answer(node, request).await,
+                (Some(node), Ok(request)) => handle_request(node, request).await,
             };
             serde_json::to_vec(&response).unwrap_or_default()
         })
@@ -256,7 +258,7 @@ impl PeerCalls for Inbox {
     fn message(&self, from: DirectorId, message: Vec<u8>) {
         let Some(node) = self.node.get() else { return };
         match serde_json::from_slice::<Message>(&message) {
-            Ok(Message::HealthReport(report)) => node.health.received(from, report),
+            Ok(Message::HealthReport(report)) => node.health.record_report(from, report),
             Ok(Message::HealthVersion(version)) => node.health.apply(version),
             Ok(Message::Summary(summary)) => node.summaries.put(from, *summary),
             Ok(Message::Outages(report)) => node.outages.put(from, *report),
@@ -266,9 +268,9 @@ impl PeerCalls for Inbox {
     }
 }
 
-async fn answer(node: Arc<Node>, request: Request) -> Response {
+async fn handle_request(node: Arc<Node>, request: Request) -> Response {
     // Scanning the session table takes milliseconds, so it must not run on a network task.
-    let heavy = tokio::task::spawn_blocking(move || match request {
+    let task = tokio::task::spawn_blocking(move || match request {
         Request::Flush { planned } => {
             let (flushed, unreplicated) = node.flush_status(planned);
             Response::Flush { flushed, unreplicated }
@@ -281,7 +283,7 @@ async fn answer(node: Arc<Node>, request: Request) -> Response {
             tokio::runtime::Handle::current().block_on(recovery::answer(&node, recovers))
         }
     });
-    heavy.await.unwrap_or_else(|error| Response::Error(error.to_string()))
+    task.await.unwrap_or_else(|error| Response::Error(error.to_string()))
 }
 
 #[cfg(test)]
@@ -303,8 +305,8 @@ mod tests {
             ..Summary::default()
         };
         summaries.put(DirectorId(2), summary);
-        assert!(!summaries.somebody_serves("203.0.113.11".parse().unwrap()));
-        summaries.somebody_serves(vip)
+        assert!(!summaries.any_serves("203.0.113.11".parse().unwrap()));
+        summaries.any_serves(vip)
     }
 
     #[test]

@@ -15,7 +15,7 @@ const TICK: Duration = Duration::from_secs(1);
 /// Maximum duration (ms) of a planned change. The initiating director normally ends it, and `DOWN_MS` covers a
 /// director that is down, so this limit is for one that is up but stuck. It must not cut short a flush of millions
 /// of sessions.
-const MOST_MS: u64 = 600_000;
+const MAX_DURATION_MS: u64 = 600_000;
 
 /// How long (ms) after its director went down a planned change is ended. The delay lets moved traffic settle.
 const DOWN_MS: u64 = 10_000;
@@ -30,9 +30,9 @@ pub struct Watch {
 impl Watch {
     /// The planned changes to end now.
     pub fn overdue(&mut self, cluster: &ClusterState, now_ms: u64) -> Vec<u64> {
-        let there = |id: &u64| cluster.planned.iter().any(|p| p.id == *id);
-        self.seen_ms.retain(|id, _| there(id));
-        self.down_ms.retain(|id, _| there(id));
+        let exists = |id: &u64| cluster.planned.iter().any(|p| p.id == *id);
+        self.seen_ms.retain(|id, _| exists(id));
+        self.down_ms.retain(|id, _| exists(id));
         let mut overdue = Vec::new();
         for planned in &cluster.planned {
             let id = planned.id;
@@ -42,7 +42,7 @@ impl Watch {
             if !gone {
                 self.down_ms.remove(&id);
             }
-            if now_ms >= seen + MOST_MS || since.is_some_and(|at| now_ms >= at + DOWN_MS) {
+            if now_ms >= seen + MAX_DURATION_MS || since.is_some_and(|at| now_ms >= at + DOWN_MS) {
                 overdue.push(id);
             }
         }
@@ -74,7 +74,7 @@ pub async fn run(node: Arc<Node>) {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::announce::wish::tests::cluster;
+    use crate::announce::desired::tests::cluster;
     use holdfast_schema::cluster::{
         DirectorId, Member, MemberState, PlannedChange, PlannedKind, ReplicaId,
     };
@@ -112,7 +112,10 @@ pub(crate) mod tests {
         assert!(watch.overdue(&up, 29_000).is_empty(), "the director is up again");
         assert!(watch.overdue(&down, 31_000).is_empty());
         assert_eq!(watch.overdue(&down, 41_000), [5]);
-        assert!(watch.overdue(&up, 1_000 + MOST_MS - 1).is_empty(), "its own director ends it");
-        assert_eq!(watch.overdue(&up, 1_000 + MOST_MS), [5]);
+        assert!(
+            watch.overdue(&up, 1_000 + MAX_DURATION_MS - 1).is_empty(),
+            "its own director ends it"
+        );
+        assert_eq!(watch.overdue(&up, 1_000 + MAX_DURATION_MS), [5]);
     }
 }

@@ -3,7 +3,7 @@
 use caps::{CapSet, Capability};
 
 /// The required capabilities and their purposes.
-const NEEDED: [(Capability, &str); 3] = [
+const REQUIRED: [(Capability, &str); 3] = [
     (Capability::CAP_NET_ADMIN, "routes, the TUN device and attaching XDP"),
     (Capability::CAP_NET_RAW, "AF_XDP sockets"),
     (Capability::CAP_BPF, "loading the XDP program"),
@@ -16,17 +16,17 @@ pub fn missing() -> Option<String> {
         // Before Linux 5.8, CAP_SYS_ADMIN granted what CAP_BPF grants now, and it still implies CAP_BPF.
         held(cap) || (cap == Capability::CAP_BPF && held(Capability::CAP_SYS_ADMIN))
     };
-    let lacking: Vec<String> = NEEDED
+    let absent: Vec<String> = REQUIRED
         .iter()
         .filter(|(cap, _)| !has(*cap))
-        .map(|(cap, why)| format!("{cap} ({why})"))
+        .map(|(cap, purpose)| format!("{cap} ({purpose})"))
         .collect();
-    if lacking.is_empty() {
+    if absent.is_empty() {
         return None;
     }
     Some(format!(
         "holdfastd lacks {}; run it as root, or give it these capabilities and, to keep it responsive in every \
          situation, CAP_SYS_NICE, CAP_IPC_LOCK and CAP_SYS_RESOURCE",
-        lacking.join(", ")
+        absent.join(", ")
     ))
 }

@@ -9,33 +9,33 @@ use holdfast_schema::cluster::ControlCommand;
 
 use crate::clock::mono_ms;
 use crate::node::Node;
-use crate::peers::Uses;
+use crate::peers::ResourceSet;
 use crate::sessions::gather;
 
 /// Interval between the leader's checks.
 const TICK: Duration = Duration::from_secs(5);
 
 /// How long (ms) a LIP must have had no sessions. This is longer than a closed session's port stays reserved.
-const REST_MS: u64 = 90_000;
+const MIN_IDLE_MS: u64 = 90_000;
 
 /// Since when each LIP has been seen without sessions.
 #[derive(Default)]
-struct Idle(BTreeMap<IpAddr, u64>);
+struct IdleLips(BTreeMap<IpAddr, u64>);
 
-impl Idle {
+impl IdleLips {
     /// Records a LIP's session count. Returns whether the LIP may be released.
-    fn note(&mut self, lip: IpAddr, sessions: u64, now_ms: u64) -> bool {
+    fn record(&mut self, lip: IpAddr, sessions: u64, now_ms: u64) -> bool {
         if sessions > 0 {
             self.0.remove(&lip);
             return false;
         }
-        now_ms >= *self.0.entry(lip).or_insert(now_ms) + REST_MS
+        now_ms >= *self.0.entry(lip).or_insert(now_ms) + MIN_IDLE_MS
     }
 }
 
 /// Periodically releases idle quarantined LIPs while this director leads the control group.
 pub async fn run(node: Arc<Node>) {
-    let mut idle = Idle::default();
+    let mut idle = IdleLips::default();
     loop {
         tokio::time::sleep(TICK).await;
         let Some(cluster) = node.cluster() else { continue };
@@ -47,11 +47,11 @@ pub async fn run(node: Arc<Node>) {
             continue;
         }
         for lip in quarantined {
-            let uses = Uses { lips: [lip].into(), ..Uses::default() };
+            let uses = ResourceSet { lips: [lip].into(), ..ResourceSet::default() };
             let count = gather::live(&node, uses).await;
             // A director that does not respond may have unreplicated sessions.
             let sessions = if count.missing.is_empty() { count.total } else { u64::MAX };
-            if idle.note(lip, sessions, mono_ms()) {
+            if idle.record(lip, sessions, mono_ms()) {
                 tracing::info!(%lip, "no session uses this LIP any more; returning it to the pool");
                 let command = ControlCommand::ReleaseLip { lip };
                 if let Err(error) = node.store.control(command, TICK).await {
@@ -69,11 +69,11 @@ mod tests {
     #[test]
     fn lip_is_released_after_idle_period() {
         let lip = "198.51.100.1".parse().unwrap();
-        let mut idle = Idle::default();
-        assert!(!idle.note(lip, 0, 1_000));
-        assert!(!idle.note(lip, 1, 80_000), "used again");
-        assert!(!idle.note(lip, 0, 100_000));
-        assert!(!idle.note(lip, 0, 189_000));
-        assert!(idle.note(lip, 0, 190_000));
+        let mut idle = IdleLips::default();
+        assert!(!idle.record(lip, 0, 1_000));
+        assert!(!idle.record(lip, 1, 80_000), "used again");
+        assert!(!idle.record(lip, 0, 100_000));
+        assert!(!idle.record(lip, 0, 189_000));
+        assert!(idle.record(lip, 0, 190_000));
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::netlink::rules::{Rules, wanted};
+use crate::netlink::rules::{Rules, blackhole_prefixes};
 use crate::node::Node;
 
 /// How often rules and blackhole routes are checked when the configuration has not changed.
@@ -49,8 +49,8 @@ pub async fn watch_rules(node: Arc<Node>) {
     let mut changed = node.store.cluster();
     loop {
         if let Some(cluster) = node.cluster() {
-            let blackholes = wanted(&cluster.vips(), cluster.lips.keys().copied());
-            if let Err(error) = rules.fill(&node.netlink, &blackholes).await {
+            let blackholes = blackhole_prefixes(&cluster.vips(), cluster.lips.keys().copied());
+            if let Err(error) = rules.sync_blackholes(&node.netlink, &blackholes).await {
                 tracing::warn!(%error, "cannot update the blackhole routes");
             }
             let problems = match rules.missing(&node.netlink, &blackholes).await {

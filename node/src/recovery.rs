@@ -7,17 +7,17 @@ use std::time::Duration;
 use holdfast_schema::admin::RecoveryPlan;
 use holdfast_schema::cluster::{ClusterState, DirectorId, Refusal, RefusalCode};
 use holdfast_state_store::StoreError;
-use holdfast_state_store::control::recovery::{Standing, Survey};
+use holdfast_state_store::control::recovery::{RecoveryReport, Survey};
 
 use crate::node::Node;
 use crate::peers::{Request, Response};
 
 /// How long a director may take to answer.
-const ANSWER: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Answers another director's request for this director's state in the control group.
 pub async fn answer(node: &Node, recovers: Option<DirectorId>) -> Response {
-    match node.store.standing(recovers).await {
+    match node.store.recovery_report(recovers).await {
         Ok(standing) => Response::Standing(standing),
         Err(error) => Response::Error(error.to_string()),
     }
@@ -25,41 +25,41 @@ pub async fn answer(node: &Node, recovers: Option<DirectorId>) -> Response {
 
 /// The responses of the members, including members that are declared down.
 #[derive(Default)]
-struct Said {
-    standings: BTreeMap<DirectorId, Standing>,
+struct Responses {
+    standings: BTreeMap<DirectorId, RecoveryReport>,
     /// The members that responded but could not report their state, each with the cause.
-    unable: Vec<(DirectorId, String)>,
+    failed: Vec<(DirectorId, String)>,
 }
 
-async fn ask_all(node: &Node, recovers: Option<DirectorId>) -> Said {
+async fn query_all(node: &Node, recovers: Option<DirectorId>) -> Responses {
     let (cluster, me) = (node.cluster(), node.me());
-    let question = serde_json::to_vec(&Request::Standing { recovers }).unwrap_or_default();
+    let request = serde_json::to_vec(&Request::Standing { recovers }).unwrap_or_default();
     let members = cluster.iter().flat_map(|c| c.members.keys().copied());
-    let asks = members.filter(|id| Some(*id) != me).map(async |id| {
-        let answer = node.store.call(id, question.clone(), ANSWER).await.ok()?;
+    let calls = members.filter(|id| Some(*id) != me).map(async |id| {
+        let answer = node.store.call(id, request.clone(), RESPONSE_TIMEOUT).await.ok()?;
         Some((id, serde_json::from_slice::<Response>(&answer)))
     });
-    let mut said = Said::default();
-    for (id, answer) in futures_util::future::join_all(asks).await.into_iter().flatten() {
+    let mut responses = Responses::default();
+    for (id, answer) in futures_util::future::join_all(calls).await.into_iter().flatten() {
         match answer {
             Ok(Response::Standing(standing)) => {
-                said.standings.insert(id, standing);
+                responses.standings.insert(id, standing);
             }
-            Ok(Response::Error(cause)) => said.unable.push((id, cause)),
-            Ok(_) => said.unable.push((id, "unexpected response type".to_owned())),
-            Err(error) => said.unable.push((id, error.to_string())),
+            Ok(Response::Error(cause)) => responses.failed.push((id, cause)),
+            Ok(_) => responses.failed.push((id, "unexpected response type".to_owned())),
+            Err(error) => responses.failed.push((id, error.to_string())),
         }
     }
-    said
+    responses
 }
 
-impl Said {
+impl Responses {
     /// Returns the reported states. Fails if a member responded without one, because no live member may be left out.
     fn complete(
         self,
         cluster: &ClusterState,
-    ) -> Result<BTreeMap<DirectorId, Standing>, StoreError> {
-        let Some((id, cause)) = self.unable.first() else { return Ok(self.standings) };
+    ) -> Result<BTreeMap<DirectorId, RecoveryReport>, StoreError> {
+        let Some((id, cause)) = self.failed.first() else { return Ok(self.standings) };
         let name = cluster.members.get(id).map_or_else(|| id.to_string(), |m| m.name.clone());
         Err(StoreError::Refused(Refusal {
             code: RefusalCode::Precondition,
@@ -74,23 +74,23 @@ impl Said {
 
 /// Reports which members respond, and which command to run if the control group has lost its majority.
 pub async fn plan(node: &Arc<Node>) -> Result<RecoveryPlan, StoreError> {
-    let own = node.store.standing(None).await?;
+    let own = node.store.recovery_report(None).await?;
     let (cluster, me) = node.cluster().zip(node.me()).ok_or(StoreError::NotMember)?;
-    let Said { standings: others, unable } = ask_all(node, None).await;
+    let Responses { standings: others, failed } = query_all(node, None).await;
     let survey = Survey { cluster: &cluster, me, own: &own, others: &others };
     let (mut answering, mut silent) = (Vec::new(), Vec::new());
     for member in cluster.members.values() {
-        let answers = unable.iter().any(|(id, _)| *id == member.id);
-        match answers || survey.heard_by(member.id).is_some() {
+        let answers = failed.iter().any(|(id, _)| *id == member.id);
+        match answers || survey.seen_alive_by(member.id).is_some() {
             true => answering.push(member.name.clone()),
             false => silent.push(member.name.clone()),
         }
     }
-    if let Some(refusal) = survey.works() {
+    if let Some(refusal) = survey.reason_not_to_recover() {
         let message = format!("{}; {}", refusal.message, refusal.hint);
         return Ok(RecoveryPlan { answering, silent, run_on: None, command: None, message });
     }
-    let empty = survey.empty_handed();
+    let empty = survey.directors_without_log();
     if silent.is_empty() && !empty.is_empty() {
         let message = format!(
             "the control group has lost its majority, because {} lost the control log; stop the daemon there, and run \
@@ -115,11 +115,11 @@ pub async fn plan(node: &Arc<Node>) -> Result<RecoveryPlan, StoreError> {
 /// Re-creates the control group from this director's state, without the lost members.
 pub async fn recover(node: &Arc<Node>, lost: &[String], reason: &str) -> Result<(), StoreError> {
     let cluster = node.cluster().ok_or(StoreError::NotMember)?;
-    let others = ask_all(node, None).await.complete(&cluster)?;
-    node.store.may_recover(lost, &others, None).await?;
+    let others = query_all(node, None).await.complete(&cluster)?;
+    node.store.check_recovery(lost, &others, None).await?;
     // Claim the recovery locally before claiming it on the others. If two directors start at the same time, at
     // least one of them then sees the other's claim.
-    node.store.standing(node.me()).await?;
-    let others = ask_all(node, node.me()).await.complete(&cluster)?;
+    node.store.recovery_report(node.me()).await?;
+    let others = query_all(node, node.me()).await.complete(&cluster)?;
     node.store.recover(lost, reason, &others).await
 }

@@ -24,7 +24,7 @@ const MAGIC: u64 = 0x686f_6c64_6661_0004;
 /// A heartbeat in a cache line of its own, so that workers do not slow each other down.
 #[repr(C, align(64))]
 struct Slot {
-    beat_ns: AtomicU64,
+    heartbeat_ns: AtomicU64,
 }
 
 /// The shared page. Every field is an atomic; zero is the initial value of all.
@@ -35,7 +35,7 @@ pub struct SharedPage {
     pub command: AtomicU64,
     /// A [`GuardState`].
     pub state: AtomicU64,
-    /// A [`crate::guard::Reason`], once released.
+    /// A [`crate::guard::ReleaseReason`], once released.
     pub reason: AtomicU64,
     /// The slot that was silent (released), or the errno (failed).
     pub detail: AtomicU64,
@@ -46,7 +46,7 @@ pub struct SharedPage {
     /// Nonzero if no other director could take over. A missing heartbeat then does not release the routes.
     pub alone: AtomicU64,
     /// The guard's own heartbeat (monotonic ns).
-    pub guard_beat_ns: AtomicU64,
+    pub guard_heartbeat_ns: AtomicU64,
     slots: [Slot; SLOTS],
 }
 
@@ -63,7 +63,7 @@ pub enum Command {
 }
 
 impl Command {
-    fn of(word: u64) -> Command {
+    fn from_word(word: u64) -> Command {
         match word {
             1 => Command::Release,
             2 => Command::Stalled,
@@ -85,7 +85,7 @@ pub enum GuardState {
 }
 
 impl GuardState {
-    fn of(word: u64) -> GuardState {
+    fn from_word(word: u64) -> GuardState {
         match word {
             1 => GuardState::Holding,
             2 => GuardState::Released,
@@ -142,24 +142,24 @@ impl SharedPage {
     }
 
     /// The heartbeat of slot `index`; the last slot stands in for indexes beyond the end.
-    pub fn beat(&self, index: usize) -> &AtomicU64 {
-        &self.slots[index.min(SLOTS - 1)].beat_ns
+    pub fn heartbeat(&self, index: usize) -> &AtomicU64 {
+        &self.slots[index.min(SLOTS - 1)].heartbeat_ns
     }
 
     /// The daemon's current command to the guard.
-    pub fn wanted(&self) -> Command {
-        Command::of(self.command.load(Ordering::Acquire))
+    pub fn current_command(&self) -> Command {
+        Command::from_word(self.command.load(Ordering::Acquire))
     }
 
     /// The guard's state.
     pub fn guard_state(&self) -> GuardState {
-        GuardState::of(self.state.load(Ordering::Acquire))
+        GuardState::from_word(self.state.load(Ordering::Acquire))
     }
 
     /// Makes the page ready for a new guard. No guard may be alive.
     pub fn reset_guard(&self) {
         for word in
-            [&self.reason, &self.detail, &self.released_ns, &self.ifindex, &self.guard_beat_ns]
+            [&self.reason, &self.detail, &self.released_ns, &self.ifindex, &self.guard_heartbeat_ns]
         {
             word.store(0, Ordering::Relaxed);
         }
@@ -174,14 +174,14 @@ mod tests {
 
     #[test]
     fn both_mappings_see_the_same_words() {
-        let (ours, fd) = SharedPage::create().unwrap();
-        let theirs = SharedPage::open(&fd).unwrap();
-        ours.beat(3).store(77, Ordering::Relaxed);
-        theirs.state.store(GuardState::Holding as u64, Ordering::Release);
-        assert_eq!(theirs.beat(3).load(Ordering::Relaxed), 77);
-        assert_eq!(ours.guard_state(), GuardState::Holding);
-        ours.reset_guard();
-        assert_eq!(theirs.guard_state(), GuardState::Starting);
+        let (daemon_page, fd) = SharedPage::create().unwrap();
+        let guard_page = SharedPage::open(&fd).unwrap();
+        daemon_page.heartbeat(3).store(77, Ordering::Relaxed);
+        guard_page.state.store(GuardState::Holding as u64, Ordering::Release);
+        assert_eq!(guard_page.heartbeat(3).load(Ordering::Relaxed), 77);
+        assert_eq!(daemon_page.guard_state(), GuardState::Holding);
+        daemon_page.reset_guard();
+        assert_eq!(guard_page.guard_state(), GuardState::Starting);
     }
 
     #[test]

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use holdfast_schema::format::Format;
 
-use crate::health::service::say;
+use crate::health::service::broadcast;
 use crate::node::Node;
 use crate::peers::{Message, Summary};
 
 /// Interval at which an unchanged summary is repeated.
-const REPEAT: Duration = Duration::from_millis(500);
+const REPEAT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Interval between checks for a change.
 const TICK: Duration = Duration::from_millis(100);
@@ -35,8 +35,8 @@ pub fn own(node: &Node) -> Summary {
         table_hash: tables.as_ref().map_or(0, |t| t.hash),
         caught_up: node.store.caught_up().is_ok(),
         reads: Format::NEWEST,
-        holds_format: node.hold.is_held(),
-        certificate_ends_s: node.store.certificate_ends_s(),
+        holds_format: node.format_hold.is_held(),
+        certificate_ends_s: node.store.certificate_expiry_s(),
     }
 }
 
@@ -48,8 +48,8 @@ pub async fn run(node: Arc<Node>) {
         tokio::time::sleep(TICK).await;
         let now = own(&node);
         ticks += 1;
-        if now != last || ticks * TICK >= REPEAT {
-            say(&node, &Message::Summary(Box::new(now.clone())));
+        if now != last || ticks * TICK >= REPEAT_INTERVAL {
+            broadcast(&node, &Message::Summary(Box::new(now.clone())));
             last = now;
             ticks = 0;
         }

@@ -56,7 +56,7 @@ fn build_with(
     let healthy = |id| health.1.get(&id).copied().unwrap_or(false);
     ForwardingTables::build(cluster, me, &healthy, Arc::new(hops), previous)
         .with_health_version(health.0)
-        .dated(mono_ms(), |id| health.1.contains_key(&id), previous)
+        .with_dead_since(mono_ms(), |id| health.1.contains_key(&id), previous)
 }
 
 /// Rebuilds the tables whenever something they depend on changes. The forwarder must have started.

@@ -13,8 +13,8 @@ use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{
-    ForwardingMode, HalfSeen, Incarnation, Known, SessionChange, SessionFlags, SessionRecord,
-    SessionSink, SessionUpdate,
+    DirectionState, ForwardingMode, Incarnation, SessionChange, SessionFlags, SessionLookup,
+    SessionRecord, SessionSink, SessionUpdate,
 };
 use holdfast_state_store::memory::MemoryNetwork;
 use holdfast_state_store::metrics::LATENCY_BOUNDS_US;
@@ -22,9 +22,9 @@ use holdfast_state_store::{PeerCalls, Store, StoreConfig};
 
 /// Counts what was applied.
 #[derive(Default)]
-struct Count(AtomicU64);
+struct CountingSink(AtomicU64);
 
-impl SessionSink for Count {
+impl SessionSink for CountingSink {
     fn created(&self, _: &SessionRecord) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
@@ -33,15 +33,15 @@ impl SessionSink for Count {
     }
     fn expired(&self, _: &FlowKey, _: &Incarnation) {}
     fn installed(&self, _: ShardId, _: &[SessionRecord]) {}
-    fn twin(&self, _first: &SessionRecord) {}
-    fn find(&self, _: &FlowKey) -> Known {
-        Known::Nobody
+    fn duplicate_found(&self, _first: &SessionRecord) {}
+    fn find(&self, _: &FlowKey) -> SessionLookup {
+        SessionLookup::NotFound
     }
 }
 
-struct Silent;
+struct NoPeerCalls;
 
-impl PeerCalls for Silent {
+impl PeerCalls for NoPeerCalls {
     fn call(&self, _: DirectorId, _: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
         Box::pin(std::future::ready(Vec::new()))
     }
@@ -51,7 +51,7 @@ impl PeerCalls for Silent {
 const DIRECTORS: usize = 3;
 const SHARDS: u16 = 16;
 /// Maximum number of changes in flight.
-const UNDER_WAY: u64 = 50_000;
+const MAX_IN_FLIGHT: u64 = 50_000;
 /// Distinct sessions; creates beyond them are refreshes of known ones.
 const SESSIONS: u32 = 200_000;
 
@@ -65,7 +65,7 @@ fn incarnation(n: u32) -> Incarnation {
 }
 
 fn create(n: u32) -> SessionChange {
-    let half = HalfSeen { age_ms: 0, seq: n, ack: n };
+    let half = DirectionState { age_ms: 0, seq: n, ack: n };
     SessionChange::Create(SessionRecord {
         key: key(n),
         reply: key(n).reversed(),
@@ -92,17 +92,17 @@ fn refresh(n: u32) -> SessionChange {
         from: DirectorId(1),
         owner: DirectorId(1),
         flags: SessionFlags::ESTABLISHED,
-        client: Some(HalfSeen { age_ms: 5, seq: n, ack: n }),
+        client: Some(DirectionState { age_ms: 5, seq: n, ack: n }),
         backend_seen: None,
     })
 }
 
 /// Builds the change with a given number.
-type Make = fn(u32) -> SessionChange;
+type MakeChange = fn(u32) -> SessionChange;
 
 struct Row {
-    what: &'static str,
-    at_once: u32,
+    name: &'static str,
+    batch_size: u32,
     changes: u64,
     lost: u64,
     seconds: f64,
@@ -114,26 +114,26 @@ struct Row {
 /// The upper bound of the bucket that holds this share of the observations.
 fn quantile(before: &[u64], after: &[u64], share: f64) -> u64 {
     let counts: Vec<u64> = after.iter().zip(before).map(|(a, b)| a - b).collect();
-    let wanted = (counts.iter().sum::<u64>() as f64 * share) as u64;
+    let rank = (counts.iter().sum::<u64>() as f64 * share) as u64;
     let mut seen = 0;
     for (at, count) in counts.iter().enumerate() {
         seen += count;
-        if seen > wanted {
+        if seen > rank {
             return LATENCY_BOUNDS_US.get(at).copied().unwrap_or(u64::MAX);
         }
     }
     0
 }
 
-fn applied(counts: &[Arc<Count>]) -> u64 {
+fn applied(counts: &[Arc<CountingSink>]) -> u64 {
     counts.iter().map(|c| c.0.load(Ordering::Relaxed)).min().unwrap_or(0)
 }
 
-/// Waits until all but `most` of `expected` changes have been applied everywhere. Changes can be lost when the leader
+/// Waits until all but `max_pending` of `expected` changes have been applied everywhere. Changes can be lost when the leader
 /// changes (a director would propose them again). After two seconds without progress, returns the number lost.
-async fn settle(counts: &[Arc<Count>], expected: u64, most: u64) -> u64 {
+async fn wait_until_applied(counts: &[Arc<CountingSink>], expected: u64, max_pending: u64) -> u64 {
     let (mut seen, mut since) = (applied(counts), Instant::now());
-    while expected.saturating_sub(seen) > most {
+    while expected.saturating_sub(seen) > max_pending {
         tokio::time::sleep(Duration::from_micros(500)).await;
         let now = applied(counts);
         if now != seen {
@@ -147,11 +147,11 @@ async fn settle(counts: &[Arc<Count>], expected: u64, most: u64) -> u64 {
 
 async fn measure(
     stores: &[Store],
-    counts: &[Arc<Count>],
-    what: &'static str,
-    at_once: u32,
+    counts: &[Arc<CountingSink>],
+    name: &'static str,
+    batch_size: u32,
     time: Duration,
-    make: Make,
+    make: MakeChange,
 ) -> Row {
     let leader_latency = || {
         let mut all = [0; LATENCY_BOUNDS_US.len() + 1];
@@ -167,40 +167,40 @@ async fn measure(
         let k = key(n);
         cluster.shards.shard(cluster.bucket_key.bucket(k.protocol, &k.src, k.src_port))
     };
-    // Keys by shard, so that a proposal has `at_once` changes of one shard.
+    // Keys by shard, so that a proposal has `batch_size` changes of one shard.
     let mut by_shard: Vec<Vec<u32>> = vec![Vec::new(); usize::from(SHARDS)];
     (0..SESSIONS).for_each(|n| by_shard[usize::from(shard(n).0)].push(n));
 
     let (latency_before, entries_before) = (leader_latency(), entries());
-    let (begun, mut proposed, start) = (Instant::now(), 0u64, applied(counts));
+    let (started, mut proposed, start) = (Instant::now(), 0u64, applied(counts));
     let mut lost = 0;
     let mut cursors = vec![0usize; usize::from(SHARDS)];
     'time: loop {
         for shard in 0..SHARDS {
             let keys = &by_shard[usize::from(shard)];
             let cursor = &mut cursors[usize::from(shard)];
-            let changes = (0..at_once as usize)
+            let changes = (0..batch_size as usize)
                 .map(|i| make(keys[(*cursor + i) % keys.len()]))
                 .collect::<Vec<_>>();
             if stores[0].propose(ShardId(shard), changes).is_ok() {
-                *cursor = (*cursor + at_once as usize) % keys.len();
-                proposed += u64::from(at_once);
+                *cursor = (*cursor + batch_size as usize) % keys.len();
+                proposed += u64::from(batch_size);
             } else {
                 tokio::time::sleep(Duration::from_micros(500)).await;
             }
             // Closed loop: keep the changes in flight below the capacity of the queues.
-            lost += settle(counts, start + proposed - lost, UNDER_WAY).await;
-            if begun.elapsed() >= time {
+            lost += wait_until_applied(counts, start + proposed - lost, MAX_IN_FLIGHT).await;
+            if started.elapsed() >= time {
                 break 'time;
             }
         }
     }
-    lost += settle(counts, start + proposed - lost, 0).await;
-    let seconds = begun.elapsed().as_secs_f64();
+    lost += wait_until_applied(counts, start + proposed - lost, 0).await;
+    let seconds = started.elapsed().as_secs_f64();
     let latency = leader_latency();
     Row {
-        what,
-        at_once,
+        name,
+        batch_size,
         changes: applied(counts) - start,
         lost,
         seconds,
@@ -210,17 +210,18 @@ async fn measure(
     }
 }
 
-async fn cluster(dirs: &[tempfile::TempDir]) -> (Vec<Store>, Vec<Arc<Count>>) {
+async fn cluster(dirs: &[tempfile::TempDir]) -> (Vec<Store>, Vec<Arc<CountingSink>>) {
     let network = MemoryNetwork::new();
-    let (mut stores, mut counts): (Vec<Store>, Vec<Arc<Count>>) = (Vec::new(), Vec::new());
+    let (mut stores, mut counts): (Vec<Store>, Vec<Arc<CountingSink>>) = (Vec::new(), Vec::new());
     for (at, dir) in dirs.iter().enumerate() {
         let name = format!("d{at}");
         let listen = ([127, 0, 0, 1], 1 + at as u16).into();
-        let config = StoreConfig::new(dir.path().join("d"), name.clone(), listen, Arc::new(Silent));
+        let config =
+            StoreConfig::new(dir.path().join("d"), name.clone(), listen, Arc::new(NoPeerCalls));
         let store = Store::open_with(config, Arc::new(network.clone()))
             .await
             .expect("cannot open the store");
-        let count = Arc::new(Count::default());
+        let count = Arc::new(CountingSink::default());
         store.attach_sink(count.clone());
         match stores.first() {
             None => store.init_cluster(SHARDS).await.expect("cannot create the cluster"),
@@ -274,13 +275,13 @@ fn main() {
             "{:<8} {:>9} {:>12} {:>14} {:>15} {:>12} {:>12}",
             "change", "batch", "changes", "changes/s", "changes/entry", "commit p50", "commit p99"
         );
-        for (what, make) in [("create", create as Make), ("refresh", refresh)] {
-            for at_once in [1, 64, 512] {
-                let row = measure(&stores, &counts, what, at_once, time, make).await;
+        for (name, make) in [("create", create as MakeChange), ("refresh", refresh)] {
+            for batch_size in [1, 64, 512] {
+                let row = measure(&stores, &counts, name, batch_size, time, make).await;
                 println!(
                     "{:<8} {:>9} {:>12} {:>14.0} {:>15.1} {:>9} us {:>9} us",
-                    row.what,
-                    row.at_once,
+                    row.name,
+                    row.batch_size,
                     row.changes,
                     row.changes as f64 / row.seconds,
                     row.changes as f64 / row.entries.max(1) as f64,

@@ -25,23 +25,23 @@ const VERSION: u16 = 1;
 /// About a quarter of a second for each guess.
 const ITERATIONS: u32 = 600_000;
 /// Higher iteration counts are rejected, so that a damaged file cannot keep a director busy.
-const MOST_ITERATIONS: u32 = 10_000_000;
+const MAX_ITERATIONS: u32 = 10_000_000;
 const SALT: usize = 16;
 const HEADER: usize = MAGIC.len() + 2 + 4 + SALT + NONCE_LEN + 8;
 const CHECKSUM: usize = 32;
 
 /// The minimum passphrase length for a new backup (bytes).
-pub const SHORTEST_PASSPHRASE: usize = 8;
+pub const MIN_PASSPHRASE_LEN: usize = 8;
 
 /// Why a backup cannot be written or read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
     /// The passphrase for a new backup is too short.
-    #[error("the passphrase is too short: use at least {SHORTEST_PASSPHRASE} characters")]
-    Short,
+    #[error("the passphrase is too short: use at least {MIN_PASSPHRASE_LEN} characters")]
+    PassphraseTooShort,
     /// The file is not a Holdfast backup.
     #[error("this file is not a Holdfast backup")]
-    Foreign,
+    NotABackup,
     /// The backup was written by a newer release.
     #[error(
         "the backup has version {0}, but this release reads up to {VERSION}; install a newer release"
@@ -67,7 +67,7 @@ pub enum BackupError {
 }
 
 fn key(passphrase: &str, salt: &[u8], iterations: u32) -> Result<LessSafeKey, BackupError> {
-    let iterations = NonZeroU32::new(iterations).filter(|n| n.get() <= MOST_ITERATIONS);
+    let iterations = NonZeroU32::new(iterations).filter(|n| n.get() <= MAX_ITERATIONS);
     let iterations = iterations.ok_or(BackupError::Damaged)?;
     let mut key = [0; 32];
     let secret = passphrase.as_bytes();
@@ -78,8 +78,8 @@ fn key(passphrase: &str, salt: &[u8], iterations: u32) -> Result<LessSafeKey, Ba
 
 /// Encrypts a cluster's record into a backup file. Deriving the key takes noticeable CPU time.
 pub fn seal(record: &ControlRecord, passphrase: &str) -> Result<Vec<u8>, BackupError> {
-    if passphrase.len() < SHORTEST_PASSPHRASE {
-        return Err(BackupError::Short);
+    if passphrase.len() < MIN_PASSPHRASE_LEN {
+        return Err(BackupError::PassphraseTooShort);
     }
     seal_with(record, passphrase, ITERATIONS)
 }
@@ -112,9 +112,9 @@ fn seal_with(
 
 /// Decrypts a backup file and returns the cluster's record.
 pub fn open(file: &[u8], passphrase: &str) -> Result<ControlRecord, BackupError> {
-    let shown = file.len().min(MAGIC.len());
-    if file[..shown] != MAGIC[..shown] || shown == 0 {
-        return Err(BackupError::Foreign);
+    let prefix_len = file.len().min(MAGIC.len());
+    if file[..prefix_len] != MAGIC[..prefix_len] || prefix_len == 0 {
+        return Err(BackupError::NotABackup);
     }
     let cut = |want: usize| BackupError::Truncated { have: file.len() as u64, want: want as u64 };
     let (header, rest) = file.split_at_checked(HEADER).ok_or(cut(HEADER))?;
@@ -169,7 +169,7 @@ mod tests {
         // Search only for long strings, because short ones can occur in random bytes.
         assert!(!shows(b"certificate") && !shows(record.cluster.cluster_id.as_bytes()));
         assert_ne!(file, seal_with(&record, SECRET, 10).unwrap(), "salt and nonce are new");
-        assert_eq!(seal(&record, "short").unwrap_err(), BackupError::Short);
+        assert_eq!(seal(&record, "short").unwrap_err(), BackupError::PassphraseTooShort);
         assert_eq!(open(&seal(&record, SECRET).unwrap(), SECRET).unwrap(), record);
     }
 
@@ -177,10 +177,10 @@ mod tests {
     fn each_open_failure_has_its_own_error() {
         let (_, file) = sealed();
         assert_eq!(open(&file, "wrong horse").unwrap_err(), BackupError::Passphrase);
-        assert_eq!(open(b"", SECRET).unwrap_err(), BackupError::Foreign);
+        assert_eq!(open(b"", SECRET).unwrap_err(), BackupError::NotABackup);
         assert_eq!(
             open(b"kind = \"cluster\"\n and more", SECRET).unwrap_err(),
-            BackupError::Foreign
+            BackupError::NotABackup
         );
         for cut in 1..file.len() {
             let error = open(&file[..cut], SECRET).unwrap_err();

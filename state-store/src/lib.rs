@@ -11,7 +11,7 @@
 //! | [`control`], [`shard`] | the two state machines: pure, deterministic |
 //! | [`backup`] | the encrypted backup file of a cluster |
 //! | [`membership`] | the choice of voters: a pure function |
-//! | [`homes`] | witnesses of young sessions (registration, storage, queries): pure cores |
+//! | [`witness`] | witnesses of young sessions (registration, storage, queries): pure cores |
 //! | [`liveness`] | failure detection: a pure core |
 //! | [`raft`] | groups on raft-rs, their logs, the threads that drive them |
 //! | [`storage`] | RocksDB, the director's identity |
@@ -23,7 +23,6 @@
 pub mod backup;
 pub mod codec;
 pub mod control;
-pub mod homes;
 pub mod liveness;
 pub mod membership;
 pub mod memory;
@@ -37,9 +36,10 @@ pub mod simulation;
 pub mod storage;
 mod store;
 pub mod transport;
+pub mod witness;
 
 pub use store::error::{Busy, StoreError};
 pub use store::types::{
     Fsync, GroupStatus, Limits, MissVerdict, PeerCalls, PeerStatus, Phase, StoreConfig,
 };
-pub use store::{Registrar, Store, authority_ends_s};
+pub use store::{RegistrarHandle, Store, authority_expiry_s};

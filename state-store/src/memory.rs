@@ -14,8 +14,8 @@ use tokio::sync::mpsc;
 
 use crate::StoreError;
 use crate::codec::disk::Identity;
-use crate::liveness::{Committed, Judgement, Liveness, Timing};
-use crate::peer::{Lane, PeerInfo, PeerLiveness};
+use crate::liveness::{CommittedMember, Decision, Liveness, Timing};
+use crate::peer::{PeerInfo, PeerLiveness, TrafficClass};
 use crate::pki::JoinToken;
 use crate::transport::{Connector, Receiver, Transport};
 
@@ -45,8 +45,8 @@ struct Node {
     incarnation: AtomicU64,
     sequence: AtomicU64,
     members: Mutex<HashSet<DirectorId>>,
-    numbers_given: AtomicU32,
-    queues: Mutex<HashMap<(DirectorId, Lane), mpsc::Sender<Bytes>>>,
+    next_director_id: AtomicU32,
+    queues: Mutex<HashMap<(DirectorId, TrafficClass), mpsc::Sender<Bytes>>>,
     closed: AtomicBool,
     started: Instant,
     /// Needed because senders may be plain threads outside the runtime.
@@ -71,20 +71,20 @@ impl MemoryNetwork {
     }
 
     /// Cuts all links of a director.
-    pub fn isolate(&self, alone: DirectorId) {
+    pub fn isolate(&self, director: DirectorId) {
         let others: Vec<DirectorId> = self.inner.nodes.lock().keys().copied().collect();
-        others.into_iter().filter(|o| *o != alone).for_each(|o| self.cut(alone, o));
+        others.into_iter().filter(|o| *o != director).for_each(|o| self.cut(director, o));
     }
 
     /// Drops this percentage of messages from now on.
-    pub fn lose(&self, percent: u8) {
+    pub fn set_loss(&self, percent: u8) {
         self.inner.loss_percent.store(percent, Ordering::Relaxed);
     }
 
     /// Restores all links and stops dropping messages.
     pub fn heal(&self) {
         self.inner.cut.lock().clear();
-        self.lose(0);
+        self.set_loss(0);
     }
 }
 
@@ -109,7 +109,7 @@ impl Inner {
             let cut = self.cut.lock().contains(&(node.id, *to));
             peer.is_some_and(|peer| {
                 !cut && !peer.closed.load(Ordering::Relaxed)
-                    && node.id.0 < peer.numbers_given.load(Ordering::Relaxed)
+                    && node.id.0 < peer.next_director_id.load(Ordering::Relaxed)
                     && !peer.members.lock().contains(&node.id)
             })
         })
@@ -132,18 +132,18 @@ impl Connector for MemoryNetwork {
             incarnation: AtomicU64::new(0),
             sequence: AtomicU64::new(0),
             members: Mutex::default(),
-            numbers_given: AtomicU32::new(0),
+            next_director_id: AtomicU32::new(0),
             queues: Mutex::default(),
             closed: AtomicBool::new(false),
             started: Instant::now(),
             runtime: tokio::runtime::Handle::current(),
         });
         self.inner.nodes.lock().insert(id, node.clone());
-        tokio::spawn(beat(Arc::downgrade(&self.inner), Arc::downgrade(&node)));
+        tokio::spawn(send_heartbeats(Arc::downgrade(&self.inner), Arc::downgrade(&node)));
         Ok(Arc::new(MemoryTransport { inner: self.inner.clone(), node }))
     }
 
-    fn ask_to_join(
+    fn request_join(
         &self,
         token: JoinToken,
         body: Bytes,
@@ -161,16 +161,16 @@ impl Connector for MemoryNetwork {
         })
     }
 
-    fn lives(&self, member: PeerInfo) -> BoxFuture<'static, bool> {
+    fn is_alive(&self, member: PeerInfo) -> BoxFuture<'static, bool> {
         let node = self.inner.nodes.lock().get(&member.id).cloned();
-        let lives =
+        let alive =
             node.is_some_and(|n| n.listen == member.address && !n.closed.load(Ordering::Relaxed));
-        Box::pin(std::future::ready(lives))
+        Box::pin(std::future::ready(alive))
     }
 }
 
 /// Sends this node's heartbeats to all reachable members.
-async fn beat(inner: Weak<Inner>, node: Weak<Node>) {
+async fn send_heartbeats(inner: Weak<Inner>, node: Weak<Node>) {
     loop {
         tokio::time::sleep(HEARTBEAT).await;
         let (Some(inner), Some(node)) = (inner.upgrade(), node.upgrade()) else { return };
@@ -191,7 +191,7 @@ async fn beat(inner: Weak<Inner>, node: Weak<Node>) {
         let members: Vec<DirectorId> = node.members.lock().iter().copied().collect();
         for peer in members.into_iter().filter_map(|m| inner.reach(&node, m)) {
             let at = peer.now_ms();
-            peer.liveness.lock().heard(at, node.id, incarnation, sequence, &views);
+            peer.liveness.lock().on_heartbeat(at, node.id, incarnation, sequence, &views);
         }
     }
 }
@@ -202,14 +202,14 @@ struct MemoryTransport {
 }
 
 impl Transport for MemoryTransport {
-    fn send(&self, to: DirectorId, lane: Lane, message: Bytes) {
+    fn send(&self, to: DirectorId, class: TrafficClass, message: Bytes) {
         let Some(peer) = self.inner.reach(&self.node, to) else { return };
         if rand::random::<u8>() % 100 < self.inner.loss_percent.load(Ordering::Relaxed) {
             return;
         }
         let from = self.node.id;
         let mut queues = self.node.queues.lock();
-        let queue = queues.entry((to, lane)).or_insert_with(|| deliver(from, peer.clone()));
+        let queue = queues.entry((to, class)).or_insert_with(|| deliver(from, peer.clone()));
         // Best effort: a full queue loses messages.
         if let Err(mpsc::error::TrySendError::Closed(message)) = queue.try_send(message) {
             *queue = deliver(from, peer);
@@ -217,15 +217,15 @@ impl Transport for MemoryTransport {
         }
     }
 
-    fn crowded(&self, to: DirectorId, lane: Lane) -> bool {
+    fn is_congested(&self, to: DirectorId, class: TrafficClass) -> bool {
         let queues = self.node.queues.lock();
-        queues.get(&(to, lane)).is_some_and(|q| q.capacity() < q.max_capacity() / 8 * 7)
+        queues.get(&(to, class)).is_some_and(|q| q.capacity() < q.max_capacity() / 8 * 7)
     }
 
     fn request(
         &self,
         to: DirectorId,
-        _lane: Lane,
+        _class: TrafficClass,
         body: Bytes,
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Bytes, String>> {
@@ -253,11 +253,11 @@ impl Transport for MemoryTransport {
         let node = &self.node;
         *node.members.lock() = members.iter().map(|m| m.id).filter(|id| *id != node.id).collect();
         let now_ms = node.now_ms();
-        node.liveness.lock().set_members(now_ms, members.iter().map(Committed::from));
+        node.liveness.lock().set_members(now_ms, members.iter().map(CommittedMember::from));
     }
 
-    fn set_numbers_given(&self, below: DirectorId) {
-        self.node.numbers_given.store(below.0, Ordering::Relaxed);
+    fn set_next_director_id(&self, below: DirectorId) {
+        self.node.next_director_id.store(below.0, Ordering::Relaxed);
     }
 
     fn set_incarnation(&self, incarnation: u64) {
@@ -274,23 +274,23 @@ impl Transport for MemoryTransport {
         let now_ms = node.now_ms();
         let members: Vec<DirectorId> = node.members.lock().iter().copied().collect();
         let liveness = node.liveness.lock();
-        let one = |id: DirectorId| {
-            let heard = liveness.last_heard(now_ms, id);
+        let peer_liveness = |id: DirectorId| {
+            let last_heartbeat = liveness.last_heartbeat(now_ms, id);
             PeerLiveness {
                 id,
                 name: String::new(),
-                incarnation: heard.map_or(0, |(_, incarnation)| incarnation),
-                heard_ms_ago: heard.map(|(ms, _)| ms),
+                incarnation: last_heartbeat.map_or(0, |(_, incarnation)| incarnation),
+                heartbeat_age_ms: last_heartbeat.map(|(ms, _)| ms),
                 rtt_us: None,
-                connected: heard.is_some(),
+                connected: last_heartbeat.is_some(),
                 error: None,
             }
         };
-        members.into_iter().map(one).collect()
+        members.into_iter().map(peer_liveness).collect()
     }
 
-    fn judge(&self) -> Vec<Judgement> {
-        self.node.liveness.lock().judge(self.node.now_ms())
+    fn evaluate_liveness(&self) -> Vec<Decision> {
+        self.node.liveness.lock().evaluate(self.node.now_ms())
     }
 
     fn close(&self) -> BoxFuture<'static, ()> {

@@ -10,22 +10,22 @@ use holdfast_schema::cluster::DirectorId;
 
 use crate::StoreError;
 use crate::codec::disk::Identity;
-use crate::liveness::Judgement;
-use crate::peer::{Lane, NetMetrics, PeerInfo, PeerLiveness};
+use crate::liveness::Decision;
+use crate::peer::{NetMetrics, PeerInfo, PeerLiveness, TrafficClass};
 use crate::pki::JoinToken;
 
 /// Sends to peers. No method blocks: those that need to wait return a future.
 pub trait Transport: Send + Sync {
-    /// Sends a message, best effort. Messages on the same `Lane` stay in order.
-    fn send(&self, to: DirectorId, lane: Lane, message: Bytes);
+    /// Sends a message, best effort. Messages on the same `TrafficClass` stay in order.
+    fn send(&self, to: DirectorId, class: TrafficClass, message: Bytes);
     /// Whether the send queue to a peer is congested, so that non-urgent messages should be held back. A full queue
     /// drops its oldest messages, including urgent ones.
-    fn crowded(&self, to: DirectorId, lane: Lane) -> bool;
+    fn is_congested(&self, to: DirectorId, class: TrafficClass) -> bool;
     /// Sends a request and waits for the reply.
     fn request(
         &self,
         to: DirectorId,
-        lane: Lane,
+        class: TrafficClass,
         body: Bytes,
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Bytes, String>>;
@@ -40,7 +40,7 @@ pub trait Transport: Send + Sync {
     fn set_members(&self, members: &[PeerInfo]);
     /// Director IDs below this value have been allocated. A peer that has such an ID but is not a member was removed,
     /// and is notified of that. 0 disables the notification.
-    fn set_numbers_given(&self, below: DirectorId);
+    fn set_next_director_id(&self, below: DirectorId);
     /// Sets this director's incarnation once it is committed, and starts the heartbeats.
     fn set_incarnation(&self, incarnation: u64);
     /// Uses a renewed certificate for new connections. A transport without certificates ignores it.
@@ -54,7 +54,7 @@ pub trait Transport: Send + Sync {
         Vec::new()
     }
     /// The members that should be declared down or up.
-    fn judge(&self) -> Vec<Judgement>;
+    fn evaluate_liveness(&self) -> Vec<Decision>;
     /// The counters, if it has any.
     fn metrics(&self) -> Option<Arc<NetMetrics>> {
         None
@@ -87,12 +87,12 @@ pub trait Connector: Send + Sync {
         receiver: Arc<dyn Receiver>,
     ) -> Result<Arc<dyn Transport>, StoreError>;
     /// Sends a join request to the members that the token names.
-    fn ask_to_join(
+    fn request_join(
         &self,
         token: JoinToken,
         body: Bytes,
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Bytes, String>>;
     /// Whether this member of a cluster responds at its address. Called by a director that is in no cluster.
-    fn lives(&self, member: PeerInfo) -> BoxFuture<'static, bool>;
+    fn is_alive(&self, member: PeerInfo) -> BoxFuture<'static, bool>;
 }

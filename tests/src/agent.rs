@@ -8,10 +8,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use crate::lab::{Lab, folder};
+use crate::lab::{Lab, temp_dir};
 use crate::run::{Background, binary, eventually, run};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A running `holdfast-backend` with its own BPF file system and cgroup. Dropping it removes both, and its programs.
 pub struct Agent {
@@ -25,23 +25,23 @@ impl Agent {
     /// Starts the agent and waits until its programs are attached. Each of `services` has the address, protocol, port
     /// and mode that clients connect to, in the format of the backend facts.
     pub fn start(lab: &Lab, netns: &str, services: &[Value]) -> Result<Agent> {
-        let dir = folder()?;
+        let dir = temp_dir()?;
         let mounts = fs::read_to_string("/proc/self/mounts")?;
         let unified = mounts.lines().find(|line| line.split(' ').nth(2) == Some("cgroup2"));
         let unified = unified.and_then(|line| line.split(' ').nth(1)).context("no cgroup v2")?;
         let cgroup =
             Path::new(unified).join(dir.path().file_name().context("the folder has no name")?);
         let agent = Agent { daemon: None, dir, netns: netns.to_owned(), cgroup };
-        agent.begin(lab, services)
+        agent.launch(lab, services)
     }
 
-    fn begin(mut self, lab: &Lab, services: &[Value]) -> Result<Agent> {
+    fn launch(mut self, lab: &Lab, services: &[Value]) -> Result<Agent> {
         fs::create_dir(&self.cgroup)?;
         let path = |name: &str| self.dir.path().join(name);
         fs::create_dir(path("bpf"))?;
-        run(Command::new("mount").args(["-t", "bpf", "hf-backend"]).arg(path("bpf")), SOON)?
+        run(Command::new("mount").args(["-t", "bpf", "hf-backend"]).arg(path("bpf")), TIMEOUT)?
             .ok()?;
-        let status = lab.ask(&lab.directors()?[0], &["status"])?;
+        let status = lab.query(&lab.directors()?[0], &["status"])?;
         let nodes = status["cluster"]["nodes"].as_array().context("the status has no nodes")?;
         let lips: Vec<&Value> =
             nodes.iter().filter_map(|node| node["lips"].as_array()).flatten().collect();
@@ -62,7 +62,7 @@ impl Agent {
             ),
         )?;
         self.daemon = Some(Background::start(&mut self.program(&["run"]))?);
-        eventually("holdfast-backend has attached its programs", SOON, || {
+        eventually("holdfast-backend has attached its programs", TIMEOUT, || {
             let status = self.status()?;
             let held = status["held-vips"].as_array().context("the status has no held-vips")?;
             ensure!(services.iter().all(|service| held.contains(&service["address"])), "{status}");
@@ -84,15 +84,15 @@ impl Agent {
         command
     }
 
-    fn program(&self, words: &[&str]) -> Command {
+    fn program(&self, args: &[&str]) -> Command {
         let mut command = self.command(binary("holdfast-backend"));
-        command.arg("--config").arg(self.dir.path().join("backend.toml")).args(words);
+        command.arg("--config").arg(self.dir.path().join("backend.toml")).args(args);
         command
     }
 
     /// The output of `holdfast-backend status --json`.
     pub fn status(&self) -> Result<Value> {
-        let text = run(&mut self.program(&["status", "--json"]), SOON)?.ok()?;
+        let text = run(&mut self.program(&["status", "--json"]), TIMEOUT)?.ok()?;
         Ok(serde_json::from_str(&text)?)
     }
 }
@@ -100,12 +100,12 @@ impl Agent {
 impl Drop for Agent {
     fn drop(&mut self) {
         self.daemon = None;
-        run(&mut self.program(&["uninstall"]), SOON).ok();
-        run(Command::new("umount").arg(self.dir.path().join("bpf")), SOON).ok();
+        run(&mut self.program(&["uninstall"]), TIMEOUT).ok();
+        run(Command::new("umount").arg(self.dir.path().join("bpf")), TIMEOUT).ok();
         // Servers may have left workers behind.
-        let removed = eventually("the cgroup is empty", SOON, || {
+        let removed = eventually("the cgroup is empty", TIMEOUT, || {
             for process in fs::read_to_string(self.cgroup.join("cgroup.procs"))?.lines() {
-                run(Command::new("kill").args(["-KILL", process]), SOON)?;
+                run(Command::new("kill").args(["-KILL", process]), TIMEOUT)?;
             }
             Ok(fs::remove_dir(&self.cgroup)?)
         });

@@ -10,18 +10,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
-use crate::netns::within;
+use crate::netns::in_netns;
 
 /// How long an answer may take.
-const SOON: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// When a datagram counts as lost and is sent again.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Bytes per TCP round: several full-size segments in each direction.
 const BLOCK: usize = 64 << 10;
 /// Bytes per UDP round: small enough to fit into a tunnel.
 const DATAGRAM: usize = 1200;
 /// Room for the largest datagram.
-const LARGEST: usize = 1 << 16;
+const MAX_DATAGRAM: usize = 1 << 16;
 /// The pause between rounds. These tests check the path, not its speed.
 const PAUSE: Duration = Duration::from_millis(5);
 
@@ -33,11 +33,11 @@ pub struct Echo {
 impl Echo {
     /// Starts an echo service in a namespace.
     pub fn start(netns: &str, address: SocketAddr) -> Result<Echo> {
-        within(netns, || Echo::here(address))
+        in_netns(netns, || Echo::bind(address))
     }
 
     /// Starts an echo service in the calling thread's namespace.
-    pub fn here(address: SocketAddr) -> Result<Echo> {
+    pub fn bind(address: SocketAddr) -> Result<Echo> {
         let (listener, socket) = (TcpListener::bind(address)?, UdpSocket::bind(address)?);
         let clients = Arc::new(Mutex::new(BTreeSet::new()));
         let (tcp, udp) = (clients.clone(), clients.clone());
@@ -45,14 +45,14 @@ impl Echo {
             for stream in listener.incoming().flatten() {
                 // A health check may be gone already.
                 let Ok(client) = stream.peer_addr() else { continue };
-                tcp.lock().expect("no panic").insert(plain(client));
+                tcp.lock().expect("no panic").insert(canonical(client));
                 std::thread::spawn(move || std::io::copy(&mut &stream, &mut &stream));
             }
         });
         std::thread::spawn(move || {
-            let mut datagram = vec![0; LARGEST];
+            let mut datagram = vec![0; MAX_DATAGRAM];
             while let Ok((len, client)) = socket.recv_from(&mut datagram) {
-                udp.lock().expect("no panic").insert(plain(client));
+                udp.lock().expect("no panic").insert(canonical(client));
                 socket.send_to(&datagram[..len], client).ok();
             }
         });
@@ -60,7 +60,7 @@ impl Echo {
     }
 
     /// Whether the service has seen a client with this address.
-    pub fn met(&self, client: SocketAddr) -> bool {
+    pub fn has_seen(&self, client: SocketAddr) -> bool {
         self.clients().contains(&client)
     }
 
@@ -71,7 +71,7 @@ impl Echo {
 }
 
 /// Converts the IPv4-mapped addresses that a dual-stack socket reports to plain IPv4.
-fn plain(address: SocketAddr) -> SocketAddr {
+fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
@@ -87,17 +87,17 @@ pub struct Exchange {
 impl Exchange {
     /// Connects over TCP and waits for the echo of one byte before it starts the rounds.
     pub fn tcp(netns: &str, to: SocketAddr) -> Result<Exchange> {
-        let mut stream = within(netns, || Ok(TcpStream::connect_timeout(&to, SOON)?))?;
-        stream.set_read_timeout(Some(SOON))?;
+        let mut stream = in_netns(netns, || Ok(TcpStream::connect_timeout(&to, TIMEOUT)?))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         stream.write_all(b"?")?;
         stream.read_exact(&mut [0])?;
         let client = stream.local_addr()?;
-        Ok(Exchange::start(client, move |nth| {
-            let block = pattern(nth, BLOCK);
+        Ok(Exchange::start(client, move |round_number| {
+            let block = pattern(round_number, BLOCK);
             stream.write_all(&block)?;
-            let mut back = vec![0; BLOCK];
-            stream.read_exact(&mut back)?;
-            if back == block { Ok(()) } else { Err(ErrorKind::InvalidData.into()) }
+            let mut reply = vec![0; BLOCK];
+            stream.read_exact(&mut reply)?;
+            if reply == block { Ok(()) } else { Err(ErrorKind::InvalidData.into()) }
         }))
     }
 
@@ -110,15 +110,16 @@ impl Exchange {
     /// Like [`Exchange::udp`], with datagrams of `len` bytes.
     pub fn datagrams(netns: &str, to: SocketAddr, len: usize) -> Result<Exchange> {
         let any: IpAddr = if to.is_ipv4() { [0; 4].into() } else { [0; 16].into() };
-        let socket = within(netns, || {
+        let socket = in_netns(netns, || {
             let socket = UdpSocket::bind((any, 0))?;
             socket.connect(to)?;
             Ok(socket)
         })?;
-        socket.set_read_timeout(Some(AGAIN))?;
+        socket.set_read_timeout(Some(RETRY_INTERVAL))?;
         let client = socket.local_addr()?;
-        ask(&socket, u64::MAX, len).with_context(|| format!("waiting for an echo from {to}"))?;
-        Ok(Exchange::start(client, move |nth| ask(&socket, nth, len)))
+        echo_datagram(&socket, u64::MAX, len)
+            .with_context(|| format!("waiting for an echo from {to}"))?;
+        Ok(Exchange::start(client, move |round_number| echo_datagram(&socket, round_number, len)))
     }
 
     fn start(
@@ -126,9 +127,9 @@ impl Exchange {
         mut round: impl FnMut(u64) -> std::io::Result<()> + Send + 'static,
     ) -> Exchange {
         let (rounds, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
-        let (count, told) = (rounds.clone(), stop.clone());
+        let (count, stop_flag) = (rounds.clone(), stop.clone());
         let thread = std::thread::spawn(move || {
-            while !told.load(Ordering::Relaxed) {
+            while !stop_flag.load(Ordering::Relaxed) {
                 round(count.load(Ordering::Relaxed))?;
                 count.fetch_add(1, Ordering::Relaxed);
                 std::thread::sleep(PAUSE);
@@ -157,20 +158,20 @@ impl Drop for Exchange {
     }
 }
 
-fn pattern(nth: u64, len: usize) -> Vec<u8> {
-    (0..len as u64).map(|at| (at * 7 + nth) as u8).collect()
+fn pattern(round_number: u64, len: usize) -> Vec<u8> {
+    (0..len as u64).map(|at| (at * 7 + round_number) as u8).collect()
 }
 
-fn ask(socket: &UdpSocket, nth: u64, len: usize) -> std::io::Result<()> {
-    let mut datagram = pattern(nth, len);
-    datagram[..8].copy_from_slice(&nth.to_be_bytes());
-    let until = Instant::now() + SOON;
-    let mut back = vec![0; LARGEST];
+fn echo_datagram(socket: &UdpSocket, round_number: u64, len: usize) -> std::io::Result<()> {
+    let mut datagram = pattern(round_number, len);
+    datagram[..8].copy_from_slice(&round_number.to_be_bytes());
+    let until = Instant::now() + TIMEOUT;
+    let mut reply = vec![0; MAX_DATAGRAM];
     while Instant::now() < until {
         socket.send(&datagram)?;
         // Skip duplicate replies to datagrams that were sent twice.
-        while let Ok(len) = socket.recv(&mut back) {
-            if back[..len] == datagram {
+        while let Ok(len) = socket.recv(&mut reply) {
+            if reply[..len] == datagram {
                 return Ok(());
             }
         }

@@ -8,10 +8,10 @@ use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::run::{Finished, binary, eventually, run};
+use crate::run::{CommandOutput, binary, eventually, run};
 
 /// Creates a temporary folder for a test. Its name contains the process ID, so that leftovers can be identified.
-pub fn folder() -> Result<TempDir> {
+pub fn temp_dir() -> Result<TempDir> {
     let prefix = format!("hf-test-{}-", std::process::id());
     Ok(tempfile::Builder::new().prefix(&prefix).tempdir_in("/tmp")?)
 }
@@ -39,14 +39,15 @@ pub struct Director {
 
 impl Director {
     /// Sends SIGTERM to the daemon that the lab started, and waits until its ports and files are free.
-    pub fn end_daemon(&self, deadline: Duration) -> Result<()> {
+    pub fn stop_daemon(&self, deadline: Duration) -> Result<()> {
         let pid = self.daemon;
         run(Command::new("kill").arg(pid.to_string()), deadline)?.ok()?;
         eventually("the daemon has ended", deadline, || {
             // The first thread is a zombie before the last one has closed the files.
             let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
-            let over = |text: String| text.contains("State:\tZ") && text.contains("Threads:\t1\n");
-            ensure!(status.map_or(true, over), "the daemon is still running");
+            let has_exited =
+                |text: String| text.contains("State:\tZ") && text.contains("Threads:\t1\n");
+            ensure!(status.map_or(true, has_exited), "the daemon is still running");
             Ok(())
         })
     }
@@ -61,18 +62,18 @@ impl Lab {
 
     /// [`Lab::up`] with further options of `lab up`.
     pub fn up_with(directors: u32, backends: u32, clients: u32, options: &[&str]) -> Result<Lab> {
-        Lab::up_guarded(directors, backends, clients, options, &binary("holdfast-guard"))
+        Lab::up_with_guard(directors, backends, clients, options, &binary("holdfast-guard"))
     }
 
     /// Like `up_with`, with a different program as the guard.
-    pub fn up_guarded(
+    pub fn up_with_guard(
         directors: u32,
         backends: u32,
         clients: u32,
         options: &[&str],
         guard: &Path,
     ) -> Result<Lab> {
-        let dir = folder()?;
+        let dir = temp_dir()?;
         let file = dir.path().join("lab.json");
         let lab = Lab { dir, file };
         run(
@@ -154,7 +155,7 @@ impl Lab {
     }
 
     /// Runs `holdfast` against a director.
-    pub fn holdfast(&self, director: &Director, args: &[&str]) -> Result<Finished> {
+    pub fn holdfast(&self, director: &Director, args: &[&str]) -> Result<CommandOutput> {
         run(
             Command::new(binary("holdfast"))
                 .args(["--socket", &director.admin_socket])
@@ -165,15 +166,15 @@ impl Lab {
     }
 
     /// Runs `holdfast` against a director and parses its output as JSON.
-    pub fn ask(&self, director: &Director, args: &[&str]) -> Result<Value> {
+    pub fn query(&self, director: &Director, args: &[&str]) -> Result<Value> {
         let text = self.holdfast(director, args)?.ok()?;
         serde_json::from_str(&text).with_context(|| format!("{args:?} printed {text}"))
     }
 
     /// Waits until the cluster reports that it has settled.
-    pub fn settled(&self, director: &Director, deadline: Duration) -> Result<Value> {
+    pub fn wait_until_settled(&self, director: &Director, deadline: Duration) -> Result<Value> {
         eventually("the cluster settles", deadline, || {
-            let status = self.ask(director, &["status"])?;
+            let status = self.query(director, &["status"])?;
             if status["cluster"]["settled"] != Value::Bool(true) {
                 bail!("unsettled: {}", status["cluster"]["unsettled"]);
             }
@@ -186,7 +187,7 @@ impl Lab {
         self.take_down()?.ok().map(|_| ())
     }
 
-    fn take_down(&self) -> Result<Finished> {
+    fn take_down(&self) -> Result<CommandOutput> {
         run(
             Command::new(binary("holdfast-chaos")).args(["lab", "down", "--lab"]).arg(&self.file),
             Duration::from_secs(60),

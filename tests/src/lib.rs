@@ -6,7 +6,6 @@
 #![forbid(unsafe_code)]
 
 pub mod agent;
-pub mod answers;
 pub mod download;
 pub mod exchange;
 pub mod lab;
@@ -14,12 +13,13 @@ pub mod load;
 pub mod manager;
 pub mod netns;
 pub mod quic;
+pub mod reply_routes;
 pub mod run;
 pub mod service;
 pub mod takeover;
 pub mod traces;
 pub mod web;
 
-pub use lab::{Director, Lab, folder};
-pub use netns::within;
-pub use run::{Background, Finished, binary, eventually, older_release, run, script};
+pub use lab::{Director, Lab, temp_dir};
+pub use netns::in_netns;
+pub use run::{Background, CommandOutput, binary, eventually, older_release, run, script};

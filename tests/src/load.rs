@@ -13,12 +13,12 @@ pub struct Requests {
 }
 
 /// The rest of the first line that begins with `word`.
-fn after<'t>(text: &'t str, word: &str) -> Option<&'t str> {
+fn line_after<'t>(text: &'t str, word: &str) -> Option<&'t str> {
     text.lines().find_map(|line| line.trim().strip_prefix(word)).map(str::trim)
 }
 
-/// `wrk` writes times as `41.00us`, `1.20ms`, `2.00s`.
-fn us(text: &str) -> Option<f64> {
+/// `wrk` writes times as `41.00parse_micros`, `1.20ms`, `2.00s`.
+fn parse_micros(text: &str) -> Option<f64> {
     let units = [("us", 1.0), ("ms", 1e3), ("s", 1e6)];
     units
         .iter()
@@ -26,11 +26,11 @@ fn us(text: &str) -> Option<f64> {
 }
 
 /// One request in this many may fail, because a busy machine occasionally loses a packet.
-const ONE_IN: u64 = 1_000;
+const REQUESTS_PER_ALLOWED_FAILURE: u64 = 1_000;
 
 /// The number of failed requests: the socket errors and error responses that `wrk` reports.
 fn failures(text: &str) -> u64 {
-    let lines = ["Socket errors:", "Non-2xx or 3xx responses:"].map(|word| after(text, word));
+    let lines = ["Socket errors:", "Non-2xx or 3xx responses:"].map(|word| line_after(text, word));
     let numbers = |line: &str| -> u64 {
         line.split([' ', ',']).filter_map(|word| word.parse::<u64>().ok()).sum()
     };
@@ -42,10 +42,13 @@ pub fn requests(text: &str) -> Result<Requests> {
     let (all, failed) =
         (text.lines().find_map(|line| line.split_once(" requests in ")), failures(text));
     let all = all.and_then(|(count, _)| count.trim().parse::<u64>().ok()).unwrap_or_default();
-    ensure!(failed * ONE_IN <= all, "{failed} of {all} requests failed:\n{text}");
+    ensure!(
+        failed * REQUESTS_PER_ALLOWED_FAILURE <= all,
+        "{failed} of {all} requests failed:\n{text}"
+    );
     let found = || {
-        let per_s = after(text, "Requests/sec:")?.parse().ok()?;
-        Some(Requests { per_s, median_us: us(after(text, "50%")?)? })
+        let per_s = line_after(text, "Requests/sec:")?.parse().ok()?;
+        Some(Requests { per_s, median_us: parse_micros(line_after(text, "50%")?)? })
     };
     found().with_context(|| format!("cannot parse the output of wrk:\n{text}"))
 }

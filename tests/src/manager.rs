@@ -16,24 +16,24 @@ use command_fds::{CommandFdExt, FdMapping};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 
 /// Sets `LISTEN_PID` as systemd would, in a shell that then executes the daemon.
-const BECOME: &str = "LISTEN_PID=$$ exec \"$@\"";
+const EXEC_SCRIPT: &str = "LISTEN_PID=$$ exec \"$@\"";
 
 /// Stores the descriptors of one service.
 pub struct Manager {
     socket: PathBuf,
-    kept: Arc<Mutex<BTreeMap<String, OwnedFd>>>,
+    descriptors: Arc<Mutex<BTreeMap<String, OwnedFd>>>,
 }
 
 impl Manager {
     /// Listens at this socket until it is removed.
     pub fn start(socket: &Path) -> Result<Manager> {
-        let from = UnixDatagram::bind(socket)?;
-        from.set_read_timeout(Some(Duration::from_millis(500)))?;
-        let kept = Arc::new(Mutex::new(BTreeMap::new()));
-        let (there, store) = (socket.to_owned(), kept.clone());
+        let receiver = UnixDatagram::bind(socket)?;
+        receiver.set_read_timeout(Some(Duration::from_millis(500)))?;
+        let descriptors = Arc::new(Mutex::new(BTreeMap::new()));
+        let (socket_path, store) = (socket.to_owned(), descriptors.clone());
         std::thread::spawn(move || {
-            while there.exists() {
-                let Some((text, fd)) = receive(&from) else { continue };
+            while socket_path.exists() {
+                let Some((text, fd)) = receive(&receiver) else { continue };
                 let has = |line: &str| text.lines().any(|l| l == line);
                 let Some(name) = text.lines().find_map(|l| l.strip_prefix("FDNAME=")) else {
                     continue;
@@ -46,24 +46,24 @@ impl Manager {
                 }
             }
         });
-        Ok(Manager { socket: socket.to_owned(), kept })
+        Ok(Manager { socket: socket.to_owned(), descriptors })
     }
 
     /// The names of the stored descriptors.
-    pub fn keeps(&self) -> Vec<String> {
-        self.kept.lock().expect("no panic").keys().cloned().collect()
+    pub fn stored_names(&self) -> Vec<String> {
+        self.descriptors.lock().expect("no panic").keys().cloned().collect()
     }
 
     /// The command that starts a daemon in a namespace and passes it the stored descriptors.
     pub fn command(&self, netns: &str, daemon: &[&str]) -> Result<Command> {
-        let kept = self.kept.lock().expect("no panic");
+        let descriptors = self.descriptors.lock().expect("no panic");
         let mut command = Command::new("ip");
-        command.args(["netns", "exec", netns, "sh", "-c", BECOME, "manager"]).args(daemon);
+        command.args(["netns", "exec", netns, "sh", "-c", EXEC_SCRIPT, "manager"]).args(daemon);
         command.env("NOTIFY_SOCKET", &self.socket);
-        command.env("LISTEN_FDS", kept.len().to_string());
-        command.env("LISTEN_FDNAMES", kept.keys().cloned().collect::<Vec<_>>().join(":"));
+        command.env("LISTEN_FDS", descriptors.len().to_string());
+        command.env("LISTEN_FDNAMES", descriptors.keys().cloned().collect::<Vec<_>>().join(":"));
         let mappings = (3..)
-            .zip(kept.values())
+            .zip(descriptors.values())
             .map(|(child_fd, fd)| Ok(FdMapping { parent_fd: fd.try_clone()?, child_fd }));
         command.fd_mappings(mappings.collect::<Result<_>>()?)?;
         Ok(command)
@@ -77,12 +77,12 @@ impl Drop for Manager {
 }
 
 /// One message, with a descriptor if it has one.
-fn receive(from: &UnixDatagram) -> Option<(String, Option<OwnedFd>)> {
+fn receive(receiver: &UnixDatagram) -> Option<(String, Option<OwnedFd>)> {
     let mut text = [0; 4_096];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(4))];
     let mut rights = RecvAncillaryBuffer::new(&mut space);
     let parts = &mut [IoSliceMut::new(&mut text)];
-    let length = recvmsg(from, parts, &mut rights, RecvFlags::CMSG_CLOEXEC).ok()?.bytes;
+    let length = recvmsg(receiver, parts, &mut rights, RecvFlags::CMSG_CLOEXEC).ok()?.bytes;
     let fds = rights.drain().filter_map(|message| match message {
         RecvAncillaryMessage::ScmRights(fds) => Some(fds),
         _ => None,

@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use nix::sched::{CloneFlags, setns};
 
 /// Runs `work` on a thread in a network namespace. Sockets stay in the one they were made in.
-pub fn within<T: Send>(netns: &str, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+pub fn in_netns<T: Send>(netns: &str, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     let path = format!("/run/netns/{netns}");
     std::thread::scope(|scope| {
         let thread = scope.spawn(move || {

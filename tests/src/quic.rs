@@ -11,12 +11,12 @@ use quinn::rustls::RootCertStore;
 use quinn::rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use quinn::{ClientConfig, Endpoint, ServerConfig};
 
-use crate::netns::within;
+use crate::netns::in_netns;
 
 const NAME: &str = "holdfast.test";
 
 /// How long a handshake may take.
-const SOON: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The pause between rounds. These tests check the path, not its speed.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -27,17 +27,17 @@ fn runtime() -> Result<tokio::runtime::Runtime> {
 
 /// Starts a server in a namespace and returns its certificate. The server runs until the test ends.
 pub fn serve(netns: &str, address: SocketAddr) -> Result<CertificateDer<'static>> {
-    let made = rcgen::generate_simple_self_signed([NAME.to_owned()])?;
-    let certificate = made.cert.der().clone();
-    let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
+    let generated = rcgen::generate_simple_self_signed([NAME.to_owned()])?;
+    let certificate = generated.cert.der().clone();
+    let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
     let config = ServerConfig::with_single_cert(vec![certificate.clone()], key.into())?;
-    let (told, ready) = mpsc::channel();
+    let (ready_tx, ready) = mpsc::channel();
     let netns = netns.to_owned();
     std::thread::spawn(move || {
-        let served = within(&netns, || {
+        let served = in_netns(&netns, || {
             runtime()?.block_on(async {
                 let endpoint = Endpoint::server(config, address)?;
-                told.send(())?;
+                ready_tx.send(())?;
                 while let Some(incoming) = endpoint.accept().await {
                     tokio::spawn(async move {
                         let (mut send, mut receive) = incoming.await?.accept_bi().await?;
@@ -65,36 +65,40 @@ fn own_address(to: SocketAddr) -> Result<SocketAddr> {
 }
 
 /// A client that repeatedly sends data on one stream and verifies the echo.
-pub struct Quic {
+pub struct QuicClient {
     /// Its address.
     pub client: SocketAddr,
     rounds: Arc<AtomicU64>,
-    ends: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<Result<()>>>,
 }
 
-impl Quic {
+impl QuicClient {
     /// Connects from a namespace, and waits for the first echo.
-    pub fn start(netns: &str, to: SocketAddr, trusted: &CertificateDer<'static>) -> Result<Quic> {
+    pub fn start(
+        netns: &str,
+        to: SocketAddr,
+        trusted: &CertificateDer<'static>,
+    ) -> Result<QuicClient> {
         let mut roots = RootCertStore::empty();
         roots.add(trusted.clone())?;
         let config = ClientConfig::with_root_certificates(Arc::new(roots))?;
-        let (rounds, ends) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
-        let (count, end, netns) = (rounds.clone(), ends.clone(), netns.to_owned());
-        let (told, ready) = mpsc::channel();
-        let talk = async move {
+        let (rounds, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
+        let (count, stop_flag, netns) = (rounds.clone(), stop.clone(), netns.to_owned());
+        let (ready_tx, ready) = mpsc::channel();
+        let client_loop = async move {
             let endpoint = Endpoint::client(own_address(to)?)?;
             let connection = endpoint.connect_with(config, to, NAME)?;
-            let connection = tokio::time::timeout(SOON, connection).await??;
+            let connection = tokio::time::timeout(TIMEOUT, connection).await??;
             let (mut send, mut receive) = connection.open_bi().await?;
-            while !end.load(Ordering::Relaxed) {
-                let said = count.load(Ordering::Relaxed).to_be_bytes();
-                let mut heard = [0; 8];
-                send.write_all(&said).await?;
-                receive.read_exact(&mut heard).await?;
-                ensure!(said == heard, "{said:?} came back as {heard:?}");
+            while !stop_flag.load(Ordering::Relaxed) {
+                let sent = count.load(Ordering::Relaxed).to_be_bytes();
+                let mut received = [0; 8];
+                send.write_all(&sent).await?;
+                receive.read_exact(&mut received).await?;
+                ensure!(sent == received, "{sent:?} came back as {received:?}");
                 if count.fetch_add(1, Ordering::Relaxed) == 0 {
-                    told.send(endpoint.local_addr()?)?;
+                    ready_tx.send(endpoint.local_addr()?)?;
                 }
                 tokio::time::sleep(PAUSE).await;
             }
@@ -102,9 +106,10 @@ impl Quic {
             endpoint.wait_idle().await;
             Ok(())
         };
-        let thread = std::thread::spawn(move || within(&netns, || runtime()?.block_on(talk)));
+        let thread =
+            std::thread::spawn(move || in_netns(&netns, || runtime()?.block_on(client_loop)));
         match ready.recv() {
-            Ok(client) => Ok(Quic { client, rounds, ends, thread: Some(thread) }),
+            Ok(client) => Ok(QuicClient { client, rounds, stop, thread: Some(thread) }),
             Err(_) => {
                 thread.join().expect("no panic")?;
                 anyhow::bail!("the connection ended before its first answer")
@@ -119,13 +124,13 @@ impl Quic {
 
     /// Stops the client and returns any error that occurred.
     pub fn finish(mut self) -> Result<()> {
-        self.ends.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
         self.thread.take().expect("only `finish` takes the thread").join().expect("no panic")
     }
 }
 
-impl Drop for Quic {
+impl Drop for QuicClient {
     fn drop(&mut self) {
-        self.ends.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
     }
 }

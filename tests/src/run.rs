@@ -34,21 +34,24 @@ pub fn older_release() -> Result<String> {
 }
 
 /// How long it may take to write a program.
-const WRITING: Duration = Duration::from_secs(30);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Writes an executable script. A separate process creates the file. If this process did, a child started by another
 /// thread could inherit the open file, and running the script would fail with "Text file busy".
 pub fn script(program: &Path, text: &str) -> Result<()> {
     let source = program.with_extension("text");
     std::fs::write(&source, text)?;
-    run(Command::new("install").args(["-m", "755"]).arg(source.as_path()).arg(program), WRITING)?
-        .ok()?;
+    run(
+        Command::new("install").args(["-m", "755"]).arg(source.as_path()).arg(program),
+        WRITE_TIMEOUT,
+    )?
+    .ok()?;
     Ok(std::fs::remove_file(source)?)
 }
 
 /// A command that has ended.
 #[derive(Debug)]
-pub struct Finished {
+pub struct CommandOutput {
     /// The command line.
     pub command: String,
     /// Its exit code; -1 if a signal ended it.
@@ -59,7 +62,7 @@ pub struct Finished {
     pub stderr: String,
 }
 
-impl Finished {
+impl CommandOutput {
     /// Returns the standard output on success, and otherwise an error that contains both outputs.
     pub fn ok(self) -> Result<String> {
         if self.code != 0 {
@@ -70,10 +73,10 @@ impl Finished {
 }
 
 /// How long a command may take to clean up after SIGTERM.
-const CLEANING_UP: Duration = Duration::from_secs(60);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a command to completion. Terminates it and fails if it takes longer than `deadline`.
-pub fn run(command: &mut Command, deadline: Duration) -> Result<Finished> {
+pub fn run(command: &mut Command, deadline: Duration) -> Result<CommandOutput> {
     let name = format!("{command:?}");
     let mut child = command
         .stdin(Stdio::null())
@@ -89,12 +92,12 @@ pub fn run(command: &mut Command, deadline: Duration) -> Result<Finished> {
             break status;
         }
         if Instant::now() > until {
-            end(&mut child);
+            terminate(&mut child);
             bail!("`{name}` did not end within {deadline:?}\n{}{}", stdout.recv()?, stderr.recv()?);
         }
         std::thread::sleep(Duration::from_millis(10));
     };
-    Ok(Finished {
+    Ok(CommandOutput {
         command: name,
         code: status.code().unwrap_or(-1),
         stdout: stdout.recv()?,
@@ -103,9 +106,9 @@ pub fn run(command: &mut Command, deadline: Duration) -> Result<Finished> {
 }
 
 /// Sends SIGTERM so that the process can clean up, and kills it if it does not exit in time.
-fn end(child: &mut Child) {
+fn terminate(child: &mut Child) {
     Command::new("kill").args(["-TERM", &child.id().to_string()]).status().ok();
-    let until = Instant::now() + CLEANING_UP;
+    let until = Instant::now() + CLEANUP_TIMEOUT;
     while matches!(child.try_wait(), Ok(None)) && Instant::now() < until {
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -125,7 +128,7 @@ fn drain(mut from: impl Read + Send + 'static) -> Receiver<String> {
 
 /// Polls `condition` until it succeeds. Fails with its last error after `deadline`.
 pub fn eventually<T>(
-    what: &str,
+    description: &str,
     deadline: Duration,
     mut condition: impl FnMut() -> Result<T>,
 ) -> Result<T> {
@@ -134,7 +137,7 @@ pub fn eventually<T>(
         match condition() {
             Ok(value) => return Ok(value),
             Err(error) if Instant::now() > until => {
-                return Err(error.context(format!("{what}: not within {deadline:?}")));
+                return Err(error.context(format!("{description}: not within {deadline:?}")));
             }
             Err(_) => std::thread::sleep(Duration::from_millis(50)),
         }
@@ -190,18 +193,18 @@ impl Background {
         stdin.flush().with_context(|| format!("typing to {}", self.name))
     }
 
-    /// Waits for a line that `wanted` accepts, skipping all others.
-    pub fn line<T>(
+    /// Waits for a line that `matcher` accepts, skipping all others.
+    pub fn wait_for_line<T>(
         &mut self,
         deadline: Duration,
-        mut wanted: impl FnMut(&str) -> Option<T>,
+        mut matcher: impl FnMut(&str) -> Option<T>,
     ) -> Result<T> {
         let until = Instant::now() + deadline;
         let mut seen = Vec::new();
         loop {
             let left = until.saturating_duration_since(Instant::now());
             match self.lines.recv_timeout(left) {
-                Ok(line) => match wanted(&line) {
+                Ok(line) => match matcher(&line) {
                     Some(found) => return Ok(found),
                     None => seen.push(line),
                 },
@@ -276,8 +279,9 @@ mod tests {
                     for n in 0..50 {
                         let program = dir.join(format!("{thread}-{n}"));
                         script(&program, "#!/bin/sh\necho here\n").unwrap();
-                        let said = run(&mut Command::new(program), WRITING).unwrap().ok().unwrap();
-                        assert_eq!(said, "here\n");
+                        let output =
+                            run(&mut Command::new(program), WRITE_TIMEOUT).unwrap().ok().unwrap();
+                        assert_eq!(output, "here\n");
                     }
                 });
             }

@@ -8,14 +8,14 @@ use crate::lab::{Director, Lab};
 use crate::run::run;
 use crate::web;
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The director that forwards a client's packets, according to the CLI. Fails until the session is replicated.
-pub fn carrier(lab: &Lab, client: &str) -> Result<Director> {
+pub fn session_owner(lab: &Lab, client: &str) -> Result<Director> {
     let directors = lab.directors()?;
-    let ask = directors.first().context("the lab has no directors")?;
-    let shown = lab.ask(ask, &["session", "list", "--client", client])?;
-    let entry = shown["sessions"].get(0).with_context(|| format!("no session of {client}"))?;
+    let first = directors.first().context("the lab has no directors")?;
+    let list = lab.query(first, &["session", "list", "--client", client])?;
+    let entry = list["sessions"].get(0).with_context(|| format!("no session of {client}"))?;
     if entry["replicated"] != serde_json::Value::Bool(true) {
         bail!("the session of {client} is not replicated yet");
     }
@@ -51,7 +51,7 @@ pub fn listen_with(
 pub fn client_of(lab: &Lab, netns: &str, vip: &str, port: u16) -> Result<String> {
     let mut ss = lab.command_in(netns, "ss");
     ss.args(["-Htn", "state", "established", "dst"]).arg(format!("{vip}:{port}"));
-    let text = run(&mut ss, SOON)?.ok()?;
+    let text = run(&mut ss, TIMEOUT)?.ok()?;
     let line = text.lines().next().with_context(|| format!("no connection to {vip}:{port}"))?;
     Ok(line
         .split_whitespace()
@@ -61,8 +61,8 @@ pub fn client_of(lab: &Lab, netns: &str, vip: &str, port: u16) -> Result<String>
 }
 
 /// The current value of a director's counter.
-pub fn counted(lab: &Lab, router: &str, metrics: &str, of: &str) -> Result<u64> {
+pub fn counter_value(lab: &Lab, router: &str, metrics: &str, series: &str) -> Result<u64> {
     let text = web::get(lab.command_in(router, "curl"), metrics, &[])?;
-    let value = text.lines().find_map(|line| line.strip_prefix(of));
-    Ok(value.with_context(|| format!("no {of}"))?.trim().parse()?)
+    let value = text.lines().find_map(|line| line.strip_prefix(series));
+    Ok(value.with_context(|| format!("no {series}"))?.trim().parse()?)
 }

@@ -9,9 +9,9 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::exchange::Exchange;
 use crate::lab::{Director, Lab};
 use crate::run::{eventually, run};
-use crate::service::carrier;
+use crate::service::session_owner;
 
-const SOON: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A set of connections that all pass through the director that will be killed.
 pub struct Takeover<'a> {
@@ -28,17 +28,17 @@ impl<'a> Takeover<'a> {
 
     /// Opens a connection through the same director as all earlier ones. The router chooses the director by the
     /// client's port, so this retries until the choice matches.
-    pub fn begin<T>(
+    pub fn open<T>(
         &mut self,
-        what: &str,
+        description: &str,
         mut start: impl FnMut() -> Result<(SocketAddr, T)>,
     ) -> Result<T> {
         eventually(
-            &format!("{what} starts on the same director as the other connections"),
-            SOON,
+            &format!("{description} starts on the same director as the other connections"),
+            TIMEOUT,
             || {
-                let (client, begun) = start()?;
-                let director = at(self.lab, &self.lab.directors()?[0], client)?;
+                let (client, connection) = start()?;
+                let director = owner_name(self.lab, &self.lab.directors()?[0], client)?;
                 match &self.victim {
                     Some(victim) if *victim != director => {
                         bail!("{client} is carried by {director}")
@@ -46,25 +46,25 @@ impl<'a> Takeover<'a> {
                     _ => self.victim = Some(director),
                 }
                 self.clients.push(client);
-                Ok(begun)
+                Ok(connection)
             },
         )
     }
 
-    /// Like `begin`, for an exchange.
+    /// Like `open`, for an exchange.
     pub fn exchange(
         &mut self,
-        what: &str,
+        description: &str,
         mut start: impl FnMut() -> Result<Exchange>,
     ) -> Result<Exchange> {
-        self.begin(what, || start().map(|exchange| (exchange.client, exchange)))
+        self.open(description, || start().map(|exchange| (exchange.client, exchange)))
     }
 
     /// Kills the director once its sessions are replicated.
-    pub fn kill(self) -> Result<Killed<'a>> {
+    pub fn kill(self) -> Result<KilledDirector<'a>> {
         for client in &self.clients {
-            eventually("the session is replicated", SOON, || {
-                carrier(self.lab, &client.to_string()).map(|_| ())
+            eventually("the session is replicated", TIMEOUT, || {
+                session_owner(self.lab, &client.to_string()).map(|_| ())
             })?;
         }
         let name = self.victim.context("no connection was opened")?;
@@ -73,43 +73,43 @@ impl<'a> Takeover<'a> {
             directors.iter().find(|d| d.id == name).context("the victim is not in the lab")?;
         let survivor =
             directors.iter().find(|d| d.id != name).context("the lab has no other director")?;
-        run(Command::new("kill").args(["-KILL", &victim.daemon.to_string()]), SOON)?.ok()?;
-        Ok(Killed { lab: self.lab, victim: name, survivor: survivor.clone() })
+        run(Command::new("kill").args(["-KILL", &victim.daemon.to_string()]), TIMEOUT)?.ok()?;
+        Ok(KilledDirector { lab: self.lab, victim: name, survivor: survivor.clone() })
     }
 }
 
 /// A director that was killed.
-pub struct Killed<'a> {
+pub struct KilledDirector<'a> {
     lab: &'a Lab,
     victim: String,
     survivor: Director,
 }
 
-impl Killed<'_> {
+impl KilledDirector<'_> {
     /// Waits until another director carries a session.
-    pub fn moved(&self, client: SocketAddr) -> Result<()> {
-        eventually("the session continues on another director", SOON, || {
-            let director = at(self.lab, &self.survivor, client)?;
+    pub fn wait_until_moved(&self, client: SocketAddr) -> Result<()> {
+        eventually("the session continues on another director", TIMEOUT, || {
+            let director = owner_name(self.lab, &self.survivor, client)?;
             ensure!(director != self.victim, "{client} is still at {director}");
             Ok(())
         })
     }
 
     /// Waits until an exchange has continued for a while on another director, and then stops it.
-    pub fn finish(&self, what: &str, exchange: Exchange) -> Result<()> {
+    pub fn finish(&self, description: &str, exchange: Exchange) -> Result<()> {
         let before = exchange.rounds();
-        eventually(&format!("{what} continues"), SOON, || {
+        eventually(&format!("{description} continues"), TIMEOUT, || {
             let since = exchange.rounds() - before;
             ensure!(since >= 50, "{since} rounds since the crash");
             Ok(())
         })?;
-        self.moved(exchange.client).with_context(|| what.to_owned())?;
-        exchange.finish().with_context(|| what.to_owned())
+        self.wait_until_moved(exchange.client).with_context(|| description.to_owned())?;
+        exchange.finish().with_context(|| description.to_owned())
     }
 }
 
-fn at(lab: &Lab, ask: &Director, client: SocketAddr) -> Result<String> {
-    let shown = lab.ask(ask, &["session", "list", "--client", &client.to_string()])?;
-    let director = shown["sessions"][0]["director"].as_str();
+fn owner_name(lab: &Lab, queried: &Director, client: SocketAddr) -> Result<String> {
+    let list = lab.query(queried, &["session", "list", "--client", &client.to_string()])?;
+    let director = list["sessions"][0]["director"].as_str();
     Ok(director.with_context(|| format!("no director forwards {client}"))?.to_owned())
 }

@@ -14,7 +14,7 @@ pub struct Traces(BTreeSet<String>);
 
 impl Traces {
     /// Takes a snapshot of the machine's current state.
-    pub fn look() -> Result<Traces> {
+    pub fn snapshot() -> Result<Traces> {
         let mut found = BTreeSet::new();
         let mut add = |kind: &str, text: String| {
             found.extend(text.lines().map(|line| format!("{kind}: {}", line.trim())));
@@ -35,14 +35,14 @@ impl Traces {
         // nginx writes here unless it is configured otherwise.
         for dir in ["/var/lib/nginx", "/var/log/nginx"] {
             let mut names = String::new();
-            everything_below(std::path::Path::new(dir), &mut names)?;
+            list_recursively(std::path::Path::new(dir), &mut names)?;
             add("file", names);
         }
         // Other programs use these folders too, so include only files with Holdfast's names.
         for dir in ["/tmp", "/run", "/var/tmp"] {
             let names = names_in(dir)?;
-            let ours = |line: &&str| line.contains("hf-") || line.contains("holdfast");
-            add("file", names.lines().filter(ours).collect::<Vec<&str>>().join("\n"));
+            let is_holdfast = |line: &&str| line.contains("hf-") || line.contains("holdfast");
+            add("file", names.lines().filter(is_holdfast).collect::<Vec<&str>>().join("\n"));
         }
         Ok(Traces(found))
     }
@@ -68,8 +68,8 @@ fn holdfast_processes() -> Result<String> {
         let path = entry?.path();
         let Ok(comm) = std::fs::read_to_string(path.join("comm")) else { continue };
         let comm = comm.trim();
-        let ours = ["holdfast", "bird", "nginx", "iperf3", "sshd", "prometheus"];
-        if ours.iter().any(|name| comm.starts_with(name)) {
+        let names = ["holdfast", "bird", "nginx", "iperf3", "sshd", "prometheus"];
+        if names.iter().any(|name| comm.starts_with(name)) {
             text += &format!("{comm} {}\n", path.display());
         }
     }
@@ -81,13 +81,13 @@ fn holdfast_processes() -> Result<String> {
         .collect())
 }
 
-fn everything_below(dir: &std::path::Path, names: &mut String) -> Result<()> {
+fn list_recursively(dir: &std::path::Path, names: &mut String) -> Result<()> {
     let Ok(entries) = std::fs::read_dir(dir) else { return Ok(()) };
     for entry in entries {
         let entry = entry?;
         *names += &format!("{}\n", entry.path().display());
         if entry.file_type()?.is_dir() {
-            everything_below(&entry.path(), names)?;
+            list_recursively(&entry.path(), names)?;
         }
     }
     Ok(())
@@ -113,7 +113,7 @@ mod tests {
         std::fs::create_dir_all(&deep).unwrap();
         std::fs::write(deep.join("file"), "").unwrap();
         let mut names = String::new();
-        everything_below(dir.path(), &mut names).unwrap();
+        list_recursively(dir.path(), &mut names).unwrap();
         assert!(names.contains("body/0/1/file\n") && names.lines().count() == 4, "{names}");
     }
 }

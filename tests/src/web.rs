@@ -26,35 +26,35 @@ pub fn get(mut curl: Command, url: &str, parameters: &[&str]) -> Result<String> 
 /// inside the lab's folder. `limits` holds further directives for the server block. There are two log formats: `direct`
 /// logs the peer's address, and `proxied` logs the address from the PROXY header.
 pub fn nginx(lab: &Lab, netns: &str, www: &Path, listen: &str, limits: &str) -> Result<Background> {
-    nginx_by(lab, lab.command_in(netns, "nginx"), www, listen, limits)
+    nginx_with_command(lab, lab.command_in(netns, "nginx"), www, listen, limits)
 }
 
 /// Like [`nginx`], but started with the given command.
-pub fn nginx_by(
+pub fn nginx_with_command(
     lab: &Lab,
     mut command: Command,
     www: &Path,
     listen: &str,
     limits: &str,
 ) -> Result<Background> {
-    let here = tempfile::Builder::new().prefix("nginx-").tempdir_in(lab.dir())?.keep();
-    let config = here.join("nginx.conf");
-    fs::write(&config, configuration(&here, www, listen, limits))?;
+    let work_dir = tempfile::Builder::new().prefix("nginx-").tempdir_in(lab.dir())?.keep();
+    let config = work_dir.join("nginx.conf");
+    fs::write(&config, configuration(&work_dir, www, listen, limits))?;
     // Without -e, nginx writes its first errors to /var/log.
-    command.arg("-e").arg(here.join("error.log")).arg("-c").arg(&config);
+    command.arg("-e").arg(work_dir.join("error.log")).arg("-c").arg(&config);
     Background::start(&mut command)
 }
 
-fn configuration(here: &Path, www: &Path, listen: &str, limits: &str) -> String {
-    let (www, here) = (www.display(), here.display());
+fn configuration(work_dir: &Path, www: &Path, listen: &str, limits: &str) -> String {
+    let (www, work_dir) = (www.display(), work_dir.display());
     // Debian's nginx is built to keep its temporary folders in /var/lib.
     let temp: String = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .iter()
-        .map(|kind| format!("{kind}_temp_path {here}/{kind}; "))
+        .map(|kind| format!("{kind}_temp_path {work_dir}/{kind}; "))
         .collect();
     format!(
-        "daemon off; user root; worker_processes 1; pid {here}/pid; lock_file {here}/lock;\n\
-         error_log {here}/error.log; events {{ worker_connections 256; }}\n\
+        "daemon off; user root; worker_processes 1; pid {work_dir}/pid; lock_file {work_dir}/lock;\n\
+         error_log {work_dir}/error.log; events {{ worker_connections 256; }}\n\
          http {{ access_log off; {temp}\n\
          log_format direct '$remote_addr $remote_port $uri';\n\
          log_format proxied '$proxy_protocol_addr $proxy_protocol_port $uri';\n\

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::world::excuses::{Cause, Excused, Loss};
+use crate::world::losses::{Cause, Loss, LossCounts};
 
 /// The measured rate of one cause and kind of loss.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -16,14 +16,14 @@ struct Budget {
     /// Losses in ten thousand seeds.
     losses: u64,
     /// The most losses in a single seed.
-    at_once: u64,
+    max_per_seed: u64,
 }
 
-const fn budget(cause: Cause, loss: Loss, losses: u64, at_once: u64) -> Budget {
-    Budget { cause, loss, losses, at_once }
+const fn budget(cause: Cause, loss: Loss, losses: u64, max_per_seed: u64) -> Budget {
+    Budget { cause, loss, losses, max_per_seed }
 }
 
-/// Measured over three thousand seeds. The last three occur in hardly one seed in a thousand, so their `at_once` is a
+/// Measured over three thousand seeds. The last three occur in hardly one seed in a thousand, so their `max_per_seed` is a
 /// guess.
 const BUDGETS: &[Budget] = &[
     budget(Cause::Orphaned, Loss::TimedOut, 790, 12),
@@ -33,69 +33,70 @@ const BUDGETS: &[Budget] = &[
     budget(Cause::Unserved, Loss::TimedOut, 40, 12),
     budget(Cause::Flooded, Loss::TimedOut, 5, 6),
     budget(Cause::Orphaned, Loss::Stalled, 5, 6),
-    budget(Cause::InVain, Loss::Reset, 5, 6),
+    budget(Cause::Unreachable, Loss::Reset, 5, 6),
 ];
 
-/// `losses` and `at_once` for a cause and kind of loss that is not in `BUDGETS`.
-const NOTHING: (u64, u64) = (0, 1);
+/// `losses` and `max_per_seed` for a cause and kind of loss that is not in `BUDGETS`.
+const UNLISTED: (u64, u64) = (0, 1);
 
 impl Budget {
     /// The most losses permitted in `seeds` seeds. Losses cluster in a few seeds, so the limit always leaves room for
     /// two worst-case seeds.
-    fn of(cause: Cause, loss: Loss, seeds: u64) -> u64 {
+    fn limit(cause: Cause, loss: Loss, seeds: u64) -> u64 {
         let found = BUDGETS.iter().find(|budget| (budget.cause, budget.loss) == (cause, loss));
-        let (losses, at_once) = found.map_or(NOTHING, |budget| (budget.losses, budget.at_once));
-        2 * losses * seeds / 10_000 + 2 * at_once
+        let (losses, max_per_seed) =
+            found.map_or(UNLISTED, |budget| (budget.losses, budget.max_per_seed));
+        2 * losses * seeds / 10_000 + 2 * max_per_seed
     }
 }
 
 /// Permitted losses of one cause and kind.
 #[derive(Clone, Copy, Default, Debug)]
-struct Item {
+struct LossTotals {
     losses: u64,
     /// Number of seeds with at least one loss.
     seeds: u64,
     /// The most losses in a single seed, and that seed.
-    most: (u64, u64),
+    worst_seed: (u64, u64),
 }
 
 /// The permitted losses of many seeds.
 #[derive(Clone, Default, Debug)]
-pub struct Bill {
+pub struct LossReport {
     seeds: u64,
-    items: BTreeMap<(Cause, Loss), Item>,
+    items: BTreeMap<(Cause, Loss), LossTotals>,
 }
 
-impl Bill {
+impl LossReport {
     /// Adds the permitted losses of one seed.
-    pub fn add(&mut self, seed: u64, excused: &Excused) {
+    pub fn add(&mut self, seed: u64, losses_of_seed: &LossCounts) {
         self.seeds += 1;
-        for (what, losses) in excused.each() {
-            let item = self.items.entry(what).or_default();
+        for (key, losses) in losses_of_seed.iter() {
+            let item = self.items.entry(key).or_default();
             item.losses += losses;
             item.seeds += 1;
-            item.most = item.most.max((losses, seed));
+            item.worst_seed = item.worst_seed.max((losses, seed));
         }
     }
 
-    fn exceeds(&self, (cause, loss): (Cause, Loss), item: &Item) -> bool {
-        item.losses > Budget::of(cause, loss, self.seeds)
+    fn exceeds(&self, (cause, loss): (Cause, Loss), item: &LossTotals) -> bool {
+        item.losses > Budget::limit(cause, loss, self.seeds)
     }
 
     /// Whether no budget is exceeded.
-    pub fn is_paid(&self) -> bool {
-        !self.items.iter().any(|(what, item)| self.exceeds(*what, item))
+    pub fn is_within_budget(&self) -> bool {
+        !self.items.iter().any(|(key, item)| self.exceeds(*key, item))
     }
 
     /// Formats the losses and their budgets as a table.
     pub fn table(&self) -> String {
-        let line = |(what, item): (&(Cause, Loss), &Item)| {
+        let line = |(key, item): (&(Cause, Loss), &LossTotals)| {
             let (name, most) =
-                (format!("{:?} {:?}", what.0, what.1), Budget::of(what.0, what.1, self.seeds));
-            let Item { losses, seeds, most: (at_once, seed) } = item;
-            let word = if self.exceeds(*what, item) { "OVER BUDGET" } else { "permitted" };
+                (format!("{:?} {:?}", key.0, key.1), Budget::limit(key.0, key.1, self.seeds));
+            let LossTotals { losses, seeds, worst_seed: (max_per_seed, seed) } = item;
+            let status = if self.exceeds(*key, item) { "OVER BUDGET" } else { "permitted" };
             format!(
-                "{name:>22}  {losses} ({word}: limit {most}; in {seeds} seeds, {at_once} in seed {seed})"
+                "{name:>22}  {losses} ({status}: limit {most}; in {seeds} seeds, {max_per_seed} in seed {seed})"
             )
         };
         self.items.iter().map(line).collect::<Vec<_>>().join("\n")
@@ -106,20 +107,23 @@ impl Bill {
 mod tests {
     use super::*;
 
-    fn bill(seeds: u64, losses: u64, (cause, loss): (Cause, Loss)) -> Bill {
-        let mut bill = Bill::default();
-        (1..seeds).for_each(|seed| bill.add(seed, &Excused::default()));
-        bill.add(seeds, &Excused::of_a_test(cause, loss, losses));
-        bill
+    fn report(seeds: u64, losses: u64, (cause, loss): (Cause, Loss)) -> LossReport {
+        let mut report = LossReport::default();
+        (1..seeds).for_each(|seed| report.add(seed, &LossCounts::default()));
+        report.add(seeds, &LossCounts::for_test(cause, loss, losses));
+        report
     }
 
     #[test]
     fn budget_is_twice_the_measured_rate() {
-        for Budget { cause, loss, losses, at_once } in BUDGETS {
+        for Budget { cause, loss, losses, max_per_seed } in BUDGETS {
             for seeds in [1, 300, 10_000] {
-                let most = 2 * losses * seeds / 10_000 + 2 * at_once;
-                let paid = |losses| bill(seeds, losses, (*cause, *loss)).is_paid();
-                assert!(paid(most) && !paid(most + 1), "{cause:?} {loss:?} in {seeds} seeds");
+                let most = 2 * losses * seeds / 10_000 + 2 * max_per_seed;
+                let is_within = |losses| report(seeds, losses, (*cause, *loss)).is_within_budget();
+                assert!(
+                    is_within(most) && !is_within(most + 1),
+                    "{cause:?} {loss:?} in {seeds} seeds"
+                );
             }
         }
     }
@@ -127,9 +131,12 @@ mod tests {
     #[test]
     fn unlisted_loss_gets_the_minimal_budget() {
         // A flood never permits a reset.
-        let never = (Cause::Flooded, Loss::Reset);
-        assert!(bill(10_000, 2, never).is_paid() && !bill(10_000, 3, never).is_paid());
-        let told = bill(5, 3, never).table();
-        assert!(told.contains("3 (OVER BUDGET: limit 2; in 1 seeds, 3 in seed 5)"), "{told}");
+        let unlisted = (Cause::Flooded, Loss::Reset);
+        assert!(
+            report(10_000, 2, unlisted).is_within_budget()
+                && !report(10_000, 3, unlisted).is_within_budget()
+        );
+        let table = report(5, 3, unlisted).table();
+        assert!(table.contains("3 (OVER BUDGET: limit 2; in 1 seeds, 3 in seed 5)"), "{table}");
     }
 }

@@ -9,7 +9,7 @@ use clap::{Parser, Subcommand, ValueEnum};
 use holdfast_simulation::plan::{Plan, Without};
 use holdfast_simulation::run;
 use holdfast_simulation::soak::Soak;
-use holdfast_simulation::world::marks::Mark;
+use holdfast_simulation::world::coverage::CoveragePoint;
 
 /// Simulates a whole cluster deterministically. A seed determines all traffic, timing and faults.
 #[derive(Parser)]
@@ -27,7 +27,7 @@ enum Command {
         seed: u64,
         /// Disable a protection, to check that the run then fails.
         #[arg(long)]
-        without: Option<Off>,
+        without: Option<DisabledMechanism>,
         /// Omit partitions into groups, a degraded peer network, stalled disks, upgrades and attacks.
         #[arg(long, conflicts_with = "fair")]
         mild: bool,
@@ -48,7 +48,7 @@ enum Command {
         jobs: Option<usize>,
         /// Disable a protection, to check that runs then fail.
         #[arg(long)]
-        without: Option<Off>,
+        without: Option<DisabledMechanism>,
         /// Omit partitions into groups, a degraded peer network, stalled disks, upgrades and attacks.
         #[arg(long)]
         mild: bool,
@@ -59,22 +59,22 @@ enum Command {
         #[arg(long)]
         marks: bool,
         /// List the seeds that reach this coverage point, and how often each does.
-        #[arg(long, value_name = "POINT", value_parser = mark)]
-        reaching: Vec<Mark>,
+        #[arg(long, value_name = "POINT", value_parser = parse_coverage_point)]
+        reaching: Vec<CoveragePoint>,
     },
 }
 
 /// A value of `--without`.
 #[derive(Clone, Copy)]
-struct Off(Without);
+struct DisabledMechanism(Without);
 
-impl ValueEnum for Off {
-    fn value_variants<'a>() -> &'a [Off] {
-        const ALL: [Off; Without::ALL.len()] = {
-            let mut all = [Off(Without::ALL[0]); Without::ALL.len()];
+impl ValueEnum for DisabledMechanism {
+    fn value_variants<'a>() -> &'a [DisabledMechanism] {
+        const ALL: [DisabledMechanism; Without::ALL.len()] = {
+            let mut all = [DisabledMechanism(Without::ALL[0]); Without::ALL.len()];
             let mut n = 0;
             while n < all.len() {
-                all[n] = Off(Without::ALL[n]);
+                all[n] = DisabledMechanism(Without::ALL[n]);
                 n += 1;
             }
             all
@@ -83,61 +83,62 @@ impl ValueEnum for Off {
     }
 
     fn to_possible_value(&self) -> Option<clap::builder::PossibleValue> {
-        Some(self.0.word().into())
+        Some(self.0.name().into())
     }
 }
 
 /// Parses the name of a coverage point.
-fn mark(name: &str) -> Result<Mark, String> {
-    Mark::named(name).ok_or_else(|| format!("expected one of {:?}", Mark::ALL))
+fn parse_coverage_point(name: &str) -> Result<CoveragePoint, String> {
+    CoveragePoint::from_name(name)
+        .ok_or_else(|| format!("expected one of {:?}", CoveragePoint::ALL))
 }
 
 /// Prints a line. A closed pipe (as with `head`) is ignored, so the exit code still reflects the result.
-fn say(text: &str) {
-    if let Err(why) = writeln!(std::io::stdout(), "{text}")
-        && why.kind() != ErrorKind::BrokenPipe
+fn print_line(text: &str) {
+    if let Err(reason) = writeln!(std::io::stdout(), "{text}")
+        && reason.kind() != ErrorKind::BrokenPipe
     {
-        panic!("cannot write to standard output: {why}");
+        panic!("cannot write to standard output: {reason}");
     }
 }
 
 fn main() -> ExitCode {
-    let good = match Args::parse().command {
+    let passed = match Args::parse().command {
         Command::Run { seed, without, mild, fair } => {
             let plan = match (mild, fair) {
-                (_, true) => Plan::fair(seed),
+                (_, true) => Plan::fault_free(seed),
                 (true, false) => Plan::mild(seed),
-                (false, false) => Plan::of(seed),
+                (false, false) => Plan::from_seed(seed),
             };
-            let plan = Plan { without: without.map(|off| off.0), ..plan };
-            say(&format!("{plan:#?}"));
+            let plan = Plan { without: without.map(|disabled| disabled.0), ..plan };
+            print_line(&format!("{plan:#?}"));
             let mut outcome = run::plan(plan.clone());
             // Run again with a detailed trace of the affected flow.
             let watch = outcome.violation.as_ref().and_then(|violation| violation.flow);
             if watch.is_some() {
                 outcome = run::plan(Plan { watch, ..plan });
             }
-            say(&outcome.report());
-            say(&outcome.marks.reached());
+            print_line(&outcome.report());
+            print_line(&outcome.coverage.reached());
             outcome.violation.is_none()
         }
         Command::Soak { seeds, from, jobs, without, mild, stop, marks, reaching } => {
             let jobs = jobs.unwrap_or_else(|| {
                 std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
             });
-            let without = without.map(|off| off.0);
+            let without = without.map(|disabled| disabled.0);
             let soak = Soak { from, seeds, jobs, without, mild, stop, reaching };
-            let told = std::sync::Mutex::new(Duration::ZERO);
-            let every = match std::io::stderr().is_terminal() {
+            let last_printed = std::sync::Mutex::new(Duration::ZERO);
+            let interval = match std::io::stderr().is_terminal() {
                 true => Duration::from_millis(200),
                 false => Duration::from_secs(10),
             };
             let tally = soak.run(|tally, elapsed| {
-                let Ok(mut told) = told.lock() else { return };
-                if elapsed < *told + every && tally.ran < seeds {
+                let Ok(mut last_printed) = last_printed.lock() else { return };
+                if elapsed < *last_printed + interval && tally.ran < seeds {
                     return;
                 }
-                *told = elapsed;
+                *last_printed = elapsed;
                 let line = format!(
                     "{} of {seeds} seeds, {} failed, {:.0} s",
                     tally.ran,
@@ -148,11 +149,11 @@ fn main() -> ExitCode {
                 // Keep running even if standard error is closed.
                 let _ = write!(std::io::stderr(), "{line}{end}");
             });
-            say(&format!("\n{}", tally.report()));
-            let missed = tally.marks.missed(tally.ran);
-            say(&tally.marks.verdict(tally.ran));
-            tally.good() && (!marks || missed.is_empty())
+            print_line(&format!("\n{}", tally.report()));
+            let missed = tally.coverage.missed(tally.ran);
+            print_line(&tally.coverage.verdict(tally.ran));
+            tally.passed() && (!marks || missed.is_empty())
         }
     };
-    if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

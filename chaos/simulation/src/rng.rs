@@ -22,10 +22,10 @@ impl Rng {
     /// The stream called `name` of the run with this seed.
     #[must_use]
     pub fn new(seed: u64, name: &str) -> Rng {
-        let named = name.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+        let name_hash = name.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3) // FNV-1a
         });
-        Rng { state: mix(seed) ^ named }
+        Rng { state: mix(seed) ^ name_hash }
     }
 
     /// The next number.
@@ -45,8 +45,8 @@ impl Rng {
     }
 
     /// Returns true with probability `times / of`.
-    pub fn chance(&mut self, times: u64, of: u64) -> bool {
-        self.below(of) < times
+    pub fn chance(&mut self, times: u64, out_of: u64) -> bool {
+        self.below(out_of) < times
     }
 
     /// Picks a random element, or `None` from an empty slice.

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use crate::plan::{Plan, Without};
 use crate::world::World;
-use crate::world::excuses::Excused;
-use crate::world::marks::Marks;
+use crate::world::coverage::Coverage;
+use crate::world::losses::LossCounts;
 use crate::world::rules::Violation;
 
 /// The result of a run.
@@ -23,9 +23,9 @@ pub struct Outcome {
     /// The first rule that was broken.
     pub violation: Option<Violation>,
     /// The coverage points that were reached.
-    pub marks: Marks,
+    pub coverage: Coverage,
     /// The permitted losses.
-    pub excused: Excused,
+    pub permitted_losses: LossCounts,
     /// The hash of all events, and their number.
     pub hash: (u64, u64),
     /// The numbers of started and of established connections.
@@ -33,27 +33,30 @@ pub struct Outcome {
     /// Simulated time (us).
     pub world_us: u64,
     /// Real time that the run took.
-    pub took: Duration,
+    pub elapsed: Duration,
     /// The last events of the affected flow, if a rule was broken.
-    pub words: String,
+    pub trace: String,
     /// The command that repeats the run from within the repository. `None` if the plan was not drawn from a seed.
-    pub again: Option<String>,
+    pub replay_command: Option<String>,
 }
 
 /// Runs a seed.
 pub fn seed(seed: u64, without: Option<Without>) -> Outcome {
-    plan(Plan { without, ..Plan::of(seed) })
+    plan(Plan { without, ..Plan::from_seed(seed) })
 }
 
 /// The command that repeats a plan from within the repository. `None` if the plan was not drawn from a seed.
-fn again(plan: &Plan) -> Option<String> {
+fn replay_command(plan: &Plan) -> Option<String> {
     let same = |drawn| Plan { without: plan.without, watch: plan.watch, ..drawn } == *plan;
     let seed = plan.seed;
-    let drawn =
-        [(Plan::of(seed), ""), (Plan::mild(seed), " --mild"), (Plan::fair(seed), " --fair")];
-    let (_, how) = drawn.into_iter().find(|(drawn, _)| same(drawn.clone()))?;
-    let off = plan.without.map_or(String::new(), |off| format!(" --without {}", off.word()));
-    Some(format!("cargo run --release --locked -p holdfast-simulation -- run {seed}{off}{how}"))
+    let drawn = [
+        (Plan::from_seed(seed), ""),
+        (Plan::mild(seed), " --mild"),
+        (Plan::fault_free(seed), " --fair"),
+    ];
+    let (_, flag) = drawn.into_iter().find(|(drawn, _)| same(drawn.clone()))?;
+    let off = plan.without.map_or(String::new(), |off| format!(" --without {}", off.name()));
+    Some(format!("cargo run --release --locked -p holdfast-simulation -- run {seed}{off}{flag}"))
 }
 
 /// Runs a plan.
@@ -62,92 +65,92 @@ pub fn plan(plan: Plan) -> Outcome {
 }
 
 /// Runs a plan until its last client has left. This checks every rule but conservation, in less time.
-pub fn briefly(plan: Plan) -> Outcome {
+pub fn until_clients_leave(plan: Plan) -> Outcome {
     run(plan, World::run_while_clients_remain)
 }
 
 /// Runs the world of a plan with `drive`. If the run panics, the trace up to the panic is kept.
 fn run(plan: Plan, drive: impl FnOnce(&mut World)) -> Outcome {
     let (seed, mild) = (plan.seed, plan.mild);
-    let begun = Instant::now();
-    let again = again(&plan);
+    let started = Instant::now();
+    let replay_command = replay_command(&plan);
     let mut world = World::new(plan);
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| drive(&mut world))) {
-        world.panicked(text_of(panic.as_ref()));
+        world.panicked(panic_message(panic.as_ref()));
     }
     let violation = world.violations.first().cloned();
-    let words = match &violation {
-        Some(violation) => world.words(violation.flow),
+    let trace = match &violation {
+        Some(violation) => world.format_trace(violation.flow),
         None => String::new(),
     };
     Outcome {
         seed,
         mild,
         violation,
-        marks: world.marks.clone(),
-        excused: world.excused_losses().clone(),
+        coverage: world.coverage.clone(),
+        permitted_losses: world.permitted_losses().clone(),
         hash: world.hash(),
         connections: world.connections(),
         world_us: world.now_us(),
-        took: begun.elapsed(),
-        words,
-        again,
+        elapsed: started.elapsed(),
+        trace,
+        replay_command,
     }
 }
 
 /// A best guess at the commit that this program was built from: `HOLDFAST_COMMIT` if set, and otherwise the commit
 /// that is currently checked out.
 pub fn commit() -> String {
-    let said = std::env::var("HOLDFAST_COMMIT").ok();
+    let text = std::env::var("HOLDFAST_COMMIT").ok();
     let found = || checked_out(Path::new(env!("CARGO_MANIFEST_DIR")));
-    said.or_else(found).unwrap_or_else(|| "unknown".to_owned())
+    text.or_else(found).unwrap_or_else(|| "unknown".to_owned())
 }
 
-/// The commit that is checked out at `here`, with a `-dirty` suffix if anything differs from it. Untracked files count,
+/// The commit that is checked out at `dir`, with a `-dirty` suffix if anything differs from it. Untracked files count,
 /// because they may have been compiled too.
-fn checked_out(here: &Path) -> Option<String> {
+fn checked_out(dir: &Path) -> Option<String> {
     let git = |args: &[&str]| {
-        let asked = Command::new("git").arg("-C").arg(here).args(args).output().ok()?;
-        let said = asked.status.success().then_some(asked.stdout)?;
-        Some(String::from_utf8(said).ok()?.trim().to_owned())
+        let output = Command::new("git").arg("-C").arg(dir).args(args).output().ok()?;
+        let text = output.status.success().then_some(output.stdout)?;
+        Some(String::from_utf8(text).ok()?.trim().to_owned())
     };
     let commit = git(&["rev-parse", "--short=12", "HEAD"])?;
     let clean = git(&["status", "--porcelain"])?.is_empty();
     Some(if clean { commit } else { format!("{commit}-dirty") })
 }
 
-fn text_of(panic: &(dyn Any + Send)) -> String {
+fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("panic").to_owned()
 }
 
 impl Outcome {
     /// The seed, as `holdfast-simulate run` takes it.
-    pub fn drawn(&self) -> String {
+    pub fn seed_arguments(&self) -> String {
         format!("{}{}", self.seed, if self.mild { " --mild" } else { "" })
     }
 
     /// Formats the result with the details needed to debug a failure.
     pub fn report(&self) -> String {
         let (mut report, commit) = (String::new(), commit());
-        let (begun, established) = self.connections;
+        let (started, established) = self.connections;
         // Writing to a string does not fail.
         let _ = writeln!(
             report,
             "seed {}, commit {commit}: {} connections, {} established, {:.1} s simulated in {} ms, {} events, hash {:016x}",
-            self.drawn(),
-            begun,
+            self.seed_arguments(),
+            started,
             established,
             self.world_us as f64 / 1e6,
-            self.took.as_millis(),
+            self.elapsed.as_millis(),
             self.hash.1,
             self.hash.0,
         );
         if let Some(violation) = &self.violation {
             let _ = writeln!(report, "VIOLATION at {violation}");
-            let _ = write!(report, "{}", self.words);
-            if let Some(again) = &self.again {
-                let _ = writeln!(report, "replay: {again}");
+            let _ = write!(report, "{}", self.trace);
+            if let Some(replay_command) = &self.replay_command {
+                let _ = writeln!(report, "replay: {replay_command}");
             }
         }
         report
@@ -161,37 +164,41 @@ mod tests {
 
     #[test]
     fn untracked_file_marks_commit_dirty() {
-        let here = std::env::temp_dir().join(format!("holdfast-commit-{}", std::process::id()));
-        std::fs::create_dir_all(&here).unwrap();
+        let dir = std::env::temp_dir().join(format!("holdfast-commit-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).unwrap();
         let git = |args: &[&str]| {
             let named = ["-c", "user.name=n", "-c", "user.email=e", "-c", "commit.gpgsign=false"];
-            let done = Command::new("git").arg("-C").arg(&here).args(named).args(args).output();
+            let done = Command::new("git").arg("-C").arg(&dir).args(named).args(args).output();
             assert!(done.unwrap().status.success(), "{args:?}");
         };
         git(&["init", "-q"]);
         git(&["commit", "-q", "--allow-empty", "-m", "nothing"]);
-        let clean = checked_out(&here).unwrap();
+        let clean = checked_out(&dir).unwrap();
         assert!(clean.len() == 12 && clean.chars().all(|c| c.is_ascii_hexdigit()), "{clean}");
-        std::fs::write(here.join("new.rs"), "").unwrap();
+        std::fs::write(dir.join("new.rs"), "").unwrap();
         assert_eq!(
-            checked_out(&here).unwrap(),
+            checked_out(&dir).unwrap(),
             format!("{clean}-dirty"),
             "an untracked file counts"
         );
-        std::fs::remove_dir_all(&here).unwrap();
-        assert_eq!(checked_out(&here), None);
+        std::fs::remove_dir_all(&dir).unwrap();
+        assert_eq!(checked_out(&dir), None);
     }
 
     #[test]
     fn failure_report_includes_replay_command() {
         let command = "cargo run --release --locked -p holdfast-simulation -- run 75";
-        let drawn = [(Plan::of(75), ""), (Plan::mild(75), " --mild"), (Plan::fair(75), " --fair")];
-        for (plan, how) in drawn {
-            assert_eq!(again(&plan), Some(format!("{command}{how}")));
-            let plan = Plan { without: Some(Without::Veto), watch: Some(7), ..plan };
-            assert_eq!(again(&plan), Some(format!("{command} --without veto{how}")));
+        let drawn = [
+            (Plan::from_seed(75), ""),
+            (Plan::mild(75), " --mild"),
+            (Plan::fault_free(75), " --fair"),
+        ];
+        for (plan, flag) in drawn {
+            assert_eq!(replay_command(&plan), Some(format!("{command}{flag}")));
+            let plan = Plan { without: Some(Without::ExpiryCancellation), watch: Some(7), ..plan };
+            assert_eq!(replay_command(&plan), Some(format!("{command} --without veto{flag}")));
             assert_eq!(
-                again(&Plan { backends: 9, ..plan }),
+                replay_command(&Plan { backends: 9, ..plan }),
                 None,
                 "a modified plan has no replay command"
             );
@@ -203,19 +210,19 @@ mod tests {
 
     #[test]
     fn panic_report_includes_last_flow_events() {
-        let outcome = run(Plan::fair(1), |world| {
+        let outcome = run(Plan::fault_free(1), |world| {
             world.run();
             panic!("something that must never happen");
         });
         let report = outcome.report();
         let violation = outcome.violation.unwrap();
         assert_eq!(
-            (violation.rule, violation.what.as_str()),
+            (violation.rule, violation.description.as_str()),
             (Rule::NoPanic, "something that must never happen")
         );
         assert!(violation.at_us > 0 && outcome.connections.0 > 0 && outcome.hash.1 > 0);
         let flow = violation.flow.expect("the panic is attributed to a flow");
-        assert!(outcome.words.contains(&format!(":{} ", flow & 0xffff)), "{report}");
+        assert!(outcome.trace.contains(&format!(":{} ", flow & 0xffff)), "{report}");
         assert!(report.contains(&format!("seed 1, commit {}", commit())), "{report}");
     }
 }

@@ -5,16 +5,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::budget::Bill;
+use crate::budget::LossReport;
 use crate::plan::{Plan, Without};
 use crate::run::{self, Outcome};
-use crate::world::marks::{Mark, Marks};
+use crate::world::coverage::{Coverage, CoveragePoint};
 
 /// Number of failures that are reported in full.
-const TOLD: usize = 3;
+const FULL_REPORTS: usize = 3;
 
 /// One seed in this many runs twice to check that it is deterministic.
-const TWICE: u64 = 50;
+const REPEAT_ONE_IN: u64 = 50;
 
 /// The parameters of a soak run.
 #[derive(Clone, Debug)]
@@ -32,7 +32,7 @@ pub struct Soak {
     /// Whether it ends at the first failure.
     pub stop: bool,
     /// Coverage points for which the report lists the seeds that reach them.
-    pub reaching: Vec<Mark>,
+    pub reaching: Vec<CoveragePoint>,
 }
 
 /// The combined results of many seeds.
@@ -43,30 +43,30 @@ pub struct Tally {
     /// The runs that broke a rule.
     pub failed: Vec<Outcome>,
     /// Seeds whose second run differed from the first.
-    pub unlike: Vec<u64>,
+    pub nondeterministic: Vec<u64>,
     /// The coverage points that were reached.
-    pub marks: Marks,
+    pub coverage: Coverage,
     /// For each requested coverage point, the seeds that reached it and how often.
-    pub reaching: BTreeMap<Mark, BTreeMap<u64, u64>>,
+    pub reaching: BTreeMap<CoveragePoint, BTreeMap<u64, u64>>,
     /// The permitted losses.
-    pub excused: Bill,
+    pub permitted_losses: LossReport,
     /// Number of started connections.
     pub connections: u64,
     /// Total simulated time (us).
     pub world_us: u64,
     /// Total real time of all runs.
-    pub took: Duration,
+    pub elapsed: Duration,
 }
 
 impl Tally {
     /// Adds the result of one seed.
-    fn take(&mut self, outcome: Outcome) {
+    fn add(&mut self, outcome: Outcome) {
         self.ran += 1;
-        self.marks.add(&outcome.marks);
-        self.excused.add(outcome.seed, &outcome.excused);
+        self.coverage.add(&outcome.coverage);
+        self.permitted_losses.add(outcome.seed, &outcome.permitted_losses);
         self.connections += outcome.connections.0;
         self.world_us += outcome.world_us;
-        self.took += outcome.took;
+        self.elapsed += outcome.elapsed;
         if outcome.violation.is_some() {
             self.failed.push(outcome);
         }
@@ -77,32 +77,34 @@ impl Soak {
     /// Runs the seeds and calls `progress` after each.
     pub fn run(&self, progress: impl Fn(&Tally, Duration) + Sync) -> Tally {
         let next = AtomicU64::new(self.from);
-        let over = AtomicBool::new(false);
+        let stopped = AtomicBool::new(false);
         let tally = Mutex::new(Tally::default());
-        let begun = Instant::now();
+        let started = Instant::now();
         let work = || {
-            while !over.load(Ordering::Relaxed) {
+            while !stopped.load(Ordering::Relaxed) {
                 let seed = next.fetch_add(1, Ordering::Relaxed);
                 if seed >= self.from + self.seeds {
                     break;
                 }
-                let plan = if self.mild { Plan::mild(seed) } else { Plan::of(seed) };
+                let plan = if self.mild { Plan::mild(seed) } else { Plan::from_seed(seed) };
                 let plan = Plan { without: self.without, ..plan };
                 let outcome = run::plan(plan.clone());
-                let again = seed.is_multiple_of(TWICE).then(|| run::plan(plan).hash);
+                let again = seed.is_multiple_of(REPEAT_ONE_IN).then(|| run::plan(plan).hash);
                 let mut tally = tally.lock().unwrap_or_else(PoisonError::into_inner);
                 if again.is_some_and(|hash| hash != outcome.hash) {
-                    tally.unlike.push(seed);
+                    tally.nondeterministic.push(seed);
                 }
                 if self.stop && outcome.violation.is_some() {
-                    over.store(true, Ordering::Relaxed);
+                    stopped.store(true, Ordering::Relaxed);
                 }
-                for mark in self.reaching.iter().filter(|mark| outcome.marks.count(**mark) > 0) {
-                    let times = outcome.marks.count(*mark);
-                    tally.reaching.entry(*mark).or_default().insert(seed, times);
+                for point in
+                    self.reaching.iter().filter(|point| outcome.coverage.count(**point) > 0)
+                {
+                    let times = outcome.coverage.count(*point);
+                    tally.reaching.entry(*point).or_default().insert(seed, times);
                 }
-                tally.take(outcome);
-                progress(&tally, begun.elapsed());
+                tally.add(outcome);
+                progress(&tally, started.elapsed());
             }
         };
         std::thread::scope(|scope| {
@@ -118,43 +120,50 @@ impl Soak {
 
 impl Tally {
     /// Whether every rule held, repeated runs were identical, and the permitted losses stayed within their budgets.
-    pub fn good(&self) -> bool {
-        self.failed.is_empty() && self.unlike.is_empty() && self.excused.is_paid()
+    pub fn passed(&self) -> bool {
+        self.failed.is_empty()
+            && self.nondeterministic.is_empty()
+            && self.permitted_losses.is_within_budget()
     }
 
     /// Formats the final report.
     pub fn report(&self) -> String {
         let (mut lines, commit) = (Vec::new(), run::commit());
-        for outcome in self.failed.iter().take(TOLD) {
+        for outcome in self.failed.iter().take(FULL_REPORTS) {
             lines.push(outcome.report());
         }
         for outcome in &self.failed {
             if let Some(violation) = &outcome.violation {
-                lines.push(format!("seed {}, commit {commit}: {violation}", outcome.drawn()));
-                lines.extend(outcome.again.as_ref().map(|again| format!("  replay: {again}")));
+                lines.push(format!(
+                    "seed {}, commit {commit}: {violation}",
+                    outcome.seed_arguments()
+                ));
+                lines.extend(
+                    outcome.replay_command.as_ref().map(|again| format!("  replay: {again}")),
+                );
             }
         }
-        for seed in &self.unlike {
+        for seed in &self.nondeterministic {
             lines.push(format!(
                 "seed {seed} is not deterministic: its second run had a different trace"
             ));
         }
-        for (mark, seeds) in &self.reaching {
+        for (point, seeds) in &self.reaching {
             let seeds = seeds.iter().map(|(seed, times)| format!("{seed} ({times})"));
             lines.push(format!(
-                "{mark:?} was reached by seeds {}",
+                "{point:?} was reached by seeds {}",
                 seeds.collect::<Vec<_>>().join(", ")
             ));
         }
-        lines.push(self.marks.table());
-        lines.push(self.excused.table());
+        lines.push(self.coverage.table());
+        lines.push(self.permitted_losses.table());
         lines.push(format!(
             "{} seeds, {} failed, {} connections, {:.0} s simulated, {:.1} ms CPU per seed",
             self.ran,
             self.failed.len(),
             self.connections,
             self.world_us as f64 / 1e6,
-            self.took.as_secs_f64() * 1e3 / self.ran.max(1) as f64,
+            self.elapsed.as_secs_f64() * 1e3 / self.ran.max(1) as f64,
         ));
         lines.join("\n")
     }
@@ -163,30 +172,30 @@ impl Tally {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::world::excuses::{Cause, Excused, Loss};
+    use crate::world::losses::{Cause, Loss, LossCounts};
     use crate::world::rules::{Rule, Violation};
 
     fn outcome(seed: u64, rule: Option<Rule>) -> Outcome {
-        let broken = |rule| Violation { at_us: 1, rule, what: String::new(), flow: None };
+        let broken = |rule| Violation { at_us: 1, rule, description: String::new(), flow: None };
         Outcome {
             seed,
             mild: false,
             violation: rule.map(broken),
-            marks: Marks::default(),
-            excused: Excused::default(),
+            coverage: Coverage::default(),
+            permitted_losses: LossCounts::default(),
             hash: (0, 0),
             connections: (0, 0),
             world_us: 0,
-            took: Duration::ZERO,
-            words: String::new(),
-            again: Some(format!("run {seed}")),
+            elapsed: Duration::ZERO,
+            trace: String::new(),
+            replay_command: Some(format!("run {seed}")),
         }
     }
 
     #[test]
     fn every_failed_seed_has_a_replay_command() {
         let mut tally = Tally::default();
-        (1..=5).for_each(|seed| tally.take(outcome(seed, Some(Rule::NoReset))));
+        (1..=5).for_each(|seed| tally.add(outcome(seed, Some(Rule::NoReset))));
         let report = tally.report();
         for seed in 1..=5 {
             let line =
@@ -199,17 +208,18 @@ mod tests {
 
     #[test]
     fn violation_nondeterminism_or_exceeded_budget_fails_tally() {
-        let tally = |rule, unlike: &[u64]| {
-            let mut tally = Tally { unlike: unlike.to_vec(), ..Tally::default() };
-            tally.take(outcome(7, rule));
-            (tally.ran, tally.failed.len(), tally.good())
+        let tally = |rule, nondeterministic: &[u64]| {
+            let mut tally =
+                Tally { nondeterministic: nondeterministic.to_vec(), ..Tally::default() };
+            tally.add(outcome(7, rule));
+            (tally.ran, tally.failed.len(), tally.passed())
         };
         assert_eq!(tally(None, &[]), (1, 0, true));
         assert_eq!(tally(Some(Rule::NoReset), &[]), (1, 1, false));
         assert_eq!(tally(None, &[7]), (1, 0, false));
-        let mut excused = Tally::default();
-        let many = Excused::of_a_test(Cause::Orphaned, Loss::Reset, 1_000);
-        excused.take(Outcome { excused: many, ..outcome(7, None) });
-        assert!(!excused.good() && excused.report().contains("OVER BUDGET"));
+        let mut permitted_losses = Tally::default();
+        let many = LossCounts::for_test(Cause::Orphaned, Loss::Reset, 1_000);
+        permitted_losses.add(Outcome { permitted_losses: many, ..outcome(7, None) });
+        assert!(!permitted_losses.passed() && permitted_losses.report().contains("OVER BUDGET"));
     }
 }

@@ -1,9 +1,9 @@
 //! Places the labels of a timeline so that they do not overlap. Pure.
 
-use super::lanes::Span;
 use super::scale::Linear;
+use super::spans::Span;
 use super::svg::text_width;
-use super::timeline::{LEFT, MOST_LANES, RIGHT};
+use super::timeline::{LEFT, MAX_ROWS, RIGHT};
 use crate::scenario::report::Fault;
 
 /// How many rows of names the faults have.
@@ -16,7 +16,7 @@ pub fn label_rows(faults: &[Fault], x: &Linear) -> Vec<(usize, bool)> {
     for (index, fault) in faults.iter().enumerate() {
         let from = x.at(fault.begin_ms as f64);
         let place = |text: &str, taken: &mut [f64; LABEL_ROWS]| {
-            let (from, until) = label_place(from, text);
+            let (from, until) = label_extent(from, text);
             let row = taken.iter().position(|t| *t < from)?;
             taken[row] = until + 14.0;
             Some(row)
@@ -31,7 +31,7 @@ pub fn label_rows(faults: &[Fault], x: &Linear) -> Vec<(usize, bool)> {
 }
 
 /// The start and end coordinates of a label, shifted if necessary to stay within the plot.
-pub fn label_place(from: f64, text: &str) -> (f64, f64) {
+pub fn label_extent(from: f64, text: &str) -> (f64, f64) {
     let width = text_width(text);
     let from = from.min(RIGHT - width).max(LEFT);
     (from, from + width)
@@ -49,11 +49,11 @@ pub fn rows_of(planned: &[Span<String>], x: &Linear) -> Vec<usize> {
     let mut rows = Vec::new();
     for change in planned {
         let (from, until) = (x.at(change.from as f64), x.at(change.until as f64));
-        let row = taken.iter().position(|t| *t <= from).unwrap_or(taken.len()).min(MOST_LANES - 1);
+        let row = taken.iter().position(|t| *t <= from).unwrap_or(taken.len()).min(MAX_ROWS - 1);
         if row == taken.len() {
             taken.push(0.0);
         }
-        taken[row] = until + text_width(&change.what) + 8.0;
+        taken[row] = until + text_width(&change.value) + 8.0;
         rows.push(row);
     }
     rows
@@ -78,14 +78,14 @@ mod tests {
         assert_eq!(rows(&[1_000, 60_000]), [(0, true), (0, true)]);
         assert_eq!(rows(&[1_000, 2_000, 3_000]), [(0, true), (1, true), (2, true)]);
         assert!(!rows(&[1_000, 2_000, 3_000, 4_000])[3].1, "there is room for its number only");
-        let (from, until) = label_place(RIGHT, "kill-daemon");
+        let (from, until) = label_extent(RIGHT, "kill-daemon");
         assert!(from < RIGHT && until <= RIGHT);
     }
 
     #[test]
     fn concurrent_changes_get_separate_rows() {
         let x = Linear::new((0.0, 100_000.0), (LEFT, RIGHT));
-        let span = |from, until| Span { from, until, what: "drain d1".to_owned() };
+        let span = |from, until| Span { from, until, value: "drain d1".to_owned() };
         assert_eq!(
             rows_of(&[span(0, 9_000), span(1_000, 2_000), span(60_000, 61_000)], &x),
             [0, 1, 0]

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-use super::run::AGES;
-use super::text::{date, escape, number, span};
-use super::{Head, queries, run, section, tables, word};
+use super::run::AGES_NOTE;
+use super::text::{date, duration, escape, number};
+use super::{Head, queries, run, section, tables, verdict_label};
+use crate::scenario::loss_totals::LossTotals;
 use crate::scenario::report::{MatrixReport, Report, Verdict};
-use crate::scenario::toll::Toll;
 
 /// The page header.
 pub fn head(report: &MatrixReport) -> Head {
@@ -18,17 +18,21 @@ pub fn head(report: &MatrixReport) -> Head {
         let e = &r.environment;
         format!(" · commit {} · {}", e.commit, date(e.began_unix_ms))
     });
-    let mut toll = Toll::default();
-    report.faults.iter().for_each(|f| toll.add(f.name, &f.ages));
+    let mut totals = LossTotals::default();
+    report.faults.iter().for_each(|f| totals.add(f.name, &f.ages));
     let headline = match report.faults.is_empty() {
         true => "No step was evaluated.".to_owned(),
-        false => run::sentence(&toll, report.verdict, report.faults.iter().map(|f| f.runs).sum()),
+        false => run::summarize_losses(
+            &totals,
+            report.verdict,
+            report.faults.iter().map(|f| f.runs).sum(),
+        ),
     };
     Head {
         kicker: format!(
             "Holdfast fault matrix · seeds {}{began} · {}",
             seeds.join(", "),
-            span(report.took_ms)
+            duration(report.took_ms)
         ),
         headline,
         reason: report.reason.clone(),
@@ -37,7 +41,7 @@ pub fn head(report: &MatrixReport) -> Head {
 
 /// The rest of the page.
 pub fn body(report: &MatrixReport) -> String {
-    let mut html = section("Results by fault, over all seeds", AGES, &tables::faults(report));
+    let mut html = section("Results by fault, over all seeds", AGES_NOTE, &tables::faults(report));
     let modes = tables::modes(report);
     if !modes.is_empty() {
         let note =
@@ -45,15 +49,14 @@ pub fn body(report: &MatrixReport) -> String {
         html += &section("By forwarding mode", note, &modes);
     }
     html += &queries::of_steps(report.runs.iter().flat_map(|run| &run.steps));
-    let beneath = match report.runs.iter().any(|run| repeats(run).is_some()) {
+    let hint = match report.runs.iter().any(|run| repro_command(run).is_some()) {
         true => " The command below each reason reruns only that lab.",
         false => "",
     };
-    let note =
-        format!("Each lab is created once per seed and runs its faults in sequence.{beneath}");
+    let note = format!("Each lab is created once per seed and runs its faults in sequence.{hint}");
     html += &section("Labs", &note, &labs(report));
     let commit = report.runs.first().map_or("", |r| r.environment.commit.as_str());
-    html += &section("Reproduction", "", &run::again(commit, &report.command));
+    html += &section("Reproduction", "", &run::repro_html(commit, &report.command));
     for (index, one) in report.runs.iter().enumerate() {
         let open = if one.verdict == Verdict::Pass && report.runs.len() > 1 { "" } else { " open" };
         writeln!(
@@ -74,12 +77,12 @@ fn title(report: &Report) -> String {
 }
 
 fn verdict(report: &Report) -> String {
-    let word = word(report.verdict);
+    let word = verdict_label(report.verdict);
     format!("<span class=\"verdict small {}\">{word}</span>", word.to_lowercase())
 }
 
 /// The command that repeats only this lab. Older versions stored the command of the whole matrix for each lab.
-fn repeats(report: &Report) -> Option<&str> {
+fn repro_command(report: &Report) -> Option<&str> {
     Some(report.environment.command.as_str()).filter(|command| command.starts_with("make "))
 }
 
@@ -95,10 +98,10 @@ fn labs(report: &MatrixReport) -> String {
              <td>{}{}</tr>",
             escape(&title(one)),
             number(one.steps.len() as u64),
-            span(one.took_ms),
+            duration(one.took_ms),
             verdict(one),
             escape(&one.reason),
-            repeats(one).map(|c| format!("<br><code>{}</code>", escape(c))).unwrap_or_default()
+            repro_command(one).map(|c| format!("<br><code>{}</code>", escape(c))).unwrap_or_default()
         )
         .ok();
     }

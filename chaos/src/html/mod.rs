@@ -2,13 +2,13 @@
 //! page's small script only displays the values under the pointer and switches the colours.
 
 mod labels;
-mod lanes;
 mod lost;
 mod matrix;
 mod quantiles;
 mod queries;
 mod run;
 mod scale;
+mod spans;
 mod svg;
 mod tables;
 mod text;
@@ -22,37 +22,37 @@ use text::escape;
 
 use crate::files;
 use crate::scenario::report::{MatrixReport, Report, Verdict};
-use crate::scenario::table::word;
+use crate::scenario::table::verdict_label;
 
 /// Renders the report file of a run or a matrix as a page. Returns the page's path.
-pub fn of_file(report: &Path, to: Option<&Path>) -> Result<PathBuf> {
+pub fn render_file(report: &Path, to: Option<&Path>) -> Result<PathBuf> {
     let name = report.display();
     let json = std::fs::read_to_string(report).with_context(|| format!("reading {name}"))?;
-    let no_report = || format!("{name} is not a report of a run");
-    let read: serde_json::Value = serde_json::from_str(&json).with_context(no_report)?;
+    let not_a_report = || format!("{name} is not a report of a run");
+    let read: serde_json::Value = serde_json::from_str(&json).with_context(not_a_report)?;
     let html = if read.get("runs").is_some() {
-        of_matrix(&serde_json::from_value(read).with_context(no_report)?)
+        render_matrix(&serde_json::from_value(read).with_context(not_a_report)?)
     } else {
-        of_run(&serde_json::from_value(read).with_context(no_report)?)
+        render_run(&serde_json::from_value(read).with_context(not_a_report)?)
     };
-    let to = to.map_or_else(|| beside(report), Path::to_owned);
-    files::write_for_caller(&to, &html)?;
+    let to = to.map_or_else(|| default_path(report), Path::to_owned);
+    files::write_as_sudo_user(&to, &html)?;
     Ok(to)
 }
 
 /// The default path of a report's page.
-pub fn beside(report: &Path) -> PathBuf {
+pub fn default_path(report: &Path) -> PathBuf {
     report.with_extension("html")
 }
 
 /// The page of one run.
-pub fn of_run(report: &Report) -> String {
+pub fn render_run(report: &Report) -> String {
     let head = run::head(report);
     page(report.verdict, &head, &format!("{}{}", run::body(report), run::environment(report)))
 }
 
 /// The page of a matrix.
-pub fn of_matrix(report: &MatrixReport) -> String {
+pub fn render_matrix(report: &MatrixReport) -> String {
     page(report.verdict, &matrix::head(report), &matrix::body(report))
 }
 
@@ -67,7 +67,7 @@ struct Head {
 }
 
 fn page(verdict: Verdict, head: &Head, body: &str) -> String {
-    let word = word(verdict);
+    let word = verdict_label(verdict);
     let Head { kicker, headline, reason } = head;
     format!(
         "<!DOCTYPE html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\

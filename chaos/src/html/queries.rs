@@ -41,14 +41,14 @@ pub fn of_steps<'a>(steps: impl IntoIterator<Item = &'a StepReport>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use crate::html::of_run;
+    use crate::html::render_run;
     use crate::scenario::report::{QueryReport, Report, StepReport};
 
     #[test]
     fn page_shows_queries_only_if_the_report_has_them() {
         let page = |queries| {
-            let steps = vec![StepReport { queries, ..StepReport::of_a_crash() }];
-            of_run(&Report { steps, ..Report::default() })
+            let steps = vec![StepReport { queries, ..StepReport::test_crash() }];
+            render_run(&Report { steps, ..Report::default() })
         };
         assert!(!page(None).contains("DNS-like"));
         let queries = QueryReport { sent: 9_000, unanswered: 70, in_outage: 40, limit: Some(25) };

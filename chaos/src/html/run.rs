@@ -2,14 +2,14 @@
 
 use std::fmt::Write as _;
 
-use super::text::{date, escape, number, span};
+use super::text::{date, duration, escape, number};
 use super::{Head, lost, quantiles, queries, section, tables, timeline};
-use crate::scenario::again::checkout;
+use crate::scenario::loss_totals::LossTotals;
 use crate::scenario::report::{Report, Verdict};
-use crate::scenario::toll::Toll;
+use crate::scenario::reproduce::describe_checkout;
 
 /// The explanation of the age groups and of permitted losses.
-pub const AGES: &str = "Connections are grouped by their age at the time of the fault: <b>long</b> (older than \
+pub const AGES_NOTE: &str = "Connections are grouped by their age at the time of the fault: <b>long</b> (older than \
     <code>replicate-after</code> plus one second), <b>young</b> (at least 50 ms), <b>newborn</b>, and opened \
     <b>later</b>, during the fault. <b>Moved</b> connections were routed to another director, even if only briefly. \
     <b>Reset</b> counts losses by a reset; a connection that was already silent for too long counts as lost by \
@@ -23,60 +23,61 @@ pub const AGES: &str = "Connections are grouped by their age at the time of the 
 /// The page header.
 pub fn head(report: &Report) -> Head {
     let e = &report.environment;
-    let mut toll = Toll::default();
-    report.steps.iter().for_each(|step| toll.add(step.name, &step.ages));
+    let mut totals = LossTotals::default();
+    report.steps.iter().for_each(|step| totals.add(step.name, &step.ages));
     Head {
         kicker: format!(
             "Holdfast chaos run · seed {} · commit {} · {} · {}",
             report.seed,
             e.commit,
             date(e.began_unix_ms),
-            span(report.took_ms)
+            duration(report.took_ms)
         ),
-        headline: headline(report, &toll),
+        headline: headline(report, &totals),
         reason: report.reason.clone(),
     }
 }
 
 /// What happened, in one sentence.
-fn headline(report: &Report, toll: &Toll) -> String {
+fn headline(report: &Report, totals: &LossTotals) -> String {
     if report.steps.is_empty() {
         return "The run was aborted before any step was evaluated.".to_owned();
     }
-    sentence(toll, report.verdict, report.steps.len() as u64)
+    summarize_losses(totals, report.verdict, report.steps.len() as u64)
 }
 
 /// Summarizes the losses in sentences, which precede the verdict's reason.
-pub fn sentence(toll: &Toll, verdict: Verdict, faults: u64) -> String {
+pub fn summarize_losses(totals: &LossTotals, verdict: Verdict, faults: u64) -> String {
     let each = if faults == 1 { "" } else { " (counted once per fault)" };
     let faults = match faults {
         1 => "One fault".to_owned(),
         n => format!("{} faults", number(n)),
     };
-    let [all, moved, lost] = [toll.all, toll.moved, toll.lost].map(number);
-    let allowed = [toll.allowed(false, number), toll.unopened(false, number)];
+    let [all, moved, lost] = [totals.all, totals.moved, totals.lost].map(number);
+    let allowed =
+        [totals.describe_permitted(false, number), totals.describe_unopened(false, number)];
     let allowed: String =
         allowed.iter().filter(|a| !a.is_empty()).map(|a| format!(" {a}.")).collect();
-    let refused = match toll.refused {
+    let refused = match totals.refused {
         0 => String::new(),
         n => format!(" {} connections could not be opened, which is not permitted.", number(n)),
     };
-    if toll.lost > 0 {
+    if totals.lost > 0 {
         return format!(
             "{faults}: {lost} of {all} connections that had to survive were lost{each}.{refused}{allowed}"
         );
     }
-    let survived = match toll.within {
+    let survived = match totals.within_share {
         0 => format!("{faults}: all {all} connections that had to survive did{each}"),
         n => format!(
             "{faults}: {} of {all} connections that had to survive did{each}, and the losses are within the \
              permitted share",
-            number(toll.all.saturating_sub(n))
+            number(totals.all.saturating_sub(n))
         ),
     };
     match verdict {
         Verdict::Pass => format!("{survived}; {moved} of them changed director.{allowed}"),
-        Verdict::Fail if toll.refused > 0 => format!("{survived}.{allowed} But{refused}"),
+        Verdict::Fail if totals.refused > 0 => format!("{survived}.{allowed} But{refused}"),
         Verdict::Fail => format!("{survived}.{allowed} But the run failed other checks:"),
         Verdict::Unknown => format!("{survived}.{allowed} But the run is inconclusive:"),
     }
@@ -86,7 +87,7 @@ pub fn sentence(toll: &Toll, verdict: Verdict, faults: u64) -> String {
 pub fn body(report: &Report) -> String {
     let mut html = String::new();
     if !report.steps.is_empty() {
-        html += &section("Results by fault", AGES, &tables::survivors(report));
+        html += &section("Results by fault", AGES_NOTE, &tables::survivors(report));
     }
     html += &queries::of_steps(&report.steps);
     html += &section(
@@ -96,28 +97,28 @@ pub fn body(report: &Report) -> String {
          a group to list its connections. Times are relative to the fault. The director column shows the router's \
          choice before the fault and after it took effect. A ? means that the path was not queried, because the \
          connection was opened or ended in between.",
-        &lost::fates(report),
+        &lost::render(report),
     );
-    html += &time_line(report);
+    html += &timeline_section(report);
     html + &stalls(report)
 }
 
 /// The section on the environment and on how to reproduce the run.
 pub fn environment(report: &Report) -> String {
-    let again = again(&report.environment.commit, &report.environment.command);
-    let content = format!("{}{again}", tables::environment(report));
+    let repro_html = repro_html(&report.environment.commit, &report.environment.command);
+    let content = format!("{}{repro_html}", tables::environment(report));
     section("Environment and reproduction", "", &content)
 }
 
 /// Renders the repeat command and the checkout in which to run it.
-pub fn again(commit: &str, command: &str) -> String {
-    let (checkout, command) = (escape(&checkout(commit)), escape(command));
+pub fn repro_html(commit: &str, command: &str) -> String {
+    let (checkout, command) = (escape(&describe_checkout(commit)), escape(command));
     format!(
         "<p class=\"note\">To reproduce, run {checkout}:</p><pre class=\"command\">{command}</pre>"
     )
 }
 
-fn time_line(report: &Report) -> String {
+fn timeline_section(report: &Report) -> String {
     if report.timeline.stalls.max_ms.is_empty() {
         let nothing = "<p>The run was aborted before any data was recorded.</p>";
         return section("Timeline", "", nothing);
@@ -142,17 +143,17 @@ fn stalls(report: &Report) -> String {
         return String::new();
     }
     let mut plots = String::from("<div class=\"plots\">");
-    let aims = report.steps.iter().filter_map(|step| step.name.stall_bound_ms());
-    let most_ms = aims.max().unwrap_or(0).max(quantiles::longest(&report.stalls));
+    let targets = report.steps.iter().filter_map(|step| step.name.stall_bound_ms());
+    let max_ms = targets.max().unwrap_or(0).max(quantiles::longest(&report.stalls));
     for (index, (step, stalls)) in report.steps.iter().zip(&report.stalls.steps).enumerate() {
         let name = step.name.name();
-        let aim = step.name.stall_bound_ms();
+        let target = step.name.stall_bound_ms();
         write!(
             plots,
             "<figure><figcaption>{} {name} {}</figcaption>{}{}</figure>",
             index + 1,
             escape(&step.director),
-            quantiles::draw(name, &report.stalls, stalls, aim, most_ms),
+            quantiles::draw(name, &report.stalls, stalls, target, max_ms),
             tables::stalls(&report.stalls, stalls)
         )
         .ok();
@@ -179,8 +180,8 @@ mod tests {
     #[test]
     fn the_headline_does_not_contradict_the_verdict() {
         let of = |verdict, lost, within| {
-            let toll = Toll::of_a_test(3_178, 890, lost, within);
-            sentence(&toll, verdict, 6)
+            let totals = LossTotals::for_test(3_178, 890, lost, within);
+            summarize_losses(&totals, verdict, 6)
         };
         let all =
             "6 faults: all 3,178 connections that had to survive did (counted once per fault)";
@@ -201,7 +202,7 @@ mod tests {
         let none = AgeReport::new(Age::Young, String::new());
         let young = AgeReport { eligible: 1_700, lost: 1_664, excess: Some(0), ..none };
         let step =
-            StepReport { name: StepName::KillAll, ages: vec![young], ..StepReport::of_a_crash() };
+            StepReport { name: StepName::KillAll, ages: vec![young], ..StepReport::test_crash() };
         let reason = "no connection that had to survive was lost".to_owned();
         let report =
             Report { verdict: Verdict::Pass, reason, steps: vec![step], ..Report::default() };

@@ -4,20 +4,20 @@
 #[derive(Clone, Copy, Debug)]
 pub struct Linear {
     values: (f64, f64),
-    places: (f64, f64),
+    coordinates: (f64, f64),
 }
 
 impl Linear {
-    /// Maps `values` (the smaller first) to `places`.
-    pub fn new(values: (f64, f64), places: (f64, f64)) -> Linear {
-        Linear { values, places }
+    /// Maps `values` (the smaller first) to `coordinates`.
+    pub fn new(values: (f64, f64), coordinates: (f64, f64)) -> Linear {
+        Linear { values, coordinates }
     }
 
     /// The coordinate of a value.
     pub fn at(&self, value: f64) -> f64 {
         let (low, high) = self.values;
         let share = if high > low { (value - low) / (high - low) } else { 0.0 };
-        self.places.0 + share.clamp(0.0, 1.0) * (self.places.1 - self.places.0)
+        self.coordinates.0 + share.clamp(0.0, 1.0) * (self.coordinates.1 - self.coordinates.0)
     }
 
     /// About `count` round values from end to end.
@@ -41,16 +41,16 @@ fn round_up(step: f64) -> f64 {
 
 /// A logarithmic scale of milliseconds. Values below [`FLOOR_MS`], which are not recorded, map to its lower end.
 #[derive(Clone, Copy, Debug)]
-pub struct Millis(Linear);
+pub struct LogMillis(Linear);
 
 /// Shorter stalls are not distinguished.
 pub const FLOOR_MS: u64 = 5;
 
-impl Millis {
+impl LogMillis {
     /// Up to a little above `max_ms`, at least a second.
-    pub fn new(max_ms: u64, places: (f64, f64)) -> Millis {
+    pub fn new(max_ms: u64, coordinates: (f64, f64)) -> LogMillis {
         let top = (max_ms.max(1_000) as f64 * 1.1).log10();
-        Millis(Linear::new(((FLOOR_MS as f64).log10(), top), places))
+        LogMillis(Linear::new(((FLOOR_MS as f64).log10(), top), coordinates))
     }
 
     /// The coordinate of a duration.
@@ -73,21 +73,21 @@ impl Millis {
 
 /// A scale of quantiles from 0 to 1 that is stretched towards 1, so that 0.9, 0.99 and 0.999 are evenly spaced.
 #[derive(Clone, Copy, Debug)]
-pub struct Tail(Linear);
+pub struct TailScale(Linear);
 
-impl Tail {
+impl TailScale {
     /// The length of the scale in decades. Higher quantiles are clamped to the edge.
     const DECADES: f64 = 3.4;
 
-    /// Creates a scale that maps onto `places`.
-    pub fn new(places: (f64, f64)) -> Tail {
-        Tail(Linear::new((0.0, Tail::DECADES), places))
+    /// Creates a scale that maps onto `coordinates`.
+    pub fn new(coordinates: (f64, f64)) -> TailScale {
+        TailScale(Linear::new((0.0, TailScale::DECADES), coordinates))
     }
 
     /// The coordinate of a quantile.
     pub fn at(&self, share: f64) -> f64 {
         let left = 1.0 - share;
-        let decades = if left > 0.0 { -left.log10() } else { Tail::DECADES };
+        let decades = if left > 0.0 { -left.log10() } else { TailScale::DECADES };
         self.0.at(decades)
     }
 
@@ -106,9 +106,9 @@ mod tests {
         let x = Linear::new((10.0, 20.0), (100.0, 200.0));
         assert_eq!([5.0, 10.0, 15.0, 99.0].map(|v| x.at(v)), [100.0, 100.0, 150.0, 200.0]);
         assert_eq!(Linear::new((1.0, 1.0), (0.0, 9.0)).at(1.0), 0.0);
-        let y = Millis::new(3_000, (100.0, 0.0));
+        let y = LogMillis::new(3_000, (100.0, 0.0));
         assert_eq!([0, 5, 3_300, 50_000].map(|v| y.at(v).round()), [100.0, 100.0, 0.0, 0.0]);
-        let p = Tail::new((0.0, 340.0));
+        let p = TailScale::new((0.0, 340.0));
         assert_eq!([0.0, 0.9, 0.99].map(|v| p.at(v).round()), [0.0, 100.0, 200.0]);
         assert_eq!([1.0, 1.5].map(|v| p.at(v)), [340.0, 340.0]);
     }
@@ -119,7 +119,7 @@ mod tests {
         assert_eq!(x.ticks(9.0), [0.0, 50.0, 100.0, 150.0]);
         assert_eq!(x.ticks(10.0), (0..=9).map(|i| f64::from(i) * 20.0).collect::<Vec<_>>());
         let names: Vec<String> =
-            Millis::new(70, (0.0, 1.0)).ticks().into_iter().map(|t| t.1).collect();
+            LogMillis::new(70, (0.0, 1.0)).ticks().into_iter().map(|t| t.1).collect();
         assert_eq!(names, ["< 5 ms", "10 ms", "100 ms", "1 s"]);
     }
 }

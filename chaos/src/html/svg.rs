@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::scale::Millis;
+use super::scale::LogMillis;
 use super::text::escape;
 
 /// A drawing under way.
@@ -97,15 +97,15 @@ impl Svg {
     }
 
     /// Draws the grid lines and labels of a millisecond scale.
-    pub fn millis(&mut self, scale: &Millis, left: f64, right: f64) {
+    pub fn millis(&mut self, scale: &LogMillis, left: f64, right: f64) {
         let mut last = f64::INFINITY;
         for (ms, name) in scale.ticks() {
-            let place = scale.at(ms);
-            self.line("grid", &[(left, place), (right, place)]);
+            let position = scale.at(ms);
+            self.line("grid", &[(left, position), (right, position)]);
             // The floor is close to the first power of ten.
-            if last - place > 14.0 {
-                self.text("tick", (left - 6.0, place + 4.0), Anchor::End, &name);
-                last = place;
+            if last - position > 14.0 {
+                self.text("tick", (left - 6.0, position + 4.0), Anchor::End, &name);
+                last = position;
             }
         }
     }

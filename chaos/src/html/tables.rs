@@ -3,8 +3,8 @@
 use std::fmt::Write as _;
 
 use super::quantiles::{PHASES, phases};
-use super::text::{date, escape, number, percent, span};
-use crate::scenario::faults::{Rule, excess, rule};
+use super::text::{date, duration, escape, number, percent};
+use crate::scenario::faults::{LossRule, excess, rule};
 use crate::scenario::report::{
     AgeReport, CohortReport, MatrixReport, Report, StallPhases, StepReport, StepStalls,
 };
@@ -51,7 +51,7 @@ pub fn faults(report: &MatrixReport) -> String {
                 "<th scope=\"rowgroup\" rowspan=\"{rows}\"><b>{}</b><br><span class=\"note\">{}; \
                  {happened}</span></th>",
                 of.name.name(),
-                escape(&of.what)
+                escape(&of.description)
             )
         };
         age_rows(&mut html, of.name, &of.ages, &first);
@@ -61,8 +61,8 @@ pub fn faults(report: &MatrixReport) -> String {
 
 /// Every fault by forwarding mode. Empty if all connections used full NAT.
 pub fn modes(report: &MatrixReport) -> String {
-    let told: Vec<_> = report.faults.iter().filter(|of| !of.modes.is_empty()).collect();
-    let Some(first) = told.first() else { return String::new() };
+    let with_modes: Vec<_> = report.faults.iter().filter(|of| !of.modes.is_empty()).collect();
+    let Some(first) = with_modes.first() else { return String::new() };
     let mut html = String::from("<div class=\"wide\"><table class=\"whole\"><thead><tr><th>fault");
     for of in &first.modes {
         let name = escape(&of.mode);
@@ -70,7 +70,7 @@ pub fn modes(report: &MatrixReport) -> String {
             .ok();
     }
     html.push_str("</thead><tbody>");
-    for fault in told {
+    for fault in with_modes {
         write!(html, "<tr><td class=\"name\">{}", fault.name.name()).ok();
         for of in &fault.modes {
             let (eligible, taken_over) = (number(of.eligible), number(of.taken_over));
@@ -96,19 +96,20 @@ const AGES_HEAD: &str = "<div class=\"wide\"><table class=\"whole survivors\"><t
 /// The rows of a fault, one for each age that occurred.
 fn age_rows(html: &mut String, of: StepName, ages: &[AgeReport], first: &dyn Fn(usize) -> String) {
     let fault = of.name();
-    let there: Vec<&AgeReport> = ages.iter().filter(|a| a.eligible + a.unconnected > 0).collect();
+    let nonempty: Vec<&AgeReport> =
+        ages.iter().filter(|a| a.eligible + a.unconnected > 0).collect();
     html.push_str("<tbody>");
-    if there.is_empty() {
+    if nonempty.is_empty() {
         write!(html, "<tr>{}<td colspan=\"11\" class=\"note\">no connections</tr>", first(1)).ok();
     }
-    for (index, age) in there.iter().enumerate() {
+    for (index, age) in nonempty.iter().enumerate() {
         // The rule's text is shown, in a row of its own, only if connections were lost.
-        let rows = there.len() + there.iter().filter(|a| a.lost > 0).count();
+        let rows = nonempty.len() + nonempty.iter().filter(|a| a.lost > 0).count();
         let first = if index == 0 { first(rows) } else { String::new() };
         let allowed = rule(of, age.age);
-        let (judged, lost) = match (allowed, excess(of, age)) {
-            (Rule::Excused(_), 0) => ("shown", "n"),
-            (Rule::Excused(_), _) => ("shown", "n bad"),
+        let (row_class, lost) = match (allowed, excess(of, age)) {
+            (LossRule::Unavoidable(_), 0) => ("shown", "n"),
+            (LossRule::Unavoidable(_), _) => ("shown", "n bad"),
             (_, 0) => ("judged", "n some"),
             _ => ("judged", "n bad"),
         };
@@ -118,7 +119,7 @@ fn age_rows(html: &mut String, of: StepName, ages: &[AgeReport], first: &dyn Fn(
         let at_most = if age.silent_reset.is_none() && age.reset > 0 { "≤ " } else { "" };
         write!(
             html,
-            "<tr class=\"{judged}\" data-fault=\"{fault}\" data-cohort=\"{name}\">{first}\
+            "<tr class=\"{row_class}\" data-fault=\"{fault}\" data-cohort=\"{name}\">{first}\
              <td title=\"{}\">{name}<td class=\"n\">{}<td class=\"n\">{}<td class=\"n\">{}\
              <td class=\"{}\">{}<td class=\"{}\">{}<td class=\"{}\">{at_most}{}<td class=\"{}\">{}\
              <td class=\"n\">{}<td class=\"n\">{}<td class=\"{}\">{}</tr>",
@@ -157,10 +158,12 @@ fn fault(index: usize, step: &StepReport, rows: usize) -> String {
         escape(&step.director)
     );
     if step.happened {
-        let apart = step.name.is_planned() || step.name == StepName::ClockJump;
+        let reports_span = step.name.is_planned() || step.name == StepName::ClockJump;
         match (step.routes_moved_ms, step.routes_changed) {
-            (Some(ms), _) if apart => write!(html, "routes moved within {}", span(ms)).ok(),
-            (Some(ms), _) => write!(html, "routes moved after {}", span(ms)).ok(),
+            (Some(ms), _) if reports_span => {
+                write!(html, "routes moved within {}", duration(ms)).ok()
+            }
+            (Some(ms), _) => write!(html, "routes moved after {}", duration(ms)).ok(),
             // The step did not wait for route changes, but some directors shed their traffic temporarily.
             (None, Some(n)) if n > 0 => write!(html, "routes moved {n} times").ok(),
             (None, _) => write!(html, "no route had to move").ok(),
@@ -168,9 +171,9 @@ fn fault(index: usize, step: &StepReport, rows: usize) -> String {
     } else {
         html.push_str("<b class=\"doubt\">did not take effect</b>");
     }
-    write!(html, ", settled after {}", span(step.took_s.ms + step.repair_s.ms)).ok();
+    write!(html, ", settled after {}", duration(step.took_s.ms + step.repair_s.ms)).ok();
     if let Some(ms) = step.slowest_opening_ms {
-        write!(html, ", slowest opening {}", span(ms)).ok();
+        write!(html, ", slowest opening {}", duration(ms)).ok();
     }
     html.push_str("</span>");
     for note in &step.notes {
@@ -216,7 +219,7 @@ pub fn stalls(all: &StallPhases, step: &StepStalls) -> String {
          <th class=\"n\">p99<th class=\"n\">longest</thead><tbody>",
     );
     for ((class, name), of) in PHASES.iter().zip(phases(all, step)) {
-        let some = |ms| if of.count > 0 { span(ms) } else { "–".to_owned() };
+        let some = |ms| if of.count > 0 { duration(ms) } else { "–".to_owned() };
         let [p50, p99] = [0.5, 0.99].map(|share| some(of.quantile(share)));
         write!(
             html,
@@ -236,7 +239,7 @@ pub fn environment(report: &Report) -> String {
     let load = |hundredths: u64| format!("{:.2}", hundredths as f64 / 100.0);
     let rows = [
         ("began", date(e.began_unix_ms)),
-        ("took", span(report.took_ms)),
+        ("took", duration(report.took_ms)),
         ("commit", e.commit.clone()),
         ("seed", report.seed.to_string()),
         (
@@ -276,14 +279,14 @@ mod tests {
 
     #[test]
     fn unawaited_route_changes_are_reported() {
-        let told = |routes_moved_ms, routes_changed| {
-            let step = StepReport { routes_moved_ms, routes_changed, ..StepReport::of_a_crash() };
+        let render = |routes_moved_ms, routes_changed| {
+            let step = StepReport { routes_moved_ms, routes_changed, ..StepReport::test_crash() };
             fault(0, &step, 1)
         };
-        assert!(told(Some(30), Some(2)).contains("routes moved after 30 ms"));
-        assert!(told(None, Some(6)).contains("routes moved 6 times"));
+        assert!(render(Some(30), Some(2)).contains("routes moved after 30 ms"));
+        assert!(render(None, Some(6)).contains("routes moved 6 times"));
         for none in [None, Some(0)] {
-            assert!(told(None, none).contains("no route had to move"));
+            assert!(render(None, none).contains("no route had to move"));
         }
     }
 }

@@ -43,7 +43,7 @@ pub fn percent(share: f64) -> String {
 }
 
 /// Formats milliseconds as a readable duration: `7 ms`, `1.6 s`, `14 s`, `2 min 05 s`.
-pub fn span(ms: u64) -> String {
+pub fn duration(ms: u64) -> String {
     match ms {
         0..1_000 => format!("{ms} ms"),
         1_000..10_000 => {
@@ -95,7 +95,7 @@ mod tests {
         let expected = ["0 %", "0.75 %", "0.3 %", "0.0012 %", "50 %", "100 %"];
         assert_eq!(shares.map(percent), expected);
         let spans = [7, 1_000, 1_640, 14_499, 125_000];
-        assert_eq!(spans.map(span), ["7 ms", "1 s", "1.6 s", "14 s", "2 min 05 s"]);
+        assert_eq!(spans.map(duration), ["7 ms", "1 s", "1.6 s", "14 s", "2 min 05 s"]);
     }
 
     #[test]

@@ -1,10 +1,10 @@
 //! Draws the timeline: faults shaded across all panels, live connections, silence, and the directors' status.
 
-use super::labels::{fault_name, label_place, label_rows, rows_of};
-use super::lanes::{self, Doing, Span};
-use super::scale::{Linear, Millis};
+use super::labels::{fault_name, label_extent, label_rows, rows_of};
+use super::scale::{Linear, LogMillis};
+use super::spans::{self, DirectorState, Span};
 use super::svg::{Anchor, Svg, text_width};
-use super::text::{number, span};
+use super::text::{duration, number};
 use crate::scenario::report::Timeline;
 
 const WIDTH: f64 = 960.0;
@@ -44,7 +44,7 @@ pub fn draw(line: &Timeline) -> String {
     drawing.svg.height(height);
     let label = format!(
         "Timeline of {}: {} faults, {} directors",
-        span(end - line.from_ms),
+        duration(end - line.from_ms),
         line.faults.len(),
         line.directors.len()
     );
@@ -82,11 +82,11 @@ const PLANNED: f64 = 16.0;
 const GROUPS: f64 = 46.0;
 const BUSY: f64 = 40.0;
 /// The maximum number of rows drawn for directors, and for concurrent planned changes.
-pub(super) const MOST_LANES: usize = 16;
+pub(super) const MAX_ROWS: usize = 16;
 
 impl Drawing<'_> {
     fn directors_shown(&self) -> usize {
-        self.line.directors.len().min(MOST_LANES)
+        self.line.directors.len().min(MAX_ROWS)
     }
 
     /// Where the last panel ends.
@@ -136,15 +136,15 @@ impl Drawing<'_> {
             let name = fault_name(index, fault);
             let title = format!(
                 "{name}\nbegan at {}, took effect after {}, restored and settled {} later",
-                span(fault.begin_ms),
-                span(fault.done_ms.saturating_sub(fault.begin_ms)),
-                span(fault.end_ms.saturating_sub(fault.done_ms)),
+                duration(fault.begin_ms),
+                duration(fault.done_ms.saturating_sub(fault.begin_ms)),
+                duration(fault.end_ms.saturating_sub(fault.done_ms)),
             );
             let height = bottom - top + 6.0;
             self.svg.rect("fault", (begin, top), ((end - begin).max(2.0), height), &title);
             self.svg.rect("fault-now", (begin, top), ((done - begin).max(2.0), height), &title);
             let text = if *long { name } else { (index + 1).to_string() };
-            let (from, _) = label_place(begin, &text);
+            let (from, _) = label_extent(begin, &text);
             let y = 4.0 + *row as f64 * LABEL_ROW;
             self.svg.text("fault-name", (from, y + 11.0), Anchor::Start, &text);
             self.svg.line("fault-stem", &[(begin, y + 14.0), (begin, top)]);
@@ -156,11 +156,11 @@ impl Drawing<'_> {
         let alive = &self.line.alive;
         let count = self.line.stalls.max_ms.len();
         let mut below = vec![0u64; count];
-        let most = (0..count)
+        let max = (0..count)
             .map(|i| alive.iter().map(|a| u64::from(a.count.get(i).copied().unwrap_or(0))).sum())
             .max()
             .unwrap_or(0u64);
-        let y = Linear::new((0.0, (most as f64 * 1.05).max(10.0)), (bottom, top));
+        let y = Linear::new((0.0, (max as f64 * 1.05).max(10.0)), (bottom, top));
         self.grid(&y, 4.0, &|v| number(v as u64));
         for (index, kind) in alive.iter().enumerate() {
             let above: Vec<u64> = below
@@ -168,9 +168,9 @@ impl Drawing<'_> {
                 .enumerate()
                 .map(|(i, b)| b + u64::from(kind.count.get(i).copied().unwrap_or(0)))
                 .collect();
-            let places = |of: &[u64]| of.iter().map(|n| y.at(*n as f64)).collect::<Vec<f64>>();
-            let mut outline = self.steps(&places(&above));
-            outline.extend(self.steps(&places(&below)).into_iter().rev());
+            let positions = |of: &[u64]| of.iter().map(|n| y.at(*n as f64)).collect::<Vec<f64>>();
+            let mut outline = self.steps(&positions(&above));
+            outline.extend(self.steps(&positions(&below)).into_iter().rev());
             self.svg.area(&format!("kind k{}", index % 8), &outline);
             below = above;
         }
@@ -183,39 +183,39 @@ impl Drawing<'_> {
     }
 
     /// Converts one coordinate per interval into the points of a step line.
-    fn steps(&self, places: &[f64]) -> Vec<(f64, f64)> {
+    fn steps(&self, positions: &[f64]) -> Vec<(f64, f64)> {
         let mut points = Vec::new();
-        for (index, place) in places.iter().enumerate() {
-            let same = |other: Option<&f64>| other == Some(place);
+        for (index, position) in positions.iter().enumerate() {
+            let same = |other: Option<&f64>| other == Some(position);
             // Within a level stretch only its ends matter.
-            if index > 0 && same(places.get(index - 1)) && same(places.get(index + 1)) {
+            if index > 0 && same(positions.get(index - 1)) && same(positions.get(index + 1)) {
                 continue;
             }
             let from = self.line.from_ms + index as u64 * self.line.every_ms;
-            points.push((self.at(from), *place));
-            points.push((self.at(from + self.line.every_ms), *place));
+            points.push((self.at(from), *position));
+            points.push((self.at(from + self.line.every_ms), *position));
         }
         points
     }
 
     fn grid(&mut self, y: &Linear, count: f64, name: &dyn Fn(f64) -> String) {
         for tick in y.ticks(count) {
-            let place = y.at(tick);
-            self.svg.line("grid", &[(LEFT, place), (RIGHT, place)]);
-            self.svg.text("tick", (LEFT - 6.0, place + 4.0), Anchor::End, &name(tick));
+            let position = y.at(tick);
+            self.svg.line("grid", &[(LEFT, position), (RIGHT, position)]);
+            self.svg.text("tick", (LEFT - 6.0, position + 4.0), Anchor::End, &name(tick));
         }
     }
 
     fn silence(&mut self) {
         let (top, bottom) = self.panel("silence beyond the expected gap", SILENCE);
         let stalls = &self.line.stalls;
-        let most = stalls.max_ms.iter().copied().max().unwrap_or(0);
-        let y = Millis::new(u64::from(most), (bottom, top));
+        let max = stalls.max_ms.iter().copied().max().unwrap_or(0);
+        let y = LogMillis::new(u64::from(max), (bottom, top));
         self.svg.millis(&y, LEFT, RIGHT);
         for (class, values) in [("stall-max", &stalls.max_ms), ("stall-p99", &stalls.p99_ms)] {
-            let places: Vec<f64> = values.iter().map(|ms| y.at(u64::from(*ms))).collect();
+            let positions: Vec<f64> = values.iter().map(|ms| y.at(u64::from(*ms))).collect();
             let mut outline = vec![(LEFT, bottom)];
-            outline.extend(self.steps(&places));
+            outline.extend(self.steps(&positions));
             outline.push((RIGHT, bottom));
             self.svg.area(class, &outline);
         }
@@ -226,24 +226,24 @@ impl Drawing<'_> {
     fn directors(&mut self) {
         let count = self.directors_shown();
         let (top, _) = self.panel("directors", count as f64 * DIRECTOR);
-        for (index, lane) in self.line.directors.iter().take(count).enumerate() {
+        for (index, history) in self.line.directors.iter().take(count).enumerate() {
             let y = top + index as f64 * DIRECTOR;
-            self.name(&lane.name, y, DIRECTOR);
-            for told in lanes::doing(lane, self.end) {
-                let class = match told.what.doing {
-                    Doing::NotThere => "unknown",
-                    Doing::Silent => "silent",
-                    Doing::Withdrawn => "withdrawn",
-                    Doing::Worse => "worse",
-                    Doing::Announced => "announced",
+            self.name(&history.name, y, DIRECTOR);
+            for state in spans::state_spans(history, self.end) {
+                let class = match state.value.state {
+                    DirectorState::NotStarted => "unknown",
+                    DirectorState::Unresponsive => "silent",
+                    DirectorState::Withdrawn => "withdrawn",
+                    DirectorState::Worse => "worse",
+                    DirectorState::Announced => "announced",
                 };
                 self.bar(
                     &format!("lane {class}"),
-                    &told,
+                    &state,
                     y + 1.0,
                     DIRECTOR - 3.0,
-                    &lane.name,
-                    |t| t.words.clone(),
+                    &history.name,
+                    |t| t.label.clone(),
                 );
             }
         }
@@ -267,40 +267,41 @@ impl Drawing<'_> {
         of: &Span<T>,
         y: f64,
         height: f64,
-        whose: &str,
-        words: impl Fn(&T) -> String,
+        owner: &str,
+        label: impl Fn(&T) -> String,
     ) {
         let (from, until) = (self.at(of.from.max(self.line.from_ms)), self.at(of.until));
         if until <= LEFT {
             return;
         }
-        let words = words(&of.what);
-        let title = format!("{whose}: {words}\nfrom {} to {}", span(of.from), span(of.until));
+        let label = label(&of.value);
+        let title =
+            format!("{owner}: {label}\nfrom {} to {}", duration(of.from), duration(of.until));
         self.svg.rect(
             class,
             (from, y),
             ((until - from).max(1.0), height),
             title.trim_start_matches(": "),
         );
-        if text_width(&words) + 10.0 < until - from {
+        if text_width(&label) + 10.0 < until - from {
             self.svg.text(
                 &format!("inside {class}"),
                 (from + 5.0, y + height / 2.0 + 3.8),
                 Anchor::Start,
-                &words,
+                &label,
             );
         }
     }
 
     fn index_of(&self, director: &str) -> usize {
-        self.line.directors.iter().position(|lane| lane.name == director).unwrap_or(7)
+        self.line.directors.iter().position(|history| history.name == director).unwrap_or(7)
     }
 
     fn leader(&mut self) {
         let (top, _) = self.panel("leader of the control group, and its term", DIRECTOR);
         self.legend(top, &[("lane silent".to_owned(), "no leader".to_owned())]);
-        for leads in lanes::leaders(&self.line.directors, self.end) {
-            let class = match &leads.what {
+        for leads in spans::leaders(&self.line.directors, self.end) {
+            let class = match &leads.value {
                 Some((name, _)) => format!("lane k{}", self.index_of(name) % 8),
                 None => "lane silent".to_owned(),
             };
@@ -314,14 +315,14 @@ impl Drawing<'_> {
     fn groups(&mut self) {
         let (top, bottom) =
             self.panel("session groups led by each director; dashed: elections", GROUPS);
-        let led = lanes::led(&self.line.directors, self.end);
-        let most = led.iter().map(|s| s.what.iter().sum::<u32>()).max().unwrap_or(0).max(1);
-        let y = Linear::new((0.0, f64::from(most)), (bottom, top));
+        let led = spans::led(&self.line.directors, self.end);
+        let max = led.iter().map(|s| s.value.iter().sum::<u32>()).max().unwrap_or(0).max(1);
+        let y = Linear::new((0.0, f64::from(max)), (bottom, top));
         self.grid(&y, 2.0, &|v| format!("{v:.0}"));
-        for (index, lane) in self.line.directors.iter().enumerate() {
+        for (index, history) in self.line.directors.iter().enumerate() {
             for part in &led {
-                let below: u32 = part.what.iter().take(index).sum();
-                let own = part.what.get(index).copied().unwrap_or(0);
+                let below: u32 = part.value.iter().take(index).sum();
+                let own = part.value.get(index).copied().unwrap_or(0);
                 let (from, until) =
                     (self.at(part.from.max(self.line.from_ms)), self.at(part.until));
                 if own == 0 || until <= LEFT {
@@ -330,15 +331,15 @@ impl Drawing<'_> {
                 let (low, high) = (y.at(f64::from(below)), y.at(f64::from(below + own)));
                 let title = format!(
                     "{}: leads {own} session groups\nfrom {} to {}",
-                    lane.name,
-                    span(part.from),
-                    span(part.until)
+                    history.name,
+                    duration(part.from),
+                    duration(part.until)
                 );
                 let size = ((until - from).max(0.5), low - high);
                 self.svg.rect(&format!("kind k{}", index % 8), (from, high), size, &title);
             }
         }
-        for at in lanes::elections(&self.line.directors, self.end) {
+        for at in spans::elections(&self.line.directors, self.end) {
             let x = self.at(at);
             self.svg.line("election", &[(x, top), (x, bottom)]);
         }
@@ -347,7 +348,7 @@ impl Drawing<'_> {
             .directors
             .iter()
             .enumerate()
-            .map(|(i, lane)| (format!("k{}", i % 8), lane.name.clone()))
+            .map(|(i, history)| (format!("k{}", i % 8), history.name.clone()))
             .collect();
         self.legend(top, &names);
     }
@@ -356,28 +357,36 @@ impl Drawing<'_> {
         let count = self.directors_shown();
         let (top, _) =
             self.panel("revision of each director's forwarding tables", count as f64 * TABLE);
-        let all = lanes::tables(&self.line.directors, self.end);
-        for (index, (lane, spans)) in self.line.directors.iter().zip(all).take(count).enumerate() {
+        let all = spans::tables(&self.line.directors, self.end);
+        for (index, (history, spans)) in self.line.directors.iter().zip(all).take(count).enumerate()
+        {
             let y = top + index as f64 * TABLE;
-            self.name(&lane.name, y, TABLE);
+            self.name(&history.name, y, TABLE);
             for tables in spans {
-                let class = match &tables.what {
+                let class = match &tables.value {
                     None => "lane unknown",
                     Some(t) if t.differs => "lane differs",
                     Some(t) if t.revision % 2 == 0 => "lane even",
                     Some(_) => "lane odd",
                 };
-                self.bar(class, &tables, y + 1.0, TABLE - 2.0, &lane.name, |tables| match tables {
-                    None => "no tables known".to_owned(),
-                    Some(t) if t.differs => {
-                        format!(
-                            "{} with hash {:x}, which differs from other directors",
-                            t.revision, t.hash
-                        )
-                    }
-                    // A change of health does not change the revision.
-                    Some(t) => t.revision.to_string(),
-                });
+                self.bar(
+                    class,
+                    &tables,
+                    y + 1.0,
+                    TABLE - 2.0,
+                    &history.name,
+                    |tables| match tables {
+                        None => "no tables known".to_owned(),
+                        Some(t) if t.differs => {
+                            format!(
+                                "{} with hash {:x}, which differs from other directors",
+                                t.revision, t.hash
+                            )
+                        }
+                        // A change of health does not change the revision.
+                        Some(t) => t.revision.to_string(),
+                    },
+                );
             }
         }
         let names = [("lane differs", "differs from others of the same revision")];
@@ -385,12 +394,12 @@ impl Drawing<'_> {
     }
 
     fn planned_rows(&self) -> usize {
-        let planned = lanes::planned(&self.line.directors, self.end);
+        let planned = spans::planned(&self.line.directors, self.end);
         rows_of(&planned, &self.x).into_iter().max().map_or(1, |row| row + 1)
     }
 
     fn planned(&mut self) {
-        let planned = lanes::planned(&self.line.directors, self.end);
+        let planned = spans::planned(&self.line.directors, self.end);
         let rows = rows_of(&planned, &self.x);
         let (top, _) = self.panel(
             "planned changes: joins, drains and undrains",
@@ -404,12 +413,12 @@ impl Drawing<'_> {
             self.bar("lane plan", change, y + 1.0, PLANNED - 2.0, "", String::clone);
             let (from, until) = (self.at(change.from), self.at(change.until));
             // Most bars are too short for their label, so it is drawn beside them.
-            if text_width(&change.what) + 10.0 >= until - from {
-                let (beside, anchor) = match until + 4.0 + text_width(&change.what) < RIGHT {
+            if text_width(&change.value) + 10.0 >= until - from {
+                let (beside, anchor) = match until + 4.0 + text_width(&change.value) < RIGHT {
                     true => (until + 4.0, Anchor::Start),
                     false => (from - 4.0, Anchor::End),
                 };
-                self.svg.text("small", (beside, y + 12.0), anchor, &change.what);
+                self.svg.text("small", (beside, y + 12.0), anchor, &change.value);
             }
         }
     }
@@ -425,9 +434,9 @@ impl Drawing<'_> {
             if from + busy.every_ms <= self.line.from_ms || from >= self.end {
                 continue;
             }
-            let place = y.at(f64::from(*percent));
-            outline.push((self.at(from), place));
-            outline.push((self.at(from + busy.every_ms), place));
+            let position = y.at(f64::from(*percent));
+            outline.push((self.at(from), position));
+            outline.push((self.at(from + busy.every_ms), position));
         }
         if let (Some(first), Some(last)) = (outline.first().copied(), outline.last().copied()) {
             outline.insert(0, (first.0, bottom));
@@ -442,9 +451,9 @@ impl Drawing<'_> {
         let seconds = |ms: u64| ms as f64 / 1000.0;
         let x = Linear::new((seconds(self.line.from_ms), seconds(self.end)), (LEFT, RIGHT));
         for tick in x.ticks(10.0) {
-            let place = x.at(tick);
-            self.svg.line("axis", &[(place, y), (place, y + 5.0)]);
-            self.svg.text("tick", (place, y + 17.0), Anchor::Middle, &format!("{tick:.0}"));
+            let position = x.at(tick);
+            self.svg.line("axis", &[(position, y), (position, y + 5.0)]);
+            self.svg.text("tick", (position, y + 17.0), Anchor::Middle, &format!("{tick:.0}"));
         }
         self.svg.text(
             "tick",

@@ -12,7 +12,7 @@ use rand::{RngCore, SeedableRng};
 use super::modes;
 use super::plan::{Plan, Site, VIPS};
 use super::spawn::{Priority, spawn};
-use crate::command::{SOON, in_netns, run};
+use crate::command::{DEFAULT_TIMEOUT, in_netns, run};
 use crate::scenario::wait::until;
 
 /// Port of the echo service (TCP), on VIP and backends.
@@ -57,12 +57,12 @@ pub async fn start(plan: &Plan) -> Result<()> {
     SmallRng::seed_from_u64(u64::from(plan.owner.0)).fill_bytes(&mut bytes);
     std::fs::write(&file, &bytes)?;
     for site in plan.backends() {
-        start_own(plan, site).await?;
+        start_lab_servers(plan, site).await?;
         start_nginx(plan, site, &www.display().to_string()).await?;
     }
     for site in plan.backends() {
         for port in [ECHO_PORT, NGINX_PORT] {
-            listening(plan, site, port).await?;
+            wait_until_listening(plan, site, port).await?;
         }
     }
     Ok(())
@@ -70,12 +70,12 @@ pub async fn start(plan: &Plan) -> Result<()> {
 
 /// Starts our own servers on one more machine, and waits until they listen.
 pub async fn serve(plan: &Plan, site: Site) -> Result<()> {
-    start_own(plan, site).await?;
-    listening(plan, site, ECHO_PORT).await
+    start_lab_servers(plan, site).await?;
+    wait_until_listening(plan, site, ECHO_PORT).await
 }
 
-async fn start_own(plan: &Plan, site: Site) -> Result<()> {
-    let me = std::env::current_exe().context("the path of this program")?.display().to_string();
+async fn start_lab_servers(plan: &Plan, site: Site) -> Result<()> {
+    let exe = std::env::current_exe().context("the path of this program")?.display().to_string();
     let (name, netns) = (site.name(), plan.netns(site));
     let mut addresses: Vec<IpAddr> = vec![site.addr().into(), site.addr6().into()];
     // A backend that joins later serves only full NAT.
@@ -84,7 +84,7 @@ async fn start_own(plan: &Plan, site: Site) -> Result<()> {
     }
     let addresses: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
     let log = plan.file(&name, "backend.log");
-    let mut argv = vec![me.as_str(), "backend", "--name", &name];
+    let mut argv = vec![exe.as_str(), "backend", "--name", &name];
     argv.extend(addresses.iter().flat_map(|address| ["--address", address]));
     spawn(&netns, &argv, Priority::Normal, &log, &[]).await.map(|_| ())
 }
@@ -116,13 +116,13 @@ async fn start_nginx(plan: &Plan, site: Site, www: &str) -> Result<()> {
     Ok(())
 }
 
-async fn listening(plan: &Plan, site: Site, port: u16) -> Result<()> {
+async fn wait_until_listening(plan: &Plan, site: Site, port: u16) -> Result<()> {
     let netns = plan.netns(site);
-    until(&format!("{} listens on port {port}", site.name()), SOON, async || {
+    until(&format!("{} listens on port {port}", site.name()), DEFAULT_TIMEOUT, async || {
         let filter = format!("sport = :{port}");
-        let said = run(&in_netns(&netns, &["ss", "-Hltn", &filter])).await?;
+        let output = run(&in_netns(&netns, &["ss", "-Hltn", &filter])).await?;
         ensure!(
-            !said.trim().is_empty(),
+            !output.trim().is_empty(),
             "the port is not open; logs are in {}",
             plan.dir().display()
         );
@@ -143,20 +143,20 @@ pub fn cluster_file(plan: &Plan) -> String {
     let pools = plan.families.lip_pools();
     let mut text = format!("kind = \"cluster\"\nlip-pool = {pools:?}\nlips-per-director = 2\n");
     let vips = plan.families.vips();
-    for (name, place, port, backend_port, protocol) in services {
+    for (name, vip_index, port, backend_port, protocol) in services {
         // The lists of both families follow each other.
-        for (vip, suffix) in vips.iter().skip(place).step_by(VIPS.len()).zip(["", "6"]) {
+        for (vip, suffix) in vips.iter().skip(vip_index).step_by(VIPS.len()).zip(["", "6"]) {
             let at = SocketAddr::new(*vip, port);
             text += &listener(plan, &format!("{name}{suffix}"), name, at, protocol);
         }
-        let address = |site| SocketAddr::new(plan.families.of_backend(site), backend_port);
+        let address = |site| SocketAddr::new(plan.families.backend_address(site), backend_port);
         text += &group(plan, name, protocol, address);
     }
     for service in modes::services().filter(|_| plan.modes) {
-        let (name, at) = (&service.name, SocketAddr::new(service.way.vip.into(), service.port));
+        let (name, at) = (&service.name, SocketAddr::new(service.variant.vip.into(), service.port));
         let protocol = if service.protocol == Protocol::Udp { "udp" } else { "tcp" };
         text += &listener(plan, name, name, at, protocol);
-        text += service.way.keys;
+        text += service.variant.keys;
         text.push('\n');
         text += &group(plan, name, protocol, |site| service.backend(site));
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 
-use super::answers;
+use super::dnat_return;
 use super::plan::{DATA_INTERFACE, DIRECTOR_AS, Plan, ROUTER_AS, Site};
 use super::spawn::{Priority, spawn};
 use crate::command::run;
@@ -24,9 +24,9 @@ pub async fn start_router(plan: &Plan) -> Result<()> {
 /// Reconfigures the router's BIRD for the plan's current directors.
 pub async fn reconfigure_router(plan: &Plan) -> Result<()> {
     write_router(plan)?;
-    let said = birdc(plan, "r1", &["configure"]).await?;
-    if !said.contains("Reconfigured") && !said.contains("Reconfiguration in progress") {
-        bail!("the router's BIRD rejected its configuration: {said}");
+    let output = birdc(plan, "r1", &["configure"]).await?;
+    if !output.contains("Reconfigured") && !output.contains("Reconfiguration in progress") {
+        bail!("the router's BIRD rejected its configuration: {output}");
     }
     Ok(())
 }
@@ -85,7 +85,7 @@ fn write_router(plan: &Plan) -> Result<()> {
         ],
     )?;
     std::fs::create_dir_all(plan.dir().join("r1"))?;
-    let answers = std::fs::read_to_string(answers::config_file(plan)).unwrap_or_default();
+    let answers = std::fs::read_to_string(dnat_return::config_file(plan)).unwrap_or_default();
     std::fs::write(plan.file("r1", "bird.conf"), text + &answers)?;
     Ok(())
 }
@@ -103,8 +103,8 @@ async fn start(plan: &Plan, machine: &str, netns: &str) -> Result<()> {
     })
     .await
     .with_context(|| {
-        let said = std::fs::read_to_string(path("bird.out")).unwrap_or_default();
-        format!("BIRD on {machine} did not start: {}", said.trim())
+        let output = std::fs::read_to_string(path("bird.out")).unwrap_or_default();
+        format!("BIRD on {machine} did not start: {}", output.trim())
     })
 }
 

@@ -9,12 +9,12 @@ use super::plan::{Kind, Plan, Site};
 use crate::command::{ip_batch, run, run_in};
 
 /// Prefix lengths (IPv4, IPv6) of the shared subnet, which contains the addresses of all machines.
-pub const LENGTHS: (u8, u8) = (12, 28);
+pub const PREFIX_LENGTHS: (u8, u8) = (12, 28);
 
 const BRIDGE: &str = "lan";
 
 /// Creates the bridge.
-pub async fn raise(plan: &Plan) -> Result<()> {
+pub async fn create(plan: &Plan) -> Result<()> {
     let switch = plan.switch();
     run(&["ip", "netns", "add", &switch]).await?;
     // The switch itself sends nothing.
@@ -61,8 +61,8 @@ mod tests {
 
     #[test]
     fn all_machines_are_in_one_subnet() {
-        let four = Prefix::holding(director(1).addr().into(), LENGTHS.0);
-        let six = Prefix::holding(director(1).addr6().into(), LENGTHS.1);
+        let four = Prefix::containing(director(1).addr().into(), PREFIX_LENGTHS.0);
+        let six = Prefix::containing(director(1).addr6().into(), PREFIX_LENGTHS.1);
         for site in [director(16), client(32), backend(32)] {
             let [own_four, own_six] = site.kind.prefixes();
             assert!(own_four.contains(site.addr().into()) && own_six.contains(site.addr6().into()));

@@ -13,7 +13,7 @@ const SOURCE: &str = include_str!("clock_shift.c");
 const LIBRARY: &str = "clock_shift.so";
 
 /// Builds the library and creates each director's clock file.
-pub async fn make(plan: &Plan) -> Result<()> {
+pub async fn build_library(plan: &Plan) -> Result<()> {
     let (source, library) = (plan.dir().join("clock_shift.c"), library(plan));
     std::fs::write(&source, SOURCE)?;
     let (source, library) = (source.display().to_string(), library.display().to_string());
@@ -54,7 +54,7 @@ pub fn environment(plan: &Plan, site: Site) -> Vec<(&'static str, String)> {
 }
 
 /// Fails unless a process has the library.
-pub fn has_own(plan: &Plan, pid: u32) -> Result<()> {
+pub fn check_library_loaded(plan: &Plan, pid: u32) -> Result<()> {
     let maps = std::fs::read_to_string(format!("/proc/{pid}/maps"))?;
     let library = library(plan).display().to_string();
     ensure!(maps.contains(&library), "process {pid} has not loaded the clock library");
@@ -79,9 +79,9 @@ mod tests {
             std::fs::write(path("clock"), shift.to_ne_bytes()).unwrap();
             let mut date = command(&["date", "+%s"]);
             date.env("LD_PRELOAD", path("shift.so")).env("HOLDFAST_LAB_CLOCK", path("clock"));
-            let said = date.output().await.unwrap().stdout;
-            let said: i64 = String::from_utf8(said).unwrap().trim().parse().unwrap();
-            let off = said - unix_ms() / 1000;
+            let printed = date.output().await.unwrap().stdout;
+            let printed: i64 = String::from_utf8(printed).unwrap().trim().parse().unwrap();
+            let off = printed - unix_ms() / 1000;
             assert!((off - shift).abs() < 20, "{off}");
         }
     }

@@ -8,55 +8,55 @@ use serde_json::Value;
 
 use super::plan::{BACKENDS_PORT, DATA_INTERFACE, METRICS_PORT, PEER_PORT, Plan, Site};
 use super::spawn::{Priority, alive, spawn};
-use super::{answers, backends, clocks, describe, keeper};
+use super::{backends, clocks, describe, dnat_return, fd_store};
 use crate::admin;
-use crate::command::{SOON, run_in, run_within};
+use crate::command::{DEFAULT_TIMEOUT, run_in, run_within};
 use crate::scenario::wait::{until, until_every};
 
 /// How long a cluster may take to settle on a busy machine.
-pub const SETTLED: Duration = Duration::from_secs(90);
+pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The environment variable that carries a join token, so that it does not show in `ps`.
 const TOKEN_VARIABLE: &str = "HOLDFAST_JOIN_TOKEN";
 
 /// Starts the daemons, initializes a cluster on the first and joins the others to it.
-pub async fn form(plan: &Plan, say: &dyn Fn(&str)) -> Result<()> {
+pub async fn form(plan: &Plan, progress: &dyn Fn(&str)) -> Result<()> {
     let mut directors = plan.directors();
     let first = directors.next().context("the lab has no director")?;
-    say("cluster init on d1");
+    progress("cluster init on d1");
     start(plan, first, None).await?;
     holdfast(plan, first, &["cluster", "init"]).await?;
-    until("the cluster is initialized", SOON, async || {
+    until("the cluster is initialized", DEFAULT_TIMEOUT, async || {
         let status = admin::status(&plan.admin_socket(first)).await?;
         ensure!(status.phase == "member", "d1 is {}", status.phase);
         ensure!(status.cluster.is_some_and(|c| c.leader.is_some()), "no leader yet");
         Ok(())
     })
     .await?;
-    say("listeners and groups");
+    progress("listeners and groups");
     let file = plan.dir().join("cluster.toml");
     std::fs::write(&file, backends::cluster_file(plan))?;
     holdfast(plan, first, &["apply", "-f", &file.display().to_string()]).await?;
     for site in directors {
-        say(&format!("{} joins", site.name()));
+        progress(&format!("{} joins", site.name()));
         let token = token(plan, first, site).await?;
         start(plan, site, Some(&token)).await?;
     }
-    say("the cluster settles");
-    settled(plan, SETTLED).await?;
+    progress("the cluster settles");
+    wait_until_settled(plan, SETTLE_TIMEOUT).await?;
     if plan.modes {
-        answers::lead(plan).await?;
+        dnat_return::route_replies(plan).await?;
     }
     Ok(())
 }
 
 /// Registers a new director and returns its join token.
 pub async fn token(plan: &Plan, at: Site, newcomer: Site) -> Result<String> {
-    let said = holdfast(plan, at, &["node", "add", &newcomer.name()]).await?;
-    let answer: Value = serde_json::from_str(&said)
-        .with_context(|| format!("`holdfast node add` did not answer with JSON: {said}"))?;
+    let output = holdfast(plan, at, &["node", "add", &newcomer.name()]).await?;
+    let answer: Value = serde_json::from_str(&output)
+        .with_context(|| format!("`holdfast node add` did not answer with JSON: {output}"))?;
     let token = answer["token"].as_str();
-    Ok(token.with_context(|| format!("`holdfast node add` gave no token: {said}"))?.to_owned())
+    Ok(token.with_context(|| format!("`holdfast node add` gave no token: {output}"))?.to_owned())
 }
 
 /// Installs the kernel's rules and starts a director's daemon; waits until it answers.
@@ -78,13 +78,13 @@ pub async fn start(plan: &Plan, site: Site, token: Option<&str>) -> Result<u32> 
         env.push((TOKEN_VARIABLE, token));
     }
     let notify = plan.notify_socket(site);
-    keeper::listen(&notify)?;
-    let (words, given) = keeper::hand_back(&notify);
-    env.extend(given.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+    fd_store::listen(&notify)?;
+    let (words, fd_env) = fd_store::restore_command(&notify);
+    env.extend(fd_env.iter().map(|(name, value)| (name.as_str(), value.as_str())));
     let mut argv: Vec<&str> = words.iter().map(String::as_str).collect();
     argv.extend([daemon.as_str(), "--config", &config]);
     let pid = spawn(&netns, &argv, Priority::Normal, &log, &env).await?;
-    let ready = until("the daemon responds", SOON, async || {
+    let ready = until("the daemon responds", DEFAULT_TIMEOUT, async || {
         if !alive(pid) {
             return Ok(false);
         }
@@ -117,14 +117,15 @@ pub async fn holdfast_within(
 }
 
 /// Waits until every director reports that the cluster has settled.
-pub async fn settled(plan: &Plan, deadline: Duration) -> Result<()> {
+pub async fn wait_until_settled(plan: &Plan, deadline: Duration) -> Result<()> {
     until_every("the cluster settles", deadline, Duration::from_millis(200), async || {
         for site in plan.directors() {
             let name = site.name();
             let status = admin::status(&plan.admin_socket(site))
                 .await
                 .with_context(|| format!("querying {name}"))?;
-            all_well(&status, plan.directors.len()).with_context(|| format!("status of {name}"))?;
+            check_settled(&status, plan.directors.len())
+                .with_context(|| format!("status of {name}"))?;
         }
         Ok(())
     })
@@ -133,7 +134,7 @@ pub async fn settled(plan: &Plan, deadline: Duration) -> Result<()> {
 }
 
 /// Checks that a director's status shows no change in progress.
-fn all_well(status: &Status, directors: usize) -> Result<()> {
+fn check_settled(status: &Status, directors: usize) -> Result<()> {
     let cluster = status.cluster.as_ref().context("the director is not in a cluster yet")?;
     ensure!(cluster.settled, "unsettled: {}", cluster.unsettled.join("; "));
     let up = cluster.nodes.iter().filter(|n| n.up).count();
@@ -161,12 +162,12 @@ fn node_file(plan: &Plan, site: Site) -> String {
     let (name, addr) = (site.name(), site.addr());
     let path = |file: &str| plan.file(&name, file).display().to_string();
     // Older releases do not support these keys.
-    let mut newer = String::new();
+    let mut newer_keys = String::new();
     if plan.no_fast_lane {
-        newer += "fast-lane = false\n";
+        newer_keys += "fast-lane = false\n";
     }
     if plan.older_bin_dir.is_none() {
-        newer += &format!("backends-address = \"{addr}:{BACKENDS_PORT}\"\n");
+        newer_keys += &format!("backends-address = \"{addr}:{BACKENDS_PORT}\"\n");
     }
     format!(
         "kind = \"node\"\n\
@@ -177,7 +178,7 @@ fn node_file(plan: &Plan, site: Site) -> String {
          admin-socket = \"{}\"\n\
          metrics-address = \"{addr}:{METRICS_PORT}\"\n\
          max-sessions = 65536\n\
-         guard-timeout = \"{}ms\"\n{newer}\n\
+         guard-timeout = \"{}ms\"\n{newer_keys}\n\
          [announce]\n\
          bird-socket = \"{}\"\n",
         path("data"),
@@ -214,7 +215,7 @@ mod tests {
             clocks: false,
             own_disk: None,
             owner: (1, 1),
-            standing: false,
+            persistent: false,
             made_netns_mount: false,
         };
         let node = node_file(&plan, crate::lab::plan::director(2));
@@ -229,7 +230,7 @@ mod tests {
         let text = backends::cluster_file(&plan);
         let cluster = holdfast_schema::config::parse_cluster(&text, "cluster.toml").unwrap();
         for listener in &cluster.listeners {
-            let way = modes::WAYS.iter().find(|way| way.vip == listener.vip);
+            let way = modes::MODE_VARIANTS.iter().find(|way| way.vip == listener.vip);
             let mode = way.map_or(ForwardingMode::FullNat, |way| way.mode);
             assert_eq!(listener.mode, mode, "{}", listener.name);
             assert!(plan.vips().contains(&listener.vip), "{}", listener.name);

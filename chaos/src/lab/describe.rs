@@ -150,7 +150,7 @@ pub async fn describe(plan: &Plan) -> Result<Description> {
 /// Writes the description. Under sudo, the file is owned by the invoking user.
 pub fn write(description: &Description, file: &Path) -> Result<()> {
     let text = serde_json::to_string_pretty(description)? + "\n";
-    crate::files::write_for_caller(file, &text)
+    crate::files::write_as_sudo_user(file, &text)
 }
 
 /// Reads a description.

@@ -55,7 +55,7 @@ pub fn fill(plan: &Plan, site: Site) -> Result<u64> {
 }
 
 /// Undoes [`fill`].
-pub fn empty(plan: &Plan, site: Site) -> Result<()> {
+pub fn free_space(plan: &Plan, site: Site) -> Result<()> {
     std::fs::remove_file(data_dir(plan, site).join(FILLER)).context("emptying a disk")
 }
 
@@ -99,11 +99,11 @@ pub async fn detach_all(run_id: &str) -> Result<()> {
 
 fn mounted(run_id: &str) -> Vec<String> {
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    within(&mounts, &run_dir(run_id))
+    mount_points_under(&mounts, &run_dir(run_id))
 }
 
 /// The mount points in a folder.
-fn within(mounts: &str, folder: &Path) -> Vec<String> {
+fn mount_points_under(mounts: &str, folder: &Path) -> Vec<String> {
     let points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
     points.filter(|point| Path::new(point).starts_with(folder)).map(str::to_owned).collect()
 }
@@ -117,7 +117,10 @@ mod tests {
         let mounts = "/dev/loop0 /tmp/hf-xab12/d2/data ext4 rw 0 0\n\
                       /dev/loop1 /tmp/hf-xab1/d2/data ext4 rw 0 0\n\
                       tmpfs /tmp tmpfs rw 0 0\n";
-        assert_eq!(within(mounts, Path::new("/tmp/hf-xab12")), ["/tmp/hf-xab12/d2/data"]);
-        assert_eq!(within(mounts, Path::new("/tmp/hf-xab1")), ["/tmp/hf-xab1/d2/data"]);
+        assert_eq!(
+            mount_points_under(mounts, Path::new("/tmp/hf-xab12")),
+            ["/tmp/hf-xab12/d2/data"]
+        );
+        assert_eq!(mount_points_under(mounts, Path::new("/tmp/hf-xab1")), ["/tmp/hf-xab1/d2/data"]);
     }
 }

@@ -20,7 +20,7 @@ pub fn netns_is_mounted() -> bool {
 }
 
 /// Whether there is a network namespace of this name.
-pub fn netns_is_there(netns: &str) -> bool {
+pub fn netns_exists(netns: &str) -> bool {
     Path::new(NETNS_DIR).join(netns).exists()
 }
 
@@ -45,7 +45,7 @@ pub fn namespaces() -> Vec<String> {
 /// Removes a run: its processes, namespaces (and with them links, rules and routes), and its folder.
 pub async fn remove(run_id: &str) -> Result<()> {
     let plan = Plan::load(run_id).ok();
-    let ours = || -> Vec<String> {
+    let run_namespaces = || -> Vec<String> {
         namespaces().into_iter().filter(|n| run_of_netns(n) == Some(run_id)).collect()
     };
     let folder = run_dir(run_id);
@@ -54,7 +54,7 @@ pub async fn remove(run_id: &str) -> Result<()> {
     for _ in 0..10 {
         // A process that has not entered its namespace yet would be missed when the namespace is emptied.
         kill_strays(run_id).await?;
-        let left = ours();
+        let left = run_namespaces();
         if left.is_empty() {
             break;
         }
@@ -62,7 +62,7 @@ pub async fn remove(run_id: &str) -> Result<()> {
             remove_netns(netns).await?;
         }
     }
-    let left = ours();
+    let left = run_namespaces();
     if !left.is_empty() {
         bail!(
             "these namespaces could not be removed: {}; remove each with `ip netns del NAME`",
@@ -73,7 +73,7 @@ pub async fn remove(run_id: &str) -> Result<()> {
         unmount_netns().await?;
     }
     disks::detach_all(run_id).await?;
-    remove_folder(&folder)
+    remove_directory(&folder)
 }
 
 /// Kills the processes in a namespace and removes it, together with its links, rules and routes.
@@ -82,7 +82,7 @@ pub async fn remove_netns(netns: &str) -> Result<()> {
     if let Err(error) = run(&["ip", "netns", "del", netns]).await {
         // It is not an error if the namespace has disappeared in the meantime.
         tokio::time::sleep(Duration::from_millis(100)).await;
-        if netns_is_there(netns) {
+        if netns_exists(netns) {
             eprintln!("warning: {error:#}");
         }
     }
@@ -90,7 +90,7 @@ pub async fn remove_netns(netns: &str) -> Result<()> {
 }
 
 /// Removes a directory recursively. A missing directory is not an error.
-pub fn remove_folder(folder: &Path) -> Result<()> {
+pub fn remove_directory(folder: &Path) -> Result<()> {
     match std::fs::remove_dir_all(folder) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             Err(error).with_context(|| format!("removing {}", folder.display()))
@@ -123,7 +123,7 @@ fn is_stale(plan: Option<&Plan>) -> bool {
     match plan {
         // Namespaces without a directory mean that the directory was removed manually.
         None => true,
-        Some(plan) if plan.standing => false,
+        Some(plan) if plan.persistent => false,
         Some(plan) => start_time(plan.owner.0) != Some(plan.owner.1),
     }
 }
@@ -132,7 +132,7 @@ fn is_stale(plan: Option<&Plan>) -> bool {
 mod tests {
     use super::*;
 
-    fn plan(owner: (u32, u64), standing: bool) -> Plan {
+    fn plan(owner: (u32, u64), persistent: bool) -> Plan {
         Plan {
             run: "xtest".into(),
             directors: vec![1],
@@ -151,17 +151,17 @@ mod tests {
             clocks: false,
             own_disk: None,
             owner,
-            standing,
+            persistent,
             made_netns_mount: false,
         }
     }
 
     #[test]
     fn a_run_is_stale_when_its_process_is_gone() {
-        let me = std::process::id();
-        let started = start_time(me).unwrap();
-        assert!(!is_stale(Some(&plan((me, started), false))));
-        assert!(is_stale(Some(&plan((me, started + 1), false))), "the PID was reused");
+        let pid = std::process::id();
+        let started = start_time(pid).unwrap();
+        assert!(!is_stale(Some(&plan((pid, started), false))));
+        assert!(is_stale(Some(&plan((pid, started + 1), false))), "the PID was reused");
         assert!(is_stale(Some(&plan((u32::MAX / 4, 1), false))));
         assert!(!is_stale(Some(&plan((u32::MAX / 4, 1), true))), "left running on purpose");
         assert!(is_stale(None));

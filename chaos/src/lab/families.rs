@@ -45,9 +45,9 @@ impl Families {
         if self == Families::Ipv4 { &[LIP_POOL] } else { &[LIP_POOL, LIP_POOL6] }
     }
 
-    /// The VIPs that a service's connections use round-robin. `place` is an index into [`VIPS`] and [`VIPS6`].
-    pub fn turns(self, place: usize) -> Vec<IpAddr> {
-        let (v4, v6) = (VIPS[place].into(), VIPS6[place].into());
+    /// The VIPs that a service's connections use round-robin. `index` is an index into [`VIPS`] and [`VIPS6`].
+    pub fn vip_rotation(self, index: usize) -> Vec<IpAddr> {
+        let (v4, v6) = (VIPS[index].into(), VIPS6[index].into());
         match self {
             Families::Ipv4 => vec![v4],
             Families::Both => vec![v4, v4, v4, v6],
@@ -56,7 +56,7 @@ impl Families {
     }
 
     /// A backend's address in the cluster configuration.
-    pub fn of_backend(self, site: Site) -> IpAddr {
+    pub fn backend_address(self, site: Site) -> IpAddr {
         match self {
             Families::Both if site.number.is_multiple_of(2) => site.addr6().into(),
             Families::Ipv6 => site.addr6().into(),
@@ -75,12 +75,12 @@ mod tests {
     #[test]
     fn dual_stack_mixes_vips_and_backends_of_both_families() {
         let both = Families::Both;
-        assert_eq!(both.turns(1).iter().filter(|vip| vip.is_ipv6()).count(), 1);
-        let of = |number| both.of_backend(backend(number)).is_ipv6();
+        assert_eq!(both.vip_rotation(1).iter().filter(|vip| vip.is_ipv6()).count(), 1);
+        let of = |number| both.backend_address(backend(number)).is_ipv6();
         assert_eq!((of(1), of(2), of(3)), (false, true, false));
         for families in [Families::Ipv4, both, Families::Ipv6] {
             let vips = families.vips();
-            assert!(families.turns(0).iter().all(|vip| vips.contains(vip)));
+            assert!(families.vip_rotation(0).iter().all(|vip| vips.contains(vip)));
         }
     }
 

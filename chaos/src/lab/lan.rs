@@ -21,15 +21,15 @@ pub fn addresses(site: Site) -> [IpAddr; 2] {
 }
 
 /// Connects the existing directors and backends to the subnet.
-pub async fn raise(plan: &Plan) -> Result<()> {
+pub async fn create(plan: &Plan) -> Result<()> {
     for backend in plan.backends() {
         let mut own = String::new();
         for address in addresses(backend) {
             // Use a host prefix, so that the backend's traffic to directors still goes through the router.
             // The backend's own connections must use its first address. With IPv6, that requires deprecating this one.
-            let (alone, lifetime) =
+            let (prefix_len, lifetime) =
                 if address.is_ipv4() { (32, "") } else { (128, " preferred_lft 0") };
-            writeln!(own, "addr add {address}/{alone} dev {DATA_INTERFACE}{lifetime}")?;
+            writeln!(own, "addr add {address}/{prefix_len} dev {DATA_INTERFACE}{lifetime}")?;
         }
         ip_batch(Some(&plan.netns(backend)), &own).await?;
     }
@@ -47,13 +47,13 @@ pub async fn join(plan: &Plan, director: Site) -> Result<()> {
     }
     ip_batch(Some(&plan.router()), &routes).await?;
     if !plan.bridge {
-        run_in(&plan.router(), &["nft", &switching(plan, director)]).await?;
+        run_in(&plan.router(), &["nft", &switching_rules(plan, director)]).await?;
     }
     Ok(())
 }
 
 /// The router's rules that pass frames between a director and the backends.
-fn switching(plan: &Plan, director: Site) -> String {
+fn switching_rules(plan: &Plan, director: Site) -> String {
     let chain = |site: Site| {
         let name = site.name();
         format!(
@@ -89,9 +89,9 @@ mod tests {
     fn addresses_are_unique() {
         let machines = (1..=32).map(backend).chain((1..=16).map(director));
         let mut all: Vec<IpAddr> = machines.flat_map(addresses).collect();
-        let many = all.len();
+        let count = all.len();
         all.sort();
         all.dedup();
-        assert_eq!(all.len(), many);
+        assert_eq!(all.len(), count);
     }
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 
-use super::down::{namespaces, netns_is_there, remove_folder, remove_netns};
+use super::down::{namespaces, netns_exists, remove_directory, remove_netns};
 use super::plan::RUN_BASE;
 use super::spawn::alive;
 
@@ -39,10 +39,10 @@ impl Leftover {
         match self {
             Leftover::Namespace(name) => {
                 remove_netns(name).await?;
-                ensure!(!netns_is_there(name), "namespace {name} could not be removed");
+                ensure!(!netns_exists(name), "namespace {name} could not be removed");
                 Ok(())
             }
-            Leftover::Folder(name) => remove_folder(&Path::new(RUN_BASE).join(name)),
+            Leftover::Folder(name) => remove_directory(&Path::new(RUN_BASE).join(name)),
         }
     }
 }
@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn resources_of_live_process_are_kept() {
-        let me = std::process::id();
+        let own_pid = std::process::id();
         let folder = |pid: u32| {
             let name = format!("{FOLDER_PREFIX}{pid}-");
             let made = tempfile::Builder::new().prefix(&name).tempdir_in(RUN_BASE).unwrap();
@@ -104,7 +104,7 @@ mod tests {
             (made, Leftover::Folder(leftover))
         };
         // No process has an id above the kernel's limit of 2^22.
-        let ((_mine, mine), (_gone, gone)) = (folder(me), folder(1 << 23));
+        let ((_mine, mine), (_gone, gone)) = (folder(own_pid), folder(1 << 23));
         let found = find();
         assert!(found.contains(&gone), "{found:?}");
         assert!(!found.contains(&mine), "{found:?}");

@@ -11,7 +11,7 @@ use crate::router::probes;
 /// Settings for every namespace. Duplicate address detection is off, so IPv6 addresses are usable at once, and router
 /// discovery is off. The reverse-path filter is off because after a takeover a director sends from another director's
 /// LIP, which a strict filter would drop.
-const EVERYWHERE: [&str; 5] = [
+const COMMON_SYSCTLS: [&str; 5] = [
     "net.ipv6.conf.default.disable_ipv6=0",
     "net.ipv6.conf.default.accept_dad=0",
     "net.ipv6.conf.default.accept_ra=0",
@@ -23,7 +23,7 @@ const EVERYWHERE: [&str; 5] = [
 ///
 /// Hash policy 1 is unsuitable: on veth links it uses the sending socket's random hash, which changes at each
 /// timeout, instead of the 4-tuple. Policy 3 hashes the packet's headers.
-const ROUTER: [&str; 6] = [
+const ROUTER_SYSCTLS: [&str; 6] = [
     "net.ipv4.ip_forward=1",
     "net.ipv6.conf.all.forwarding=1",
     "net.ipv4.fib_multipath_hash_policy=3",
@@ -38,14 +38,14 @@ const NO_REDIRECTS: &str = "table ip6 redirects {\nchain output {\n\
     type filter hook output priority 0\nicmpv6 type nd-redirect drop\n}\n}";
 
 /// Client settings. A client opens thousands of connections a minute, and closed ones block their ports for a while.
-const CLIENT: [&str; 1] = ["net.ipv4.ip_local_port_range=10000 65000"];
+const CLIENT_SYSCTLS: [&str; 1] = ["net.ipv4.ip_local_port_range=10000 65000"];
 
 /// Makes the router's namespace.
-pub async fn raise_router(plan: &Plan) -> Result<()> {
+pub async fn create_router(plan: &Plan) -> Result<()> {
     let router = plan.router();
     run(&["ip", "netns", "add", &router]).await?;
-    sysctl(&router, EVERYWHERE.iter().chain(&ROUTER)).await?;
-    hash_by(plan, HashFields::All).await?;
+    sysctl(&router, COMMON_SYSCTLS.iter().chain(&ROUTER_SYSCTLS)).await?;
+    set_hash_fields(plan, HashFields::All).await?;
     run_in(&router, &["nft", probes::RULES]).await?;
     run_in(&router, &["nft", NO_REDIRECTS]).await?;
     // BIRD replaces an IPv6 route by deleting it first. The blackhole routes silently drop packets during that gap.
@@ -66,8 +66,8 @@ pub async fn attach(plan: &Plan, site: Site) -> Result<()> {
     let (addr, gateway, data) = (site.addr(), site.gateway(), DATA_INTERFACE);
     let (addr6, gateway6, mtu) = (site.addr6(), site.gateway6(), plan.mtu);
     run(&["ip", "netns", "add", &netns]).await?;
-    let own: &[&str] = if site.kind == Kind::Client { &CLIENT } else { &[] };
-    sysctl(&netns, EVERYWHERE.iter().chain(&["net.ipv4.ip_forward=0"]).chain(own)).await?;
+    let own: &[&str] = if site.kind == Kind::Client { &CLIENT_SYSCTLS } else { &[] };
+    sysctl(&netns, COMMON_SYSCTLS.iter().chain(&["net.ipv4.ip_forward=0"]).chain(own)).await?;
     let (mac, switch) = (site.mac(), plan.switch());
     ip_batch(
         None,
@@ -79,10 +79,12 @@ pub async fn attach(plan: &Plan, site: Site) -> Result<()> {
     let (mut lengths, mut routes) = ((24, 64), String::new());
     if plan.bridge {
         bridge::connect(plan, site).await?;
-        (lengths, routes) = (bridge::LENGTHS, bridge::routes(site));
+        (lengths, routes) = (bridge::PREFIX_LENGTHS, bridge::routes(site));
     }
     let (length, length6) = lengths;
-    offloads(plan, site).await.with_context(|| format!("offloads of the link to {name}"))?;
+    configure_offloads(plan, site)
+        .await
+        .with_context(|| format!("offloads of the link to {name}"))?;
     ip_batch(
         Some(&router),
         &format!(
@@ -113,7 +115,7 @@ pub async fn attach(plan: &Plan, site: Site) -> Result<()> {
 /// AF_XDP sees frames as the sender's stack left them, so every interface that sends towards a director must compute
 /// its checksums in software (`rx off` at the receiver has no effect). Frames that a director sends with XDP_TX need
 /// NAPI at the router's end, which `gro on` enables.
-async fn offloads(plan: &Plan, site: Site) -> Result<()> {
+async fn configure_offloads(plan: &Plan, site: Site) -> Result<()> {
     let (switch, netns) = (plan.switch(), plan.netns(site));
     run_in(&netns, &["ethtool", "-K", DATA_INTERFACE, "tx", "off"]).await?;
     if site.kind == Kind::Director {
@@ -146,13 +148,13 @@ pub async fn cut(plan: &Plan, site: Site) -> Result<()> {
 }
 
 /// Undoes [`cut`].
-pub async fn mend(plan: &Plan, site: Site) -> Result<()> {
+pub async fn restore(plan: &Plan, site: Site) -> Result<()> {
     let table = format!("cut-{}", site.name());
     run_in(&plan.switch(), &["nft", "delete", "table", "netdev", &table]).await.map(|_| ())
 }
 
 /// Fails if traffic between directors does not pass the router, where faults are injected into it.
-pub fn peers_are_routed(plan: &Plan) -> Result<()> {
+pub fn ensure_peers_routed(plan: &Plan) -> Result<()> {
     ensure!(!plan.bridge, "this fault needs the router between the directors: leave out --bridge");
     Ok(())
 }
@@ -163,7 +165,7 @@ const BLOCKED: &str = "blocked";
 /// Drops, on their way through the router, packets that match any of these rules (nft expressions);
 /// counts what it drops.
 pub async fn block(plan: &Plan, rules: &[String]) -> Result<()> {
-    peers_are_routed(plan)?;
+    ensure_peers_routed(plan)?;
     let rules: String = rules
         .iter()
         .map(|rule| format!("add rule inet {BLOCKED} forward {rule} counter drop\n"))
@@ -176,13 +178,13 @@ pub async fn block(plan: &Plan, rules: &[String]) -> Result<()> {
 }
 
 /// How many packets each rule of [`block`] has dropped so far.
-pub async fn blocked(plan: &Plan) -> Result<Vec<u64>> {
-    let shown = run_in(&plan.router(), &["nft", "list", "table", "inet", BLOCKED]).await?;
-    Ok(counters(&shown))
+pub async fn blocked_counts(plan: &Plan) -> Result<Vec<u64>> {
+    let output = run_in(&plan.router(), &["nft", "list", "table", "inet", BLOCKED]).await?;
+    Ok(counters(&output))
 }
 
 /// Undoes [`block`].
-pub async fn pass(plan: &Plan) -> Result<()> {
+pub async fn unblock(plan: &Plan) -> Result<()> {
     run_in(&plan.router(), &["nft", "delete", "table", "inet", BLOCKED]).await.map(|_| ())
 }
 
@@ -202,7 +204,7 @@ pub enum HashFields {
 }
 
 /// Sets the router's hash fields.
-pub async fn hash_by(plan: &Plan, fields: HashFields) -> Result<()> {
+pub async fn set_hash_fields(plan: &Plan, fields: HashFields) -> Result<()> {
     let settings = match fields {
         HashFields::All => {
             ["net.ipv4.fib_multipath_hash_fields=0x37", "net.ipv6.fib_multipath_hash_fields=0x37"]

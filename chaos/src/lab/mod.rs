@@ -1,7 +1,6 @@
 //! The lab: clients, a router, directors and backends in network namespaces, the real programs in
 //! each, and a cluster formed of them.
 
-pub mod answers;
 pub mod backends;
 pub mod bird;
 pub mod bridge;
@@ -9,9 +8,10 @@ pub mod clocks;
 pub mod cluster;
 pub mod describe;
 pub mod disks;
+pub mod dnat_return;
 pub mod down;
 pub mod families;
-pub mod keeper;
+pub mod fd_store;
 pub mod lan;
 pub mod leftovers;
 pub mod links;
@@ -31,7 +31,7 @@ pub use plan::Plan;
 
 /// The requested configuration of a lab.
 #[derive(Clone, Debug)]
-pub struct Wish {
+pub struct LabSpec {
     /// How many directors.
     pub directors: u8,
     /// How many backends.
@@ -64,7 +64,7 @@ pub struct Wish {
     pub own_disk: Option<u8>,
 }
 
-impl Wish {
+impl LabSpec {
     /// Validates the request and creates a plan with a new run ID.
     pub fn plan(self) -> Result<Plan> {
         ensure!(
@@ -89,7 +89,7 @@ impl Wish {
                 );
             }
         }
-        let me = std::process::id();
+        let pid = std::process::id();
         let directors = 1..=self.directors;
         let older_bin_dir = self.older_bin_dir.map(|older| older.canonicalize()).transpose()?;
         let plan = Plan {
@@ -112,8 +112,8 @@ impl Wish {
                 .context("resolving the directory of the binaries")?,
             clocks: self.clocks,
             own_disk: self.own_disk,
-            owner: (me, spawn::start_time(me).unwrap_or(0)),
-            standing: false,
+            owner: (pid, spawn::start_time(pid).unwrap_or(0)),
+            persistent: false,
             made_netns_mount: !down::netns_is_mounted(),
         };
         plan.check()?;
@@ -122,17 +122,17 @@ impl Wish {
 }
 
 /// Sets up everything except the cluster: namespaces, links, BIRD and the servers on the backends.
-pub async fn raise_ground(plan: &Plan, say: &dyn Fn(&str)) -> Result<()> {
+pub async fn create_infrastructure(plan: &Plan, progress: &dyn Fn(&str)) -> Result<()> {
     std::fs::create_dir(plan.dir())
         .with_context(|| format!("creating the directory {}", plan.dir().display()))?;
     plan.save()?;
-    say("namespaces and links");
-    links::raise_router(plan).await?;
+    progress("namespaces and links");
+    links::create_router(plan).await?;
     if plan.bridge {
-        bridge::raise(plan).await?;
+        bridge::create(plan).await?;
     }
     if plan.clocks {
-        clocks::make(plan).await?;
+        clocks::build_library(plan).await?;
         for site in plan.directors() {
             clocks::set(plan, site, 0)?;
         }
@@ -143,26 +143,26 @@ pub async fn raise_ground(plan: &Plan, say: &dyn Fn(&str)) -> Result<()> {
     for site in plan.directors().chain(plan.clients()).chain(plan.backends()) {
         links::attach(plan, site).await?;
     }
-    lan::raise(plan).await?;
-    say("BIRD on the router and the directors");
+    lan::create(plan).await?;
+    progress("BIRD on the router and the directors");
     bird::start_router(plan).await?;
     for site in plan.directors() {
         bird::start_director(plan, site).await?;
     }
     if plan.modes {
-        say("VIPs and tunnels on the backends");
+        progress("VIPs and tunnels on the backends");
         for site in plan.backends() {
             modes::prepare(plan, site).await?;
         }
     }
-    say("servers on the backends");
+    progress("servers on the backends");
     backends::start(plan).await
 }
 
 /// Sets up a complete lab, including a settled cluster.
-pub async fn raise(plan: &Plan, say: &dyn Fn(&str)) -> Result<()> {
-    raise_ground(plan, say).await?;
-    cluster::form(plan, say).await
+pub async fn create(plan: &Plan, progress: &dyn Fn(&str)) -> Result<()> {
+    create_infrastructure(plan, progress).await?;
+    cluster::form(plan, progress).await
 }
 
 #[cfg(test)]
@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn modes_are_rejected_with_older_release() {
-        let wish = Wish {
+        let spec = LabSpec {
             directors: 3,
             backends: 3,
             clients: 1,
@@ -188,9 +188,9 @@ mod tests {
             clocks: false,
             own_disk: None,
         };
-        let error = wish.clone().plan().unwrap_err().to_string();
+        let error = spec.clone().plan().unwrap_err().to_string();
         assert!(error.contains("--modes and --older-bin-dir exclude each other"), "{error}");
-        let error = Wish { older_bin_dir: None, ..wish }.plan().unwrap_err().to_string();
+        let error = LabSpec { older_bin_dir: None, ..spec }.plan().unwrap_err().to_string();
         assert!(error.contains("holdfast-backend is not in /"), "{error}");
     }
 }

@@ -12,7 +12,7 @@ use super::backends::{ECHO_PORT, PROXIED_PORT, UDP_PORT};
 use super::lan;
 use super::plan::{DATA_INTERFACE, LIP_POOL, Plan, Site};
 use super::spawn::{Priority, alive, spawn};
-use crate::command::{SOON, run};
+use crate::command::{DEFAULT_TIMEOUT, run};
 use crate::scenario::wait::until;
 
 /// The backend program that decapsulates tunnelled packets and holds the VIPs.
@@ -20,7 +20,7 @@ pub const PROGRAM: &str = "holdfast-backend";
 
 /// A forwarding mode with its options.
 #[derive(Debug)]
-pub struct Way {
+pub struct ModeVariant {
     /// Its name in listeners and reports.
     pub name: &'static str,
     /// Its mode.
@@ -30,30 +30,41 @@ pub struct Way {
     /// Its VIP.
     pub vip: Ipv4Addr,
     /// Whether it passes the client's address to the backend, which is supported only for TCP.
-    pub names_clients: bool,
+    pub passes_client_address: bool,
 }
 
-const fn way(name: &'static str, mode: ForwardingMode, keys: &'static str, vip: u8) -> Way {
-    Way { name, mode, keys, vip: Ipv4Addr::new(203, 0, 113, vip), names_clients: false }
+const fn variant(
+    name: &'static str,
+    mode: ForwardingMode,
+    keys: &'static str,
+    vip: u8,
+) -> ModeVariant {
+    ModeVariant {
+        name,
+        mode,
+        keys,
+        vip: Ipv4Addr::new(203, 0, 113, vip),
+        passes_client_address: false,
+    }
 }
 
 /// Plain full NAT, which most listeners of the lab have.
 pub const FULL_NAT: &str = "full-nat";
 
 /// The modes other than plain full NAT.
-pub const WAYS: [Way; 7] = [
-    way("dnat", ForwardingMode::Dnat, "mode = \"dnat\"", 12),
-    way("dsr-l2", ForwardingMode::DsrL2, "mode = \"dsr-l2\"", 13),
-    way("dsr-ipip", ForwardingMode::DsrTunnel, "mode = \"dsr-tunnel\"", 14),
-    way("dsr-gre", ForwardingMode::DsrTunnel, "mode = \"dsr-tunnel\"\ntunnel = \"gre\"", 15),
-    way("dsr-gue", ForwardingMode::DsrTunnel, "mode = \"dsr-tunnel\"\ntunnel = \"gue\"", 16),
-    Way {
-        names_clients: true,
-        ..way("toa", ForwardingMode::FullNat, "client-address = \"toa\"", 17)
+pub const MODE_VARIANTS: [ModeVariant; 7] = [
+    variant("dnat", ForwardingMode::Dnat, "mode = \"dnat\"", 12),
+    variant("dsr-l2", ForwardingMode::DsrL2, "mode = \"dsr-l2\"", 13),
+    variant("dsr-ipip", ForwardingMode::DsrTunnel, "mode = \"dsr-tunnel\"", 14),
+    variant("dsr-gre", ForwardingMode::DsrTunnel, "mode = \"dsr-tunnel\"\ntunnel = \"gre\"", 15),
+    variant("dsr-gue", ForwardingMode::DsrTunnel, "mode = \"dsr-tunnel\"\ntunnel = \"gue\"", 16),
+    ModeVariant {
+        passes_client_address: true,
+        ..variant("toa", ForwardingMode::FullNat, "client-address = \"toa\"", 17)
     },
-    Way {
-        names_clients: true,
-        ..way(PROXY, ForwardingMode::FullNat, "client-address = \"proxy-v2\"", 18)
+    ModeVariant {
+        passes_client_address: true,
+        ..variant(PROXY, ForwardingMode::FullNat, "client-address = \"proxy-v2\"", 18)
     },
 ];
 
@@ -61,9 +72,9 @@ pub const WAYS: [Way; 7] = [
 const PROXY: &str = "proxy-v2";
 
 /// The name of the forwarding mode of one of the lab's VIPs.
-pub fn of(vip: IpAddr) -> &'static str {
-    let known = WAYS.iter().find(|way| IpAddr::V4(way.vip) == vip);
-    known.map_or(FULL_NAT, |way| way.name)
+pub fn name_for_vip(vip: IpAddr) -> &'static str {
+    let known = MODE_VARIANTS.iter().find(|variant| IpAddr::V4(variant.vip) == vip);
+    known.map_or(FULL_NAT, |variant| variant.name)
 }
 
 /// A listener for one of these modes, and its group.
@@ -71,7 +82,7 @@ pub struct Service {
     /// The name of both the listener and the group.
     pub name: String,
     /// How packets get to the backends.
-    pub way: &'static Way,
+    pub variant: &'static ModeVariant,
     /// TCP or UDP.
     pub protocol: Protocol,
     /// The port at the VIP.
@@ -83,7 +94,7 @@ pub struct Service {
 impl Service {
     /// The backend's address in the cluster configuration.
     pub fn backend(&self, site: Site) -> SocketAddr {
-        let address = match self.way.mode {
+        let address = match self.variant.mode {
             ForwardingMode::DsrL2 => lan::addresses(site)[0],
             _ => site.addr().into(),
         };
@@ -93,22 +104,22 @@ impl Service {
 
 /// The services of all modes.
 pub fn services() -> impl Iterator<Item = Service> {
-    WAYS.iter().flat_map(|way| {
-        let backend_port = if way.name == PROXY { PROXIED_PORT } else { ECHO_PORT };
-        let (name, protocol, port) = (way.name.to_owned(), Protocol::Tcp, ECHO_PORT);
-        let tcp = Service { name, way, protocol, port, backend_port };
-        let (name, protocol, port) = (format!("{}-udp", way.name), Protocol::Udp, UDP_PORT);
-        let udp = Service { name, way, protocol, port, backend_port: port };
-        [Some(tcp), Some(udp).filter(|_| !way.names_clients)].into_iter().flatten()
+    MODE_VARIANTS.iter().flat_map(|variant| {
+        let backend_port = if variant.name == PROXY { PROXIED_PORT } else { ECHO_PORT };
+        let (name, protocol, port) = (variant.name.to_owned(), Protocol::Tcp, ECHO_PORT);
+        let tcp = Service { name, variant, protocol, port, backend_port };
+        let (name, protocol, port) = (format!("{}-udp", variant.name), Protocol::Udp, UDP_PORT);
+        let udp = Service { name, variant, protocol, port, backend_port: port };
+        [Some(tcp), Some(udp).filter(|_| !variant.passes_client_address)].into_iter().flatten()
     })
 }
 
 /// A backend's additional listening addresses: its address in the subnet shared with the directors, and the VIPs
 /// whose packets reach it unchanged.
 pub fn addresses(site: Site) -> Vec<IpAddr> {
-    let direct = WAYS.iter().filter(|way| way.mode.is_direct());
+    let direct = MODE_VARIANTS.iter().filter(|variant| variant.mode.is_direct());
     let [lan, _] = lan::addresses(site);
-    std::iter::once(lan).chain(direct.map(|way| way.vip.into())).collect()
+    std::iter::once(lan).chain(direct.map(|variant| variant.vip.into())).collect()
 }
 
 /// Starts `holdfast-backend` on a backend, and waits until it holds the VIPs. Its BPF file system is in the lab's
@@ -128,25 +139,27 @@ pub async fn prepare(plan: &Plan, site: Site) -> Result<()> {
     let (netns, log) = (plan.netns(site), path("holdfast-backend.log"));
     let argv = [program.as_str(), "--config", &config, "run"];
     let pid = spawn(&netns, &argv, Priority::Normal, &log, &[]).await?;
-    let held = until("the VIPs are configured", SOON, async || {
+    let configured = until("the VIPs are configured", DEFAULT_TIMEOUT, async || {
         if !alive(pid) {
             return Ok(false);
         }
         // The VIPs are added last, after everything is attached.
-        let shown = run(&["ip", "-n", &netns, "-o", "-4", "address", "show", "dev", "lo"]).await?;
-        let missing =
-            addresses(site).into_iter().skip(1).find(|vip| !shown.contains(&format!(" {vip}/32 ")));
+        let output = run(&["ip", "-n", &netns, "-o", "-4", "address", "show", "dev", "lo"]).await?;
+        let missing = addresses(site)
+            .into_iter()
+            .skip(1)
+            .find(|vip| !output.contains(&format!(" {vip}/32 ")));
         ensure!(missing.is_none(), "{missing:?} is missing");
         Ok(true)
     });
-    let held = held.await.with_context(|| machine.clone())?;
-    ensure!(held, "{PROGRAM} on {machine} has exited; see {}", log.display());
+    let configured = configured.await.with_context(|| machine.clone())?;
+    ensure!(configured, "{PROGRAM} on {machine} has exited; see {}", log.display());
     Ok(())
 }
 
 /// The cluster facts for the backends. All of them are known before the cluster is formed.
 fn cluster(plan: &Plan) -> Value {
-    let vip = |Service { way, protocol, port, .. }| json!({ "address": way.vip, "protocol": protocol, "port": port, "mode": way.mode });
+    let vip = |Service { variant, protocol, port, .. }| json!({ "address": variant.vip, "protocol": protocol, "port": port, "mode": variant.mode });
     json!({
         "revision": 1,
         "lips": [LIP_POOL],
@@ -171,12 +184,12 @@ mod tests {
 
     #[test]
     fn vip_identifies_forwarding_mode() {
-        for way in &WAYS {
-            assert_eq!(of(way.vip.into()), way.name);
-            assert!(!SPARE_VIPS.contains(&way.vip), "{}", way.name);
+        for variant in &MODE_VARIANTS {
+            assert_eq!(name_for_vip(variant.vip.into()), variant.name);
+            assert!(!SPARE_VIPS.contains(&variant.vip), "{}", variant.name);
         }
         for vip in Families::Both.vips() {
-            assert_eq!(of(vip), FULL_NAT);
+            assert_eq!(name_for_vip(vip), FULL_NAT);
         }
     }
 
@@ -184,8 +197,8 @@ mod tests {
     fn backend_listens_on_every_destination_address() {
         for service in services() {
             let site = backend(2);
-            let at = match service.way.mode.is_direct() {
-                true => service.way.vip.into(),
+            let at = match service.variant.mode.is_direct() {
+                true => service.variant.vip.into(),
                 false => service.backend(site).ip(),
             };
             let everywhere = [addresses(site), vec![site.addr().into()]].concat();

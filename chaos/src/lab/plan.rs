@@ -9,7 +9,7 @@ use holdfast_schema::prefix::Prefix;
 use serde::{Deserialize, Serialize};
 
 use super::families::Families;
-use super::modes::WAYS;
+use super::modes::MODE_VARIANTS;
 
 /// The parent of each lab's directory, `hf-RUN`.
 pub const RUN_BASE: &str = "/tmp";
@@ -56,7 +56,7 @@ impl Kind {
     /// The IPv4 and the IPv6 prefix of all machines of this kind.
     pub fn prefixes(self) -> [Prefix; 2] {
         let any = Site { kind: self, number: 0 };
-        [Prefix::holding(any.addr().into(), 16), Prefix::holding(any.addr6().into(), 32)]
+        [Prefix::containing(any.addr().into(), 16), Prefix::containing(any.addr6().into(), 32)]
     }
 }
 
@@ -95,7 +95,7 @@ impl Site {
         format!("{letter}{}", self.number)
     }
 
-    fn second(self) -> u8 {
+    fn second_octet(self) -> u8 {
         match self.kind {
             Kind::Director => 71,
             Kind::Client => 72,
@@ -104,17 +104,17 @@ impl Site {
     }
 
     fn subnet(self, host: u8) -> Ipv4Addr {
-        Ipv4Addr::new(10, self.second(), self.number, host)
+        Ipv4Addr::new(10, self.second_octet(), self.number, host)
     }
 
     fn subnet6(self, host: u8) -> Ipv6Addr {
-        let [second, number, host] = [self.second(), self.number, host].map(u16::from);
+        let [second, number, host] = [self.second_octet(), self.number, host].map(u16::from);
         Ipv6Addr::new(0xfd00, second, number, 0, 0, 0, 0, host)
     }
 
     /// The MAC address of its data interface.
     pub fn mac(self) -> String {
-        format!("02:00:0a:{:02x}:{:02x}:02", self.second(), self.number)
+        format!("02:00:0a:{:02x}:{:02x}:02", self.second_octet(), self.number)
     }
 
     /// Its address (in a /24 of its own, unless the lab has a bridge).
@@ -164,7 +164,7 @@ pub struct Plan {
     #[serde(default)]
     pub bridge: bool,
     /// MTU of all links.
-    #[serde(default = "plain_mtu")]
+    #[serde(default = "default_mtu")]
     pub mtu: u16,
     /// `replicate-after` of the lab's listeners.
     pub replicate_after: String,
@@ -186,12 +186,12 @@ pub struct Plan {
     pub owner: (u32, u64),
     /// Whether the lab is fully set up and is meant to outlive that process.
     #[serde(rename = "standing")]
-    pub standing: bool,
+    pub persistent: bool,
     /// Whether /run/netns was not a mount point before the lab was created. If so, it is unmounted afterwards.
     pub made_netns_mount: bool,
 }
 
-fn plain_mtu() -> u16 {
+fn default_mtu() -> u16 {
     1500
 }
 
@@ -255,7 +255,7 @@ impl Plan {
 
     /// The VIPs of the lab's own listeners.
     pub fn vips(&self) -> Vec<IpAddr> {
-        let others = WAYS.iter().filter(|_| self.modes).map(|way| way.vip.into());
+        let others = MODE_VARIANTS.iter().filter(|_| self.modes).map(|way| way.vip.into());
         self.families.vips().into_iter().chain(others).collect()
     }
 

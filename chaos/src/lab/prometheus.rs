@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::plan::{METRICS_PORT, Plan};
-use super::spawn::{OWN_SHARE, Priority, spawn};
+use super::spawn::{LAUNCH_PREFIX, Priority, spawn};
 use crate::admin::fetch;
 use crate::command::{command, find};
 use crate::scenario::wait::until;
@@ -18,7 +18,7 @@ use crate::scenario::wait::until;
 /// Its subdirectory in the run's directory.
 const MACHINE: &str = "prometheus";
 /// Where it listens in the router's namespace.
-const INSIDE: &str = "127.0.0.1:9090";
+const LISTEN_ADDRESS: &str = "127.0.0.1:9090";
 /// The file that stores its address for the lab's description.
 const ADDRESS: &str = "address";
 
@@ -50,7 +50,7 @@ fn configuration() -> Result<String> {
 }
 
 /// Updates the scrape targets to the current directors, if the lab has a Prometheus.
-pub fn follow(plan: &Plan) -> Result<()> {
+pub fn update_targets(plan: &Plan) -> Result<()> {
     let file = plan.file(MACHINE, DIRECTORS);
     if !file.parent().is_some_and(|folder| folder.exists()) {
         return Ok(());
@@ -74,7 +74,7 @@ pub async fn start(plan: &Plan) -> Result<String> {
         std::fs::create_dir_all(path.parent().context("a Prometheus file has no directory")?)?;
         std::fs::write(path, text)?;
     }
-    follow(plan)?;
+    update_targets(plan)?;
     std::fs::write(path("prometheus.yml"), configuration()?)?;
     let option = |name: &str, file: &str| format!("--{name}={}", path(file).display());
     let argv = [
@@ -83,12 +83,12 @@ pub async fn start(plan: &Plan) -> Result<String> {
         option("storage.tsdb.path", "data"),
         option("web.console.templates", "consoles"),
         option("web.console.libraries", "console_libraries"),
-        format!("--web.listen-address={INSIDE}"),
+        format!("--web.listen-address={LISTEN_ADDRESS}"),
     ];
     let argv: Vec<&str> = argv.iter().map(String::as_str).collect();
     let log = path("prometheus.log");
     spawn(&plan.router(), &argv, Priority::Normal, &log, &[]).await?;
-    let address = open_way(plan).await?;
+    let address = start_forwarder(plan).await?;
     until("Prometheus answers", Duration::from_secs(30), async || {
         let ready = tokio::task::spawn_blocking(move || fetch(address, "/-/ready"));
         ready.await?.map(|_| ())
@@ -106,13 +106,13 @@ pub fn consoles(plan: &Plan) -> Option<String> {
 }
 
 /// Listens on a free port of the host and hands the socket to a forwarding process in the router's namespace.
-async fn open_way(plan: &Plan) -> Result<SocketAddr> {
+async fn start_forwarder(plan: &Plan) -> Result<SocketAddr> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
     let own = std::env::current_exe().context("the path of this program")?.display().to_string();
     let router = plan.router();
-    let mut words = OWN_SHARE.to_vec();
-    words.extend(["ip", "netns", "exec", &router, &own, "way-to", INSIDE]);
+    let mut words = LAUNCH_PREFIX.to_vec();
+    words.extend(["ip", "netns", "exec", &router, &own, "way-to", LISTEN_ADDRESS]);
     let log = std::fs::File::create(plan.file(MACHINE, "way.log"))?;
     command(&words)
         .stdin(Stdio::from(OwnedFd::from(listener)))
@@ -124,7 +124,7 @@ async fn open_way(plan: &Plan) -> Result<SocketAddr> {
 }
 
 /// Accepts connections on the listening socket passed as standard input, and forwards each to `inside`.
-pub async fn way_to(inside: SocketAddr) -> Result<()> {
+pub async fn forward_port(inside: SocketAddr) -> Result<()> {
     use std::os::fd::AsFd;
     let listener = std::io::stdin().as_fd().try_clone_to_owned()?;
     let listener = std::net::TcpListener::from(listener);

@@ -22,7 +22,7 @@ use super::plan::PEER_PORT;
 
 /// The loss and delay that the relay applies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::Args)]
-pub struct Badness {
+pub struct Impairment {
     /// The percentage of datagrams to drop
     #[arg(long, default_value_t = 10)]
     pub loss_percent: u32,
@@ -42,9 +42,9 @@ pub fn port(from: usize, to: usize) -> u16 {
     20_000 + (from * 64 + to) as u16
 }
 
-impl Badness {
+impl Impairment {
     /// Chooses a datagram's delay. Returns `None` if the datagram is to be dropped.
-    fn fate(&self, random: &mut SmallRng) -> Option<Duration> {
+    fn choose_delay(&self, random: &mut SmallRng) -> Option<Duration> {
         if random.random_range(0..100) < self.loss_percent {
             return None;
         }
@@ -54,16 +54,16 @@ impl Badness {
 }
 
 /// Relays datagrams until the process exits. Must run in a `LocalSet`.
-pub async fn main(directors: Vec<Ipv4Addr>, badness: Badness) -> Result<()> {
+pub async fn main(directors: Vec<Ipv4Addr>, impairment: Impairment) -> Result<()> {
     let senders: Vec<Rc<UdpSocket>> =
-        directors.iter().map(|d| as_director(*d).map(Rc::new)).collect::<Result<_>>()?;
+        directors.iter().map(|d| transparent_socket(*d).map(Rc::new)).collect::<Result<_>>()?;
     for (from, sender) in senders.iter().enumerate() {
         for (to, target) in directors.iter().enumerate().filter(|(to, _)| *to != from) {
-            let place = (Ipv4Addr::UNSPECIFIED, port(from, to));
-            let taker = UdpSocket::bind(place).await.context("binding a relay port")?;
+            let address = (Ipv4Addr::UNSPECIFIED, port(from, to));
+            let receiver = UdpSocket::bind(address).await.context("binding a relay port")?;
             let target = SocketAddrV4::new(*target, PEER_PORT);
-            let random = SmallRng::seed_from_u64(badness.seed ^ u64::from(port(from, to)));
-            spawn_local(pass_on(taker, sender.clone(), target, badness, random));
+            let random = SmallRng::seed_from_u64(impairment.seed ^ u64::from(port(from, to)));
+            spawn_local(relay_datagrams(receiver, sender.clone(), target, impairment, random));
         }
     }
     println!("ready");
@@ -71,7 +71,7 @@ pub async fn main(directors: Vec<Ipv4Addr>, badness: Badness) -> Result<()> {
 }
 
 /// Creates a socket that sends from a director's address.
-fn as_director(director: Ipv4Addr) -> Result<UdpSocket> {
+fn transparent_socket(director: Ipv4Addr) -> Result<UdpSocket> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let socket = socket(AddressFamily::Inet, SockType::Datagram, flags, None)?;
     setsockopt(&socket, sockopt::IpTransparent, &true)?;
@@ -80,20 +80,20 @@ fn as_director(director: Ipv4Addr) -> Result<UdpSocket> {
     Ok(UdpSocket::from_std(StdSocket::from(socket))?)
 }
 
-async fn pass_on(
-    taker: UdpSocket,
+async fn relay_datagrams(
+    receiver: UdpSocket,
     sender: Rc<UdpSocket>,
     target: SocketAddrV4,
-    badness: Badness,
+    impairment: Impairment,
     mut random: SmallRng,
 ) {
     let mut bytes = vec![0; 65_536];
     loop {
-        let Ok((got, _)) = taker.recv_from(&mut bytes).await else { continue };
-        let Some(late) = badness.fate(&mut random) else { continue };
+        let Ok((got, _)) = receiver.recv_from(&mut bytes).await else { continue };
+        let Some(delay) = impairment.choose_delay(&mut random) else { continue };
         let (datagram, sender) = (bytes[..got].to_vec(), sender.clone());
         spawn_local(async move {
-            tokio::time::sleep(late).await;
+            tokio::time::sleep(delay).await;
             sender.send_to(&datagram, target).await.ok();
         });
     }
@@ -104,7 +104,7 @@ async fn pass_on(
 /// arrives while the rules are incomplete would create a tracking entry without DNAT, and its flow would bypass the
 /// relay.
 pub fn rules(directors: &[(String, Ipv4Addr, Ipv4Addr)]) -> [String; 3] {
-    let not_yet = format!(
+    let disable_tracking = format!(
         "add table ip relay\n\
          add chain ip relay early {{ type filter hook prerouting priority -300; }}\n\
          add rule ip relay early udp dport {PEER_PORT} notrack\n"
@@ -123,7 +123,7 @@ pub fn rules(directors: &[(String, Ipv4Addr, Ipv4Addr)]) -> [String; 3] {
             );
         }
     }
-    [not_yet, text, "flush chain ip relay early\n".into()]
+    [disable_tracking, text, "flush chain ip relay early\n".into()]
 }
 
 #[cfg(test)]
@@ -132,12 +132,12 @@ mod tests {
 
     #[test]
     fn datagrams_are_dropped_or_randomly_delayed() {
-        let badness = Badness { loss_percent: 10, least_ms: 2, most_ms: 8, seed: 1 };
+        let impairment = Impairment { loss_percent: 10, least_ms: 2, most_ms: 8, seed: 1 };
         let mut random = SmallRng::seed_from_u64(1);
-        let fates: Vec<_> = (0..10_000).map(|_| badness.fate(&mut random)).collect();
-        let lost = fates.iter().filter(|f| f.is_none()).count();
+        let delays: Vec<_> = (0..10_000).map(|_| impairment.choose_delay(&mut random)).collect();
+        let lost = delays.iter().filter(|f| f.is_none()).count();
         assert!((800..1_200).contains(&lost), "{lost}");
-        let late: Vec<Duration> = fates.into_iter().flatten().collect();
+        let late: Vec<Duration> = delays.into_iter().flatten().collect();
         assert!(late.iter().all(|d| (2_000..=8_000).contains(&(d.as_micros() as u64))));
         assert!(
             late.windows(2).any(|w| w[0] > w[1] + Duration::from_millis(1)),

@@ -14,7 +14,7 @@ use crate::command::{command, run};
 /// The command prefix for lab processes. It gives the process its own session, the maximum open file limit (bursts of
 /// connections need thousands), and a larger CPU share where scheduling groups follow sessions
 /// (CONFIG_SCHED_AUTOGROUP).
-pub const OWN_SHARE: [&str; 5] = [
+pub const LAUNCH_PREFIX: [&str; 5] = [
     "setsid",
     "sh",
     "-c",
@@ -49,8 +49,8 @@ pub async fn spawn(
     // Each wrapper execs the next, so the PID does not change. `setsid` also gives each process its own scheduling
     // group, which imitates separate machines. The group gets a larger share, because a real director would not share
     // its CPUs with a compiler.
-    let mut words = OWN_SHARE.to_vec();
-    if priority == Priority::High && may_be_realtime().await {
+    let mut words = LAUNCH_PREFIX.to_vec();
+    if priority == Priority::High && is_realtime_allowed().await {
         words.extend(["chrt", "-f", "1"]);
     }
     words.extend(["ip", "netns", "exec", netns]);
@@ -66,7 +66,7 @@ pub async fn spawn(
 }
 
 /// Whether this system grants real-time priority (containers often do not).
-async fn may_be_realtime() -> bool {
+async fn is_realtime_allowed() -> bool {
     run(&["chrt", "-f", "1", "true"]).await.is_ok()
 }
 
@@ -104,7 +104,7 @@ pub fn state(pid: u32) -> Option<char> {
 }
 
 /// Whether any thread of a process is in uninterruptible sleep, waiting for a device.
-pub fn waits_for_a_disk(pid: u32) -> bool {
+pub fn is_blocked_on_io(pid: u32) -> bool {
     let Ok(tasks) = std::fs::read_dir(format!("/proc/{pid}/task")) else { return false };
     tasks.flatten().any(|task| {
         let status = std::fs::read_to_string(task.path().join("status")).unwrap_or_default();
@@ -152,7 +152,7 @@ pub async fn kill_all(netns: &str) -> Result<()> {
 /// in a namespace whose name has been deleted.
 pub async fn kill_strays(run_id: &str) -> Result<()> {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
-    let ours = netns_of("self");
+    let own_netns = netns_of("self");
     loop {
         let mut left = Vec::new();
         for entry in std::fs::read_dir("/proc")?.flatten() {
@@ -160,8 +160,9 @@ pub async fn kill_strays(run_id: &str) -> Result<()> {
                 continue;
             };
             let line = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
-            let elsewhere = || netns_of(&pid.to_string()).is_some_and(|ns| Some(ns) != ours);
-            if is_stray(&line, run_id, elsewhere) && pid != std::process::id() && alive(pid) {
+            let in_other_netns =
+                || netns_of(&pid.to_string()).is_some_and(|ns| Some(ns) != own_netns);
+            if is_stray(&line, run_id, in_other_netns) && pid != std::process::id() && alive(pid) {
                 left.push(pid);
             }
         }
@@ -184,10 +185,10 @@ fn netns_of(pid: &str) -> Option<std::path::PathBuf> {
 
 /// Whether a command line belongs to a run's process outside its namespaces. A log viewer also has the run's
 /// directory on its command line, but runs in the default namespace.
-fn is_stray(line: &[u8], run_id: &str, elsewhere: impl FnOnce() -> bool) -> bool {
+fn is_stray(line: &[u8], run_id: &str, in_other_netns: impl FnOnce() -> bool) -> bool {
     let has = |needle: String| line.windows(needle.len()).any(|w| w == needle.as_bytes());
     has(format!("netns\0exec\0hf-{run_id}-"))
-        || has(format!("{}/", run_dir(run_id).display())) && elsewhere()
+        || has(format!("{}/", run_dir(run_id).display())) && in_other_netns()
 }
 
 #[cfg(test)]
@@ -224,10 +225,10 @@ mod tests {
 
     #[test]
     fn process_states_are_read() {
-        let me = std::process::id();
-        assert!(alive(me));
-        assert!(start_time(me).is_some_and(|t| t > 0));
-        assert!(state(me).is_some());
+        let pid = std::process::id();
+        assert!(alive(pid));
+        assert!(start_time(pid).is_some_and(|t| t > 0));
+        assert!(state(pid).is_some());
         assert!(!alive(u32::MAX / 4));
         assert!(signal(u32::MAX / 4, Signal::SIGTERM).is_ok(), "gone already");
     }

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use crate::clock::parse_utc;
 
 /// When (Unix ms) BFD first declared `neighbor` down after `since_unix_ms`. The log's timestamps are in UTC.
-pub fn lost(log: &str, neighbor: Ipv4Addr, since_unix_ms: i64) -> Option<i64> {
+pub fn session_down_time(log: &str, neighbor: Ipv4Addr, since_unix_ms: i64) -> Option<i64> {
     let session = format!("Session to {neighbor} changed state from Up to Down");
     log.lines().filter(|line| line.contains(&session)).find_map(|line| {
         let at = parse_utc(line.get(..23)?)?;
@@ -29,11 +29,11 @@ cut off in the mid";
     fn the_first_loss_of_that_neighbour_counts() {
         let at = parse_utc("2026-11-21 11:45:10.000").unwrap();
         let d2 = Ipv4Addr::new(10, 71, 2, 2);
-        assert_eq!(lost(LOG, d2, at), Some(at + 2_100));
-        assert_eq!(lost(LOG, d2, at + 3_000), Some(at + 9_000));
-        assert_eq!(lost(LOG, d2, at + 60_000), None);
+        assert_eq!(session_down_time(LOG, d2, at), Some(at + 2_100));
+        assert_eq!(session_down_time(LOG, d2, at + 3_000), Some(at + 9_000));
+        assert_eq!(session_down_time(LOG, d2, at + 60_000), None);
         assert_eq!(
-            lost(LOG, Ipv4Addr::new(10, 71, 1, 2), at),
+            session_down_time(LOG, Ipv4Addr::new(10, 71, 1, 2), at),
             None,
             "other neighbours are ignored"
         );

@@ -14,7 +14,7 @@ use crate::clock::{monotonic_of, parse_utc};
 use crate::command::{command, in_netns, run};
 
 /// The interfaces a destination is sent to.
-pub type Devices = BTreeSet<String>;
+pub type Interfaces = BTreeSet<String>;
 
 /// A change of a destination's egress interfaces.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -24,14 +24,14 @@ pub struct Change {
     /// The destination.
     pub destination: String,
     /// The new interfaces. Empty if the route was deleted.
-    pub devices: Devices,
+    pub devices: Interfaces,
 }
 
 /// All routes that BIRD gave to the router's kernel, and their changes since.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct History {
     /// The initial routes.
-    pub first: BTreeMap<String, Devices>,
+    pub first: BTreeMap<String, Interfaces>,
     /// The subsequent changes.
     pub changes: Vec<Change>,
 }
@@ -42,7 +42,7 @@ const REPLACED_WITHIN_MS: u64 = 20;
 
 impl History {
     /// The changes, without the gap while a route is replaced.
-    fn real(&self) -> impl Iterator<Item = &Change> {
+    fn effective_changes(&self) -> impl Iterator<Item = &Change> {
         let replaced = |gone: &Change, later: &[Change]| {
             let successor = later.iter().find(|c| c.destination == gone.destination);
             gone.devices.is_empty()
@@ -53,40 +53,41 @@ impl History {
     }
 
     /// The routes as they were at a time.
-    pub fn at(&self, at_ms: u64) -> BTreeMap<String, Devices> {
+    pub fn at(&self, at_ms: u64) -> BTreeMap<String, Interfaces> {
         let mut routes = self.first.clone();
-        for change in self.real().filter(|c| c.at_ms <= at_ms) {
+        for change in self.effective_changes().filter(|c| c.at_ms <= at_ms) {
             routes.insert(change.destination.clone(), change.devices.clone());
         }
         routes
     }
 
     /// The routes as they are.
-    pub fn now(&self) -> BTreeMap<String, Devices> {
+    pub fn now(&self) -> BTreeMap<String, Interfaces> {
         self.at(u64::MAX)
     }
 
     /// When the last of the destinations that used `device` at `since_ms` stopped using it. `None` if one still uses
     /// it, or if none did.
-    pub fn left(&self, device: &str, since_ms: u64) -> Option<u64> {
+    pub fn removal_time(&self, device: &str, since_ms: u64) -> Option<u64> {
         let before = self.at(since_ms.saturating_sub(1));
-        let sat = before.iter().filter(|(_, devices)| devices.contains(device));
-        sat.map(|(destination, _)| {
-            self.real()
-                .filter(|c| c.at_ms >= since_ms && c.destination == *destination)
-                .find(|c| !c.devices.contains(device))
-                .map(|c| c.at_ms)
-        })
-        .collect::<Option<Vec<u64>>>()?
-        .into_iter()
-        .max()
+        let routed = before.iter().filter(|(_, devices)| devices.contains(device));
+        routed
+            .map(|(destination, _)| {
+                self.effective_changes()
+                    .filter(|c| c.at_ms >= since_ms && c.destination == *destination)
+                    .find(|c| !c.devices.contains(device))
+                    .map(|c| c.at_ms)
+            })
+            .collect::<Option<Vec<u64>>>()?
+            .into_iter()
+            .max()
     }
 
     /// How often the routes to `destinations` changed since `since_ms`. A change of all of them together counts once.
     pub fn changes_since(&self, destinations: &[String], since_ms: u64) -> u64 {
         let mut routes = self.at(since_ms.saturating_sub(1));
         let mut counts: BTreeMap<&String, u64> = BTreeMap::new();
-        for change in self.real().filter(|c| c.at_ms >= since_ms) {
+        for change in self.effective_changes().filter(|c| c.at_ms >= since_ms) {
             let before = routes.insert(change.destination.clone(), change.devices.clone());
             if destinations.contains(&change.destination)
                 && before.as_ref() != Some(&change.devices)
@@ -111,24 +112,25 @@ impl History {
     /// The first and the last change since then that added or removed `device` anywhere.
     pub fn span(&self, device: &str, since_ms: u64) -> Option<(u64, u64)> {
         let mut routes = self.at(since_ms.saturating_sub(1));
-        let mut times = self.real().filter(|c| c.at_ms >= since_ms).filter_map(|change| {
-            let before = routes.insert(change.destination.clone(), change.devices.clone());
-            let had = before.is_some_and(|devices| devices.contains(device));
-            (had != change.devices.contains(device)).then_some(change.at_ms)
-        });
+        let mut times =
+            self.effective_changes().filter(|c| c.at_ms >= since_ms).filter_map(|change| {
+                let before = routes.insert(change.destination.clone(), change.devices.clone());
+                let had = before.is_some_and(|devices| devices.contains(device));
+                (had != change.devices.contains(device)).then_some(change.at_ms)
+            });
         let first = times.next()?;
         Some((first, times.last().unwrap_or(first)))
     }
 }
 
 /// Reads a line of `ip -o route show`: destination and interfaces.
-fn parse_route(line: &str) -> Option<(String, Devices)> {
+fn parse_route(line: &str) -> Option<(String, Interfaces)> {
     // Only tables other than the main one are named in the output, and no VIP is routed by them.
     if word_after(line, "proto") != Some("bird") || word_after(line, "table").is_some() {
         return None;
     }
     let destination = line.split_whitespace().next()?.to_owned();
-    let mut devices = Devices::new();
+    let mut devices = Interfaces::new();
     let mut words = line.split_whitespace();
     while words.any(|w| w == "dev") {
         devices.extend(words.next().map(str::to_owned));
@@ -137,14 +139,16 @@ fn parse_route(line: &str) -> Option<(String, Devices)> {
 }
 
 /// Reads a line of `ip -ts -o monitor route`; the time is Unix ms.
-fn parse_event(line: &str) -> Option<(i64, String, Devices)> {
+fn parse_event(line: &str) -> Option<(i64, String, Interfaces)> {
     let (stamp, rest) = line.strip_prefix('[')?.split_once(']')?;
     let at = parse_utc(stamp)?;
     let rest = rest.trim_start();
     // With `-o` some versions repeat the label of the object in brackets.
     let rest = rest.strip_prefix("[ROUTE]").unwrap_or(rest);
     match rest.strip_prefix("Deleted ") {
-        Some(gone) => parse_route(gone).map(|(destination, _)| (at, destination, Devices::new())),
+        Some(gone) => {
+            parse_route(gone).map(|(destination, _)| (at, destination, Interfaces::new()))
+        }
         None => parse_route(rest).map(|(destination, devices)| (at, destination, devices)),
     }
 }
@@ -152,9 +156,9 @@ fn parse_event(line: &str) -> Option<(i64, String, Devices)> {
 /// Receives notifications of route changes.
 pub struct Watcher {
     history: Arc<Mutex<History>>,
-    told: watch::Receiver<()>,
+    change_rx: watch::Receiver<()>,
     /// How many changes it has already processed.
-    known: usize,
+    processed: usize,
 }
 
 impl Watcher {
@@ -162,18 +166,18 @@ impl Watcher {
     /// empty set if the monitor has stopped.
     pub async fn changed(&mut self, destinations: &[String]) -> BTreeSet<String> {
         loop {
-            let changed = self.unknown(destinations);
-            if !changed.is_empty() || self.told.changed().await.is_err() {
+            let changed = self.take_changes(destinations);
+            if !changed.is_empty() || self.change_rx.changed().await.is_err() {
                 return changed;
             }
         }
     }
 
     /// Consumes the unprocessed changes and returns the affected `destinations`.
-    fn unknown(&mut self, destinations: &[String]) -> BTreeSet<String> {
+    fn take_changes(&mut self, destinations: &[String]) -> BTreeSet<String> {
         let history = self.history.lock().expect("the lock is not poisoned");
-        let new = history.changes.get(self.known..).unwrap_or_default();
-        self.known = history.changes.len();
+        let new = history.changes.get(self.processed..).unwrap_or_default();
+        self.processed = history.changes.len();
         let of = new.iter().map(|c| &c.destination).filter(|d| destinations.contains(d));
         of.cloned().collect()
     }
@@ -182,7 +186,7 @@ impl Watcher {
 /// Watches a router's routes while it exists.
 pub struct Monitor {
     history: Arc<Mutex<History>>,
-    told: watch::Receiver<()>,
+    change_rx: watch::Receiver<()>,
     // Held so that the process ends with the monitor.
     _child: Child,
 }
@@ -201,7 +205,7 @@ impl Monitor {
         let out = child.stdout.take().context("its output is piped")?;
         let history = Arc::new(Mutex::new(History::default()));
         let to = history.clone();
-        let (tell, told) = watch::channel(());
+        let (change_tx, change_rx) = watch::channel(());
         tokio::spawn(async move {
             let mut lines = BufReader::new(out).lines();
             while let Ok(Some(line)) = lines.next_line().await {
@@ -212,23 +216,23 @@ impl Monitor {
                         destination,
                         devices,
                     });
-                    tell.send(()).ok();
+                    change_tx.send(()).ok();
                 }
             }
         });
         let mut first = BTreeMap::new();
         for family in ["-4", "-6"] {
-            let shown = run(&["ip", "-n", router, family, "-o", "route", "show"]).await?;
-            first.extend(shown.lines().filter_map(parse_route));
+            let output = run(&["ip", "-n", router, family, "-o", "route", "show"]).await?;
+            first.extend(output.lines().filter_map(parse_route));
         }
         history.lock().expect("the lock is not poisoned").first = first;
-        Ok(Monitor { history, told, _child: child })
+        Ok(Monitor { history, change_rx, _child: child })
     }
 
     /// Creates a watcher for future changes.
     pub fn watcher(&self) -> Watcher {
-        let known = self.history.lock().expect("the lock is not poisoned").changes.len();
-        Watcher { history: self.history.clone(), told: self.told.clone(), known }
+        let processed = self.history.lock().expect("the lock is not poisoned").changes.len();
+        Watcher { history: self.history.clone(), change_rx: self.change_rx.clone(), processed }
     }
 
     /// What has been seen so far.
@@ -241,7 +245,7 @@ impl Monitor {
 mod tests {
     use super::*;
 
-    fn devices(list: &[&str]) -> Devices {
+    fn devices(list: &[&str]) -> Interfaces {
         list.iter().map(|d| (*d).to_owned()).collect()
     }
 
@@ -268,10 +272,10 @@ mod tests {
     #[test]
     fn device_is_left_when_last_route_moves() {
         let h = history();
-        assert_eq!(h.left("d1", 90), Some(130));
-        assert_eq!(h.left("d2", 90), None, "d2 never lost a route");
-        assert_eq!(h.left("d4", 90), None, "d4 had no routes");
-        assert_eq!(h.left("d1", 951), None, "after it came back");
+        assert_eq!(h.removal_time("d1", 90), Some(130));
+        assert_eq!(h.removal_time("d2", 90), None, "d2 never lost a route");
+        assert_eq!(h.removal_time("d4", 90), None, "d4 had no routes");
+        assert_eq!(h.removal_time("d1", 951), None, "after it came back");
         assert_eq!(h.span("d1", 800), Some((900, 950)));
         assert_eq!(h.span("d1", 0), Some((100, 950)));
         assert_eq!(h.span("d3", 0), Some((130, 900)));
@@ -296,8 +300,8 @@ mod tests {
         let mut h = history();
         h.changes.extend([change(2_000, "vip", &[]), change(2_001, "vip", &["d1", "d2"])]);
         assert_eq!(h.at(2_000)["vip"], devices(&["d1", "d2", "d3"]));
-        assert_eq!(h.left("d3", 1_000), Some(2_001));
-        assert_eq!(h.left("d1", 1_000), None, "it stayed");
+        assert_eq!(h.removal_time("d3", 1_000), Some(2_001));
+        assert_eq!(h.removal_time("d1", 1_000), None, "it stayed");
         assert_eq!(h.changes_since(&["vip".into()], 1_000), 1);
         h.changes.extend([change(3_000, "vip", &[]), change(3_020, "vip", &["d1"])]);
         assert_eq!(h.at(3_000)["vip"], devices(&[]));
@@ -306,13 +310,13 @@ mod tests {
     #[tokio::test]
     async fn watcher_sees_each_relevant_change_once() {
         let history = Arc::new(Mutex::new(history()));
-        let (tell, told) = watch::channel(());
-        let mut watcher = Watcher { history: history.clone(), told, known: 4 };
+        let (change_tx, change_rx) = watch::channel(());
+        let mut watcher = Watcher { history: history.clone(), change_rx, processed: 4 };
         let vip = ["vip".to_owned()];
         let soon = std::time::Duration::from_millis(50);
         let add = |change| {
             history.lock().unwrap().changes.push(change);
-            tell.send(()).unwrap();
+            change_tx.send(()).unwrap();
         };
         add(change(960, "lip1", &["d2"]));
         assert!(
@@ -326,7 +330,7 @@ mod tests {
             tokio::time::timeout(soon, watcher.changed(&vip)).await.is_err(),
             "already processed"
         );
-        drop(tell);
+        drop(change_tx);
         assert!(watcher.changed(&vip).await.is_empty());
     }
 

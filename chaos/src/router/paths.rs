@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context, Result, ensure};
 
 use super::probes;
-use crate::command::{SOON, finish};
+use crate::command::{DEFAULT_TIMEOUT, run_unchecked};
 use crate::workload::messages::Flow;
 use crate::workload::record::Transport;
 
@@ -15,14 +15,14 @@ use crate::workload::record::Transport;
 pub type Paths = BTreeMap<u64, String>;
 
 /// Asks a router for the paths of connections that come in by `interface`.
-pub async fn ask(router: &str, interface: &str, flows: &[Flow]) -> Result<Paths> {
+pub async fn query(router: &str, interface: &str, flows: &[Flow]) -> Result<Paths> {
     let (v4, v6): (Vec<Flow>, Vec<Flow>) = flows.iter().partition(|f| f.remote.is_ipv4());
-    let mut paths = ask_kernel(router, interface, &v4).await?;
-    paths.extend(probes::ask(router, interface, &v6).await?);
+    let mut paths = query_kernel(router, interface, &v4).await?;
+    paths.extend(probes::query(router, interface, &v6).await?);
     Ok(paths)
 }
 
-async fn ask_kernel(router: &str, interface: &str, flows: &[Flow]) -> Result<Paths> {
+async fn query_kernel(router: &str, interface: &str, flows: &[Flow]) -> Result<Paths> {
     if flows.is_empty() {
         return Ok(Paths::new());
     }
@@ -43,7 +43,7 @@ async fn ask_kernel(router: &str, interface: &str, flows: &[Flow]) -> Result<Pat
         })
         .collect();
     let argv = ["ip", "-n", router, "-o", "-force", "-batch", "-"];
-    let done = finish(&argv, Some(&lines), SOON).await?;
+    let done = run_unchecked(&argv, Some(&lines), DEFAULT_TIMEOUT).await?;
     let answers = parse(&done.stdout, &done.stderr, flows.len())
         .with_context(|| format!("querying {router} for paths: {}", done.stderr.trim()))?;
     Ok(flows.iter().zip(answers).filter_map(|(f, dev)| Some((f.id, dev?))).collect())
@@ -51,14 +51,14 @@ async fn ask_kernel(router: &str, interface: &str, flows: &[Flow]) -> Result<Pat
 
 /// Parses the output of `ip -o -force -batch -`. Each successful query prints one line, and each failed query prints
 /// `Command failed -:LINE` on standard error.
-fn parse(stdout: &str, stderr: &str, questions: usize) -> Result<Vec<Option<String>>> {
+fn parse(stdout: &str, stderr: &str, query_count: usize) -> Result<Vec<Option<String>>> {
     let failed: BTreeSet<usize> = stderr
         .lines()
         .filter_map(|l| l.strip_prefix("Command failed -:")?.trim().parse().ok())
         .collect();
     let mut answers = stdout.lines().filter(|l| !l.trim().is_empty());
-    let mut out = Vec::with_capacity(questions);
-    for line in 1..=questions {
+    let mut out = Vec::with_capacity(query_count);
+    for line in 1..=query_count {
         if failed.contains(&line) {
             out.push(None);
             continue;

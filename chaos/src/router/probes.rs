@@ -16,7 +16,7 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 
 use super::paths::Paths;
-use crate::command::{SOON, in_netns, run_in, run_within};
+use crate::command::{DEFAULT_TIMEOUT, in_netns, run_in, run_within};
 use crate::lab::plan::backend;
 use crate::scenario::wait::until;
 use crate::workload::messages::Flow;
@@ -31,14 +31,14 @@ pub const RULES: &str = "add table ip6 probes\n\
     add @seen { meta l4proto . th sport . th dport . ip6 saddr . oifname } drop\n";
 
 /// Serializes queries, because the router records all probes in one set.
-static TURN: Mutex<()> = Mutex::const_new(());
+static QUERY_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// Identifies a probe by protocol, ports and client address.
 type Key = (String, u16, u16, IpAddr);
 
 /// Sends a probe for each of these connections of the client behind `interface`, and reads where they went.
-pub async fn ask(router: &str, interface: &str, flows: &[Flow]) -> Result<Paths> {
-    let _turn = TURN.lock().await;
+pub async fn query(router: &str, interface: &str, flows: &[Flow]) -> Result<Paths> {
+    let _lock = QUERY_LOCK.lock().await;
     let Some(client) = flows.first().map(|f| f.local.ip()) else { return Ok(Paths::new()) };
     // The last probe has a route regardless of the directors. Once it is recorded, all earlier probes have passed.
     let last = Flow {
@@ -53,13 +53,17 @@ pub async fn ask(router: &str, interface: &str, flows: &[Flow]) -> Result<Paths>
         .map(|f| format!("{} {} {}\n", name(f.transport), f.local, f.remote))
         .collect();
     run_in(router, &["nft", "flush", "set", "ip6", "probes", "seen"]).await?;
-    let run_of = router.strip_suffix("r1").context("the router of a lab is r1")?;
-    let me = std::env::current_exe().context("the path of this program")?.display().to_string();
-    run_within(&in_netns(&format!("{run_of}{interface}"), &[&me, "probe"]), Some(&lines), SOON)
-        .await?;
-    until("the router records the probes", SOON, async || {
-        let shown = run_in(router, &["nft", "-j", "list", "set", "ip6", "probes", "seen"]).await?;
-        let seen = parse(&shown)?;
+    let netns_prefix = router.strip_suffix("r1").context("the router of a lab is r1")?;
+    let exe = std::env::current_exe().context("the path of this program")?.display().to_string();
+    run_within(
+        &in_netns(&format!("{netns_prefix}{interface}"), &[&exe, "probe"]),
+        Some(&lines),
+        DEFAULT_TIMEOUT,
+    )
+    .await?;
+    until("the router records the probes", DEFAULT_TIMEOUT, async || {
+        let output = run_in(router, &["nft", "-j", "list", "set", "ip6", "probes", "seen"]).await?;
+        let seen = parse(&output)?;
         ensure!(seen.contains_key(&key(&last)), "the last probe is missing");
         Ok(flows.iter().filter_map(|f| Some((f.id, seen.get(&key(f))?.clone()))).collect())
     })
@@ -78,9 +82,9 @@ fn key(flow: &Flow) -> Key {
 }
 
 /// Reads `nft -j list set`: the interface for each probe.
-fn parse(shown: &str) -> Result<BTreeMap<Key, String>> {
-    let shown: Value = serde_json::from_str(shown).context("the list of probes")?;
-    let sets = shown["nftables"].as_array().context("a list of objects")?.iter();
+fn parse(output: &str) -> Result<BTreeMap<Key, String>> {
+    let output: Value = serde_json::from_str(output).context("the list of probes")?;
+    let sets = output["nftables"].as_array().context("a list of objects")?.iter();
     let elements = sets.filter_map(|object| object["set"]["elem"].as_array()).flatten();
     let read = |element: &Value| {
         let [protocol, from, to, client, interface] = element["concat"].as_array()?.as_slice()
@@ -132,10 +136,10 @@ mod tests {
 
     #[test]
     fn the_routers_list_is_read() {
-        let shown = r#"{"nftables": [{"metainfo": {"version": "1.0.6"}}, {"set": {"family": "ip6",
+        let output = r#"{"nftables": [{"metainfo": {"version": "1.0.6"}}, {"set": {"family": "ip6",
             "name": "seen", "elem": [{"concat": ["tcp", 40000, 7001, "fd00:48:1::2", "d1"]},
             {"concat": ["udp", 40000, 7004, "fd00:48:1::2", "d3"]}]}}]}"#;
-        let seen = parse(shown).unwrap();
+        let seen = parse(output).unwrap();
         let flow = Flow {
             id: 1,
             transport: Transport::Udp,

@@ -15,11 +15,11 @@ use crate::clock::now_ms;
 use crate::workload::messages::Flow;
 
 /// Connections, grouped by their ingress interface on the router.
-pub type Incoming = BTreeMap<String, Vec<Flow>>;
+pub type FlowsByInterface = BTreeMap<String, Vec<Flow>>;
 
 /// Another director that a connection was sent to.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Elsewhere {
+pub struct Reroute {
     /// When it was seen first.
     pub at_ms: u64,
     /// The director.
@@ -27,30 +27,30 @@ pub struct Elsewhere {
 }
 
 /// The connections that were routed to a director other than their first, by record ID.
-pub type Moves = BTreeMap<u64, Elsewhere>;
+pub type Moves = BTreeMap<u64, Reroute>;
 
 /// What was seen so far.
 #[derive(Default)]
-struct Seen {
-    incoming: Incoming,
+struct TraceState {
+    incoming: FlowsByInterface,
     first: Paths,
     moves: Moves,
     failed: Option<String>,
 }
 
-impl Seen {
-    fn take(&mut self, paths: &Paths, at_ms: u64) {
+impl TraceState {
+    fn record_paths(&mut self, paths: &Paths, at_ms: u64) {
         for (id, director) in paths {
             let first = self.first.entry(*id).or_insert_with(|| director.clone());
             if first != director {
-                let other = || Elsewhere { at_ms, director: director.clone() };
+                let other = || Reroute { at_ms, director: director.clone() };
                 self.moves.entry(*id).or_insert_with(other);
             }
         }
     }
 
     /// The connections to these destinations.
-    fn to(&self, destinations: impl Fn(IpAddr) -> bool) -> Incoming {
+    fn flows_to(&self, destinations: impl Fn(IpAddr) -> bool) -> FlowsByInterface {
         let of = |flows: &Vec<Flow>| {
             flows.iter().filter(|f| destinations(f.remote.ip())).copied().collect()
         };
@@ -61,59 +61,59 @@ impl Seen {
 /// Tracks the paths of connections until it is dropped.
 pub struct Trace {
     router: String,
-    seen: Rc<RefCell<Seen>>,
+    state: Rc<RefCell<TraceState>>,
     // The tasks are aborted when the trace is dropped.
     tasks: JoinSet<()>,
 }
 
 impl Trace {
     /// Creates a trace that has no connections and does not follow route changes yet.
-    pub fn of(router: String) -> Trace {
-        Trace { router, seen: Rc::default(), tasks: JoinSet::new() }
+    pub fn new(router: String) -> Trace {
+        Trace { router, state: Rc::default(), tasks: JoinSet::new() }
     }
 
     /// Sets the connections to track.
-    pub fn about(&mut self, incoming: Incoming) {
-        self.seen.borrow_mut().incoming = incoming;
+    pub fn set_flows(&mut self, incoming: FlowsByInterface) {
+        self.state.borrow_mut().incoming = incoming;
     }
 
     /// Records paths that the caller queried at `at_ms`.
-    pub fn take(&mut self, paths: &Paths, at_ms: u64) {
-        self.seen.borrow_mut().take(paths, at_ms);
+    pub fn record_paths(&mut self, paths: &Paths, at_ms: u64) {
+        self.state.borrow_mut().record_paths(paths, at_ms);
     }
 
     /// Queries the paths of connections that have none recorded yet, so that a later change can be detected.
-    pub async fn ask_for_new(&mut self) -> Result<()> {
-        let (at_ms, mut new) = (now_ms(), self.seen.borrow().incoming.clone());
+    pub async fn query_new_flows(&mut self) -> Result<()> {
+        let (at_ms, mut new) = (now_ms(), self.state.borrow().incoming.clone());
         for flows in new.values_mut() {
-            flows.retain(|f| !self.seen.borrow().first.contains_key(&f.id));
+            flows.retain(|f| !self.state.borrow().first.contains_key(&f.id));
         }
         for (interface, flows) in new {
-            let paths = paths::ask(&self.router, &interface, &flows).await?;
-            self.take(&paths, at_ms);
+            let paths = paths::query(&self.router, &interface, &flows).await?;
+            self.record_paths(&paths, at_ms);
         }
         Ok(())
     }
 
     /// Starts querying the paths again whenever routes to `destinations` change. Must run in a `LocalSet`.
     pub fn follow(&mut self, routes: Watcher, destinations: Vec<String>) {
-        let (router, seen) = (self.router.clone(), self.seen.clone());
-        self.tasks.spawn_local(follow(router, seen, routes, destinations));
+        let (router, state) = (self.router.clone(), self.state.clone());
+        self.tasks.spawn_local(follow(router, state, routes, destinations));
     }
 
     /// The connections that have moved so far.
     pub fn moves(&self) -> Result<Moves> {
-        let seen = self.seen.borrow();
-        match &seen.failed {
-            None => Ok(seen.moves.clone()),
-            Some(why) => bail!("{why}"),
+        let state = self.state.borrow();
+        match &state.failed {
+            None => Ok(state.moves.clone()),
+            Some(reason) => bail!("{reason}"),
         }
     }
 }
 
 async fn follow(
     router: String,
-    seen: Rc<RefCell<Seen>>,
+    state: Rc<RefCell<TraceState>>,
     mut routes: Watcher,
     destinations: Vec<String>,
 ) {
@@ -123,11 +123,11 @@ async fn follow(
             return;
         }
         let (at_ms, incoming) =
-            (now_ms(), seen.borrow().to(|ip| changed.contains(&ip.to_string())));
+            (now_ms(), state.borrow().flows_to(|ip| changed.contains(&ip.to_string())));
         for (interface, flows) in incoming {
-            match paths::ask(&router, &interface, &flows).await {
-                Ok(paths) => seen.borrow_mut().take(&paths, at_ms),
-                Err(error) => seen.borrow_mut().failed = Some(format!("{error:#}")),
+            match paths::query(&router, &interface, &flows).await {
+                Ok(paths) => state.borrow_mut().record_paths(&paths, at_ms),
+                Err(error) => state.borrow_mut().failed = Some(format!("{error:#}")),
             }
         }
     }
@@ -144,12 +144,12 @@ mod tests {
 
     #[test]
     fn connection_rerouted_and_back_counts_as_moved() {
-        let mut trace = Trace::of("r1".into());
-        trace.take(&paths(&[(1, "d1"), (2, "d1"), (3, "d2")]), 100);
+        let mut trace = Trace::new("r1".into());
+        trace.record_paths(&paths(&[(1, "d1"), (2, "d1"), (3, "d2")]), 100);
         assert!(trace.moves().unwrap().is_empty());
-        trace.take(&paths(&[(1, "d2"), (2, "d1"), (3, "d2"), (4, "d2")]), 200);
-        trace.take(&paths(&[(1, "d1"), (2, "d3"), (4, "d1")]), 300);
-        let at = |at_ms, director: &str| Elsewhere { at_ms, director: director.into() };
+        trace.record_paths(&paths(&[(1, "d2"), (2, "d1"), (3, "d2"), (4, "d2")]), 200);
+        trace.record_paths(&paths(&[(1, "d1"), (2, "d3"), (4, "d1")]), 300);
+        let at = |at_ms, director: &str| Reroute { at_ms, director: director.into() };
         let moved = [(1, at(200, "d2")), (2, at(300, "d3")), (4, at(300, "d1"))];
         assert_eq!(trace.moves().unwrap(), Moves::from(moved));
     }
@@ -162,10 +162,10 @@ mod tests {
             local: "10.72.1.2:40000".parse().unwrap(),
             remote: remote.parse().unwrap(),
         };
-        let mut trace = Trace::of("r1".into());
+        let mut trace = Trace::new("r1".into());
         let flows = vec![flow(1, "203.0.113.10:80"), flow(2, "203.0.113.11:80")];
-        trace.about([("c1".to_owned(), flows.clone())].into());
-        let asked = trace.seen.borrow().to(|ip| ip == IpAddr::from([203, 0, 113, 11]));
-        assert_eq!(asked, [("c1".to_owned(), vec![flows[1]])].into());
+        trace.set_flows([("c1".to_owned(), flows.clone())].into());
+        let selected = trace.state.borrow().flows_to(|ip| ip == IpAddr::from([203, 0, 113, 11]));
+        assert_eq!(selected, [("c1".to_owned(), vec![flows[1]])].into());
     }
 }

@@ -1,10 +1,10 @@
 //! Groups connections by their age at the fault, and describes the lost connections. Pure.
 
-use super::facts::Facts;
-use super::faults::{Loss, Refusal, Rule, rule};
-use super::judge::{MARGIN_MS, Terms, is_over};
-use super::report::{Age, AgeReport, How, LostConnection};
-use crate::workload::record::{Patience, Record};
+use super::facts::StepFacts;
+use super::faults::{ConnectFailureRule, Loss, LossRule, rule};
+use super::report::{Age, AgeReport, LossCause, LostConnection};
+use super::verdict::{MARGIN_MS, RunParams, is_over};
+use crate::workload::record::{Record, SilenceLimits};
 
 /// Connections younger than this are newborn (ms).
 pub const NEWBORN_MS: u64 = 50;
@@ -13,12 +13,12 @@ pub const NEWBORN_MS: u64 = 50;
 /// responsibility ends at `until`.
 pub fn age(
     record: &Record,
-    facts: &Facts,
+    facts: &StepFacts,
     until: u64,
-    terms: &Terms,
-    patience: &Patience,
+    params: &RunParams,
+    limits: &SilenceLimits,
 ) -> Option<Age> {
-    if is_over(record, facts, terms, patience) || record.opened_ms >= until {
+    if is_over(record, facts, params, limits) || record.opened_ms >= until {
         return None;
     }
     if record.opened_ms >= facts.begin_ms {
@@ -26,19 +26,19 @@ pub fn age(
     }
     let age_ms = record.connected_ms.and_then(|at| facts.begin_ms.checked_sub(at));
     Some(match age_ms {
-        Some(ms) if ms >= terms.replicate_after_ms + MARGIN_MS => Age::Long,
+        Some(ms) if ms >= params.replicate_after_ms + MARGIN_MS => Age::Long,
         Some(ms) if ms >= NEWBORN_MS => Age::Young,
         _ => Age::Newborn,
     })
 }
 
 /// Counts a step's connections by age and lists the lost ones. The step's responsibility ends at `until`.
-pub fn tell(
+pub fn count_by_age(
     records: &[Record],
-    facts: &Facts,
+    facts: &StepFacts,
     until: u64,
-    terms: &Terms,
-    patience: &Patience,
+    params: &RunParams,
+    limits: &SilenceLimits,
 ) -> (Vec<AgeReport>, Vec<LostConnection>) {
     let within = |at: &u64| (facts.begin_ms..until).contains(at);
     let mut ages = Age::ALL.map(|age| AgeReport {
@@ -47,64 +47,65 @@ pub fn tell(
     });
     let mut losses = Vec::new();
     for record in records {
-        let Some(age) = age(record, facts, until, terms, patience) else { continue };
+        let Some(age) = age(record, facts, until, params, limits) else { continue };
         let cohort = &mut ages[age as usize];
-        let lost = record.lost_with(patience, terms.taken_ms).filter(&within);
+        let lost = record.lost_with(limits, params.taken_ms).filter(&within);
         let wrong_backend = record.moved_ms.iter().any(&within);
         let corrupt = record.corrupt_ms.iter().any(&within);
-        if !facts.concerns(record, lost.is_some() || wrong_backend || corrupt) {
+        if !facts.applies_to(record, lost.is_some() || wrong_backend || corrupt) {
             continue;
         }
         cohort.wrong_backend += u64::from(wrong_backend);
         cohort.corrupt += u64::from(corrupt);
-        if record.unopened(patience) {
+        if record.failed_to_open(limits) {
             let Some(at_ms) = lost else { continue };
-            let excused = may_be_refused(record, facts, terms);
+            let permitted = may_fail_to_open(record, facts, params);
             cohort.unconnected += 1;
-            cohort.refused += u64::from(!excused);
+            cohort.refused += u64::from(!permitted);
             let lost = describe(record, facts, age, at_ms);
-            losses.push(LostConnection { how: How::NotOpened, excused, ..lost });
+            losses.push(LostConnection { cause: LossCause::NotOpened, permitted, ..lost });
             continue;
         }
         let moved = facts.moved(record);
         cohort.eligible += 1;
         cohort.moved += u64::from(moved);
-        cohort.maybe_hit += u64::from(facts.may_have_hit(record));
+        cohort.maybe_hit += u64::from(facts.may_be_affected(record));
         let Some(at_ms) = lost else {
             cohort.survived += 1;
             continue;
         };
         let rule = rule(facts.name, age);
         // No loss is permitted for a connection opened after the step was evaluated.
-        let due = record.opened_ms > facts.judged_ms;
-        let spared = !due && rule.spares(loss(record, facts, at_ms));
-        let excused = spared && matches!(rule, Rule::Excused(_));
-        let lost = LostConnection { excused, ..describe(record, facts, age, at_ms) };
+        let after_evaluation = record.opened_ms > facts.evaluated_ms;
+        let covered = !after_evaluation && rule.covers(loss(record, facts, at_ms));
+        let permitted = covered && matches!(rule, LossRule::Unavoidable(_));
+        let lost = LostConnection { permitted, ..describe(record, facts, age, at_ms) };
         cohort.lost += 1;
         cohort.moved_lost += u64::from(moved);
-        cohort.reset += u64::from(lost.how == How::Reset);
-        let late = u64::from(lost.how == How::SilentThenReset);
+        cohort.reset += u64::from(lost.cause == LossCause::Reset);
+        let late = u64::from(lost.cause == LossCause::SilentThenReset);
         cohort.silent_reset = cohort.silent_reset.map(|sum| sum + late);
-        cohort.not_spared += u64::from(!spared);
+        cohort.not_covered += u64::from(!covered);
         losses.push(lost);
     }
     for cohort in &mut ages {
-        cohort.bound();
+        cohort.update_bounds();
         let excess = rule(facts.name, cohort.age).excess(cohort);
         cohort.excess = Some(excess);
         // The excess cannot be attributed to particular connections, so none is marked as permitted.
-        let of_it = |l: &&mut LostConnection| l.age == cohort.age && l.how != How::NotOpened;
-        if excess > cohort.not_spared {
-            losses.iter_mut().filter(of_it).for_each(|l| l.excused = false);
+        let in_cohort =
+            |l: &&mut LostConnection| l.age == cohort.age && l.cause != LossCause::NotOpened;
+        if excess > cohort.not_covered {
+            losses.iter_mut().filter(in_cohort).for_each(|l| l.permitted = false);
         }
     }
     // List the losses that are not permitted first.
-    losses.sort_by_key(|l| (l.excused, l.age, l.at_ms));
+    losses.sort_by_key(|l| (l.permitted, l.age, l.at_ms));
     (ages.into(), losses)
 }
 
 /// Whether the fault made it unavoidable that a connection could not be opened (in time).
-fn may_be_refused(record: &Record, facts: &Facts, terms: &Terms) -> bool {
+fn may_fail_to_open(record: &Record, facts: &StepFacts, params: &RunParams) -> bool {
     // The fault cannot explain ECONNREFUSED: a dead director sends no reset, and a router without a route causes a
     // different error.
     let refused = record.ended.as_ref().is_some_and(|e| e.errno == Some(libc::ECONNREFUSED));
@@ -112,23 +113,23 @@ fn may_be_refused(record: &Record, facts: &Facts, terms: &Terms) -> bool {
         return false;
     }
     // An unanswered SYN is retransmitted, first after one second.
-    let tried_ms = record.connected_ms.or(record.ended_ms()).unwrap_or(terms.taken_ms);
+    let tried_ms = record.connected_ms.or(record.ended_ms()).unwrap_or(params.taken_ms);
     let hit = || facts.before.get(&record.id).is_none_or(|d| facts.failed.contains(d));
-    match facts.refusal() {
-        Refusal::Never => false,
-        Refusal::UntilLeft => {
+    match facts.connect_failure_rule() {
+        ConnectFailureRule::Never => false,
+        ConnectFailureRule::UntilRerouted => {
             !facts.failed.is_empty() && tried_ms <= facts.done_ms + MARGIN_MS && hit()
         }
         // The gap between SYNs doubles, so a SYN sent just before the repair is followed by the next one at twice
         // the elapsed time plus one second.
-        Refusal::UntilRepaired => facts
+        ConnectFailureRule::UntilRepaired => facts
             .repaired_ms
             .checked_sub(record.opened_ms)
             .is_some_and(|waited| tried_ms <= facts.repaired_ms + waited + 2 * MARGIN_MS),
     }
 }
 
-fn describe(record: &Record, facts: &Facts, age: Age, at_ms: u64) -> LostConnection {
+fn describe(record: &Record, facts: &StepFacts, age: Age, at_ms: u64) -> LostConnection {
     let after = |ms: u64| ms as i64 - facts.begin_ms as i64;
     LostConnection {
         id: record.id,
@@ -138,49 +139,49 @@ fn describe(record: &Record, facts: &Facts, age: Age, at_ms: u64) -> LostConnect
         client: record.local,
         vip: record.remote,
         backend: record.backend.clone(),
-        how: how(record, at_ms),
-        error: record.loss() + &opened_late(record),
+        cause: loss_cause(record, at_ms),
+        error: record.loss_reason() + &slow_connect_note(record),
         errno: record.ended.as_ref().and_then(|e| e.errno),
         at_ms: after(at_ms),
         last_byte_ms: record.last_ms.map(after),
         exchanges: record.progress,
         director_before: facts.before.get(&record.id).cloned(),
-        director_after: facts.then(record).cloned(),
-        excused: false,
+        director_after: facts.director_after(record).cloned(),
+        permitted: false,
     }
 }
 
 /// A note on the connect time if it was at least one second, otherwise empty.
-fn opened_late(record: &Record) -> String {
+fn slow_connect_note(record: &Record) -> String {
     let took = record.connected_ms.map_or(0, |at| at.saturating_sub(record.opened_ms));
     if took >= 1_000 { format!(" (opened after {took} ms)") } else { String::new() }
 }
 
 /// The properties of a loss that the rules evaluate.
-fn loss(record: &Record, facts: &Facts, lost_ms: u64) -> Loss {
+fn loss(record: &Record, facts: &StepFacts, lost_ms: u64) -> Loss {
     Loss {
         moved: facts.before.contains_key(&record.id).then(|| facts.moved(record)),
-        maybe_hit: facts.may_have_hit(record),
-        reset: how(record, lost_ms) == How::Reset,
+        maybe_hit: facts.may_be_affected(record),
+        reset: loss_cause(record, lost_ms) == LossCause::Reset,
     }
 }
 
-fn how(record: &Record, lost_ms: u64) -> How {
+fn loss_cause(record: &Record, lost_ms: u64) -> LossCause {
     if !record.corrupt_ms.is_empty() {
-        return How::Damage;
+        return LossCause::Damage;
     }
     let Some(ended) = record.ended.as_ref().filter(|e| e.error.is_some()) else {
-        return How::Silence;
+        return LossCause::Silence;
     };
     // The connection was already lost by silence. A later error from the kernel does not change the cause.
     let late = ended.at_ms > lost_ms;
     match ended.errno {
-        Some(libc::ECONNRESET | libc::EPIPE) if late => How::SilentThenReset,
-        _ if late => How::Silence,
-        Some(libc::ECONNRESET | libc::EPIPE) => How::Reset,
-        Some(libc::ETIMEDOUT | libc::EHOSTUNREACH | libc::ENETUNREACH) => How::TimedOut,
-        None if ended.error.as_deref().is_some_and(is_close) => How::Closed,
-        _ => How::Other,
+        Some(libc::ECONNRESET | libc::EPIPE) if late => LossCause::SilentThenReset,
+        _ if late => LossCause::Silence,
+        Some(libc::ECONNRESET | libc::EPIPE) => LossCause::Reset,
+        Some(libc::ETIMEDOUT | libc::EHOSTUNREACH | libc::ENETUNREACH) => LossCause::TimedOut,
+        None if ended.error.as_deref().is_some_and(is_close) => LossCause::Closed,
+        _ => LossCause::Other,
     }
 }
 
@@ -195,7 +196,7 @@ mod tests {
     use crate::scenario::steps::StepName;
     use crate::workload::record::{Cohort, Transport};
 
-    const TERMS: Terms = Terms {
+    const PARAMS: RunParams = RunParams {
         seed: 1,
         replicate_after_ms: 3_000,
         began_ms: 0,
@@ -204,11 +205,11 @@ mod tests {
         young_needed: 0,
     };
 
-    fn facts(name: StepName) -> Facts {
-        Facts {
+    fn facts(name: StepName) -> StepFacts {
+        StepFacts {
             before: [(1, "d1".into()), (2, "d2".into()), (3, "d2".into())].into(),
             after: [(1, "d2".into()), (2, "d2".into()), (3, "d3".into())].into(),
-            ..Facts::of_a_test(name, 10_000)
+            ..StepFacts::for_test(name, 10_000)
         }
     }
 
@@ -223,7 +224,7 @@ mod tests {
     #[test]
     fn age_boundaries_match_their_definitions() {
         let facts = facts(StepName::KillDaemon);
-        let of = |r: &Record| age(r, &facts, 30_000, &TERMS, &Patience::default());
+        let of = |r: &Record| age(r, &facts, 30_000, &PARAMS, &SilenceLimits::default());
         for (opened, expected) in [
             (6_000, Age::Long),
             (6_001, Age::Young),
@@ -256,25 +257,28 @@ mod tests {
         let mut never = Record::new(4, Cohort::Young, Transport::Tcp, records[0].remote, 9_980);
         never.failed(11_000, "connecting: refused", Some(libc::ECONNREFUSED));
         records.push(never);
-        let patience = Patience::default();
+        let limits = SilenceLimits::default();
         let (ages, lost) =
-            tell(&records, &facts(StepName::KillDaemon), u64::MAX, &TERMS, &patience);
+            count_by_age(&records, &facts(StepName::KillDaemon), u64::MAX, &PARAMS, &limits);
         let young = &ages[Age::Young as usize];
         assert_eq!((young.eligible, young.moved, young.survived), (3, 2, 2));
         assert_eq!((young.lost, young.moved_lost, young.reset), (1, 1, 1));
-        assert_eq!((young.not_spared, young.excess), (1, Some(1)), "no share covers a reset");
+        assert_eq!((young.not_covered, young.excess), (1, Some(1)), "no share covers a reset");
         assert_eq!(young.bound, None);
         let newborn = &ages[Age::Newborn as usize];
         assert_eq!((newborn.eligible, newborn.unconnected), (0, 1), "it was never established");
         assert_eq!(newborn.refused, 1);
         let [lost, unopened] = &lost[..] else { panic!("{lost:?}") };
-        assert_eq!((unopened.how, unopened.age_ms, unopened.at_ms), (How::NotOpened, 20, 1_000));
-        assert_eq!((unopened.errno, unopened.excused), (Some(libc::ECONNREFUSED), false));
-        assert_eq!((lost.how, lost.age_ms, lost.at_ms), (How::Reset, 1_000, 400));
+        assert_eq!(
+            (unopened.cause, unopened.age_ms, unopened.at_ms),
+            (LossCause::NotOpened, 20, 1_000)
+        );
+        assert_eq!((unopened.errno, unopened.permitted), (Some(libc::ECONNREFUSED), false));
+        assert_eq!((lost.cause, lost.age_ms, lost.at_ms), (LossCause::Reset, 1_000, 400));
         assert_eq!(lost.last_byte_ms, Some(-1_000));
         assert_eq!(lost.director_before.as_deref(), Some("d1"));
         assert_eq!(lost.director_after.as_deref(), Some("d2"));
-        assert!(!lost.excused);
+        assert!(!lost.permitted);
     }
 
     #[test]
@@ -286,27 +290,27 @@ mod tests {
         late.corrupt(30_060);
         late.finished(31_000);
         let late = [late];
-        let told = |facts: &Facts, patience: &Patience| {
-            let (ages, lost) = tell(&late, facts, u64::MAX, &TERMS, patience);
+        let evaluate = |facts: &StepFacts, limits: &SilenceLimits| {
+            let (ages, lost) = count_by_age(&late, facts, u64::MAX, &PARAMS, limits);
             let later = ages[Age::Later as usize].clone();
             assert_eq!((later.lost, later.corrupt), (0, 1), "corruption still counts");
             (later.eligible, later.unconnected, later.refused, lost.len())
         };
-        let usual = Patience::default();
-        assert_eq!(told(&facts(StepName::KillDaemon), &usual), (0, 1, 1, 1), "others served");
-        let blocked = Facts { failed: Default::default(), ..facts(StepName::BlockedLinks) };
-        assert_eq!(told(&blocked, &usual), (0, 1, 1, 1), "it had no session yet");
+        let usual = SilenceLimits::default();
+        assert_eq!(evaluate(&facts(StepName::KillDaemon), &usual), (0, 1, 1, 1), "others served");
+        let blocked = StepFacts { failed: Default::default(), ..facts(StepName::BlockedLinks) };
+        assert_eq!(evaluate(&blocked, &usual), (0, 1, 1, 1), "it had no session yet");
         // Repaired at 20,000: the next of its SYNs may have been 11 s later.
         assert_eq!(
-            told(&facts(StepName::KillAll), &usual),
+            evaluate(&facts(StepName::KillAll), &usual),
             (0, 1, 0, 1),
             "no director was serving"
         );
-        let soon = Facts { repaired_ms: 19_000, ..facts(StepName::KillAll) };
-        assert_eq!(told(&soon, &usual), (0, 1, 1, 1));
-        assert_eq!(told(&soon, &Patience::of(40_000)), (1, 0, 0, 0));
-        let (_, lost) = tell(&late, &soon, u64::MAX, &TERMS, &usual);
-        assert_eq!((lost[0].how, lost[0].at_ms), (How::NotOpened, 1_050));
+        let soon = StepFacts { repaired_ms: 19_000, ..facts(StepName::KillAll) };
+        assert_eq!(evaluate(&soon, &usual), (0, 1, 1, 1));
+        assert_eq!(evaluate(&soon, &SilenceLimits::of(40_000)), (1, 0, 0, 0));
+        let (_, lost) = count_by_age(&late, &soon, u64::MAX, &PARAMS, &usual);
+        assert_eq!((lost[0].cause, lost[0].at_ms), (LossCause::NotOpened, 1_050));
         assert!(lost[0].error.ends_with("(opened after 20000 ms)"), "{}", lost[0].error);
     }
 
@@ -316,14 +320,14 @@ mod tests {
             let mut r = record(1, 9_000);
             r.failed(at, error, errno);
             let lost = r.lost_ms(100_000).unwrap();
-            how(&r, lost)
+            loss_cause(&r, lost)
         };
-        assert_eq!(ended("reading", Some(libc::ETIMEDOUT), 9_900), How::TimedOut);
-        assert_eq!(ended("reading", Some(libc::ETIMEDOUT), 60_000), How::Silence);
-        assert_eq!(ended("exchanging: early eof", None, 9_900), How::Closed);
-        assert_eq!(ended("exchanging", Some(libc::ECONNRESET), 9_900), How::Reset);
-        assert_eq!(ended("exchanging", Some(libc::ECONNRESET), 60_000), How::SilentThenReset);
-        assert_eq!(how(&record(1, 9_000), 10_500), How::Silence);
+        assert_eq!(ended("reading", Some(libc::ETIMEDOUT), 9_900), LossCause::TimedOut);
+        assert_eq!(ended("reading", Some(libc::ETIMEDOUT), 60_000), LossCause::Silence);
+        assert_eq!(ended("exchanging: early eof", None, 9_900), LossCause::Closed);
+        assert_eq!(ended("exchanging", Some(libc::ECONNRESET), 9_900), LossCause::Reset);
+        assert_eq!(ended("exchanging", Some(libc::ECONNRESET), 60_000), LossCause::SilentThenReset);
+        assert_eq!(loss_cause(&record(1, 9_000), 10_500), LossCause::Silence);
     }
 
     #[test]
@@ -333,18 +337,19 @@ mod tests {
         records[0].failed(19_499, "exchanging: reset", Some(libc::ECONNRESET));
         records[1].failed(19_500, "exchanging: reset", Some(libc::ECONNRESET));
         let facts = facts(StepName::KillDaemon);
-        let (ages, lost) = tell(&records, &facts, u64::MAX, &TERMS, &Patience::default());
+        let (ages, lost) =
+            count_by_age(&records, &facts, u64::MAX, &PARAMS, &SilenceLimits::default());
         let young = &ages[Age::Young as usize];
         assert_eq!((young.lost, young.reset, young.silent_reset), (2, 1, Some(1)));
-        let told = |id| lost.iter().find(|l| l.id == id).map(|l| (l.how, l.at_ms));
-        assert_eq!(told(1), Some((How::Reset, 9_499)));
-        assert_eq!(told(2), Some((How::SilentThenReset, 500)));
+        let evaluate = |id| lost.iter().find(|l| l.id == id).map(|l| (l.cause, l.at_ms));
+        assert_eq!(evaluate(1), Some((LossCause::Reset, 9_499)));
+        assert_eq!(evaluate(2), Some((LossCause::SilentThenReset, 500)));
     }
 
     #[test]
     fn all_losses_are_listed_unpermitted_first() {
         // One in five newborn connections whose director is unknown may be lost.
-        let told = |newborn: u64| {
+        let evaluate = |newborn: u64| {
             let mut records: Vec<Record> = (11..=2_011).map(|id| record(id, 9_990)).collect();
             records[2_000] = record(2_011, 9_000);
             for (record, n) in records.iter_mut().rev().zip(0..) {
@@ -354,13 +359,18 @@ mod tests {
                 }
             }
             let facts = facts(StepName::KillDaemon);
-            let (ages, lost) = tell(&records, &facts, u64::MAX, &TERMS, &Patience::default());
+            let (ages, lost) =
+                count_by_age(&records, &facts, u64::MAX, &PARAMS, &SilenceLimits::default());
             let of = ages[Age::Newborn as usize].clone();
-            assert_eq!((of.maybe_hit, of.lost, of.not_spared), (2_000, newborn, 0));
+            assert_eq!((of.maybe_hit, of.lost, of.not_covered), (2_000, newborn, 0));
             assert_eq!((lost.len() as u64, lost[0].id), (newborn + 1, 2_011));
-            (of.excess, lost.iter().filter(|l| l.excused).count())
+            (of.excess, lost.iter().filter(|l| l.permitted).count())
         };
-        assert_eq!(told(400), (Some(0), 400));
-        assert_eq!(told(401), (Some(1), 0), "the excess cannot be attributed to one connection");
+        assert_eq!(evaluate(400), (Some(0), 400));
+        assert_eq!(
+            evaluate(401),
+            (Some(1), 0),
+            "the excess cannot be attributed to one connection"
+        );
     }
 }

@@ -3,19 +3,19 @@
 use std::collections::BTreeSet;
 
 use super::clients::Port;
-use super::judge::ENOUGH_YOUNG;
+use super::verdict::MIN_YOUNG_MOVED;
 
 /// The burst starts this long before the fault (ms), so all its connections are younger than `replicate-after`.
 pub const BEFORE_MS: u64 = 2_900;
 /// The duration of the burst (ms). It extends past the fault, so that some connections are newborn at the fault.
-pub const OVER_MS: u64 = 3_400;
+pub const DURATION_MS: u64 = 3_400;
 
 /// The maximum number of sockets bound at a time.
-const MOST_SOCKETS: u32 = 16_000;
+const MAX_SOCKETS: u32 = 16_000;
 
 /// How many connections a burst has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Size {
+pub struct BurstSize {
     /// Connections on a targeted director.
     pub hit: usize,
     /// Connections on other directors.
@@ -24,37 +24,41 @@ pub struct Size {
 
 /// Young connections around a fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Young {
+pub struct YoungLoad {
     /// The burst of each fault.
-    pub burst: Size,
+    pub burst: BurstSize,
     /// The burst of planned changes and of faults that stop no director.
-    pub planned: Size,
+    pub planned: BurstSize,
     /// How many have to change director in a crash for the run to be conclusive.
     pub needed: u64,
     /// The background rate of young connections per second.
     pub per_second: u32,
 }
 
-impl Young {
-    /// The demo's settings, with `crowd` connections on the failing director.
-    pub fn of_demo(crowd: u32) -> Young {
-        Young { planned: Size { hit: 0, bystanders: 0 }, per_second: 20, ..Young::of_matrix(crowd) }
+impl YoungLoad {
+    /// The demo's settings, with `count` connections on the failing director.
+    pub fn for_demo(count: u32) -> YoungLoad {
+        YoungLoad {
+            planned: BurstSize { hit: 0, bystanders: 0 },
+            per_second: 20,
+            ..YoungLoad::for_matrix(count)
+        }
     }
 
     /// The matrix's settings, in which planned changes also get a burst.
-    pub fn of_matrix(crowd: u32) -> Young {
-        let size = crowd as usize;
-        Young {
-            burst: Size { hit: size, bystanders: size / 4 },
-            planned: Size { hit: size / 4, bystanders: size / 4 },
+    pub fn for_matrix(count: u32) -> YoungLoad {
+        let size = count as usize;
+        YoungLoad {
+            burst: BurstSize { hit: size, bystanders: size / 4 },
+            planned: BurstSize { hit: size / 4, bystanders: size / 4 },
             // A seventh of the burst is opened after the fault, and some connections are newborn at the fault.
-            needed: (u64::from(crowd) * 5 / 7).min(ENOUGH_YOUNG),
+            needed: (u64::from(count) * 5 / 7).min(MIN_YOUNG_MOVED),
             per_second: 40,
         }
     }
 }
 
-impl Size {
+impl BurstSize {
     /// How many ports have to be tried, so that enough of them lead to those directors.
     pub fn candidates(&self, targets: usize, serving: usize) -> u32 {
         let hit = if targets == 0 { self.hit } else { (self.hit * serving).div_ceil(targets) };
@@ -70,15 +74,15 @@ fn hits(ports: &[Port], targets: &BTreeSet<String>) -> usize {
 
 /// How many ports to try next if too few of `ports` reach the targets. The ports of earlier bursts are unavailable
 /// for a minute, and most of them led to the same director if it was also the target then.
-pub fn more(ports: &[Port], targets: &BTreeSet<String>, size: Size) -> Option<u32> {
+pub fn retry_count(ports: &[Port], targets: &BTreeSet<String>, size: BurstSize) -> Option<u32> {
     let (tried, hit) = (ports.len(), hits(ports, targets));
     let wanted = tried * size.hit * 11 / 10 / hit.max(1) + 16;
-    let few = (1..size.hit).contains(&hit) && tried < MOST_SOCKETS as usize;
-    few.then_some((wanted as u32).min(MOST_SOCKETS))
+    let few = (1..size.hit).contains(&hit) && tried < MAX_SOCKETS as usize;
+    few.then_some((wanted as u32).min(MAX_SOCKETS))
 }
 
 /// Picks the requested number of ports, taking them in their given order, which is unrelated to the router's hash.
-pub fn pick(ports: Vec<Port>, targets: &BTreeSet<String>, size: Size) -> Vec<Port> {
+pub fn pick(ports: Vec<Port>, targets: &BTreeSet<String>, size: BurstSize) -> Vec<Port> {
     let (hit, others): (Vec<Port>, Vec<Port>) =
         ports.into_iter().partition(|p| targets.contains(&p.director));
     // If the fault has no target, all connections are bystanders.
@@ -105,7 +109,7 @@ mod tests {
 
     #[test]
     fn enough_ports_reach_targeted_directors() {
-        let size = Size { hit: 100, bystanders: 50 };
+        let size = BurstSize { hit: 100, bystanders: 50 };
         for (targets, serving) in [(1, 3), (1, 4), (2, 5), (3, 3)] {
             let candidates = size.candidates(targets, serving) as u16;
             let names = (1..=targets).map(|n| format!("d{n}")).collect();
@@ -119,24 +123,28 @@ mod tests {
 
     #[test]
     fn by_default_a_thousand_are_needed() {
-        assert_eq!(Young::of_demo(crate::args::YOUNG).needed, 1_000);
-        assert_eq!(Young::of_matrix(280).needed, 200);
+        assert_eq!(YoungLoad::for_demo(crate::args::DEFAULT_YOUNG).needed, 1_000);
+        assert_eq!(YoungLoad::for_matrix(280).needed, 200);
     }
 
     #[test]
     fn more_ports_are_tried_after_earlier_bursts() {
-        let size = Size { hit: 1_000, bystanders: 250 };
+        let size = BurstSize { hit: 1_000, bystanders: 250 };
         let names = BTreeSet::from(["d1".to_owned()]);
-        assert_eq!(more(&ports(4_000, 4), &names, size), None, "enough");
-        assert_eq!(more(&ports(4_000, 5), &names, size), Some(5_516));
-        assert_eq!(more(&ports(4_000, 80), &names, size), Some(MOST_SOCKETS));
-        assert_eq!(more(&ports(16_000, 80), &names, size), None, "there are no more");
-        assert_eq!(more(&ports(4_000, 4), &BTreeSet::new(), size), None, "the step has no target");
+        assert_eq!(retry_count(&ports(4_000, 4), &names, size), None, "enough");
+        assert_eq!(retry_count(&ports(4_000, 5), &names, size), Some(5_516));
+        assert_eq!(retry_count(&ports(4_000, 80), &names, size), Some(MAX_SOCKETS));
+        assert_eq!(retry_count(&ports(16_000, 80), &names, size), None, "there are no more");
+        assert_eq!(
+            retry_count(&ports(4_000, 4), &BTreeSet::new(), size),
+            None,
+            "the step has no target"
+        );
     }
 
     #[test]
     fn targeted_and_bystander_ports_are_interleaved() {
-        let size = Size { hit: 100, bystanders: 100 };
+        let size = BurstSize { hit: 100, bystanders: 100 };
         let names = BTreeSet::from(["d1".to_owned()]);
         let chosen = pick(ports(600, 3), &names, size);
         let early = chosen[..100].iter().filter(|p| p.director == "d1").count();
@@ -145,7 +153,7 @@ mod tests {
 
     #[test]
     fn fault_without_target_accepts_any_port() {
-        let size = Size { hit: 40, bystanders: 80 };
+        let size = BurstSize { hit: 40, bystanders: 80 };
         let chosen = pick(ports(size.candidates(0, 3) as u16, 3), &BTreeSet::new(), size);
         assert_eq!(chosen.len(), 120);
     }

@@ -12,12 +12,12 @@ use tokio::process::{Child, ChildStdin, ChildStdout};
 use crate::command::{command, in_netns};
 use crate::lab::backends::{BULK_PORT, DRIP_PORT, ECHO_PORT, UDP_PORT};
 use crate::lab::describe::Machine;
-use crate::lab::modes::WAYS;
-use crate::lab::spawn::OWN_SHARE;
+use crate::lab::modes::MODE_VARIANTS;
+use crate::lab::spawn::LAUNCH_PREFIX;
 use crate::lab::{Families, Plan};
 use crate::router::paths::{self, Paths};
-use crate::router::trace::Incoming;
-use crate::workload::messages::{Answer, Command, Flow, Look, Order, Said};
+use crate::router::trace::FlowsByInterface;
+use crate::workload::messages::{Command, ConnectionCounts, Flow, Reply, Request, Response};
 use crate::workload::queries::QueryLog;
 use crate::workload::record::{Cohort, Record, Transport};
 
@@ -27,32 +27,34 @@ const DEADLINE: Duration = Duration::from_secs(30);
 
 /// Which of a lab's VIPs connections go to.
 #[derive(Clone, Copy, Debug)]
-struct Ways {
+struct VipSelection {
     families: Families,
     /// Whether the lab has VIPs for every forwarding mode.
     modes: bool,
 }
 
 /// The destinations of a cohort's connections, used round-robin.
-fn targets(ways: Ways, cohort: Cohort) -> Vec<SocketAddr> {
-    let (place, port) = match cohort {
+fn targets(selection: VipSelection, cohort: Cohort) -> Vec<SocketAddr> {
+    let (vip_index, port) = match cohort {
         Cohort::Drip => (0, DRIP_PORT),
         Cohort::Bulk => (0, BULK_PORT),
         Cohort::Udp => (1, UDP_PORT),
         Cohort::Echo | Cohort::Idle | Cohort::Young => (0, ECHO_PORT),
     };
-    let turns = ways.families.turns(place);
-    let turns = match cohort {
+    let rotation = selection.families.vip_rotation(vip_index);
+    let rotation = match cohort {
         // Every second connection uses a mode other than full NAT.
-        Cohort::Echo | Cohort::Udp if ways.modes => {
-            let others = WAYS.iter().filter(|way| cohort == Cohort::Echo || !way.names_clients);
+        Cohort::Echo | Cohort::Udp if selection.modes => {
+            let others = MODE_VARIANTS
+                .iter()
+                .filter(|way| cohort == Cohort::Echo || !way.passes_client_address);
             let others: Vec<IpAddr> = others.map(|way| way.vip.into()).collect();
-            let full_nat = turns.iter().copied().cycle().take(turns.len() * others.len());
+            let full_nat = rotation.iter().copied().cycle().take(rotation.len() * others.len());
             full_nat.zip(others.into_iter().cycle()).flat_map(<[IpAddr; 2]>::from).collect()
         }
-        _ => turns,
+        _ => rotation,
     };
-    turns.into_iter().map(|vip| SocketAddr::new(vip, port)).collect()
+    rotation.into_iter().map(|vip| SocketAddr::new(vip, port)).collect()
 }
 
 /// A port that is reserved for a burst.
@@ -72,7 +74,7 @@ pub type Flows = Vec<(usize, Flow)>;
 /// All client processes.
 pub struct Clients {
     all: Vec<ClientProcess>,
-    ways: Ways,
+    selection: VipSelection,
 }
 
 struct ClientProcess {
@@ -87,17 +89,18 @@ struct ClientProcess {
 
 impl ClientProcess {
     fn start(machine: &Machine, index: u64, log: &Path) -> Result<ClientProcess> {
-        let me = std::env::current_exe().context("the path of this program")?.display().to_string();
+        let exe =
+            std::env::current_exe().context("the path of this program")?.display().to_string();
         let base = (index * BASE).to_string();
-        let complaints =
+        let stderr_log =
             std::fs::File::create(log).with_context(|| format!("creating {}", log.display()))?;
         // Like every lab process, the client runs in its own session, outside our process group.
-        let mut argv = OWN_SHARE.map(str::to_owned).to_vec();
-        argv.extend(in_netns(&machine.netns, &[&me, "client", "--base", &base]));
+        let mut argv = LAUNCH_PREFIX.map(str::to_owned).to_vec();
+        argv.extend(in_netns(&machine.netns, &[&exe, "client", "--base", &base]));
         let mut child = command(&argv)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(complaints)
+            .stderr(stderr_log)
             .kill_on_drop(true)
             .spawn()
             .with_context(|| format!("cannot start the client {}", machine.name))?;
@@ -111,9 +114,9 @@ impl ClientProcess {
         })
     }
 
-    async fn ask(&mut self, command: Command) -> Result<Said> {
+    async fn request(&mut self, command: Command) -> Result<Reply> {
         self.number += 1;
-        let mut line = serde_json::to_vec(&Order { number: self.number, command })?;
+        let mut line = serde_json::to_vec(&Request { number: self.number, command })?;
         line.push(b'\n');
         let exchange = async {
             self.stdin.write_all(&line).await?;
@@ -121,16 +124,16 @@ impl ClientProcess {
                 let answer = self.lines.next_line().await?;
                 let answer =
                     answer.with_context(|| format!("the client {} has exited", self.name))?;
-                let answer: Answer =
+                let answer: Response =
                     serde_json::from_str(&answer).context("parsing the client's reply")?;
                 // Skip replies to earlier commands that arrived after their deadline.
                 if answer.number >= self.number {
-                    return Ok(answer.said);
+                    return Ok(answer.reply);
                 }
             }
         };
         match tokio::time::timeout(DEADLINE, exchange).await {
-            Ok(said) => said,
+            Ok(reply) => reply,
             Err(_) => bail!("the client {} did not reply within {DEADLINE:?}", self.name),
         }
     }
@@ -145,8 +148,8 @@ impl Clients {
             ClientProcess::start(machine, index as u64, &dir.join("client.log"))
         };
         let all = machines.iter().enumerate().map(start).collect::<Result<_>>()?;
-        let ways = Ways { families: plan.families, modes: plan.modes };
-        Ok(Clients { all, ways })
+        let selection = VipSelection { families: plan.families, modes: plan.modes };
+        Ok(Clients { all, selection })
     }
 
     /// Opens `count` connections of a cohort, divided among the clients.
@@ -161,8 +164,8 @@ impl Clients {
         for (index, client) in (0..).zip(&mut self.all) {
             let count = count / clients + u32::from(index < count % clients);
             let file = file.map(|f| f.display().to_string());
-            let targets = targets(self.ways, cohort);
-            client.ask(Command::Open { cohort, count, targets, over_ms, file }).await?;
+            let targets = targets(self.selection, cohort);
+            client.request(Command::Open { cohort, count, targets, over_ms, file }).await?;
         }
         Ok(())
     }
@@ -171,8 +174,8 @@ impl Clients {
     pub async fn young(&mut self, per_second: u32) -> Result<()> {
         let each = per_second.div_ceil(self.all.len() as u32);
         for client in &mut self.all {
-            let targets = targets(self.ways, Cohort::Young);
-            client.ask(Command::Young { per_second: each, targets }).await?;
+            let targets = targets(self.selection, Cohort::Young);
+            client.request(Command::Young { per_second: each, targets }).await?;
         }
         Ok(())
     }
@@ -181,7 +184,7 @@ impl Clients {
     pub async fn queries(&mut self, per_second: u32, targets: &[SocketAddr]) -> Result<()> {
         let per_second = per_second.div_ceil(self.all.len() as u32);
         for client in &mut self.all {
-            client.ask(Command::Queries { per_second, targets: targets.to_vec() }).await?;
+            client.request(Command::Queries { per_second, targets: targets.to_vec() }).await?;
         }
         Ok(())
     }
@@ -190,8 +193,8 @@ impl Clients {
     pub async fn query_log(&mut self) -> Result<QueryLog> {
         let mut all = QueryLog::default();
         for client in &mut self.all {
-            match client.ask(Command::QueryLog).await? {
-                Said::QueryLog(log) => {
+            match client.request(Command::QueryLog).await? {
+                Reply::QueryLog(log) => {
                     all.answered_ms.extend(log.answered_ms);
                     all.unanswered_ms.extend(log.unanswered_ms);
                 }
@@ -207,15 +210,15 @@ impl Clients {
         let mut all = Vec::new();
         for (client, process) in self.all.iter_mut().enumerate() {
             let count = count.div_ceil(clients);
-            let targets = targets(self.ways, Cohort::Young);
-            let ways = match process.ask(Command::Reserve { count, targets }).await? {
-                Said::Reserved { ways } => ways,
+            let targets = targets(self.selection, Cohort::Young);
+            let address_pairs = match process.request(Command::Reserve { count, targets }).await? {
+                Reply::Reserved { address_pairs } => address_pairs,
                 other => bail!("unexpected reply: {other:?}"),
             };
             let flow =
                 |(id, (local, remote))| Flow { id, transport: Transport::Tcp, local, remote };
-            let flows: Vec<Flow> = (0..).zip(ways).map(flow).collect();
-            let mut paths = paths::ask(router, &process.name, &flows).await?;
+            let flows: Vec<Flow> = (0..).zip(address_pairs).map(flow).collect();
+            let mut paths = paths::query(router, &process.name, &flows).await?;
             all.extend(flows.iter().filter_map(|f| {
                 Some(Port { client, local: f.local, director: paths.remove(&f.id)? })
             }));
@@ -226,39 +229,39 @@ impl Clients {
     /// Opens short connections from ports that were reserved, evenly over a time.
     pub async fn burst(&mut self, chosen: &[Port], over_ms: u64) -> Result<()> {
         for (index, process) in self.all.iter_mut().enumerate() {
-            let ours = chosen.iter().filter(|p| p.client == index);
-            let locals = ours.map(|p| p.local).collect();
-            process.ask(Command::Burst { locals, over_ms }).await?;
+            let own_ports = chosen.iter().filter(|p| p.client == index);
+            let locals = own_ports.map(|p| p.local).collect();
+            process.request(Command::Burst { locals, over_ms }).await?;
         }
         Ok(())
     }
 
     /// Triggers an exchange on the idle connections that have had none since `since_ms`.
-    pub async fn speak(&mut self, since_ms: u64, over_ms: u64) -> Result<()> {
+    pub async fn wake_idle(&mut self, since_ms: u64, over_ms: u64) -> Result<()> {
         for client in &mut self.all {
-            client.ask(Command::Speak { since_ms, over_ms }).await?;
+            client.request(Command::WakeIdle { since_ms, over_ms }).await?;
         }
         Ok(())
     }
 
     /// Returns the current connection counts, summed over all clients.
-    pub async fn look(
+    pub async fn counts(
         &mut self,
         since_ms: u64,
         connected_before_ms: u64,
         patience_ms: u64,
-    ) -> Result<Look> {
-        let mut all = Look::default();
+    ) -> Result<ConnectionCounts> {
+        let mut all = ConnectionCounts::default();
         for client in &mut self.all {
-            let look = Command::Look { since_ms, connected_before_ms, patience_ms };
-            match client.ask(look).await? {
-                Said::Look(look) => {
-                    all.open += look.open;
-                    all.lost += look.lost;
-                    all.passing += look.passing;
-                    all.young_lost += look.young_lost;
-                    all.overdue_ms = all.overdue_ms.max(look.overdue_ms);
-                    all.pending.extend(look.pending);
+            let counts = Command::Counts { since_ms, connected_before_ms, patience_ms };
+            match client.request(counts).await? {
+                Reply::Counts(counts) => {
+                    all.open += counts.open;
+                    all.lost += counts.lost;
+                    all.short_lived += counts.short_lived;
+                    all.young_lost += counts.young_lost;
+                    all.overdue_ms = all.overdue_ms.max(counts.overdue_ms);
+                    all.pending.extend(counts.pending);
                 }
                 other => bail!("unexpected reply: {other:?}"),
             }
@@ -270,8 +273,8 @@ impl Clients {
     pub async fn flows(&mut self, since_ms: u64) -> Result<Flows> {
         let mut all = Flows::new();
         for (client, process) in self.all.iter_mut().enumerate() {
-            match process.ask(Command::Flows { since_ms }).await? {
-                Said::Flows { flows } => all.extend(flows.into_iter().map(|f| (client, f))),
+            match process.request(Command::Flows { since_ms }).await? {
+                Reply::Flows { flows } => all.extend(flows.into_iter().map(|f| (client, f))),
                 other => bail!("unexpected reply: {other:?}"),
             }
         }
@@ -279,7 +282,7 @@ impl Clients {
     }
 
     /// Groups `flows` by their ingress interface on the router.
-    pub fn incoming(&self, flows: &Flows) -> Incoming {
+    pub fn incoming(&self, flows: &Flows) -> FlowsByInterface {
         let of = |client| flows.iter().filter(move |(of, _)| *of == client).map(|(_, flow)| *flow);
         let each = self.all.iter().enumerate();
         each.map(|(client, process)| (process.name.clone(), of(client).collect())).collect()
@@ -289,7 +292,7 @@ impl Clients {
     pub async fn paths(&self, router: &str, flows: &Flows) -> Result<Paths> {
         let mut all = Paths::new();
         for (interface, flows) in self.incoming(flows) {
-            all.extend(paths::ask(router, &interface, &flows).await?);
+            all.extend(paths::query(router, &interface, &flows).await?);
         }
         Ok(all)
     }
@@ -298,8 +301,8 @@ impl Clients {
     pub async fn records(&mut self) -> Result<(u64, Vec<Record>)> {
         let (mut at, mut all) = (0, Vec::new());
         for client in &mut self.all {
-            match client.ask(Command::Records).await? {
-                Said::Records { now_ms, records } => {
+            match client.request(Command::Records).await? {
+                Reply::Records { now_ms, records } => {
                     at = at.max(now_ms);
                     all.extend(records);
                 }
@@ -317,11 +320,13 @@ mod tests {
     #[test]
     fn every_mode_and_family_gets_connections() {
         for families in [Families::Ipv4, Families::Both, Families::Ipv6] {
-            let targets = |modes, cohort| targets(Ways { families, modes }, cohort);
+            let targets = |modes, cohort| targets(VipSelection { families, modes }, cohort);
             for cohort in [Cohort::Echo, Cohort::Udp] {
                 let all = targets(true, cohort);
                 let to = |vip: IpAddr| all.iter().filter(|target| target.ip() == vip).count();
-                let served = WAYS.iter().filter(|way| cohort == Cohort::Echo || !way.names_clients);
+                let served = MODE_VARIANTS
+                    .iter()
+                    .filter(|way| cohort == Cohort::Echo || !way.passes_client_address);
                 for way in served.clone() {
                     let share = to(way.vip.into()) * served.clone().count() * 2;
                     assert_eq!(share, all.len(), "{}", way.name);

@@ -20,14 +20,14 @@ pub struct Draw {
 
 impl Draw {
     /// Sorts the candidates into the order in which they are hit.
-    pub fn order(self, among: impl IntoIterator<Item = Site>) -> Vec<Site> {
-        let mut order: Vec<Site> = among.into_iter().collect();
-        order.sort_by_cached_key(|site| (self.number(*site), *site));
+    pub fn order(self, candidates: impl IntoIterator<Item = Site>) -> Vec<Site> {
+        let mut order: Vec<Site> = candidates.into_iter().collect();
+        order.sort_by_cached_key(|site| (self.sort_key(*site), *site));
         order
     }
 
     /// The director's sort key.
-    fn number(self, site: Site) -> u64 {
+    fn sort_key(self, site: Site) -> u64 {
         let parts = [
             &self.seed.to_le_bytes()[..],
             self.step.name().as_bytes(),

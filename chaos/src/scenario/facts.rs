@@ -2,16 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use super::faults::{Refusal, refusal};
-use super::judge::MARGIN_MS;
+use super::faults::{ConnectFailureRule, connect_failure_rule};
 use super::steps::StepName;
+use super::verdict::MARGIN_MS;
 use crate::router::paths::Paths;
 use crate::router::trace::Moves;
 use crate::workload::record::Record;
 
 /// The measurements of a step, excluding the connection records.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Facts {
+pub struct StepFacts {
     /// The step.
     pub name: StepName,
     /// The directors that the step targeted.
@@ -23,9 +23,9 @@ pub struct Facts {
     /// When everything was restored and settled.
     pub repaired_ms: u64,
     /// When it was evaluated: every eligible connection had exchanged data or was lost.
-    pub judged_ms: u64,
+    pub evaluated_ms: u64,
     /// Reasons why the step did not take effect. Empty if it did.
-    pub missing: Vec<String>,
+    pub problems: Vec<String>,
     /// Additional notes for the report.
     pub notes: Vec<String>,
     /// See [`StepReport::routes_moved_ms`](super::report::StepReport::routes_moved_ms).
@@ -35,7 +35,7 @@ pub struct Facts {
     /// The directors that failed or were restarted. No connection stays on them.
     pub failed: BTreeSet<String>,
     /// Whether no other director was left to serve.
-    pub alone: bool,
+    pub no_survivor: bool,
     /// The router's path for each connection just before the step.
     pub before: Paths,
     /// The router's path for each connection once the step had taken effect.
@@ -53,22 +53,22 @@ pub struct Facts {
 }
 
 #[cfg(test)]
-impl Facts {
+impl StepFacts {
     /// A step on d1 that takes effect after 100 ms, is repaired after 10 s and is evaluated 2 s later.
-    pub fn of_a_test(name: StepName, begin_ms: u64) -> Facts {
-        Facts {
+    pub fn for_test(name: StepName, begin_ms: u64) -> StepFacts {
+        StepFacts {
             name,
             directors: vec!["d1".into()],
             begin_ms,
             done_ms: begin_ms + 100,
             repaired_ms: begin_ms + 10_000,
-            judged_ms: begin_ms + 12_000,
-            missing: Vec::new(),
+            evaluated_ms: begin_ms + 12_000,
+            problems: Vec::new(),
             notes: Vec::new(),
             routes_moved_ms: Some(50),
             bfd_ms: None,
             failed: BTreeSet::from(["d1".into()]),
-            alone: false,
+            no_survivor: false,
             before: Paths::new(),
             after: Paths::new(),
             moves: Moves::new(),
@@ -80,20 +80,20 @@ impl Facts {
     }
 }
 
-impl Facts {
+impl StepFacts {
     /// Whether a connection changed director while it was open, because its director failed or because the router
     /// sent it elsewhere, even briefly.
     pub fn moved(&self, record: &Record) -> bool {
         let lived = |at_ms| record.ended_ms().is_none_or(|ended| ended >= at_ms);
-        let elsewhere = self.moves.get(&record.id).is_some_and(|to| lived(to.at_ms));
-        let Some(before) = self.before.get(&record.id) else { return elsewhere };
+        let rerouted = self.moves.get(&record.id).is_some_and(|to| lived(to.at_ms));
+        let Some(before) = self.before.get(&record.id) else { return rerouted };
         let after = self.after.get(&record.id).is_some_and(|now| now != before);
-        self.failed.contains(before) || after && lived(self.done_ms) || elsewhere
+        self.failed.contains(before) || after && lived(self.done_ms) || rerouted
     }
 
     /// The connection's director once the step had taken effect or, if that was unchanged, the next director it
     /// moved to.
-    pub fn then(&self, record: &Record) -> Option<&String> {
+    pub fn director_after(&self, record: &Record) -> Option<&String> {
         let after = self.after.get(&record.id);
         let stayed = after == self.before.get(&record.id);
         let other = self.moves.get(&record.id).filter(|_| stayed && self.moved(record));
@@ -102,19 +102,23 @@ impl Facts {
 
     /// Whether a connection counts for this step. A connection opened between the evaluation and the next step counts
     /// only if it was harmed, because a healthy one is no evidence about the fault.
-    pub fn concerns(&self, record: &Record, harmed: bool) -> bool {
-        record.opened_ms <= self.judged_ms || harmed
+    pub fn applies_to(&self, record: &Record, harmed: bool) -> bool {
+        record.opened_ms <= self.evaluated_ms || harmed
     }
 
     /// Which connection attempts may fail in this step.
-    pub fn refusal(&self) -> Refusal {
-        if self.alone { Refusal::UntilRepaired } else { refusal(self.name) }
+    pub fn connect_failure_rule(&self) -> ConnectFailureRule {
+        if self.no_survivor {
+            ConnectFailureRule::UntilRepaired
+        } else {
+            connect_failure_rule(self.name)
+        }
     }
 
     /// Whether a director that the fault hit had, or may have had, this connection. For a connection opened around
     /// the time of the fault, the director is known only if the path of its port was queried in advance. A connection
     /// established well after the router stopped using the director cannot have been on it.
-    pub fn may_have_hit(&self, record: &Record) -> bool {
+    pub fn may_be_affected(&self, record: &Record) -> bool {
         let hit = |director: &String| match self.name {
             // The director is still running, but its peers cannot query it.
             StepName::CutOff => self.directors.contains(director),
@@ -137,7 +141,7 @@ impl Facts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::router::trace::Elsewhere;
+    use crate::router::trace::Reroute;
     use crate::workload::record::{Cohort, Transport};
 
     fn record(id: u64, ended_ms: u64) -> Record {
@@ -153,13 +157,13 @@ mod tests {
         let paths = |list: &[(u64, &str)]| -> Paths {
             list.iter().map(|(id, director)| (*id, (*director).to_owned())).collect()
         };
-        let d3 = Elsewhere { at_ms: 15_000, director: "d3".into() };
-        let facts = Facts {
+        let d3 = Reroute { at_ms: 15_000, director: "d3".into() };
+        let facts = StepFacts {
             failed: BTreeSet::new(),
             before: paths(&[(1, "d1"), (2, "d1"), (3, "d1")]),
             after: paths(&[(1, "d1"), (2, "d2"), (3, "d1"), (4, "d1")]),
             moves: [1, 4].map(|id| (id, d3.clone())).into(),
-            ..Facts::of_a_test(StepName::OneWay, 10_000)
+            ..StepFacts::for_test(StepName::OneWay, 10_000)
         };
         let moved = |id, ended_ms| facts.moved(&record(id, ended_ms));
         assert!(moved(1, 15_000), "it moved and returned");
@@ -168,9 +172,16 @@ mod tests {
         assert!(!moved(3, 50_000));
         assert!(moved(4, 16_000), "it was opened later");
         assert!(facts.taken_over(&record(1, 15_000)), "a brief move is a takeover");
-        let then = |id, ended_ms| facts.then(&record(id, ended_ms)).map(String::as_str);
-        assert_eq!([then(1, 16_000), then(1, 14_000)], [Some("d3"), Some("d1")]);
-        assert_eq!([then(2, 16_000), then(3, 16_000)], [Some("d2"), Some("d1")]);
-        assert_eq!([then(4, 16_000), then(5, 16_000)], [Some("d1"), None]);
+        let director_after =
+            |id, ended_ms| facts.director_after(&record(id, ended_ms)).map(String::as_str);
+        assert_eq!(
+            [director_after(1, 16_000), director_after(1, 14_000)],
+            [Some("d3"), Some("d1")]
+        );
+        assert_eq!(
+            [director_after(2, 16_000), director_after(3, 16_000)],
+            [Some("d2"), Some("d1")]
+        );
+        assert_eq!([director_after(4, 16_000), director_after(5, 16_000)], [Some("d1"), None]);
     }
 }

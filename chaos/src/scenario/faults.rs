@@ -5,21 +5,21 @@ use super::steps::StepName;
 
 /// The losses that a fault permits among connections of one age.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Rule {
+pub enum LossRule {
     /// No loss is permitted.
-    Nothing,
+    NoLoss,
     /// At most this many per thousand connections that changed director may be lost, and none by a reset. No other
     /// connection may be lost.
     AtMost(u64),
     /// Only a share of the connections whose loss may be unavoidable may be lost.
-    Excused(Excuse),
+    Unavoidable(PermittedLoss),
 }
 
 /// A permitted loss: its reason, the connections that it applies to, and its limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Excuse {
+pub struct PermittedLoss {
     /// The reason.
-    pub why: &'static str,
+    pub reason: &'static str,
     /// Whether it applies to all connections, rather than only to those that may have been on an affected director.
     pub all: bool,
     /// Whether it also covers resets. Otherwise, no director may deny a session while its owner is unreachable.
@@ -44,9 +44,9 @@ pub struct Loss {
 }
 
 /// The rule for the newest connections of a director that fails.
-const fn on_its_way(one_in: u64) -> Rule {
-    Rule::Excused(Excuse {
-        why: "their sessions may not have reached the other directors yet",
+const fn unregistered_rule(one_in: u64) -> LossRule {
+    LossRule::Unavoidable(PermittedLoss {
+        reason: "their sessions may not have reached the other directors yet",
         all: false,
         reset: false,
         one_in,
@@ -54,7 +54,7 @@ const fn on_its_way(one_in: u64) -> Rule {
 }
 
 /// Describes a fault for the report.
-pub fn what(step: StepName) -> &'static str {
+pub fn description(step: StepName) -> &'static str {
     match step {
         StepName::AddNode => "a director joins with a one-time token",
         StepName::DrainNode => "a director is drained, and its traffic moves to the others",
@@ -114,10 +114,10 @@ pub fn what(step: StepName) -> &'static str {
 }
 
 /// The losses that a step permits among connections of an age.
-pub fn rule(step: StepName, age: Age) -> Rule {
+pub fn rule(step: StepName, age: Age) -> LossRule {
     match (step, age) {
         // No director fails, so no session state is lost.
-        (_, _) if step.is_planned() => Rule::Nothing,
+        (_, _) if step.is_planned() => LossRule::NoLoss,
         (
             StepName::OneWay
             | StepName::Reshuffle
@@ -125,17 +125,17 @@ pub fn rule(step: StepName, age: Age) -> Rule {
             | StepName::ClockJump
             | StepName::DiskStall,
             _,
-        ) => Rule::Nothing,
-        (_, Age::Long) => Rule::Nothing,
+        ) => LossRule::NoLoss,
+        (_, Age::Long) => LossRule::NoLoss,
         // Session memory survives each daemon. The new daemons correctly deny the few sessions that it lacks.
-        (StepName::KillAll, _) => Rule::Excused(Excuse {
-            why: "all daemons were killed, and their successors recover only the sessions left in memory",
+        (StepName::KillAll, _) => LossRule::Unavoidable(PermittedLoss {
+            reason: "all daemons were killed, and their successors recover only the sessions left in memory",
             all: false,
             reset: true,
             one_in: 100,
         }),
-        (StepName::CutOff, Age::Later) => Rule::Excused(Excuse {
-            why: "only the isolated director has the sessions that it opened, and the directors that take over its \
+        (StepName::CutOff, Age::Later) => LossRule::Unavoidable(PermittedLoss {
+            reason: "only the isolated director has the sessions that it opened, and the directors that take over its \
                   traffic cannot query it",
             all: false,
             reset: false,
@@ -143,64 +143,64 @@ pub fn rule(step: StepName, age: Age) -> Rule {
         }),
         // Path changes are known only for the clients' packets. Replies arrive through the LIPs, whose routes also
         // move.
-        (StepName::BlockedLinks, _) => Rule::Excused(Excuse {
-            why: "isolated directors lower their route preference one after another, which moves connections to \
+        (StepName::BlockedLinks, _) => LossRule::Unavoidable(PermittedLoss {
+            reason: "isolated directors lower their route preference one after another, which moves connections to \
                   directors that cannot query the sessions' owners",
             all: true,
             reset: false,
             one_in: 10,
         }),
-        (_, Age::Newborn) => on_its_way(5),
-        (_, Age::Later) => on_its_way(50),
-        (StepName::KillWithLeader, Age::Young) => Rule::AtMost(2),
-        (_, Age::Young) => Rule::AtMost(1),
+        (_, Age::Newborn) => unregistered_rule(5),
+        (_, Age::Later) => unregistered_rule(50),
+        (StepName::KillWithLeader, Age::Young) => LossRule::AtMost(2),
+        (_, Age::Young) => LossRule::AtMost(1),
     }
 }
 
 /// The connection attempts that a fault unavoidably causes to fail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Refusal {
+pub enum ConnectFailureRule {
     /// None: some director serves at all times, and every director that receives an attempt is alive.
     Never,
     /// Attempts that may have reached an affected director and started before the router stopped using it.
-    UntilLeft,
+    UntilRerouted,
     /// Attempts that started before the repair, while no director served.
     UntilRepaired,
 }
 
 /// Which connection attempts may fail in a step.
-pub fn refusal(step: StepName) -> Refusal {
+pub fn connect_failure_rule(step: StepName) -> ConnectFailureRule {
     match step {
-        StepName::KillAll => Refusal::UntilRepaired,
-        StepName::DiskFull => Refusal::UntilLeft,
-        _ if step.is_crash() => Refusal::UntilLeft,
-        _ => Refusal::Never,
+        StepName::KillAll => ConnectFailureRule::UntilRepaired,
+        StepName::DiskFull => ConnectFailureRule::UntilRerouted,
+        _ if step.is_crash() => ConnectFailureRule::UntilRerouted,
+        _ => ConnectFailureRule::Never,
     }
 }
 
-impl Refusal {
+impl ConnectFailureRule {
     /// The reason as human-readable text.
-    pub fn why(self) -> &'static str {
+    pub fn reason(self) -> &'static str {
         match self {
-            Refusal::Never => "at least one director was serving at all times",
-            Refusal::UntilLeft => "the router still sent them to a failed director",
-            Refusal::UntilRepaired => "no director was serving",
+            ConnectFailureRule::Never => "at least one director was serving at all times",
+            ConnectFailureRule::UntilRerouted => "the router still sent them to a failed director",
+            ConnectFailureRule::UntilRepaired => "no director was serving",
         }
     }
 }
 
-impl Rule {
+impl LossRule {
     /// The rule as human-readable text.
     pub fn text(self) -> String {
         match self {
-            Rule::Nothing => "none may be lost".into(),
-            Rule::AtMost(per_mille) => {
+            LossRule::NoLoss => "none may be lost".into(),
+            LossRule::AtMost(per_mille) => {
                 format!(
                     "at most {per_mille} in 1000 of those that changed director may be lost, but none by a reset; \
                      no others may be lost"
                 )
             }
-            Rule::Excused(Excuse { why, all, reset, one_in }) => {
+            LossRule::Unavoidable(PermittedLoss { reason, all, reset, one_in }) => {
                 let of = match all {
                     true => "",
                     false => " of those that may have used an affected director",
@@ -209,30 +209,32 @@ impl Rule {
                 let others = if all { "" } else { "; no others may be lost" };
                 format!(
                     "at most 1 in {one_in}{of} may be lost (of a small group: half, up to {FEW}){resets}{others}; \
-                     reason: {why}"
+                     reason: {reason}"
                 )
             }
         }
     }
 
     /// Why the rule permits losses. A rule that permits none today may have permitted some in an older report.
-    pub fn why(self) -> String {
+    pub fn reason(self) -> String {
         match self {
-            Rule::Nothing => "permitted by the rules of the version that wrote the report".into(),
-            Rule::AtMost(per_mille) => {
+            LossRule::NoLoss => {
+                "permitted by the rules of the version that wrote the report".into()
+            }
+            LossRule::AtMost(per_mille) => {
                 format!("at most {per_mille} in 1000 of those that changed director")
             }
-            Rule::Excused(excuse) => excuse.why.into(),
+            LossRule::Unavoidable(permitted) => permitted.reason.into(),
         }
     }
 
     /// Whether the rule permits this kind of loss.
-    pub fn spares(self, loss: Loss) -> bool {
+    pub fn covers(self, loss: Loss) -> bool {
         match self {
-            Rule::Nothing => false,
-            Rule::AtMost(_) => loss.moved != Some(false) && !loss.reset,
-            Rule::Excused(excuse) => {
-                (excuse.all || loss.maybe_hit) && (excuse.reset || !loss.reset)
+            LossRule::NoLoss => false,
+            LossRule::AtMost(_) => loss.moved != Some(false) && !loss.reset,
+            LossRule::Unavoidable(permitted) => {
+                (permitted.all || loss.maybe_hit) && (permitted.reset || !loss.reset)
             }
         }
     }
@@ -240,18 +242,18 @@ impl Rule {
     /// The number of losses beyond the permitted number.
     pub fn excess(self, cohort: &AgeReport) -> u64 {
         let allowed = match self {
-            Rule::Nothing => 0,
-            Rule::AtMost(per_mille) => cohort.moved * per_mille / 1000,
-            Rule::Excused(excuse) => excuse.most(cohort),
+            LossRule::NoLoss => 0,
+            LossRule::AtMost(per_mille) => cohort.moved * per_mille / 1000,
+            LossRule::Unavoidable(permitted) => permitted.limit(cohort),
         };
-        let spared = cohort.lost.saturating_sub(cohort.not_spared);
-        cohort.not_spared + spared.saturating_sub(allowed)
+        let covered = cohort.lost.saturating_sub(cohort.not_covered);
+        cohort.not_covered + covered.saturating_sub(allowed)
     }
 }
 
-impl Excuse {
+impl PermittedLoss {
     /// The maximum number of permitted losses in `cohort`.
-    pub fn most(self, cohort: &AgeReport) -> u64 {
+    pub fn limit(self, cohort: &AgeReport) -> u64 {
         let of = if self.all { cohort.eligible } else { cohort.maybe_hit };
         (of / self.one_in).max(of.div_ceil(2).min(FEW))
     }
@@ -268,26 +270,26 @@ mod tests {
 
     fn cohort(moved: u64, moved_lost: u64, lost: u64) -> AgeReport {
         let none = AgeReport::new(Age::Young, String::new());
-        let not_spared = lost - moved_lost;
-        AgeReport { eligible: 2 * moved, moved, moved_lost, lost, not_spared, ..none }
+        let not_covered = lost - moved_lost;
+        AgeReport { eligible: 2 * moved, moved, moved_lost, lost, not_covered, ..none }
     }
 
     #[test]
     fn share_applies_to_moved_connections() {
-        assert_eq!(Rule::AtMost(1).excess(&cohort(1_000, 1, 1)), 0);
-        assert_eq!(Rule::AtMost(1).excess(&cohort(999, 1, 1)), 1, "a share is not rounded up");
-        assert_eq!(Rule::AtMost(1).excess(&cohort(1_000, 2, 2)), 1);
+        assert_eq!(LossRule::AtMost(1).excess(&cohort(1_000, 1, 1)), 0);
+        assert_eq!(LossRule::AtMost(1).excess(&cohort(999, 1, 1)), 1, "a share is not rounded up");
+        assert_eq!(LossRule::AtMost(1).excess(&cohort(1_000, 2, 2)), 1);
         assert_eq!(
-            Rule::AtMost(1).excess(&cohort(1_000, 0, 1)),
+            LossRule::AtMost(1).excess(&cohort(1_000, 0, 1)),
             1,
             "the lost connection did not move"
         );
-        assert_eq!(Rule::Nothing.excess(&cohort(1_000, 1, 1)), 1);
+        assert_eq!(LossRule::NoLoss.excess(&cohort(1_000, 1, 1)), 1);
     }
 
     #[test]
     fn limit_is_share_or_half_of_small_cohort() {
-        let excess = |rule: Rule, maybe_hit, lost| {
+        let excess = |rule: LossRule, maybe_hit, lost| {
             rule.excess(&AgeReport { maybe_hit, ..cohort(1_000, lost, lost) })
         };
         for (one_in, of, most) in [
@@ -300,11 +302,11 @@ mod tests {
             (50, 1, 1),
             (50, 0, 0),
         ] {
-            let rule = on_its_way(one_in);
+            let rule = unregistered_rule(one_in);
             assert_eq!((excess(rule, of, most), excess(rule, of, most + 1)), (0, 1), "{of}");
         }
         let others = AgeReport { maybe_hit: 1_000, ..cohort(1_000, 9, 12) };
-        assert_eq!(on_its_way(50).excess(&others), 3, "losses that the rule does not cover");
+        assert_eq!(unregistered_rule(50).excess(&others), 3, "losses that the rule does not cover");
         let blocked = rule(StepName::BlockedLinks, Age::Young);
         let all = |lost| AgeReport { eligible: 300, ..cohort(150, lost, lost) };
         assert_eq!((blocked.excess(&all(30)), blocked.excess(&all(31))), (0, 1));
@@ -313,19 +315,20 @@ mod tests {
     #[test]
     fn only_unavoidable_losses_are_permitted() {
         let loss = |maybe_hit, reset| Loss { moved: None, maybe_hit, reset };
-        let spared = |step, age| {
+        let covered = |step, age| {
             [(true, false), (true, true), (false, false), (false, true)]
-                .map(|(hit, reset)| rule(step, age).spares(loss(hit, reset)))
+                .map(|(hit, reset)| rule(step, age).covers(loss(hit, reset)))
         };
         for step in [StepName::KillDaemon, StepName::HangDaemon, StepName::LoseMachine] {
-            assert_eq!(spared(step, Age::Newborn), [true, false, false, false]);
-            assert_eq!(spared(step, Age::Later), [true, false, false, false]);
+            assert_eq!(covered(step, Age::Newborn), [true, false, false, false]);
+            assert_eq!(covered(step, Age::Later), [true, false, false, false]);
         }
-        assert_eq!(spared(StepName::CutOff, Age::Later), [true, false, false, false]);
-        assert_eq!(spared(StepName::BlockedLinks, Age::Later), [true, false, true, false]);
-        assert_eq!(spared(StepName::KillAll, Age::Young), [true, true, false, false]);
-        assert_eq!(spared(StepName::Reshuffle, Age::Newborn), [false; 4]);
-        let share = |moved, reset| Rule::AtMost(1).spares(Loss { moved, maybe_hit: true, reset });
+        assert_eq!(covered(StepName::CutOff, Age::Later), [true, false, false, false]);
+        assert_eq!(covered(StepName::BlockedLinks, Age::Later), [true, false, true, false]);
+        assert_eq!(covered(StepName::KillAll, Age::Young), [true, true, false, false]);
+        assert_eq!(covered(StepName::Reshuffle, Age::Newborn), [false; 4]);
+        let share =
+            |moved, reset| LossRule::AtMost(1).covers(Loss { moved, maybe_hit: true, reset });
         let all = [Some(true), None, Some(false)];
         assert_eq!(all.map(|moved| share(moved, false)), [true, true, false]);
         assert_eq!(all.map(|moved| share(moved, true)), [false; 3], "no share covers a reset");
@@ -366,9 +369,9 @@ mod tests {
     fn long_connections_and_planned_changes_permit_no_loss() {
         use clap::ValueEnum;
         for step in StepName::value_variants() {
-            assert_eq!(rule(*step, Age::Long), Rule::Nothing, "{}", step.name());
+            assert_eq!(rule(*step, Age::Long), LossRule::NoLoss, "{}", step.name());
             for age in Age::ALL.into_iter().filter(|_| step.is_planned()) {
-                assert_eq!(rule(*step, age), Rule::Nothing, "{}", step.name());
+                assert_eq!(rule(*step, age), LossRule::NoLoss, "{}", step.name());
             }
         }
     }

@@ -8,42 +8,42 @@ use std::rc::Rc;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::again::{Again, checkout};
-use super::burst::Young;
+use super::burst::YoungLoad;
 use super::environment;
-use super::faults::{Rule, rule, what};
+use super::faults::{LossRule, description, rule};
+use super::loss_totals::LossTotals;
 use super::progress::Progress;
 use super::report::{
     Age, AgeReport, Environment, FaultReport, MatrixReport, Modes, Report, Verdict,
 };
+use super::reproduce::{ReproCommand, describe_checkout};
 use super::run::Settings;
 use super::steps::{self, StepName};
-use super::table::{AGE_HEAD, AGE_INTRO, age_rows, aligned, by_mode, unconnected, word};
-use super::toll::Toll;
-use super::{replicate_after_ms, whole_run};
-use crate::args::{Chaos, Ground};
+use super::table::{AGE_HEAD, AGE_INTRO, age_rows, aligned, by_mode, unconnected, verdict_label};
+use super::{replicate_after_ms, run_scenario};
+use crate::args::{Chaos, LabOptions};
 use crate::clock::now_ms;
-use crate::interrupt::{Outcome, guarded};
-use crate::lab::{Plan, Wish, down};
+use crate::interrupt::{Outcome, run_interruptible};
+use crate::lab::{LabSpec, Plan, down};
 use crate::{doctor, files, html};
 
 /// A lab, and the faults that are injected in it, one after another.
-struct Bed {
+struct Testbed {
     name: &'static str,
     directors: u8,
     /// If set, the lab has adjustable clocks, and the director with this number has its own disk.
-    machines: Option<u8>,
+    own_disk_director: Option<u8>,
     /// Whether all machines share one bridge. Faults between directors need the router between them.
     bridge: bool,
     faults: &'static [StepName],
 }
 
 /// Small labs are cheap, so faults that need more directors run in separate labs.
-const BEDS: [Bed; 4] = [
-    Bed {
+const TESTBEDS: [Testbed; 4] = [
+    Testbed {
         name: "three",
         directors: 3,
-        machines: None,
+        own_disk_director: None,
         bridge: false,
         faults: &[
             StepName::KillDaemon,
@@ -61,10 +61,10 @@ const BEDS: [Bed; 4] = [
             StepName::KillAll,
         ],
     },
-    Bed {
+    Testbed {
         name: "growing",
         directors: 2,
-        machines: None,
+        own_disk_director: None,
         bridge: true,
         faults: &[
             StepName::AddNode,
@@ -76,17 +76,17 @@ const BEDS: [Bed; 4] = [
             StepName::DrainTwo,
         ],
     },
-    Bed {
+    Testbed {
         name: "machines",
         directors: 3,
-        machines: Some(2),
+        own_disk_director: Some(2),
         bridge: false,
         faults: &[StepName::ClockJump, StepName::DiskStall, StepName::DiskFull],
     },
-    Bed {
+    Testbed {
         name: "five",
         directors: 5,
-        machines: None,
+        own_disk_director: None,
         bridge: true,
         faults: &[StepName::KillWithLeader],
     },
@@ -95,7 +95,7 @@ const BEDS: [Bed; 4] = [
 /// A lab to create and the faults to inject in it.
 struct Job {
     seed: u64,
-    bed: &'static Bed,
+    testbed: &'static Testbed,
     directors: u8,
     faults: Vec<StepName>,
 }
@@ -103,16 +103,16 @@ struct Job {
 /// The jobs for `faults` (all faults if empty) and `seeds`.
 fn jobs(faults: &[StepName], seeds: impl Iterator<Item = u64> + Clone) -> Result<Vec<Job>> {
     let mut all = Vec::new();
-    for bed in &BEDS {
+    for testbed in &TESTBEDS {
         let wanted = |f: &&StepName| faults.is_empty() || faults.contains(f);
-        let chosen: Vec<StepName> = bed.faults.iter().filter(wanted).copied().collect();
-        let left_out = bed.faults.iter().take_while(|f| !wanted(f));
+        let chosen: Vec<StepName> = testbed.faults.iter().filter(wanted).copied().collect();
+        let left_out = testbed.faults.iter().take_while(|f| !wanted(f));
         // Directors that the skipped steps would have added are present from the start, so that a fault has the
         // same candidates and hits the same directors as in the full matrix.
-        let directors = bed.directors + left_out.map(|f| f.newcomers() as u8).sum::<u8>();
+        let directors = testbed.directors + left_out.map(|f| f.added_directors() as u8).sum::<u8>();
         if !chosen.is_empty() {
             steps::check("--faults", &chosen, directors.into())?;
-            all.push((bed, directors, chosen));
+            all.push((testbed, directors, chosen));
         }
     }
     if let Some(fault) = faults.iter().find(|f| f.changes_release()) {
@@ -122,9 +122,9 @@ fn jobs(faults: &[StepName], seeds: impl Iterator<Item = u64> + Clone) -> Result
         );
     }
     let jobs = seeds.flat_map(|seed| {
-        all.iter().map(move |(bed, directors, faults)| Job {
+        all.iter().map(move |(testbed, directors, faults)| Job {
             seed,
-            bed,
+            testbed,
             directors: *directors,
             faults: faults.clone(),
         })
@@ -141,39 +141,39 @@ pub async fn chaos(chaos: Chaos) -> Result<ExitCode> {
         None => 1..=chaos.seeds,
     };
     let jobs = jobs(&chaos.faults, seeds)?;
-    let again = Again::of("chaos", std::env::args());
-    let command = command(&chaos, &again);
+    let repro = ReproCommand::from_args("chaos", std::env::args());
+    let command = command(&chaos, &repro);
     for file in chaos.report.iter().chain(&page(&chaos)) {
         files::remove(file)?;
     }
     let netns_before = down::netns_is_mounted();
     let runs = Rc::new(RefCell::new(Vec::new()));
-    let standing = Rc::new(RefCell::new(None));
+    let current_run = Rc::new(RefCell::new(None));
     let work = {
-        let (chaos, runs, standing) = (chaos.clone(), runs.clone(), standing.clone());
+        let (chaos, runs, current_run) = (chaos.clone(), runs.clone(), current_run.clone());
         let command = command.clone();
         async move {
-            crate::ready_for_a_lab().await?;
+            crate::check_requirements().await?;
             doctor::clean_up(netns_before).await;
             let count = jobs.len();
             for (number, job) in (1..).zip(jobs) {
                 println!(
                     "\n== lab {number} of {count}: seed {}, {} ({} directors): {}",
                     job.seed,
-                    job.bed.name,
+                    job.testbed.name,
                     job.directors,
                     list(&job.faults)
                 );
-                let report = one(&chaos, job, &again, &standing).await?;
+                let report = run_job(&chaos, job, &repro, &current_run).await?;
                 runs.borrow_mut().push(report);
                 write(&chaos, &combine(&command, &runs.borrow(), now_ms() - began_ms))?;
             }
             Ok(())
         }
     };
-    let outcome = guarded(work).await?;
+    let outcome = run_interruptible(work).await?;
     doctor::clean_up(netns_before).await;
-    let left = standing.borrow_mut().take();
+    let left = current_run.borrow_mut().take();
     if let Some(run) = left {
         down::remove(&run).await?;
     }
@@ -201,55 +201,66 @@ pub async fn chaos(chaos: Chaos) -> Result<ExitCode> {
 }
 
 /// Runs one job, from creating its lab to removing it.
-async fn one(
+async fn run_job(
     chaos: &Chaos,
     job: Job,
-    again: &Again,
-    standing: &RefCell<Option<String>>,
+    repro: &ReproCommand,
+    current_run: &RefCell<Option<String>>,
 ) -> Result<Report> {
     let began_ms = now_ms();
-    let ground = Ground { directors: job.directors, bridge: job.bed.bridge, ..chaos.ground() };
-    let (clocks, own_disk) = (job.bed.machines.is_some(), job.bed.machines);
-    let plan: Plan = Wish { clocks, own_disk, ..crate::wish(&ground, true)? }.plan()?;
+    let options =
+        LabOptions { directors: job.directors, bridge: job.testbed.bridge, ..chaos.lab_options() };
+    let (clocks, own_disk) =
+        (job.testbed.own_disk_director.is_some(), job.testbed.own_disk_director);
+    let plan: Plan = LabSpec { clocks, own_disk, ..crate::lab_spec(&options, true)? }.plan()?;
     let settings = Settings {
         seed: job.seed,
         inject: true,
         prometheus: chaos.prometheus,
-        replicate_after_ms: replicate_after_ms(&ground.replicate_after)?,
-        young: Young::of_matrix(chaos.young),
+        replicate_after_ms: replicate_after_ms(&options.replicate_after)?,
+        young: YoungLoad::for_matrix(chaos.young),
     };
-    *standing.borrow_mut() = Some(plan.run.clone());
-    let command = again.command(&[("SEED", job.seed.to_string()), ("FAULTS", joined(&job.faults))]);
+    *current_run.borrow_mut() = Some(plan.run.clone());
+    let command = repro.command(&[("SEED", job.seed.to_string()), ("FAULTS", joined(&job.faults))]);
     let environment = environment::now(&plan, chaos.commit.as_deref(), command);
     let progress = Progress::new();
-    let ended = whole_run(plan.clone(), settings, job.faults, progress, began_ms).await;
+    let ended = run_scenario(plan.clone(), settings, job.faults, progress, began_ms).await;
     let mut report = ended.unwrap_or_else(|error| {
         eprintln!("error: {error:#}");
-        Report::nothing_known(&error, job.seed, now_ms() - began_ms)
+        Report::aborted(&error, job.seed, now_ms() - began_ms)
     });
-    report.lab = job.bed.name.into();
+    report.lab = job.testbed.name.into();
     report.environment = Environment { load_after: environment::load(), ..environment };
     if report.verdict != Verdict::Pass || chaos.keep_logs.is_some() {
-        let to =
-            chaos.keep_logs.as_ref().map(|to| to.join(format!("{}-{}", job.bed.name, job.seed)));
-        crate::keep_logs(&plan.dir(), to.as_deref(), &plan.run);
+        let to = chaos
+            .keep_logs
+            .as_ref()
+            .map(|to| to.join(format!("{}-{}", job.testbed.name, job.seed)));
+        crate::save_logs(&plan.dir(), to.as_deref(), &plan.run);
     }
     down::remove(&plan.run).await.context("removing the lab")?;
-    *standing.borrow_mut() = None;
-    println!("{} (seed {}): {}: {}", job.bed.name, job.seed, word(report.verdict), report.reason);
+    *current_run.borrow_mut() = None;
+    println!(
+        "{} (seed {}): {}: {}",
+        job.testbed.name,
+        job.seed,
+        verdict_label(report.verdict),
+        report.reason
+    );
     Ok(report)
 }
 
 fn write(chaos: &Chaos, report: &MatrixReport) -> Result<()> {
     if let Some(file) = &chaos.report {
-        files::write_for_caller(file, &(serde_json::to_string_pretty(report)? + "\n"))?;
+        files::write_as_sudo_user(file, &(serde_json::to_string_pretty(report)? + "\n"))?;
     }
-    page(chaos).map_or(Ok(()), |page| files::write_for_caller(&page, &html::of_matrix(report)))
+    page(chaos)
+        .map_or(Ok(()), |page| files::write_as_sudo_user(&page, &html::render_matrix(report)))
 }
 
 /// The path of the HTML report, if one is written.
 fn page(chaos: &Chaos) -> Option<PathBuf> {
-    chaos.html.clone().or_else(|| chaos.report.as_deref().map(html::beside))
+    chaos.html.clone().or_else(|| chaos.report.as_deref().map(html::default_path))
 }
 
 fn list(faults: &[StepName]) -> String {
@@ -262,12 +273,12 @@ fn joined(faults: &[StepName]) -> String {
 }
 
 /// The command that repeats the matrix.
-fn command(chaos: &Chaos, again: &Again) -> String {
+fn command(chaos: &Chaos, repro: &ReproCommand) -> String {
     let seeds = match chaos.seed {
         Some(seed) => ("SEED", seed.to_string()),
         None => ("SEEDS", chaos.seeds.to_string()),
     };
-    again.command(&[seeds, ("FAULTS", joined(&chaos.faults))])
+    repro.command(&[seeds, ("FAULTS", joined(&chaos.faults))])
 }
 
 /// Combines the reports of all runs.
@@ -282,7 +293,7 @@ fn combine(command: &str, runs: &[Report], took_ms: u64) -> MatrixReport {
             });
             faults.push(FaultReport {
                 name: step.name,
-                what: what(step.name).into(),
+                description: description(step.name).into(),
                 runs: 0,
                 happened: 0,
                 ages: ages.into(),
@@ -303,26 +314,26 @@ fn combine(command: &str, runs: &[Report], took_ms: u64) -> MatrixReport {
         let mut modes = Modes::default();
         modes.add(&fault.modes);
         modes.add(&step.modes);
-        fault.modes = modes.told();
+        fault.modes = modes.into_reports();
     }
     let verdict = runs.iter().map(|r| r.verdict).fold(Verdict::Pass, Verdict::worse);
     let mut bad: Vec<&Report> = runs.iter().filter(|r| r.verdict != Verdict::Pass).collect();
     // Failures first.
     bad.sort_by_key(|r| r.verdict != Verdict::Fail);
-    let told: Vec<String> = bad
+    let reasons: Vec<String> = bad
         .iter()
-        .map(|r| format!("seed {}, {}: {}: {}", r.seed, r.lab, word(r.verdict), r.reason))
+        .map(|r| format!("seed {}, {}: {}: {}", r.seed, r.lab, verdict_label(r.verdict), r.reason))
         .collect();
-    let reason = if told.is_empty() {
+    let reason = if reasons.is_empty() {
         let happened: u64 = faults.iter().map(|f| f.happened).sum();
-        let mut toll = Toll::default();
-        faults.iter().for_each(|f| toll.add(f.name, &f.ages));
+        let mut totals = LossTotals::default();
+        faults.iter().for_each(|f| totals.add(f.name, &f.ages));
         format!(
             "{happened} faults, and no connection that had to survive was lost{}",
-            toll.ending()
+            totals.reason_suffix()
         )
     } else {
-        told.join("; ")
+        reasons.join("; ")
     };
     let (command, runs) = (command.to_owned(), runs.to_vec());
     MatrixReport { verdict, reason, command, took_ms, faults, runs }
@@ -339,12 +350,12 @@ fn render(report: &MatrixReport) -> String {
     text += &aligned(&rows);
     text += &by_mode(report.faults.iter().map(|f| (f.name.name(), f.modes.as_slice())));
     text += &super::table::queries(report.runs.iter().flat_map(|run| &run.steps));
-    let excused = report.faults.iter().flat_map(|fault| {
-        let of = |a: &&AgeReport| matches!(rule(fault.name, a.age), Rule::Excused(_));
+    let permitted = report.faults.iter().flat_map(|fault| {
+        let of = |a: &&AgeReport| matches!(rule(fault.name, a.age), LossRule::Unavoidable(_));
         let ages = fault.ages.iter().filter(|a| a.lost > 0).filter(of);
         ages.map(|a| format!("{}, {}: {}", fault.name.name(), a.age.name(), a.rule))
     });
-    for line in excused {
+    for line in permitted {
         writeln!(text, "\n{line}").ok();
     }
     for fault in &report.faults {
@@ -353,9 +364,9 @@ fn render(report: &MatrixReport) -> String {
         }
     }
     let took = report.took_ms / 1000;
-    writeln!(text, "\n{}: {} ({took} s)", word(report.verdict), report.reason).ok();
+    writeln!(text, "\n{}: {} ({took} s)", verdict_label(report.verdict), report.reason).ok();
     let commit = report.runs.first().map_or("", |r| r.environment.commit.as_str());
-    writeln!(text, "To reproduce, run {}: {}", checkout(commit), report.command).ok();
+    writeln!(text, "To reproduce, run {}: {}", describe_checkout(commit), report.command).ok();
     // Repeating one lab takes minutes, while repeating all of them takes hours.
     for bad in report.runs.iter().filter(|r| r.verdict != Verdict::Pass && report.runs.len() > 1) {
         let Report { seed, lab, environment, .. } = bad;
@@ -383,13 +394,13 @@ mod tests {
     #[test]
     fn every_fault_has_a_lab() {
         for fault in StepName::value_variants() {
-            let found = BEDS.iter().filter(|b| b.faults.contains(fault)).count();
+            let found = TESTBEDS.iter().filter(|b| b.faults.contains(fault)).count();
             assert_eq!(found, usize::from(!fault.changes_release()), "{}", fault.name());
         }
         let all = jobs(&[], 1..=2).unwrap();
-        assert_eq!(all.len(), 2 * BEDS.len());
-        let most = BEDS.iter().map(|b| {
-            usize::from(b.directors) + b.faults.iter().map(|f| f.newcomers()).sum::<usize>()
+        assert_eq!(all.len(), 2 * TESTBEDS.len());
+        let most = TESTBEDS.iter().map(|b| {
+            usize::from(b.directors) + b.faults.iter().map(|f| f.added_directors()).sum::<usize>()
         });
         assert_eq!(most.max(), Some(6));
     }
@@ -408,22 +419,22 @@ mod tests {
     /// This makes the fault hit the same director as in the full matrix ([`super::super::draws`]).
     #[test]
     fn single_fault_gets_director_count_of_full_matrix() {
-        for bed in &BEDS {
-            let mut there = bed.directors;
-            for fault in bed.faults {
+        for testbed in &TESTBEDS {
+            let mut directors = testbed.directors;
+            for fault in testbed.faults {
                 // An undrain depends on the preceding drain step.
                 if *fault != StepName::UndrainNode {
                     let alone = jobs(&[*fault], std::iter::once(7)).unwrap();
                     assert_eq!(alone.len(), 1);
-                    assert_eq!(alone[0].directors, there, "{}", fault.name());
+                    assert_eq!(alone[0].directors, directors, "{}", fault.name());
                 }
-                there += fault.newcomers() as u8;
+                directors += fault.added_directors() as u8;
             }
         }
     }
 
     /// The arguments that `make` would pass to the program, taken from a dry run.
-    fn made(command: &str) -> Vec<String> {
+    fn make_arguments(command: &str) -> Vec<String> {
         let words = command.strip_prefix("make ").unwrap();
         let mut make = std::process::Command::new("sh");
         make.arg("-c").arg(format!("make --dry-run {words}"));
@@ -432,9 +443,9 @@ mod tests {
         for variable in ["MAKEFLAGS", "MFLAGS", "MAKELEVEL", "SEED", "SEEDS", "FAULTS", "ARGS"] {
             make.env_remove(variable);
         }
-        let said = make.output().unwrap();
-        let said = String::from_utf8(said.stdout).unwrap();
-        let line = said.lines().find(|l| l.contains("holdfast-chaos chaos ")).expect(&said);
+        let output = make.output().unwrap();
+        let output = String::from_utf8(output.stdout).unwrap();
+        let line = output.lines().find(|l| l.contains("holdfast-chaos chaos ")).expect(&output);
         let (_, line) = line.split_once("holdfast-chaos chaos ").unwrap();
         line.split_whitespace().map(str::to_owned).collect()
     }
@@ -448,12 +459,12 @@ mod tests {
         ] {
             let chaos = arguments(given);
             let words = ["holdfast-chaos", "chaos"].iter().chain(given).map(|w| (*w).to_owned());
-            let command = command(&chaos, &Again::of("chaos", words));
-            let made = made(&command);
-            let again = arguments(&made.iter().map(String::as_str).collect::<Vec<_>>());
-            let what = |c: &Chaos| (c.faults.clone(), c.seed, c.seeds, c.young);
-            assert_eq!(what(&again), what(&chaos), "{command}: {made:?}");
-            assert!(again.commit.is_some() && again.report.is_some(), "{made:?}");
+            let command = command(&chaos, &ReproCommand::from_args("chaos", words));
+            let make_arguments = make_arguments(&command);
+            let repro = arguments(&make_arguments.iter().map(String::as_str).collect::<Vec<_>>());
+            let settings = |c: &Chaos| (c.faults.clone(), c.seed, c.seeds, c.young);
+            assert_eq!(settings(&repro), settings(&chaos), "{command}: {make_arguments:?}");
+            assert!(repro.commit.is_some() && repro.report.is_some(), "{make_arguments:?}");
         }
     }
 
@@ -472,7 +483,7 @@ mod tests {
         young.eligible = 1_000;
         young.lost = lost;
         let long = AgeReport::new(Age::Long, String::new());
-        let step = StepReport { ages: vec![long, young], ..StepReport::of_a_crash() };
+        let step = StepReport { ages: vec![long, young], ..StepReport::test_crash() };
         let (reason, lab) = ("so".into(), "three".into());
         let (commit, command) = ("0123456789ab".into(), format!("make chaos SEED={seed}"));
         let environment = Environment { commit, command, ..Environment::default() };
@@ -512,8 +523,8 @@ mod tests {
         let mut all = run(1, Verdict::Pass, 400);
         all.steps[0].name = StepName::KillAll;
         all.steps[0].ages[1].excess = Some(0);
-        let excused = combine(given, &[all], 5).reason;
+        let permitted = combine(given, &[all], 5).reason;
         let words = "was lost; 400 more were lost, which is permitted: 400 in kill-all (all daemons were killed";
-        assert!(excused.contains(words), "{excused}");
+        assert!(permitted.contains(words), "{permitted}");
     }
 }

@@ -1,32 +1,32 @@
 //! The scenario: creates a lab, starts traffic, runs the steps in sequence and computes a verdict.
 
-pub mod again;
 pub mod ages;
 pub mod burst;
 pub mod clients;
+pub mod crash_spacing;
 pub mod draws;
 pub mod environment;
 pub mod facts;
-pub mod falls;
 pub mod faults;
 pub mod inject;
-pub mod judge;
+pub mod loss_totals;
 pub mod matrix;
 pub mod progress;
 pub mod queries;
 pub mod releases;
 pub mod report;
+pub mod reproduce;
 pub mod run;
 pub mod sampler;
 pub mod series;
 pub mod steps;
 pub mod summary;
 pub mod table;
-pub mod toll;
+pub mod verdict;
 pub mod wait;
 
 #[cfg(test)]
-mod judge_tests;
+mod verdict_tests;
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -39,13 +39,13 @@ use crate::clock::now_ms;
 use crate::doctor;
 use crate::files;
 use crate::html;
-use crate::interrupt::{Outcome, guarded};
+use crate::interrupt::{Outcome, run_interruptible};
 use crate::lab::{self, Plan, describe, down};
-use again::Again;
-use burst::Young;
+use burst::YoungLoad;
 use progress::Progress;
 use report::{Environment, Report, Timeline, Verdict};
-use run::{Ended, Run, Settings};
+use reproduce::ReproCommand;
+use run::{Run, RunResults, Settings};
 use steps::StepName;
 
 /// Creates a lab, runs the scenario, reports the results and cleans up.
@@ -55,24 +55,24 @@ pub async fn demo(demo: Demo) -> Result<ExitCode> {
         // Remove an old report first, so that it cannot be mistaken for the result of this run.
         files::remove(file)?;
     }
-    let page = demo.html.clone().or_else(|| demo.report.as_deref().map(html::beside));
+    let page = demo.html.clone().or_else(|| demo.report.as_deref().map(html::default_path));
     if let Some(page) = &page {
         files::remove(page)?;
     }
-    let mut ground = demo.ground.clone();
+    let mut options = demo.options.clone();
     if demo.control == Some(Control::Never) {
-        ground.replicate_after = "never".into();
+        options.replicate_after = "never".into();
     }
     let settings = Settings {
         seed: demo.seed,
         inject: !demo.no_inject,
         prometheus: demo.prometheus,
-        replicate_after_ms: replicate_after_ms(&ground.replicate_after)?,
-        young: Young::of_demo(demo.young),
+        replicate_after_ms: replicate_after_ms(&options.replicate_after)?,
+        young: YoungLoad::for_demo(demo.young),
     };
-    let plan = crate::wish(&ground, true)?.plan()?;
+    let plan = crate::lab_spec(&options, true)?.plan()?;
     let steps = if demo.steps.is_empty() { StepName::DEMO.to_vec() } else { demo.steps.clone() };
-    if let Some(step) = steps.iter().find(|s| s.is_of_the_matrix()) {
+    if let Some(step) = steps.iter().find(|s| s.needs_matrix_lab()) {
         bail!(
             "--steps: {0} needs a lab of the matrix: `holdfast-chaos chaos --faults {0}`",
             step.name()
@@ -86,14 +86,14 @@ pub async fn demo(demo: Demo) -> Result<ExitCode> {
     }
     steps::check("--steps", &steps, plan.directors.len())?;
     let planned = plan.clone();
-    let again = Again::of("demo", std::env::args());
-    let command = again.command(&[("SEED", demo.seed.to_string())]);
+    let repro = ReproCommand::from_args("demo", std::env::args());
+    let command = repro.command(&[("SEED", demo.seed.to_string())]);
     let environment = environment::now(&plan, demo.commit.as_deref(), command);
     let work = async move {
-        crate::ready_for_a_lab().await?;
-        Ok(whole_run(planned, settings, steps, Progress::new(), began_ms).await)
+        crate::check_requirements().await?;
+        Ok(run_scenario(planned, settings, steps, Progress::new(), began_ms).await)
     };
-    let outcome = guarded(work).await?;
+    let outcome = run_interruptible(work).await?;
     doctor::clean_up(!plan.made_netns_mount).await;
     let (report, code) = match outcome {
         Outcome::Done(Err(error)) if !plan.dir().exists() => return Err(error),
@@ -103,7 +103,7 @@ pub async fn demo(demo: Demo) -> Result<ExitCode> {
         }
         Outcome::Done(Err(error) | Ok(Err(error))) => {
             eprintln!("error: {error:#}");
-            let report = Report::nothing_known(&error, demo.seed, now_ms() - began_ms);
+            let report = Report::aborted(&error, demo.seed, now_ms() - began_ms);
             (Some(report), Verdict::Unknown.exit_code())
         }
         Outcome::Interrupted(code) => (None, code),
@@ -113,27 +113,27 @@ pub async fn demo(demo: Demo) -> Result<ExitCode> {
         Report { environment: Environment { load_after, ..environment }, ..report }
     });
     if code != 0 && code < 128 || demo.keep_logs.is_some() {
-        crate::keep_logs(&plan.dir(), demo.keep_logs.as_deref(), &plan.run);
+        crate::save_logs(&plan.dir(), demo.keep_logs.as_deref(), &plan.run);
     }
     let removed = down::remove(&plan.run).await;
-    let told =
-        report.map_or(Ok(()), |report| tell(&report, demo.report.as_deref(), page.as_deref()));
+    let written = report
+        .map_or(Ok(()), |report| output_report(&report, demo.report.as_deref(), page.as_deref()));
     // A cleanup error does not replace a failing verdict, but a run that leaves resources behind does not pass.
-    match removed.and(told) {
+    match removed.and(written) {
         Err(error) if code != 0 => eprintln!("error: {error:#}"),
         result => result?,
     }
     Ok(ExitCode::from(code))
 }
 
-fn tell(report: &Report, file: Option<&Path>, page: Option<&Path>) -> Result<()> {
+fn output_report(report: &Report, file: Option<&Path>, page: Option<&Path>) -> Result<()> {
     println!("{}", table::render(report));
     if let Some(file) = file {
-        files::write_for_caller(file, &(serde_json::to_string_pretty(report)? + "\n"))?;
+        files::write_as_sudo_user(file, &(serde_json::to_string_pretty(report)? + "\n"))?;
         println!("Wrote the JSON report to {}.", file.display());
     }
     if let Some(page) = page {
-        files::write_for_caller(page, &html::of_run(report))?;
+        files::write_as_sudo_user(page, &html::render_run(report))?;
         println!("Wrote the HTML report to {}.", page.display());
     }
     Ok(())
@@ -149,44 +149,44 @@ fn replicate_after_ms(text: &str) -> Result<u64> {
     Ok(u64::from(ms))
 }
 
-async fn whole_run(
+async fn run_scenario(
     plan: Plan,
     settings: Settings,
     steps: Vec<StepName>,
     progress: Progress,
     began_ms: u64,
 ) -> Result<Report> {
-    progress.say(&format!(
+    progress.println(&format!(
         "creating lab {}: {} directors, {} backends, {} clients",
         plan.run,
         plan.directors.len(),
         plan.backends,
         plan.clients
     ));
-    lab::raise(&plan, &|text| progress.say(text)).await?;
+    lab::create(&plan, &|text| progress.println(text)).await?;
     if settings.prometheus {
         let consoles = lab::prometheus::start(&plan).await?;
-        progress.say(&format!("the consoles are at {consoles}"));
+        progress.println(&format!("the consoles are at {consoles}"));
     }
     let mut run = Run::begin(plan, settings, progress, began_ms).await?;
     // The labs of the matrix carry every kind of traffic. Older releases drop new UDP flows in planned changes.
     if run.plan.modes && run.plan.older_bin_dir.is_none() {
         run.begin_queries().await?;
     }
-    let mut broken = run.calm().await.err();
+    let mut failure = run.run_baseline().await.err();
     for step in steps {
-        if broken.is_none()
+        if failure.is_none()
             && let Err(error) = run.step(step).await
         {
-            broken = Some(error.context(format!("in {}", step.name())));
+            failure = Some(error.context(format!("in {}", step.name())));
         }
     }
-    if broken.is_none() {
-        broken = run.wind_down().await.err();
+    if failure.is_none() {
+        failure = run.wind_down().await.err();
     }
-    run.read_releases_to_the_end().await;
-    let mut report = judged(run.end().await?);
-    if let Some(error) = broken {
+    run.read_final_releases().await;
+    let mut report = build_report(run.end().await?);
+    if let Some(error) = failure {
         // Earlier losses still fail the run. Otherwise the result is unknown.
         if report.verdict == Verdict::Pass {
             report.verdict = Verdict::Unknown;
@@ -196,14 +196,14 @@ async fn whole_run(
     Ok(report)
 }
 
-fn judged(ended: Ended) -> Report {
-    let Ended { records, queries, facts, terms, calm, lanes, busy } = ended;
-    let series = series::timeline(&records, &facts, &terms, &calm);
-    let timeline = Timeline { directors: lanes, busy, ..series };
-    let stalls = series::stalls(&records, &facts, &terms, &calm);
-    let mut report = Report { timeline, stalls, ..judge::judge(&records, &facts, &terms) };
+fn build_report(ended: RunResults) -> Report {
+    let RunResults { records, queries, facts, params, baseline, histories, busy } = ended;
+    let series = series::timeline(&records, &facts, &params, &baseline);
+    let timeline = Timeline { directors: histories, busy, ..series };
+    let stalls = series::stalls(&records, &facts, &params, &baseline);
+    let mut report = Report { timeline, stalls, ..verdict::evaluate(&records, &facts, &params) };
     if let Some(log) = queries {
-        queries::judge(&mut report, &log, &facts);
+        queries::evaluate(&mut report, &log, &facts);
     }
     report
 }
@@ -220,15 +220,15 @@ pub async fn workload_only(workload: Workload) -> Result<ExitCode> {
             inject: false,
             prometheus: false,
             replicate_after_ms: replicate_after_ms(&plan.replicate_after)?,
-            young: Young::of_demo(0),
+            young: YoungLoad::for_demo(0),
         };
         let mut run = Run::begin(plan, settings, Progress::new(), now_ms()).await?;
         run.traffic_for(workload.seconds * 1000).await
     };
-    match guarded(work).await? {
+    match run_interruptible(work).await? {
         Outcome::Done(result) => {
             let (now, records) = result?;
-            let lost = tell_records(&records, now);
+            let lost = print_records(&records, now);
             if let Some(file) = records_file {
                 write_records(&file, &records)?;
             }
@@ -239,11 +239,11 @@ pub async fn workload_only(workload: Workload) -> Result<ExitCode> {
 }
 
 fn write_records(file: &Path, records: &[crate::workload::record::Record]) -> Result<()> {
-    files::write_for_caller(file, &serde_json::to_string(records)?)
+    files::write_as_sudo_user(file, &serde_json::to_string(records)?)
 }
 
 /// Prints a summary of the connections and returns the number lost.
-fn tell_records(records: &[crate::workload::record::Record], now: u64) -> usize {
+fn print_records(records: &[crate::workload::record::Record], now: u64) -> usize {
     let lost: Vec<_> = records.iter().filter(|r| r.lost_ms(now).is_some()).collect();
     let stalls = records.iter().map(|r| r.worst_stall_ms(0, u64::MAX, now)).collect();
     let stalls = report::Stalls::of(stalls);
@@ -256,7 +256,7 @@ fn tell_records(records: &[crate::workload::record::Record], now: u64) -> usize 
         stalls.max
     );
     for record in lost.iter().take(20) {
-        println!("  {} to {}: {}", record.cohort.name(), record.remote, record.loss());
+        println!("  {} to {}: {}", record.cohort.name(), record.remote, record.loss_reason());
     }
     lost.len()
 }

@@ -13,7 +13,7 @@ const PLAIN_EVERY: Duration = Duration::from_secs(5);
 pub struct Progress {
     bar: Option<ProgressBar>,
     began: Instant,
-    told: Cell<Instant>,
+    last_printed: Cell<Instant>,
 }
 
 impl Progress {
@@ -28,24 +28,24 @@ impl Progress {
             bar
         });
         let began = Instant::now();
-        Progress { bar, began, told: Cell::new(began) }
+        Progress { bar, began, last_printed: Cell::new(began) }
     }
 
     /// Prints a permanent line.
-    pub fn say(&self, text: &str) {
+    pub fn println(&self, text: &str) {
         let line = format!("[{:6.1} s] {text}", self.began.elapsed().as_secs_f64());
         match &self.bar {
             Some(bar) => bar.println(line),
             None => println!("{line}"),
         }
-        self.told.set(Instant::now());
+        self.last_printed.set(Instant::now());
     }
 
     /// Updates the status line.
-    pub fn now(&self, text: &str) {
+    pub fn set_status(&self, text: &str) {
         match &self.bar {
             Some(bar) => bar.set_message(text.to_owned()),
-            None if self.told.get().elapsed() >= PLAIN_EVERY => self.say(text),
+            None if self.last_printed.get().elapsed() >= PLAIN_EVERY => self.println(text),
             None => {}
         }
     }

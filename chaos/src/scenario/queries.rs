@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::facts::Facts;
+use super::facts::StepFacts;
 use super::report::{QueryReport, Report, StepReport, Verdict};
 use super::steps::StepName;
 use crate::workload::queries::QueryLog;
@@ -16,13 +16,13 @@ pub const LIMIT: u64 = PER_SECOND as u64 / 20;
 pub const MARGIN_MS: u64 = 100;
 
 /// The send times (ms) of the queries that a step's outage explains: the router still sent them to a failed director.
-fn outage(facts: &Facts) -> Range<u64> {
+fn outage(facts: &StepFacts) -> Range<u64> {
     let crashed =
         facts.name.is_crash() || (facts.name == StepName::DiskFull && !facts.failed.is_empty());
     if !crashed {
         return 0..0;
     }
-    let end = if facts.alone { facts.repaired_ms } else { facts.done_ms };
+    let end = if facts.no_survivor { facts.repaired_ms } else { facts.done_ms };
     facts.begin_ms.saturating_sub(MARGIN_MS)..end + MARGIN_MS
 }
 
@@ -38,7 +38,7 @@ fn count(times: &[u64], within: &Range<u64>) -> u64 {
 
 /// Adds the queries to each step of a report, and to its verdict. A step's queries are those sent until the next
 /// step begins.
-pub fn judge(report: &mut Report, log: &QueryLog, facts: &[Facts]) {
+pub fn evaluate(report: &mut Report, log: &QueryLog, facts: &[StepFacts]) {
     let start = |index: usize| {
         facts.get(index).map_or(u64::MAX, |step| step.begin_ms.saturating_sub(MARGIN_MS))
     };
@@ -123,17 +123,17 @@ mod tests {
     const BEGIN: u64 = 10_000;
 
     /// Judges one step that is otherwise a pass. `lost` lists a send time and a number of unanswered queries.
-    fn judged(facts: Facts, lost: &[(u64, u64)]) -> Report {
-        let step = StepReport { name: facts.name, ..StepReport::of_a_crash() };
+    fn evaluate_step(facts: StepFacts, lost: &[(u64, u64)]) -> Report {
+        let step = StepReport { name: facts.name, ..StepReport::test_crash() };
         let mut report = Report { verdict: Verdict::Pass, steps: vec![step], ..Report::default() };
         let unanswered_ms = lost.iter().flat_map(|(at, n)| (0..*n).map(|_| *at)).collect();
         let log = QueryLog { answered_ms: vec![BEGIN + 1; 1_000], unanswered_ms };
-        judge(&mut report, &log, &[facts]);
+        evaluate(&mut report, &log, &[facts]);
         report
     }
 
     fn verdict(name: StepName, lost: &[(u64, u64)]) -> Verdict {
-        judged(Facts::of_a_test(name, BEGIN), lost).verdict
+        evaluate_step(StepFacts::for_test(name, BEGIN), lost).verdict
     }
 
     #[test]
@@ -142,7 +142,7 @@ mod tests {
             assert_eq!(verdict(name, &[(BEGIN, LIMIT)]), Verdict::Pass);
             assert_eq!(verdict(name, &[(BEGIN, LIMIT), (BEGIN + 20_000, 1)]), Verdict::Fail);
         }
-        let report = judged(Facts::of_a_test(StepName::DrainNode, BEGIN), &[(BEGIN, 26)]);
+        let report = evaluate_step(StepFacts::for_test(StepName::DrainNode, BEGIN), &[(BEGIN, 26)]);
         let reason = "drain-node left 26 of 1026 DNS-like queries unanswered (the limit is 25)";
         assert_eq!(report.reason, reason);
     }
@@ -158,39 +158,41 @@ mod tests {
 
     #[test]
     fn outage_without_survivors_lasts_until_repair() {
-        let facts = Facts { alone: true, ..Facts::of_a_test(StepName::KillAll, BEGIN) };
-        let at = |ms| judged(facts.clone(), &[(ms, 500)]).verdict;
+        let facts =
+            StepFacts { no_survivor: true, ..StepFacts::for_test(StepName::KillAll, BEGIN) };
+        let at = |ms| evaluate_step(facts.clone(), &[(ms, 500)]).verdict;
         assert_eq!(at(facts.repaired_ms), Verdict::Pass);
         assert_eq!(at(facts.repaired_ms + MARGIN_MS), Verdict::Fail);
     }
 
     #[test]
     fn partition_is_reported_without_a_limit() {
-        let report = judged(Facts::of_a_test(StepName::CutOff, BEGIN), &[(BEGIN, 500)]);
+        let report = evaluate_step(StepFacts::for_test(StepName::CutOff, BEGIN), &[(BEGIN, 500)]);
         let queries = QueryReport { sent: 1_500, unanswered: 500, in_outage: 0, limit: None };
         assert_eq!((report.verdict, report.steps[0].queries), (Verdict::Pass, Some(queries)));
     }
 
     #[test]
     fn step_without_queries_is_inconclusive() {
-        let facts = [BEGIN, 2 * BEGIN].map(|at| Facts::of_a_test(StepName::KillDaemon, at));
+        let facts = [BEGIN, 2 * BEGIN].map(|at| StepFacts::for_test(StepName::KillDaemon, at));
         let log = QueryLog { answered_ms: vec![BEGIN], unanswered_ms: Vec::new() };
         for (before, after) in [(Verdict::Pass, Verdict::Unknown), (Verdict::Fail, Verdict::Fail)] {
-            let steps = vec![StepReport::of_a_crash(); 2];
+            let steps = vec![StepReport::test_crash(); 2];
             let mut report = Report { verdict: before, steps, ..Report::default() };
-            judge(&mut report, &log, &facts);
+            evaluate(&mut report, &log, &facts);
             assert_eq!(report.verdict, after);
         }
     }
 
     #[test]
     fn table_sums_runs_and_marks_an_exceeded_limit() {
-        let facts = Facts::of_a_test(StepName::KillDaemon, BEGIN);
-        let runs = [(BEGIN, 40), (BEGIN + 5_000, 30)].map(|lost| judged(facts.clone(), &[lost]));
+        let facts = StepFacts::for_test(StepName::KillDaemon, BEGIN);
+        let runs =
+            [(BEGIN, 40), (BEGIN + 5_000, 30)].map(|lost| evaluate_step(facts.clone(), &[lost]));
         let text = table::queries(runs.iter().flat_map(|run| &run.steps));
         let row: Vec<&str> = text.lines().last().unwrap().split_whitespace().collect();
         assert_eq!(row, ["kill-daemon", "2070", "70", "40", "30", "25", "!"]);
         assert!(table::render(&runs[0]).contains("DNS-like queries"));
-        assert_eq!(table::queries(&[StepReport::of_a_crash()]), "");
+        assert_eq!(table::queries(&[StepReport::test_crash()]), "");
     }
 }

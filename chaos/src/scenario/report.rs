@@ -8,12 +8,15 @@ mod stalls;
 mod timeline;
 
 pub use environment::Environment;
-pub use lost::{How, LostConnection};
+pub use lost::{LossCause, LostConnection};
 pub use modes::{ModeReport, Modes};
 pub use queries::QueryReport;
 use serde::{Deserialize, Serialize};
 pub use stalls::{Distribution, Phase, StallPhases, StepStalls};
-pub use timeline::{Alive, Busy, Change, Fault, Lane, Said, StallSeries, Timeline};
+pub use timeline::{
+    AliveSeries, CpuUsage, DirectorHistory, DirectorStatus, Fault, StallSeries, StatusChange,
+    Timeline,
+};
 
 use super::steps::StepName;
 
@@ -79,7 +82,7 @@ pub struct Report {
 
 impl Report {
     /// A report without steps: the run was aborted before any step was evaluated.
-    pub fn nothing_known(error: &anyhow::Error, seed: u64, took_ms: u64) -> Report {
+    pub fn aborted(error: &anyhow::Error, seed: u64, took_ms: u64) -> Report {
         Report {
             verdict: Verdict::Unknown,
             reason: format!("the run was aborted: {error:#}"),
@@ -114,7 +117,7 @@ pub struct FaultReport {
     pub name: StepName,
     /// A description of the fault.
     #[serde(rename = "what")]
-    pub what: String,
+    pub description: String,
     /// How many times it was injected.
     pub runs: u64,
     /// How many times it took effect, as measured at the router.
@@ -161,7 +164,7 @@ pub struct StepReport {
     /// Guard releases caused by the fault.
     pub guard_releases_injected: u64,
     /// Connections that lived for a few seconds only.
-    pub young: Young,
+    pub young: YoungCounts,
     /// Eligible connections by kind.
     pub cohorts: Vec<CohortReport>,
     /// Eligible connections by forwarding mode. Empty if all used full NAT.
@@ -188,7 +191,7 @@ pub struct StepReport {
 #[cfg(test)]
 impl StepReport {
     /// A crash without losses or other details. Tests override the fields that they need.
-    pub fn of_a_crash() -> StepReport {
+    pub fn test_crash() -> StepReport {
         StepReport {
             name: StepName::KillDaemon,
             director: "d1".into(),
@@ -202,7 +205,7 @@ impl StepReport {
             eligible_taken_over: 40,
             guard_releases: 0,
             guard_releases_injected: 0,
-            young: Young::default(),
+            young: YoungCounts::default(),
             cohorts: Vec::new(),
             modes: Vec::new(),
             queries: None,
@@ -282,7 +285,7 @@ pub struct AgeReport {
     pub silent_reset: Option<u64>,
     /// Losses of a kind that the rule never permits, regardless of their number.
     #[serde(default, rename = "not_spared")]
-    pub not_spared: u64,
+    pub not_covered: u64,
     /// Losses that count against the run. `None` in reports from older versions.
     #[serde(default)]
     pub excess: Option<u64>,
@@ -316,7 +319,7 @@ impl AgeReport {
             moved_lost: 0,
             reset: 0,
             silent_reset: None,
-            not_spared: 0,
+            not_covered: 0,
             excess: None,
             wrong_backend: 0,
             corrupt: 0,
@@ -336,18 +339,18 @@ impl AgeReport {
         self.lost += other.lost;
         self.moved_lost += other.moved_lost;
         self.reset += other.reset;
-        self.not_spared += other.not_spared;
+        self.not_covered += other.not_covered;
         self.silent_reset = self.silent_reset.zip(other.silent_reset).map(|(a, b)| a + b);
         self.excess = self.excess.zip(other.excess).map(|(a, b)| a + b);
         self.wrong_backend += other.wrong_backend;
         self.corrupt += other.corrupt;
         self.unconnected += other.unconnected;
         self.refused += other.refused;
-        self.bound();
+        self.update_bounds();
     }
 
     /// Computes the upper bounds of the loss rate from the counts.
-    pub fn bound(&mut self) {
+    pub fn update_bounds(&mut self) {
         self.bound = rule_of_three(self.eligible, self.lost);
         self.moved_bound = rule_of_three(self.moved, self.moved_lost);
     }
@@ -379,7 +382,7 @@ impl<'de> Deserialize<'de> for Seconds {
 
 /// Young connections.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Young {
+pub struct YoungCounts {
     /// Connections that were open during the step.
     pub total: u64,
     /// Connections that ended normally.

@@ -12,27 +12,27 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-use super::report::{Busy, Change, Lane, Said};
+use super::report::{CpuUsage, DirectorHistory, DirectorStatus, StatusChange};
 use crate::admin;
 use crate::clock::now_ms;
 use crate::lab::plan::{Plan, Site};
 
 /// How often a director is polled.
-const EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A director that takes longer than this to reply counts as unresponsive.
-const ANSWERS_WITHIN: Duration = Duration::from_millis(500);
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// How many changes of one director are kept.
-const MOST_CHANGES: usize = 4_000;
+const MAX_CHANGES: usize = 4_000;
 /// The initial interval between samples of CPU utilization.
-const BUSY_EVERY: Duration = Duration::from_millis(500);
+const CPU_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// At this many CPU samples, adjacent pairs are merged.
-const MOST_BUSY: usize = 2_400;
+const MAX_CPU_SAMPLES: usize = 2_400;
 
 /// Samples the status of the directors and the CPU utilization in the background.
 pub struct Sampler {
     began_ms: u64,
-    lanes: BTreeMap<Site, Rc<RefCell<Lane>>>,
-    busy: Rc<RefCell<Busy>>,
+    histories: BTreeMap<Site, Rc<RefCell<DirectorHistory>>>,
+    busy: Rc<RefCell<CpuUsage>>,
     // The tasks are aborted when the sampler is dropped.
     tasks: JoinSet<()>,
 }
@@ -40,106 +40,110 @@ pub struct Sampler {
 impl Sampler {
     /// Starts sampling the CPU. Must run in a `LocalSet`. Times are reported relative to `began_ms`.
     pub fn start(began_ms: u64) -> Sampler {
-        let busy = Busy {
+        let busy = CpuUsage {
             from_ms: now_ms().saturating_sub(began_ms),
-            every_ms: BUSY_EVERY.as_millis() as u64,
+            every_ms: CPU_SAMPLE_INTERVAL.as_millis() as u64,
             percent: Vec::new(),
         };
         let busy = Rc::new(RefCell::new(busy));
         let mut tasks = JoinSet::new();
-        tasks.spawn_local(watch_machine(busy.clone(), began_ms));
-        Sampler { began_ms, lanes: BTreeMap::new(), busy, tasks }
+        tasks.spawn_local(watch_cpu(busy.clone(), began_ms));
+        Sampler { began_ms, histories: BTreeMap::new(), busy, tasks }
     }
 
     /// Starts sampling the directors of `plan` that are not sampled yet.
     pub fn follow(&mut self, plan: &Plan) {
         for site in plan.directors() {
-            if self.lanes.contains_key(&site) {
+            if self.histories.contains_key(&site) {
                 continue;
             }
-            let lane = Rc::new(RefCell::new(Lane { name: site.name(), ..Lane::default() }));
-            self.lanes.insert(site, lane.clone());
-            self.tasks.spawn_local(watch(plan.admin_socket(site), lane, self.began_ms));
+            let history = Rc::new(RefCell::new(DirectorHistory {
+                name: site.name(),
+                ..DirectorHistory::default()
+            }));
+            self.histories.insert(site, history.clone());
+            self.tasks.spawn_local(watch(plan.admin_socket(site), history, self.began_ms));
         }
     }
 
     /// Returns the samples collected so far.
-    pub fn seen(&self) -> (Vec<Lane>, Busy) {
-        let lanes = self.lanes.values().map(|lane| lane.borrow().clone()).collect();
-        (lanes, self.busy.borrow().clone())
+    pub fn samples(&self) -> (Vec<DirectorHistory>, CpuUsage) {
+        let histories = self.histories.values().map(|history| history.borrow().clone()).collect();
+        (histories, self.busy.borrow().clone())
     }
 }
 
-async fn watch(socket: PathBuf, lane: Rc<RefCell<Lane>>, began_ms: u64) {
-    let mut ticks = tokio::time::interval(EVERY);
+async fn watch(socket: PathBuf, history: Rc<RefCell<DirectorHistory>>, began_ms: u64) {
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         let at_ms = now_ms().saturating_sub(began_ms);
-        let said = ask(&socket).await;
-        note(&mut lane.borrow_mut(), Change { at_ms, said });
+        let status = poll_status(&socket).await;
+        record_change(&mut history.borrow_mut(), StatusChange { at_ms, status });
     }
 }
 
-async fn ask(socket: &Path) -> Option<Said> {
-    let status = tokio::time::timeout(ANSWERS_WITHIN, admin::status(socket)).await.ok()?.ok()?;
-    Some(said(&status))
+async fn poll_status(socket: &Path) -> Option<DirectorStatus> {
+    let status = tokio::time::timeout(POLL_TIMEOUT, admin::status(socket)).await.ok()?.ok()?;
+    Some(director_status(&status))
 }
 
-fn note(lane: &mut Lane, change: Change) {
-    if lane.changes.last().is_some_and(|last| last.said == change.said) {
+fn record_change(history: &mut DirectorHistory, change: StatusChange) {
+    if history.changes.last().is_some_and(|last| last.status == change.status) {
         return;
     }
-    if lane.changes.len() >= MOST_CHANGES {
-        lane.unrecorded += 1;
+    if history.changes.len() >= MAX_CHANGES {
+        history.unrecorded += 1;
         return;
     }
-    lane.changes.push(change);
+    history.changes.push(change);
 }
 
 /// Extracts the reporting director's own state from its status.
-fn said(status: &Status) -> Said {
+fn director_status(status: &Status) -> DirectorStatus {
     let cluster = status.cluster.as_ref();
-    let me = cluster.and_then(|c| c.nodes.iter().find(|n| n.name == status.director));
-    let mut said = Said {
-        state: me.and_then(|me| word(&me.state)),
+    let own_node = cluster.and_then(|c| c.nodes.iter().find(|n| n.name == status.director));
+    let mut sample = DirectorStatus {
+        state: own_node.and_then(|own_node| serialized_name(&own_node.state)),
         ready: status.not_ready.is_empty(),
-        announcement: me.and_then(|me| me.announcement.clone()),
+        announcement: own_node.and_then(|own_node| own_node.announcement.clone()),
         leader: cluster.and_then(|c| c.leader.clone()),
         revision: status.tables.map(|t| t.revision),
         health_version: status.tables.map(|t| t.health_version),
         table_hash: status.tables.map(|t| t.hash),
-        ..Said::default()
+        ..DirectorStatus::default()
     };
-    let Some(cluster) = cluster else { return said };
+    let Some(cluster) = cluster else { return sample };
     for group in &cluster.groups {
         if group.name == "control" {
-            said.term = Some(group.term);
+            sample.term = Some(group.term);
         } else {
-            said.shards_led += u32::from(group.leader.as_ref() == Some(&status.director));
-            said.shard_terms += group.term;
+            sample.shards_led += u32::from(group.leader.as_ref() == Some(&status.director));
+            sample.shard_terms += group.term;
         }
     }
     let planned = cluster.planned.iter();
-    said.planned =
-        planned.map(|p| format!("{} {}", word(&p.kind).unwrap_or_default(), p.director)).collect();
-    said
+    sample.planned = planned
+        .map(|p| format!("{} {}", serialized_name(&p.kind).unwrap_or_default(), p.director))
+        .collect();
+    sample
 }
 
 /// The string that `value` serializes to in JSON.
-fn word(value: &impl serde::Serialize) -> Option<String> {
+fn serialized_name(value: &impl serde::Serialize) -> Option<String> {
     match serde_json::to_value(value) {
         Ok(Value::String(word)) => Some(word),
         _ => None,
     }
 }
 
-async fn watch_machine(busy: Rc<RefCell<Busy>>, began_ms: u64) {
-    let mut before = processors();
+async fn watch_cpu(busy: Rc<RefCell<CpuUsage>>, began_ms: u64) {
+    let mut before = read_cpu_times();
     loop {
         let every = Duration::from_millis(busy.borrow().every_ms);
         tokio::time::sleep(every).await;
-        let now = processors();
+        let now = read_cpu_times();
         if let (Some(before), Some(now)) = (before, now) {
             let at_ms = now_ms().saturating_sub(began_ms);
             add(&mut busy.borrow_mut(), percent(before, now), at_ms);
@@ -149,10 +153,10 @@ async fn watch_machine(busy: Rc<RefCell<Busy>>, began_ms: u64) {
 }
 
 /// Records the utilization up to `at_ms`. A sample that is late, as on a busy machine, fills several intervals.
-fn add(busy: &mut Busy, percent: u8, at_ms: u64) {
+fn add(busy: &mut CpuUsage, percent: u8, at_ms: u64) {
     while busy.from_ms + (busy.percent.len() as u64 + 1) * busy.every_ms <= at_ms {
         busy.percent.push(percent);
-        if busy.percent.len() >= MOST_BUSY {
+        if busy.percent.len() >= MAX_CPU_SAMPLES {
             busy.percent = busy.percent.chunks(2).map(mean).collect();
             busy.every_ms *= 2;
         }
@@ -166,31 +170,31 @@ fn mean(of: &[u8]) -> u8 {
 
 /// Cumulative idle and total time of all CPUs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Processors {
+struct CpuTimes {
     idle: u64,
-    whole: u64,
+    total: u64,
 }
 
-fn processors() -> Option<Processors> {
-    processors_of(&std::fs::read_to_string("/proc/stat").ok()?)
+fn read_cpu_times() -> Option<CpuTimes> {
+    parse_cpu_times(&std::fs::read_to_string("/proc/stat").ok()?)
 }
 
 /// Reads the first line of `/proc/stat`: user, nice, system, idle, iowait, irq, softirq, steal (guests
 /// are part of user).
-fn processors_of(stat: &str) -> Option<Processors> {
+fn parse_cpu_times(stat: &str) -> Option<CpuTimes> {
     let mut words = stat.lines().next()?.split_whitespace();
     if words.next() != Some("cpu") {
         return None;
     }
     let times: Vec<u64> = words.take(8).map_while(|w| w.parse().ok()).collect();
     let idle = times.get(3)? + times.get(4)?;
-    Some(Processors { idle, whole: times.iter().sum() })
+    Some(CpuTimes { idle, total: times.iter().sum() })
 }
 
-fn percent(before: Processors, now: Processors) -> u8 {
-    let whole = now.whole.saturating_sub(before.whole);
-    let idle = now.idle.saturating_sub(before.idle).min(whole);
-    ((whole - idle) * 100).checked_div(whole).unwrap_or(0) as u8
+fn percent(before: CpuTimes, now: CpuTimes) -> u8 {
+    let total = now.total.saturating_sub(before.total);
+    let idle = now.idle.saturating_sub(before.idle).min(total);
+    ((total - idle) * 100).checked_div(total).unwrap_or(0) as u8
 }
 
 #[cfg(test)]
@@ -199,33 +203,33 @@ mod tests {
 
     #[test]
     fn only_changes_are_stored_up_to_limit() {
-        let mut lane = Lane::default();
-        let say = |ready| Some(Said { ready, ..Said::default() });
-        for (at_ms, said) in [(0, None), (200, None), (400, say(false)), (600, say(true))] {
-            note(&mut lane, Change { at_ms, said });
+        let mut history = DirectorHistory::default();
+        let sample = |ready| Some(DirectorStatus { ready, ..DirectorStatus::default() });
+        for (at_ms, status) in [(0, None), (200, None), (400, sample(false)), (600, sample(true))] {
+            record_change(&mut history, StatusChange { at_ms, status });
         }
-        let times: Vec<u64> = lane.changes.iter().map(|c| c.at_ms).collect();
+        let times: Vec<u64> = history.changes.iter().map(|c| c.at_ms).collect();
         assert_eq!(times, [0, 400, 600]);
-        for at_ms in 0..2 * MOST_CHANGES as u64 {
-            note(&mut lane, Change { at_ms, said: say(at_ms % 2 == 0) });
+        for at_ms in 0..2 * MAX_CHANGES as u64 {
+            record_change(&mut history, StatusChange { at_ms, status: sample(at_ms % 2 == 0) });
         }
-        assert_eq!(lane.changes.len(), MOST_CHANGES);
-        assert!(lane.unrecorded > 0);
+        assert_eq!(history.changes.len(), MAX_CHANGES);
+        assert!(history.unrecorded > 0);
     }
 
     #[test]
     fn long_runs_get_coarser_samples() {
-        let mut busy = Busy { from_ms: 100, every_ms: 500, ..Busy::default() };
-        for i in 0..MOST_BUSY as u64 {
+        let mut busy = CpuUsage { from_ms: 100, every_ms: 500, ..CpuUsage::default() };
+        for i in 0..MAX_CPU_SAMPLES as u64 {
             add(&mut busy, if i % 2 == 0 { 20 } else { 40 }, 100 + (i + 1) * 500);
         }
-        assert_eq!((busy.percent.len(), busy.every_ms), (MOST_BUSY / 2, 1_000));
+        assert_eq!((busy.percent.len(), busy.every_ms), (MAX_CPU_SAMPLES / 2, 1_000));
         assert!(busy.percent.iter().all(|p| *p == 30));
     }
 
     #[test]
     fn late_sample_fills_several_intervals() {
-        let mut busy = Busy { from_ms: 100, every_ms: 500, ..Busy::default() };
+        let mut busy = CpuUsage { from_ms: 100, every_ms: 500, ..CpuUsage::default() };
         for (percent, at_ms) in [(20, 601), (40, 1_900), (60, 2_099), (80, 2_100)] {
             add(&mut busy, percent, at_ms);
         }
@@ -234,11 +238,11 @@ mod tests {
 
     #[test]
     fn utilization_excludes_idle_time() {
-        let then = processors_of("cpu  10 0 10 70 10 0 0 0 5 0\ncpu0 1 2 3").unwrap();
-        assert_eq!(then, Processors { idle: 80, whole: 100 });
-        assert_eq!(percent(then, Processors { idle: 90, whole: 140 }), 75);
+        let then = parse_cpu_times("cpu  10 0 10 70 10 0 0 0 5 0\ncpu0 1 2 3").unwrap();
+        assert_eq!(then, CpuTimes { idle: 80, total: 100 });
+        assert_eq!(percent(then, CpuTimes { idle: 90, total: 140 }), 75);
         assert_eq!(percent(then, then), 0);
-        assert_eq!(processors_of("intr 1 2 3"), None);
+        assert_eq!(parse_cpu_times("intr 1 2 3"), None);
     }
 
     #[test]
@@ -263,7 +267,7 @@ mod tests {
                 "backends": [], "settled": false, "unsettled": []},
         });
         let status: Status = serde_json::from_value(status).unwrap();
-        let expected = Said {
+        let expected = DirectorStatus {
             state: Some("draining".into()),
             ready: true,
             announcement: Some("worse".into()),
@@ -276,11 +280,11 @@ mod tests {
             table_hash: Some(99),
             planned: vec!["drain d2".into()],
         };
-        assert_eq!(said(&status), expected);
+        assert_eq!(director_status(&status), expected);
     }
 
     #[tokio::test]
     async fn missing_director_counts_as_unresponsive() {
-        assert_eq!(ask(Path::new("/nonexistent/admin.sock")).await, None);
+        assert_eq!(poll_status(Path::new("/nonexistent/admin.sock")).await, None);
     }
 }

@@ -3,22 +3,22 @@
 
 use std::collections::BTreeMap;
 
-use super::facts::Facts;
-use super::judge::{Terms, patience};
+use super::facts::StepFacts;
 use super::report::{
-    Alive, Distribution, Fault, Phase, StallPhases, StallSeries, StepStalls, Timeline,
+    AliveSeries, Distribution, Fault, Phase, StallPhases, StallSeries, StepStalls, Timeline,
 };
-use crate::workload::record::{Cohort, Patience, Record, Stall};
+use super::verdict::{RunParams, silence_limits};
+use crate::workload::record::{Cohort, Record, SilenceLimits, Stall};
 
 /// The minimum length of a timeline interval.
 const EVERY_MS: u64 = 250;
 /// The maximum number of intervals.
-const MOST: u64 = 1_200;
+const MAX_INTERVALS: u64 = 1_200;
 
 /// The phase without faults, before the first step (ms of the monotonic clock, like all times of records and
 /// facts).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Calm {
+pub struct Baseline {
     /// When the first connection was opened.
     pub opened_ms: u64,
     /// When the fault would have been injected if this phase were a step.
@@ -28,13 +28,18 @@ pub struct Calm {
 }
 
 /// Builds the parts of the timeline that derive from connections and steps.
-pub fn timeline(records: &[Record], facts: &[Facts], terms: &Terms, calm: &Calm) -> Timeline {
-    let (grid, patience) = (Grid::over(calm.opened_ms, terms.taken_ms), patience(facts));
+pub fn timeline(
+    records: &[Record],
+    facts: &[StepFacts],
+    params: &RunParams,
+    baseline: &Baseline,
+) -> Timeline {
+    let (grid, limits) = (Grid::over(baseline.opened_ms, params.taken_ms), silence_limits(facts));
     let mut alive: BTreeMap<Cohort, Vec<i64>> = BTreeMap::new();
     let mut overdue: Vec<Vec<u32>> = vec![Vec::new(); grid.count];
     for record in records {
         let Some(connected) = record.connected_ms else { continue };
-        let over = over_ms(record, &patience, terms.taken_ms);
+        let over = end_ms(record, &limits, params.taken_ms);
         // Changes at the ends of intervals; added up below.
         let changes = alive.entry(record.cohort).or_insert_with(|| vec![0; grid.count]);
         if let Some(at) = grid.index(connected) {
@@ -43,9 +48,9 @@ pub fn timeline(records: &[Record], facts: &[Facts], terms: &Terms, calm: &Calm)
         if let Some(at) = over.and_then(|at| grid.index(at)) {
             changes[at] -= 1;
         }
-        note_overdue(record, over, terms.taken_ms, &grid, &mut overdue);
+        record_overdue(record, over, params.taken_ms, &grid, &mut overdue);
     }
-    let alive: Vec<Alive> = alive
+    let alive: Vec<AliveSeries> = alive
         .into_iter()
         .map(|(cohort, changes)| {
             let mut now = 0;
@@ -53,19 +58,19 @@ pub fn timeline(records: &[Record], facts: &[Facts], terms: &Terms, calm: &Calm)
                 now += change;
                 now.max(0) as u32
             });
-            Alive { cohort: cohort.name().to_owned(), count: counts.collect() }
+            AliveSeries { cohort: cohort.name().to_owned(), count: counts.collect() }
         })
         .collect();
     let mut stalls = StallSeries::default();
     for (index, mut overdue) in overdue.into_iter().enumerate() {
-        let there: usize = alive.iter().map(|a| a.count[index] as usize).sum();
+        let alive_count: usize = alive.iter().map(|a| a.count[index] as usize).sum();
         overdue.sort_unstable_by(|a, b| b.cmp(a));
         // Nearest rank, counted from the top. Connections that are not overdue count as 0.
-        let p99 = there - (there * 99).div_ceil(100);
+        let p99 = alive_count - (alive_count * 99).div_ceil(100);
         stalls.p99_ms.push(overdue.get(p99).copied().unwrap_or(0));
         stalls.max_ms.push(overdue.first().copied().unwrap_or(0));
     }
-    let since = |at: u64| at.saturating_sub(terms.began_ms);
+    let since = |at: u64| at.saturating_sub(params.began_ms);
     let faults = facts.iter().map(|f| Fault {
         kind: f.name.name().to_owned(),
         target: f.directors.join("+"),
@@ -74,7 +79,7 @@ pub fn timeline(records: &[Record], facts: &[Facts], terms: &Terms, calm: &Calm)
         end_ms: since(f.repaired_ms),
     });
     Timeline {
-        from_ms: since(calm.opened_ms),
+        from_ms: since(baseline.opened_ms),
         every_ms: grid.every_ms,
         alive,
         stalls,
@@ -84,11 +89,11 @@ pub fn timeline(records: &[Record], facts: &[Facts], terms: &Terms, calm: &Calm)
 }
 
 /// When a connection ended or was lost, whichever came first.
-fn over_ms(record: &Record, patience: &Patience, taken_ms: u64) -> Option<u64> {
-    record.ended_ms().into_iter().chain(record.lost_with(patience, taken_ms)).min()
+fn end_ms(record: &Record, limits: &SilenceLimits, taken_ms: u64) -> Option<u64> {
+    record.ended_ms().into_iter().chain(record.lost_with(limits, taken_ms)).min()
 }
 
-fn note_overdue(
+fn record_overdue(
     record: &Record,
     over: Option<u64>,
     taken_ms: u64,
@@ -97,18 +102,18 @@ fn note_overdue(
 ) {
     // Keep the longest stall per interval. Stalls are sequential, so only the latest interval can get another one.
     let mut last: Option<(usize, u32)> = None;
-    for stall in record.waits(taken_ms) {
-        let until = stall.came_ms.min(over.unwrap_or(u64::MAX));
+    for stall in record.stalls_until(taken_ms) {
+        let until = stall.arrived_ms.min(over.unwrap_or(u64::MAX));
         let (Some(first), Some(end)) = (grid.index(stall.due_ms), grid.index(until)) else {
             continue;
         };
         for index in first..=end {
-            let come_to = until.min(grid.end_of(index)).saturating_sub(stall.due_ms) as u32;
+            let elapsed = until.min(grid.end_of(index)).saturating_sub(stall.due_ms) as u32;
             last = match last {
-                Some((same, longest)) if same == index => Some((index, longest.max(come_to))),
+                Some((same, longest)) if same == index => Some((index, longest.max(elapsed))),
                 other => {
                     overdue_push(overdue, other);
-                    Some((index, come_to))
+                    Some((index, elapsed))
                 }
             };
         }
@@ -132,7 +137,7 @@ struct Grid {
 impl Grid {
     fn over(from_ms: u64, until_ms: u64) -> Grid {
         let span = until_ms.saturating_sub(from_ms).max(1);
-        let every_ms = span.div_ceil(MOST).next_multiple_of(EVERY_MS);
+        let every_ms = span.div_ceil(MAX_INTERVALS).next_multiple_of(EVERY_MS);
         Grid { from_ms, every_ms, count: span.div_ceil(every_ms) as usize }
     }
 
@@ -148,43 +153,57 @@ impl Grid {
 }
 
 /// How long connections stalled: in the phase without faults, and around each step.
-pub fn stalls(records: &[Record], facts: &[Facts], terms: &Terms, calm: &Calm) -> StallPhases {
-    let patience = patience(facts);
+pub fn stalls(
+    records: &[Record],
+    facts: &[StepFacts],
+    params: &RunParams,
+    baseline: &Baseline,
+) -> StallPhases {
+    let limits = silence_limits(facts);
     let phase = |from: u64, until: u64, counts: &dyn Fn(&Record) -> bool| Phase {
-        from_ms: from.saturating_sub(terms.began_ms),
-        until_ms: until.saturating_sub(terms.began_ms),
+        from_ms: from.saturating_sub(params.began_ms),
+        until_ms: until.saturating_sub(params.began_ms),
         stalls: Distribution::of(
             records
                 .iter()
-                .filter(|r| counts(r) && there(r, from, until, &patience, terms.taken_ms))
-                .map(|r| felt_ms(r, from, until, terms.taken_ms)),
+                .filter(|r| counts(r) && spans_phase(r, from, until, &limits, params.taken_ms))
+                .map(|r| longest_overlap_ms(r, from, until, params.taken_ms)),
         ),
     };
     let all = |_: &Record| true;
     let steps = facts.iter().enumerate().map(|(i, f)| {
-        let before = i.checked_sub(1).map_or(calm.until_ms, |last| facts[last].judged_ms);
-        let after = facts.get(i + 1).map_or(terms.taken_ms, |next| next.begin_ms);
+        let before = i.checked_sub(1).map_or(baseline.until_ms, |last| facts[last].evaluated_ms);
+        let after = facts.get(i + 1).map_or(params.taken_ms, |next| next.begin_ms);
         StepStalls {
             before: phase(before, f.begin_ms, &all),
-            during: phase(f.begin_ms, f.judged_ms, &all),
-            moved: phase(f.begin_ms, f.judged_ms, &|r| f.taken_over(r)),
-            after: phase(f.judged_ms, after, &all),
+            during: phase(f.begin_ms, f.evaluated_ms, &all),
+            moved: phase(f.begin_ms, f.evaluated_ms, &|r| f.taken_over(r)),
+            after: phase(f.evaluated_ms, after, &all),
         }
     });
-    StallPhases { calm: phase(calm.from_ms, calm.until_ms, &all), steps: steps.collect() }
+    StallPhases {
+        baseline: phase(baseline.from_ms, baseline.until_ms, &all),
+        steps: steps.collect(),
+    }
 }
 
 /// The longest overlap of a stall with a phase. A stall that starts at the phase's end belongs to the next phase.
-fn felt_ms(record: &Record, from: u64, until: u64, taken_ms: u64) -> u64 {
-    let felt = |s: Stall| s.came_ms.min(until).saturating_sub(s.due_ms.max(from));
-    record.waits(taken_ms).map(felt).max().unwrap_or(0)
+fn longest_overlap_ms(record: &Record, from: u64, until: u64, taken_ms: u64) -> u64 {
+    let overlap = |s: Stall| s.arrived_ms.min(until).saturating_sub(s.due_ms.max(from));
+    record.stalls_until(taken_ms).map(overlap).max().unwrap_or(0)
 }
 
 /// Whether a connection was open at the start of a phase and was not lost during it.
-fn there(record: &Record, from: u64, until: u64, patience: &Patience, taken_ms: u64) -> bool {
+fn spans_phase(
+    record: &Record,
+    from: u64,
+    until: u64,
+    limits: &SilenceLimits,
+    taken_ms: u64,
+) -> bool {
     let connected = record.connected_ms.is_some_and(|at| at <= from);
-    let over = over_ms(record, patience, taken_ms).is_some_and(|at| at < from);
-    let lost = record.lost_with(patience, taken_ms).is_some_and(|at| at <= until);
+    let over = end_ms(record, limits, taken_ms).is_some_and(|at| at < from);
+    let lost = record.lost_with(limits, taken_ms).is_some_and(|at| at <= until);
     connected && !over && !lost
 }
 
@@ -194,7 +213,7 @@ mod tests {
     use crate::scenario::steps::StepName;
     use crate::workload::record::Transport;
 
-    const TERMS: Terms = Terms {
+    const PARAMS: RunParams = RunParams {
         seed: 1,
         replicate_after_ms: 3_000,
         began_ms: 1_000,
@@ -202,7 +221,7 @@ mod tests {
         releases_before: 0,
         young_needed: 0,
     };
-    const CALM: Calm = Calm { opened_ms: 2_000, from_ms: 3_000, until_ms: 8_000 };
+    const BASELINE: Baseline = Baseline { opened_ms: 2_000, from_ms: 3_000, until_ms: 8_000 };
 
     fn connection(id: u64, cohort: Cohort) -> Record {
         let to = "203.0.113.10:1".parse().unwrap();
@@ -215,22 +234,22 @@ mod tests {
     fn stalls_at(mut record: Record, stalls: &[(u64, u64)]) -> Record {
         for (due, came) in stalls {
             record.due_ms = *due;
-            record.progress(*came, TERMS.taken_ms);
+            record.progress(*came, PARAMS.taken_ms);
         }
-        record.due_ms = TERMS.taken_ms;
+        record.due_ms = PARAMS.taken_ms;
         record
     }
 
-    fn facts() -> Facts {
-        Facts {
+    fn facts() -> StepFacts {
+        StepFacts {
             directors: vec!["d2".into()],
             done_ms: 10_050,
             repaired_ms: 14_000,
-            judged_ms: 15_000,
+            evaluated_ms: 15_000,
             failed: ["d2".to_owned()].into(),
             before: [(1, "d2".to_owned())].into(),
             after: [(1, "d1".to_owned())].into(),
-            ..Facts::of_a_test(StepName::KillDaemon, 10_000)
+            ..StepFacts::for_test(StepName::KillDaemon, 10_000)
         }
     }
 
@@ -242,7 +261,7 @@ mod tests {
         lost.progress(2_100, 2_350);
         lost.failed(9_900, "reset", None);
         let records = [ended, lost, stalls_at(connection(3, Cohort::Echo), &[])];
-        let line = timeline(&records, &[facts()], &TERMS, &CALM);
+        let line = timeline(&records, &[facts()], &PARAMS, &BASELINE);
         assert_eq!((line.from_ms, line.every_ms), (1_000, 250));
         let [echo, young] = &line.alive[..] else { panic!("{:?}", line.alive) };
         assert_eq!((echo.cohort.as_str(), young.cohort.as_str()), ("echo", "young"));
@@ -258,12 +277,12 @@ mod tests {
         let stalled = stalls_at(connection(1, Cohort::Echo), &[(10_100, 10_600)]);
         let mut records = vec![stalled];
         records.extend((2..=100).map(|id| stalls_at(connection(id, Cohort::Echo), &[])));
-        let line = timeline(&records, &[facts()], &TERMS, &CALM);
+        let line = timeline(&records, &[facts()], &PARAMS, &BASELINE);
         // Intervals end at 10,000, 10,250, 10,500, 10,750.
         assert_eq!(line.stalls.max_ms[31..36], [0, 150, 400, 500, 0]);
         assert!(line.stalls.p99_ms.iter().all(|p99| *p99 == 0), "one of a hundred");
         records.truncate(99);
-        let line = timeline(&records, &[facts()], &TERMS, &CALM);
+        let line = timeline(&records, &[facts()], &PARAMS, &BASELINE);
         assert_eq!(line.stalls.p99_ms[31..36], [0, 150, 400, 500, 0], "one of 99");
     }
 
@@ -283,10 +302,10 @@ mod tests {
             stalls_at(connection(2, Cohort::Echo), &[(9_970, 10_200)]),
             stalls_at(connection(3, Cohort::Echo), &[(16_000, 16_040)]),
         ];
-        let phases = stalls(&records, &[facts()], &TERMS, &CALM);
+        let phases = stalls(&records, &[facts()], &PARAMS, &BASELINE);
         let of = |phase: &Phase| phase.stalls.buckets.clone();
-        assert_eq!(of(&phases.calm), [(0, 2), (20, 1)]);
-        assert_eq!((phases.calm.from_ms, phases.calm.until_ms), (2_000, 7_000));
+        assert_eq!(of(&phases.baseline), [(0, 2), (20, 1)]);
+        assert_eq!((phases.baseline.from_ms, phases.baseline.until_ms), (2_000, 7_000));
         let step = &phases.steps[0];
         assert_eq!(of(&step.before), [(0, 2), (30, 1)], "since the phase without faults");
         assert_eq!(of(&step.during), [(0, 1), (200, 1), (500, 1)]);
@@ -297,15 +316,15 @@ mod tests {
     #[test]
     fn connection_waiting_for_full_restart_is_not_lost() {
         let waits = [stalls_at(connection(1, Cohort::Echo), &[(10_000, 20_500)])];
-        let all = Facts { judged_ms: 20_900, ..facts() };
-        let of = |facts: Facts| {
+        let all = StepFacts { evaluated_ms: 20_900, ..facts() };
+        let of = |facts: StepFacts| {
             let facts = [facts];
-            let line = timeline(&waits, &facts, &TERMS, &CALM);
-            let during = stalls(&waits, &facts, &TERMS, &CALM).steps[0].during.stalls.clone();
+            let line = timeline(&waits, &facts, &PARAMS, &BASELINE);
+            let during = stalls(&waits, &facts, &PARAMS, &BASELINE).steps[0].during.stalls.clone();
             (*line.alive[0].count.last().unwrap(), during.count, during.max_ms)
         };
         assert_eq!(of(all.clone()), (0, 0, 0), "ten seconds are too long elsewhere");
-        assert_eq!(of(Facts { patience_ms: 40_000, ..all }), (1, 1, 10_500));
+        assert_eq!(of(StepFacts { patience_ms: 40_000, ..all }), (1, 1, 10_500));
     }
 
     #[test]
@@ -313,7 +332,7 @@ mod tests {
         let mut lost = connection(1, Cohort::Echo);
         lost.progress(9_900, 10_150);
         lost.failed(12_000, "reset", None);
-        let phases = stalls(&[lost], &[facts()], &TERMS, &CALM);
+        let phases = stalls(&[lost], &[facts()], &PARAMS, &BASELINE);
         let step = &phases.steps[0];
         assert_eq!((step.before.stalls.count, step.during.stalls.count), (1, 0));
         assert_eq!(step.after.stalls.count, 0);

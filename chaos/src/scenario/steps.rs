@@ -96,7 +96,7 @@ pub fn check(option: &str, steps: &[StepName], directors: usize) -> Result<()> {
             serving >= needed,
             "{option}: step {number} ({name}) needs {needed} directors: use --directors {needed} or more"
         );
-        directors += step.newcomers();
+        directors += step.added_directors();
     }
     Ok(())
 }
@@ -194,7 +194,7 @@ impl StepName {
     }
 
     /// Whether the step is inconclusive unless connections change director.
-    pub fn has_to_move(self) -> bool {
+    pub fn requires_takeovers(self) -> bool {
         self.is_crash()
             || matches!(
                 self,
@@ -207,7 +207,7 @@ impl StepName {
     }
 
     /// How many directors the step adds.
-    pub fn newcomers(self) -> usize {
+    pub fn added_directors(self) -> usize {
         match self {
             StepName::AddNode => 1,
             StepName::AddThree => 3,
@@ -216,7 +216,7 @@ impl StepName {
     }
 
     /// Whether the step needs adjustable clocks or a separate disk, which only a lab of the matrix has.
-    pub fn is_of_the_matrix(self) -> bool {
+    pub fn needs_matrix_lab(self) -> bool {
         matches!(self, StepName::ClockJump | StepName::DiskStall | StepName::DiskFull)
     }
 

@@ -8,10 +8,10 @@ use anyhow::{Context, Result};
 
 use super::report::{Report, StepReport, Verdict};
 use super::steps::StepName;
-use super::table::{aligned, queries, word};
+use super::table::{aligned, queries, verdict_label};
 
 /// The summary of reports in files.
-pub fn of_files(files: &[PathBuf]) -> Result<String> {
+pub fn summarize_files(files: &[PathBuf]) -> Result<String> {
     let read = |file: &PathBuf| -> Result<Report> {
         let name = file.display();
         let text = std::fs::read_to_string(file).with_context(|| format!("reading {name}"))?;
@@ -38,7 +38,7 @@ pub fn render(reports: &[Report]) -> String {
     text += &queries(reports.iter().flat_map(|r| &r.steps));
     text += "\n";
     for report in reports {
-        let word = word(report.verdict);
+        let word = verdict_label(report.verdict);
         writeln!(text, "seed {}: {word}: {}", report.seed, report.reason).ok();
     }
     let passed = reports.iter().filter(|r| r.verdict == Verdict::Pass).count();
@@ -77,16 +77,16 @@ fn missed(ms: u64, bound: u64) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scenario::report::{CohortReport, Stalls, Young};
+    use crate::scenario::report::{CohortReport, Stalls, YoungCounts};
 
     fn report(seed: u64, verdict: Verdict, survived: u64, p99: u64) -> Report {
         let stall_ms = Stalls { p50: 1, p99, max: p99 };
         let step = StepReport {
             routes_moved_ms: Some(p99 / 10),
-            young: Young { total: 10, survived: 9, ..Young::default() },
+            young: YoungCounts { total: 10, survived: 9, ..YoungCounts::default() },
             cohorts: vec![CohortReport::echo(100, survived, stall_ms)],
             stall_ms,
-            ..StepReport::of_a_crash()
+            ..StepReport::test_crash()
         };
         let reason = "so".into();
         Report { verdict, reason, seed, took_ms: 1, steps: vec![step], ..Report::default() }
@@ -107,7 +107,7 @@ mod tests {
     fn error_names_invalid_report_file() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let path = file.path().to_owned();
-        let error = of_files(std::slice::from_ref(&path)).unwrap_err().to_string();
+        let error = summarize_files(std::slice::from_ref(&path)).unwrap_err().to_string();
         assert!(error.contains(&path.display().to_string()), "{error}");
     }
 }

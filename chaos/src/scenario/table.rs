@@ -2,9 +2,9 @@
 
 use std::fmt::Write as _;
 
-use super::again::checkout;
 use super::queries::by_fault;
 use super::report::{AgeReport, Environment, ModeReport, Report, StepReport, Verdict};
+use super::reproduce::describe_checkout;
 
 /// The whole report as text.
 pub fn render(report: &Report) -> String {
@@ -60,18 +60,18 @@ pub fn render(report: &Report) -> String {
             writeln!(text, "{}: {line}", step.name.name()).ok();
         }
     }
-    let verdict = word(report.verdict);
+    let verdict = verdict_label(report.verdict);
     let (seed, took) = (report.seed, report.took_ms / 1000);
     writeln!(text, "\n{verdict}: {} (seed {seed}, {took} s)", report.reason).ok();
     let Environment { commit, command, .. } = &report.environment;
     if !command.is_empty() {
-        writeln!(text, "To reproduce, run {}: {command}", checkout(commit)).ok();
+        writeln!(text, "To reproduce, run {}: {command}", describe_checkout(commit)).ok();
     }
     text
 }
 
 /// The verdict's label in reports.
-pub fn word(verdict: Verdict) -> &'static str {
+pub fn verdict_label(verdict: Verdict) -> &'static str {
     match verdict {
         Verdict::Pass => "PASS",
         Verdict::Fail => "FAIL",
@@ -146,8 +146,8 @@ pub const AGE_INTRO: &str = "\nBy age at the fault: long, young (at least 50 ms)
 
 /// The rows of a step in a table of ages.
 pub fn age_rows(step: &str, runs: &str, ages: &[AgeReport]) -> Vec<Vec<String>> {
-    let there = ages.iter().filter(|a| a.eligible > 0).enumerate();
-    there
+    let nonempty = ages.iter().filter(|a| a.eligible > 0).enumerate();
+    nonempty
         .map(|(i, age)| {
             let [step, runs] = if i == 0 { [step, runs] } else { [""; 2] };
             vec![
@@ -206,11 +206,11 @@ pub fn queries<'a>(steps: impl IntoIterator<Item = &'a StepReport>) -> String {
 /// Describes the failed connects, which appear in no row of a table of ages. `None` if there were none.
 pub fn unconnected(ages: &[AgeReport]) -> Option<String> {
     let count: u64 = ages.iter().map(|a| a.unconnected).sum();
-    let held = match ages.iter().map(|a| a.refused).sum::<u64>() {
+    let not_permitted = match ages.iter().map(|a| a.refused).sum::<u64>() {
         0 => String::new(),
         refused => format!(", {refused} of them not permitted"),
     };
-    (count > 0).then(|| format!("{count} connections could not be opened{held}"))
+    (count > 0).then(|| format!("{count} connections could not be opened{not_permitted}"))
 }
 
 /// Columns as wide as their widest cell; the first is aligned left, numbers right.
@@ -263,7 +263,7 @@ mod tests {
                     refused: 1,
                     ..AgeReport::new(Age::Later, String::new())
                 }],
-                ..StepReport::of_a_crash()
+                ..StepReport::test_crash()
             }],
             environment: Environment {
                 commit: "0123456789ab".into(),

@@ -7,16 +7,16 @@ use tokio::time::Instant;
 
 /// Polls `condition` until it succeeds. Fails with its last error after `deadline`.
 pub async fn until<T>(
-    what: &str,
+    description: &str,
     deadline: Duration,
     condition: impl AsyncFnMut() -> Result<T>,
 ) -> Result<T> {
-    until_every(what, deadline, Duration::from_millis(50), condition).await
+    until_every(description, deadline, Duration::from_millis(50), condition).await
 }
 
 /// Like [`until`], but polls at intervals of `every`.
 pub async fn until_every<T>(
-    what: &str,
+    description: &str,
     deadline: Duration,
     every: Duration,
     mut condition: impl AsyncFnMut() -> Result<T>,
@@ -26,7 +26,7 @@ pub async fn until_every<T>(
         match condition().await {
             Ok(value) => return Ok(value),
             Err(error) if Instant::now() > end => {
-                return Err(error.context(format!("{what}: not within {deadline:?}")));
+                return Err(error.context(format!("{description}: not within {deadline:?}")));
             }
             Err(_) => tokio::time::sleep(every).await,
         }

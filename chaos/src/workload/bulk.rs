@@ -7,9 +7,9 @@ use sha2::{Digest, Sha256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::book::{Book, Page};
 use super::echo::connect;
 use super::record::{Cohort, Transport};
+use super::recorder::{RecordHandle, Recorder};
 use crate::clock::now_ms;
 use crate::lab::backends::BULK_PATH;
 
@@ -17,31 +17,35 @@ use crate::lab::backends::BULK_PATH;
 pub const GAP_MS: u64 = 1_000;
 
 /// Downloads the file once.
-pub async fn run(book: Book, target: SocketAddr, file: Rc<Vec<u8>>) {
-    let page = book.open(Cohort::Bulk, Transport::Tcp, target);
-    let Some(stream) = connect(&page, target).await else { return };
-    match download(&page, stream, &file).await {
-        Ok(()) => page.note(|r| r.finished(now_ms())),
-        Err(Broken::System(error)) => page.broke("downloading", &error),
-        Err(Broken::Content(what)) => page.failed(what),
+pub async fn run(recorder: Recorder, target: SocketAddr, file: Rc<Vec<u8>>) {
+    let handle = recorder.open(Cohort::Bulk, Transport::Tcp, target);
+    let Some(stream) = connect(&handle, target).await else { return };
+    match download(&handle, stream, &file).await {
+        Ok(()) => handle.update(|r| r.finished(now_ms())),
+        Err(DownloadError::Io(error)) => handle.io_failed("downloading", &error),
+        Err(DownloadError::Content(message)) => handle.failed(message),
     }
 }
 
 /// Why a download broke.
-enum Broken {
+enum DownloadError {
     /// An I/O error.
-    System(std::io::Error),
+    Io(std::io::Error),
     /// The received data differs from the expected data.
     Content(String),
 }
 
-impl From<std::io::Error> for Broken {
-    fn from(error: std::io::Error) -> Broken {
-        Broken::System(error)
+impl From<std::io::Error> for DownloadError {
+    fn from(error: std::io::Error) -> DownloadError {
+        DownloadError::Io(error)
     }
 }
 
-async fn download(page: &Page, mut stream: TcpStream, file: &[u8]) -> Result<(), Broken> {
+async fn download(
+    handle: &RecordHandle,
+    mut stream: TcpStream,
+    file: &[u8],
+) -> Result<(), DownloadError> {
     let request = format!("GET {BULK_PATH} HTTP/1.1\r\nHost: lab\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut head = Vec::new();
@@ -49,9 +53,9 @@ async fn download(page: &Page, mut stream: TcpStream, file: &[u8]) -> Result<(),
     let body_from = loop {
         let got = stream.read(&mut chunk).await?;
         if got == 0 {
-            return Err(Broken::Content("closed before an answer".into()));
+            return Err(DownloadError::Content("closed before an answer".into()));
         }
-        progress(page);
+        progress(handle);
         head.extend_from_slice(&chunk[..got]);
         if let Some(end) = head.windows(4).position(|w| w == b"\r\n\r\n") {
             break end + 4;
@@ -60,45 +64,47 @@ async fn download(page: &Page, mut stream: TcpStream, file: &[u8]) -> Result<(),
     let text = String::from_utf8_lossy(&head[..body_from]).into_owned();
     if !text.starts_with("HTTP/1.1 200") {
         let first = text.lines().next().unwrap_or_default();
-        return Err(Broken::Content(format!("nginx answered {first}")));
+        return Err(DownloadError::Content(format!("nginx answered {first}")));
     }
     if let Some(name) = text.lines().find_map(|l| l.strip_prefix("X-Backend: ")) {
-        page.note(|r| r.answered_by(name.trim(), now_ms()));
+        handle.update(|r| r.answered_by(name.trim(), now_ms()));
     }
-    let mut received = Received { page, file, at: 0, sum: Sha256::new() };
-    received.take(&head[body_from..]);
+    let mut received = Received { handle, file, at: 0, sum: Sha256::new() };
+    received.verify(&head[body_from..]);
     while received.at < file.len() {
         let got = stream.read(&mut chunk).await?;
         if got == 0 {
-            let (came, all) = (received.at, file.len());
-            return Err(Broken::Content(format!("closed after {came} of {all} bytes")));
+            let (received_len, all) = (received.at, file.len());
+            return Err(DownloadError::Content(format!(
+                "closed after {received_len} of {all} bytes"
+            )));
         }
-        progress(page);
-        received.take(&chunk[..got]);
+        progress(handle);
+        received.verify(&chunk[..got]);
     }
     if received.sum.finalize() != Sha256::digest(file) {
-        page.note(|r| r.corrupt(now_ms()));
+        handle.update(|r| r.corrupt(now_ms()));
     }
     Ok(())
 }
 
-fn progress(page: &Page) {
+fn progress(handle: &RecordHandle) {
     let now = now_ms();
-    page.note(|r| r.progress(now, now + GAP_MS));
+    handle.update(|r| r.progress(now, now + GAP_MS));
 }
 
 struct Received<'a> {
-    page: &'a Page,
+    handle: &'a RecordHandle,
     file: &'a [u8],
     at: usize,
     sum: Sha256,
 }
 
 impl Received<'_> {
-    fn take(&mut self, bytes: &[u8]) {
+    fn verify(&mut self, bytes: &[u8]) {
         self.sum.update(bytes);
         if self.file.get(self.at..self.at + bytes.len()) != Some(bytes) {
-            self.page.note(|r| r.corrupt(now_ms()));
+            self.handle.update(|r| r.corrupt(now_ms()));
         }
         self.at += bytes.len();
     }

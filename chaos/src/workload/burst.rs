@@ -11,9 +11,9 @@ use rand::Rng;
 use tokio::net::TcpSocket;
 use tokio::task::spawn_local;
 
-use super::book::Book;
-use super::echo::{Pace, connected, talk};
+use super::echo::{ExchangePattern, connected, run_exchanges};
 use super::record::{Cohort, Transport};
+use super::recorder::Recorder;
 
 /// Sockets that are bound and not connected yet, and where each will go.
 #[derive(Default)]
@@ -24,12 +24,12 @@ impl Reserved {
     pub fn bind(count: u32, targets: &[SocketAddr]) -> Result<Reserved> {
         let mut sources = Vec::new();
         for target in targets {
-            let source = source(*target)
+            let source = source_address(*target)
                 .with_context(|| format!("finding the source address for {target}"))?;
             sources.push((source, *target));
         }
         let one = |(source, target): (IpAddr, SocketAddr)| -> io::Result<_> {
-            let socket = bound(source)?;
+            let socket = bind_socket(source)?;
             Ok((socket.local_addr()?, (socket, target)))
         };
         let bound =
@@ -38,25 +38,25 @@ impl Reserved {
     }
 
     /// Their addresses, and where they will go.
-    pub fn ways(&self) -> Vec<(SocketAddr, SocketAddr)> {
+    pub fn address_pairs(&self) -> Vec<(SocketAddr, SocketAddr)> {
         self.0.iter().map(|(local, (_, target))| (*local, *target)).collect()
     }
 
     /// Opens connections from the sockets at `locals`, spread evenly over `over_ms`, and closes the other sockets. Must
     /// run in a `LocalSet`.
-    pub fn open(mut self, book: &Book, locals: &[SocketAddr], over_ms: u64) -> Result<()> {
+    pub fn open(mut self, recorder: &Recorder, locals: &[SocketAddr], over_ms: u64) -> Result<()> {
         for (number, local) in (0..).zip(locals.iter().copied()) {
             let (socket, target) =
                 self.0.remove(&local).with_context(|| format!("{local} is not reserved"))?;
             let wait = Duration::from_micros(over_ms * 1000 * number / locals.len() as u64);
-            let book = book.clone();
+            let recorder = recorder.clone();
             spawn_local(async move {
                 tokio::time::sleep(wait).await;
-                let page = book.open(Cohort::Young, Transport::Tcp, target);
-                page.local(Ok(local));
+                let handle = recorder.open(Cohort::Young, Transport::Tcp, target);
+                handle.local(Ok(local));
                 match socket.connect(target).await {
-                    Ok(stream) => talk(&page, connected(&page, stream), pace()).await,
-                    Err(error) => page.broke("connecting", &error),
+                    Ok(stream) => run_exchanges(&handle, connected(&handle, stream), pace()).await,
+                    Err(error) => handle.io_failed("connecting", &error),
                 }
             });
         }
@@ -65,7 +65,7 @@ impl Reserved {
 }
 
 /// The wildcard address and port of a target's family.
-pub fn any(target: SocketAddr) -> SocketAddr {
+pub fn wildcard_address(target: SocketAddr) -> SocketAddr {
     match target {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
@@ -73,20 +73,20 @@ pub fn any(target: SocketAddr) -> SocketAddr {
 }
 
 /// The local source address for reaching `target`.
-pub fn source(target: SocketAddr) -> io::Result<IpAddr> {
-    let socket = UdpSocket::bind(any(target))?;
+pub fn source_address(target: SocketAddr) -> io::Result<IpAddr> {
+    let socket = UdpSocket::bind(wildcard_address(target))?;
     socket.connect(target)?;
     socket.local_addr().map(|local| local.ip())
 }
 
 /// A socket with a port of its own that is not connected yet.
-pub fn bound(source: IpAddr) -> io::Result<TcpSocket> {
+pub fn bind_socket(source: IpAddr) -> io::Result<TcpSocket> {
     let socket = if source.is_ipv6() { TcpSocket::new_v6()? } else { TcpSocket::new_v4()? };
     socket.bind(SocketAddr::new(source, 0))?;
     Ok(socket)
 }
 
 /// Burst connections live for six to ten seconds, so they are young at the fault and still exchange data after it.
-fn pace() -> Pace {
-    Pace { every_ms: 500..=900, exchanges: Some(rand::rng().random_range(10..=13)) }
+fn pace() -> ExchangePattern {
+    ExchangePattern { every_ms: 500..=900, exchanges: Some(rand::rng().random_range(10..=13)) }
 }

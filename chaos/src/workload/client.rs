@@ -11,17 +11,17 @@ use rand::Rng;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::task::{JoinHandle, spawn_local};
 
-use super::book::Book;
 use super::burst::Reserved;
-use super::messages::{Answer, Command, Order, Said};
+use super::messages::{Command, Reply, Request, Response};
 use super::queries::{self, QueryLog};
 use super::record::Cohort;
+use super::recorder::Recorder;
 use super::{bulk, drip, echo, udp};
 use crate::clock::now_ms;
 
 /// A client and its connections.
 pub struct Client {
-    book: Book,
+    recorder: Recorder,
     young: Option<JoinHandle<()>>,
     queries: Option<JoinHandle<()>>,
     query_log: Rc<RefCell<QueryLog>>,
@@ -34,7 +34,7 @@ impl Client {
     /// A client without connections; the numbers of its records begin at `base`.
     pub fn new(base: u64) -> Client {
         Client {
-            book: Book::new(base),
+            recorder: Recorder::new(base),
             young: None,
             queries: None,
             query_log: Rc::default(),
@@ -44,43 +44,43 @@ impl Client {
     }
 
     /// Executes a command. Must run in a `LocalSet`.
-    pub fn obey(&mut self, command: Command) -> Result<Said> {
+    pub fn execute(&mut self, command: Command) -> Result<Reply> {
         match command {
             Command::Open { cohort, count, targets, over_ms, file } => {
                 self.open(cohort, count, &targets, over_ms, file)?;
             }
             Command::Young { per_second, targets } => self.young(per_second, targets),
             Command::Queries { per_second, targets } => self.queries(per_second, targets),
-            Command::QueryLog => return Ok(Said::QueryLog(self.query_log.borrow().clone())),
-            Command::Speak { since_ms, over_ms } => {
-                for speak in self.book.silent_since(since_ms) {
+            Command::QueryLog => return Ok(Reply::QueryLog(self.query_log.borrow().clone())),
+            Command::WakeIdle { since_ms, over_ms } => {
+                for wake in self.recorder.idle_since(since_ms) {
                     spawn_local(async move {
-                        tokio::time::sleep(some_of(over_ms)).await;
-                        speak.notify_one();
+                        tokio::time::sleep(random_delay(over_ms)).await;
+                        wake.notify_one();
                     });
                 }
             }
-            Command::Look { since_ms, connected_before_ms, patience_ms } => {
-                let look = self.book.look(since_ms, connected_before_ms, patience_ms);
-                return Ok(Said::Look(look));
+            Command::Counts { since_ms, connected_before_ms, patience_ms } => {
+                let counts = self.recorder.counts(since_ms, connected_before_ms, patience_ms);
+                return Ok(Reply::Counts(counts));
             }
             Command::Reserve { count, targets } => {
                 // Close the previously reserved sockets first, to free their ports.
                 self.reserved = Reserved::default();
                 self.reserved = Reserved::bind(count, &targets)?;
-                return Ok(Said::Reserved { ways: self.reserved.ways() });
+                return Ok(Reply::Reserved { address_pairs: self.reserved.address_pairs() });
             }
             Command::Burst { locals, over_ms } => {
-                std::mem::take(&mut self.reserved).open(&self.book, &locals, over_ms)?;
+                std::mem::take(&mut self.reserved).open(&self.recorder, &locals, over_ms)?;
             }
             Command::Flows { since_ms } => {
-                return Ok(Said::Flows { flows: self.book.flows(since_ms) });
+                return Ok(Reply::Flows { flows: self.recorder.flows(since_ms) });
             }
             Command::Records => {
-                return Ok(Said::Records { now_ms: now_ms(), records: self.book.records() });
+                return Ok(Reply::Records { now_ms: now_ms(), records: self.recorder.records() });
             }
         }
-        Ok(Said::Done)
+        Ok(Reply::Done)
     }
 
     fn open(
@@ -101,21 +101,21 @@ impl Client {
         // Use each target twice in a row, so that both kinds of UDP flow reach every target.
         let targets = targets.iter().flat_map(|target| [*target, *target]).cycle();
         for (number, target) in (0..count).zip(targets) {
-            let (book, file) = (self.book.clone(), file.clone());
+            let (recorder, file) = (self.recorder.clone(), file.clone());
             spawn_local(async move {
-                tokio::time::sleep(some_of(over_ms)).await;
+                tokio::time::sleep(random_delay(over_ms)).await;
                 match (cohort, file) {
-                    (Cohort::Bulk, Some(file)) => bulk::run(book, target, file).await,
-                    (Cohort::Drip, _) => drip::run(book, target).await,
+                    (Cohort::Bulk, Some(file)) => bulk::run(recorder, target, file).await,
+                    (Cohort::Drip, _) => drip::run(recorder, target).await,
                     (Cohort::Udp, _) => {
-                        let speaker = if number % 2 == 0 {
-                            udp::Speaker::Client
+                        let initiator = if number % 2 == 0 {
+                            udp::Initiator::Client
                         } else {
-                            udp::Speaker::Backend
+                            udp::Initiator::Backend
                         };
-                        udp::run(book, target, speaker).await;
+                        udp::run(recorder, target, initiator).await;
                     }
-                    _ => echo::run(book, cohort, target).await,
+                    _ => echo::run(recorder, cohort, target).await,
                 }
             });
         }
@@ -127,13 +127,13 @@ impl Client {
             before.abort();
         }
         let Some(every_us) = 1_000_000_u64.checked_div(u64::from(per_second)) else { return };
-        let book = self.book.clone();
+        let recorder = self.recorder.clone();
         self.young = Some(spawn_local(async move {
             let mut ticks = tokio::time::interval(Duration::from_micros(every_us));
             ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
             for target in targets.into_iter().cycle() {
                 ticks.tick().await;
-                spawn_local(echo::run(book.clone(), Cohort::Young, target));
+                spawn_local(echo::run(recorder.clone(), Cohort::Young, target));
             }
         }));
     }
@@ -157,7 +157,7 @@ impl Client {
     }
 }
 
-fn some_of(over_ms: u64) -> Duration {
+fn random_delay(over_ms: u64) -> Duration {
     Duration::from_millis(rand::rng().random_range(0..=over_ms))
 }
 
@@ -167,10 +167,10 @@ pub async fn main(base: u64) -> Result<()> {
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
     let mut out = tokio::io::stdout();
     while let Some(line) = lines.next_line().await? {
-        let order: Order =
+        let request: Request =
             serde_json::from_str(&line).with_context(|| format!("invalid command: {line}"))?;
-        let said = client.obey(order.command)?;
-        let mut answer = serde_json::to_vec(&Answer { number: order.number, said })?;
+        let reply = client.execute(request.command)?;
+        let mut answer = serde_json::to_vec(&Response { number: request.number, reply })?;
         answer.push(b'\n');
         out.write_all(&answer).await?;
         out.flush().await?;

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 
 use tokio::io::AsyncReadExt;
 
-use super::book::Book;
 use super::echo::connect;
 use super::record::{Cohort, Transport};
+use super::recorder::Recorder;
 use super::wire::MAX_NAME;
 use crate::clock::now_ms;
 
@@ -14,14 +14,14 @@ use crate::clock::now_ms;
 pub const EVERY_MS: u64 = 2_000;
 
 /// Opens a connection and listens to it.
-pub async fn run(book: Book, target: SocketAddr) {
-    let page = book.open(Cohort::Drip, Transport::Tcp, target);
-    let Some(mut stream) = connect(&page, target).await else { return };
+pub async fn run(recorder: Recorder, target: SocketAddr) {
+    let handle = recorder.open(Cohort::Drip, Transport::Tcp, target);
+    let Some(mut stream) = connect(&handle, target).await else { return };
     let mut name = [0; MAX_NAME];
     if let Err(error) = stream.read_exact(&mut name).await {
-        return page.broke("reading", &error);
+        return handle.io_failed("reading", &error);
     }
-    page.note(|r| {
+    handle.update(|r| {
         let now = now_ms();
         r.progress(now, now + EVERY_MS);
         r.answered_by(String::from_utf8_lossy(&name).trim_end_matches('\0'), now);
@@ -30,10 +30,10 @@ pub async fn run(book: Book, target: SocketAddr) {
     loop {
         let byte = match stream.read_u8().await {
             Ok(byte) => byte,
-            Err(error) => return page.broke("reading", &error),
+            Err(error) => return handle.io_failed("reading", &error),
         };
         let now = now_ms();
-        page.note(|r| {
+        handle.update(|r| {
             r.progress(now, now + EVERY_MS);
             if byte != expected {
                 r.corrupt(now);

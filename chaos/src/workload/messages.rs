@@ -9,7 +9,7 @@ use super::record::{Cohort, Record, Transport};
 
 /// A command to a client, with a number that its answer repeats.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Order {
+pub struct Request {
     /// The number.
     pub number: u64,
     /// The command.
@@ -67,7 +67,7 @@ pub enum Command {
     },
     /// Trigger an exchange on the idle connections that have had none since `since_ms`, spread over a period.
     #[serde(rename = "speak")]
-    Speak {
+    WakeIdle {
         /// Since when.
         since_ms: u64,
         /// Over how long (ms).
@@ -75,7 +75,7 @@ pub enum Command {
     },
     /// Return the current connection counts.
     #[serde(rename = "look")]
-    Look {
+    Counts {
         /// A connection counts as pending if it has exchanged nothing since this time.
         since_ms: u64,
         /// Only connections established before this time can be pending.
@@ -94,30 +94,30 @@ pub enum Command {
 
 /// A client's answer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Answer {
+pub struct Response {
     /// The number of the command.
     pub number: u64,
     /// The answer.
     #[serde(flatten)]
-    pub said: Said,
+    pub reply: Reply,
 }
 
 /// The content of a client's reply.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "said")]
-pub enum Said {
+pub enum Reply {
     /// It is done, or under way.
     Done,
     /// The current connection counts.
     #[serde(rename = "look")]
-    Look(Look),
+    Counts(ConnectionCounts),
     /// The log of DNS-like queries.
     QueryLog(QueryLog),
     /// The sockets that were bound.
     Reserved {
         /// The local address and destination of each socket.
         #[serde(rename = "ways")]
-        ways: Vec<(SocketAddr, SocketAddr)>,
+        address_pairs: Vec<(SocketAddr, SocketAddr)>,
     },
     /// The connections that were asked for.
     Flows {
@@ -135,7 +135,7 @@ pub enum Said {
 
 /// A snapshot of a client's connection counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Look {
+pub struct ConnectionCounts {
     /// Connections that are open and connected, young ones left out.
     pub open: u64,
     /// Connections of the kinds asked for that have yet to exchange something; by kind.
@@ -144,7 +144,7 @@ pub struct Look {
     pub lost: u64,
     /// Open connections that are expected to end by themselves.
     #[serde(rename = "passing")]
-    pub passing: u64,
+    pub short_lived: u64,
     /// Young connections that were lost so far.
     pub young_lost: u64,
     /// The longest that an open connection is overdue now (ms).

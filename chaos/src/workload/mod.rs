@@ -1,6 +1,5 @@
 //! The scenario's traffic: the clients, the backend services, and the record of each connection.
 
-pub mod book;
 pub mod bulk;
 pub mod burst;
 pub mod client;
@@ -9,6 +8,7 @@ pub mod echo;
 pub mod messages;
 pub mod queries;
 pub mod record;
+pub mod recorder;
 pub mod server;
 pub mod udp;
 pub mod wire;

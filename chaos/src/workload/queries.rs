@@ -11,7 +11,7 @@ use tokio::net::UdpSocket;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, MissedTickBehavior, sleep_until, timeout};
 
-use super::burst::any;
+use super::burst::wildcard_address;
 use super::wire::{Frame, HEADER, Kind};
 use crate::clock::now_ms;
 
@@ -43,7 +43,7 @@ pub async fn run(log: Rc<RefCell<QueryLog>>, interval: Duration, targets: Vec<So
 
 async fn query(log: Rc<RefCell<QueryLog>>, number: u64, target: SocketAddr) {
     let (sent_ms, release) = (now_ms(), Instant::now() + PORT_HELD);
-    let socket = match UdpSocket::bind(any(target)).await {
+    let socket = match UdpSocket::bind(wildcard_address(target)).await {
         Ok(socket) => socket,
         Err(error) => return eprintln!("no socket for a query to {target}: {error}"),
     };
@@ -57,12 +57,11 @@ async fn query(log: Rc<RefCell<QueryLog>>, number: u64, target: SocketAddr) {
 /// Sends a query and waits for its answer; other datagrams are ignored.
 async fn exchange(socket: &UdpSocket, number: u64, target: SocketAddr) -> io::Result<()> {
     socket.connect(target).await?;
-    socket.send(&Frame::ask(Kind::Ask, number, vec![0; PAYLOAD]).encode()).await?;
+    socket.send(&Frame::from_client(Kind::Request, number, vec![0; PAYLOAD]).encode()).await?;
     let mut bytes = [0; HEADER + PAYLOAD];
     loop {
         let length = socket.recv(&mut bytes).await?;
-        if Frame::decode(&bytes[..length]).is_ok_and(|f| f.kind == Kind::Answer && f.seq == number)
-        {
+        if Frame::decode(&bytes[..length]).is_ok_and(|f| f.kind == Kind::Reply && f.seq == number) {
             return Ok(());
         }
     }

@@ -50,7 +50,7 @@ impl Cohort {
     }
 
     /// Whether such connections end by themselves.
-    pub fn passes(self) -> bool {
+    pub fn is_short_lived(self) -> bool {
         matches!(self, Cohort::Bulk | Cohort::Young)
     }
 }
@@ -72,7 +72,7 @@ pub struct Stall {
     pub due_ms: u64,
     /// When it came.
     #[serde(rename = "came_ms")]
-    pub came_ms: u64,
+    pub arrived_ms: u64,
 }
 
 /// How a connection ended.
@@ -93,42 +93,42 @@ pub const LOST_AFTER_MS: u64 = 10_000;
 /// How long silence may last until a connection counts as lost: [`LOST_AFTER_MS`], but longer where
 /// a fault takes the service away for a known while.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Patience(Vec<Span>);
+pub struct SilenceLimits(Vec<LimitSpan>);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Span {
+struct LimitSpan {
     from_ms: u64,
     until_ms: u64,
-    patience_ms: u64,
+    limit_ms: u64,
 }
 
-impl Patience {
+impl SilenceLimits {
     /// A limit that is the same at all times.
-    pub fn of(patience_ms: u64) -> Patience {
-        let mut patience = Patience::default();
-        patience.between(0, u64::MAX, patience_ms);
-        patience
+    pub fn of(limit_ms: u64) -> SilenceLimits {
+        let mut limits = SilenceLimits::default();
+        limits.set_between(0, u64::MAX, limit_ms);
+        limits
     }
 
     /// Sets a different limit for progress that is due between two times.
-    pub fn between(&mut self, from_ms: u64, until_ms: u64, patience_ms: u64) {
-        self.0.push(Span { from_ms, until_ms, patience_ms });
+    pub fn set_between(&mut self, from_ms: u64, until_ms: u64, limit_ms: u64) {
+        self.0.push(LimitSpan { from_ms, until_ms, limit_ms });
     }
 
     /// The permitted delay of progress that was due at `due_ms`.
     fn at(&self, due_ms: u64) -> u64 {
         let spans = self.0.iter().filter(|s| (s.from_ms..s.until_ms).contains(&due_ms));
-        spans.map(|s| s.patience_ms).max().unwrap_or(LOST_AFTER_MS)
+        spans.map(|s| s.limit_ms).max().unwrap_or(LOST_AFTER_MS)
     }
 
     /// Whether `stall` reached the limit.
-    fn ends(&self, stall: &Stall) -> bool {
-        stall.came_ms >= stall.due_ms + self.at(stall.due_ms)
+    fn is_exceeded_by(&self, stall: &Stall) -> bool {
+        stall.arrived_ms >= stall.due_ms + self.at(stall.due_ms)
     }
 }
 
 /// Shorter delays are scheduling noise and are not recorded as stalls.
-const NOTED_FROM_MS: u64 = 5;
+const MIN_STALL_MS: u64 = 5;
 
 /// One connection (or UDP flow) from its opening on.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -202,8 +202,8 @@ impl Record {
 
     /// Records progress, which proves the connection alive. The next progress is due at `next_due`.
     pub fn progress(&mut self, now: u64, next_due: u64) {
-        if now >= self.due_ms + NOTED_FROM_MS {
-            self.stalls.push(Stall { due_ms: self.due_ms, came_ms: now });
+        if now >= self.due_ms + MIN_STALL_MS {
+            self.stalls.push(Stall { due_ms: self.due_ms, arrived_ms: now });
         }
         self.last_ms = Some(now);
         self.progress += 1;
@@ -211,7 +211,7 @@ impl Record {
     }
 
     /// Moves the next due time forward to `now`, because the client is sending earlier than planned.
-    pub fn speaks(&mut self, now: u64) {
+    pub fn expect_reply(&mut self, now: u64) {
         self.due_ms = self.due_ms.min(now);
     }
 
@@ -251,7 +251,7 @@ impl Record {
 
     /// When the connection was lost, evaluated at `now` with the default silence limit.
     pub fn lost_ms(&self, now: u64) -> Option<u64> {
-        self.lost_with(&Patience::default(), now)
+        self.lost_with(&SilenceLimits::default(), now)
     }
 
     /// When the connection was lost, evaluated at `now`. It is lost by an error, by a close, or by too long without
@@ -259,35 +259,38 @@ impl Record {
     ///
     /// A silent loss is dated one second after progress was due. This attributes it to the right step even if the
     /// reply was already in flight when the step began.
-    pub fn lost_with(&self, patience: &Patience, now: u64) -> Option<u64> {
+    pub fn lost_with(&self, limits: &SilenceLimits, now: u64) -> Option<u64> {
         let error = self.ended.as_ref().filter(|e| e.error.is_some()).map(|e| e.at_ms);
         // Silence before an error counts too: a connection that is silent for 10 s is lost at that point, not when a
         // late reset arrives. After a normal end, no progress is due.
-        let heard_until = match &self.ended {
+        let observed_until = match &self.ended {
             // An unestablished connection cannot be lost, except a young one, whose connect is evaluated too.
             None if self.connected_ms.is_none() && self.cohort != Cohort::Young => None,
             None => Some(now),
             Some(ended) => ended.error.as_ref().map(|_| ended.at_ms),
         };
-        let waits = heard_until.map(|came_ms| Stall { due_ms: self.due_ms, came_ms });
-        let stalls = self.opening().into_iter().chain(self.stalls.iter().copied()).chain(waits);
-        let silence = stalls.into_iter().find(|s| patience.ends(s)).map(|s| s.due_ms + 1_000);
+        let ongoing = observed_until.map(|arrived_ms| Stall { due_ms: self.due_ms, arrived_ms });
+        let stalls =
+            self.connect_delay().into_iter().chain(self.stalls.iter().copied()).chain(ongoing);
+        let silence =
+            stalls.into_iter().find(|s| limits.is_exceeded_by(s)).map(|s| s.due_ms + 1_000);
         error.into_iter().chain(silence).min()
     }
 
     /// The connect time of a young connection. Other cohorts are opened outside faults, and the run waits for them.
-    fn opening(&self) -> Option<Stall> {
-        let came_ms = self.connected_ms.filter(|_| self.cohort == Cohort::Young)?;
-        Some(Stall { due_ms: self.opened_ms, came_ms })
+    fn connect_delay(&self) -> Option<Stall> {
+        let arrived_ms = self.connected_ms.filter(|_| self.cohort == Cohort::Young)?;
+        Some(Stall { due_ms: self.opened_ms, arrived_ms })
     }
 
     /// Whether the connect failed or exceeded the silence limit.
-    pub fn unopened(&self, patience: &Patience) -> bool {
-        self.connected_ms.is_none() || self.opening().is_some_and(|s| patience.ends(&s))
+    pub fn failed_to_open(&self, limits: &SilenceLimits) -> bool {
+        self.connected_ms.is_none()
+            || self.connect_delay().is_some_and(|s| limits.is_exceeded_by(&s))
     }
 
     /// The cause of the loss as human-readable text.
-    pub fn loss(&self) -> String {
+    pub fn loss_reason(&self) -> String {
         match self.ended.as_ref().and_then(|e| e.error.as_deref()) {
             Some(error) => error.to_owned(),
             None if self.connected_ms.is_none() => "the connection attempt got no reply".to_owned(),
@@ -296,18 +299,18 @@ impl Record {
     }
 
     /// The connection's stalls in order. An ongoing stall is treated as ending at `now`, the time of the snapshot.
-    pub fn waits(&self, now: u64) -> impl Iterator<Item = Stall> + '_ {
-        let waits = (self.ended.is_none() && now > self.due_ms)
-            .then_some(Stall { due_ms: self.due_ms, came_ms: now });
-        self.stalls.iter().copied().chain(waits)
+    pub fn stalls_until(&self, now: u64) -> impl Iterator<Item = Stall> + '_ {
+        let ongoing = (self.ended.is_none() && now > self.due_ms)
+            .then_some(Stall { due_ms: self.due_ms, arrived_ms: now });
+        self.stalls.iter().copied().chain(ongoing)
     }
 
     /// The longest excess over the expected gap of which any part lies between `from` and `until`;
     /// `now` is when the record was taken, for progress that is overdue.
     pub fn worst_stall_ms(&self, from: u64, until: u64, now: u64) -> u64 {
-        self.waits(now)
-            .filter(|s| s.came_ms >= from && s.due_ms <= until)
-            .map(|s| s.came_ms - s.due_ms)
+        self.stalls_until(now)
+            .filter(|s| s.arrived_ms >= from && s.due_ms <= until)
+            .map(|s| s.arrived_ms - s.due_ms)
             .max()
             .unwrap_or(0)
     }
@@ -342,7 +345,7 @@ mod tests {
         r.progress(3001, 3251);
         r.progress(3254, 3504); // 3 ms late: scheduling
         r.progress(4504, 4754); // 1 s late
-        assert_eq!(r.stalls, [Stall { due_ms: 3504, came_ms: 4504 }]);
+        assert_eq!(r.stalls, [Stall { due_ms: 3504, arrived_ms: 4504 }]);
         assert_eq!(r.worst_stall_ms(0, 10_000, 4504), 1000);
         assert_eq!(r.worst_stall_ms(4000, 10_000, 4504), 1000, "overlaps the interval");
         assert_eq!(r.worst_stall_ms(4505, 10_000, 4600), 0, "over before");
@@ -359,21 +362,21 @@ mod tests {
         assert_eq!(r.lost_ms(13_250), Some(4_250));
         r.progress(14_000, 14_250);
         assert_eq!(r.lost_ms(14_001), Some(4_250));
-        assert_eq!(r.loss(), "no data was received in time");
+        assert_eq!(r.loss_reason(), "no data was received in time");
     }
 
     #[test]
     fn silence_limit_is_longer_during_outage() {
         let mut r = record();
         r.progress(3000, 3250);
-        let mut patience = Patience::default();
-        patience.between(3_000, 4_000, 30_000);
-        assert_eq!(r.lost_with(&patience, 33_249), None);
-        assert_eq!(r.lost_with(&patience, 33_250), Some(4_250));
+        let mut limits = SilenceLimits::default();
+        limits.set_between(3_000, 4_000, 30_000);
+        assert_eq!(r.lost_with(&limits, 33_249), None);
+        assert_eq!(r.lost_with(&limits, 33_250), Some(4_250));
         r.progress(20_000, 20_250);
-        assert_eq!(r.lost_with(&patience, 20_001), None);
-        assert_eq!(r.lost_with(&patience, 30_250), Some(21_250), "outside of the span");
-        assert_eq!(r.lost_with(&Patience::of(60_000), 30_250), None);
+        assert_eq!(r.lost_with(&limits, 20_001), None);
+        assert_eq!(r.lost_with(&limits, 30_250), Some(21_250), "outside of the span");
+        assert_eq!(r.lost_with(&SilenceLimits::of(60_000), 30_250), None);
     }
 
     #[test]
@@ -382,7 +385,7 @@ mod tests {
         r.failed(5000, "connection reset by peer", None);
         r.finished(6000);
         assert_eq!(r.lost_ms(90_000), Some(5000));
-        assert_eq!(r.loss(), "connection reset by peer");
+        assert_eq!(r.loss_reason(), "connection reset by peer");
         let mut r = record();
         r.finished(5000);
         assert_eq!(r.lost_ms(90_000), None);
@@ -397,22 +400,22 @@ mod tests {
             Record::new(1, Cohort::Young, Transport::Tcp, "203.0.113.10:1".parse().unwrap(), 1000);
         assert_eq!(never.lost_ms(10_999), None);
         assert_eq!(never.lost_ms(11_000), Some(2_000));
-        assert_eq!(never.loss(), "the connection attempt got no reply");
+        assert_eq!(never.loss_reason(), "the connection attempt got no reply");
     }
 
     #[test]
     fn young_connection_with_late_connect_is_lost() {
-        let opened_after = |cohort, ms: u64, patience: &Patience| {
+        let opened_after = |cohort, ms: u64, limits: &SilenceLimits| {
             let remote = "203.0.113.10:1".parse().unwrap();
             let mut r = Record::new(1, cohort, Transport::Tcp, remote, 1_000);
             r.connected(1_000 + ms);
             r.finished(1_000 + ms);
-            (r.lost_with(patience, 90_000), r.unopened(patience))
+            (r.lost_with(limits, 90_000), r.failed_to_open(limits))
         };
-        let usual = Patience::default();
+        let usual = SilenceLimits::default();
         assert_eq!(opened_after(Cohort::Young, 9_999, &usual), (None, false));
         assert_eq!(opened_after(Cohort::Young, 10_000, &usual), (Some(2_000), true));
-        assert_eq!(opened_after(Cohort::Young, 30_000, &Patience::of(40_000)), (None, false));
+        assert_eq!(opened_after(Cohort::Young, 30_000, &SilenceLimits::of(40_000)), (None, false));
         assert_eq!(
             opened_after(Cohort::Bulk, 10_000, &usual),
             (None, false),
@@ -434,9 +437,9 @@ mod tests {
     fn early_request_makes_reply_due_now() {
         let mut r = record();
         r.progress(3000, 23_000);
-        r.speaks(8000);
+        r.expect_reply(8000);
         assert_eq!(r.worst_stall_ms(0, 30_000, 8100), 100);
         r.progress(8200, 28_200);
-        assert_eq!(r.stalls, [Stall { due_ms: 8000, came_ms: 8200 }]);
+        assert_eq!(r.stalls, [Stall { due_ms: 8000, arrived_ms: 8200 }]);
     }
 }

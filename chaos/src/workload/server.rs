@@ -35,12 +35,14 @@ impl Services {
     /// Binds the sockets. Port 0 selects any free port.
     pub async fn bind(address: IpAddr, ports: [u16; 4]) -> Result<Services> {
         let [echo, drip, udp, proxied] = ports;
-        let place = |port| format!("listening on {}", SocketAddr::new(address, port));
+        let context = |port| format!("listening on {}", SocketAddr::new(address, port));
         Ok(Services {
-            echo: TcpListener::bind((address, echo)).await.with_context(|| place(echo))?,
-            drip: TcpListener::bind((address, drip)).await.with_context(|| place(drip))?,
-            udp: UdpSocket::bind((address, udp)).await.with_context(|| place(udp))?,
-            proxied: TcpListener::bind((address, proxied)).await.with_context(|| place(proxied))?,
+            echo: TcpListener::bind((address, echo)).await.with_context(|| context(echo))?,
+            drip: TcpListener::bind((address, drip)).await.with_context(|| context(drip))?,
+            udp: UdpSocket::bind((address, udp)).await.with_context(|| context(udp))?,
+            proxied: TcpListener::bind((address, proxied))
+                .await
+                .with_context(|| context(proxied))?,
         })
     }
 
@@ -90,8 +92,8 @@ async fn echo(mut stream: TcpStream, name: Rc<str>) -> std::io::Result<()> {
         bytes.resize(HEADER + length, 0);
         stream.read_exact(&mut bytes[HEADER..]).await?;
         // A corrupt request ends the connection, which the client detects.
-        let question = Frame::decode(&bytes).map_err(std::io::Error::other)?;
-        let answer = Frame { kind: Kind::Answer, name: name.to_string(), source, ..question };
+        let request = Frame::decode(&bytes).map_err(std::io::Error::other)?;
+        let answer = Frame { kind: Kind::Reply, name: name.to_string(), source, ..request };
         stream.write_all(&answer.encode()).await?;
     }
 }
@@ -147,10 +149,10 @@ async fn udp_service(socket: Rc<UdpSocket>, name: Rc<str>) -> Result<()> {
                 let Ok((got, from)) = got else { continue };
                 let Ok(frame) = Frame::decode(&bytes[..got]) else { continue };
                 match frame.kind {
-                    Kind::Ask => {
+                    Kind::Request => {
                         let source = from;
                         let name = name.to_string();
-                        let answer = Frame { kind: Kind::Answer, name, source, ..frame };
+                        let answer = Frame { kind: Kind::Reply, name, source, ..frame };
                         socket.send_to(&answer.encode(), from).await.ok();
                     }
                     Kind::Subscribe if subscribers.len() < MAX_SUBSCRIBERS => {

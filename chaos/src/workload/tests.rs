@@ -8,7 +8,7 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::{LocalSet, spawn_local};
 
 use super::client::Client;
-use super::messages::{Command, Look, Said};
+use super::messages::{Command, ConnectionCounts, Reply};
 use super::record::{Cohort, LOST_AFTER_MS, Record};
 use super::server::Services;
 use super::wire::{Frame, Kind};
@@ -43,28 +43,36 @@ async fn serve_at(name: &'static str, address: IpAddr) -> Ports {
 
 fn open(client: &mut Client, cohort: Cohort, count: u32, target: SocketAddr) {
     let targets = vec![target];
-    client.obey(Command::Open { cohort, count, targets, over_ms: 10, file: None }).unwrap();
+    client.execute(Command::Open { cohort, count, targets, over_ms: 10, file: None }).unwrap();
 }
 
 fn records(client: &mut Client) -> Vec<Record> {
-    match client.obey(Command::Records).unwrap() {
-        Said::Records { records, .. } => records,
+    match client.execute(Command::Records).unwrap() {
+        Reply::Records { records, .. } => records,
         other => panic!("{other:?}"),
     }
 }
 
-fn look(client: &mut Client, since_ms: u64) -> Look {
+fn counts(client: &mut Client, since_ms: u64) -> ConnectionCounts {
     match client
-        .obey(Command::Look { since_ms, connected_before_ms: u64::MAX, patience_ms: LOST_AFTER_MS })
+        .execute(Command::Counts {
+            since_ms,
+            connected_before_ms: u64::MAX,
+            patience_ms: LOST_AFTER_MS,
+        })
         .unwrap()
     {
-        Said::Look(look) => look,
+        Reply::Counts(counts) => counts,
         other => panic!("{other:?}"),
     }
 }
 
-async fn wait(client: &mut Client, what: &str, mut condition: impl FnMut(&[Record]) -> bool) {
-    until(what, Duration::from_secs(10), async || {
+async fn wait(
+    client: &mut Client,
+    description: &str,
+    mut condition: impl FnMut(&[Record]) -> bool,
+) {
+    until(description, Duration::from_secs(10), async || {
         let records = records(client);
         if condition(&records) { Ok(()) } else { anyhow::bail!("{records:?}") }
     })
@@ -98,7 +106,8 @@ async fn every_cohort_progresses_without_errors() {
                 assert!(record.ended.is_none() && record.local.is_some(), "{record:?}");
                 assert!(record.id >= 1_000);
             }
-            let Said::Flows { flows } = client.obey(Command::Flows { since_ms: 0 }).unwrap() else {
+            let Reply::Flows { flows } = client.execute(Command::Flows { since_ms: 0 }).unwrap()
+            else {
                 panic!()
             };
             assert_eq!(flows.len(), 22);
@@ -119,11 +128,11 @@ async fn idle_connections_exchange_on_command() {
             .await;
             let since_ms = now_ms() + 1;
             tokio::time::sleep(Duration::from_millis(5)).await;
-            assert_eq!(look(&mut client, since_ms).pending, [(Cohort::Idle, 3)]);
-            client.obey(Command::Speak { since_ms, over_ms: 20 }).unwrap();
+            assert_eq!(counts(&mut client, since_ms).pending, [(Cohort::Idle, 3)]);
+            client.execute(Command::WakeIdle { since_ms, over_ms: 20 }).unwrap();
             wait(&mut client, "all have exchanged again", |r| r.iter().all(|r| r.progress == 2))
                 .await;
-            assert_eq!(look(&mut client, since_ms).pending, []);
+            assert_eq!(counts(&mut client, since_ms).pending, []);
         })
         .await;
 }
@@ -134,16 +143,16 @@ async fn young_connections_open_and_close() {
         .run_until(async {
             let ports = serve("b1").await;
             let mut client = Client::new(0);
-            client.obey(Command::Young { per_second: 50, targets: vec![ports.echo] }).unwrap();
+            client.execute(Command::Young { per_second: 50, targets: vec![ports.echo] }).unwrap();
             wait(&mut client, "some have finished", |records| {
                 records.iter().filter(|r| r.ended.is_some()).count() >= 3
             })
             .await;
-            client.obey(Command::Young { per_second: 0, targets: vec![ports.echo] }).unwrap();
+            client.execute(Command::Young { per_second: 0, targets: vec![ports.echo] }).unwrap();
             wait(&mut client, "all have finished", |r| r.iter().all(|r| r.ended.is_some())).await;
             let records = records(&mut client);
             assert!(records.iter().all(|r| r.lost_ms(now_ms()).is_none()), "{records:?}");
-            assert_eq!(look(&mut client, 0).young_lost, 0);
+            assert_eq!(counts(&mut client, 0).young_lost, 0);
         })
         .await;
 }
@@ -154,8 +163,8 @@ async fn a_burst_comes_from_the_ports_that_were_chosen() {
         .run_until(async {
             let targets = vec![serve("b1").await.echo, serve_at("b1", LOCAL6).await.echo];
             let mut client = Client::new(0);
-            let reserved = match client.obey(Command::Reserve { count: 20, targets }).unwrap() {
-                Said::Reserved { ways } => ways,
+            let reserved = match client.execute(Command::Reserve { count: 20, targets }).unwrap() {
+                Reply::Reserved { address_pairs } => address_pairs,
                 other => panic!("{other:?}"),
             };
             assert_eq!(reserved.len(), 20);
@@ -163,7 +172,7 @@ async fn a_burst_comes_from_the_ports_that_were_chosen() {
             assert!(reserved[9].1.is_ipv4() && reserved[10].1.is_ipv6());
             let locals: Vec<SocketAddr> = reserved.iter().map(|(l, _)| *l).collect();
             let chosen: Vec<SocketAddr> = locals.iter().copied().step_by(2).collect();
-            client.obey(Command::Burst { locals: chosen.clone(), over_ms: 50 }).unwrap();
+            client.execute(Command::Burst { locals: chosen.clone(), over_ms: 50 }).unwrap();
             wait(&mut client, "all have exchanged", |records| {
                 records.len() == 10 && records.iter().all(|r| r.progress >= 2)
             })
@@ -171,9 +180,9 @@ async fn a_burst_comes_from_the_ports_that_were_chosen() {
             let mut used: Vec<_> = records(&mut client).iter().filter_map(|r| r.local).collect();
             used.sort();
             assert_eq!(used, chosen);
-            assert_eq!(look(&mut client, 0).passing, 10);
+            assert_eq!(counts(&mut client, 0).short_lived, 10);
             let again = Command::Burst { locals: vec![locals[1]], over_ms: 0 };
-            let error = client.obey(again).unwrap_err().to_string();
+            let error = client.execute(again).unwrap_err().to_string();
             assert!(error.contains("is not reserved"), "the other sockets were closed: {error}");
         })
         .await;
@@ -209,7 +218,7 @@ async fn a_server_that_goes_away_is_a_loss() {
             open(&mut client, Cohort::Echo, 1, target);
             wait(&mut client, "it is lost", |r| r.iter().any(|r| r.lost_ms(now_ms()).is_some()))
                 .await;
-            assert_eq!(look(&mut client, 0).lost, 1);
+            assert_eq!(counts(&mut client, 0).lost, 1);
         })
         .await;
 }
@@ -230,7 +239,7 @@ async fn corruption_and_backend_change_are_detected() {
                     bytes.resize(bytes.len() + length, 0);
                     stream.read_exact(&mut bytes[super::wire::HEADER..]).await.unwrap();
                     let mut frame = super::wire::Frame::decode(&bytes).unwrap();
-                    frame.kind = super::wire::Kind::Answer;
+                    frame.kind = super::wire::Kind::Reply;
                     frame.name = name.into();
                     frame.payload[0] ^= u8::from(damage);
                     stream.write_all(&frame.encode()).await.unwrap();
@@ -275,7 +284,9 @@ async fn downloads_are_compared_byte_by_byte() {
                 let file = Some(path.display().to_string());
                 let cohort = Cohort::Bulk;
                 let targets = vec![target];
-                client.obey(Command::Open { cohort, count: 1, targets, over_ms: 0, file }).unwrap();
+                client
+                    .execute(Command::Open { cohort, count: 1, targets, over_ms: 0, file })
+                    .unwrap();
                 wait(&mut client, "it has ended", |r| {
                     r.iter().filter(|r| r.ended.is_some()).count() == expected
                 })
@@ -297,18 +308,19 @@ async fn a_proxied_connection_begins_with_its_header() {
             let ports = serve("b1").await;
             let source = "192.0.2.1:4000".parse().unwrap();
             let name = String::new();
-            let ask = Frame { kind: Kind::Ask, seq: 7, name, source, payload: vec![1; 9] }.encode();
+            let request =
+                Frame { kind: Kind::Request, seq: 7, name, source, payload: vec![1; 9] }.encode();
             let header = [&b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c"[..], &[0; 12]].concat();
 
             let mut stream = TcpStream::connect(ports.proxied).await.unwrap();
-            stream.write_all(&[header, ask.clone()].concat()).await.unwrap();
-            let mut answer = vec![0; ask.len()];
+            stream.write_all(&[header, request.clone()].concat()).await.unwrap();
+            let mut answer = vec![0; request.len()];
             stream.read_exact(&mut answer).await.unwrap();
             let answer = Frame::decode(&answer).unwrap();
-            assert_eq!((answer.kind, answer.seq, answer.name.as_str()), (Kind::Answer, 7, "b1"));
+            assert_eq!((answer.kind, answer.seq, answer.name.as_str()), (Kind::Reply, 7, "b1"));
 
             let mut stream = TcpStream::connect(ports.proxied).await.unwrap();
-            stream.write_all(&ask).await.unwrap();
+            stream.write_all(&request).await.unwrap();
             assert_eq!(stream.read(&mut [0; 9]).await.unwrap_or(0), 0, "the server does not reply");
         })
         .await;
@@ -321,15 +333,15 @@ async fn each_query_is_a_new_flow_and_is_sent_once() {
             let silent = UdpSocket::bind((LOCAL, 0)).await.unwrap();
             let targets = vec![serve("b1").await.udp, silent.local_addr().unwrap()];
             let mut client = Client::new(0);
-            client.obey(Command::Queries { per_second: 100, targets }).unwrap();
+            client.execute(Command::Queries { per_second: 100, targets }).unwrap();
             let (mut sources, mut bytes) = (std::collections::BTreeSet::new(), [0; 512]);
             for _ in 0..10 {
                 let (_, source) = silent.recv_from(&mut bytes).await.unwrap();
                 assert!(sources.insert(source), "{source} sent twice");
             }
-            client.obey(Command::Queries { per_second: 0, targets: Vec::new() }).unwrap();
+            client.execute(Command::Queries { per_second: 0, targets: Vec::new() }).unwrap();
             until("both outcomes are logged", Duration::from_secs(20), async || {
-                let Said::QueryLog(log) = client.obey(Command::QueryLog)? else { panic!() };
+                let Reply::QueryLog(log) = client.execute(Command::QueryLog)? else { panic!() };
                 let (answered, unanswered) = (log.answered_ms.len(), log.unanswered_ms.len());
                 anyhow::ensure!(unanswered >= 10 && answered.abs_diff(unanswered) <= 1, "{log:?}");
                 Ok(())

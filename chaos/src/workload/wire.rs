@@ -18,15 +18,16 @@ pub const MAX_NAME: usize = 16;
 const MAGIC: &[u8; 4] = b"HFW1";
 
 /// The source in a client's frame.
-const NOBODY: SocketAddr = SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), 0);
+const UNSPECIFIED_SOURCE: SocketAddr =
+    SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), 0);
 
 /// The type of a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     /// A request, which the backend echoes.
-    Ask,
+    Request,
     /// The answer: same sequence number and payload, and the backend's name.
-    Answer,
+    Reply,
     /// UDP: asks the backend to push datagrams. The sequence number is the interval in ms.
     Subscribe,
     /// UDP: a datagram that the backend pushes.
@@ -59,7 +60,7 @@ pub enum WireError {
     Malformed,
     /// The frame was corrupted in transit.
     #[error("the frame's checksum is wrong")]
-    Check,
+    Checksum,
 }
 
 fn fnv(parts: [&[u8]; 2]) -> u64 {
@@ -70,8 +71,8 @@ fn fnv(parts: [&[u8]; 2]) -> u64 {
 
 impl Frame {
     /// A client's frame.
-    pub fn ask(kind: Kind, seq: u64, payload: Vec<u8>) -> Frame {
-        let source = NOBODY;
+    pub fn from_client(kind: Kind, seq: u64, payload: Vec<u8>) -> Frame {
+        let source = UNSPECIFIED_SOURCE;
         Frame { kind, seq, name: String::new(), source, payload }
     }
 
@@ -81,8 +82,8 @@ impl Frame {
         let mut out = Vec::with_capacity(HEADER + self.payload.len());
         out.extend(MAGIC);
         out.push(match self.kind {
-            Kind::Ask => 1,
-            Kind::Answer => 2,
+            Kind::Request => 1,
+            Kind::Reply => 2,
             Kind::Subscribe => 3,
             Kind::Push => 4,
         });
@@ -124,11 +125,11 @@ impl Frame {
             u64::from_be_bytes(bytes)
         };
         if number(56) != fnv([&header[..56], payload]) {
-            return Err(WireError::Check);
+            return Err(WireError::Checksum);
         }
         let kind = match header[4] {
-            1 => Kind::Ask,
-            2 => Kind::Answer,
+            1 => Kind::Request,
+            2 => Kind::Reply,
             3 => Kind::Subscribe,
             4 => Kind::Push,
             _ => return Err(WireError::Malformed),
@@ -151,8 +152,8 @@ mod tests {
 
     fn frame() -> impl Strategy<Value = Frame> {
         let kind = prop_oneof![
-            Just(Kind::Ask),
-            Just(Kind::Answer),
+            Just(Kind::Request),
+            Just(Kind::Reply),
             Just(Kind::Subscribe),
             Just(Kind::Push)
         ];

@@ -32,10 +32,10 @@ fn text(program: &str, args: &[&str]) -> String {
     String::from_utf8_lossy(&out.stdout).into_owned()
 }
 
-fn until(what: &str, mut condition: impl FnMut() -> bool) {
+fn until(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(20);
     while !condition() {
-        assert!(Instant::now() < deadline, "{what}: not within 20 s");
+        assert!(Instant::now() < deadline, "{description}: not within 20 s");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -47,7 +47,7 @@ fn run_id(lab: &Path) -> String {
 }
 
 /// What a run has left: namespaces, processes that belong to it, its folder.
-fn traces(run: &str) -> Vec<String> {
+fn leftovers(run: &str) -> Vec<String> {
     let prefix = format!("hf-{run}");
     let mut left: Vec<String> = text("ip", &["netns", "list"])
         .lines()
@@ -77,9 +77,9 @@ fn up(lab: &Path) -> Command {
 }
 
 /// Removes the lab when the test ends, even if it fails.
-struct Down<'a>(&'a Path);
+struct LabGuard<'a>(&'a Path);
 
-impl Drop for Down<'_> {
+impl Drop for LabGuard<'_> {
     fn drop(&mut self) {
         Command::new(CHAOS).args(["lab", "down", "--lab"]).arg(self.0).status().ok();
     }
@@ -92,12 +92,12 @@ fn lab_without_cluster_works_and_cleans_up() {
     }
     let dir = tempfile::tempdir().unwrap();
     let lab = dir.path().join("lab.json");
-    let raised = up(&lab).output().unwrap();
-    assert!(raised.status.success(), "{}", String::from_utf8_lossy(&raised.stderr));
-    let down = Down(&lab);
+    let created = up(&lab).output().unwrap();
+    assert!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));
+    let down = LabGuard(&lab);
     let run = run_id(&lab);
     let netns = |name: &str| format!("hf-{run}-{name}");
-    assert!(!traces(&run).is_empty(), "a running lab is detected");
+    assert!(!leftovers(&run).is_empty(), "a running lab is detected");
 
     let again = up(&lab).output().unwrap();
     assert!(!again.status.success(), "a lab is not overwritten");
@@ -143,7 +143,7 @@ fn lab_without_cluster_works_and_cleans_up() {
     }
 
     drop(down);
-    until("everything is gone", || traces(&run).is_empty());
+    until("everything is gone", || leftovers(&run).is_empty());
     let nothing = output(CHAOS, &["lab", "down", "--lab", &lab.display().to_string()]);
     assert!(nothing.status.success(), "removing a missing lab is not an error");
 }
@@ -157,7 +157,7 @@ fn lab_shell_runs_commands_on_the_named_machine() {
     let lab = dir.path().join("lab.json");
     let started = up(&lab).output().unwrap();
     assert!(started.status.success(), "{}", String::from_utf8_lossy(&started.stderr));
-    let _down = Down(&lab);
+    let _down = LabGuard(&lab);
     let (run, file) = (run_id(&lab), lab.to_str().unwrap());
     let socket = |director: &str| format!("/tmp/hf-{run}/{director}/admin.sock");
 
@@ -200,7 +200,7 @@ fn interrupted_lab_cleans_up_and_killed_lab_is_listed() {
     let dir = tempfile::tempdir().unwrap();
     for (signal, code) in [("INT", Some(130)), ("TERM", Some(143)), ("KILL", None)] {
         let lab = dir.path().join(signal);
-        let before = folders();
+        let before = lab_directories();
         let mut child = up(&lab).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         let mut run = String::new();
         until("the lab is being created", || {
@@ -208,7 +208,7 @@ fn interrupted_lab_cleans_up_and_killed_lab_is_listed() {
                 let plan = std::fs::read_to_string(format!("/tmp/{name}/holdfast-lab.json"));
                 plan.is_ok_and(|p| p.contains(&format!("\n    {},", child.id())))
             };
-            if let Some(name) = folders().difference(&before).find(mine) {
+            if let Some(name) = lab_directories().difference(&before).find(mine) {
                 run = name.trim_start_matches("hf-").to_owned();
             }
             !run.is_empty()
@@ -217,7 +217,7 @@ fn interrupted_lab_cleans_up_and_killed_lab_is_listed() {
         let status = child.wait().unwrap();
         if status.success() {
             // Setup finished before the signal arrived, so remove the running lab as usual.
-            drop(Down(&lab));
+            drop(LabGuard(&lab));
             continue;
         }
         assert_eq!(status.code(), code, "after SIG{signal}");
@@ -225,12 +225,12 @@ fn interrupted_lab_cleans_up_and_killed_lab_is_listed() {
             assert!(text(CHAOS, &["lab", "list"]).contains(&format!("{run}: left behind")));
             text(CHAOS, &["lab", "down", "--run", &run]);
         }
-        until("everything is gone", || traces(&run).is_empty());
+        until("everything is gone", || leftovers(&run).is_empty());
         assert!(!lab.exists());
     }
 }
 
-fn folders() -> std::collections::BTreeSet<String> {
+fn lab_directories() -> std::collections::BTreeSet<String> {
     let entries = std::fs::read_dir("/tmp").unwrap().flatten();
     entries
         .filter_map(|e| e.file_name().into_string().ok())

@@ -14,7 +14,7 @@ use crate::edit;
 use crate::failure::Failure;
 
 /// Maximum number of notes shown. More would bury the list of changes.
-const MOST_NOTES: usize = 10;
+const MAX_NOTES: usize = 10;
 
 pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     let Context { output, client } = context;
@@ -28,60 +28,63 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
         "changes": changes,
         "warnings": checked.warnings,
     });
-    let stale = !args.overwrite && checked.revision.is_some_and(|made| made != document.revision);
-    let done = changes.is_empty() || args.dry_run || stale;
-    let asks = !done && !args.yes && std::io::stdin().is_terminal() && path != Path::new("-");
-    if !output.for_programs() {
-        for warning in checked.warnings.iter().take(MOST_NOTES) {
+    let stale = !args.overwrite
+        && checked.revision.is_some_and(|file_revision| file_revision != document.revision);
+    let skip_write = changes.is_empty() || args.dry_run || stale;
+    let needs_confirmation =
+        !skip_write && !args.yes && std::io::stdin().is_terminal() && path != Path::new("-");
+    if !output.is_json() {
+        for warning in checked.warnings.iter().take(MAX_NOTES) {
             output.note(&format!("note: {warning}"));
         }
-        if let more @ 1.. = checked.warnings.len().saturating_sub(MOST_NOTES) {
+        if let more @ 1.. = checked.warnings.len().saturating_sub(MAX_NOTES) {
             output.note(&format!("note: {more} more notes: `holdfast config check` shows all"));
         }
         show(context, &changes)?;
-    } else if asks {
+    } else if needs_confirmation {
         // Standard output is reserved for JSON, but the user must see the changes before confirming them.
         output.note(&diff::print(&changes));
     }
-    let nothing = || format!("nothing to change (revision {})", document.revision);
+    let no_change_message = || format!("nothing to change (revision {})", document.revision);
     if changes.is_empty() {
-        return output.result(&report, nothing);
+        return output.result(&report, no_change_message);
     }
     if stale {
         return Err(outdated(&checked, &document, &changes));
     }
     let force = args.force.force;
     if args.dry_run {
-        let judged = edit::judged(client, document.revision, checked.spec, force).await?;
-        report["judged"] = judged.into();
-        if !judged && !output.for_programs() {
+        let validated =
+            edit::validate_on_cluster(client, document.revision, checked.spec, force).await?;
+        report["judged"] = validated.into();
+        if !validated && !output.is_json() {
             output.note(
                 "note: this director runs an older holdfastd, which cannot check whether the cluster would accept the \
                  change; only the difference was checked",
             );
         }
         return output.result(&report, || {
-            let verdict = if judged { "the cluster would accept this; " } else { "" };
+            let verdict = if validated { "the cluster would accept this; " } else { "" };
             format!("{verdict}nothing was changed (revision {})", document.revision)
         });
     }
-    if asks {
+    if needs_confirmation {
         confirm()?;
     }
-    let answer = edit::put(client, document.revision, checked.spec, force).await;
-    let answer = answer.map_err(|failure| match failure.code() {
-        "revision-conflict" => failure.hinting(
+    let response = edit::put(client, document.revision, checked.spec, force).await;
+    let response = response.map_err(|failure| match failure.code() {
+        "revision-conflict" => failure.with_hint(
             "the configuration changed after the difference was shown; apply the file again",
         ),
         _ => failure,
     })?;
-    let revision = answer.value.revision;
+    let revision = response.value.revision;
     report["revision"] = revision.into();
-    report["done"] = answer.json;
+    report["done"] = response.json;
     output.result(&report, || format!("applied (revision {revision})"))?;
-    if let Some(made) = checked.revision.filter(|_| !output.for_programs()) {
+    if let Some(file_revision) = checked.revision.filter(|_| !output.is_json()) {
         output.note(&format!(
-            "note: the file still has `revision = {made}`; change it to {revision} before you apply the file again"
+            "note: the file still has `revision = {file_revision}`; change it to {revision} before you apply the file again"
         ));
     }
     Ok(())
@@ -113,14 +116,15 @@ fn show(context: &Context, changes: &[Change]) -> Result<(), Failure> {
 
 /// The error for a file made from another revision. Applying it would undo the changes made since.
 fn outdated(checked: &CheckedCluster, document: &ConfigDocument, changes: &[Change]) -> Failure {
-    let (made, now) = (checked.revision.unwrap_or_default(), document.revision);
-    let message = match made < now {
+    let (file_revision, current_revision) =
+        (checked.revision.unwrap_or_default(), document.revision);
+    let message = match file_revision < current_revision {
         true => format!(
-            "the file was made from revision {made}, and the configuration is at revision {now}: applying it would \
+            "the file was made from revision {file_revision}, and the configuration is at revision {current_revision}: applying it would \
              undo the later changes"
         ),
         false => format!(
-            "the file was made from revision {made}, and the configuration is only at revision {now}: is it the \
+            "the file was made from revision {file_revision}, and the configuration is only at revision {current_revision}: is it the \
              file of another cluster?"
         ),
     };
@@ -128,7 +132,7 @@ fn outdated(checked: &CheckedCluster, document: &ConfigDocument, changes: &[Chan
         message,
         format!(
             "redo your change on the current output of `holdfast config show`, or, if the difference is intended, set \
-             `revision = {now}` in the file or use --overwrite"
+             `revision = {current_revision}` in the file or use --overwrite"
         ),
         serde_json::to_value(changes).unwrap_or_default(),
     )
@@ -140,7 +144,7 @@ fn read(path: &Path) -> Result<(String, String), Failure> {
         return super::config::read(path).map(|text| (text, path.display().to_string()));
     }
     let mut bytes = Vec::new();
-    let limit = super::config::MOST_BYTES;
+    let limit = super::config::MAX_FILE_BYTES;
     std::io::stdin()
         .take(limit + 1)
         .read_to_end(&mut bytes)

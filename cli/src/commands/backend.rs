@@ -4,8 +4,8 @@ use holdfast_schema::admin::Status;
 use holdfast_schema::config::{BackendSpec, ClusterSpec};
 use serde_json::{Value, json};
 
-use super::listener::exists;
-use super::{Context, group, no_such, node, status};
+use super::listener::already_exists;
+use super::{Context, group, node, status, unknown_name};
 use crate::args::{BackendCommand, BackendId};
 use crate::edit;
 use crate::failure::Failure;
@@ -16,15 +16,15 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
         BackendCommand::Add { id, address, weight } => {
             let mut backend = BackendSpec::new(&id.name, address);
             backend.weight = weight;
-            let said = format!("backend {id} added");
-            edit::edit(&context.client, context.output, None, &said, |spec| {
+            let message = format!("backend {id} added");
+            edit::edit(&context.client, context.output, None, &message, |spec| {
                 let group = group::find(spec, &id.group)?;
                 if group.backends.iter().any(|b| b.name == id.name) {
                     let hint = format!(
                         "change its weight with `holdfast backend set {} {}`",
                         id.group, id.name
                     );
-                    return Err(exists(&format!("backend \"{id}\""), hint));
+                    return Err(already_exists(&format!("backend \"{id}\""), hint));
                 }
                 group.backends.push(backend.clone());
                 Ok(())
@@ -32,22 +32,22 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
             .await
         }
         BackendCommand::Set { id, weight } => {
-            let said = format!("backend {id} has weight {weight}");
-            change(context, &id, &said, |b| b.weight = weight).await
+            let message = format!("backend {id} has weight {weight}");
+            change(context, &id, &message, |b| b.weight = weight).await
         }
         BackendCommand::Drain { id } => {
-            let said = format!(
+            let message = format!(
                 "backend {id} gets no new sessions; `holdfast session count --backend {id}` counts those left"
             );
-            change(context, &id, &said, |b| b.draining = true).await
+            change(context, &id, &message, |b| b.draining = true).await
         }
         BackendCommand::Undrain { id } => {
-            let said = format!("backend {id} gets new sessions again");
-            change(context, &id, &said, |b| b.draining = false).await
+            let message = format!("backend {id} gets new sessions again");
+            change(context, &id, &message, |b| b.draining = false).await
         }
         BackendCommand::Remove { id, force } => {
-            let said = format!("backend {id} removed");
-            edit::edit(&context.client, context.output, force.force, &said, |spec| {
+            let message = format!("backend {id} removed");
+            edit::edit(&context.client, context.output, force.force, &message, |spec| {
                 find(spec, &id)?;
                 group::find(spec, &id.group)?.backends.retain(|b| b.name != id.name);
                 Ok(())
@@ -66,11 +66,11 @@ impl std::fmt::Display for BackendId {
 fn find<'s>(spec: &'s mut ClusterSpec, id: &BackendId) -> Result<&'s mut BackendSpec, Failure> {
     let group = group::find(spec, &id.group)?;
     match group.backends.iter().position(|b| b.name == id.name) {
-        Some(at) => Ok(&mut group.backends[at]),
+        Some(index) => Ok(&mut group.backends[index]),
         None => {
-            let of = |b: &BackendSpec| format!("{}/{}", id.group, b.name);
-            let all: Vec<String> = group.backends.iter().map(of).collect();
-            Err(no_such("backend", &id.to_string(), all.iter().map(String::as_str)))
+            let full_name = |b: &BackendSpec| format!("{}/{}", id.group, b.name);
+            let all: Vec<String> = group.backends.iter().map(full_name).collect();
+            Err(unknown_name("backend", &id.to_string(), all.iter().map(String::as_str)))
         }
     }
 }
@@ -78,10 +78,10 @@ fn find<'s>(spec: &'s mut ClusterSpec, id: &BackendId) -> Result<&'s mut Backend
 async fn change(
     context: &Context,
     id: &BackendId,
-    said: &str,
+    message: &str,
     change: impl Fn(&mut BackendSpec),
 ) -> Result<(), Failure> {
-    edit::edit(&context.client, context.output, None, said, |spec| {
+    edit::edit(&context.client, context.output, None, message, |spec| {
         change(find(spec, id)?);
         Ok(())
     })
@@ -89,15 +89,15 @@ async fn change(
 }
 
 async fn list(context: &Context, group: Option<&str>) -> Result<(), Failure> {
-    let answer = context.client.get::<Status>("/v1/status").await?;
-    let Some(cluster) = answer.value.cluster else {
-        return Err(node::no_cluster(&answer.value.director));
+    let response = context.client.get::<Status>("/v1/status").await?;
+    let Some(cluster) = response.value.cluster else {
+        return Err(node::no_cluster(&response.value.director));
     };
-    let wanted = |name: &str| group.is_none_or(|group| group == name);
-    let raw = answer.json["cluster"]["backends"].as_array().cloned().unwrap_or_default();
-    let of = |b: &Value| b["group"].as_str().is_some_and(wanted);
-    let json = json!({ "backends": raw.into_iter().filter(of).collect::<Vec<_>>() });
-    context
-        .output
-        .result(&json, || status::backends(cluster.backends.iter().filter(|b| wanted(&b.group))))
+    let is_selected = |name: &str| group.is_none_or(|group| group == name);
+    let raw = response.json["cluster"]["backends"].as_array().cloned().unwrap_or_default();
+    let in_selected_group = |b: &Value| b["group"].as_str().is_some_and(is_selected);
+    let json = json!({ "backends": raw.into_iter().filter(in_selected_group).collect::<Vec<_>>() });
+    context.output.result(&json, || {
+        status::backends(cluster.backends.iter().filter(|b| is_selected(&b.group)))
+    })
 }

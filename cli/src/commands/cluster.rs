@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use holdfast_schema::admin::{
-    BackendCertificate, CertificateRequest, Done, HoldRequest, InitRequest,
+    BackendCertificate, CertificateRequest, ChangeResponse, HoldRequest, InitRequest,
 };
 use hyper::Method;
 use serde_json::json;
@@ -33,8 +33,9 @@ pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failu
 }
 
 async fn rotate_ca(context: &Context) -> Result<(), Failure> {
-    let answer = context.client.send::<Done>(Method::POST, "/v1/cluster/authority", &()).await?;
-    context.output.result(&answer.json, || answer.value.message.clone())
+    let response =
+        context.client.send::<ChangeResponse>(Method::POST, "/v1/cluster/authority", &()).await?;
+    context.output.result(&response.json, || response.value.message.clone())
 }
 
 async fn certify_backend(context: &Context, name: String, folder: &Path) -> Result<(), Failure> {
@@ -44,8 +45,8 @@ async fn certify_backend(context: &Context, name: String, folder: &Path) -> Resu
     }
     let path = "/v1/cluster/backend-certificates";
     let request = CertificateRequest { name };
-    let answer = context.client.send::<BackendCertificate>(Method::POST, path, &request).await?;
-    let BackendCertificate { certificate, key, ca } = answer.value;
+    let response = context.client.send::<BackendCertificate>(Method::POST, path, &request).await?;
+    let BackendCertificate { certificate, key, ca } = response.value;
     let mut written = Vec::new();
     for (name, text) in [("backend.crt", certificate), ("backend.key", key), ("ca.crt", ca)] {
         let file = folder.join(name);
@@ -54,8 +55,8 @@ async fn certify_backend(context: &Context, name: String, folder: &Path) -> Resu
         written.push(file.display().to_string());
     }
     // The private key is written only to its file, never to the output.
-    let shown = json!({ "files": written });
-    context.output.result(&shown, || {
+    let summary = json!({ "files": written });
+    context.output.result(&summary, || {
         format!(
             "written: {}\nnext: copy them to the backend, and set their paths in its backend.toml",
             written.join(", ")
@@ -65,17 +66,19 @@ async fn certify_backend(context: &Context, name: String, folder: &Path) -> Resu
 
 async fn hold_format(context: &Context, hold: bool) -> Result<(), Failure> {
     let request = HoldRequest { hold };
-    let answer = context.client.send::<Done>(Method::PUT, "/v1/cluster/format", &request).await?;
-    context.output.result(&answer.json, || answer.value.message.clone())
+    let response =
+        context.client.send::<ChangeResponse>(Method::PUT, "/v1/cluster/format", &request).await?;
+    context.output.result(&response.json, || response.value.message.clone())
 }
 
 async fn init(context: &Context, shards: u16) -> Result<(), Failure> {
     let request = InitRequest { shards };
-    let answer = context.client.send::<Done>(Method::POST, "/v1/cluster/init", &request).await?;
-    context.output.result(&answer.json, || {
+    let response =
+        context.client.send::<ChangeResponse>(Method::POST, "/v1/cluster/init", &request).await?;
+    context.output.result(&response.json, || {
         format!(
             "{}\nnext: `holdfast apply -f FILE` configures its services, `holdfast node add NAME` adds a director",
-            answer.value.message
+            response.value.message
         )
     })
 }

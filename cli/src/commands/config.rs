@@ -15,15 +15,15 @@ use crate::edit;
 use crate::failure::Failure;
 
 /// Maximum size of a configuration file. One extra byte is read to detect a file that is too large.
-pub const MOST_BYTES: u64 = limits::FILE_BYTES as u64;
+pub const MAX_FILE_BYTES: u64 = limits::FILE_BYTES as u64;
 
 pub async fn run(context: &Context, command: ConfigCommand) -> Result<(), Failure> {
     match command {
         ConfigCommand::Check { files } => check(context, &files),
         ConfigCommand::Show => {
-            let answer = edit::current(&context.client).await?;
-            let document = &answer.value;
-            context.output.result(&answer.json, || document.spec.to_toml_at(document.revision))
+            let response = edit::current(&context.client).await?;
+            let document = &response.value;
+            context.output.result(&response.json, || document.spec.to_toml_at(document.revision))
         }
         ConfigCommand::Diff { file } => apply::compare(context, &file.path()).await,
     }
@@ -32,10 +32,10 @@ pub async fn run(context: &Context, command: ConfigCommand) -> Result<(), Failur
 /// Reads a configuration file as text.
 pub fn read(path: &Path) -> Result<String, Failure> {
     let shown = path.display();
-    let wrong = |e: std::io::Error| Failure::error(format!("cannot read {shown}: {e}"), "");
+    let read_error = |e: std::io::Error| Failure::error(format!("cannot read {shown}: {e}"), "");
     let mut bytes = Vec::new();
-    let file = std::fs::File::open(path).map_err(wrong)?;
-    file.take(MOST_BYTES + 1).read_to_end(&mut bytes).map_err(wrong)?;
+    let file = std::fs::File::open(path).map_err(read_error)?;
+    file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(read_error)?;
     text(bytes, &shown.to_string())
 }
 
@@ -46,7 +46,7 @@ pub fn text(bytes: Vec<u8>, name: &str) -> Result<String, Failure> {
 
 fn check(context: &Context, files: &[PathBuf]) -> Result<(), Failure> {
     let (mut reports, mut lines) = (Vec::new(), Vec::new());
-    let (mut wrong, mut unreadable) = (Vec::new(), Vec::new());
+    let (mut invalid, mut unreadable) = (Vec::new(), Vec::new());
     for path in files {
         let name = path.display().to_string();
         let text = match read(path) {
@@ -57,33 +57,33 @@ fn check(context: &Context, files: &[PathBuf]) -> Result<(), Failure> {
             }
         };
         match check_file(&text, &name) {
-            Ok(Checked { kind, summary, warnings }) => {
+            Ok(FileReport { kind, summary, warnings }) => {
                 lines.extend(warnings.iter().map(|w| format!("note: {w}")));
                 lines.push(format!("{name}: {summary}"));
                 reports.push(json!({ "file": name, "kind": kind, "warnings": warnings }));
             }
-            Err(errors) => wrong.extend(errors.0),
+            Err(errors) => invalid.extend(errors.0),
         }
     }
-    if !wrong.is_empty() || !unreadable.is_empty() {
-        return Err(Failure::files(unreadable, &ConfigErrors(wrong)));
+    if !invalid.is_empty() || !unreadable.is_empty() {
+        return Err(Failure::files(unreadable, &ConfigErrors(invalid)));
     }
     let json = json!({ "files": Value::from(reports) });
     context.output.result(&json, || lines.join("\n"))
 }
 
-struct Checked {
+struct FileReport {
     kind: &'static str,
     summary: String,
     warnings: Vec<ConfigError>,
 }
 
-fn check_file(text: &str, name: &str) -> Result<Checked, ConfigErrors> {
+fn check_file(text: &str, name: &str) -> Result<FileReport, ConfigErrors> {
     match kind_of(text) {
         Some(FileKind::Node) => {
             let node = parse_node(text, name)?;
             let summary = format!("the node file of director {}, no errors", node.id);
-            Ok(Checked { kind: "node", summary, warnings: Vec::new() })
+            Ok(FileReport { kind: "node", summary, warnings: Vec::new() })
         }
         // A file of unknown kind is checked as a cluster file, so that its errors include the missing `kind`.
         Some(FileKind::Cluster) | None => {
@@ -96,11 +96,11 @@ fn check_file(text: &str, name: &str) -> Result<Checked, ConfigErrors> {
                 count(spec.groups.len(), "group"),
                 count(backends, "backend"),
             );
-            Ok(Checked { kind: "cluster", summary, warnings: checked.warnings })
+            Ok(FileReport { kind: "cluster", summary, warnings: checked.warnings })
         }
     }
 }
 
-fn count(n: usize, what: &str) -> String {
-    format!("{n} {what}{}", if n == 1 { "" } else { "s" })
+fn count(n: usize, noun: &str) -> String {
+    format!("{n} {noun}{}", if n == 1 { "" } else { "s" })
 }

@@ -10,15 +10,15 @@ use hyper::Method;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{Context, problems};
-use crate::client::Answer;
+use crate::client::Response;
 use crate::failure::Failure;
 use crate::output::Output;
 
 /// How often the drain's progress is polled.
-const ASK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long the polled director may be unavailable, for example during a leader election.
-const PATIENCE: Duration = Duration::from_secs(10);
+const MAX_UNAVAILABLE: Duration = Duration::from_secs(10);
 
 /// How long to wait for the drain to finish.
 #[derive(Clone, Copy, Debug)]
@@ -35,25 +35,25 @@ pub async fn run(
     wait: Wait,
     force: Option<String>,
 ) -> Result<(), Failure> {
-    let began = Instant::now();
+    let started = Instant::now();
     let path = format!("/v1/nodes/{name}/drain");
     // Catch signals before sending the request, because the drain continues even if this command is interrupted.
     let (mut interrupt, mut terminate) = signals()?;
     let request = ForceRequest { force };
     let watching = async {
-        let answer = context.client.send(Method::POST, &path, &request).await?;
+        let response = context.client.send(Method::POST, &path, &request).await?;
         if wait.no_wait {
-            return Ok(answer);
+            return Ok(response);
         }
-        watch(context, name, &path, answer).await
+        watch(context, name, &path, response).await
     };
     let deadline = Duration::from_millis(u64::from(wait.timeout_ms));
-    let ended = tokio::select! {
-        ended = tokio::time::timeout(deadline, watching) => ended,
+    let outcome = tokio::select! {
+        outcome = tokio::time::timeout(deadline, watching) => outcome,
         _ = interrupt.recv() => return Err(interrupted(name)),
         _ = terminate.recv() => return Err(interrupted(name)),
     };
-    let answer: Answer<DrainStatus> = match ended {
+    let response: Response<DrainStatus> = match outcome {
         Ok(watched) => watched?,
         Err(_) => {
             let after = format_millis(wait.timeout_ms);
@@ -65,13 +65,14 @@ pub async fn run(
             ));
         }
     };
-    let drained = answer.value.state == MemberState::Drained;
-    let seconds = began.elapsed().as_secs_f64();
-    let off = if drained { off(context, name).await } else { String::new() };
-    context.output.result(&answer.json, || {
+    let drained = response.value.state == MemberState::Drained;
+    let seconds = started.elapsed().as_secs_f64();
+    let switch_off_advice =
+        if drained { switch_off_advice(context, name).await } else { String::new() };
+    context.output.result(&response.json, || {
         if drained {
             format!(
-                "{name} is drained ({seconds:.1} s); other directors now forward its connections{off}"
+                "{name} is drained ({seconds:.1} s); other directors now forward its connections{switch_off_advice}"
             )
         } else {
             format!("{name} is draining; `holdfast node drain {name}` watches it")
@@ -80,21 +81,22 @@ pub async fn run(
 }
 
 /// Returns a final line of text output on whether the director may be switched off, if the status is available.
-async fn off(context: &Context, name: &str) -> String {
-    if context.output.for_programs() {
+async fn switch_off_advice(context: &Context, name: &str) -> String {
+    if context.output.is_json() {
         return String::new();
     }
     let status = context.client.get::<Status>("/v1/status").await;
-    let cluster = status.ok().and_then(|answer| answer.value.cluster);
-    cluster
-        .map_or_else(String::new, |cluster| format!("\n{}", problems::switch_off(&cluster, name)))
+    let cluster = status.ok().and_then(|response| response.value.cluster);
+    cluster.map_or_else(String::new, |cluster| {
+        format!("\n{}", problems::switch_off_advice(&cluster, name))
+    })
 }
 
 fn signals() -> Result<(tokio::signal::unix::Signal, tokio::signal::unix::Signal), Failure> {
-    let caught = |kind| {
+    let listen_for = |kind| {
         signal(kind).map_err(|e| Failure::error(format!("cannot watch for signals: {e}"), ""))
     };
-    Ok((caught(SignalKind::interrupt())?, caught(SignalKind::terminate())?))
+    Ok((listen_for(SignalKind::interrupt())?, listen_for(SignalKind::terminate())?))
 }
 
 fn interrupted(name: &str) -> Failure {
@@ -111,14 +113,14 @@ async fn watch(
     context: &Context,
     name: &str,
     path: &str,
-    first: Answer<DrainStatus>,
-) -> Result<Answer<DrainStatus>, Failure> {
+    first: Response<DrainStatus>,
+) -> Result<Response<DrainStatus>, Failure> {
     let mut progress = Progress::new(context.output);
-    let mut answer = first;
+    let mut response = first;
     loop {
-        progress.show(&answer.value);
-        match answer.value.state {
-            MemberState::Drained => return Ok(answer),
+        progress.show(&response.value);
+        match response.value.state {
+            MemberState::Drained => return Ok(response),
             MemberState::Draining => {}
             MemberState::Active | MemberState::Joining => {
                 return Err(Failure::precondition(
@@ -127,22 +129,22 @@ async fn watch(
                 ));
             }
         }
-        answer = patiently(context, path).await?;
+        response = poll_with_retry(context, path).await?;
     }
 }
 
 /// Polls for the next status, retrying while the director is briefly unavailable.
-async fn patiently(context: &Context, path: &str) -> Result<Answer<DrainStatus>, Failure> {
+async fn poll_with_retry(context: &Context, path: &str) -> Result<Response<DrainStatus>, Failure> {
     let since = Instant::now();
     loop {
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         match context.client.get(path).await {
-            Ok(answer) => return Ok(answer),
+            Ok(response) => return Ok(response),
             Err(failure)
                 if matches!(failure.code(), "unreachable" | "unavailable")
-                    && since.elapsed() < PATIENCE => {}
+                    && since.elapsed() < MAX_UNAVAILABLE => {}
             Err(failure) => {
-                return Err(failure.within("the drain continues, but it cannot be watched"));
+                return Err(failure.with_context("the drain continues, but it cannot be watched"));
             }
         }
     }
@@ -162,17 +164,17 @@ impl Progress {
     }
 
     fn show(&mut self, status: &DrainStatus) {
-        if self.output.for_programs() {
+        if self.output.is_json() {
             return;
         }
         let line = line(status);
         // When not on a terminal, print a new line only if the step or the notes change, not the counts.
-        let news = if self.terminal {
+        let progress_key = if self.terminal {
             line.clone()
         } else {
             format!("{}{}", status.step, status.notes.join(""))
         };
-        if news == self.last {
+        if progress_key == self.last {
             return;
         }
         if self.terminal {
@@ -183,7 +185,7 @@ impl Progress {
         } else {
             self.output.note(&line);
         }
-        self.last = news;
+        self.last = progress_key;
     }
 }
 
@@ -197,7 +199,7 @@ impl Drop for Progress {
 
 /// Formats the current step and the remaining work as one line.
 fn line(status: &DrainStatus) -> String {
-    let doing = match status.step.as_str() {
+    let activity = match status.step.as_str() {
         "flushing" => "replicating every session",
         "moving-votes" => "moving its votes",
         "vips-worse" => "moving clients to other directors",
@@ -211,7 +213,7 @@ fn line(status: &DrainStatus) -> String {
         // Its remaining sessions are idle and known to all directors. The final result covers its votes.
         MemberState::Drained => return format!("{name}: drained"),
         _ => format!(
-            "{name}: {doing} ({unreplicated} unreplicated sessions, {owned} owned, {votes} votes)"
+            "{name}: {activity} ({unreplicated} unreplicated sessions, {owned} owned, {votes} votes)"
         ),
     };
     for note in &status.notes {

@@ -3,8 +3,8 @@
 use holdfast_schema::config::{ClusterSpec, GroupSpec, HealthCheck, HealthSpec};
 use serde_json::json;
 
-use super::listener::exists;
-use super::{Context, no_such};
+use super::listener::already_exists;
+use super::{Context, unknown_name};
 use crate::args::{GroupCommand, HealthArgs};
 use crate::diff::health as health_text;
 use crate::edit;
@@ -21,7 +21,7 @@ pub async fn run(context: &Context, command: GroupCommand) -> Result<(), Failure
             edit::edit(client, *output, None, &format!("group {name} added"), |spec| {
                 if spec.groups.iter().any(|g| g.name == name) {
                     let hint = format!("change it with `holdfast group set {name}`");
-                    return Err(exists(&format!("group \"{name}\""), hint));
+                    return Err(already_exists(&format!("group \"{name}\""), hint));
                 }
                 spec.groups.push(group.clone());
                 Ok(())
@@ -35,8 +35,8 @@ pub async fn run(context: &Context, command: GroupCommand) -> Result<(), Failure
             .await
         }
         GroupCommand::Remove { name, force } => {
-            let said = format!("group {name} removed");
-            edit::edit(client, *output, force.force, &said, |spec| {
+            let message = format!("group {name} removed");
+            edit::edit(client, *output, force.force, &message, |spec| {
                 find(spec, &name)?;
                 let users: Vec<&str> = spec
                     .listeners
@@ -61,8 +61,8 @@ pub async fn run(context: &Context, command: GroupCommand) -> Result<(), Failure
 /// Finds the group with this name.
 pub fn find<'s>(spec: &'s mut ClusterSpec, name: &str) -> Result<&'s mut GroupSpec, Failure> {
     match spec.groups.iter().position(|g| g.name == name) {
-        Some(at) => Ok(&mut spec.groups[at]),
-        None => Err(no_such("group", name, spec.groups.iter().map(|g| g.name.as_str()))),
+        Some(index) => Ok(&mut spec.groups[index]),
+        None => Err(unknown_name("group", name, spec.groups.iter().map(|g| g.name.as_str()))),
     }
 }
 
@@ -119,11 +119,11 @@ fn set(health: &mut HealthSpec, args: &HealthArgs) -> Result<(), Failure> {
 }
 
 async fn list(context: &Context) -> Result<(), Failure> {
-    let answer = edit::current(&context.client).await?;
-    let raw = &answer.json;
+    let response = edit::current(&context.client).await?;
+    let raw = &response.json;
     let json = json!({ "revision": raw["revision"], "groups": raw["spec"]["groups"] });
     context.output.result(&json, || {
-        let spec = &answer.value.spec;
+        let spec = &response.value.spec;
         let mut table = Table::new(&["GROUP", ">BACKENDS", "HEALTH CHECK", "LISTENERS"]);
         for group in &spec.groups {
             let users = spec.listeners.iter().filter(|l| l.group == group.name);

@@ -10,9 +10,9 @@ use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::ForwardingMode;
 use serde_json::json;
 
-use super::{Context, no_such};
+use super::{Context, unknown_name};
 use crate::args::{ListenerCommand, ListenerPolicy};
-use crate::diff::{replicate_after, word};
+use crate::diff::{replicate_after, variant_name};
 use crate::edit;
 use crate::failure::Failure;
 use crate::table::Table;
@@ -28,7 +28,7 @@ pub async fn run(context: &Context, command: ListenerCommand) -> Result<(), Fail
             edit::edit(client, *output, None, &format!("listener {name} added"), |spec| {
                 if spec.listeners.iter().any(|l| l.name == name) {
                     let hint = format!("change it with `holdfast listener set {name}`");
-                    return Err(exists(&format!("listener \"{name}\""), hint));
+                    return Err(already_exists(&format!("listener \"{name}\""), hint));
                 }
                 spec.listeners.push(listener.clone());
                 Ok(())
@@ -36,8 +36,8 @@ pub async fn run(context: &Context, command: ListenerCommand) -> Result<(), Fail
             .await
         }
         ListenerCommand::Set { name, vip, port, group, policy, force } => {
-            let said = format!("listener {name} changed");
-            edit::edit(client, *output, force.force, &said, |spec| {
+            let message = format!("listener {name} changed");
+            edit::edit(client, *output, force.force, &message, |spec| {
                 let listener = find(spec, &name)?;
                 listener.vip = vip.unwrap_or(listener.vip);
                 listener.port = port.unwrap_or(listener.port);
@@ -49,8 +49,8 @@ pub async fn run(context: &Context, command: ListenerCommand) -> Result<(), Fail
             .await
         }
         ListenerCommand::Remove { name, force } => {
-            let said = format!("listener {name} removed");
-            edit::edit(client, *output, force.force, &said, |spec| {
+            let message = format!("listener {name} removed");
+            edit::edit(client, *output, force.force, &message, |spec| {
                 find(spec, &name)?;
                 spec.listeners.retain(|l| l.name != name);
                 Ok(())
@@ -61,14 +61,14 @@ pub async fn run(context: &Context, command: ListenerCommand) -> Result<(), Fail
 }
 
 /// The error for a name that is already in use.
-pub fn exists(what: &str, hint: impl Into<String>) -> Failure {
-    Failure::error(format!("{what} already exists"), hint)
+pub fn already_exists(item: &str, hint: impl Into<String>) -> Failure {
+    Failure::error(format!("{item} already exists"), hint)
 }
 
 fn find<'s>(spec: &'s mut ClusterSpec, name: &str) -> Result<&'s mut ListenerSpec, Failure> {
     match spec.listeners.iter().position(|l| l.name == name) {
-        Some(at) => Ok(&mut spec.listeners[at]),
-        None => Err(no_such("listener", name, spec.listeners.iter().map(|l| l.name.as_str()))),
+        Some(index) => Ok(&mut spec.listeners[index]),
+        None => Err(unknown_name("listener", name, spec.listeners.iter().map(|l| l.name.as_str()))),
     }
 }
 
@@ -149,8 +149,8 @@ fn set_options(listener: &mut ListenerSpec, policy: &ListenerPolicy) -> Result<(
 }
 
 async fn list(context: &Context) -> Result<(), Failure> {
-    let answer = edit::current(&context.client).await?;
-    let raw = &answer.json;
+    let response = edit::current(&context.client).await?;
+    let raw = &response.json;
     let json = json!({ "revision": raw["revision"], "listeners": raw["spec"]["listeners"] });
     context.output.result(&json, || {
         let mut table = Table::new(&[
@@ -163,17 +163,17 @@ async fn list(context: &Context) -> Result<(), Failure> {
             "IDLE TIMEOUT",
             "UNKNOWN",
         ]);
-        for l in &answer.value.spec.listeners {
+        for l in &response.value.spec.listeners {
             let unknown = match l.protocol {
-                Protocol::Tcp => word(&l.unknown_session),
-                Protocol::Udp => word(&l.new_udp),
+                Protocol::Tcp => variant_name(&l.unknown_session),
+                Protocol::Udp => variant_name(&l.new_udp),
             };
             table.row([
                 l.name.clone(),
                 l.protocol.to_string(),
                 SocketAddr::new(l.vip, l.port).to_string(),
                 l.group.clone(),
-                word(&l.mode),
+                variant_name(&l.mode),
                 replicate_after(l.replicate_after),
                 format_millis(l.idle_timeout_ms),
                 unknown,

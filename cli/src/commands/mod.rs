@@ -16,7 +16,7 @@ mod status;
 use std::path::PathBuf;
 
 use clap::CommandFactory;
-use holdfast_schema::config::{DEFAULT_ADMIN_SOCKET, closest, there_are};
+use holdfast_schema::config::{DEFAULT_ADMIN_SOCKET, closest, list_existing};
 use serde_json::json;
 
 use crate::args::{Arguments, Command};
@@ -36,8 +36,8 @@ pub struct Context {
 /// Runs the parsed command.
 pub async fn run(arguments: Arguments) -> Result<(), Failure> {
     let socket = arguments.socket.unwrap_or_else(|| {
-        let named = std::env::var_os("HOLDFAST_SOCKET").filter(|path| !path.is_empty());
-        PathBuf::from(named.unwrap_or_else(|| DEFAULT_ADMIN_SOCKET.into()))
+        let from_env = std::env::var_os("HOLDFAST_SOCKET").filter(|path| !path.is_empty());
+        PathBuf::from(from_env.unwrap_or_else(|| DEFAULT_ADMIN_SOCKET.into()))
     });
     let output = Output { format: arguments.output };
     let context = Context { output, client: Client::new(socket) };
@@ -64,13 +64,13 @@ pub async fn run(arguments: Arguments) -> Result<(), Failure> {
 }
 
 /// The error for an unknown name. It suggests the closest existing name.
-fn no_such<'n>(what: &str, name: &str, all: impl Iterator<Item = &'n str> + Clone) -> Failure {
+fn unknown_name<'n>(kind: &str, name: &str, all: impl Iterator<Item = &'n str> + Clone) -> Failure {
     let hint = match closest(name, all.clone()) {
-        Some(meant) => format!("did you mean \"{meant}\"?"),
+        Some(suggestion) => format!("did you mean \"{suggestion}\"?"),
         None => match all.collect::<Vec<_>>() {
-            none if none.is_empty() => format!("there is no {what} at all"),
-            all => there_are(&all),
+            none if none.is_empty() => format!("there is no {kind} at all"),
+            all => list_existing(&all),
         },
     };
-    Failure::not_found(format!("there is no {what} \"{name}\""), hint)
+    Failure::not_found(format!("there is no {kind} \"{name}\""), hint)
 }

@@ -5,26 +5,27 @@ use holdfast_schema::admin::{BackendStatus, ClusterStatus, ListenerStatus, NodeS
 use holdfast_schema::cluster::MemberState;
 
 /// Maximum number of backend warnings to list. Further warnings are only counted.
-const MOST_BACKENDS: usize = 5;
+const MAX_BACKEND_WARNINGS: usize = 5;
 
 /// Without a leader, a backend that fails stays in the forwarding tables.
 pub const FROZEN_HEALTH: &str =
     "backend health is not being updated: the control group has no leader";
 
 /// Lists the problems of the directors.
-pub fn of_directors(status: &Status) -> Vec<String> {
+pub fn director_problems(status: &Status) -> Vec<String> {
     let unready = format!("{} is not ready", status.director);
     let mut problems: Vec<String> =
-        status.not_ready.iter().map(|why| format!("{unready}: {why}")).collect();
+        status.not_ready.iter().map(|reason| format!("{unready}: {reason}")).collect();
     match &status.cluster {
         None => problems.push(format!("{} belongs to no cluster yet", status.director)),
         Some(cluster) if !cluster.settled => {
             // Skip the reasons that this director's own `not_ready` list already contributed.
-            let said = |why: &&String| {
-                !status.not_ready.is_empty() && why.starts_with(&unready)
-                    || status.not_ready.contains(why)
+            let already_listed = |reason: &&String| {
+                !status.not_ready.is_empty() && reason.starts_with(&unready)
+                    || status.not_ready.contains(reason)
             };
-            problems.extend(cluster.unsettled.iter().filter(|why| !said(why)).cloned());
+            problems
+                .extend(cluster.unsettled.iter().filter(|reason| !already_listed(reason)).cloned());
             if problems.is_empty() {
                 problems.push("the cluster has not settled".to_owned());
             }
@@ -35,42 +36,43 @@ pub fn of_directors(status: &Status) -> Vec<String> {
 }
 
 /// Lists the listeners that take no new connections. Returns `None` if the director's release does not report this.
-pub fn of_services(cluster: &ClusterStatus) -> Option<Vec<String>> {
-    let say = |listener: &ListenerStatus| {
+pub fn service_problems(cluster: &ClusterStatus) -> Option<Vec<String>> {
+    let describe = |listener: &ListenerStatus| {
         let ListenerStatus { name, protocol, front, .. } = listener;
-        let why = listener.problem.as_ref()?;
-        Some(format!("listener {name} ({protocol} {front}) takes no new connections: {why}"))
+        let reason = listener.problem.as_ref()?;
+        Some(format!("listener {name} ({protocol} {front}) takes no new connections: {reason}"))
     };
     let listeners = cluster.listeners.as_ref()?;
     let mut live = cluster.nodes.iter().filter(|node| node.up);
     let withdrawn = live.all(|node| node.announcement.as_deref() == Some("withdrawn"));
     let unannounced = (withdrawn && !listeners.is_empty())
         .then(|| "no reachable director announces the VIPs".to_owned());
-    Some(unannounced.into_iter().chain(listeners.iter().filter_map(say)).collect())
+    Some(unannounced.into_iter().chain(listeners.iter().filter_map(describe)).collect())
 }
 
 /// Lists warnings about unhealthy backends whose listeners still have other backends, and about healthy backends that
 /// report a problem.
-pub fn of_backends(cluster: &ClusterStatus) -> Vec<String> {
+pub fn backend_warnings(cluster: &ClusterStatus) -> Vec<String> {
     let listeners = cluster.listeners.as_deref().unwrap_or_default();
-    let told = |group: &str| listeners.iter().any(|l| l.group == group && l.problem.is_some());
-    let ill = cluster.backends.iter().filter(|b| b.healthy == Some(false) && !b.draining);
-    let mut warnings: Vec<String> = ill
-        .filter(|b| !told(&b.group))
+    let has_listener_problem =
+        |group: &str| listeners.iter().any(|l| l.group == group && l.problem.is_some());
+    let unhealthy = cluster.backends.iter().filter(|b| b.healthy == Some(false) && !b.draining);
+    let mut warnings: Vec<String> = unhealthy
+        .filter(|b| !has_listener_problem(&b.group))
         .map(|b| {
-            let why = b.reason.as_ref().map_or_else(String::new, |why| format!(": {why}"));
-            format!("backend {}/{} is unhealthy{why}", b.group, b.name)
+            let reason = b.reason.as_ref().map_or_else(String::new, |reason| format!(": {reason}"));
+            format!("backend {}/{} is unhealthy{reason}", b.group, b.name)
         })
         .collect();
-    let more = warnings.len().saturating_sub(MOST_BACKENDS);
+    let more = warnings.len().saturating_sub(MAX_BACKEND_WARNINGS);
     if more > 1 {
-        warnings.truncate(MOST_BACKENDS);
+        warnings.truncate(MAX_BACKEND_WARNINGS);
         warnings.push(format!("{more} more backends are unhealthy: `holdfast backend list`"));
     }
-    let lacking = cluster.backends.iter().filter(|b| b.healthy == Some(true) && !b.draining);
-    let lacks =
+    let healthy = cluster.backends.iter().filter(|b| b.healthy == Some(true) && !b.draining);
+    let describe_problem =
         |b: &BackendStatus| Some(format!("backend {}/{}: {}", b.group, b.name, b.reason.as_ref()?));
-    warnings.extend(lacking.filter_map(lacks).take(MOST_BACKENDS));
+    warnings.extend(healthy.filter_map(describe_problem).take(MAX_BACKEND_WARNINGS));
     if cluster.leader.is_none() && !cluster.backends.is_empty() {
         warnings.push(FROZEN_HEALTH.to_owned());
     }
@@ -78,7 +80,7 @@ pub fn of_backends(cluster: &ClusterStatus) -> Vec<String> {
 }
 
 /// Returns a sentence on whether a drained director may be switched off.
-pub fn switch_off(cluster: &ClusterStatus, name: &str) -> String {
+pub fn switch_off_advice(cluster: &ClusterStatus, name: &str) -> String {
     let others = |n: &&NodeStatus| n.up && n.name != name;
     let up = |voter: &&String| cluster.nodes.iter().filter(others).any(|n| n.name == **voter);
     if !cluster
@@ -91,12 +93,12 @@ pub fn switch_off(cluster: &ClusterStatus, name: &str) -> String {
     }
     // How many more voters a group can lose without this director. The group with the fewest decides.
     let spare = |voters: &Vec<String>| {
-        let without = voters.iter().filter(up).count() as i64;
-        without - (voters.len() / 2 + 1) as i64
+        let remaining = voters.iter().filter(up).count() as i64;
+        remaining - (voters.len() / 2 + 1) as i64
     };
-    let concerned =
+    let voter_sets =
         cluster.groups.iter().map(|g| &g.voters).filter(|v| v.iter().any(|n| n == name));
-    match concerned.map(spare).min() {
+    match voter_sets.map(spare).min() {
         Some(..0) => {
             format!("{name} must not be switched off: without its vote there is no majority")
         }

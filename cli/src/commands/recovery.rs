@@ -4,7 +4,8 @@ use std::io::Read;
 use std::path::Path;
 
 use holdfast_schema::admin::{
-    BackupMade, BackupRequest, Blob, Done, RecoverRequest, RecoveryPlan, RestoreRequest, Restored,
+    BackupRequest, BackupResponse, Blob, ChangeResponse, RecoverRequest, RecoveryPlan,
+    RestoreRequest, RestoreResponse,
 };
 use hyper::Method;
 use serde_json::json;
@@ -16,7 +17,7 @@ use crate::{passphrase, private_file};
 const PATH: &str = "/v1/cluster/recover";
 
 /// Maximum size of a backup file.
-const MOST_BYTES: u64 = 32 << 20;
+const MAX_BACKUP_BYTES: u64 = 32 << 20;
 
 /// Shows which directors respond or, if `lost` names any, re-creates the control group without them.
 pub async fn recover(
@@ -25,16 +26,16 @@ pub async fn recover(
     force: Option<String>,
 ) -> Result<(), Failure> {
     if lost.is_empty() {
-        let answer = context.client.get::<RecoveryPlan>(PATH).await?;
-        return context.output.result(&answer.json, || describe(&answer.value));
+        let response = context.client.get::<RecoveryPlan>(PATH).await?;
+        return context.output.result(&response.json, || describe(&response.value));
     }
     let request = RecoverRequest { lost, force };
-    let answer = context.client.send::<Done>(Method::POST, PATH, &request).await?;
-    context.output.result(&answer.json, || {
+    let response = context.client.send::<ChangeResponse>(Method::POST, PATH, &request).await?;
+    context.output.result(&response.json, || {
         format!(
             "{}\nnext: `holdfast status` shows the recovery of the session groups; `holdfast node add NAME` \
              adds a new director",
-            answer.value.message
+            response.value.message
         )
     })
 }
@@ -65,14 +66,14 @@ pub async fn back_up(
     file: &Path,
     passphrase_file: Option<&Path>,
 ) -> Result<(), Failure> {
-    let request = BackupRequest { passphrase: passphrase::new(passphrase_file).await? };
+    let request = BackupRequest { passphrase: passphrase::read_new(passphrase_file).await? };
     let path = "/v1/cluster/backup";
-    let made = context.client.send::<BackupMade>(Method::POST, path, &request).await?.value;
-    private_file::write(file, &made.file.0).map_err(|e| {
+    let backup = context.client.send::<BackupResponse>(Method::POST, path, &request).await?.value;
+    private_file::write(file, &backup.file.0).map_err(|e| {
         let hint = "nothing was written; choose a file in a writable folder";
         Failure::error(format!("{}: {e}", file.display()), hint)
     })?;
-    let BackupMade { cluster_id, revision, directors, file: Blob(bytes) } = made;
+    let BackupResponse { cluster_id, revision, directors, file: Blob(bytes) } = backup;
     let json = json!({
         "file": file,
         "bytes": bytes.len(),
@@ -99,21 +100,21 @@ pub async fn restore(
     let failed = |cause: String| Failure::error(format!("{}: {cause}", file.display()), "");
     let mut bytes = Vec::new();
     std::fs::File::open(file)
-        .and_then(|file| file.take(MOST_BYTES + 1).read_to_end(&mut bytes))
+        .and_then(|file| file.take(MAX_BACKUP_BYTES + 1).read_to_end(&mut bytes))
         .map_err(|e| failed(e.to_string()))?;
-    if bytes.len() as u64 > MOST_BYTES {
+    if bytes.len() as u64 > MAX_BACKUP_BYTES {
         return Err(failed("the file is too large to be a backup".to_owned()));
     }
-    let passphrase = passphrase::known(passphrase_file).await?;
+    let passphrase = passphrase::read_existing(passphrase_file).await?;
     let request = RestoreRequest { file: Blob(bytes), passphrase };
     let path = "/v1/cluster/restore";
-    let answer = context.client.send::<Restored>(Method::POST, path, &request).await;
-    let answer = answer.map_err(|failure| match failure.code() {
-        "invalid" | "not-allowed" => failure.within(&file.display().to_string()),
+    let response = context.client.send::<RestoreResponse>(Method::POST, path, &request).await;
+    let response = response.map_err(|failure| match failure.code() {
+        "invalid" | "not-allowed" => failure.with_context(&file.display().to_string()),
         _ => failure,
     })?;
-    context.output.result(&answer.json, || {
-        let Restored { cluster_id, revision, director, removed } = answer.value;
+    context.output.result(&response.json, || {
+        let RestoreResponse { cluster_id, revision, director, removed } = response.value;
         let others: Vec<&String> = removed.iter().filter(|name| **name != director).collect();
         let mut text = format!(
             "cluster {cluster_id} was restored on director {director}, at configuration revision \

@@ -36,8 +36,8 @@ fn path(path: &str, query: &SessionQuery) -> String {
 }
 
 /// Warns in text output that the result is incomplete, because some directors did not answer.
-fn warn(output: Output, missing: &[String]) {
-    if !missing.is_empty() && !output.for_programs() {
+fn warn_incomplete(output: Output, missing: &[String]) {
+    if !missing.is_empty() && !output.is_json() {
         output.note(&format!(
             "note: {} did not answer; their sessions may be missing",
             missing.join(", ")
@@ -46,16 +46,16 @@ fn warn(output: Output, missing: &[String]) {
 }
 
 async fn list(context: &Context, query: &SessionQuery) -> Result<(), Failure> {
-    let answer = context.client.get::<SessionList>(&path("/v1/sessions", query)).await?;
-    let list = &answer.value;
-    context.output.result(&answer.json, || table(&list.sessions))?;
-    if list.truncated && !context.output.for_programs() {
+    let response = context.client.get::<SessionList>(&path("/v1/sessions", query)).await?;
+    let list = &response.value;
+    context.output.result(&response.json, || table(&list.sessions))?;
+    if list.truncated && !context.output.is_json() {
         let shown = list.sessions.len();
         context.output.note(&format!(
             "note: showing only {shown} sessions; filter with --client, --vip, --backend, --state, or raise --limit"
         ));
     }
-    warn(context.output, &list.missing);
+    warn_incomplete(context.output, &list.missing);
     Ok(())
 }
 
@@ -82,16 +82,16 @@ fn table(sessions: &[SessionEntry]) -> String {
             session.backend.clone(),
             session.state.clone(),
             session.director.clone(),
-            node::yes(Some(session.replicated)),
-            rough(record.created_age_ms),
-            rough(record.idle_ms()),
+            node::yes_no(Some(session.replicated)),
+            compact_duration(record.created_age_ms),
+            compact_duration(record.idle_ms()),
         ]);
     }
     table.print()
 }
 
 /// Formats a duration compactly: `250ms`, `12s`, `5m07s`, `3h20m`.
-fn rough(millis: u32) -> String {
+fn compact_duration(millis: u32) -> String {
     let seconds = millis / 1_000;
     match seconds {
         0 => format!("{millis}ms"),
@@ -103,9 +103,9 @@ fn rough(millis: u32) -> String {
 
 async fn show(context: &Context, client: Endpoint) -> Result<(), Failure> {
     let query = SessionQuery { client: Some(client), ..SessionQuery::default() };
-    let answer = context.client.get::<SessionList>(&path("/v1/sessions", &query)).await?;
-    let list = &answer.value;
-    warn(context.output, &list.missing);
+    let response = context.client.get::<SessionList>(&path("/v1/sessions", &query)).await?;
+    let list = &response.value;
+    warn_incomplete(context.output, &list.missing);
     if list.sessions.is_empty() {
         return Err(Failure::not_found(
             format!("no director has a session of {client}"),
@@ -114,7 +114,7 @@ async fn show(context: &Context, client: Endpoint) -> Result<(), Failure> {
     }
     context
         .output
-        .result(&answer.json, || list.sessions.iter().map(details).collect::<Vec<_>>().join("\n"))
+        .result(&response.json, || list.sessions.iter().map(details).collect::<Vec<_>>().join("\n"))
 }
 
 fn details(session: &SessionEntry) -> String {
@@ -133,16 +133,16 @@ fn details(session: &SessionEntry) -> String {
         ForwardingMode::DsrTunnel => line("mode", "dsr-tunnel".to_owned()),
     }
     line("director", director.clone());
-    line("replicated", node::yes(Some(*replicated)));
+    line("replicated", node::yes_no(Some(*replicated)));
     line("held by", holders.join(", "));
-    line("age", rough(record.created_age_ms));
-    line("client", format!("last packet {} ago", rough(record.client.age_ms)));
+    line("age", compact_duration(record.created_age_ms));
+    line("client", format!("last packet {} ago", compact_duration(record.client.age_ms)));
     let answered = record.flags.established() || record.flags.has(SessionFlags::BACKEND_ANSWERED);
     line(
         "backend",
         match answered {
             _ if record.mode.is_direct() => "answers the client directly".to_owned(),
-            true => format!("last packet {} ago", rough(record.backend_seen.age_ms)),
+            true => format!("last packet {} ago", compact_duration(record.backend_seen.age_ms)),
             false => "no packet yet".to_owned(),
         },
     );
@@ -155,9 +155,9 @@ fn details(session: &SessionEntry) -> String {
 
 async fn count(context: &Context, query: &SessionQuery) -> Result<(), Failure> {
     let path = path("/v1/sessions/count", query);
-    let answer = context.client.get::<SessionCount>(&path).await?;
-    let count = &answer.value;
-    context.output.result(&answer.json, || {
+    let response = context.client.get::<SessionCount>(&path).await?;
+    let count = &response.value;
+    context.output.result(&response.json, || {
         let mut out = format!("{} sessions\n", count.total);
         for (title, counts) in [("DIRECTOR", &count.by_director), ("STATE", &count.by_state)] {
             if !counts.is_empty() {
@@ -168,17 +168,17 @@ async fn count(context: &Context, query: &SessionQuery) -> Result<(), Failure> {
         }
         out
     })?;
-    warn(context.output, &count.missing);
+    warn_incomplete(context.output, &count.missing);
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::rough;
+    use super::compact_duration;
 
     #[test]
     fn durations_are_formatted_compactly() {
-        let shown = [0, 999, 1_000, 59_999, 60_000, 427_000, 12_000_000].map(rough);
+        let shown = [0, 999, 1_000, 59_999, 60_000, 427_000, 12_000_000].map(compact_duration);
         assert_eq!(shown, ["0ms", "999ms", "1s", "59s", "1m00s", "7m07s", "3h20m"]);
     }
 }

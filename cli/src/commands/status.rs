@@ -11,17 +11,17 @@ use holdfast_schema::cluster::MemberState;
 
 use super::{Context, node, problems};
 use crate::args::StatusArgs;
-use crate::diff::word;
+use crate::diff::variant_name;
 use crate::failure::Failure;
 use crate::table::Table;
 
 pub async fn run(context: &Context, args: &StatusArgs) -> Result<(), Failure> {
-    let answer = context.client.get::<Status>("/v1/status").await?;
-    let status = answer.value;
-    context.output.result(&answer.json, || text(&status, args.groups))?;
+    let response = context.client.get::<Status>("/v1/status").await?;
+    let status = response.value;
+    context.output.result(&response.json, || text(&status, args.groups))?;
     let mut problems = Vec::new();
     if args.check {
-        problems.extend(problems::of_directors(&status));
+        problems.extend(problems::director_problems(&status));
     }
     if args.check_services {
         problems.extend(services(&status)?);
@@ -42,7 +42,8 @@ fn services(status: &Status) -> Result<Vec<String>, Failure> {
         return Ok(vec![problems::FROZEN_HEALTH.to_owned()]);
     }
     let outages = cluster.outages.iter().flatten().map(Outage::to_string);
-    let all = problems::of_services(cluster).map(|listeners| outages.chain(listeners).collect());
+    let all =
+        problems::service_problems(cluster).map(|listeners| outages.chain(listeners).collect());
     all.ok_or_else(|| {
         let Status { director, version, .. } = status;
         Failure::error(
@@ -59,8 +60,8 @@ fn text(status: &Status, all_groups: bool) -> String {
     let Status { director, version, xdp_mode, .. } = status;
     // Writing to a String cannot fail.
     let _ = writeln!(out, "director  {director}, holdfastd {version}, {xdp_mode} XDP, {ready}");
-    if let Some(lane) = &status.fast_lane {
-        let _ = writeln!(out, "fast lane {}", fast_lane_text(lane));
+    if let Some(fast_lane) = &status.fast_lane {
+        let _ = writeln!(out, "fast lane {}", fast_lane_text(fast_lane));
     }
     if let Some(LeadingDrop { reason, packets, of_packets, seconds }) = &status.leading_drop {
         let _ = writeln!(
@@ -71,15 +72,15 @@ fn text(status: &Status, all_groups: bool) -> String {
     let outages = status.cluster.as_ref().and_then(|c| c.outages.as_deref()).unwrap_or_default();
     let with_remedy = |outage: &Outage| format!("{}\n remedy: {}", outage.message, outage.remedy);
     let mut problems: Vec<String> = outages.iter().map(with_remedy).collect();
-    problems.extend(problems::of_directors(status));
+    problems.extend(problems::director_problems(status));
     let mut warnings = status.warnings.clone();
     warnings.retain(|warning| outages.iter().all(|outage| outage.to_string() != *warning));
     match &status.cluster {
         None => out += "cluster   none yet: `holdfast cluster init`, or join one with a token\n",
         Some(cluster) => {
             cluster_text(&mut out, cluster, director, all_groups);
-            problems.extend(problems::of_services(cluster).unwrap_or_default());
-            warnings.extend(problems::of_backends(cluster));
+            problems.extend(problems::service_problems(cluster).unwrap_or_default());
+            warnings.extend(problems::backend_warnings(cluster));
         }
     }
     if !problems.is_empty() || !warnings.is_empty() {
@@ -94,12 +95,12 @@ fn text(status: &Status, all_groups: bool) -> String {
 }
 
 /// Describes the fast lane: its share of the traffic, or why it is closed.
-fn fast_lane_text(lane: &FastLaneStatus) -> String {
-    match (&lane.closed, lane.of_packets) {
-        (Some(why), _) => format!("closed: {why}"),
+fn fast_lane_text(fast_lane: &FastLaneStatus) -> String {
+    match (&fast_lane.closed, fast_lane.of_packets) {
+        (Some(reason), _) => format!("closed: {reason}"),
         (None, 0) => "open, nothing forwarded yet".to_owned(),
         (None, all) => {
-            format!("{} % of {all} packets of established sessions", lane.packets * 100 / all)
+            format!("{} % of {all} packets of established sessions", fast_lane.packets * 100 / all)
         }
     }
 }
@@ -125,12 +126,12 @@ fn cluster_text(out: &mut String, cluster: &ClusterStatus, director: &str, all_g
     };
     let _ = writeln!(out, "state     {state}");
     for planned in &cluster.planned {
-        let _ = writeln!(out, "planned   {} of {}", word(&planned.kind), planned.director);
+        let _ = writeln!(out, "planned   {} of {}", variant_name(&planned.kind), planned.director);
     }
     for node in cluster.nodes.iter().filter(|n| n.up && n.state == MemberState::Drained) {
-        let _ = writeln!(out, "drained   {}", problems::switch_off(cluster, &node.name));
+        let _ = writeln!(out, "drained   {}", problems::switch_off_advice(cluster, &node.name));
     }
-    let _ = writeln!(out, "groups    {}", groups_in_short(&cluster.groups));
+    let _ = writeln!(out, "groups    {}", groups_summary(&cluster.groups));
     let _ = write!(out, "\n{}", node::table(&cluster.nodes, director));
     if all_groups {
         let _ = write!(out, "\n{}", groups(&cluster.groups));
@@ -146,11 +147,11 @@ fn certificates_text(certificates: &[CertificateStatus]) -> String {
     sorted.sort_by_key(|c| (c.director.is_none(), c.ends_in_s));
     let first = sorted.first().filter(|c| c.director.is_some());
     let authority = sorted.last().filter(|c| c.director.is_none());
-    let say = |c: &&CertificateStatus| {
-        let (days, of) = (c.ends_in_s.div_euclid(86_400), c.director.as_deref());
-        format!("{days} days left for {}", of.unwrap_or("the CA"))
+    let describe = |c: &&CertificateStatus| {
+        let (days, director) = (c.ends_in_s.div_euclid(86_400), c.director.as_deref());
+        format!("{days} days left for {}", director.unwrap_or("the CA"))
     };
-    first.iter().chain(&authority).map(|c| say(c)).collect::<Vec<_>>().join(", ")
+    first.iter().chain(&authority).map(|c| describe(c)).collect::<Vec<_>>().join(", ")
 }
 
 /// Describes the format in use, and why a newer one is not in use yet.
@@ -166,24 +167,24 @@ fn format_text(format: &FormatStatus) -> String {
 }
 
 /// Summarises the Raft groups in one line: their leaders, the groups without a leader, and the group furthest behind.
-fn groups_in_short(groups: &[RaftGroupStatus]) -> String {
+fn groups_summary(groups: &[RaftGroupStatus]) -> String {
     let mut leaders: BTreeMap<&str, usize> = BTreeMap::new();
-    let mut orphans = Vec::new();
+    let mut leaderless = Vec::new();
     for group in groups {
         match &group.leader {
             Some(leader) => *leaders.entry(leader).or_default() += 1,
-            None => orphans.push(group.name.as_str()),
+            None => leaderless.push(group.name.as_str()),
         }
     }
     let led: Vec<String> = leaders.iter().map(|(name, n)| format!("{name} leads {n}")).collect();
     let sessions: u64 = groups.iter().map(|g| g.sessions).sum();
     let led = if led.is_empty() { String::new() } else { format!(" ({})", led.join(", ")) };
     let mut text = format!("{}{led}, {sessions} replicated sessions", groups.len());
-    match orphans.as_slice() {
+    match leaderless.as_slice() {
         [] => {}
         all if all.len() == groups.len() => text += "; WITHOUT LEADER: all",
-        [first, .., last] if orphans.len() > 3 => {
-            let _ = write!(text, "; WITHOUT LEADER: {} from {first} to {last}", orphans.len());
+        [first, .., last] if leaderless.len() > 3 => {
+            let _ = write!(text, "; WITHOUT LEADER: {} from {first} to {last}", leaderless.len());
         }
         few => {
             let _ = write!(text, "; WITHOUT LEADER: {}", few.join(", "));

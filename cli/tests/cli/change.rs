@@ -5,30 +5,30 @@ use holdfast_schema::config::reference::EXAMPLE_CLUSTER;
 use serde_json::{Value, json};
 
 use crate::fake;
-use crate::fake::{Fake, done, error, example, ok, run_with_input, with_config};
+use crate::fake::{FakeDirector, done, error, example, ok, run_with_input, with_config};
 
 /// The body of the last request, which must be a configuration PUT.
-fn put(fake: &Fake) -> Value {
-    let seen = fake.seen();
-    let last = seen.last().unwrap();
+fn last_put_body(fake: &FakeDirector) -> Value {
+    let requests = fake.requests();
+    let last = requests.last().unwrap();
     assert_eq!(last.line(), "PUT /v1/config");
     last.body.clone()
 }
 
 #[test]
 fn cluster_init_sends_the_shard_count() {
-    let fake = Fake::always(|| done(1, "cluster 0123 begun with 8 shards"));
+    let fake = FakeDirector::always(|| done(1, "cluster 0123 begun with 8 shards"));
     let out = fake.run(&["cluster", "init", "--shards", "8"]).ok();
     assert!(out.starts_with("cluster 0123 begun with 8 shards\nnext: "), "{out}");
-    assert_eq!(fake.seen()[0].line(), "POST /v1/cluster/init");
-    assert_eq!(fake.seen()[0].body, json!({ "shards": 8 }));
+    assert_eq!(fake.requests()[0].line(), "POST /v1/cluster/init");
+    assert_eq!(fake.requests()[0].body, json!({ "shards": 8 }));
     fake.run(&["cluster", "init"]).ok();
-    assert_eq!(fake.seen()[1].body, json!({ "shards": 16 }));
+    assert_eq!(fake.requests()[1].body, json!({ "shards": 16 }));
 }
 
 #[test]
 fn node_add_prints_token_and_join_command() {
-    let fake = Fake::always(|| {
+    let fake = FakeDirector::always(|| {
         ok(&NodeAdded {
             name: "d2".into(),
             token: "hfj1-secret".into(),
@@ -43,24 +43,24 @@ fn node_add_prints_token_and_join_command() {
     );
     assert!(out.contains("HOLDFAST_JOIN_TOKEN=hfj1-secret holdfastd"), "{out}");
     assert!(out.contains("The token can be used once, within 30m."), "{out}");
-    assert_eq!(fake.seen()[0].line(), "POST /v1/nodes");
-    assert_eq!(fake.seen()[0].body, json!({ "name": "d2", "expires_in_s": 1_800 }));
+    assert_eq!(fake.requests()[0].line(), "POST /v1/nodes");
+    assert_eq!(fake.requests()[0].body, json!({ "name": "d2", "expires_in_s": 1_800 }));
     assert_eq!(fake.json(&["node", "add", "d2"]).value()["token"], "hfj1-secret");
-    assert_eq!(fake.seen()[1].body["expires_in_s"], 3_600);
+    assert_eq!(fake.requests()[1].body["expires_in_s"], 3_600);
 }
 
 #[test]
 fn nodes_are_undrained_and_removed() {
-    let fake = Fake::always(|| done(3, "d2 is undrained"));
+    let fake = FakeDirector::always(|| done(3, "d2 is undrained"));
     assert_eq!(fake.run(&["node", "undrain", "d2"]).ok(), "d2 is undrained\n");
     fake.run(&["node", "remove", "d2"]).ok();
     fake.run(&["node", "remove", "d2", "--force", "the machine burnt down"]).ok();
     assert_eq!(
-        fake.lines(),
+        fake.request_lines(),
         ["POST /v1/nodes/d2/undrain", "DELETE /v1/nodes/d2", "DELETE /v1/nodes/d2"]
     );
-    assert_eq!(fake.seen()[1].body, json!({}));
-    assert_eq!(fake.seen()[2].body, json!({ "force": "the machine burnt down" }));
+    assert_eq!(fake.requests()[1].body, json!({}));
+    assert_eq!(fake.requests()[2].body, json!({ "force": "the machine burnt down" }));
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn listeners_are_added_changed_and_removed() {
         ])
         .ok();
     assert_eq!(out, "listener dns added (revision 8)\n");
-    let change = put(&fake);
+    let change = last_put_body(&fake);
     assert_eq!(change["expected_revision"], 7);
     assert_eq!(change.get("force"), None);
     assert_eq!(
@@ -106,23 +106,23 @@ fn listeners_are_added_changed_and_removed() {
     );
     fake.run(&["listener", "set", "web", "--replicate-after", "0", "--unknown-session", "drop"])
         .ok();
-    let web = put(&fake)["spec"]["listeners"][0].clone();
+    let web = last_put_body(&fake)["spec"]["listeners"][0].clone();
     assert_eq!((&web["replicate_after"], &web["port"]), (&json!({ "millis": 0 }), &json!(443)));
     assert_eq!(web["unknown_session"], "drop");
     fake.run(&["listener", "set", "web", "--vip", "203.0.113.11", "--port", "444"]).ok();
-    assert_eq!(put(&fake)["spec"]["listeners"][0]["port"], 444);
+    assert_eq!(last_put_body(&fake)["spec"]["listeners"][0]["port"], 444);
     let same = fake.run(&["listener", "set", "web", "--port", "444"]).ok();
     assert_eq!(same, "nothing to change\n");
     let done = fake.json(&["listener", "remove", "dns", "--force", "no more"]).value();
     assert_eq!(done["revision"], 11);
-    assert_eq!(put(&fake)["force"], "no more");
-    assert_eq!(put(&fake)["spec"]["listeners"].as_array().unwrap().len(), 1);
+    assert_eq!(last_put_body(&fake)["force"], "no more");
+    assert_eq!(last_put_body(&fake)["spec"]["listeners"].as_array().unwrap().len(), 1);
 }
 
 #[test]
 fn groups_and_backends_are_added_changed_and_removed() {
     let fake = with_config(example(), 0);
-    let ran = fake.run(&[
+    let result = fake.run(&[
         "group",
         "add",
         "api",
@@ -135,9 +135,9 @@ fn groups_and_backends_are_added_changed_and_removed() {
         "--rise",
         "1",
     ]);
-    assert_eq!(ran.out, "group api added (revision 8)\n");
-    assert!(ran.err.contains("note: group \"api\" has no backends"), "{}", ran.err);
-    let health = put(&fake)["spec"]["groups"][1]["health"].clone();
+    assert_eq!(result.out, "group api added (revision 8)\n");
+    assert!(result.err.contains("note: group \"api\" has no backends"), "{}", result.err);
+    let health = last_put_body(&fake)["spec"]["groups"][1]["health"].clone();
     assert_eq!(
         health["check"],
         json!({ "type": "http", "port": null, "path": "/up", "host": null, "status": null })
@@ -147,7 +147,7 @@ fn groups_and_backends_are_added_changed_and_removed() {
         fake.run(&["backend", "add", "api", "a1", "10.0.1.1:80", "--weight", "5"]).ok(),
         "backend api/a1 added (revision 9)\n"
     );
-    let a1 = || put(&fake)["spec"]["groups"][1]["backends"][0].clone();
+    let a1 = || last_put_body(&fake)["spec"]["groups"][1]["backends"][0].clone();
     assert_eq!(
         a1(),
         json!({ "name": "a1", "address": "10.0.1.1:80", "weight": 5, "draining": false })
@@ -155,22 +155,25 @@ fn groups_and_backends_are_added_changed_and_removed() {
     fake.run(&["backend", "set", "api", "a1", "--weight", "50"]).ok();
     assert_eq!(a1()["weight"], 50);
     fake.run(&["backend", "drain", "web", "web-2"]).ok();
-    assert_eq!(put(&fake)["spec"]["groups"][0]["backends"][1]["draining"], true);
+    assert_eq!(last_put_body(&fake)["spec"]["groups"][0]["backends"][1]["draining"], true);
     fake.run(&["backend", "undrain", "web", "web-2"]).ok();
-    assert_eq!(put(&fake)["spec"]["groups"][0]["backends"][1]["draining"], false);
+    assert_eq!(last_put_body(&fake)["spec"]["groups"][0]["backends"][1]["draining"], false);
     fake.run(&["backend", "remove", "web", "web-2", "--force", "gone"]).ok();
-    assert_eq!(put(&fake)["force"], "gone");
+    assert_eq!(last_put_body(&fake)["force"], "gone");
     fake.run(&["group", "set", "api", "--health", "tcp", "--health-port", "81", "--fall", "9"])
         .ok();
-    let health = put(&fake)["spec"]["groups"][1]["health"].clone();
+    let health = last_put_body(&fake)["spec"]["groups"][1]["health"].clone();
     assert_eq!(
         (&health["check"], &health["fall"]),
         (&json!({ "type": "tcp", "port": 81 }), &json!(9))
     );
     fake.run(&["group", "set", "api", "--health", "none"]).ok();
-    assert_eq!(put(&fake)["spec"]["groups"][1]["health"]["check"], json!({ "type": "none" }));
+    assert_eq!(
+        last_put_body(&fake)["spec"]["groups"][1]["health"]["check"],
+        json!({ "type": "none" })
+    );
     fake.run(&["group", "remove", "api"]).ok();
-    assert_eq!(put(&fake)["spec"]["groups"].as_array().unwrap().len(), 1);
+    assert_eq!(last_put_body(&fake)["spec"]["groups"].as_array().unwrap().len(), 1);
 }
 
 #[test]
@@ -203,7 +206,10 @@ fn missing_and_duplicate_names_are_reported() {
     }
     let err = fake.run(&["group", "remove", "web"]).failed(6);
     assert!(err.contains("group \"web\" is used by listener web"), "{err}");
-    assert!(fake.lines().iter().all(|line| line == "GET /v1/config"), "nothing was changed");
+    assert!(
+        fake.request_lines().iter().all(|line| line == "GET /v1/config"),
+        "nothing was changed"
+    );
 }
 
 #[test]
@@ -222,7 +228,10 @@ fn inconsistent_change_is_not_sent() {
     let err = fake.json(&["backend", "add", "web", "b", "10.0.0.11:443"]).failed(1);
     let err: Value = serde_json::from_str(&err).unwrap();
     assert_eq!((&err["code"], err["errors"].as_array().unwrap().len()), (&json!("invalid"), 1));
-    assert!(fake.lines().iter().all(|line| line == "GET /v1/config"), "nothing was changed");
+    assert!(
+        fake.request_lines().iter().all(|line| line == "GET /v1/config"),
+        "nothing was changed"
+    );
 }
 
 #[test]
@@ -240,11 +249,11 @@ fn single_change_is_retried_after_revision_conflict() {
         fake.run(&["backend", "set", "web", "web-1", "--weight", "1"]).ok(),
         "backend web/web-1 has weight 1 (revision 11)\n"
     );
-    assert_eq!(fake.lines().len(), 8);
+    assert_eq!(fake.request_lines().len(), 8);
     let fake = with_config(example(), 99);
     let err = fake.run(&["backend", "set", "web", "web-1", "--weight", "1"]).failed(6);
     assert!(err.contains("the configuration is at revision"), "{err}");
-    assert_eq!(fake.lines().len(), 10, "the client gives up after five reads and writes");
+    assert_eq!(fake.request_lines().len(), 10, "the client gives up after five reads and writes");
 }
 
 const OTHER: &str = r#"kind = "cluster"
@@ -268,7 +277,7 @@ const DIFFERENCE: &str = "\
 0 to add, 2 to change, 1 to remove
 ";
 
-fn apply(fake: &Fake, text: &str, more: &[&str]) -> fake::Ran {
+fn apply(fake: &FakeDirector, text: &str, more: &[&str]) -> fake::CommandOutput {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("c.toml");
     std::fs::write(&file, text).unwrap();
@@ -280,7 +289,7 @@ fn apply_shows_and_applies_the_difference() {
     let fake = with_config(example(), 0);
     let out = apply(&fake, OTHER, &["--force", "tested"]).ok();
     assert_eq!(out, format!("{DIFFERENCE}applied (revision 8)\n"));
-    assert_eq!(put(&fake)["force"], "tested");
+    assert_eq!(last_put_body(&fake)["force"], "tested");
     assert_eq!(apply(&fake, OTHER, &[]).ok(), "nothing to change (revision 8)\n");
     let out = apply(&fake, EXAMPLE_CLUSTER, &["--output", "json", "--yes"]).value();
     assert_eq!((&out["revision"], &out["done"]["revision"]), (&json!(9), &json!(9)));
@@ -296,16 +305,20 @@ fn apply_shows_and_applies_the_difference() {
 fn many_notes_do_not_hide_the_difference() {
     let groups: String = (0..25).map(|n| format!("\n[[group]]\nname = \"g{n}\"\n")).collect();
     let fake = with_config(example(), 0);
-    let ran = apply(&fake, &format!("{EXAMPLE_CLUSTER}{groups}"), &["--dry-run"]);
+    let result = apply(&fake, &format!("{EXAMPLE_CLUSTER}{groups}"), &["--dry-run"]);
     // Each group causes two notes: it has no backends and no listener.
-    assert_eq!(ran.err.matches("  hint: ").count(), 10, "{}", ran.err);
-    assert!(ran.err.contains("note: 40 more notes: `holdfast config check` shows"), "{}", ran.err);
+    assert_eq!(result.err.matches("  hint: ").count(), 10, "{}", result.err);
+    assert!(
+        result.err.contains("note: 40 more notes: `holdfast config check` shows"),
+        "{}",
+        result.err
+    );
 }
 
 #[test]
 fn dry_run_is_validated_by_the_cluster() {
-    let judging = |refuses: bool| {
-        Fake::start(move |seen| match seen.line().as_str() {
+    let validating_director = |refuses: bool| {
+        FakeDirector::start(move |request| match request.line().as_str() {
             "GET /v1/config" => ok(&json!({ "revision": 7, "spec": example() })),
             "POST /v1/config/check" if refuses => {
                 error(ErrorCode::Precondition, "12 live sessions", "drain the backend first")
@@ -314,35 +327,35 @@ fn dry_run_is_validated_by_the_cluster() {
             other => panic!("{other} changes something"),
         })
     };
-    let fake = judging(false);
+    let fake = validating_director(false);
     let dry = apply(&fake, OTHER, &["--dry-run", "--force", "tested"]).ok();
     assert_eq!(
         dry,
         format!("{DIFFERENCE}the cluster would accept this; nothing was changed (revision 7)\n")
     );
-    let asked = fake.seen().pop().unwrap().body;
-    assert_eq!((&asked["expected_revision"], &asked["force"]), (&json!(7), &json!("tested")));
-    assert_eq!(asked["spec"]["listeners"][0]["port"], 80);
+    let request = fake.requests().pop().unwrap().body;
+    assert_eq!((&request["expected_revision"], &request["force"]), (&json!(7), &json!("tested")));
+    assert_eq!(request["spec"]["listeners"][0]["port"], 80);
     assert_eq!(apply(&fake, OTHER, &["--dry-run", "-o", "json"]).value()["judged"], true);
-    let ran = apply(&judging(true), OTHER, &["--dry-run"]);
-    assert_eq!((ran.code, ran.out.as_str()), (6, DIFFERENCE));
-    assert_eq!(ran.err, "error: 12 live sessions\n hint: drain the backend first\n");
+    let result = apply(&validating_director(true), OTHER, &["--dry-run"]);
+    assert_eq!((result.code, result.out.as_str()), (6, DIFFERENCE));
+    assert_eq!(result.err, "error: 12 live sessions\n hint: drain the backend first\n");
 }
 
 /// The API keeps a listener option that a request omits, but a key omitted from a file means the default value.
 #[test]
 fn apply_sends_defaults_for_omitted_keys() {
-    let mut told = example();
-    told.listeners[0].options.mss = Some(1_400);
-    told.listeners[0].options.fast_lane = false;
-    let fake = with_config(told, 0);
+    let mut customised = example();
+    customised.listeners[0].options.mss = Some(1_400);
+    customised.listeners[0].options.fast_lane = false;
+    let fake = with_config(customised, 0);
     let every_key = serde_json::to_value(&example().listeners[0]).unwrap();
     assert_eq!(apply(&fake, EXAMPLE_CLUSTER, &["--dry-run"]).code, 0);
-    let asked = fake.seen().pop().unwrap();
-    assert_eq!(asked.line(), "POST /v1/config/check");
-    assert_eq!(asked.body["spec"]["listeners"][0], every_key);
+    let request = fake.requests().pop().unwrap();
+    assert_eq!(request.line(), "POST /v1/config/check");
+    assert_eq!(request.body["spec"]["listeners"][0], every_key);
     apply(&fake, EXAMPLE_CLUSTER, &[]).ok();
-    let written = put(&fake)["spec"]["listeners"][0].clone();
+    let written = last_put_body(&fake)["spec"]["listeners"][0].clone();
     assert_eq!(written, every_key);
     for key in ["fast_lane", "reset_dead_after_ms", "tunnel", "client_address", "mss"] {
         assert!(written.get(key).is_some(), "{key} must be sent");
@@ -352,13 +365,13 @@ fn apply_sends_defaults_for_omitted_keys() {
 #[test]
 fn dry_run_notes_that_older_director_cannot_validate() {
     let fake = with_config(example(), 0);
-    let ran = apply(&fake, OTHER, &["--dry-run"]);
-    assert_eq!(ran.code, 0);
-    assert_eq!(ran.out, format!("{DIFFERENCE}nothing was changed (revision 7)\n"));
-    assert!(ran.err.contains("only the difference was checked"), "{}", ran.err);
-    assert_eq!(fake.lines(), ["GET /v1/config", "POST /v1/config/check"]);
-    let ran = apply(&fake, OTHER, &["--dry-run", "--output", "json"]);
-    assert_eq!(serde_json::from_str::<Value>(&ran.out).unwrap()["judged"], false);
+    let result = apply(&fake, OTHER, &["--dry-run"]);
+    assert_eq!(result.code, 0);
+    assert_eq!(result.out, format!("{DIFFERENCE}nothing was changed (revision 7)\n"));
+    assert!(result.err.contains("only the difference was checked"), "{}", result.err);
+    assert_eq!(fake.request_lines(), ["GET /v1/config", "POST /v1/config/check"]);
+    let result = apply(&fake, OTHER, &["--dry-run", "--output", "json"]);
+    assert_eq!(serde_json::from_str::<Value>(&result.out).unwrap()["judged"], false);
 }
 
 #[test]
@@ -368,30 +381,30 @@ fn stale_file_does_not_undo_later_changes() {
     let shown = fake.run(&["config", "show"]).ok();
     let (first, second) =
         (shown.replace("weight = 50", "weight = 40"), shown.replace("port = 443", "port = 444"));
-    let ran = apply(&fake, &first, &[]);
-    assert_eq!(ran.code, 0);
-    assert!(ran.err.contains("still has `revision = 7`; change it to 8"), "{}", ran.err);
+    let result = apply(&fake, &first, &[]);
+    assert_eq!(result.code, 0);
+    assert!(result.err.contains("still has `revision = 7`; change it to 8"), "{}", result.err);
     for more in [&[][..], &["--yes"], &["--dry-run"]] {
-        let ran = apply(&fake, &second, more);
-        assert_eq!(ran.code, 6, "{ran:?}");
-        assert!(ran.out.contains("~ backend web/web-2  weight: 40 -> 50\n"), "{}", ran.out);
+        let result = apply(&fake, &second, more);
+        assert_eq!(result.code, 6, "{result:?}");
+        assert!(result.out.contains("~ backend web/web-2  weight: 40 -> 50\n"), "{}", result.out);
         assert!(
-            ran.err.contains("was made from revision 7, and the configuration is at revision 8")
+            result.err.contains("was made from revision 7, and the configuration is at revision 8")
         );
-        assert!(ran.err.contains("--overwrite"), "{}", ran.err);
+        assert!(result.err.contains("--overwrite"), "{}", result.err);
     }
-    let ran = apply(&fake, &second, &["--output", "json"]);
-    let error: Value = serde_json::from_str(&ran.err).unwrap();
-    assert_eq!((ran.code, &error["code"]), (6, &json!("revision-conflict")));
+    let result = apply(&fake, &second, &["--output", "json"]);
+    let error: Value = serde_json::from_str(&result.err).unwrap();
+    assert_eq!((result.code, &error["code"]), (6, &json!("revision-conflict")));
     assert_eq!(error["changes"][0]["name"], "web/web-2");
     assert_eq!(apply(&fake, &first, &[]).ok(), "nothing to change (revision 8)\n");
     let ahead = apply(&fake, &second.replace("revision = 7", "revision = 70"), &[]);
     assert!(ahead.code == 6 && ahead.err.contains("another cluster"), "{ahead:?}");
-    assert!(fake.lines().iter().filter(|line| line.starts_with("PUT")).count() == 1);
+    assert!(fake.request_lines().iter().filter(|line| line.starts_with("PUT")).count() == 1);
     // Overwriting must be explicit: with the flag, or with a file that has no `revision` key.
     assert_eq!(apply(&fake, &second, &["--overwrite"]).code, 0);
     apply(&fake, &first.replace("revision = 7\n", ""), &[]).ok();
-    assert_eq!(put(&fake)["expected_revision"], 9);
+    assert_eq!(last_put_body(&fake)["expected_revision"], 9);
 }
 
 #[test]
@@ -404,7 +417,7 @@ fn apply_and_diff_accept_a_positional_file() {
     for args in [&["config", "diff", file][..], &["config", "diff", "-f", file]] {
         assert_eq!(fake.run(args).ok(), DIFFERENCE);
     }
-    assert!(fake.lines().iter().all(|line| line == "GET /v1/config"));
+    assert!(fake.request_lines().iter().all(|line| line == "GET /v1/config"));
     assert_eq!(fake.run(&["apply", file]).ok(), format!("{DIFFERENCE}applied (revision 8)\n"));
     assert_eq!(fake.run(&["config", "diff", file]).ok(), "no difference (revision 8)\n");
     assert_eq!(fake.run(&["apply", file, "-f", file]).code, 2);
@@ -416,15 +429,19 @@ fn apply_reports_invalid_files_and_director_refusals() {
     let err = apply(&fake, &OTHER.replace("port = 80", "prot = 80"), &[]).failed(1);
     assert!(err.contains("c.toml:6:1: unknown key `prot`"), "{err}");
     assert!(err.contains("hint: did you mean `port`?"), "{err}");
-    assert!(fake.lines().is_empty(), "no request is sent for an invalid file");
+    assert!(fake.request_lines().is_empty(), "no request is sent for an invalid file");
     let err = fake.run(&["apply", "-f", "/nonexistent/c.toml"]).failed(1);
     assert!(err.contains("cannot read /nonexistent/c.toml"), "{err}");
     let conflict = with_config(example(), 99);
-    let ran = apply(&conflict, OTHER, &[]);
-    assert_eq!(ran.code, 6);
-    assert!(ran.err.contains("apply the file again"), "{}", ran.err);
-    assert_eq!(conflict.lines().len(), 2, "a retry would apply changes that were not shown");
-    let live = Fake::start(|seen| match seen.method.as_str() {
+    let result = apply(&conflict, OTHER, &[]);
+    assert_eq!(result.code, 6);
+    assert!(result.err.contains("apply the file again"), "{}", result.err);
+    assert_eq!(
+        conflict.request_lines().len(),
+        2,
+        "a retry would apply changes that were not shown"
+    );
+    let live = FakeDirector::start(|request| match request.method.as_str() {
         "GET" => ok(&json!({ "revision": 7, "spec": example() })),
         _ => error(
             ErrorCode::Precondition,
@@ -432,10 +449,10 @@ fn apply_reports_invalid_files_and_director_refusals() {
             "drain it, or --force REASON",
         ),
     });
-    let ran = apply(&live, OTHER, &[]);
-    assert_eq!((ran.code, ran.out.as_str()), (6, DIFFERENCE));
+    let result = apply(&live, OTHER, &[]);
+    assert_eq!((result.code, result.out.as_str()), (6, DIFFERENCE));
     assert_eq!(
-        ran.err,
+        result.err,
         "error: backend web/web-2 has 12 sessions\n hint: drain it, or --force REASON\n"
     );
 }

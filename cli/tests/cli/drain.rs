@@ -6,9 +6,9 @@ use holdfast_schema::admin::{DrainStatus, ErrorCode};
 use holdfast_schema::cluster::MemberState;
 use serde_json::json;
 
-use crate::fake::{Fake, Reply, error, healthy, ok, ran};
+use crate::fake::{FakeDirector, Reply, command_output, error, healthy, ok};
 
-fn at(step: &str, unreplicated: u64) -> Reply {
+fn drain_reply(step: &str, unreplicated: u64) -> Reply {
     let state = match step {
         "drained" => MemberState::Drained,
         "active" => MemberState::Active,
@@ -28,13 +28,13 @@ fn at(step: &str, unreplicated: u64) -> Reply {
 }
 
 /// A fake director that gives these responses in order and then repeats the last one.
-fn steps(answers: &'static [fn() -> Reply]) -> Fake {
+fn steps(answers: &'static [fn() -> Reply]) -> FakeDirector {
     let next = Mutex::new(0);
-    Fake::start(move |seen| {
-        if seen.path == "/v1/status" {
+    FakeDirector::start(move |request| {
+        if request.path == "/v1/status" {
             return ok(&healthy());
         }
-        assert_eq!(seen.path, "/v1/nodes/d2/drain");
+        assert_eq!(request.path, "/v1/nodes/d2/drain");
         let mut next = next.lock().unwrap();
         let answer = answers[(*next).min(answers.len() - 1)];
         *next += 1;
@@ -45,72 +45,72 @@ fn steps(answers: &'static [fn() -> Reply]) -> Fake {
 #[test]
 fn drain_is_watched_until_it_finishes() {
     let fake = steps(&[
-        || at("flushing", 9),
-        || at("flushing", 3),
-        || Reply::Silence,
+        || drain_reply("flushing", 9),
+        || drain_reply("flushing", 3),
+        || Reply::Disconnect,
         || error(ErrorCode::Unavailable, "no leader", ""),
-        || at("vips-worse", 0),
-        || at("drained", 0),
+        || drain_reply("vips-worse", 0),
+        || drain_reply("drained", 0),
     ]);
-    let ran = fake.run(&["node", "drain", "d2"]);
-    assert_eq!(ran.code, 0, "{ran:?}");
-    assert!(ran.out.starts_with("d2 is drained ("), "{}", ran.out);
-    assert!(ran.out.ends_with("\nd2 may be switched off\n"), "{}", ran.out);
+    let result = fake.run(&["node", "drain", "d2"]);
+    assert_eq!(result.code, 0, "{result:?}");
+    assert!(result.out.starts_with("d2 is drained ("), "{}", result.out);
+    assert!(result.out.ends_with("\nd2 may be switched off\n"), "{}", result.out);
     assert_eq!(
-        ran.err,
+        result.err,
         "\
 d2: replicating every session (9 unreplicated sessions, 5 owned, 0 votes)
 d2: moving clients to other directors (0 unreplicated sessions, 5 owned, 0 votes)
 d2: drained
 "
     );
-    let lines = fake.lines();
+    let lines = fake.request_lines();
     assert_eq!(lines[0], "POST /v1/nodes/d2/drain");
-    let asked = lines[1..].split_last().unwrap();
-    assert_eq!(asked.0, "GET /v1/status");
-    assert!(asked.1.iter().all(|line| line == "GET /v1/nodes/d2/drain"));
-    assert_eq!(fake.seen()[0].body, json!({}));
+    let requests = lines[1..].split_last().unwrap();
+    assert_eq!(requests.0, "GET /v1/status");
+    assert!(requests.1.iter().all(|line| line == "GET /v1/nodes/d2/drain"));
+    assert_eq!(fake.requests()[0].body, json!({}));
 }
 
 #[test]
 fn json_output_has_final_status_and_no_progress() {
-    let fake = steps(&[|| at("flushing", 9), || at("drained", 0)]);
+    let fake = steps(&[|| drain_reply("flushing", 9), || drain_reply("drained", 0)]);
     let status = fake.json(&["node", "drain", "d2", "--force", "tested"]).value();
     assert_eq!((&status["state"], &status["step"]), (&json!("drained"), &json!("drained")));
-    assert_eq!(fake.seen()[0].body, json!({ "force": "tested" }));
+    assert_eq!(fake.requests()[0].body, json!({ "force": "tested" }));
 }
 
 #[test]
 fn no_wait_only_starts_the_drain() {
-    let fake = steps(&[|| at("flushing", 9)]);
+    let fake = steps(&[|| drain_reply("flushing", 9)]);
     let out = fake.run(&["node", "drain", "d2", "--no-wait"]).ok();
     assert_eq!(out, "d2 is draining; `holdfast node drain d2` watches it\n");
-    assert_eq!(fake.lines().len(), 1);
+    assert_eq!(fake.request_lines().len(), 1);
 }
 
 #[test]
 fn timeout_exits_with_7() {
-    let fake = steps(&[|| at("flushing", 9)]);
-    let ran = fake.run(&["node", "drain", "d2", "--timeout", "600ms"]);
-    assert_eq!((ran.code, ran.out.as_str()), (7, ""));
+    let fake = steps(&[|| drain_reply("flushing", 9)]);
+    let result = fake.run(&["node", "drain", "d2", "--timeout", "600ms"]);
+    assert_eq!((result.code, result.out.as_str()), (7, ""));
     assert!(
-        ran.err.contains("error: d2 is not drained after 600ms; the drain continues\n"),
+        result.err.contains("error: d2 is not drained after 600ms; the drain continues\n"),
         "{}",
-        ran.err
+        result.err
     );
-    assert!(ran.err.contains("`holdfast node undrain d2` ends it"), "{}", ran.err);
+    assert!(result.err.contains("`holdfast node undrain d2` ends it"), "{}", result.err);
 }
 
 #[test]
 fn interruption_reports_that_the_drain_continues() {
     for signal in ["-INT", "-TERM"] {
-        let fake = steps(&[|| at("flushing", 9)]);
+        let fake = steps(&[|| drain_reply("flushing", 9)]);
         let child = fake.command(&["--output", "json", "node", "drain", "d2"]).spawn().unwrap();
         fake.wait_for("GET /v1/nodes/d2/drain");
         let kill =
             std::process::Command::new("kill").args([signal, &child.id().to_string()]).status();
         assert!(kill.unwrap().success());
-        let err = ran(child.wait_with_output().unwrap()).failed(130);
+        let err = command_output(child.wait_with_output().unwrap()).failed(130);
         let err: serde_json::Value = serde_json::from_str(&err).unwrap();
         assert_eq!(err["code"], "interrupted");
         assert_eq!(err["message"], "interrupted: the drain of d2 continues");
@@ -119,7 +119,7 @@ fn interruption_reports_that_the_drain_continues() {
 
 #[test]
 fn refused_drain_shows_the_reason() {
-    let fake = Fake::always(|| {
+    let fake = FakeDirector::always(|| {
         error(
             ErrorCode::Precondition,
             "d2 is the last director that serves (1 of 1)",
@@ -135,19 +135,21 @@ fn refused_drain_shows_the_reason() {
 
 #[test]
 fn concurrent_undrain_or_removal_ends_the_watch() {
-    let fake = steps(&[|| at("flushing", 9), || at("active", 0)]);
-    let ran = fake.run(&["node", "drain", "d2"]);
-    assert_eq!(ran.code, 6);
-    assert!(ran.err.contains("another request undrained it"), "{}", ran.err);
+    let fake = steps(&[|| drain_reply("flushing", 9), || drain_reply("active", 0)]);
+    let result = fake.run(&["node", "drain", "d2"]);
+    assert_eq!(result.code, 6);
+    assert!(result.err.contains("another request undrained it"), "{}", result.err);
     let fake = steps(&[
-        || at("flushing", 9),
+        || drain_reply("flushing", 9),
         || error(ErrorCode::NotFound, "there is no director d2", ""),
     ]);
-    let ran = fake.run(&["node", "drain", "d2"]);
-    assert_eq!(ran.code, 1);
+    let result = fake.run(&["node", "drain", "d2"]);
+    assert_eq!(result.code, 1);
     assert!(
-        ran.err.contains("the drain continues, but it cannot be watched: there is no director d2"),
+        result
+            .err
+            .contains("the drain continues, but it cannot be watched: there is no director d2"),
         "{}",
-        ran.err
+        result.err
     );
 }

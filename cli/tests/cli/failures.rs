@@ -9,7 +9,7 @@ use std::path::Path;
 use holdfast_schema::admin::{ErrorCode, SessionList};
 use serde_json::Value;
 
-use crate::fake::{Fake, Reply, command, error, ok, ran, run, session};
+use crate::fake::{FakeDirector, Reply, command, command_output, error, ok, run, session};
 
 #[test]
 fn an_unreachable_socket_is_explained() {
@@ -63,17 +63,17 @@ fn forbidden_socket_exits_with_4() {
     if root {
         command.uid(65_534).gid(65_534);
     }
-    let err = ran(command.output().unwrap()).failed(4);
+    let err = command_output(command.output().unwrap()).failed(4);
     assert!(err.contains(&format!("no permission to open {} (owner ", socket.display())), "{err}");
     assert!(err.contains("mode 0000)\n hint: run it as root"), "{err}");
 }
 
 #[test]
 fn socket_defaults_to_the_environment_variable() {
-    let fake = Fake::always(|| error(ErrorCode::Internal, "test error", ""));
+    let fake = FakeDirector::always(|| error(ErrorCode::Internal, "test error", ""));
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_holdfast"));
     command.env("HOLDFAST_SOCKET", fake.socket()).arg("status");
-    assert_eq!(ran(command.output().unwrap()).failed(1), "error: test error\n");
+    assert_eq!(command_output(command.output().unwrap()).failed(1), "error: test error\n");
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn each_api_error_has_its_exit_code() {
         (ErrorCode::Unavailable, 5),
         (ErrorCode::Internal, 1),
     ] {
-        let fake = Fake::always(move || error(code, "no", "otherwise"));
+        let fake = FakeDirector::always(move || error(code, "no", "otherwise"));
         assert_eq!(
             fake.run(&["node", "undrain", "d1"]).failed(exit),
             "error: no\n hint: otherwise\n"
@@ -103,25 +103,25 @@ fn each_api_error_has_its_exit_code() {
 
 #[test]
 fn malformed_responses_are_errors_not_panics() {
-    let old = Fake::always(|| Reply::Text(404, "not found"));
+    let old = FakeDirector::always(|| Reply::Text(404, "not found"));
     let err = old.run(&["status"]).failed(1);
     assert!(err.contains("the director does not support GET /v1/status"), "{err}");
-    let broken = Fake::always(|| Reply::Text(500, "<html>\u{1b}[31m"));
+    let broken = FakeDirector::always(|| Reply::Text(500, "<html>\u{1b}[31m"));
     let err = broken.run(&["status"]).failed(1);
     assert!(err.contains("500") && !err.contains('\u{1b}'), "{err}");
-    let nonsense = Fake::always(|| Reply::Text(200, "{\"director\": 5}"));
+    let nonsense = FakeDirector::always(|| Reply::Text(200, "{\"director\": 5}"));
     let err = nonsense.run(&["status"]).failed(1);
     assert!(err.contains("is malformed"), "{err}");
-    let no_json = Fake::always(|| Reply::Text(200, "hello"));
+    let no_json = FakeDirector::always(|| Reply::Text(200, "hello"));
     assert!(no_json.run(&["status"]).failed(1).contains("is malformed"));
-    let silent = Fake::always(|| Reply::Silence);
+    let silent = FakeDirector::always(|| Reply::Disconnect);
     let err = silent.run(&["status"]).failed(3);
     assert!(err.contains("lost the connection"), "{err}");
 }
 
 #[test]
 fn wrong_usage_exits_with_2() {
-    let nowhere = Path::new("/nonexistent/admin.sock");
+    let missing_socket = Path::new("/nonexistent/admin.sock");
     for args in [
         &[][..],
         &["frobnicate"],
@@ -161,12 +161,12 @@ fn wrong_usage_exits_with_2() {
         &["config", "check"],
         &["--output", "yaml", "status"],
     ] {
-        let ran = run(nowhere, args);
-        assert_eq!((ran.code, ran.out.as_str()), (2, ""), "{args:?}: {}", ran.err);
-        assert!(!ran.err.is_empty());
+        let result = run(missing_socket, args);
+        assert_eq!((result.code, result.out.as_str()), (2, ""), "{args:?}: {}", result.err);
+        assert!(!result.err.is_empty());
     }
     for json in [&["--output", "json"][..], &["-o", "json"], &["-ojson"], &["-o=json"]] {
-        let err = run(nowhere, &[json, &["status", "--chekc"]].concat()).failed(2);
+        let err = run(missing_socket, &[json, &["status", "--chekc"]].concat()).failed(2);
         let err: Value = serde_json::from_str(&err).unwrap();
         assert_eq!(err["code"], "usage");
         assert!(err["message"].as_str().unwrap().contains("--chekc"), "{err}");
@@ -182,31 +182,31 @@ fn wrong_usage_exits_with_2() {
         (&["node", "add", "d4", "--expires", "32d"], "from 1s to 31d"),
         (&["listener", "set", "x", "--idle-timeout", "400d"], "from 100ms to 7d"),
     ] {
-        let err = run(nowhere, args).failed(2);
+        let err = run(missing_socket, args).failed(2);
         assert!(err.contains(remedy), "{args:?}: {err}");
     }
 }
 
 #[test]
 fn invalid_listener_values_are_rejected_with_a_reason() {
-    let nowhere = Path::new("/nonexistent/admin.sock");
+    let missing_socket = Path::new("/nonexistent/admin.sock");
     let add = ["listener", "add", "x", "--vip", "203.0.113.1", "--port", "80", "--group", "g"];
-    for (flag, value, why) in [
+    for (flag, value, reason) in [
         ("--mode", "dsr-l3", "cannot be \"dsr-l3\""),
         ("--scheduler", "least-connections", "only `maglev` is supported"),
         ("--mode", "fullnat", "cannot be \"fullnat\" (did you mean \"full-nat\"?)"),
         ("--replicate-after", "3", "a number alone has no unit; write `3ms` or `3s`"),
         ("--idle-timeout", "1ms", "it must be from 100ms to 7d"),
     ] {
-        let err = run(nowhere, &[&add[..], &[flag, value]].concat()).failed(2);
-        assert!(err.contains(why), "{flag} {value}: {err}");
+        let err = run(missing_socket, &[&add[..], &[flag, value]].concat()).failed(2);
+        assert!(err.contains(reason), "{flag} {value}: {err}");
     }
 }
 
 #[test]
 fn files_are_checked_offline() {
     let dir = tempfile::tempdir().unwrap();
-    let nowhere = Path::new("/nonexistent/admin.sock");
+    let missing_socket = Path::new("/nonexistent/admin.sock");
     let file = |name: &str, text: &[u8]| {
         let path = dir.path().join(name);
         std::fs::write(&path, text).unwrap();
@@ -216,50 +216,50 @@ fn files_are_checked_offline() {
     let cluster = file("cluster.toml", EXAMPLE_CLUSTER.as_bytes());
     let node = file("node.toml", EXAMPLE_NODE.as_bytes());
     assert_eq!(
-        run(nowhere, &["config", "check", &node, &cluster]).ok(),
+        run(missing_socket, &["config", "check", &node, &cluster]).ok(),
         format!(
             "{node}: the node file of director d1, no errors\n\
              {cluster}: a cluster file with 1 listener, 1 group and 2 backends, no errors\n"
         )
     );
-    let shown = run(nowhere, &["--output", "json", "config", "check", &node]).value();
+    let shown = run(missing_socket, &["--output", "json", "config", "check", &node]).value();
     assert_eq!(
         (&shown["files"][0]["kind"], &shown["files"][0]["file"]),
         (&"node".into(), &node.as_str().into())
     );
     let bad = file("bad.toml", b"kind = \"node\"\nid = 5\nspeed = 9\n");
     let worse = file("worse.toml", b"[[listener]]\n");
-    let err = run(nowhere, &["config", "check", &bad, &worse]).failed(1);
-    for wanted in [
+    let err = run(missing_socket, &["config", "check", &bad, &worse]).failed(1);
+    for expected in [
         "bad.toml:2:6: `id` must be a string",
         "bad.toml:3:1: unknown key `speed`",
         "worse.toml:1:1: `kind` is missing",
     ] {
-        assert!(err.contains(wanted), "{wanted}: {err}");
+        assert!(err.contains(expected), "{expected}: {err}");
     }
-    let err = run(nowhere, &["--output", "json", "config", "check", &bad]).failed(1);
+    let err = run(missing_socket, &["--output", "json", "config", "check", &bad]).failed(1);
     let err: Value = serde_json::from_str(&err).unwrap();
     assert_eq!((&err["code"], &err["errors"][0]["line"]), (&"invalid".into(), &1.into()));
     let latin = file("latin.toml", b"kind = \"node\"\n# \xe9\n");
-    let err = run(nowhere, &["config", "check", &latin]).failed(1);
+    let err = run(missing_socket, &["config", "check", &latin]).failed(1);
     assert!(err.contains("latin.toml:2: the file is not UTF-8 text"), "{err}");
     let wide: Vec<u8> = EXAMPLE_NODE.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let wide = file("wide.toml", &[&[0xff, 0xfe], wide.as_slice()].concat());
-    let err = run(nowhere, &["config", "check", &wide]).failed(1);
+    let err = run(missing_socket, &["config", "check", &wide]).failed(1);
     assert!(err.contains("wide.toml: the file is UTF-16 text, not UTF-8\n"), "{err}");
     // An unreadable file does not hide the errors in the other files.
     let missing = dir.path().join("missing.toml").display().to_string();
     let all = ["config", "check", &missing, &latin, &bad, &node];
-    let err = run(nowhere, &all).failed(1);
-    for wanted in [
+    let err = run(missing_socket, &all).failed(1);
+    for expected in [
         "missing.toml: No such file",
         "latin.toml:2: the file is not UTF-8 text",
         "save it as UTF-8",
         "bad.toml:2:6: `id` must be a string",
     ] {
-        assert!(err.contains(wanted), "{wanted}: {err}");
+        assert!(err.contains(expected), "{expected}: {err}");
     }
-    let err = run(nowhere, &[&["--output", "json"], &all[..]].concat()).failed(1);
+    let err = run(missing_socket, &[&["--output", "json"], &all[..]].concat()).failed(1);
     let err: Value = serde_json::from_str(&err).unwrap();
     let errors = err["errors"].as_array().unwrap();
     assert!(
@@ -268,7 +268,7 @@ fn files_are_checked_offline() {
     );
     assert!(errors.iter().any(|e| e["file"] == bad.as_str()), "{err}");
     assert!(
-        run(nowhere, &["config", "check", dir.path().to_str().unwrap()])
+        run(missing_socket, &["config", "check", dir.path().to_str().unwrap()])
             .failed(1)
             .contains("cannot read")
     );
@@ -276,7 +276,7 @@ fn files_are_checked_offline() {
 
 #[test]
 fn closed_pipe_is_not_an_error() {
-    let fake = Fake::always(|| {
+    let fake = FakeDirector::always(|| {
         let sessions = (1..5_000).map(session).collect();
         ok(&SessionList { sessions, truncated: false, missing: vec![] })
     });
@@ -286,21 +286,21 @@ fn closed_pipe_is_not_an_error() {
         let mut out = child.stdout.take().unwrap();
         out.read_exact(&mut first).unwrap();
         drop(out);
-        let ran = ran(child.wait_with_output().unwrap());
-        assert_eq!((ran.code, ran.err.as_str()), (0, ""));
+        let result = command_output(child.wait_with_output().unwrap());
+        assert_eq!((result.code, result.err.as_str()), (0, ""));
     }
     let mut help = command(Path::new("/none"), &["--help"]).spawn().unwrap();
     drop(help.stdout.take());
-    assert_eq!(ran(help.wait_with_output().unwrap()).err, "");
+    assert_eq!(command_output(help.wait_with_output().unwrap()).err, "");
 }
 
 #[test]
 fn a_full_disk_is_an_error() {
     let full = std::fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
     let mut command = command(Path::new("/none"), &["completions", "bash"]);
-    let ran = ran(command.stdout(full).output().unwrap());
-    assert_eq!(ran.code, 1);
-    assert!(ran.err.contains("cannot write to standard output"), "{}", ran.err);
+    let result = command_output(command.stdout(full).output().unwrap());
+    assert_eq!(result.code, 1);
+    assert!(result.err.contains("cannot write to standard output"), "{}", result.err);
 }
 
 #[test]

@@ -9,11 +9,11 @@ use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 use serde_json::json;
 
-use crate::fake::{Fake, example, healthy, ok, session, status, with_config};
+use crate::fake::{FakeDirector, example, healthy, ok, session, status, with_config};
 
-fn with_status(status: Status) -> Fake {
-    Fake::start(move |seen| {
-        assert_eq!(seen.line(), "GET /v1/status");
+fn with_status(status: Status) -> FakeDirector {
+    FakeDirector::start(move |request| {
+        assert_eq!(request.line(), "GET /v1/status");
         ok(&status)
     })
 }
@@ -54,24 +54,24 @@ warning: huge pages are not available
 #[test]
 fn status_check_fails_unless_settled_and_ready() {
     let fake = with_status(status());
-    let ran = fake.run(&["status", "--check"]);
-    assert_eq!(ran.code, 5);
+    let result = fake.run(&["status", "--check"]);
+    assert_eq!(result.code, 5);
     assert_eq!(
-        ran.err,
+        result.err,
         "error: d2 is draining; shard-1 has no leader\n hint: `holdfast status` shows details\n"
     );
     with_status(healthy()).run(&["status", "--check"]).ok();
-    let mut lonely = healthy();
-    lonely.cluster = None;
-    lonely.phase = "waiting".into();
-    let fake = with_status(lonely);
+    let mut no_cluster = healthy();
+    no_cluster.cluster = None;
+    no_cluster.phase = "waiting".into();
+    let fake = with_status(no_cluster);
     assert!(fake.run(&["status"]).ok().contains("none yet: `holdfast cluster init`"));
     assert_eq!(fake.run(&["status", "--check"]).code, 5);
     let mut unready = healthy();
     unready.not_ready = vec!["kernel rules are missing".into()];
-    let ran = with_status(unready).json(&["status", "--check"]);
-    assert_eq!(ran.code, 5);
-    let error: serde_json::Value = serde_json::from_str(&ran.err).unwrap();
+    let result = with_status(unready).json(&["status", "--check"]);
+    assert_eq!(result.code, 5);
+    let error: serde_json::Value = serde_json::from_str(&result.err).unwrap();
     assert_eq!(error["code"], "unhealthy");
     assert_eq!(error["message"], "d1 is not ready: kernel rules are missing");
 }
@@ -98,28 +98,28 @@ fn listener_without_backends_fails_only_the_service_check() {
     assert!(fake.run(&["status"]).ok().contains(&format!("\nproblem: {problem}\n")));
     fake.run(&["status", "--check"]).ok();
     for args in [&["status", "--check-services"][..], &["status", "--check", "--check-services"]] {
-        let ran = fake.run(args);
-        assert_eq!(ran.code, 5);
-        assert!(ran.err.starts_with(&format!("error: {problem}\n")), "{}", ran.err);
+        let result = fake.run(args);
+        assert_eq!(result.code, 5);
+        assert!(result.err.starts_with(&format!("error: {problem}\n")), "{}", result.err);
     }
     let fake = with_status(serving(None));
     fake.run(&["status", "--check", "--check-services"]).ok();
     // An unhealthy backend causes a warning if other backends still serve.
-    let mut ill = serving(None);
-    let backends = &mut ill.cluster.as_mut().unwrap().backends;
+    let mut unhealthy = serving(None);
+    let backends = &mut unhealthy.cluster.as_mut().unwrap().backends;
     backends[1].draining = false;
     backends[0].reason = Some("it does not answer for 203.0.113.11".into());
-    let out = with_status(ill).run(&["status"]).ok();
+    let out = with_status(unhealthy).run(&["status"]).ok();
     assert!(out.contains("warning: backend web/web-2 is unhealthy: connection refused\n"), "{out}");
-    let lacks = "warning: backend web/web-1: it does not answer for 203.0.113.11\n";
-    assert!(out.contains(lacks), "{out}");
+    let warning = "warning: backend web/web-1: it does not answer for 203.0.113.11\n";
+    assert!(out.contains(warning), "{out}");
     // The check must not pass against a director that does not report listener health.
     let err = with_status(healthy()).run(&["status", "--check-services"]);
     assert_eq!(err.code, 1);
     assert!(err.err.contains("d1 runs holdfastd 0.1.0, which does not report"), "{}", err.err);
-    let mut headless = serving(None);
-    headless.cluster.as_mut().unwrap().leader = None;
-    assert_eq!(with_status(headless).run(&["status", "--check-services"]).code, 5);
+    let mut leaderless = serving(None);
+    leaderless.cluster.as_mut().unwrap().leader = None;
+    assert_eq!(with_status(leaderless).run(&["status", "--check-services"]).code, 5);
 }
 
 #[test]
@@ -140,9 +140,13 @@ fn outage_is_shown_once_and_fails_the_service_check() {
     assert!(out.contains("drops     mostly no_route: 3 of 9 packets in the last 10 s\n"), "{out}");
     assert!(out.contains("state     OUTAGE\n"), "{out}");
     assert!(out.ends_with("\n\nproblem: d2: BGP is down\n remedy: repair it\n"), "{out}");
-    let ran = fake.run(&["status", "--check-services"]);
-    assert_eq!(ran.code, 5);
-    assert!(ran.err.starts_with("error: d2: BGP is down; remedy: repair it\n"), "{}", ran.err);
+    let result = fake.run(&["status", "--check-services"]);
+    assert_eq!(result.code, 5);
+    assert!(
+        result.err.starts_with("error: d2: BGP is down; remedy: repair it\n"),
+        "{}",
+        result.err
+    );
 }
 
 #[test]
@@ -153,9 +157,9 @@ fn service_check_needs_an_announcement_but_no_leader() {
     let out = with_status(status.clone()).run(&["status", "--check-services"]).ok();
     assert!(out.contains("warning: backend health is not being updated"), "{out}");
     status.cluster.as_mut().unwrap().nodes[0].announcement = Some("withdrawn".into());
-    let ran = with_status(status).run(&["status", "--check-services"]);
-    assert_eq!(ran.code, 5);
-    assert!(ran.err.contains("no reachable director announces the VIPs"), "{}", ran.err);
+    let result = with_status(status).run(&["status", "--check-services"]);
+    assert_eq!(result.code, 5);
+    assert!(result.err.contains("no reachable director announces the VIPs"), "{}", result.err);
 }
 
 #[test]
@@ -232,9 +236,9 @@ fn nodes_and_backends_are_listed() {
     let shown = fake.json(&["backend", "list", "web"]).value();
     assert_eq!(shown["backends"].as_array().unwrap().len(), 3);
     assert_eq!(shown["backends"][1]["reason"], "connection refused");
-    let mut lonely = status();
-    lonely.cluster = None;
-    let fake = with_status(lonely);
+    let mut no_cluster = status();
+    no_cluster.cluster = None;
+    let fake = with_status(no_cluster);
     for command in [["node", "list"], ["backend", "list"]] {
         let err = fake.run(&command).failed(5);
         assert!(err.contains("director d1 belongs to no cluster yet"), "{err}");
@@ -272,14 +276,14 @@ web           2  http :8080 /healthz every 2s within 1s, rise 2 fall 3  web
 
 #[test]
 fn sessions_are_listed_and_filtered() {
-    let fake = Fake::start(|_| {
+    let fake = FakeDirector::start(|_| {
         ok(&SessionList {
             sessions: vec![session(40_000), session(41_000)],
             truncated: true,
             missing: vec!["d3".into()],
         })
     });
-    let ran = fake.run(&[
+    let result = fake.run(&[
         "session",
         "list",
         "--client",
@@ -293,9 +297,9 @@ fn sessions_are_listed_and_filtered() {
         "--limit",
         "2",
     ]);
-    assert_eq!(ran.code, 0);
+    assert_eq!(result.code, 0);
     assert_eq!(
-        ran.out,
+        result.out,
         "\
 CLIENT            VIP               PROTOCOL  LISTENER  BACKEND    STATE        DIRECTOR  REPLICATED    AGE   IDLE
 192.0.2.77:40000  203.0.113.10:443  tcp       web       web/web-1  established  d1        yes         7m07s  250ms
@@ -303,12 +307,12 @@ CLIENT            VIP               PROTOCOL  LISTENER  BACKEND    STATE        
 "
     );
     assert_eq!(
-        ran.err,
+        result.err,
         "note: showing only 2 sessions; filter with --client, --vip, --backend, --state, or raise --limit\n\
          note: d3 did not answer; their sessions may be missing\n"
     );
     assert_eq!(
-        fake.lines(),
+        fake.request_lines(),
         [
             "GET /v1/sessions?client=192.0.2.77%3A40000&vip=203.0.113.10&backend=web%2Fweb-1&state=established&limit=2"
         ]
@@ -320,7 +324,7 @@ CLIENT            VIP               PROTOCOL  LISTENER  BACKEND    STATE        
 
 #[test]
 fn session_show_prints_all_details() {
-    let fake = Fake::start(|_| {
+    let fake = FakeDirector::start(|_| {
         ok(&SessionList { sessions: vec![session(40_000)], truncated: false, missing: vec![] })
     });
     let expected = "\
@@ -340,7 +344,7 @@ tcp 192.0.2.77:40000 > 203.0.113.10:443
 ";
     assert_eq!(fake.run(&["session", "show", "192.0.2.77:40000"]).ok(), expected);
     // The output reveals when `dnat` replies bypass the directors.
-    let unanswered = Fake::start(|_| {
+    let unanswered = FakeDirector::start(|_| {
         let mut session = session(40_000);
         session.record.mode = ForwardingMode::Dnat;
         session.record.flags = SessionFlags::CLIENT_OPENED;
@@ -349,18 +353,19 @@ tcp 192.0.2.77:40000 > 203.0.113.10:443
     let shown = unanswered.run(&["session", "show", "192.0.2.77:40000"]).ok();
     assert!(shown.contains("mode         dnat\n") && !shown.contains("LIP"), "{shown}");
     assert!(shown.contains("backend      no packet yet\n"), "{shown}");
-    assert_eq!(fake.lines(), ["GET /v1/sessions?client=192.0.2.77%3A40000"]);
-    let nobody =
-        Fake::start(|_| ok(&SessionList { sessions: vec![], truncated: false, missing: vec![] }));
-    let err = nobody.run(&["session", "show", "192.0.2.9"]).failed(1);
+    assert_eq!(fake.request_lines(), ["GET /v1/sessions?client=192.0.2.77%3A40000"]);
+    let no_sessions = FakeDirector::start(|_| {
+        ok(&SessionList { sessions: vec![], truncated: false, missing: vec![] })
+    });
+    let err = no_sessions.run(&["session", "show", "192.0.2.9"]).failed(1);
     assert!(err.starts_with("error: no director has a session of 192.0.2.9\n"), "{err}");
-    let list = nobody.run(&["session", "list"]).ok();
+    let list = no_sessions.run(&["session", "list"]).ok();
     assert_eq!(list.lines().count(), 1);
 }
 
 #[test]
 fn sessions_are_counted() {
-    let fake = Fake::start(|_| {
+    let fake = FakeDirector::start(|_| {
         ok(&SessionCount {
             total: 1_234,
             by_director: vec![("d1".into(), 1_200), ("d2".into(), 34)],
@@ -380,13 +385,16 @@ established      1234
 ";
     assert_eq!(fake.run(&["session", "count"]).ok(), expected);
     assert_eq!(fake.run(&["session", "count", "--backend", "web/b"]).ok(), expected);
-    assert_eq!(fake.lines(), ["GET /v1/sessions/count", "GET /v1/sessions/count?backend=web%2Fb"]);
+    assert_eq!(
+        fake.request_lines(),
+        ["GET /v1/sessions/count", "GET /v1/sessions/count?backend=web%2Fb"]
+    );
     assert_eq!(fake.json(&["session", "count"]).value()["total"], 1_234);
 }
 
 #[test]
 fn json_output_keeps_unknown_fields() {
-    let fake = Fake::start(|_| {
+    let fake = FakeDirector::start(|_| {
         let mut json = serde_json::to_value(healthy()).unwrap();
         json["moon"] = json!("full");
         ok(&json)

@@ -3,20 +3,20 @@
 use std::io::{Read, Write};
 use std::process::{Command, Stdio};
 
-use holdfast_schema::admin::{BackupMade, Blob, DrainStatus};
+use holdfast_schema::admin::{BackupResponse, Blob, DrainStatus};
 use holdfast_schema::cluster::MemberState;
 use holdfast_schema::config::reference::EXAMPLE_CLUSTER;
 
-use crate::fake::{Fake, example, ok, with_config};
+use crate::fake::{FakeDirector, example, ok, with_config};
 
-/// Runs a command on a terminal and types `answer` when `question` appears. Returns the exit code and all terminal
+/// Runs a command on a terminal and types `answer` when `prompt` appears. Returns the exit code and all terminal
 /// output.
-fn at_a_terminal(fake: &Fake, args: &str, question: &str, answer: &str) -> (i32, String) {
-    conversation(fake, args, &[(question, answer)])
+fn run_in_terminal(fake: &FakeDirector, args: &str, prompt: &str, answer: &str) -> (i32, String) {
+    run_with_prompts(fake, args, &[(prompt, answer)])
 }
 
-/// Like `at_a_terminal`, with several questions in order.
-fn conversation(fake: &Fake, args: &str, answers: &[(&str, &str)]) -> (i32, String) {
+/// Like `run_in_terminal`, with several questions in order.
+fn run_with_prompts(fake: &FakeDirector, args: &str, answers: &[(&str, &str)]) -> (i32, String) {
     let program = env!("CARGO_BIN_EXE_holdfast");
     let line = format!("'{program}' --socket '{}' {args}", fake.socket().display());
     let mut child = Command::new("script")
@@ -26,19 +26,19 @@ fn conversation(fake: &Fake, args: &str, answers: &[(&str, &str)]) -> (i32, Stri
         .spawn()
         .expect("script(1) must be installed");
     let (mut input, mut output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
-    let (mut shown, mut answers) = (String::new(), answers.iter().peekable());
-    let mut part = [0; 4_096];
+    let (mut screen, mut answers) = (String::new(), answers.iter().peekable());
+    let mut buffer = [0; 4_096];
     loop {
-        match output.read(&mut part).unwrap() {
+        match output.read(&mut buffer).unwrap() {
             0 => break,
-            n => shown += &String::from_utf8_lossy(&part[..n]),
+            n => screen += &String::from_utf8_lossy(&buffer[..n]),
         }
-        if let Some((_, answer)) = answers.next_if(|(question, _)| shown.contains(question)) {
+        if let Some((_, answer)) = answers.next_if(|(prompt, _)| screen.contains(prompt)) {
             input.write_all(answer.as_bytes()).unwrap();
         }
     }
     drop(input);
-    (child.wait().unwrap().code().unwrap(), shown)
+    (child.wait().unwrap().code().unwrap(), screen)
 }
 
 #[test]
@@ -47,22 +47,22 @@ fn apply_asks_before_it_changes_anything() {
     let file = dir.path().join("c.toml");
     std::fs::write(&file, EXAMPLE_CLUSTER.replace("port = 443", "port = 444")).unwrap();
     let apply = format!("apply -f '{}'", file.display());
-    let asked = "Apply this? [y/N] ";
+    let prompt = "Apply this? [y/N] ";
     for no in ["n\n", "\n", "maybe\n", "\u{4}"] {
         let fake = with_config(example(), 0);
-        let (code, shown) = at_a_terminal(&fake, &apply, asked, no);
-        assert_eq!(code, 1, "{shown}");
-        assert!(shown.contains("~ listener web  port: 443 -> 444"), "{shown}");
-        assert!(shown.contains("cancelled, nothing was changed"), "{shown}");
-        assert!(!shown.contains("error"), "{shown}");
-        assert_eq!(fake.lines(), ["GET /v1/config"]);
+        let (code, screen) = run_in_terminal(&fake, &apply, prompt, no);
+        assert_eq!(code, 1, "{screen}");
+        assert!(screen.contains("~ listener web  port: 443 -> 444"), "{screen}");
+        assert!(screen.contains("cancelled, nothing was changed"), "{screen}");
+        assert!(!screen.contains("error"), "{screen}");
+        assert_eq!(fake.request_lines(), ["GET /v1/config"]);
     }
     for (more, answer) in [("", "y\n"), ("", "YES\n"), (" --yes", "")] {
         let fake = with_config(example(), 0);
-        let (code, shown) = at_a_terminal(&fake, &format!("{apply}{more}"), asked, answer);
-        assert_eq!(code, 0, "{shown}");
-        assert!(shown.contains("applied (revision 8)"), "{shown}");
-        assert_eq!(shown.contains(asked), more.is_empty());
+        let (code, screen) = run_in_terminal(&fake, &format!("{apply}{more}"), prompt, answer);
+        assert_eq!(code, 0, "{screen}");
+        assert!(screen.contains("applied (revision 8)"), "{screen}");
+        assert_eq!(screen.contains(prompt), more.is_empty());
     }
 }
 
@@ -72,21 +72,21 @@ fn json_apply_shows_the_difference_before_prompting() {
     let file = dir.path().join("c.toml");
     std::fs::write(&file, EXAMPLE_CLUSTER.replace("port = 443", "port = 444")).unwrap();
     let apply = format!("--output json apply -f '{}'", file.display());
-    let asked = "Apply this? [y/N] ";
+    let prompt = "Apply this? [y/N] ";
     let fake = with_config(example(), 0);
-    let (code, shown) = at_a_terminal(&fake, &apply, asked, "n\n");
-    assert_eq!(code, 1, "{shown}");
-    let (before, _) = shown.split_once(asked).expect("the prompt must appear");
-    assert!(before.contains("~ listener web  port: 443 -> 444"), "{shown}");
-    let (code, shown) = at_a_terminal(&fake, &format!("{apply} --yes"), asked, "");
-    assert_eq!(code, 0, "{shown}");
-    assert!(!shown.contains("~ listener web"), "{shown}");
+    let (code, screen) = run_in_terminal(&fake, &apply, prompt, "n\n");
+    assert_eq!(code, 1, "{screen}");
+    let (before, _) = screen.split_once(prompt).expect("the prompt must appear");
+    assert!(before.contains("~ listener web  port: 443 -> 444"), "{screen}");
+    let (code, screen) = run_in_terminal(&fake, &format!("{apply} --yes"), prompt, "");
+    assert_eq!(code, 0, "{screen}");
+    assert!(!screen.contains("~ listener web"), "{screen}");
 }
 
 #[test]
 fn a_drain_overwrites_its_line() {
-    let fake = Fake::start(|seen| {
-        let drained = seen.method == "GET";
+    let fake = FakeDirector::start(|request| {
+        let drained = request.method == "GET";
         ok(&DrainStatus {
             name: "d2".into(),
             state: if drained { MemberState::Drained } else { MemberState::Draining },
@@ -98,10 +98,13 @@ fn a_drain_overwrites_its_line() {
             notes: vec![],
         })
     });
-    let (code, shown) = at_a_terminal(&fake, "node drain d2", "no question", "");
-    assert_eq!(code, 0, "{shown}");
-    assert!(shown.contains("\r\u{1b}[Kd2: replicating every session (4 unreplicated"), "{shown:?}");
-    assert!(shown.contains("d2 is drained ("), "{shown:?}");
+    let (code, screen) = run_in_terminal(&fake, "node drain d2", "no question", "");
+    assert_eq!(code, 0, "{screen}");
+    assert!(
+        screen.contains("\r\u{1b}[Kd2: replicating every session (4 unreplicated"),
+        "{screen:?}"
+    );
+    assert!(screen.contains("d2 is drained ("), "{screen:?}");
 }
 
 #[test]
@@ -109,19 +112,20 @@ fn a_new_passphrase_is_typed_twice_and_not_shown() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("backup");
     let backup = format!("cluster backup '{}'", file.display());
-    for (again, code) in [("correct horse\n", 0), ("wrong\n", 1)] {
-        let fake = Fake::always(|| {
-            ok(&BackupMade {
+    for (repeated, code) in [("correct horse\n", 0), ("wrong\n", 1)] {
+        let fake = FakeDirector::always(|| {
+            ok(&BackupResponse {
                 cluster_id: "0123".into(),
                 revision: 7,
                 directors: vec!["d1".into()],
                 file: Blob(vec![1]),
             })
         });
-        let answers = [("for the backup: ", "correct horse\n"), ("Repeat the passphrase: ", again)];
-        let (ended, shown) = conversation(&fake, &backup, &answers);
-        assert_eq!(ended, code, "{shown}");
-        assert!(!shown.contains("horse"), "{shown}");
-        assert_eq!(shown.contains("the two passphrases differ"), code == 1, "{shown}");
+        let answers =
+            [("for the backup: ", "correct horse\n"), ("Repeat the passphrase: ", repeated)];
+        let (exit_code, screen) = run_with_prompts(&fake, &backup, &answers);
+        assert_eq!(exit_code, code, "{screen}");
+        assert!(!screen.contains("horse"), "{screen}");
+        assert_eq!(screen.contains("the two passphrases differ"), code == 1, "{screen}");
     }
 }

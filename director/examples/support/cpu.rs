@@ -21,14 +21,14 @@ pub fn bind(thread: i32, cpu: usize) {
 }
 
 /// The kernel threads that receive packets on an interface (threaded NAPI).
-pub fn receiving(interface: &str) -> Vec<i32> {
+pub fn napi_threads(interface: &str) -> Vec<i32> {
     let prefix = format!("napi/{interface}-");
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = processes.filter_map(|process| process.file_name().to_str()?.parse().ok());
-    let ours = |pid: &i32| {
+    let is_match = |pid: &i32| {
         fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|comm| comm.starts_with(&prefix))
     };
-    pids.filter(ours).collect()
+    pids.filter(is_match).collect()
 }
 
 /// The threads of this process whose name starts with `prefix`.

@@ -16,13 +16,13 @@ impl PacketCore for Reflector {
         }
     }
 
-    fn turn(&mut self, _now_ns: u64, _received: usize, _send: &mut SendPacket<'_>) {}
+    fn run_pending(&mut self, _now_ns: u64, _received: usize, _send: &mut SendPacket<'_>) {}
 
-    fn waiting(&self) -> bool {
+    fn has_waiting_packets(&self) -> bool {
         false
     }
 
-    fn unsent(&mut self, _reason: DropReason) {}
+    fn on_unsent(&mut self, _reason: DropReason) {}
 
-    fn discarded(&mut self, _frames: u64, _bytes: u64) {}
+    fn on_discarded(&mut self, _frames: u64, _bytes: u64) {}
 }

@@ -23,10 +23,10 @@ const PAYLOAD: usize = FRAME - 14 - 20 - 8;
 const BATCH: usize = 64;
 
 /// Maximum number of packets in flight. The queue of a veth link holds 256.
-const UNDER_WAY: u64 = 192;
+const MAX_IN_FLIGHT: u64 = 192;
 
 /// A packet that has not returned after this time counts as lost.
-const LOST: Duration = Duration::from_millis(20);
+const LOSS_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Source and destination of a flow's packets (UDP).
 pub type Flow = ((Ipv4Addr, u16), (Ipv4Addr, u16));
@@ -41,24 +41,24 @@ pub struct Traffic {
 }
 
 /// Attaches one of the programs. It stays attached until the result is dropped.
-fn attached(name: &str, interface: &str) -> Result<Ebpf> {
+fn attach(name: &str, interface: &str) -> Result<Ebpf> {
     let mut ebpf = EbpfLoader::new().load(PROGRAMS).context("loading the benchmarks' programs")?;
     let program: &mut Xdp = ebpf.program_mut(name).context("program not found")?.try_into()?;
     program.load().with_context(|| format!("loading `{name}`"))?;
-    let attached = program.attach(interface, XdpMode::Driver);
-    attached.with_context(|| format!("attaching `{name}` to {interface}"))?;
+    let result = program.attach(interface, XdpMode::Driver);
+    result.with_context(|| format!("attaching `{name}` to {interface}"))?;
     Ok(ebpf)
 }
 
 /// Attaches an XDP program that reflects every frame at the director's end of a link.
 pub fn reflect(link: &Link) -> Result<Ebpf> {
-    link.director.run(|| attached("reflect", "d0"))
+    link.director.run(|| attach("reflect", "d0"))
 }
 
 impl Traffic {
     /// Attaches the sink. Run it in the peer's namespace.
     fn start() -> Result<Traffic> {
-        let mut ebpf = attached("sink", "p0")?;
+        let mut ebpf = attach("sink", "p0")?;
         let arrived = ebpf.take_map("arrived").context("map `arrived` not found")?.try_into()?;
         let socket = socket().context("opening a packet socket on p0")?;
         Ok(Traffic { socket, frames: Vec::new(), next: 0, arrived, _sink: ebpf })
@@ -87,10 +87,10 @@ impl Traffic {
             let since = Instant::now();
             loop {
                 let back = (self.arrived()? - before).min(sent - lost);
-                if sent - lost - back + BATCH as u64 <= UNDER_WAY {
+                if sent - lost - back + BATCH as u64 <= MAX_IN_FLIGHT {
                     break;
                 }
-                if since.elapsed() > LOST {
+                if since.elapsed() > LOSS_TIMEOUT {
                     lost = sent - back;
                     break;
                 }
@@ -99,24 +99,24 @@ impl Traffic {
             sent += self.batch((packets - sent).min(BATCH as u64) as usize)?;
         }
         let since = Instant::now();
-        while self.arrived()? - before < sent && since.elapsed() < LOST {
+        while self.arrived()? - before < sent && since.elapsed() < LOSS_TIMEOUT {
             std::thread::yield_now();
         }
         Ok(sent.saturating_sub(self.arrived()? - before))
     }
 
     /// Hands the next frames to the link.
-    fn batch(&mut self, most: usize) -> Result<u64> {
-        let count = most.min(self.frames.len() - self.next);
-        let mut parts: [libc::iovec; BATCH] =
+    fn batch(&mut self, limit: usize) -> Result<u64> {
+        let count = limit.min(self.frames.len() - self.next);
+        let mut buffers: [libc::iovec; BATCH] =
             std::array::from_fn(|_| libc::iovec { iov_base: std::ptr::null_mut(), iov_len: FRAME });
-        for (part, frame) in parts.iter_mut().zip(&mut self.frames[self.next..]) {
-            part.iov_base = frame.as_mut_ptr().cast();
+        for (buffer, frame) in buffers.iter_mut().zip(&mut self.frames[self.next..]) {
+            buffer.iov_base = frame.as_mut_ptr().cast();
         }
         // SAFETY: plain old data.
         let mut messages: [libc::mmsghdr; BATCH] = unsafe { std::mem::zeroed() };
-        for (message, part) in messages.iter_mut().zip(&mut parts) {
-            message.msg_hdr.msg_iov = part;
+        for (message, buffer) in messages.iter_mut().zip(&mut buffers) {
+            message.msg_hdr.msg_iov = buffer;
             message.msg_hdr.msg_iovlen = 1;
         }
         // SAFETY: each of the first `count` messages has one buffer, which is a frame in `self.frames`.
@@ -143,7 +143,7 @@ impl Traffic {
 fn socket() -> std::io::Result<OwnedFd> {
     let check = |result: libc::c_int| match result {
         ..0 => Err(std::io::Error::last_os_error()),
-        fine => Ok(fine),
+        value => Ok(value),
     };
     // SAFETY: takes integers; the descriptor is owned from here on.
     let socket = unsafe {
@@ -177,6 +177,6 @@ fn socket() -> std::io::Result<OwnedFd> {
 }
 
 /// Starts traffic on the link's peer.
-pub fn on(link: &Link) -> Result<Traffic> {
+pub fn start_on(link: &Link) -> Result<Traffic> {
     link.peer.run(Traffic::start)
 }

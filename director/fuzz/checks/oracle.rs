@@ -18,7 +18,7 @@ const MTU: usize = 1_500;
 
 /// What a script reached. The replay test uses it to show that the seeds exercise every check.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct Reached {
+pub struct Coverage {
     pub established: bool,
     pub tunnelled: bool,
     pub reassembled: bool,
@@ -35,7 +35,7 @@ pub struct Oracle {
     /// received one, so its checksum is checked only while this holds.
     all_valid: bool,
     fragments: BTreeMap<(IpAddr, IpAddr, u8, u32), Fragments>,
-    pub reached: Reached,
+    pub coverage: Coverage,
 }
 
 fn has_valid_checksum(frame: &[u8]) -> bool {
@@ -59,7 +59,7 @@ fn options(header: &[u8]) -> Vec<(usize, &[u8])> {
 
 impl Oracle {
     pub fn new(setup: Setup) -> Oracle {
-        Oracle { setup, all_valid: true, fragments: BTreeMap::new(), reached: Reached::default() }
+        Oracle { setup, all_valid: true, fragments: BTreeMap::new(), coverage: Coverage::default() }
     }
 
     /// Records a received frame that may be damaged.
@@ -78,11 +78,11 @@ impl Oracle {
         assert_eq!(sent[6..12], MAC_ME);
         let is_icmp = matches!(packet.protocol, ICMP | ICMPV6);
         assert!(is_icmp || packet.header.len() + packet.payload.len() <= MTU, "exceeds the MTU");
-        self.reached.icmp |= is_icmp;
+        self.coverage.icmp |= is_icmp;
         let was_valid = self.all_valid || received.is_some_and(has_valid_checksum);
         match self.decapsulate(&packet) {
             Some(inner) => {
-                self.reached.tunnelled = true;
+                self.coverage.tunnelled = true;
                 self.check_checksums(&packet, true);
                 self.check_checksums(&inner, was_valid);
             }
@@ -95,7 +95,7 @@ impl Oracle {
 
     fn decapsulate<'a>(&self, outer: &Packet<'a>) -> Option<Packet<'a>> {
         let is_gue = || {
-            let to_port = outer.ends().is_some_and(|(_, dst)| dst.port() == GUE_PORT);
+            let to_port = outer.endpoints().is_some_and(|(_, dst)| dst.port() == GUE_PORT);
             to_port && outer.dst == self.setup.backend().ip() && Setup::is_own_lip(outer.src)
         };
         let shim = match outer.protocol {
@@ -129,7 +129,7 @@ impl Oracle {
             if !more && self.all_valid {
                 let whole = Packet { fragment: None, payload: &whole, ..*packet };
                 assert_eq!(whole.checksum_valid(), Some(true), "reassembled: {whole:02x?}");
-                self.reached.reassembled = true;
+                self.coverage.reassembled = true;
                 return;
             }
         }
@@ -144,7 +144,7 @@ impl Oracle {
             let overlaps = parts.keys().any(|offset| (1..header).contains(offset));
             assert!(!overlaps, "a later fragment overwrites the TCP header: {parts:02x?}");
         }
-        let Some((src, dst)) = packet.ends() else { return };
+        let Some((src, dst)) = packet.endpoints() else { return };
         let reply = FlowKey::new(Protocol::Tcp, dst, src);
         let session = table.find(&reply).session();
         let session = session.filter(|s| s.reply == reply && s.mode == ForwardingMode::FullNat);
@@ -162,7 +162,7 @@ impl Oracle {
             });
             let is_own = at == 20 && own.is_some_and(|own| own == option[2..]);
             assert!(is_own, "a client's option 254 reaches the backend: {header:02x?}");
-            self.reached.toa = true;
+            self.coverage.toa = true;
         }
     }
 }

@@ -11,7 +11,7 @@ pub fn wire(data: &[u8]) {
         let _ = ethernet.ether_type();
         assert_eq!(ethernet.payload().len() + 14, data.len());
     }
-    for ip in [Ipv4::parse(data), Ipv4::parse_beginning(data)].into_iter().flatten() {
+    for ip in [Ipv4::parse(data), Ipv4::parse_truncated(data)].into_iter().flatten() {
         assert!(ip.header_len() + ip.payload().len() <= data.len());
         assert!((20..=60).contains(&ip.header_len()));
         let _ = (ip.checksum_ok(), ip.is_fragment(), ip.total_len());
@@ -33,8 +33,8 @@ pub fn wire(data: &[u8]) {
 
 /// Checks that the reference parser finds the same headers and checksum in any IP packet that the director accepts.
 fn agrees_with_reference(data: &[u8]) {
-    for six in [false, true] {
-        if let Ok(quoted) = Ip::quoted(six, data) {
+    for ipv6 in [false, true] {
+        if let Ok(quoted) = Ip::quoted(ipv6, data) {
             assert!(quoted.header_len() + quoted.payload().len() <= data.len());
         }
     }
@@ -66,9 +66,9 @@ fn quote(data: &[u8]) {
     let other =
         Endpoints { src: [10, 9, 0, 1], dst: [10, 1, 0, 2], src_port: 2048, dst_port: 8080 };
     let mut bytes = data.to_vec();
-    let there = quote.rewrite(&mut bytes, &other).expect("a parsed quote can be rewritten");
+    let delta = quote.rewrite(&mut bytes, &other).expect("a parsed quote can be rewritten");
     assert_eq!(
-        there.apply(checksum::finish(checksum::sum(data) + 1)),
+        delta.apply(checksum::finish(checksum::sum(data) + 1)),
         checksum::finish(checksum::sum(&bytes) + 1),
         "the reported checksum change is correct"
     );
@@ -76,9 +76,9 @@ fn quote(data: &[u8]) {
     assert_eq!((middle.flow.src_port, middle.flow.dst_port), (2048, 8080));
     let _ = middle.rewrite(&mut bytes, &before).expect("a parsed quote can be rewritten");
     // Zero has two forms in ones' complement, so a checksum may come back in the other form.
-    let places = [10, quote.header_len + 6, quote.header_len + 16];
+    let checksum_offsets = [10, quote.header_len + 6, quote.header_len + 16];
     for (at, (left, right)) in data.iter().zip(&bytes).enumerate() {
-        let zero = places.iter().any(|place| at == *place || at == place + 1);
+        let zero = checksum_offsets.iter().any(|offset| at == *offset || at == offset + 1);
         assert!(left == right || zero && left ^ right == 0xff, "byte {at}");
     }
 }

@@ -60,14 +60,15 @@ impl<'a> Packet<'a> {
     fn parse_v4(bytes: &'a [u8]) -> Option<Packet<'a>> {
         let bytes = bytes.get(..be16(bytes, 2)?.into())?;
         let (header, payload) = bytes.split_at_checked(usize::from(bytes.first()? & 15) * 4)?;
-        let (id, place) = (be16(header, 4)?, be16(header, 6)?);
-        let fragment = (id.into(), usize::from(place & 0x1fff) * 8, place & 0x2000 != 0);
+        let (id, fragment_field) = (be16(header, 4)?, be16(header, 6)?);
+        let fragment =
+            (id.into(), usize::from(fragment_field & 0x1fff) * 8, fragment_field & 0x2000 != 0);
         Some(Packet {
             src: IpAddr::from(*header.get(12..)?.first_chunk::<4>()?),
             dst: IpAddr::from(*header.get(16..)?.first_chunk::<4>()?),
             ttl: header[8],
             protocol: header[9],
-            fragment: (place & 0x3fff != 0).then_some(fragment),
+            fragment: (fragment_field & 0x3fff != 0).then_some(fragment),
             header,
             payload,
         })
@@ -78,10 +79,11 @@ impl<'a> Packet<'a> {
         let (mut protocol, mut at, mut fragment) = (bytes[6], 40, None);
         while matches!(protocol, 0 | 43 | FRAGMENT | 60) && !matches!(fragment, Some((_, 1.., _))) {
             let &[next, units, high, low, a, b, c, d] = bytes.get(at..)?.first_chunk()?;
-            let place = u16::from_be_bytes([high, low]);
-            if protocol == FRAGMENT && fragment.is_none() && place & 0xfff9 != 0 {
+            let fragment_field = u16::from_be_bytes([high, low]);
+            if protocol == FRAGMENT && fragment.is_none() && fragment_field & 0xfff9 != 0 {
                 let id = u32::from_be_bytes([a, b, c, d]);
-                fragment = Some((id, usize::from(place & 0xfff8), place & 1 != 0));
+                fragment =
+                    Some((id, usize::from(fragment_field & 0xfff8), fragment_field & 1 != 0));
             }
             at += if protocol == FRAGMENT { 8 } else { 8 + usize::from(units) * 8 };
             protocol = next;
@@ -104,7 +106,7 @@ impl<'a> Packet<'a> {
     }
 
     /// Source and destination of a segment or datagram.
-    pub fn ends(&self) -> Option<(SocketAddr, SocketAddr)> {
+    pub fn endpoints(&self) -> Option<(SocketAddr, SocketAddr)> {
         let l4 = self.transport()?;
         Some(((self.src, be16(l4, 0)?).into(), (self.dst, be16(l4, 2)?).into()))
     }
@@ -119,14 +121,14 @@ impl<'a> Packet<'a> {
     /// The offset of the transport checksum in the payload, and the checksum over the bytes that it covers (0 if it is
     /// valid). Returns `None` if the packet is a fragment or has no such header.
     pub fn transport_checksum(&self) -> Option<(usize, u16)> {
-        let (at, least, length) = match (self.protocol, self.src) {
+        let (at, min_length, length) = match (self.protocol, self.src) {
             (TCP, _) => (16, 20, self.payload.len()),
             (UDP, _) => (6, 8, be16(self.payload, 4)?.into()),
             (ICMP, IpAddr::V4(_)) | (ICMPV6, IpAddr::V6(_)) => (2, 8, self.payload.len()),
             _ => return None,
         };
         let covered = self.payload.get(..length);
-        let covered = covered.filter(|_| length >= least && self.fragment.is_none())?;
+        let covered = covered.filter(|_| length >= min_length && self.fragment.is_none())?;
         if self.protocol == ICMP {
             return Some((at, checksum(&[covered])));
         }

@@ -11,12 +11,12 @@ use holdfast_director::session::SessionTable;
 use holdfast_schema::cluster::{BackendId, ListenerId};
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{
-    ForwardingMode, HalfSeen, Incarnation, SessionFlags, SessionRecord, SessionSink,
+    DirectionState, ForwardingMode, Incarnation, SessionFlags, SessionRecord, SessionSink,
 };
 
 use super::super::support::packet::{ACK, SYN};
 use super::super::support::{BACKEND_PORT, BACKENDS, FOREIGN_LIP, Lab, ME, OTHER, tables_of};
-use super::oracle::{Oracle, Reached};
+use super::oracle::{Coverage, Oracle};
 use super::reference::{Packet, TCP};
 use super::setup::Setup;
 use super::traffic::{self, Input, Spec};
@@ -26,14 +26,14 @@ pub const RAW: u8 = 0;
 /// An IP packet of either family. Its length and checksums are corrected.
 pub const PACKET: u8 = 1;
 /// Advances the time. The first byte gives the milliseconds.
-pub const PASS: u8 = 2;
+pub const ADVANCE: u8 = 2;
 /// All queries are answered. The first byte selects the answer: denied, unknown or found.
 pub const ANSWER: u8 = 3;
 /// Switches queries for new UDP flows on or off.
 pub const UDP_ASK: u8 = 4;
 /// Selects the listener of the following steps ([`Setup`]). Only the first step of a script can do so.
 pub const SETUP: u8 = 5;
-/// A TCP handshake, or a datagram and its reply. The first byte is [`Spec::who`]; the next four give the initial
+/// A TCP handshake, or a datagram and its reply. The first byte is [`Spec::flow_bits`]; the next four give the initial
 /// sequence number.
 pub const OPEN: u8 = 6;
 /// A segment or datagram of a flow, whole or in fragments ([`Spec`]).
@@ -62,7 +62,7 @@ fn steps(mut data: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
 }
 
 /// Runs a script, and returns what it reached.
-pub fn core(data: &[u8]) -> Reached {
+pub fn core(data: &[u8]) -> Coverage {
     let setup = steps(data).next().filter(|(kind, _)| *kind == SETUP);
     let mut run = Run::new(Setup::decode(setup.map_or(&[], |(_, bytes)| bytes)));
     for (kind, bytes) in steps(data).take(64) {
@@ -70,9 +70,9 @@ pub fn core(data: &[u8]) -> Reached {
     }
     run.drain();
     // Check once per script, because summing the counter slots takes longer than running the script.
-    run.lab.alone = true;
+    run.lab.check_counter_slots = true;
     run.lab.check_counters();
-    run.oracle.reached
+    run.oracle.coverage
 }
 
 /// The state of a flow's two endpoints.
@@ -107,16 +107,16 @@ struct Run {
 }
 
 /// A director with small limits, so that scripts reach them.
-fn director(setup: &Setup, boots: u64) -> Lab {
+fn director(setup: &Setup, boot_count: u64) -> Lab {
     let config = CoreConfig {
         waiting_packets: 16,
         waiting_flows: 8,
-        waiting_packets_a_flow: 3,
+        waiting_packets_per_flow: 3,
         ..CoreConfig::for_workers(64, 1)
     };
-    let table = Arc::new(SessionTable::new(16, 8, ME, boots));
-    let mut lab = Lab::on(table, tables_of(&setup.cluster()), config);
-    lab.skip_account_checks();
+    let table = Arc::new(SessionTable::new(16, 8, ME, boot_count));
+    let mut lab = Lab::with_table(table, tables_of(&setup.cluster()), config);
+    lab.skip_counter_slot_checks();
     lab
 }
 
@@ -140,9 +140,9 @@ impl Run {
         match kind {
             RAW => self.arbitrary(bytes.to_vec()),
             PACKET => self.arbitrary(traffic::corrected(bytes)),
-            PASS => self.lab.pass(input.byte().into()),
+            ADVANCE => self.lab.advance_ms(input.byte().into()),
             ANSWER => self.answer(input.byte()),
-            UDP_ASK => self.lab.core.set_udp_ask(input.byte() & 1 == 1),
+            UDP_ASK => self.lab.core.set_query_udp(input.byte() & 1 == 1),
             OPEN => self.open(input.byte(), u32::from_be_bytes(input.array())),
             SEND => self.send(&Spec::decode(bytes)),
             ERROR => {
@@ -176,9 +176,10 @@ impl Run {
         self.receive(&[frame]);
     }
 
-    fn open(&mut self, who: u8, isn: u32) {
-        let client = Spec { who: who & (Spec::SECOND_CLIENT | Spec::UDP), ..Spec::default() };
-        let backend = Spec { who: client.who | Spec::BACKEND, ..client };
+    fn open(&mut self, flow_bits: u8, isn: u32) {
+        let client =
+            Spec { flow_bits: flow_bits & (Spec::SECOND_CLIENT | Spec::UDP), ..Spec::default() };
+        let backend = Spec { flow_bits: client.flow_bits | Spec::BACKEND, ..client };
         self.flows[client.flow()].next = [isn, isn.rotate_left(16)];
         let options = &[2, 4, 5, 180];
         self.send(&Spec { flags: SYN, options, ..client });
@@ -194,7 +195,7 @@ impl Run {
         let Some(ends) = (if from_backend { flow.reply } else { Some(client) }) else { return };
         let ack = if from_backend { flow.received } else { flow.next[1] };
         let next = &mut flow.next[usize::from(from_backend)];
-        let (seq, ack) = spec.numbers(*next, ack);
+        let (seq, ack) = spec.seq_ack(*next, ack);
         if spec.seq == 0 || spec.flags & SYN != 0 {
             *next = seq.wrapping_add(traffic::sequence_len(spec.flags, spec.len.into()));
         }
@@ -208,21 +209,21 @@ impl Run {
         if let Some(session) = self.lab.table.find(&key).session() {
             let reply = session.reply;
             self.flows[spec.flow()].reply = Some((reply.source(), reply.destination()));
-            self.oracle.reached.established |= session.flags.established();
+            self.oracle.coverage.established |= session.flags.established();
         }
     }
 
     fn answer(&mut self, choice: u8) {
-        for question in self.lab.questions() {
-            let (id, key) = (question.id, &question.key);
+        for query in self.lab.take_queries() {
+            let (id, key) = (query.id, &query.key);
             let record = match &self.previous {
                 Some(table) => table.find(key).session(),
                 None => (!key.is_fragment()).then(|| invented_record(key)),
             };
             let released = self.lab.answer(match (choice % 3, record) {
-                (0, _) => MissAnswer::NoWithAuthority { id },
+                (0, _) => MissAnswer::Denied { id },
                 (2, Some(record)) => MissAnswer::Found { id, record },
-                _ => MissAnswer::DontKnow { id },
+                _ => MissAnswer::Unknown { id },
             });
             self.released(released);
         }
@@ -271,7 +272,7 @@ impl Run {
     /// Lets a backend acknowledge a segment as it arrives there.
     fn deliver_to_backend(&mut self, frame: &[u8]) {
         let Some(packet) = Packet::in_frame(frame).filter(|p| p.protocol == TCP) else { return };
-        let (Some((src, dst)), Some((header, data))) = (packet.ends(), packet.tcp()) else {
+        let (Some((src, dst)), Some((header, data))) = (packet.endpoints(), packet.tcp()) else {
             return;
         };
         let seq = u32::from_be_bytes([header[4], header[5], header[6], header[7]]);
@@ -287,7 +288,7 @@ impl Run {
     fn drain(&mut self) {
         // A released packet may be fragmented, and its remainder is then parked again.
         for _ in 0..8 {
-            self.lab.pass(100);
+            self.lab.advance_ms(100);
             self.poll();
         }
         assert_eq!(self.lab.core.parked(), 0, "no packet waits for ever");
@@ -295,21 +296,21 @@ impl Run {
 }
 
 /// Makes up another director's record for this key, which may be of either direction.
-fn invented_record(asked: &FlowKey) -> SessionRecord {
+fn invented_record(queried: &FlowKey) -> SessionRecord {
     let backend = (BACKENDS[0], BACKEND_PORT).into();
-    let bucket = asked.src_port & 0x3f;
-    let to_lip = asked.dst == FOREIGN_LIP.into();
+    let bucket = queried.src_port & 0x3f;
+    let to_lip = queried.dst == FOREIGN_LIP.into();
     let (key, reply) = match to_lip {
         true => {
-            let client = ([198, 51, 100, 1], asked.dst_port).into();
-            (FlowKey::new(asked.protocol, client, ([203, 0, 113, 10], 80).into()), *asked)
+            let client = ([198, 51, 100, 1], queried.dst_port).into();
+            (FlowKey::new(queried.protocol, client, ([203, 0, 113, 10], 80).into()), *queried)
         }
         false => {
             let local = (FOREIGN_LIP, 1024 + bucket).into();
-            (*asked, FlowKey::new(asked.protocol, backend, local))
+            (*queried, FlowKey::new(queried.protocol, backend, local))
         }
     };
-    let seen = HalfSeen { age_ms: 5, seq: 1, ack: 1 };
+    let seen = DirectionState { age_ms: 5, seq: 1, ack: 1 };
     SessionRecord {
         key,
         reply,
@@ -317,14 +318,14 @@ fn invented_record(asked: &FlowKey) -> SessionRecord {
         generation: 1,
         listener: ListenerId(1),
         backend: BackendId(1),
-        mode: match asked.src_port % 7 {
+        mode: match queried.src_port % 7 {
             0 => ForwardingMode::Dnat,
             _ => ForwardingMode::FullNat,
         },
         owner: OTHER,
-        flags: SessionFlags(asked.src_port & 0xff),
+        flags: SessionFlags(queried.src_port & 0xff),
         created_age_ms: 10,
-        idle_timeout_ms: if asked.protocol == Protocol::Tcp { 900_000 } else { 120_000 },
+        idle_timeout_ms: if queried.protocol == Protocol::Tcp { 900_000 } else { 120_000 },
         isn_delta: 0,
         timestamp_delta: 0,
         client: seen,

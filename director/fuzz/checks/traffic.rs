@@ -25,7 +25,7 @@ impl Input<'_> {
 #[derive(Clone, Copy)]
 pub struct Spec<'a> {
     /// The bits from [`Spec::BACKEND`] to [`Spec::LAST_HOP`].
-    pub who: u8,
+    pub flow_bits: u8,
     pub flags: u8,
     /// The distance from the sender's next sequence number.
     pub seq: i16,
@@ -70,7 +70,7 @@ impl Spec<'_> {
     pub fn decode(bytes: &[u8]) -> Spec<'_> {
         let mut input = Input(bytes);
         Spec {
-            who: input.byte(),
+            flow_bits: input.byte(),
             flags: input.byte() ^ ACK,
             seq: i16::from_be_bytes(input.array()),
             ack: i16::from_be_bytes(input.array()),
@@ -86,23 +86,23 @@ impl Spec<'_> {
         let (seq, ack, len) =
             (self.seq.to_be_bytes(), self.ack.to_be_bytes(), self.len.to_be_bytes());
         let layout = [self.first_fragment, self.order, self.extension];
-        [&[self.who, self.flags ^ ACK][..], &seq, &ack, &len, &layout, self.options].concat()
+        [&[self.flow_bits, self.flags ^ ACK][..], &seq, &ack, &len, &layout, self.options].concat()
     }
 
     pub fn has(&self, bit: u8) -> bool {
-        self.who & bit != 0
+        self.flow_bits & bit != 0
     }
 
     /// Which of the four flows it belongs to.
     pub fn flow(&self) -> usize {
-        usize::from(self.who >> 1 & 3)
+        usize::from(self.flow_bits >> 1 & 3)
     }
 
     pub fn protocol(&self) -> Protocol {
         if self.has(Spec::UDP) { Protocol::Udp } else { Protocol::Tcp }
     }
 
-    pub fn numbers(&self, seq: u32, ack: u32) -> (u32, u32) {
+    pub fn seq_ack(&self, seq: u32, ack: u32) -> (u32, u32) {
         let distance = |by: i16, far| i32::from(by) << if self.has(far) { 16 } else { 0 };
         (
             seq.wrapping_add_signed(distance(self.seq, Spec::FAR_SEQ)),
@@ -130,18 +130,18 @@ impl Spec<'_> {
     pub fn frames(
         &self,
         (src, dst): (SocketAddr, SocketAddr),
-        numbers: (u32, u32),
+        seq_ack: (u32, u32),
         id: u16,
     ) -> Vec<Vec<u8>> {
         let header = Header {
-            ends: (src.ip(), dst.ip()),
+            endpoints: (src.ip(), dst.ip()),
             protocol: self.protocol().number(),
             ttl: if self.has(Spec::LAST_HOP) { 1 } else { 60 },
             id,
             dont_fragment: !self.has(Spec::MAY_FRAGMENT),
             extension: self.extension,
         };
-        let l4 = self.transport((src.port(), dst.port()), numbers);
+        let l4 = self.transport((src.port(), dst.port()), seq_ack);
         let mut whole = header.frame(None, &l4);
         if !(self.has(Spec::UDP) && self.has(Spec::NO_CHECKSUM) && src.is_ipv4()) {
             set_transport_checksum(&mut whole[14..]);
@@ -158,8 +158,8 @@ impl Spec<'_> {
             .chain(later)
             .map(|part| header.frame(Some((part.start, part.end < l4.len())), &l4[part]))
             .collect();
-        let turn = usize::from(self.order & 15) % frames.len();
-        frames.rotate_left(turn);
+        let rotation = usize::from(self.order & 15) % frames.len();
+        frames.rotate_left(rotation);
         if self.order & Spec::REVERSED != 0 {
             frames.reverse();
         }
@@ -176,7 +176,7 @@ pub fn sequence_len(flags: u8, data: usize) -> u32 {
 }
 
 struct Header {
-    ends: (IpAddr, IpAddr),
+    endpoints: (IpAddr, IpAddr),
     protocol: u8,
     ttl: u8,
     id: u16,
@@ -188,15 +188,15 @@ impl Header {
     /// `fragment` is the offset of the payload, and whether more fragments follow.
     fn frame(&self, fragment: Option<(usize, bool)>, payload: &[u8]) -> Vec<u8> {
         let (offset, more) = fragment.map_or((0, 0), |(at, more)| (at as u16, u16::from(more)));
-        let addresses = [octets(self.ends.0), octets(self.ends.1)].concat();
+        let addresses = [octets(self.endpoints.0), octets(self.endpoints.1)].concat();
         let size = self.extension & 15;
         let mut ip = Vec::new();
-        if self.ends.0.is_ipv4() {
+        if self.endpoints.0.is_ipv4() {
             let words = 5 + size.min(10);
             let dont_fragment = u16::from(self.dont_fragment && fragment.is_none());
-            let place = dont_fragment << 14 | more << 13 | (offset / 8);
+            let fragment_field = dont_fragment << 14 | more << 13 | (offset / 8);
             ip.extend([0x40 | words, 0, 0, 0]);
-            ip.extend([self.id.to_be_bytes(), place.to_be_bytes()].concat());
+            ip.extend([self.id.to_be_bytes(), fragment_field.to_be_bytes()].concat());
             ip.extend([self.ttl, self.protocol, 0, 0]);
             ip.extend(addresses);
             ip.resize(usize::from(words) * 4, 1);
@@ -225,8 +225,8 @@ impl Header {
 }
 
 fn in_frame(ip: &[u8]) -> Vec<u8> {
-    let six = ip.first().is_some_and(|byte| byte >> 4 == 6);
-    [&MAC_ME[..], &MAC_ROUTER, if six { &[0x86, 0xdd] } else { &[8, 0] }, ip].concat()
+    let ipv6 = ip.first().is_some_and(|byte| byte >> 4 == 6);
+    [&MAC_ME[..], &MAC_ROUTER, if ipv6 { &[0x86, 0xdd] } else { &[8, 0] }, ip].concat()
 }
 
 fn set_header_checksum(ip: &mut [u8]) {
@@ -286,8 +286,14 @@ pub fn icmp_error(about: &[u8], bytes: &[u8]) -> Option<Vec<u8>> {
     let quoted = if quoted == 0 { 548 } else { usize::from(quoted) * 4 };
     let head = [kinds[usize::from(kind & 3)], code, 0, 0, 0, 0, high, low];
     let message = [&head, &about[14..about.len().min(14 + quoted)]].concat();
-    let header =
-        Header { ends: (router, to), protocol, ttl: 50, id: 0, dont_fragment: true, extension: 0 };
+    let header = Header {
+        endpoints: (router, to),
+        protocol,
+        ttl: 50,
+        id: 0,
+        dont_fragment: true,
+        extension: 0,
+    };
     let mut frame = header.frame(None, &message);
     set_transport_checksum(&mut frame[14..]);
     Some(frame)

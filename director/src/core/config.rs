@@ -11,7 +11,7 @@ pub struct CoreConfig {
     /// The maximum number of flows in the waiting room.
     pub waiting_flows: u32,
     /// The maximum number of waiting packets per flow.
-    pub waiting_packets_a_flow: u32,
+    pub waiting_packets_per_flow: u32,
     /// The maximum size (bytes) of a waiting packet. A reply that replaces the packet must fit this size, too.
     pub waiting_bytes: u32,
     /// How long (ns) a packet may wait.
@@ -19,18 +19,18 @@ pub struct CoreConfig {
     /// The interval (ns) at which an unanswered query is repeated.
     pub repeat_ns: u64,
     /// How long (ns) a denial is cached.
-    pub remember_denial_ns: u64,
+    pub denial_ttl_ns: u64,
     /// The minimum time (ns) between a client's first denial and the denial that resets it. It must exceed the time
     /// to register a session with its witnesses, and stay below the retransmission timeout (200 ms in Linux).
     pub confirm_denial_ns: u64,
     /// The average number of queries per second.
-    pub asks_per_second: u32,
+    pub queries_per_second: u32,
     /// The maximum burst of queries.
-    pub ask_burst: u32,
+    pub query_burst: u32,
     /// Queries per second about the clients of one /24.
-    pub prefix_asks_per_second: u32,
+    pub prefix_queries_per_second: u32,
     /// The maximum burst of queries about the clients of one /24.
-    pub prefix_ask_burst: u32,
+    pub prefix_query_burst: u32,
     /// Queries per second about one listener's UDP flows that may find no session, after a change in the cluster.
     pub futile_udp_queries_per_second: u32,
     /// The burst of these queries.
@@ -54,7 +54,7 @@ impl CoreConfig {
     /// wait at a time, and more during bursts.
     pub fn for_workers(max_sessions: u32, workers: u16) -> CoreConfig {
         let workers = u32::from(workers.max(1));
-        let share = |whole: u32, least: u32| whole.div_ceil(workers).max(least);
+        let share = |total: u32, min: u32| total.div_ceil(workers).max(min);
         CoreConfig {
             // Receive side scaling never spreads flows quite evenly.
             flow_cache_sessions: share(max_sessions, 1024)
@@ -62,16 +62,16 @@ impl CoreConfig {
                 .min(max_sessions.max(1024)),
             waiting_packets: share(4096, 512),
             waiting_flows: share(2048, 256),
-            waiting_packets_a_flow: 32,
+            waiting_packets_per_flow: 32,
             waiting_bytes: 2048,
             wait_ns: 20_000_000,
             repeat_ns: 5_000_000,
-            remember_denial_ns: 100_000_000,
+            denial_ttl_ns: 100_000_000,
             confirm_denial_ns: 150_000_000,
-            asks_per_second: share(20_000, 1_000),
-            ask_burst: share(2_000, 200),
-            prefix_asks_per_second: share(5_000, 500),
-            prefix_ask_burst: share(1_000, 100),
+            queries_per_second: share(20_000, 1_000),
+            query_burst: share(2_000, 200),
+            prefix_queries_per_second: share(5_000, 500),
+            prefix_query_burst: share(1_000, 100),
             futile_udp_queries_per_second: share(50, 10),
             futile_udp_query_burst: share(500, 100),
             too_big_per_second: share(10_000, 1_000),
@@ -85,16 +85,16 @@ impl CoreConfig {
 
 /// The rate limits for a director's queries about unknown sessions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct AskLimits {
+pub struct QueryLimits {
     /// Queries per second.
     pub per_second: u32,
     /// Queries per second about the clients of one /24.
     pub prefix_per_second: u32,
 }
 
-impl Default for AskLimits {
-    fn default() -> AskLimits {
-        AskLimits { per_second: 20_000, prefix_per_second: 5_000 }
+impl Default for QueryLimits {
+    fn default() -> QueryLimits {
+        QueryLimits { per_second: 20_000, prefix_per_second: 5_000 }
     }
 }
 
@@ -102,13 +102,13 @@ impl CoreConfig {
     /// Divides a director's query limits among its workers. The overall burst is a tenth of a second's queries, and
     /// the burst per prefix a fifth.
     #[must_use]
-    pub fn with_asks(self, asks: &AskLimits, workers: u16) -> CoreConfig {
-        let share = |whole: u32| whole.div_ceil(u32::from(workers.max(1))).max(1);
+    pub fn with_query_limits(self, limits: &QueryLimits, workers: u16) -> CoreConfig {
+        let share = |total: u32| total.div_ceil(u32::from(workers.max(1))).max(1);
         CoreConfig {
-            asks_per_second: share(asks.per_second),
-            ask_burst: share(asks.per_second / 10),
-            prefix_asks_per_second: share(asks.prefix_per_second),
-            prefix_ask_burst: share(asks.prefix_per_second / 5),
+            queries_per_second: share(limits.per_second),
+            query_burst: share(limits.per_second / 10),
+            prefix_queries_per_second: share(limits.prefix_per_second),
+            prefix_query_burst: share(limits.prefix_per_second / 5),
             ..self
         }
     }
@@ -121,21 +121,25 @@ mod tests {
     #[test]
     fn query_rate_is_divided_among_workers() {
         let one = CoreConfig::for_workers(1_000_000, 1);
-        assert_eq!(one.clone().with_asks(&AskLimits::default(), 1), one, "the defaults agree");
-        let asks = AskLimits { per_second: 400, prefix_per_second: 50 };
-        let four = CoreConfig::for_workers(1_000_000, 4).with_asks(&asks, 4);
-        assert_eq!((four.asks_per_second, four.ask_burst), (100, 10));
-        assert_eq!((four.prefix_asks_per_second, four.prefix_ask_burst), (13, 3));
+        assert_eq!(
+            one.clone().with_query_limits(&QueryLimits::default(), 1),
+            one,
+            "the defaults agree"
+        );
+        let limits = QueryLimits { per_second: 400, prefix_per_second: 50 };
+        let four = CoreConfig::for_workers(1_000_000, 4).with_query_limits(&limits, 4);
+        assert_eq!((four.queries_per_second, four.query_burst), (100, 10));
+        assert_eq!((four.prefix_queries_per_second, four.prefix_query_burst), (13, 3));
     }
 
     #[test]
     fn worker_shares_add_up_and_have_minimums() {
         let one = CoreConfig::for_workers(1_000_000, 1);
         let four = CoreConfig::for_workers(1_000_000, 4);
-        assert_eq!(four.asks_per_second * 4, one.asks_per_second);
+        assert_eq!(four.queries_per_second * 4, one.queries_per_second);
         assert_eq!(one.flow_cache_sessions, 1_000_000);
         let many = CoreConfig::for_workers(10, 64);
         assert!(many.flow_cache_sessions >= 1024 && many.waiting_packets >= 512);
-        assert!(one.waiting_flows >= one.ask_burst, "the waiting room holds a burst of queries");
+        assert!(one.waiting_flows >= one.query_burst, "the waiting room holds a burst of queries");
     }
 }

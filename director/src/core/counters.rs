@@ -6,8 +6,8 @@
 use std::ops::AddAssign;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::reason::DropReason;
-use crate::fast_lane::Forwarded;
+use super::drop_reason::DropReason;
+use crate::fast_lane::FastLaneCounters;
 
 macro_rules! counts {
     ($($variant:ident $label:literal $help:literal;)*) => {
@@ -187,14 +187,14 @@ impl Counters {
     }
 
     /// Adds the packets that the XDP program forwarded. They count as received, too.
-    pub(crate) fn add_fast_lane(&mut self, lane: &Forwarded) {
+    pub(crate) fn add_fast_lane(&mut self, forwarded: &FastLaneCounters) {
         for (count, n) in [
-            (Count::ReceivedPackets, lane.to_backend_packets + lane.to_client_packets),
-            (Count::ReceivedBytes, lane.to_backend_bytes + lane.to_client_bytes),
-            (Count::ToBackendPackets, lane.to_backend_packets),
-            (Count::ToBackendBytes, lane.to_backend_bytes),
-            (Count::ToClientPackets, lane.to_client_packets),
-            (Count::ToClientBytes, lane.to_client_bytes),
+            (Count::ReceivedPackets, forwarded.to_backend_packets + forwarded.to_client_packets),
+            (Count::ReceivedBytes, forwarded.to_backend_bytes + forwarded.to_client_bytes),
+            (Count::ToBackendPackets, forwarded.to_backend_packets),
+            (Count::ToBackendBytes, forwarded.to_backend_bytes),
+            (Count::ToClientPackets, forwarded.to_client_packets),
+            (Count::ToClientBytes, forwarded.to_client_bytes),
         ] {
             self.add(count, n);
         }
@@ -298,8 +298,8 @@ mod tests {
     #[test]
     fn published_counters_equal_the_originals() {
         let mut counters = Counters::default();
-        for (at, count) in Count::ALL.iter().enumerate() {
-            counters.add(*count, at as u64 + 1);
+        for (index, count) in Count::ALL.iter().enumerate() {
+            counters.add(*count, index as u64 + 1);
         }
         for reason in DropReason::ALL {
             counters.drop(*reason);

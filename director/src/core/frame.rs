@@ -1,6 +1,6 @@
 //! A frame within its memory chunk, and the verdict on it.
 
-use super::reason::DropReason;
+use super::drop_reason::DropReason;
 
 /// An Ethernet frame inside a larger chunk of memory. The core rewrites it in place and may move its ends within the
 /// chunk: replies overwrite the packet that caused them, and headers grow towards the front.

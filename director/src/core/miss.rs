@@ -23,7 +23,7 @@ pub enum MissKind {
 
 /// A query to the other directors for a session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct MissQuestion {
+pub struct MissQuery {
     /// Matches the answer to the query. A repeated query keeps its ID.
     pub id: u64,
     /// The packet's flow key, which may be that of either direction.
@@ -49,12 +49,12 @@ pub enum MissAnswer {
         record: SessionRecord,
     },
     /// An authoritative denial: every director that could have the session replied that it does not exist.
-    NoWithAuthority {
+    Denied {
         /// The query's ID.
         id: u64,
     },
     /// The session was neither found nor authoritatively denied, and no more replies are expected.
-    DontKnow {
+    Unknown {
         /// The query's ID.
         id: u64,
     },
@@ -65,22 +65,22 @@ impl MissAnswer {
     pub fn id(&self) -> u64 {
         match self {
             MissAnswer::Found { id, .. }
-            | MissAnswer::NoWithAuthority { id }
-            | MissAnswer::DontKnow { id } => *id,
+            | MissAnswer::Denied { id }
+            | MissAnswer::Unknown { id } => *id,
         }
     }
 }
 
-/// The capacity of the denial cache, with [`SHARED`] entries per hash value. A new denial evicts the oldest with the
+/// The capacity of the denial cache, with [`SET_SIZE`] entries per hash value. A new denial evicts the oldest with the
 /// same hash. The evicted client then needs another query, and is reset later.
-const PLACES: usize = 16_384;
+const CAPACITY: usize = 16_384;
 
 /// Entries per hash value. With two, a pair of clients that retransmit alternately do not evict each other.
-const SHARED: usize = 2;
+const SET_SIZE: usize = 2;
 
 /// How long (ns) a first refusal stays valid. This exceeds a client's longest retransmission interval (two minutes in
 /// Linux).
-const FORGOTTEN_NS: u64 = 150_000_000_000;
+const REFUSAL_TTL_NS: u64 = 150_000_000_000;
 
 /// How far the sequence and acknowledgement numbers of two unanswered segments from one client may differ. The client
 /// retransmits at most one window, and its acknowledgement barely advances.
@@ -110,7 +110,7 @@ impl Refusal {
         let near = |one: u32, other: u32, distance: u32| {
             one.wrapping_sub(other).wrapping_add(distance) <= 2 * distance
         };
-        now_ns.saturating_sub(self.at_ns) < FORGOTTEN_NS
+        now_ns.saturating_sub(self.at_ns) < REFUSAL_TTL_NS
             && near(seq, self.seq, NEAR.0)
             && near(ack, self.ack, NEAR.1)
     }
@@ -118,58 +118,58 @@ impl Refusal {
 
 /// Caches recent denials, so that a flow's next packets need no query. The session table is searched first, so a new
 /// session needs no invalidation here. A session that is registered with this director as a witness does invalidate
-/// its denial ([`SessionTable::heard_since`]).
+/// its denial ([`SessionTable::registered_since`]).
 ///
 /// A single denial never resets a client, because every director denies a new session until its registration reaches
 /// the witnesses. The first refusal is therefore kept for longer, and the client is reset only when a retry is denied
 /// as well.
 ///
-/// [`SessionTable::heard_since`]: crate::session::SessionTable::heard_since
-pub(super) struct Denials {
-    places: Vec<Option<Denial>>,
+/// [`SessionTable::registered_since`]: crate::session::SessionTable::heard_since
+pub(super) struct DenialCache {
+    entries: Vec<Option<Denial>>,
     hasher: RandomState,
 }
 
-impl Denials {
-    pub(super) fn new(hasher: RandomState) -> Denials {
-        Denials { places: vec![None; PLACES], hasher }
+impl DenialCache {
+    pub(super) fn new(hasher: RandomState) -> DenialCache {
+        DenialCache { entries: vec![None; CAPACITY], hasher }
     }
 
     /// The range of entries for a key's hash.
-    fn shared(&self, key: &FlowKey) -> Range<usize> {
-        let first = self.hasher.hash_one(key) as usize % (PLACES / SHARED) * SHARED;
-        first..first + SHARED
+    fn set_range(&self, key: &FlowKey) -> Range<usize> {
+        let first = self.hasher.hash_one(key) as usize % (CAPACITY / SET_SIZE) * SET_SIZE;
+        first..first + SET_SIZE
     }
 
     /// The entry that holds this key's denial, or else the entry that a new denial would replace.
-    fn place(&mut self, key: &FlowKey) -> Option<&mut Option<Denial>> {
-        let shared = self.shared(key);
-        let worth = |place: &Option<Denial>| match place {
+    fn entry_for(&mut self, key: &FlowKey) -> Option<&mut Option<Denial>> {
+        let range = self.set_range(key);
+        let eviction_order = |entry: &Option<Denial>| match entry {
             Some(denial) if denial.key == *key => (0, 0),
             Some(denial) => (1, denial.last_ns + 1),
             None => (1, 0),
         };
-        self.places.get_mut(shared)?.iter_mut().min_by_key(|place| worth(place))
+        self.entries.get_mut(range)?.iter_mut().min_by_key(|entry| eviction_order(entry))
     }
 
     /// Records a denial of this key.
-    pub(super) fn remember(&mut self, key: &FlowKey, now_ns: u64) {
-        let Some(place) = self.place(key) else { return };
-        let before = place.as_ref().filter(|denial| denial.key == *key);
+    pub(super) fn insert(&mut self, key: &FlowKey, now_ns: u64) {
+        let Some(entry) = self.entry_for(key) else { return };
+        let before = entry.as_ref().filter(|denial| denial.key == *key);
         let first = before.and_then(|denial| denial.first);
-        *place = Some(Denial { key: *key, last_ns: now_ns, first });
+        *entry = Some(Denial { key: *key, last_ns: now_ns, first });
     }
 
     /// Removes the denial of a key whose session was found.
-    pub(super) fn forget(&mut self, key: &FlowKey) {
-        if let Some(place) = self.place(key) {
-            place.take_if(|denial| denial.key == *key);
+    pub(super) fn remove(&mut self, key: &FlowKey) {
+        if let Some(entry) = self.entry_for(key) {
+            entry.take_if(|denial| denial.key == *key);
         }
     }
 
     /// The time of this key's latest denial.
     pub(super) fn last_ns(&self, key: &FlowKey) -> Option<u64> {
-        let mut denials = self.places.get(self.shared(key))?.iter().flatten();
+        let mut denials = self.entries.get(self.set_range(key))?.iter().flatten();
         denials.find(|denial| denial.key == *key).map(|denial| denial.last_ns)
     }
 
@@ -182,7 +182,8 @@ impl Denials {
         now_ns: u64,
         after_ns: u64,
     ) -> bool {
-        let denial = self.place(key).and_then(Option::as_mut).filter(|denial| denial.key == *key);
+        let denial =
+            self.entry_for(key).and_then(Option::as_mut).filter(|denial| denial.key == *key);
         let Some(denial) = denial else { return false };
         match denial.first.filter(|first| first.may_precede(seq, ack, now_ns)) {
             Some(first) => denial.last_ns.saturating_sub(first.at_ns) >= after_ns,
@@ -205,19 +206,19 @@ mod tests {
         FlowKey::new(Protocol::Tcp, ([192, 0, 2, 1], port).into(), ([10, 0, 0, 1], 80).into())
     }
 
-    fn denials() -> Denials {
-        Denials::new(RandomState::with_seeds(1, 2, 3, 4))
+    fn denials() -> DenialCache {
+        DenialCache::new(RandomState::with_seeds(1, 2, 3, 4))
     }
 
     #[test]
     fn denial_is_cached_until_forgotten() {
         let mut denials = denials();
-        denials.remember(&key(1), 60);
+        denials.insert(&key(1), 60);
         assert_eq!((denials.last_ns(&key(1)), denials.last_ns(&key(2))), (Some(60), None));
-        denials.forget(&key(2));
-        denials.remember(&key(1), 70);
+        denials.remove(&key(2));
+        denials.insert(&key(1), 70);
         assert_eq!(denials.last_ns(&key(1)), Some(70));
-        denials.forget(&key(1));
+        denials.remove(&key(1));
         assert_eq!(denials.last_ns(&key(1)), None);
     }
 
@@ -226,13 +227,13 @@ mod tests {
         let mut denials = denials();
         let (key, numbers) = (key(1), (100, 200));
         assert!(!denials.confirm(&key, numbers, 0, AFTER_NS), "not denied yet");
-        denials.remember(&key, 10);
+        denials.insert(&key, 10);
         for at_ns in [10, 100, 400] {
             assert!(!denials.confirm(&key, numbers, at_ns, AFTER_NS), "denied once");
         }
-        denials.remember(&key, 159);
+        denials.insert(&key, 159);
         assert!(!denials.confirm(&key, numbers, 500, AFTER_NS), "too early");
-        denials.remember(&key, 160);
+        denials.insert(&key, 160);
         assert!(denials.confirm(&key, numbers, 500, AFTER_NS));
         assert!(denials.confirm(&key, (u32::MAX, 0), 600, AFTER_NS), "near");
     }
@@ -241,18 +242,18 @@ mod tests {
     #[test]
     fn two_colliding_denials_are_both_kept() {
         let mut denials = denials();
-        let first = denials.shared(&key(1));
-        let mut same = (2..).map(key).filter(|key| denials.shared(key) == first);
+        let first = denials.set_range(&key(1));
+        let mut same = (2..).map(key).filter(|key| denials.set_range(key) == first);
         let (one, other, third) = (key(1), same.next().unwrap(), same.next().unwrap());
         let numbers = (100, 200);
         for (at_ns, confirmed) in [(0, false), (AFTER_NS, true)] {
             for key in [&one, &other] {
-                denials.remember(key, at_ns);
+                denials.insert(key, at_ns);
                 assert_eq!(denials.confirm(key, numbers, at_ns, AFTER_NS), confirmed);
             }
         }
-        denials.remember(&one, 300);
-        denials.remember(&third, 400);
+        denials.insert(&one, 300);
+        denials.insert(&third, 400);
         let last_ns = [&one, &other, &third].map(|key| denials.last_ns(key));
         assert_eq!(last_ns, [Some(300), None, Some(400)]);
     }
@@ -262,29 +263,29 @@ mod tests {
         let (key, numbers) = (key(1), (100, 200));
         let refused = || {
             let mut denials = denials();
-            denials.remember(&key, 10);
+            denials.insert(&key, 10);
             assert!(!denials.confirm(&key, numbers, 10, AFTER_NS));
             denials
         };
         for (next, at_ns, confirmed) in [
-            (numbers, 9 + FORGOTTEN_NS, true),
-            (numbers, 10 + FORGOTTEN_NS, false),
+            (numbers, 9 + REFUSAL_TTL_NS, true),
+            (numbers, 10 + REFUSAL_TTL_NS, false),
             ((100 + NEAR.0, 200 + NEAR.1), 500, true),
             ((101 + NEAR.0, 200), 500, false),
             ((100, 201 + NEAR.1), 500, false),
         ] {
             let mut denials = refused();
-            denials.remember(&key, at_ns);
+            denials.insert(&key, at_ns);
             assert_eq!(denials.confirm(&key, next, at_ns, AFTER_NS), confirmed, "{next:?}");
             if !confirmed {
                 let at_ns = at_ns + AFTER_NS;
-                denials.remember(&key, at_ns);
+                denials.insert(&key, at_ns);
                 assert!(denials.confirm(&key, next, at_ns, AFTER_NS), "{next:?} again");
             }
         }
         let mut denials = refused();
-        denials.forget(&key);
-        denials.remember(&key, 500);
+        denials.remove(&key);
+        denials.insert(&key, 500);
         assert!(!denials.confirm(&key, numbers, 500, AFTER_NS), "the session was found in between");
     }
 }

@@ -1,7 +1,7 @@
 //! The packet core, which decides what happens to each packet. It does no I/O, reads no clock and never blocks.
 //!
 //! Each worker has one [`Core`]. It takes frames and the current time, and returns rewritten frames and verdicts.
-//! Queries for other directors come out of [`Core::take_questions`], and their answers go into [`Core::answer`]. After
+//! Queries for other directors come out of [`Core::take_queries`], and their answers go into [`Core::local_reply`]. After
 //! startup, the packet path neither allocates nor panics. A batch is processed in four steps:
 //!
 //! 1. Eligible packets of sessions in the fast lane are forwarded by their flow entries (`fast_lane_forwarding`).
@@ -19,42 +19,42 @@
 //! [`DropReason`], or waiting.
 #![forbid(unsafe_code)]
 
-mod across;
-mod answer;
-mod budget;
 mod config;
 pub mod counters;
-mod dead;
-mod deliver;
-pub mod delivery;
-mod divide;
-mod doubt;
-mod errors;
+mod dead_backend;
+pub mod delivery_probe;
+mod drop_reason;
+mod duplicate_session;
+mod fast_lane_admission;
+mod fast_lane_forwarding;
 mod forward;
 mod fragment;
+mod fragment_translation;
+mod fragmenter;
 mod frame;
-mod hops;
-mod lane;
-mod meta;
+mod general_path;
+mod hop_cache;
+mod icmp_errors;
+mod listener_edits;
+mod local_reply;
 pub mod miss;
-mod nat;
-mod open;
-mod probe;
-mod proxy;
+mod nat_ipv4;
+mod nat_ipv6;
+mod open_session;
+mod packet_meta;
 mod proxy_guard;
-mod quick;
-mod reach;
-mod reason;
-mod released;
-mod rewrite;
-mod shape;
+mod proxy_header;
+mod rate_limit;
+mod reach_check;
+mod revalidation;
 mod tcp_edit;
+mod tcp_probe;
+mod tcp_state;
 mod toa;
-mod track;
 mod tunnel;
-mod twin;
-mod unknown;
-mod waiting;
+mod unknown_session;
+mod waiting_release;
+mod waiting_room;
 
 use std::sync::Arc;
 
@@ -62,27 +62,27 @@ use ahash::RandomState;
 use holdfast_schema::flow::{Addr, FlowKey};
 use holdfast_schema::session::SessionFlags;
 
-pub use config::{AskLimits, CoreConfig};
+pub use config::{CoreConfig, QueryLimits};
 pub use counters::{Count, Counters, SharedCounters};
+pub use drop_reason::DropReason;
 pub use frame::{Frame, HEADROOM, Verdict};
-pub use miss::{MissAnswer, MissKind, MissQuestion};
-pub use reason::DropReason;
+pub use miss::{MissAnswer, MissKind, MissQuery};
 pub use tunnel::overhead as tunnel_bytes;
 
-use crate::accounts::traffic::Traffic;
+use crate::counter_slots::traffic::Traffic;
 use crate::session::{FlowCache, Lookup, SessionTable, Side, Slot, WorkerHandle};
 use crate::tables::ForwardingTables;
-use budget::{AskBudget, Rate, TokenBucket, UdpQueryBudget};
-use hops::HopCache;
-use meta::{Class, Meta};
-use miss::Denials;
-use waiting::{RoomSize, WaitFor, WaitingRoom};
+use hop_cache::HopCache;
+use miss::DenialCache;
+use packet_meta::{Class, Meta};
+use rate_limit::{PrefixBudget, Rate, TokenBucket, UdpQueryBudget};
+use waiting_room::{RoomSize, WaitFor, WaitingRoom};
 
 /// The maximum number of frames that are looked up together.
 pub const BATCH: usize = 64;
 
 /// The maximum number of young sessions that wait for [`Core::take_young`].
-const YOUNG: usize = 4_096;
+const MAX_PENDING_YOUNG: usize = 4_096;
 
 /// A callback for packets that leave the waiting room. It borrows the frame and receives its verdict
 /// ([`Verdict::Transmit`] or [`Verdict::Drop`]).
@@ -90,7 +90,7 @@ pub type Release<'r> = dyn FnMut(&mut Frame<'_>, Verdict) + 'r;
 
 /// The forwarding tables and the time of the current batch.
 #[derive(Clone, Copy)]
-struct Moment<'t> {
+struct BatchContext<'t> {
     tables: &'t ForwardingTables,
     now_ns: u64,
     now_ms: u64,
@@ -98,7 +98,7 @@ struct Moment<'t> {
 
 /// A packet's history before its session is looked up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Standing {
+enum PacketHistory {
     /// The packet was just received.
     Fresh,
     /// The packet was parked, and its session was not denied.
@@ -121,25 +121,25 @@ pub struct Core {
     worker: WorkerHandle,
     cache: FlowCache,
     config: CoreConfig,
-    udp_ask: bool,
+    query_udp: bool,
     batch: Batch,
     room: WaitingRoom,
-    waiting_keys: Vec<waiting::Waiting>,
-    next_look_ns: u64,
+    waiting_keys: Vec<waiting_room::WaitingFlow>,
+    next_check_ns: u64,
     young: Vec<Slot>,
-    denials: Denials,
-    budget: AskBudget,
+    denials: DenialCache,
+    budget: PrefixBudget,
     /// Limits the queries for the first fragment of a packet.
-    fragment_budget: AskBudget,
+    fragment_budget: PrefixBudget,
     udp_budget: UdpQueryBudget,
     /// Path MTU discovery depends on these errors, so neither other errors nor one prefix can use them up.
-    too_big_budget: AskBudget,
+    too_big_budget: PrefixBudget,
     icmp_rate: Rate,
     icmp_bucket: TokenBucket,
     /// While packets are being released from the waiting room, the time at which they began to wait.
     waited_since_ns: Option<u64>,
     /// Whether a query was sent for the packets that are being released.
-    was_asked: bool,
+    was_queried: bool,
     /// Counts session replacements. A change invalidates the lookups already made for the current batch.
     replaced: u64,
     next_lip: usize,
@@ -165,20 +165,21 @@ impl Core {
         let size = RoomSize {
             packets: config.waiting_packets,
             flows: config.waiting_flows,
-            packets_a_flow: config.waiting_packets_a_flow,
-            bytes_a_packet: config.waiting_bytes,
+            packets_per_flow: config.waiting_packets_per_flow,
+            bytes_per_packet: config.waiting_bytes,
         };
-        let asks = Rate::new(config.asks_per_second, config.ask_burst);
-        let prefix_asks = Rate::new(config.prefix_asks_per_second, config.prefix_ask_burst);
+        let query_rate = Rate::new(config.queries_per_second, config.query_burst);
+        let prefix_query_rate =
+            Rate::new(config.prefix_queries_per_second, config.prefix_query_burst);
         // Fragments are easy to forge, so they have their own budget and cannot starve queries for sessions.
-        let fragment_budget = AskBudget::new(asks, prefix_asks, hasher(4));
+        let fragment_budget = PrefixBudget::new(query_rate, prefix_query_rate, hasher(4));
         let icmp_rate = Rate::new(config.icmp_errors_per_second, config.icmp_error_burst);
         let too_big_rate = Rate::new(config.too_big_per_second, config.too_big_burst);
         let udp_rate =
             Rate::new(config.futile_udp_queries_per_second, config.futile_udp_query_burst);
         Core {
             cache: FlowCache::new(config.flow_cache_sessions, seed),
-            udp_ask: false,
+            query_udp: false,
             batch: Batch {
                 keys: Vec::with_capacity(BATCH),
                 metas: Vec::with_capacity(BATCH),
@@ -186,22 +187,22 @@ impl Core {
             },
             room: WaitingRoom::new(size, hasher(1)),
             waiting_keys: Vec::with_capacity(config.waiting_flows as usize),
-            next_look_ns: 0,
-            young: Vec::with_capacity(YOUNG),
-            denials: Denials::new(hasher(2)),
-            budget: AskBudget::new(asks, prefix_asks, hasher(3)),
+            next_check_ns: 0,
+            young: Vec::with_capacity(MAX_PENDING_YOUNG),
+            denials: DenialCache::new(hasher(2)),
+            budget: PrefixBudget::new(query_rate, prefix_query_rate, hasher(3)),
             fragment_budget,
             udp_budget: UdpQueryBudget::new(udp_rate),
-            too_big_budget: AskBudget::new(too_big_rate, icmp_rate, hasher(5)),
+            too_big_budget: PrefixBudget::new(too_big_rate, icmp_rate, hasher(5)),
             icmp_rate,
             icmp_bucket: TokenBucket::default(),
             waited_since_ns: None,
-            was_asked: false,
+            was_queried: false,
             replaced: 0,
             next_lip: 0,
             hops: HopCache::new(),
             counters: Counters::default(),
-            traffic: table.accounts().worker(),
+            traffic: table.counter_slots().register_worker(),
             table,
             worker,
             config,
@@ -219,44 +220,49 @@ impl Core {
         verdicts: &mut [Verdict],
     ) {
         debug_assert_eq!(frames.len(), verdicts.len());
-        let at = self.begin(tables, now_ns);
+        let ctx = self.begin_batch(tables, now_ns);
         for (frames, verdicts) in frames.chunks_mut(BATCH).zip(verdicts.chunks_mut(BATCH)) {
-            self.batch(&at, frames, verdicts);
+            self.process_batch(&ctx, frames, verdicts);
         }
         self.end_batch();
     }
 
-    fn begin<'t>(&mut self, tables: &'t ForwardingTables, now_ns: u64) -> Moment<'t> {
-        self.hops.forget();
+    fn begin_batch<'t>(&mut self, tables: &'t ForwardingTables, now_ns: u64) -> BatchContext<'t> {
+        self.hops.invalidate();
         let now_ms = now_ns / 1_000_000;
         self.table.tick(now_ms);
-        Moment { tables, now_ns, now_ms }
+        BatchContext { tables, now_ns, now_ms }
     }
 
-    fn batch(&mut self, at: &Moment<'_>, frames: &mut [Frame<'_>], verdicts: &mut [Verdict]) {
+    fn process_batch(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frames: &mut [Frame<'_>],
+        verdicts: &mut [Verdict],
+    ) {
         // Temporarily moved out of `self`. The empty placeholder does not allocate.
         let mut batch = std::mem::take(&mut self.batch);
         batch.keys.clear();
         batch.metas.clear();
         let (mut bytes, mut fragments) = (0, 0u64);
-        let quick = self.quick(at, frames);
+        let fast_mask = self.forward_by_flow_entries(ctx, frames);
         for (index, (frame, verdict)) in frames.iter_mut().zip(verdicts.iter_mut()).enumerate() {
             bytes += frame.len() as u64;
-            if quick >> index & 1 != 0 {
+            if fast_mask >> index & 1 != 0 {
                 *verdict = Verdict::Transmit;
                 continue;
             }
-            *verdict = match meta::classify(frame.packet()) {
+            *verdict = match packet_meta::classify(frame.packet()) {
                 Ok(Class::Flow(key, meta)) => {
                     batch.keys.push(key);
                     batch.metas.push((index, meta));
                     continue;
                 }
-                Ok(Class::Echo(src, dst)) if delivery::is_probe(frame.packet()) => {
-                    self.answer_delivery_probe(at, frame, &src, &dst)
+                Ok(Class::Echo(src, dst)) if delivery_probe::is_probe(frame.packet()) => {
+                    self.answer_delivery_probe(ctx, frame, &src, &dst)
                 }
-                Ok(Class::Echo(src, dst)) => self.echo(at, frame, &src, &dst),
-                Ok(Class::InTunnel) => self.tell_of_tunnel(at, frame),
+                Ok(Class::Echo(src, dst)) => self.answer_echo(ctx, frame, &src, &dst),
+                Ok(Class::TunnelError) => self.handle_tunnel_error(ctx, frame),
                 Ok(Class::Fragment) => {
                     fragments |= 1 << index;
                     continue;
@@ -277,7 +283,7 @@ impl Core {
             let found = if stale { &None } else { found };
             if let (Some(frame), Some(verdict)) = (frames.get_mut(*index), verdicts.get_mut(*index))
             {
-                *verdict = self.flow(at, frame, key, meta, *found, Standing::Fresh);
+                *verdict = self.process_flow(ctx, frame, key, meta, *found, PacketHistory::Fresh);
             }
         }
         // Fragments come last, so that none escapes the effect of a reset that precedes it in the batch.
@@ -285,7 +291,7 @@ impl Core {
             let index = fragments.trailing_zeros() as usize;
             fragments &= fragments - 1;
             if let (Some(frame), Some(verdict)) = (frames.get_mut(index), verdicts.get_mut(index)) {
-                *verdict = self.fragment(at, frame, Standing::Fresh);
+                *verdict = self.process_fragment(ctx, frame, PacketHistory::Fresh);
             }
         }
         self.batch = batch;
@@ -299,25 +305,25 @@ impl Core {
 
     /// Processes a packet of a flow, or an ICMP error about it.
     #[inline]
-    fn flow(
+    fn process_flow(
         &mut self,
-        at: &Moment<'_>,
+        ctx: &BatchContext<'_>,
         frame: &mut Frame<'_>,
         key: &FlowKey,
         meta: &Meta,
         cached: Option<(Slot, Side)>,
-        standing: Standing,
+        history: PacketHistory,
     ) -> Verdict {
         // Queue behind the flow's waiting packets to preserve order. A SYN starts a new connection and need not wait.
         if self.room.len() > 0
-            && standing == Standing::Fresh
+            && history == PacketHistory::Fresh
             && !meta.opens()
             && self.room.holds(key)
         {
-            match self.try_park(at, frame, key, meta, WaitFor::Lock) {
+            match self.try_park(ctx, frame, key, meta, WaitFor::Lock) {
                 Ok(()) => return Verdict::Parked,
                 // The waiting packets are about to be released. Reordering this one is better than dropping it.
-                Err(_) if self.has_come(key) => {}
+                Err(_) if self.has_session_arrived(key) => {}
                 Err(reason) => return self.drop(reason),
             }
         }
@@ -330,33 +336,35 @@ impl Core {
                         self.cache.insert(key, slot, side);
                         (slot, side)
                     }
-                    Lookup::Absent => return self.unknown(at, frame, key, meta, standing),
+                    Lookup::Absent => return self.process_unknown(ctx, frame, key, meta, history),
                     Lookup::Contended => {
                         self.counters.add(Count::ContendedLookups, 1);
-                        return self.park(at, frame, key, meta, WaitFor::Lock);
+                        return self.park(ctx, frame, key, meta, WaitFor::Lock);
                     }
                 }
             }
         };
-        if self.table.lane_standing(found.0).1 {
-            self.table.collect_slot(found.0);
+        if self.table.fast_lane_status(found.0).1 {
+            self.table.collect_slot_activity(found.0);
         }
-        let anew;
-        let prefaced = found.1 == Side::Backend
-            && self.table.session(found.0).flags().has(SessionFlags::PREFACED);
-        let meta = if prefaced {
-            anew = self.in_client_numbering(meta, found.0);
-            &anew
+        let translated;
+        let has_proxy_header = found.1 == Side::Backend
+            && self.table.session(found.0).flags().has(SessionFlags::PROXY_HEADER);
+        let meta = if has_proxy_header {
+            translated = self.in_client_numbering(meta, found.0);
+            &translated
         } else {
             meta
         };
-        if self.may_be_earlier(at.now_ms, found) && self.is_in_doubt(at.now_ms, key, meta, found) {
-            if standing == Standing::Fresh {
-                return self.ask_in_doubt(at, frame, key, meta, found);
+        if self.may_be_stale(ctx.now_ms, found)
+            && self.needs_revalidation(ctx.now_ms, key, meta, found)
+        {
+            if history == PacketHistory::Fresh {
+                return self.revalidate(ctx, frame, key, meta, found);
             }
-            return self.doubted(at, frame, key, meta, found, DropReason::MissUnknown);
+            return self.handle_mismatch(ctx, frame, key, meta, found, DropReason::MissUnknown);
         }
-        self.known(at, frame, key, meta, found)
+        self.process_known(ctx, frame, key, meta, found)
     }
 
     #[inline]
@@ -365,19 +373,25 @@ impl Core {
         Verdict::Drop(reason)
     }
 
-    fn echo(&mut self, at: &Moment<'_>, frame: &mut Frame<'_>, src: &Addr, dst: &Addr) -> Verdict {
-        let tables = at.tables;
+    fn answer_echo(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        src: &Addr,
+        dst: &Addr,
+    ) -> Verdict {
+        let tables = ctx.tables;
         if !tables.is_vip(dst) && !tables.is_lip(dst) {
             return self.drop(DropReason::NotOurs);
         }
         if !tables.vip_pingable(dst) {
             return self.drop(DropReason::EchoUnserved);
         }
-        if !unknown::may_be_client(tables, src) {
+        if !unknown_session::may_be_client(tables, src) {
             return self.drop(DropReason::BadSource);
         }
         let Some(hop) = tables.next_hop(src) else { return self.drop(DropReason::NoRoute) };
-        match answer::echo(frame, &hop) {
+        match local_reply::echo(frame, &hop) {
             Some(()) => {
                 self.counters.add(Count::AnsweredEcho, 1);
                 Verdict::Transmit
@@ -387,8 +401,8 @@ impl Core {
     }
 
     /// Queues a session for registration with its witnesses, because it is new or its handshake has advanced.
-    fn note_young(&mut self, slot: Slot) {
-        if self.young.len() < YOUNG {
+    fn queue_registration(&mut self, slot: Slot) {
+        if self.young.len() < MAX_PENDING_YOUNG {
             self.young.push(slot);
         } else {
             self.counters.add(Count::RegistrationsDropped, 1);
@@ -403,7 +417,7 @@ impl Core {
     }
 
     /// Counts a query that could not be sent because its queue was full.
-    pub fn count_refused_question(&mut self) {
+    pub fn count_refused_query(&mut self) {
         self.counters.add(Count::QuestionsRefused, 1);
     }
 
@@ -429,8 +443,8 @@ impl Core {
 
     /// Sets whether datagrams of unknown flows cause a query even without `new-udp = "ask"`. This is enabled for a
     /// while after a change of membership or announcements.
-    pub fn set_udp_ask(&mut self, ask: bool) {
-        self.udp_ask = ask;
+    pub fn set_query_udp(&mut self, enabled: bool) {
+        self.query_udp = enabled;
     }
 
     /// Corrects the Unix time (ms) at which the monotonic clock was 0.

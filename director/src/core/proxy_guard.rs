@@ -3,7 +3,7 @@
 //! A backend trusts the first bytes of each connection. A client could reach them in three ways:
 //!
 //! - **Directly**, with a segment that starts before its first byte, or with data in the SYN
-//!   ([`shape`](super::shape) removes these).
+//!   ([`shape`](super::listener_edits) removes these).
 //! - **By a second handshake** over the session's local port, after which the shift no longer skips the header. So a
 //!   session forwards SYNs of one initial sequence number only, and none once the handshake is complete.
 //! - **By a SYN cookie.** A backend that uses cookies opens a connection for any segment whose sequence and
@@ -16,21 +16,21 @@ use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::SessionFlags;
 
 use super::counters::Count;
+use super::drop_reason::DropReason;
 use super::forward::Obstacle;
 use super::frame::{Frame, Verdict};
-use super::meta::Segment;
-use super::proxy::Shift;
-use super::reason::DropReason;
-use super::{Core, Moment, answer, doubt, fragment};
+use super::packet_meta::Segment;
+use super::proxy_header::Shift;
+use super::{BatchContext, Core, fragment, local_reply, revalidation};
 use crate::session::{Session, Side};
 use crate::wire::TcpFlags;
 
-const REFUSED: Result<(), Obstacle> = Err(Obstacle::Reason(DropReason::ProxyHeader));
+const REFUSED: Result<(), Obstacle> = Err(Obstacle::Drop(DropReason::ProxyHeader));
 
 /// Whether the backend's segments of a session pass through this director, so that its numbers here are current.
-pub(super) fn sees_backend(at: &Moment<'_>, session: &Session<'_>) -> bool {
-    session.unseen_ms(Side::Backend, at.now_ms) != u64::MAX
-        && at.tables.own_lips().contains(&session.reply().dst)
+pub(super) fn sees_backend(ctx: &BatchContext<'_>, session: &Session<'_>) -> bool {
+    session.local_idle_ms(Side::Backend, ctx.now_ms) != u64::MAX
+        && ctx.tables.own_lips().contains(&session.reply().dst)
 }
 
 /// Whether the backend may have forgotten the connection. A backend that closed first may still be reading, and its
@@ -43,19 +43,19 @@ pub(super) fn has_ended(flags: SessionFlags) -> bool {
 /// Checks a segment with the SYN flag, of either side.
 #[cold]
 pub(super) fn check_syn(
-    at: &Moment<'_>,
+    ctx: &BatchContext<'_>,
     (session, side): (&Session<'_>, Side),
     segment: &Segment,
 ) -> Result<(), Obstacle> {
     let flags = session.flags();
-    let acknowledged = flags.has(SessionFlags::PREFACE_HEARD);
+    let acknowledged = flags.has(SessionFlags::PROXY_HEADER_ACKED);
     if side == Side::Backend {
         // A director with an outdated record has forwarded a replay of the SYN.
-        let replayed = acknowledged && doubt::acknowledges_opening(session, segment.ack);
+        let replayed = acknowledged && revalidation::acknowledges_syn(session, segment.ack);
         return if replayed { REFUSED } else { Ok(()) };
     }
     if !segment.flags.opens() {
-        return Err(Obstacle::Reason(DropReason::TcpFlags));
+        return Err(Obstacle::Drop(DropReason::TcpFlags));
     }
     if flags.has(SessionFlags::RESET) {
         return Err(Obstacle::Reopen);
@@ -65,20 +65,20 @@ pub(super) fn check_syn(
     }
     let answered = flags.established() || flags.has(SessionFlags::BACKEND_ANSWERED);
     // The backend's FIN may have passed through another director.
-    let closed = flags.has(SessionFlags::CLIENT_FIN) && !sees_backend(at, session);
+    let closed = flags.has(SessionFlags::CLIENT_FIN) && !sees_backend(ctx, session);
     if !answered || closed {
         return Err(Obstacle::Reopen);
     }
     // The SYN may be forged, so the session stays. If the old connection is gone, the probe makes the backend or the
     // client reset it, and the retransmitted SYN opens a new session.
-    session.note_foreign_syn(at.now_ms);
+    session.note_foreign_syn(ctx.now_ms);
     Err(Obstacle::Probe)
 }
 
 /// Checks a client's segment without the SYN flag.
 #[inline(never)]
 pub(super) fn check_segment(
-    at: &Moment<'_>,
+    ctx: &BatchContext<'_>,
     frame: &Frame<'_>,
     session: &Session<'_>,
     segment: &Segment,
@@ -91,15 +91,15 @@ pub(super) fn check_segment(
         return Err(Obstacle::Reset);
     }
     if has_ended(flags) {
-        let has_data = segment.data || fragment::is_piece(frame.packet());
+        let has_data = segment.has_data || fragment::is_fragment(frame.packet());
         return if has_data { REFUSED } else { Ok(()) };
     }
-    if flags.has(SessionFlags::PREFACE_HEARD) {
+    if flags.has(SessionFlags::PROXY_HEADER_ACKED) {
         return Ok(());
     }
     // Routers may send fragments to a director whose record of the session is less current.
-    if fragment::is_piece(frame.packet()) {
-        return Err(Obstacle::Reason(DropReason::FragmentGrows));
+    if fragment::is_fragment(frame.packet()) {
+        return Err(Obstacle::Drop(DropReason::FragmentGrows));
     }
     let shift = Shift::of(session);
     if shift.precedes_stream(segment.seq) {
@@ -107,8 +107,8 @@ pub(super) fn check_segment(
         return Err(Obstacle::Probe);
     }
     let acknowledges_more =
-        session.numbers(Side::Backend).is_some_and(|(end, _)| end != segment.ack);
-    if acknowledges_more && !shift.carries_header(segment.seq) && sees_backend(at, session) {
+        session.seq_numbers(Side::Backend).is_some_and(|(end, _)| end != segment.ack);
+    if acknowledges_more && !shift.carries_header(segment.seq) && sees_backend(ctx, session) {
         // If the backend has the header after all, its answer proves that, and the retransmission passes.
         return Err(Obstacle::Probe);
     }
@@ -125,7 +125,7 @@ pub(super) fn after_client_fin(
     segment: &Segment,
     (end, after): (u32, SessionFlags),
 ) -> (u32, SessionFlags) {
-    let Some((fin_end, _)) = session.numbers(Side::Client) else { return (end, after) };
+    let Some((fin_end, _)) = session.seq_numbers(Side::Client) else { return (end, after) };
     let before_fin = |number: u32| number.wrapping_sub(fin_end).cast_signed() < 0;
     let closes = segment.flags.has(TcpFlags::FIN);
     let first_fin = closes && !session.flags().has(SessionFlags::BACKEND_FIN);
@@ -145,12 +145,14 @@ impl Core {
     #[cold]
     pub(super) fn repeat_reset(
         &mut self,
-        at: &Moment<'_>,
+        ctx: &BatchContext<'_>,
         frame: &mut Frame<'_>,
         key: &FlowKey,
     ) -> Verdict {
-        let Some(hop) = at.tables.next_hop(&key.src) else { return self.drop(DropReason::NoRoute) };
-        if answer::reset(frame, &hop).is_none() {
+        let Some(hop) = ctx.tables.next_hop(&key.src) else {
+            return self.drop(DropReason::NoRoute);
+        };
+        if local_reply::reset(frame, &hop).is_none() {
             return self.drop(DropReason::ProxyHeader);
         }
         self.counters.add(Count::AnsweredReset, 1);

@@ -3,7 +3,7 @@
 
 use super::fragment;
 use super::frame::Frame;
-use super::meta::Meta;
+use super::packet_meta::Meta;
 use crate::wire::{Delta, TcpFlags, checksum, ethernet, ipv4, ipv6, tcp};
 
 /// Offsets in the TCP header.
@@ -40,9 +40,9 @@ fn update_checksum(segment: &mut [u8], change: Delta) -> Option<()> {
     Some(())
 }
 
-/// Overwrites bytes of a segment. `at` must be even.
-pub(super) fn overwrite(segment: &mut [u8], at: usize, new: &[u8]) -> Option<()> {
-    let old = segment.get_mut(at..at + new.len())?;
+/// Overwrites bytes of a segment. `position` must be even.
+pub(super) fn overwrite(segment: &mut [u8], position: usize, new: &[u8]) -> Option<()> {
+    let old = segment.get_mut(position..position + new.len())?;
     let change = Delta::NONE.sums(checksum::sum(old), checksum::sum(new));
     old.copy_from_slice(new);
     update_checksum(segment, change)
@@ -62,9 +62,9 @@ fn each_option(mut rest: &mut [u8], mut visit: impl FnMut(&mut [u8])) -> Option<
             (_, Some(len @ 2..)) => usize::from(*len),
             _ => return None,
         };
-        let (option, behind) = rest.split_at_mut_checked(len)?;
+        let (option, tail) = rest.split_at_mut_checked(len)?;
         visit(option);
-        rest = behind;
+        rest = tail;
     }
     Some(())
 }
@@ -93,7 +93,7 @@ fn set_length(
     (removed, added): (u64, u64),
 ) -> Option<Meta> {
     let ip = frame.packet_mut().get_mut(ethernet::HEADER_LEN..)?;
-    if meta.six {
+    if meta.is_v6 {
         let length = total_len.checked_sub(ipv6::HEADER_LEN as u16)?;
         ip.get_mut(4..6)?.copy_from_slice(&length.to_be_bytes());
     } else {
@@ -111,27 +111,27 @@ fn set_length(
     Some(meta)
 }
 
-/// Replaces `old` bytes at the even offset `at` of a segment by `new`. The headers in front of them move. A fragment
+/// Replaces `old` bytes at the even offset `position` of a segment by `new`. The headers in front of them move. A fragment
 /// cannot change its length, because the offsets of the following fragments would be wrong.
 fn splice(
     frame: &mut Frame<'_>,
     meta: &Meta,
-    (at, old): (usize, usize),
+    (position, old): (usize, usize),
     new: &[u8],
 ) -> Option<Meta> {
-    if fragment::is_piece(frame.packet()) {
+    if fragment::is_fragment(frame.packet()) {
         return None;
     }
-    let more = new.len() as isize - old as isize;
-    let total_len = meta.total_len.checked_add_signed(i16::try_from(more).ok()?)?;
-    let removed = checksum::sum(segment_of(frame, meta)?.get(at..at + old)?);
-    let before = ethernet::HEADER_LEN + usize::from(meta.ip_header_len) + at;
-    let shift = more.unsigned_abs();
-    if more < 0 {
+    let growth = new.len() as isize - old as isize;
+    let total_len = meta.total_len.checked_add_signed(i16::try_from(growth).ok()?)?;
+    let removed = checksum::sum(segment_of(frame, meta)?.get(position..position + old)?);
+    let before = ethernet::HEADER_LEN + usize::from(meta.ip_header_len) + position;
+    let shift = growth.unsigned_abs();
+    if growth < 0 {
         frame.packet_mut().copy_within(..before, shift);
-        frame.move_start(-more).then_some(())?;
+        frame.move_start(-growth).then_some(())?;
     } else {
-        frame.move_start(-more).then_some(())?;
+        frame.move_start(-growth).then_some(())?;
         frame.packet_mut().copy_within(shift..shift + before, 0);
     }
     frame.packet_mut().get_mut(before..before + new.len())?.copy_from_slice(new);
@@ -185,18 +185,18 @@ pub(super) fn prepend_payload(frame: &mut Frame<'_>, meta: &Meta, data: &[u8]) -
 /// Cuts the end of the payload off, so that the packet has at most `max_len` bytes. The sender retransmits the rest,
 /// and its FIN.
 pub(super) fn truncate(frame: &mut Frame<'_>, meta: &Meta, max_len: usize) -> Option<Meta> {
-    if fragment::is_piece(frame.packet()) {
+    if fragment::is_fragment(frame.packet()) {
         return None;
     }
     let segment = segment_of(frame, meta)?;
-    let kept = max_len.checked_sub(meta.ip_header_len.into())? & !1;
-    if kept >= segment.len() {
+    let kept_len = max_len.checked_sub(meta.ip_header_len.into())? & !1;
+    if kept_len >= segment.len() {
         return Some(*meta);
     }
-    (kept >= header_len(segment)?).then_some(())?;
+    (kept_len >= header_len(segment)?).then_some(())?;
     clear_flag(segment, TcpFlags::FIN.0)?;
-    let removed = checksum::sum(segment.get(kept..)?);
-    let total_len = u16::from(meta.ip_header_len) + kept as u16;
+    let removed = checksum::sum(segment.get(kept_len..)?);
+    let total_len = u16::from(meta.ip_header_len) + kept_len as u16;
     frame.resize(ethernet::HEADER_LEN + usize::from(total_len)).then_some(())?;
     set_length(frame, meta, total_len, (removed, 0))
 }

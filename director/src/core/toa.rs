@@ -7,8 +7,8 @@
 use holdfast_schema::flow::FlowKey;
 
 use super::frame::Frame;
-use super::meta::{Meta, Segment};
-use super::proxy::{address_bytes, is_just_before};
+use super::packet_meta::{Meta, Segment};
+use super::proxy_header::{address_bytes, is_just_before};
 use super::tcp_edit::{NO_OPERATION, edit_options, prepend_option, segment_of};
 use crate::session::{Session, Side};
 use crate::wire::tcp;
@@ -33,11 +33,11 @@ pub(super) fn option_len(key: &FlowKey) -> u16 {
 #[inline]
 pub(super) fn remove(frame: &mut Frame<'_>, meta: &Meta) -> Option<()> {
     let segment = segment_of(frame, meta)?;
-    if tcp::has_usual_options(segment) { Some(()) } else { blank(segment) }
+    if tcp::has_usual_options(segment) { Some(()) } else { blank_options(segment) }
 }
 
 #[inline(never)]
-fn blank(segment: &mut [u8]) -> Option<()> {
+fn blank_options(segment: &mut [u8]) -> Option<()> {
     edit_options(segment, |option| {
         if let [KIND, ..] = option {
             option.fill(NO_OPERATION);
@@ -67,7 +67,7 @@ pub(super) fn insert(frame: &mut Frame<'_>, meta: &Meta, key: &FlowKey) -> Optio
 pub(super) fn handshake_may_be_open(session: &Session<'_>) -> bool {
     let first = session.incarnation().isn.wrapping_add(1);
     // A direction that no director has seen is reported as zeros.
-    let backend = session.numbers(Side::Backend).filter(|numbers| *numbers != (0, 0));
+    let backend = session.seq_numbers(Side::Backend).filter(|numbers| *numbers != (0, 0));
     !session.flags().established()
         || backend.is_none_or(|(_, ack)| ack == first || is_just_before(ack, first))
 }
@@ -75,7 +75,7 @@ pub(super) fn handshake_may_be_open(session: &Session<'_>) -> bool {
 /// Whether a client's segment needs the option: it may complete the handshake of the session's connection, or of a
 /// later connection from the same port.
 pub(super) fn is_needed(session: &Session<'_>, segment: &Segment) -> bool {
-    let acked = session.numbers(Side::Backend).map_or(segment.seq, |(_, ack)| ack);
+    let acked = session.seq_numbers(Side::Backend).map_or(segment.seq, |(_, ack)| ack);
     handshake_may_be_open(session)
         || session.had_foreign_syn()
         || segment.seq.wrapping_sub(acked).wrapping_add(NEAR) > 2 * NEAR

@@ -9,7 +9,7 @@ use holdfast_schema::config::Tunnel;
 use holdfast_schema::flow::{Addr, FlowKey};
 
 use super::frame::Frame;
-use super::meta::Meta;
+use super::packet_meta::Meta;
 use crate::tables::NextHop;
 use crate::wire::ip::{header_len_of, pseudo_header};
 use crate::wire::{Ip, checksum, emit, ethernet, ipv4, ipv6, udp};
@@ -22,7 +22,7 @@ const IPV4: u8 = 4;
 const IPV6: u8 = 41;
 
 /// Bytes between the outer IP header and the packet.
-fn shim(tunnel: Tunnel) -> usize {
+fn shim_len(tunnel: Tunnel) -> usize {
     match tunnel {
         Tunnel::Ipip => 0,
         Tunnel::Gre => 4,
@@ -32,7 +32,7 @@ fn shim(tunnel: Tunnel) -> usize {
 
 /// How many bytes a tunnel to this address adds.
 pub fn overhead(tunnel: Tunnel, to: impl Into<Addr>) -> usize {
-    header_len_of(&to.into()) + shim(tunnel)
+    header_len_of(&to.into()) + shim_len(tunnel)
 }
 
 /// The outer source port of one flow's packets. Routers hash it to balance flows.
@@ -54,7 +54,7 @@ fn flow_label(key: &FlowKey) -> u32 {
 }
 
 /// Puts a packet into a tunnel from `src` to `dst`.
-pub(super) fn wrap(
+pub(super) fn encapsulate(
     frame: &mut Frame<'_>,
     meta: &Meta,
     key: &FlowKey,
@@ -68,11 +68,11 @@ pub(super) fn wrap(
     let (mac, rest) = frame.packet_mut().split_first_chunk_mut()?;
     let (ip, rest) = rest.split_at_mut_checked(header_len_of(dst))?;
     let length = u16::try_from(rest.len()).ok()?;
-    let protocol = match (tunnel, meta.six) {
+    let protocol = match (tunnel, meta.is_v6) {
         (Tunnel::Ipip, false) => IPV4,
         (Tunnel::Ipip, true) => IPV6,
-        (Tunnel::Gre, six) => {
-            let inner = if six { ethernet::TYPE_IPV6 } else { ethernet::TYPE_IPV4 };
+        (Tunnel::Gre, is_v6) => {
+            let inner = if is_v6 { ethernet::TYPE_IPV6 } else { ethernet::TYPE_IPV4 };
             let [a, b] = inner.to_be_bytes();
             *rest.first_chunk_mut()? = [0, 0, a, b];
             GRE
@@ -105,10 +105,10 @@ pub(super) fn wrap(
 
 /// Finds the inner packet in the tunnel packet that an ICMP error quotes. Returns its offset and whether it is IPv6, or
 /// `None` if the quote is not a director's tunnel packet.
-pub(super) fn quoted_inside(six: bool, quote: &[u8]) -> Option<(usize, bool)> {
-    let outer = Ip::quoted(six, quote).ok()?;
-    let behind = outer.payload();
-    let (shim, six) = match (outer.protocol(), behind) {
+pub(super) fn find_quoted_inner(is_v6: bool, quote: &[u8]) -> Option<(usize, bool)> {
+    let outer = Ip::quoted(is_v6, quote).ok()?;
+    let payload = outer.payload();
+    let (shim_bytes, is_v6) = match (outer.protocol(), payload) {
         (IPV4, _) => (0, false),
         (IPV6, _) => (0, true),
         (GRE, [0, 0, 8, 0, ..]) => (4, false),
@@ -120,20 +120,20 @@ pub(super) fn quoted_inside(six: bool, quote: &[u8]) -> Option<(usize, bool)> {
         }
         _ => return None,
     };
-    let start = outer.header_len() + shim;
+    let start = outer.header_len() + shim_bytes;
     // Other traffic may use the GUE port, too, but its payload is not a valid IP packet.
-    let whole = match Ip::quoted(six, quote.get(start..)?).ok()? {
+    let valid = match Ip::quoted(is_v6, quote.get(start..)?).ok()? {
         Ip::V4(ip) => ip.checksum_ok(),
         Ip::V6(_) => true,
     };
-    whole.then_some((start, six))
+    valid.then_some((start, is_v6))
 }
 
 /// Decrements the packet's TTL or hop limit.
-pub(super) fn step(frame: &mut Frame<'_>, meta: &Meta) -> Option<()> {
+pub(super) fn decrement_ttl(frame: &mut Frame<'_>, meta: &Meta) -> Option<()> {
     let ttl = meta.ttl.saturating_sub(1);
     let ip = frame.packet_mut().get_mut(ethernet::HEADER_LEN..)?;
-    match meta.six {
+    match meta.is_v6 {
         true => *ip.get_mut(7)? = ttl,
         false => {
             let header: &mut [u8; ipv4::HEADER_LEN] = ip.first_chunk_mut()?;

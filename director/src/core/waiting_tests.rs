@@ -8,8 +8,8 @@ fn key(n: u16) -> FlowKey {
     FlowKey::new(Protocol::Tcp, ([192, 0, 2, 1], n).into(), ([203, 0, 113, 10], 80).into())
 }
 
-fn room(packets: u32, flows: u32, packets_a_flow: u32) -> WaitingRoom {
-    let size = RoomSize { packets, flows, packets_a_flow, bytes_a_packet: 4 };
+fn room(packets: u32, flows: u32, packets_per_flow: u32) -> WaitingRoom {
+    let size = RoomSize { packets, flows, packets_per_flow, bytes_per_packet: 4 };
     WaitingRoom::new(size, RandomState::with_seeds(1, 2, 3, 4))
 }
 
@@ -35,21 +35,23 @@ fn each_limit_has_its_drop_reason() {
 fn queries_repeat_until_their_flow_leaves() {
     let mut room = room(3, 2, 2);
     park(&mut room, 1, 0, 0).unwrap();
-    let ask = |room: &mut WaitingRoom, now| {
-        let mut asked = Vec::new();
-        room.due(now, 5, |q, again| asked.push((q.key.src_port, q.id, again)));
-        asked
+    let due_queries = |room: &mut WaitingRoom, now| {
+        let mut queries = Vec::new();
+        room.for_each_due_query(now, 5, |q, repeated| {
+            queries.push((q.key.src_port, q.id, repeated))
+        });
+        queries
     };
-    let first = ask(&mut room, 0);
+    let first = due_queries(&mut room, 0);
     let id = first[0].1;
     assert_eq!(first, [(1, id, false)]);
-    assert_eq!(ask(&mut room, 4), []);
-    assert_eq!(ask(&mut room, 5), [(1, id, true)]);
-    assert_eq!(room.asked(id), Some(key(1)));
+    assert_eq!(due_queries(&mut room, 4), []);
+    assert_eq!(due_queries(&mut room, 5), [(1, id, true)]);
+    assert_eq!(room.key_of_query(id), Some(key(1)));
     room.detach(&key(1)).unwrap();
-    assert_eq!(room.asked(id), None);
+    assert_eq!(room.key_of_query(id), None);
     park(&mut room, 2, 0, 0).unwrap();
-    assert_eq!(room.asked(id), None, "the record was reused with another ID");
+    assert_eq!(room.key_of_query(id), None, "the record was reused with another ID");
 }
 
 #[derive(Clone, Debug)]
@@ -94,10 +96,10 @@ proptest! {
                     let mut got = expected.as_ref().map(|_| VecDeque::new());
                     if let Some(mut chain) = room.detach(&key(n)) {
                         let got = got.get_or_insert_with(VecDeque::new);
-                        while let Some(parcel) = room.take(&mut chain) {
-                            got.push_back(parcel.data[HEADROOM]);
-                            prop_assert_eq!(parcel.len, 1);
-                            room.give_back(parcel);
+                        while let Some(taken) = room.take(&mut chain) {
+                            got.push_back(taken.data[HEADROOM]);
+                            prop_assert_eq!(taken.len, 1);
+                            room.recycle(taken);
                         }
                     }
                     prop_assert_eq!(got, expected);
@@ -110,7 +112,7 @@ proptest! {
             }
             let mut keys = Vec::with_capacity(8);
             room.list(&mut keys);
-            let keys: Vec<u16> = keys.iter().map(|w: &Waiting| w.key.src_port).collect();
+            let keys: Vec<u16> = keys.iter().map(|w: &WaitingFlow| w.key.src_port).collect();
             prop_assert_eq!(&keys, &order);
         }
     }

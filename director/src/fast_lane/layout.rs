@@ -13,17 +13,17 @@ pub(super) const QUEUES: usize = 256;
 pub(super) const TICKET: u32 = 0x544b_4801;
 
 /// Words per flow entry. An entry describes one direction of a session and fills one cache line.
-pub(super) const LINE: usize = 8;
+pub(super) const ENTRY_WORDS: usize = 8;
 /// Words of a next hop.
-pub(super) const HOP: usize = 2;
+pub(super) const HOP_WORDS: usize = 2;
 /// Words of a queue.
-pub(super) const QUEUE: usize = 16;
+pub(super) const QUEUE_WORDS: usize = 16;
 /// The index of the queue's word in which the worker reports which packets it has finished.
 pub(super) const DONE: usize = 8;
 /// Words of one CPU's counters.
-pub(super) const TALLY: usize = 16;
+pub(super) const CPU_STATS_WORDS: usize = 16;
 /// Words of the control block, which the daemon writes.
-pub(super) const CONTROL: usize = 8;
+pub(super) const CONTROL_WORDS: usize = 8;
 
 /// Indexes of the words of a flow entry.
 pub(super) mod word {
@@ -31,22 +31,22 @@ pub(super) mod word {
     pub const STATE: usize = 0;
     /// Source and destination address.
     pub const ADDRESSES: usize = 1;
-    /// Ports, the bits of [`way`](super::way), counter slot.
-    pub const WAY: usize = 2;
+    /// Ports, the bits of [`route`](super::forwarding), counter slot.
+    pub const ROUTE: usize = 2;
     /// Source and destination address after translation.
     pub const NEW_ADDRESSES: usize = 3;
     /// Ports after translation, and the checksum deltas.
     pub const NEW_PORTS: usize = 4;
     /// Sequence end and acknowledgement (high half) of the last segment.
-    pub const NUMBERS: usize = 5;
+    pub const SEQ_ACK: usize = 5;
     /// The time of the last packet.
     pub const SEEN: usize = 6;
     /// Whether packets of this direction are in flight through the worker.
     pub const ORDER: usize = 7;
 }
 
-/// The upper half of [`word::WAY`]: the next hop's index, three flags and the counter slot.
-pub(super) mod way {
+/// The upper half of [`word::ROUTE`]: the next hop's index, three flags and the counter slot.
+pub(super) mod route {
     /// The bit offset of the next hop's index.
     pub const SHIFT: u32 = 32;
     /// The packets are UDP.
@@ -54,24 +54,24 @@ pub(super) mod way {
     /// The packets come from the backend.
     pub const FROM_BACKEND: u64 = 1 << (SHIFT + 13);
     /// The backend has received a PROXY header before the client's data.
-    pub const PREFACED: u64 = 1 << (SHIFT + 14);
+    pub const HAS_PROXY_HEADER: u64 = 1 << (SHIFT + 14);
     /// The bit offset of the counter slot.
-    pub const ACCOUNT_SHIFT: u32 = 48;
+    pub const COUNTER_SLOT_SHIFT: u32 = 48;
 }
 
 /// The length of the PROXY header in bytes. It is constant, because the fast lane handles only IPv4 clients.
-pub(crate) const PREFACE: u32 = 28;
+pub(crate) const PROXY_HEADER_LEN: u32 = 28;
 
 /// Indexes of the words of the control block.
 pub(super) mod control {
     /// The first interface's MAC address.
-    pub const STATION: usize = 0;
+    pub const MAC: usize = 0;
     /// The generation of the next hops.
     pub const GENERATION: usize = 1;
     /// The time until which the program may forward packets.
     pub const LEASE: usize = 2;
     /// The second interface's MAC address.
-    pub const SECOND: usize = 3;
+    pub const SECOND_MAC: usize = 3;
 }
 
 /// States of a flow entry.
@@ -79,7 +79,7 @@ pub(super) mod state {
     /// Never used. A lookup stops here.
     pub const NEVER_USED: u64 = 0;
     /// Free, but a lookup continues past it (a tombstone).
-    pub const LEFT: u64 = 1;
+    pub const TOMBSTONE: u64 = 1;
     /// A thread is writing it.
     pub const WRITING: u64 = 2;
     /// It is in use.
@@ -89,7 +89,7 @@ pub(super) mod state {
     /// The lowest bit of the generation.
     pub const GENERATION_SHIFT: u32 = 8;
     /// The increment of the reuse counter.
-    pub const USE: u64 = 1 << 40;
+    pub const REUSE_INCREMENT: u64 = 1 << 40;
 }
 
 /// A state of [`word::ORDER`]: the low half holds the ticket of the last packet passed to the worker. The bits above
@@ -103,7 +103,7 @@ pub(super) const CLEAR: u64 = 2 << 32;
 pub(crate) type Setup = [u32; 8];
 
 /// After this many consecutive packets of a direction were passed to the worker, the fast lane may overtake them.
-pub(super) const PATIENCE: u64 = 1_024;
+pub(super) const MAX_IN_A_ROW: u64 = 1_024;
 
 #[cfg(test)]
 mod tests {
@@ -122,13 +122,13 @@ mod tests {
         };
         for (name, value) in [
             ("GROUP", GROUP as u64),
-            ("MAX_IN_A_ROW", PATIENCE),
+            ("MAX_IN_A_ROW", MAX_IN_A_ROW),
             ("HOPS", HOPS as u64),
             ("GENERATIONS", GENERATIONS as u64),
             ("FAST_LANE_QUEUES", QUEUES as u64),
             ("TICKET", u64::from(TICKET)),
-            ("PROXY_HEADER_LEN", u64::from(PREFACE)),
-            ("COUNTER_SLOTS", crate::accounts::ACCOUNTS as u64),
+            ("PROXY_HEADER_LEN", u64::from(PROXY_HEADER_LEN)),
+            ("COUNTER_SLOTS", crate::counter_slots::COUNTER_SLOTS as u64),
         ] {
             assert_eq!(defined(name), Some(value), "{name}");
         }

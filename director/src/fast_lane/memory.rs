@@ -7,16 +7,16 @@ use crate::xdp::sys::Mapping;
 /// The memory of a BPF array, or private memory if there is no program (simulations and tests). It is page-aligned, so
 /// that each flow entry is one cache line.
 #[derive(Debug)]
-pub(crate) struct Words(pub(crate) Mapping);
+pub(crate) struct SharedWords(pub(crate) Mapping);
 
-impl Words {
+impl SharedWords {
     /// Allocates zeroed private memory. Panics if the address space is exhausted, which can happen only at startup.
-    pub(crate) fn owned(count: usize) -> Words {
+    pub(crate) fn owned(count: usize) -> SharedWords {
         let memory = Mapping::anonymous(count * size_of::<AtomicU64>())
             .expect("cannot allocate the fast lane's memory");
         // Huge pages only improve speed, so a failure is ignored.
         let _ = memory.advise_huge_pages();
-        Words(memory)
+        SharedWords(memory)
     }
 
     /// The words.

@@ -14,10 +14,10 @@
 //! - The program forwards only while its *lease* is valid. The workers renew the lease.
 #![deny(unsafe_code)]
 
+mod forward;
 pub(crate) mod layout;
 mod memory;
 mod model;
-mod quick;
 #[cfg(test)]
 mod tests;
 
@@ -26,25 +26,28 @@ use std::sync::{Arc, OnceLock};
 
 use holdfast_schema::flow::{FlowKey, Protocol};
 
-use crate::accounts::traffic::{ACCOUNT, Traffic};
-use crate::accounts::{ACCOUNTS, Account};
+use crate::counter_slots::traffic::{SLOT_WORDS, Traffic};
+use crate::counter_slots::{COUNTER_SLOTS, CounterSlot};
 use crate::tables::{ForwardingTables, NextHop};
 use crate::wire::checksum::fold;
-pub(crate) use layout::PREFACE;
+pub(crate) use forward::ParsedHeaders;
+pub(crate) use layout::PROXY_HEADER_LEN;
 use layout::TICKETED;
-use layout::{CONTROL, DONE, GROUP, HOP, HOPS, LINE, QUEUE, TALLY, control, state, way, word};
-pub(crate) use memory::Words;
-pub use model::Passage;
-pub(crate) use quick::Glance;
+use layout::{
+    CONTROL_WORDS, CPU_STATS_WORDS, DONE, ENTRY_WORDS, GROUP, HOP_WORDS, HOPS, QUEUE_WORDS,
+    control, route, state, word,
+};
+pub(crate) use memory::SharedWords;
+pub use model::XdpOutcome;
 
 /// How long (ms) the program keeps forwarding without its workers. The guard may need this long to withdraw the routes.
 const LEASE_MS: u64 = 1_000;
 
 /// The maximum number of flow entries (256 MiB). Sessions that get no entry are forwarded by a worker.
-const MOST_LINES: usize = 1 << 22;
+const MAX_ENTRIES: usize = 1 << 22;
 
 /// The index of the per-CPU counter of packets sent by the second interface.
-const SECOND: usize = 6;
+const SECOND_INTERFACE_PACKETS: usize = 6;
 
 /// Bytes of a ticket.
 const TICKET_BYTES: usize = 8;
@@ -55,17 +58,17 @@ const HEADROOM: u32 = 256;
 /// The memory that the program and the workers share.
 #[derive(Debug)]
 pub(crate) struct Memory {
-    pub(crate) lines: Words,
-    pub(crate) hops: Words,
-    pub(crate) control: Words,
-    pub(crate) queues: Words,
-    pub(crate) tallies: Words,
-    pub(crate) accounts: Arc<Traffic>,
+    pub(crate) entries: SharedWords,
+    pub(crate) hops: SharedWords,
+    pub(crate) control: SharedWords,
+    pub(crate) queues: SharedWords,
+    pub(crate) cpu_stats: SharedWords,
+    pub(crate) counter_slots: Arc<Traffic>,
 }
 
 /// Counts of the packets that the XDP program has forwarded by itself.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Forwarded {
+pub struct FastLaneCounters {
     /// Packets to backends.
     pub to_backend_packets: u64,
     /// Their bytes, Ethernet headers included.
@@ -78,16 +81,16 @@ pub struct Forwarded {
 
 /// The time and sequence numbers of a direction's last packet.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(crate) struct News {
+pub(crate) struct LastPacket {
     /// The time (ms, CLOCK_MONOTONIC), or 0 if no packet was seen.
     pub(crate) seen_ms: u64,
     /// Sequence end and acknowledgement.
-    pub(crate) numbers: (u32, u32),
+    pub(crate) seq_ack: (u32, u32),
 }
 
 /// The parameters of a new flow entry, for one direction of a session.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Way {
+pub(crate) struct FlowEntrySpec {
     /// The flow key of its packets.
     pub(crate) key: FlowKey,
     /// The flow key of the other direction's packets.
@@ -95,16 +98,16 @@ pub(crate) struct Way {
     /// Whether it comes from the backend.
     pub(crate) from_backend: bool,
     /// Whether the backend has received a PROXY header before the client's data.
-    pub(crate) prefaced: bool,
+    pub(crate) has_proxy_header: bool,
     /// The index and generation of its next hop.
     pub(crate) hop: (u16, u32),
     /// The counter slot for its packets.
-    pub(crate) account: Account,
+    pub(crate) counter_slot: CounterSlot,
     /// The time and sequence numbers of its last packet.
-    pub(crate) news: News,
+    pub(crate) last_packet: LastPacket,
     /// Set if none of its packets can be in flight to a worker. Otherwise the next packet is passed to the worker too,
     /// unless the worker's queue is empty.
-    pub(crate) clear: bool,
+    pub(crate) none_in_flight: bool,
 }
 
 /// The daemon's side of the fast lane.
@@ -116,7 +119,7 @@ pub struct FastLane {
     /// How long (ms) the program keeps forwarding without its workers.
     lease_ms: AtomicU64,
     #[cfg(feature = "simulation")]
-    blind: std::sync::atomic::AtomicBool,
+    skip_sequence_check: std::sync::atomic::AtomicBool,
 }
 
 /// Converts four packet bytes to a word in native byte order, as the program reads them.
@@ -125,8 +128,8 @@ fn quad(bytes: [u8; 4]) -> u64 {
 }
 
 /// The index of the control word that holds an interface's MAC address.
-fn station_at(port: usize) -> usize {
-    if port == 0 { control::STATION } else { control::SECOND }
+fn mac_word(port: usize) -> usize {
+    if port == 0 { control::MAC } else { control::SECOND_MAC }
 }
 
 fn addresses(key: &FlowKey) -> Option<[[u8; 4]; 2]> {
@@ -148,18 +151,18 @@ fn delta(changes: &[([u8; 4], [u8; 4])]) -> u16 {
 
 impl FastLane {
     /// The program's load-time parameters for `max_sessions`. `key` must be random in production. `chunk_bytes` is the
-    /// size of a receive buffer, and `on` sets whether the program forwards anything.
+    /// size of a receive buffer, and `enabled` sets whether the program forwards anything.
     pub(crate) fn setup(
         max_sessions: u32,
         chunk_bytes: u32,
         key: [u32; 4],
-        on: bool,
+        enabled: bool,
     ) -> layout::Setup {
         // The table is half full at `max_sessions`, which keeps a lookup to one or two entries.
-        let lines = (max_sessions as usize * 4).clamp(GROUP, MOST_LINES);
-        let groups = (lines / GROUP).next_power_of_two();
-        let room = chunk_bytes.saturating_sub(HEADROOM + TICKET_BYTES as u32);
-        [key[0], key[1], key[2], key[3], groups as u32 - 1, room, on.into(), 0]
+        let entries = (max_sessions as usize * 4).clamp(GROUP, MAX_ENTRIES);
+        let groups = (entries / GROUP).next_power_of_two();
+        let max_ticket_frame = chunk_bytes.saturating_sub(HEADROOM + TICKET_BYTES as u32);
+        [key[0], key[1], key[2], key[3], groups as u32 - 1, max_ticket_frame, enabled.into(), 0]
     }
 
     /// Creates the fast lane over memory that was allocated for `setup`.
@@ -170,7 +173,7 @@ impl FastLane {
             closed: OnceLock::new(),
             lease_ms: AtomicU64::new(LEASE_MS),
             #[cfg(feature = "simulation")]
-            blind: std::sync::atomic::AtomicBool::new(false),
+            skip_sequence_check: std::sync::atomic::AtomicBool::new(false),
         }
     }
 
@@ -188,232 +191,237 @@ impl FastLane {
         hash as u32
     }
 
-    fn line(&self, index: u32) -> Option<&[AtomicU64; LINE]> {
-        let first = index as usize * LINE;
-        self.memory.lines.get().get(first..first + LINE)?.try_into().ok()
+    fn entry(&self, index: u32) -> Option<&[AtomicU64; ENTRY_WORDS]> {
+        let first = index as usize * ENTRY_WORDS;
+        self.memory.entries.get().get(first..first + ENTRY_WORDS)?.try_into().ok()
     }
 
     /// The indexes of the flow entries that may hold a key, in lookup order.
-    fn places(&self, hash: u32) -> impl Iterator<Item = u32> + use<> {
+    fn probe_sequence(&self, hash: u32) -> impl Iterator<Item = u32> + use<> {
         let group = (hash >> 4 & self.setup[4]) * GROUP as u32;
         (0..GROUP as u32).map(move |i| group + (hash.wrapping_add(i) & (GROUP as u32 - 1)))
     }
 
     /// Adds a flow entry for one direction. Returns its index, or `None` if no entry is free or an address is not IPv4.
-    pub(crate) fn enter(&self, way: &Way) -> Option<u32> {
-        let (old, new) = (addresses(&way.key)?, addresses(&way.other)?);
+    pub(crate) fn insert(&self, spec: &FlowEntrySpec) -> Option<u32> {
+        let (old, new) = (addresses(&spec.key)?, addresses(&spec.other)?);
         // The translated packet has the reverse of the other direction's key.
-        let (new, old_ports) = ([new[1], new[0]], ports(&way.key));
-        let [a, b, c, d] = ports(&way.other);
+        let (new, old_ports) = ([new[1], new[0]], ports(&spec.key));
+        let [a, b, c, d] = ports(&spec.other);
         let new_ports = [c, d, a, b];
-        let protocol = way.key.protocol.number();
+        let protocol = spec.key.protocol.number();
         let [source, destination, ports] = [old[0], old[1], old_ports].map(u32::from_ne_bytes);
         let hash = self.hash(source, destination, ports, protocol);
-        let (index, taken) = self.places(hash).find_map(|index| {
-            let cell = &self.line(index)?[word::STATE];
+        let (index, taken) = self.probe_sequence(hash).find_map(|index| {
+            let cell = &self.entry(index)?[word::STATE];
             let before = cell.load(Ordering::Relaxed);
-            let free = matches!(before & state::MASK, state::NEVER_USED | state::LEFT);
-            let mine = (before & !state::MASK).wrapping_add(state::USE) | state::WRITING;
-            let take =
-                || cell.compare_exchange(before, mine, Ordering::AcqRel, Ordering::Relaxed).is_ok();
-            (free && take()).then_some((index, mine))
+            let free = matches!(before & state::MASK, state::NEVER_USED | state::TOMBSTONE);
+            let claimed =
+                (before & !state::MASK).wrapping_add(state::REUSE_INCREMENT) | state::WRITING;
+            let take = || {
+                cell.compare_exchange(before, claimed, Ordering::AcqRel, Ordering::Relaxed).is_ok()
+            };
+            (free && take()).then_some((index, claimed))
         })?;
-        let line = self.line(index)?;
+        let entry = self.entry(index)?;
         fence(Ordering::Release);
-        let put = |at: usize, value: u64| line[at].store(value, Ordering::Relaxed);
+        let put = |at: usize, value: u64| entry[at].store(value, Ordering::Relaxed);
         let both = |low: u64, high: u64| low | high << 32;
-        let (hop, generation) = way.hop;
+        let (hop, generation) = spec.hop;
         put(word::ADDRESSES, both(quad(old[0]), quad(old[1])));
-        let mut how = u64::from(hop) << way::SHIFT;
-        how |= u64::from(way.account.0) << way::ACCOUNT_SHIFT;
-        if way.key.protocol == Protocol::Udp {
-            how |= way::IS_UDP;
+        let mut route_bits = u64::from(hop) << route::SHIFT;
+        route_bits |= u64::from(spec.counter_slot.0) << route::COUNTER_SLOT_SHIFT;
+        if spec.key.protocol == Protocol::Udp {
+            route_bits |= route::IS_UDP;
         }
-        if way.from_backend {
-            how |= way::FROM_BACKEND;
+        if spec.from_backend {
+            route_bits |= route::FROM_BACKEND;
         }
-        if way.prefaced {
-            how |= way::PREFACED;
+        if spec.has_proxy_header {
+            route_bits |= route::HAS_PROXY_HEADER;
         }
-        put(word::WAY, quad(old_ports) | how);
+        put(word::ROUTE, quad(old_ports) | route_bits);
         put(word::NEW_ADDRESSES, both(quad(new[0]), quad(new[1])));
         let moved = [(old[0], new[0]), (old[1], new[1])];
         let ip = delta(&[moved[0], moved[1], ([1, protocol, 0, 0], [0, protocol, 0, 0])]);
         let transport = delta(&[moved[0], moved[1], (old_ports, new_ports)]);
         put(word::NEW_PORTS, both(quad(new_ports), u64::from(ip) | u64::from(transport) << 16));
-        self.note(index, &way.news);
-        put(word::ORDER, if way.clear { layout::CLEAR } else { 0 });
-        let uses = taken & !(state::USE - 1);
+        self.set_last_packet(index, &spec.last_packet);
+        put(word::ORDER, if spec.none_in_flight { layout::CLEAR } else { 0 });
+        let uses = taken & !(state::REUSE_INCREMENT - 1);
         let live = uses | u64::from(generation) << state::GENERATION_SHIFT | state::LIVE;
-        line[word::STATE].store(live, Ordering::Release);
+        entry[word::STATE].store(live, Ordering::Release);
         Some(index)
     }
 
     /// Removes a flow entry and returns the data of its last packet. Only its owner may call this, and only once.
-    pub(crate) fn leave(&self, index: u32) -> News {
-        let Some(line) = self.line(index) else { return News::default() };
-        let before = line[word::STATE].load(Ordering::Relaxed);
+    pub(crate) fn remove(&self, index: u32) -> LastPacket {
+        let Some(entry) = self.entry(index) else { return LastPacket::default() };
+        let before = entry[word::STATE].load(Ordering::Relaxed);
         // Lookups stop finding the entry. A packet that is already being forwarded may still update it.
-        let news = self.news(index);
-        line[word::STATE].store(before & !state::MASK | state::LEFT, Ordering::Release);
-        self.tidy(index);
-        news
+        let last_packet = self.last_packet(index);
+        entry[word::STATE].store(before & !state::MASK | state::TOMBSTONE, Ordering::Release);
+        self.clear_tombstones(index);
+        last_packet
     }
 
     /// Turns trailing tombstones back into never-used entries, so that lookups stop earlier. An entry that another
     /// thread claims at the same moment may become unreachable. Its packets are then forwarded by the worker.
-    fn tidy(&self, mut index: u32) {
-        let near = |index: u32, by: u32| {
+    fn clear_tombstones(&self, mut index: u32) {
+        let neighbour = |index: u32, by: u32| {
             index & !(GROUP as u32 - 1) | index.wrapping_add(by) & (GROUP as u32 - 1)
         };
-        let state_of = |index| self.line(index).map(|line| &line[word::STATE]);
-        let is = |cell: &AtomicU64, what| cell.load(Ordering::Relaxed) & state::MASK == what;
-        if !state_of(near(index, 1)).is_some_and(|next| is(next, state::NEVER_USED)) {
+        let state_of = |index| self.entry(index).map(|entry| &entry[word::STATE]);
+        let has_state =
+            |cell: &AtomicU64, expected| cell.load(Ordering::Relaxed) & state::MASK == expected;
+        if !state_of(neighbour(index, 1)).is_some_and(|next| has_state(next, state::NEVER_USED)) {
             return;
         }
         for _ in 0..GROUP {
             let Some(cell) = state_of(index) else { return };
             let before = cell.load(Ordering::Relaxed);
             let new = before & !state::MASK | state::NEVER_USED;
-            if before & state::MASK != state::LEFT
+            if before & state::MASK != state::TOMBSTONE
                 || cell.compare_exchange(before, new, Ordering::AcqRel, Ordering::Relaxed).is_err()
             {
                 return;
             }
-            index = near(index, GROUP as u32 - 1);
+            index = neighbour(index, GROUP as u32 - 1);
         }
     }
 
     /// Whether a flow entry uses the next hops of this generation.
-    pub(crate) fn is_of(&self, index: u32, generation: u32) -> bool {
-        self.line(index).is_some_and(|line| {
-            (line[word::STATE].load(Ordering::Relaxed) >> state::GENERATION_SHIFT) as u32
+    pub(crate) fn has_generation(&self, index: u32, generation: u32) -> bool {
+        self.entry(index).is_some_and(|entry| {
+            (entry[word::STATE].load(Ordering::Relaxed) >> state::GENERATION_SHIFT) as u32
                 == generation
         })
     }
 
     /// The time and sequence numbers of a flow entry's last packet.
-    pub(crate) fn news(&self, index: u32) -> News {
-        let Some(line) = self.line(index) else { return News::default() };
-        let numbers = line[word::NUMBERS].load(Ordering::Relaxed);
-        News {
-            seen_ms: line[word::SEEN].load(Ordering::Relaxed),
-            numbers: (numbers as u32, (numbers >> 32) as u32),
+    pub(crate) fn last_packet(&self, index: u32) -> LastPacket {
+        let Some(entry) = self.entry(index) else { return LastPacket::default() };
+        let seq_ack = entry[word::SEQ_ACK].load(Ordering::Relaxed);
+        LastPacket {
+            seen_ms: entry[word::SEEN].load(Ordering::Relaxed),
+            seq_ack: (seq_ack as u32, (seq_ack >> 32) as u32),
         }
     }
 
     /// Stores the time and sequence numbers of a packet that a worker forwarded.
-    pub(crate) fn note(&self, index: u32, news: &News) {
-        let Some(line) = self.line(index) else { return };
-        let (end, ack) = news.numbers;
-        line[word::NUMBERS].store(u64::from(end) | u64::from(ack) << 32, Ordering::Relaxed);
-        line[word::SEEN].store(news.seen_ms, Ordering::Relaxed);
+    pub(crate) fn set_last_packet(&self, index: u32, last_packet: &LastPacket) {
+        let Some(entry) = self.entry(index) else { return };
+        let (end, ack) = last_packet.seq_ack;
+        entry[word::SEQ_ACK].store(u64::from(end) | u64::from(ack) << 32, Ordering::Relaxed);
+        entry[word::SEEN].store(last_packet.seen_ms, Ordering::Relaxed);
     }
 
     /// Writes the next hops of new tables, before the workers switch to them.
     pub fn prepare(&self, tables: &ForwardingTables) {
-        let ways = tables.ways();
-        self.set_hops(ways.generation(), ways.hops().iter());
+        let hop_ids = tables.hop_ids();
+        self.set_hops(hop_ids.generation(), hop_ids.hops().iter());
     }
 
     /// Switches to the next hops of these tables. Sessions entered with another generation are passed to the workers.
-    pub fn follow(&self, tables: &ForwardingTables) {
-        self.set_generation(tables.ways().generation());
+    pub fn activate(&self, tables: &ForwardingTables) {
+        self.set_generation(tables.hop_ids().generation());
     }
 
     /// Writes the next hops of a generation. Each has the two MAC addresses of a frame, and the MTU.
     pub(crate) fn set_hops<'h>(&self, generation: u32, hops: impl Iterator<Item = &'h NextHop>) {
-        let first = generation as usize % layout::GENERATIONS * HOPS * HOP;
-        let cells = self.memory.hops.get().get(first..first + HOPS * HOP).unwrap_or(&[]);
-        for (cell, hop) in cells.as_chunks::<HOP>().0.iter().zip(hops) {
+        let first = generation as usize % layout::GENERATIONS * HOPS * HOP_WORDS;
+        let cells = self.memory.hops.get().get(first..first + HOPS * HOP_WORDS).unwrap_or(&[]);
+        for (cell, hop) in cells.as_chunks::<HOP_WORDS>().0.iter().zip(hops) {
             let ([a, b, c, d, e, f], [g, h, i, j, k, l]) = (hop.dst_mac, hop.src_mac);
             cell[0].store(u64::from_ne_bytes([a, b, c, d, e, f, g, h]), Ordering::Relaxed);
             cell[1].store(quad([i, j, k, l]) | u64::from(hop.mtu) << 32, Ordering::Relaxed);
         }
     }
 
-    fn tell(&self, what: usize, value: u64) {
-        if let Some(cell) = self.memory.control.get().get(what) {
+    fn write_control(&self, index: usize, value: u64) {
+        if let Some(cell) = self.memory.control.get().get(index) {
             cell.store(value, Ordering::Release);
         }
     }
 
     /// Sets the current generation of next hops. Sessions entered with another one are passed to the workers.
     pub(crate) fn set_generation(&self, generation: u32) {
-        self.tell(control::GENERATION, generation.into());
+        self.write_control(control::GENERATION, generation.into());
     }
 
     /// Sets an interface's MAC address. Frames that arrive there for another address are left to the kernel.
-    pub(crate) fn set_station(&self, port: usize, [a, b, c, d, e, f]: [u8; 6]) {
-        self.tell(station_at(port), u64::from_ne_bytes([a, b, c, d, e, f, 0, 0]));
+    pub(crate) fn set_mac_address(&self, port: usize, [a, b, c, d, e, f]: [u8; 6]) {
+        self.write_control(mac_word(port), u64::from_ne_bytes([a, b, c, d, e, f, 0, 0]));
     }
 
     /// The MAC address of an interface.
-    pub(crate) fn station(&self, port: usize) -> [u8; 6] {
-        let told = self.memory.control.get().get(station_at(port));
+    pub(crate) fn mac_address(&self, port: usize) -> [u8; 6] {
+        let control_word = self.memory.control.get().get(mac_word(port));
         let [a, b, c, d, e, f, ..] =
-            told.map_or(0, |cell| cell.load(Ordering::Relaxed)).to_ne_bytes();
+            control_word.map_or(0, |cell| cell.load(Ordering::Relaxed)).to_ne_bytes();
         [a, b, c, d, e, f]
     }
 
     /// Renews the lease, which shows that the workers are running.
     #[inline]
-    pub(crate) fn renew(&self, now_ms: u64) {
+    pub(crate) fn renew_lease(&self, now_ms: u64) {
         if self.closed.get().is_none() {
-            self.tell(control::LEASE, now_ms + self.lease_ms.load(Ordering::Relaxed));
+            self.write_control(control::LEASE, now_ms + self.lease_ms.load(Ordering::Relaxed));
         }
     }
 
     /// Sets how long the program keeps forwarding after the workers stop. `None` selects the default, `LEASE_MS`.
-    pub(crate) fn outlive(&self, patience: Option<std::time::Duration>) {
-        let lease_ms = patience.map_or(LEASE_MS, |p| p.as_millis() as u64);
+    pub(crate) fn set_lease(&self, lease: Option<std::time::Duration>) {
+        let lease_ms = lease.map_or(LEASE_MS, |p| p.as_millis() as u64);
         self.lease_ms.store(lease_ms, Ordering::Relaxed);
     }
 
     /// Permanently stops forwarding by the XDP program. The workers then forward all packets.
-    pub(crate) fn close(&self, why: &'static str) {
-        let _ = self.closed.set(why);
-        self.tell(control::LEASE, 0);
-        tracing::warn!("the fast lane is closed, so workers forward all packets: {why}");
+    pub(crate) fn close(&self, reason: &'static str) {
+        let _ = self.closed.set(reason);
+        self.write_control(control::LEASE, 0);
+        tracing::warn!("the fast lane is closed, so workers forward all packets: {reason}");
     }
 
     /// Disables the check of sequence numbers.
     #[cfg(feature = "simulation")]
-    pub fn set_blind(&self) {
-        self.blind.store(true, Ordering::Relaxed);
+    pub fn disable_sequence_check(&self) {
+        self.skip_sequence_check.store(true, Ordering::Relaxed);
     }
 
     /// Why the fast lane is closed, if it is.
-    pub fn closed(&self) -> Option<&'static str> {
+    pub fn closed_reason(&self) -> Option<&'static str> {
         self.closed.get().copied()
     }
 
     /// Reports that a queue's packets up to `ticket` have left. `parked` means that some are in the waiting room.
-    pub fn done(&self, queue: u32, ticket: u32, parked: bool) {
-        if let Some(cell) = self.memory.queues.get().get(queue as usize * QUEUE + DONE) {
+    pub fn report_done(&self, queue: u32, ticket: u32, parked: bool) {
+        if let Some(cell) = self.memory.queues.get().get(queue as usize * QUEUE_WORDS + DONE) {
             cell.store(u64::from(parked) << 32 | u64::from(ticket), Ordering::Release);
         }
     }
 
     /// The program's packet and byte counts by counter slot.
     pub(crate) fn traffic(&self) -> &Arc<Traffic> {
-        &self.memory.accounts
+        &self.memory.counter_slots
     }
 
     /// How many packets the program has sent out of one of the interfaces.
     pub(crate) fn sent_by(&self, port: usize) -> u64 {
-        let tallies = self.memory.tallies.get().as_chunks::<TALLY>().0.iter();
-        let second = tallies.map(|of_one| of_one[SECOND].load(Ordering::Relaxed)).sum();
-        let Forwarded { to_backend_packets, to_client_packets, .. } = self.forwarded();
+        let cpu_stats = self.memory.cpu_stats.get().as_chunks::<CPU_STATS_WORDS>().0.iter();
+        let second = cpu_stats
+            .map(|per_cpu| per_cpu[SECOND_INTERFACE_PACKETS].load(Ordering::Relaxed))
+            .sum();
+        let FastLaneCounters { to_backend_packets, to_client_packets, .. } = self.forwarded();
         let all = to_backend_packets + to_client_packets;
         if port == 0 { all.saturating_sub(second) } else { second }
     }
 
     /// The program's packet and byte counts, summed over all CPUs.
-    pub(crate) fn forwarded(&self) -> Forwarded {
-        let mut sum = Forwarded::default();
-        for of_one in self.memory.tallies.get().as_chunks::<TALLY>().0 {
-            let get = |at: usize| of_one[at].load(Ordering::Relaxed);
+    pub(crate) fn forwarded(&self) -> FastLaneCounters {
+        let mut sum = FastLaneCounters::default();
+        for per_cpu in self.memory.cpu_stats.get().as_chunks::<CPU_STATS_WORDS>().0 {
+            let get = |at: usize| per_cpu[at].load(Ordering::Relaxed);
             sum.to_backend_packets += get(0);
             sum.to_client_packets += get(1);
             sum.to_backend_bytes += get(2);
@@ -433,19 +441,22 @@ pub(crate) fn ticket(frame: &[u8]) -> Option<(u32, usize)> {
 
 impl Memory {
     /// Allocates the memory for `setup`. `share` provides each part, given its map name in `bpf/fast_lane.h`.
-    pub(crate) fn of<E>(
+    pub(crate) fn allocate<E>(
         setup: &layout::Setup,
-        processors: usize,
-        mut share: impl FnMut(&'static str, usize) -> Result<Words, E>,
+        cpus: usize,
+        mut share: impl FnMut(&'static str, usize) -> Result<SharedWords, E>,
     ) -> Result<Memory, E> {
         let groups = setup[4] as usize + 1;
         Ok(Memory {
-            lines: share("lines", groups * GROUP * LINE)?,
-            hops: share("hops", HOPS * layout::GENERATIONS * HOP)?,
-            control: share("control", CONTROL)?,
-            queues: share("queues", layout::QUEUES * QUEUE)?,
-            tallies: share("tallies", processors * TALLY)?,
-            accounts: Arc::new(Traffic::new(share("accounts", processors * ACCOUNTS * ACCOUNT)?)),
+            entries: share("lines", groups * GROUP * ENTRY_WORDS)?,
+            hops: share("hops", HOPS * layout::GENERATIONS * HOP_WORDS)?,
+            control: share("control", CONTROL_WORDS)?,
+            queues: share("queues", layout::QUEUES * QUEUE_WORDS)?,
+            cpu_stats: share("tallies", cpus * CPU_STATS_WORDS)?,
+            counter_slots: Arc::new(Traffic::new(share(
+                "accounts",
+                cpus * COUNTER_SLOTS * SLOT_WORDS,
+            )?)),
         })
     }
 }
@@ -469,8 +480,8 @@ impl FastLane {
     }
 
     fn in_process(setup: layout::Setup) -> FastLane {
-        let memory = Memory::of(&setup, 1, |_, words| {
-            Ok::<_, std::convert::Infallible>(Words::owned(words))
+        let memory = Memory::allocate(&setup, 1, |_, words| {
+            Ok::<_, std::convert::Infallible>(SharedWords::owned(words))
         });
         match memory {
             Ok(memory) => FastLane::new(memory, setup),

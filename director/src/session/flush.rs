@@ -11,15 +11,15 @@ impl SessionTable {
     /// never reach 0, but this count does once all older sessions are acknowledged. Scans the whole slab.
     pub fn unreplicated_before(&self, created_ms: u64) -> u64 {
         let before = created_ms + TIME_BASE_MS;
-        let flood = if self.is_flooded() { state::HALF_OPEN } else { 0 };
-        let waits = |index: u32| {
+        let ignored_bits = if self.is_flooded() { state::HALF_OPEN } else { 0 };
+        let is_pending = |index: u32| {
             let record = self.record(Slot(index));
             let bits = record.get(word::STATE);
-            record.live().is_some()
-                && bits & flood == 0
-                && (bits & state::UNREPLICATED != 0 || record.untold(bits))
+            record.live_version().is_some()
+                && bits & ignored_bits == 0
+                && (bits & state::UNREPLICATED != 0 || record.handshake_unstored(bits))
                 && record.get(word::CREATED) < before
         };
-        (0..self.slab.high_water()).filter(|index| waits(*index)).count() as u64
+        (0..self.slab.high_water()).filter(|index| is_pending(*index)).count() as u64
     }
 }

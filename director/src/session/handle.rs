@@ -6,9 +6,9 @@ use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{ForwardingMode, Incarnation, SessionFlags, SessionRecord};
 
-use super::record::{Record, TIME_BASE_MS, half, high, low, pack, side_words, state, word};
+use super::record::{Record, TIME_BASE_MS, half, high, low, pack, side_offset, state, word};
 use super::table::SessionTable;
-use super::transition::{Transition, since_asked_ms};
+use super::transition::{Transition, probe_age_ms};
 use super::{Side, Slot};
 
 /// A session in the slab.
@@ -92,7 +92,7 @@ impl Session<'_> {
 
     /// The flags, and whether the session is expiring.
     #[inline]
-    pub fn standing(&self) -> (SessionFlags, bool) {
+    pub fn flags_and_expiring(&self) -> (SessionFlags, bool) {
         let bits = self.record.get(word::STATE);
         (SessionFlags((bits & state::FLAGS) as u16), bits & state::EXPIRING != 0)
     }
@@ -101,44 +101,44 @@ impl Session<'_> {
     #[inline]
     pub fn set_flags(&self, flags: SessionFlags) {
         if !self.record.flags().has(flags) {
-            self.table.change(self.record, Transition::Showed(flags));
-            self.table.look_soon(self.record);
+            self.table.apply_transition(self.record, Transition::FlagsSet(flags));
+            self.table.mark_due(self.record);
         }
     }
 
     /// Makes the sweep replicate the local sequence numbers at once, without waiting for the next refresh.
-    pub fn tell_soon(&self) {
-        self.table.change(self.record, Transition::WentFar);
-        self.table.look_soon(self.record);
+    pub fn replicate_soon(&self) {
+        self.table.apply_transition(self.record, Transition::SeqDrifted);
+        self.table.mark_due(self.record);
     }
 
     /// Records a packet of one side: two plain stores.
     #[inline]
     pub fn touch(&self, side: Side, now_ms: u64, seq_end: u32, ack: u32) {
-        let first = side_words(side);
-        self.record.put(first + half::LOCAL_NUMBERS, pack(seq_end, ack));
+        let first = side_offset(side);
+        self.record.put(first + half::LOCAL_SEQ_ACK, pack(seq_end, ack));
         self.record.put(first + half::LOCAL, now_ms + TIME_BASE_MS);
     }
 
     /// The end sequence number and acknowledgement of one side's last packet, if any director saw one.
-    pub fn numbers(&self, side: Side) -> Option<(u32, u32)> {
-        let (then, numbers) = self.record.merged(side_words(side));
-        (then != 0).then(|| (high(numbers), low(numbers)))
+    pub fn seq_numbers(&self, side: Side) -> Option<(u32, u32)> {
+        let (seen_at, numbers) = self.record.latest_observation(side_offset(side));
+        (seen_at != 0).then(|| (high(numbers), low(numbers)))
     }
 
     /// The time (ms) since this director saw a packet of one side, or `u64::MAX` if it never did.
-    pub fn unseen_ms(&self, side: Side, now_ms: u64) -> u64 {
-        match self.record.get(side_words(side) + half::LOCAL) {
+    pub fn local_idle_ms(&self, side: Side, now_ms: u64) -> u64 {
+        match self.record.get(side_offset(side) + half::LOCAL) {
             0 => u64::MAX,
-            then => (now_ms + TIME_BASE_MS).saturating_sub(then),
+            seen_at => (now_ms + TIME_BASE_MS).saturating_sub(seen_at),
         }
     }
 
     /// The time (ms) since any director saw a packet of one side, or `u64::MAX` if none ever did.
-    pub fn unheard_ms(&self, side: Side, now_ms: u64) -> u64 {
-        match self.record.merged(side_words(side)).0 {
+    pub fn cluster_idle_ms(&self, side: Side, now_ms: u64) -> u64 {
+        match self.record.latest_observation(side_offset(side)).0 {
             0 => u64::MAX,
-            then => (now_ms + TIME_BASE_MS).saturating_sub(then),
+            seen_at => (now_ms + TIME_BASE_MS).saturating_sub(seen_at),
         }
     }
 
@@ -154,18 +154,18 @@ impl Session<'_> {
 
     /// Whether another director has a duplicate session, and it is still undecided which of the two stays.
     #[inline]
-    pub fn has_twin(&self) -> bool {
-        self.record.get(word::STATE) & state::TWIN != 0
+    pub fn has_duplicate(&self) -> bool {
+        self.record.get(word::STATE) & state::HAS_DUPLICATE != 0
     }
 
     /// Whether the other directors have had a chance to report a duplicate session.
-    pub fn was_asked(&self) -> bool {
-        self.record.get(word::STATE) & state::ASKED != 0
+    pub fn was_queried(&self) -> bool {
+        self.record.get(word::STATE) & state::QUERIED != 0
     }
 
     /// Records that the other directors have had a chance to report a duplicate session.
-    pub fn note_asked(&self) {
-        self.table.change(self.record, Transition::Asked(true));
+    pub fn note_queried(&self) {
+        self.table.apply_transition(self.record, Transition::Queried(true));
     }
 
     /// Whether the backend was probed for its sequence numbers.
@@ -176,16 +176,16 @@ impl Session<'_> {
     /// Records a probe of the backend. Probes from one burst count once, because they may be lost together. The reply
     /// may reach another director, so the other directors have to be queried again.
     pub fn note_probed(&self, now_ms: u64) {
-        self.table.change(self.record, Transition::BackendAsked(now_ms));
+        self.table.apply_transition(self.record, Transition::BackendProbed(now_ms));
     }
 
     /// The time (ms, in steps of 64) since the backend was probed. Returns `None` if it was not probed (or only once,
     /// with `twice`), or if it has denied the connection with a reset.
-    pub fn not_denied_for_ms(&self, twice: bool, now_ms: u64) -> Option<u64> {
+    pub fn undenied_probe_age_ms(&self, twice: bool, now_ms: u64) -> Option<u64> {
         let bits = self.record.get(word::STATE);
-        let asked = if twice { state::PROBED_TWICE } else { state::PROBED };
-        let asked = bits & asked != 0 && !self.flags().has(SessionFlags::DENIED);
-        asked.then_some(since_asked_ms(bits, now_ms))
+        let probed = if twice { state::PROBED_TWICE } else { state::PROBED };
+        let probed = bits & probed != 0 && !self.flags().has(SessionFlags::DENIED);
+        probed.then_some(probe_age_ms(bits, now_ms))
     }
 
     /// Whether the backend was sent a client SYN with a different initial sequence number.
@@ -196,16 +196,16 @@ impl Session<'_> {
     /// Records that the backend was sent such a SYN. For an established session, the time is recorded, too.
     pub fn note_foreign_syn(&self, now_ms: u64) {
         if self.flags().established() {
-            self.table.change(self.record, Transition::ForeignSyn(Some(now_ms)));
+            self.table.apply_transition(self.record, Transition::ForeignSyn(Some(now_ms)));
         } else if !self.had_foreign_syn() {
-            self.table.change(self.record, Transition::ForeignSyn(None));
+            self.table.apply_transition(self.record, Transition::ForeignSyn(None));
         }
     }
 
     /// The time (ms, in steps of 64) since the last such SYN. Meaningful only for an established session.
-    pub fn foreign_syn_ms(&self, now_ms: u64) -> Option<u64> {
+    pub fn foreign_syn_age_ms(&self, now_ms: u64) -> Option<u64> {
         let bits = self.record.get(word::STATE);
-        (bits & state::FOREIGN_SYN != 0).then(|| since_asked_ms(bits, now_ms))
+        (bits & state::FOREIGN_SYN != 0).then(|| probe_age_ms(bits, now_ms))
     }
 
     /// Whether its client has a newer session, and this one only keeps its local port.

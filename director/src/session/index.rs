@@ -2,7 +2,7 @@
 //!
 //! It is a dashmap of four-byte entries, used through its raw interface. Keys are stored only in the slab, where they
 //! have to be compared anyway. This makes the index a tenth of the size and saves one cache miss per lookup. The index
-//! is sized at startup and never grows (see [`room`]).
+//! is sized at startup and never grows (see [`shard_sizing`]).
 //!
 //! Callers take part in the quiescence protocol, as workers or guests, and an entry is removed before its slot is
 //! released. So a record's keys cannot change while they are being compared.
@@ -57,19 +57,19 @@ pub(super) struct Index {
 /// The number of shards and the capacity of each, chosen so that no shard ever grows. A shard is sized for its mean
 /// share plus six standard deviations. That is doubled, because a shard that is more than half full grows once
 /// tombstones use up the rest.
-fn room(max_sessions: u32) -> (usize, usize) {
+fn shard_sizing(max_sessions: u32) -> (usize, usize) {
     let keys = max_sessions as usize * 2;
     let shards = (keys / 1024).next_power_of_two().clamp(16, 512);
     let mean = keys / shards + 1;
-    let most = mean + 6 * (mean as f64).sqrt().ceil() as usize + 16;
-    (shards, most * 2)
+    let max_keys = mean + 6 * (mean as f64).sqrt().ceil() as usize + 16;
+    (shards, max_keys * 2)
 }
 
 impl Index {
     pub(super) fn new(max_sessions: u32, hasher: RandomState) -> Index {
-        let (shards, room) = room(max_sessions);
+        let (shards, shard_capacity) = shard_sizing(max_sessions);
         let map = DashMap::with_capacity_and_hasher_and_shard_amount(
-            shards * room,
+            shards * shard_capacity,
             hasher.clone(),
             shards,
         );
@@ -77,7 +77,7 @@ impl Index {
     }
 
     /// The shard for a hash.
-    fn place(&self, hash: u64) -> usize {
+    fn shard_index(&self, hash: u64) -> usize {
         self.map.determine_shard(hash as usize)
     }
 
@@ -89,7 +89,7 @@ impl Index {
         wait: Wait,
     ) -> Result<Option<Target>, Busy> {
         let hash = self.hasher.hash_one(key);
-        let lock = &self.map.shards()[self.place(hash)];
+        let lock = &self.map.shards()[self.shard_index(hash)];
         let shard = match wait {
             Wait::Yes => lock.read(),
             Wait::No => lock.try_read().ok_or(Busy)?,
@@ -106,7 +106,7 @@ impl Index {
     ) -> Result<Option<Target>, Busy> {
         let key = target.key(slab);
         let hash = self.hasher.hash_one(key);
-        let lock = &self.map.shards()[self.place(hash)];
+        let lock = &self.map.shards()[self.shard_index(hash)];
         let mut shard = match wait {
             Wait::Yes => lock.write(),
             Wait::No => lock.try_write().ok_or(Busy)?,
@@ -123,7 +123,7 @@ impl Index {
     /// Removes the entry of `target`. Returns false if its key is absent or maps to another target.
     pub(super) fn remove(&self, slab: &Slab, target: Target, wait: Wait) -> Result<bool, Busy> {
         let hash = self.hasher.hash_one(target.key(slab));
-        let lock = &self.map.shards()[self.place(hash)];
+        let lock = &self.map.shards()[self.shard_index(hash)];
         let mut shard = match wait {
             Wait::Yes => lock.write(),
             Wait::No => lock.try_write().ok_or(Busy)?,
@@ -141,7 +141,7 @@ impl Index {
     ) -> Result<bool, Busy> {
         debug_assert_eq!(old.key(slab), new.key(slab));
         let hash = self.hasher.hash_one(new.key(slab));
-        let lock = &self.map.shards()[self.place(hash)];
+        let lock = &self.map.shards()[self.shard_index(hash)];
         let mut shard = match wait {
             Wait::Yes => lock.write(),
             Wait::No => lock.try_write().ok_or(Busy)?,
@@ -158,20 +158,20 @@ impl Index {
 
     /// Whether two keys are in different shards.
     #[cfg(test)]
-    pub(super) fn apart(&self, one: &PackedKey, other: &PackedKey) -> bool {
-        self.place(self.hasher.hash_one(one)) != self.place(self.hasher.hash_one(other))
+    pub(super) fn in_different_shards(&self, one: &PackedKey, other: &PackedKey) -> bool {
+        self.shard_index(self.hasher.hash_one(one)) != self.shard_index(self.hasher.hash_one(other))
     }
 
     /// Holds a read lock on a key's shard, so that other threads can read but not change it.
     #[cfg(test)]
-    pub(super) fn hold_reading(&self, key: &PackedKey) -> impl Sized + '_ {
-        self.map.shards()[self.place(self.hasher.hash_one(key))].read()
+    pub(super) fn hold_read_lock(&self, key: &PackedKey) -> impl Sized + '_ {
+        self.map.shards()[self.shard_index(self.hasher.hash_one(key))].read()
     }
 
     /// Keeps the shard of a key locked.
     #[cfg(test)]
-    pub(super) fn hold(&self, key: &PackedKey) -> impl Sized + '_ {
-        self.map.shards()[self.place(self.hasher.hash_one(key))].write()
+    pub(super) fn hold_write_lock(&self, key: &PackedKey) -> impl Sized + '_ {
+        self.map.shards()[self.shard_index(self.hasher.hash_one(key))].write()
     }
 
     /// The size of all shards.
@@ -187,7 +187,7 @@ mod tests {
     use crate::session::record::word;
 
     /// Gives a slot unique keys.
-    fn name(slab: &Slab, slot: Slot, n: u64) {
+    fn set_keys(slab: &Slab, slot: Slot, n: u64) {
         let record = slab.record(slot);
         record.put(word::KEY, n);
         record.put(word::REPLY, !n);
@@ -197,7 +197,7 @@ mod tests {
     fn sides_of_a_slot_are_indexed_separately() {
         let (slab, index) = (Slab::new(4), Index::new(4, RandomState::new()));
         let slot = slab.take().unwrap();
-        name(&slab, slot, 7);
+        set_keys(&slab, slot, 7);
         for side in [Side::Client, Side::Backend] {
             let target = Target::new(slot, side);
             assert_eq!((target.slot(), target.side()), (slot, side));
@@ -217,7 +217,7 @@ mod tests {
     fn locked_shard_returns_busy_to_workers() {
         let (slab, index) = (Slab::new(4), Index::new(4, RandomState::new()));
         let key = PackedKey([1; 5]);
-        let held = index.hold(&key);
+        let held = index.hold_write_lock(&key);
         assert!(index.get(&slab, &key, Wait::No).is_err());
         drop(held);
         assert!(index.get(&slab, &key, Wait::No).is_ok());
@@ -237,7 +237,7 @@ mod tests {
                 }
                 slot
             });
-            name(&slab, slot, n);
+            set_keys(&slab, slot, n);
             for side in [Side::Client, Side::Backend] {
                 assert_eq!(index.insert(&slab, Target::new(slot, side), Wait::No).unwrap(), None);
             }

@@ -40,63 +40,63 @@
 //! time, so the table keeps the latest time that workers or the sweep passed to [`SessionTable::tick`]. That method
 //! must be called before the store's first call.
 
-// Only `memory` and `mapping` need unsafe code. Every other file forbids it.
+// Only `memory_hints` and `shared_memory` need unsafe code. Every other file forbids it.
 #![deny(unsafe_code)]
 
-mod accept;
-mod accounts;
-mod cache;
-mod classes;
-mod expiring;
-mod flood;
+mod backend_counters;
+mod duplicate;
+mod fast_lane;
+mod flow_cache;
 mod flush;
-#[cfg(not(all(test, feature = "loom")))]
-mod former;
-mod fragments;
+mod forced_removal;
+mod fragment_table;
 mod handle;
-mod heard;
+mod idle_expiry;
 mod index;
 mod key;
-mod lane;
 #[cfg(feature = "simulation")]
-mod leftovers;
-#[cfg(not(all(test, feature = "loom")))]
-mod mapping;
-mod memory;
+mod leak_check;
+mod linger;
+mod memory_hints;
 mod open;
+mod port_classes;
+mod port_reuse;
 mod quiescence;
-mod reborn;
 mod record;
-mod refused;
-mod removal;
-mod rest;
-mod sink;
+mod refused_records;
+mod registration_times;
+mod remote_records;
+#[cfg(not(all(test, feature = "loom")))]
+mod restart_recovery;
+#[cfg(not(all(test, feature = "loom")))]
+mod shared_memory;
 mod slab;
 mod stats;
+mod store_sink;
 mod sweep;
+mod syn_flood;
 mod sync;
 mod table;
 #[cfg(test)]
 mod tests;
 mod transition;
-mod twin;
-mod young;
+mod young_sessions;
 
-pub use cache::{CacheStats, FlowCache};
-pub use expiring::{PROBES_PER_SECOND, Probe, Rest};
-#[cfg(not(all(test, feature = "loom")))]
-pub use former::{Former, Unusable};
+pub use duplicate::{DuplicateVerdict, HalfOpenReset};
+pub use flow_cache::{CacheStats, FlowCache};
 pub use handle::Session;
+pub use idle_expiry::{IdleVerdict, PROBES_PER_SECOND, Probe};
 #[cfg(feature = "simulation")]
-pub use leftovers::Leftovers;
-pub(crate) use memory::prefetch;
+pub use leak_check::HeldResources;
+pub(crate) use memory_hints::prefetch;
 pub use open::{NewSession, OpenError};
 pub use quiescence::WorkerHandle;
+#[cfg(not(all(test, feature = "loom")))]
+pub use restart_recovery::{PreviousSlab, RecoveryError};
 pub use stats::{PassCounts, TableStats};
 pub use sweep::{SweepPolicy, SweepProgress, Sweeper};
 pub use table::{CLASS_PORTS, Lookup, SessionTable};
-pub use twin::{HalfOpenReset, TwinVerdict};
-pub use young::YoungWalk;
+pub use young_sessions::YoungScan;
 
 /// Index of a session's record in the slab. May be stale; see the module's documentation.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]

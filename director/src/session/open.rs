@@ -93,7 +93,7 @@ impl SessionTable {
         let old = self.target(&key, Wait::No)?.map(Target::slot);
         let mut stamp = new.stamp;
         if let Some(old) = old {
-            if self.record(old).live().is_none() {
+            if self.record(old).live_version().is_none() {
                 // The old session was freed, and its index entry is about to be removed.
                 self.finish_free(old, Wait::No);
                 return Err(self.contended());
@@ -125,7 +125,7 @@ impl SessionTable {
         };
         let now = now_ms + TIME_BASE_MS;
         let version = self.write_new(slot, &new, (&key, &reply), stamp, now);
-        self.index(slot, version, old, Wait::No)?;
+        self.insert_keys(slot, version, old, Wait::No)?;
         self.count_opened(slot);
         Ok(slot)
     }
@@ -138,7 +138,7 @@ impl SessionTable {
             return None;
         }
         let record = self.record(holder.slot());
-        let version = record.live()?;
+        let version = record.live_version()?;
         let yields = record.mode() == ForwardingMode::Dnat && record.flags().closing();
         yields.then_some((holder.slot(), version))
     }
@@ -162,10 +162,10 @@ impl SessionTable {
         now: u64,
     ) -> u64 {
         let record = self.record(slot);
-        let (after, never) = pack_replicate_after(new.replicate_after);
-        record.begin();
+        let (replicate_after, never) = pack_replicate_after(new.replicate_after);
+        record.begin_write();
         record.put_keys(key, reply, new.mode, new.bucket);
-        record.put_account(self.accounts.of(new.listener, Some(new.backend)));
+        record.put_counter_slot(self.counter_slots.slot_for(new.listener, Some(new.backend)));
         record.put(word::TARGET, pack(new.listener.0, new.backend.0));
         record.put_incarnation(&Incarnation {
             stamp,
@@ -174,15 +174,15 @@ impl SessionTable {
             isn: new.isn,
         });
         record.put(word::CREATED, now);
-        record.put(word::TIMES, pack(new.idle_timeout_ms, after));
-        record.put(word::LANE, 0);
+        record.put(word::TIMES, pack(new.idle_timeout_ms, replicate_after));
+        record.put(word::FLOW_ENTRIES, 0);
         record.put(word::OWNER, pack(self.me.0, 0));
         record.put(word::CLIENT + half::LOCAL, now);
-        record.put(word::CLIENT + half::LOCAL_NUMBERS, pack(new.seq_end, new.ack));
+        record.put(word::CLIENT + half::LOCAL_SEQ_ACK, pack(new.seq_end, new.ack));
         record.put(word::CLIENT + half::REMOTE, 0);
         record.put(word::BACKEND + half::LOCAL, 0);
         record.put(word::BACKEND + half::REMOTE, 0);
-        record.put(word::SAID, 0);
+        record.put(word::REPORTED, 0);
         record.put(word::REFRESHED, now);
         record.put(word::DUE, 0);
         let mut bits = u64::from(new.flags.0) | state::OWNED;
@@ -190,15 +190,15 @@ impl SessionTable {
             bits |= state::HALF_OPEN;
         }
         if never {
-            bits |= state::NEVER;
+            bits |= state::NEVER_REPLICATE;
         }
-        self.begin_state(record, bits);
+        self.init_state(record, bits);
         record.publish()
     }
 
     /// Inserts both keys of a published record into L2. The client key replaces that of `old`. If either key is taken,
     /// the new session is freed.
-    pub(super) fn index(
+    pub(super) fn insert_keys(
         &self,
         slot: Slot,
         version: u64,
@@ -214,7 +214,7 @@ impl SessionTable {
             taken.map_err(|Busy| self.contended())
         };
         // Count the port before inserting the entry, because the thread that removes the entry decrements the count.
-        let class = self.classes.place(&self.record(slot).key(Side::Backend));
+        let class = self.classes.counter_index(&self.record(slot).key(Side::Backend));
         self.classes.occupy(class);
         let backend = link(Side::Backend).and_then(|taken| match taken {
             Some(_) => Err(OpenError::ReplyTaken),
@@ -230,11 +230,11 @@ impl SessionTable {
                 None => Ok(()),
             },
         });
-        let ended_by_another = match outcome {
-            Ok(()) => self.record(slot).live() != Some(version),
+        let freed_concurrently = match outcome {
+            Ok(()) => self.record(slot).live_version() != Some(version),
             Err(_) => !self.free(slot, version, wait),
         };
-        if !ended_by_another {
+        if !freed_concurrently {
             return outcome;
         }
         // A session with a better claim to the reply key, or a removal, freed this session concurrently, and may have
@@ -250,11 +250,11 @@ impl SessionTable {
     /// Moves the client key from the replaced session to the new one. This is the last step, and it is atomic, so that
     /// after a failure the next attempt still finds the old session and its timestamp.
     fn displace(&self, old: Slot, new: Slot, wait: Wait) -> Result<(), OpenError> {
-        let Some(version) = self.record(old).live() else { return Err(self.contended()) };
+        let Some(version) = self.record(old).live_version() else { return Err(self.contended()) };
         let (from, to) = (Target::new(old, Side::Client), Target::new(new, Side::Client));
         match self.l2.replace(&self.slab, from, to, wait) {
             Ok(true) => {
-                self.give_way(old, version, wait);
+                self.detach_or_free(old, version, wait);
                 Ok(())
             }
             Ok(false) | Err(Busy) => Err(self.contended()),

@@ -13,22 +13,22 @@ use super::sync::{AtomicU64, GUESTS, Mutex, Ordering, fence, yield_now};
 /// The published epoch of an offline participant, which holds no slot.
 const OFFLINE: u64 = u64::MAX;
 
-type Mark = Arc<CachePadded<AtomicU64>>;
+type ObservedEpoch = Arc<CachePadded<AtomicU64>>;
 
 /// The epoch counter of one table, and the epochs that its participants have published.
 pub(super) struct Epochs {
     current: CachePadded<AtomicU64>,
-    marks: Mutex<Vec<Mark>>,
+    participants: Mutex<Vec<ObservedEpoch>>,
     guests: Vec<CachePadded<AtomicU64>>,
 }
 
 impl Default for Epochs {
     fn default() -> Epochs {
-        let mark = |epoch| CachePadded::new(AtomicU64::new(epoch));
+        let padded = |epoch| CachePadded::new(AtomicU64::new(epoch));
         Epochs {
-            current: mark(0),
-            marks: Mutex::default(),
-            guests: std::iter::repeat_with(|| mark(OFFLINE)).take(GUESTS).collect(),
+            current: padded(0),
+            participants: Mutex::default(),
+            guests: std::iter::repeat_with(|| padded(OFFLINE)).take(GUESTS).collect(),
         }
     }
 }
@@ -45,27 +45,27 @@ impl Drop for Guest<'_> {
 
 impl Epochs {
     pub(super) fn register(self: &Arc<Self>) -> WorkerHandle {
-        let mut marks = self.marks.lock();
+        let mut participants = self.participants.lock();
         // Read the epoch under the lock, so that a thread that advances it afterwards finds this worker in the list.
-        let mark: Mark =
+        let observed: ObservedEpoch =
             Arc::new(CachePadded::new(AtomicU64::new(self.current.load(Ordering::SeqCst))));
-        marks.push(mark.clone());
-        WorkerHandle { epochs: self.clone(), mark }
+        participants.push(observed.clone());
+        WorkerHandle { epochs: self.clone(), observed }
     }
 
     /// Registers the calling thread as a guest. Workers must not call this, because it may wait for other guests.
     pub(super) fn guest(&self) -> Guest<'_> {
         loop {
             let epoch = self.current.load(Ordering::SeqCst);
-            let free = self.guests.iter().find(|mark| {
-                mark.load(Ordering::Relaxed) == OFFLINE
-                    && mark
+            let free = self.guests.iter().find(|observed| {
+                observed.load(Ordering::Relaxed) == OFFLINE
+                    && observed
                         .compare_exchange(OFFLINE, epoch, Ordering::SeqCst, Ordering::Relaxed)
                         .is_ok()
             });
-            if let Some(mark) = free {
+            if let Some(observed) = free {
                 fence(Ordering::SeqCst);
-                return Guest(mark);
+                return Guest(observed);
             }
             yield_now();
         }
@@ -81,8 +81,9 @@ impl Epochs {
         // Pairs with the fences in `online` and `guest`. Either this thread sees that a participant came online with an
         // older epoch, or that participant sees everything that happened before the epoch began.
         fence(Ordering::SeqCst);
-        let passed = |mark: &AtomicU64| mark.load(Ordering::Acquire) >= epoch;
-        self.guests.iter().all(|mark| passed(mark)) && self.marks.lock().iter().all(|m| passed(m))
+        let passed = |observed: &AtomicU64| observed.load(Ordering::Acquire) >= epoch;
+        self.guests.iter().all(|observed| passed(observed))
+            && self.participants.lock().iter().all(|m| passed(m))
     }
 }
 
@@ -92,7 +93,7 @@ impl Epochs {
 /// Dropping the handle unregisters the thread.
 pub struct WorkerHandle {
     epochs: Arc<Epochs>,
-    mark: Mark,
+    observed: ObservedEpoch,
 }
 
 impl WorkerHandle {
@@ -102,26 +103,26 @@ impl WorkerHandle {
         // Acquire: later lookups see what was removed before that epoch began. Release: reads of
         // records made so far are over before a reuse of their slots.
         let epoch = self.epochs.current.load(Ordering::Acquire);
-        self.mark.store(epoch, Ordering::Release);
+        self.observed.store(epoch, Ordering::Release);
     }
 
     /// Declares that this thread holds no slot and will look none up until [`online`](Self::online). Call it before a
     /// long sleep, so that freed slots need not wait for this thread.
     pub fn offline(&self) {
-        self.mark.store(OFFLINE, Ordering::Release);
+        self.observed.store(OFFLINE, Ordering::Release);
     }
 
     /// Rejoins the protocol after `offline`.
     pub fn online(&self) {
         let epoch = self.epochs.current.load(Ordering::SeqCst);
-        self.mark.store(epoch, Ordering::SeqCst);
+        self.observed.store(epoch, Ordering::SeqCst);
         fence(Ordering::SeqCst);
     }
 }
 
 impl Drop for WorkerHandle {
     fn drop(&mut self) {
-        self.epochs.marks.lock().retain(|mark| !Arc::ptr_eq(mark, &self.mark));
+        self.epochs.participants.lock().retain(|observed| !Arc::ptr_eq(observed, &self.observed));
     }
 }
 

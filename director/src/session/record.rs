@@ -10,14 +10,14 @@ use holdfast_schema::bucket::Bucket;
 use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
 use holdfast_schema::config::ReplicateAfter;
 use holdfast_schema::session::{
-    ForwardingMode, HalfSeen, Incarnation, SessionFlags, SessionRecord,
+    DirectionState, ForwardingMode, Incarnation, SessionFlags, SessionRecord,
 };
 
 use super::Side;
 use super::key::{KEY_WORDS, LAST_WORD, PackedKey};
 use super::slab::WORDS;
 use super::sync::{AtomicU64, Ordering, fence};
-use crate::accounts::Account;
+use crate::counter_slots::CounterSlot;
 
 /// Indexes of words.
 pub(super) mod word {
@@ -41,18 +41,18 @@ pub(super) mod word {
     pub const CLIENT: usize = 16;
     /// Table time of creation. Fixed.
     pub const CREATED: usize = 20;
-    /// Idle timeout (high half) and replicate-after. [`DEFAULT_AFTER`](super::DEFAULT_AFTER) selects the listener's
+    /// Idle timeout (high half) and replicate-after. [`LISTENER_REPLICATE_AFTER`](super::LISTENER_REPLICATE_AFTER) selects the listener's
     /// value. Fixed.
     pub const TIMES: usize = 21;
     /// The indexes plus one of the fast lane's flow entries, or 0 for none: client (high half) and backend.
-    pub const LANE: usize = 22;
+    pub const FLOW_ENTRIES: usize = 22;
     /// Owner (high half), generation.
     pub const OWNER: usize = 23;
     /// The backend's direction.
     pub const BACKEND: usize = 24;
     /// Bits 0 to 15: the flags that the store is known to have. Bits 16 to 31: the flags last sent to it. High half:
     /// for an expiring session, the times of the client's and the backend's first idle probe reply.
-    pub const SAID: usize = 28;
+    pub const REPORTED: usize = 28;
     /// Incarnation: creator (high half), ISN. Fixed.
     pub const CREATOR: usize = 29;
     /// The table time of the last refresh that this director sent, or else of the record's insertion. For an expiring
@@ -68,11 +68,11 @@ pub(super) mod half {
     /// Table time of the last packet seen here; 0: none.
     pub const LOCAL: usize = 0;
     /// Its sequence end (high half) and acknowledgement.
-    pub const LOCAL_NUMBERS: usize = 1;
+    pub const LOCAL_SEQ_ACK: usize = 1;
     /// Table time of the last packet that another director reported; 0: none.
     pub const REMOTE: usize = 2;
     /// Its sequence end and acknowledgement.
-    pub const REMOTE_NUMBERS: usize = 3;
+    pub const REMOTE_SEQ_ACK: usize = 3;
 }
 
 /// Bits of the state word above the session's flags.
@@ -84,7 +84,7 @@ pub(super) mod state {
     /// A flush has to wait for it. Derived, see `transition.rs`.
     pub const UNREPLICATED: u64 = 1 << 17;
     /// Its listener disables replication.
-    pub const NEVER: u64 = 1 << 18;
+    pub const NEVER_REPLICATE: u64 = 1 << 18;
     /// The store has it.
     pub const ACKED: u64 = 1 << 19;
     /// Its create was proposed at least once.
@@ -112,23 +112,24 @@ pub(super) mod state {
     /// Its owner departed while it was expiring.
     pub const ORPHANED: u64 = 1 << 31;
     /// Eligible for the fast lane: its packets may be forwarded without a worker. Derived, see `transition.rs`.
-    pub const QUIET: u64 = 1 << 32;
+    pub const FAST_LANE_ELIGIBLE: u64 = 1 << 32;
     /// It was entered into the fast lane.
-    pub const IN_LANE: u64 = 1 << 33;
+    pub const IN_FAST_LANE: u64 = 1 << 33;
     /// A worker has forwarded one of its packets while it was eligible for the fast lane.
-    pub const CARRIED: u64 = 1 << 34;
+    pub const FORWARDED_ELIGIBLE: u64 = 1 << 34;
     /// All bits that describe an expiry in progress.
-    pub const ENDING: u64 = EXPIRING | CLIENT_RESET | BACKEND_RESET | 3 << PROBES_SHIFT | ORPHANED;
+    pub const EXPIRY_BITS: u64 =
+        EXPIRING | CLIENT_RESET | BACKEND_RESET | 3 << PROBES_SHIFT | ORPHANED;
     /// With any of these bits, other directors need no further updates of the session.
-    pub const SETTLED: u64 = NEVER | DETACHED | DEAD | EXPIRING;
+    pub const NO_UPDATES: u64 = NEVER_REPLICATE | DETACHED | DEAD | EXPIRING;
     /// Another director has a duplicate session. The client's next segment decides which one stays.
-    pub const TWIN: u64 = 1 << 40;
+    pub const HAS_DUPLICATE: u64 = 1 << 40;
     /// It came from another director, or the other directors were queried for a duplicate session.
-    pub const ASKED: u64 = 1 << 41;
+    pub const QUERIED: u64 = 1 << 41;
     /// Its backend was sent a SYN with a different initial sequence number.
     pub const FOREIGN_SYN: u64 = 1 << 42;
     /// Its local sequence numbers are far from the replicated ones.
-    pub const FAR: u64 = 1 << 43;
+    pub const SEQ_DRIFTED: u64 = 1 << 43;
     /// Its backend was probed for its sequence numbers.
     pub const PROBED: u64 = 1 << 44;
     /// Its backend was probed a second time.
@@ -156,14 +157,14 @@ pub(super) enum Phase {
 
 const PHASE: u64 = 3;
 
-/// The bit offset in [`word::SAID`] of the flags that were last sent to the store.
+/// The bit offset in [`word::REPORTED`] of the flags that were last sent to the store.
 pub(super) const SENT_SHIFT: u32 = 16;
 
 /// The bit offset of the counter slot in the last word of the client's key.
-const ACCOUNT_SHIFT: u32 = 40;
+const COUNTER_SLOT_SHIFT: u32 = 40;
 
 /// Replicate-after of a record that came from another director.
-pub(super) const DEFAULT_AFTER: u32 = u32::MAX;
+pub(super) const LISTENER_REPLICATE_AFTER: u32 = u32::MAX;
 
 /// Table time is CLOCK_MONOTONIC plus this offset. It keeps 0 free to mean "never", and allows subtracting a 32-bit age
 /// that reaches back before the machine booted.
@@ -184,9 +185,9 @@ pub(super) fn low(word: u64) -> u32 {
     word as u32
 }
 
-/// The milliseconds from `then` to `now` (both in table time), saturated to 32 bits.
-pub(super) fn age(now: u64, then: u64) -> u32 {
-    u32::try_from(now.saturating_sub(then)).unwrap_or(u32::MAX)
+/// The milliseconds from `seen_at` to `now` (both in table time), saturated to 32 bits.
+pub(super) fn age(now: u64, seen_at: u64) -> u32 {
+    u32::try_from(now.saturating_sub(seen_at)).unwrap_or(u32::MAX)
 }
 
 /// The words of one record.
@@ -204,23 +205,23 @@ impl Record<'_> {
         self.0[word].store(value, Ordering::Relaxed);
     }
 
-    /// The version, if the record is live. Later reads are valid if [`still`](Self::still) then returns true.
+    /// The version, if the record is live. Later reads are valid if [`is_unchanged`](Self::is_unchanged) then returns true.
     #[inline]
-    pub(super) fn live(&self) -> Option<u64> {
+    pub(super) fn live_version(&self) -> Option<u64> {
         let version = self.0[word::VERSION].load(Ordering::Acquire);
         (version & PHASE == Phase::Live as u64).then_some(version)
     }
 
     /// Whether the record was not rewritten since its version was read.
     #[inline]
-    pub(super) fn still(&self, version: u64) -> bool {
+    pub(super) fn is_unchanged(&self, version: u64) -> bool {
         // The reading half of a sequence lock: the words read before may not move below this.
         fence(Ordering::Acquire);
         self.get(word::VERSION) == version
     }
 
     /// Starts writing a record. The caller must have exclusive use of the slot.
-    pub(super) fn begin(&self) {
+    pub(super) fn begin_write(&self) {
         let version = self.get(word::VERSION);
         self.put(word::VERSION, (version | PHASE) + 1 + Phase::Writing as u64);
         // The writing half of the sequence lock: the words written after may not move above.
@@ -235,7 +236,7 @@ impl Record<'_> {
     }
 
     /// Marks the session with this version as free. Returns true to exactly one caller.
-    pub(super) fn end(&self, version: u64) -> bool {
+    pub(super) fn mark_free(&self, version: u64) -> bool {
         let free = version & !PHASE | Phase::Free as u64;
         self.0[word::VERSION]
             .compare_exchange(version, free, Ordering::AcqRel, Ordering::Relaxed)
@@ -276,14 +277,17 @@ impl Record<'_> {
     }
 
     /// Stores the session's counter slot. Call it after `put_keys`.
-    pub(super) fn put_account(&self, account: Account) {
+    pub(super) fn put_counter_slot(&self, counter_slot: CounterSlot) {
         let last = word::KEY + KEY_WORDS - 1;
-        self.put(last, self.get(last) & LAST_WORD | u64::from(account.0) << ACCOUNT_SHIFT);
+        self.put(
+            last,
+            self.get(last) & LAST_WORD | u64::from(counter_slot.0) << COUNTER_SLOT_SHIFT,
+        );
     }
 
     #[inline]
-    pub(super) fn account(&self) -> Account {
-        Account((self.get(word::KEY + KEY_WORDS - 1) >> ACCOUNT_SHIFT) as u16)
+    pub(super) fn counter_slot(&self) -> CounterSlot {
+        CounterSlot((self.get(word::KEY + KEY_WORDS - 1) >> COUNTER_SLOT_SHIFT) as u16)
     }
 
     pub(super) fn mode(&self) -> ForwardingMode {
@@ -307,35 +311,35 @@ impl Record<'_> {
 
     /// Whether the store has the session but lacks its current handshake state. That matters because a director that
     /// takes over will not see the handshake. `bits` is the state word.
-    pub(super) fn untold(&self, bits: u64) -> bool {
+    pub(super) fn handshake_unstored(&self, bits: u64) -> bool {
         self.lacks_handshake(bits, 0)
     }
 
-    /// Like `untold`, and the handshake state has not been sent to the store either.
-    pub(super) fn unsent(&self, bits: u64) -> bool {
+    /// Like `handshake_unstored`, and the handshake state has not been sent to the store either.
+    pub(super) fn handshake_unsent(&self, bits: u64) -> bool {
         self.lacks_handshake(bits, 0) && self.lacks_handshake(bits, SENT_SHIFT)
     }
 
     /// Whether the backend has denied the connection with a reset, and the store has not confirmed that flag.
-    pub(super) fn has_news_of_denial(&self, bits: u64) -> bool {
+    pub(super) fn denial_unstored(&self, bits: u64) -> bool {
         let flags = SessionFlags((bits & state::FLAGS) as u16);
-        let stored = || SessionFlags(self.get(word::SAID) as u16).has(SessionFlags::DENIED);
+        let stored = || SessionFlags(self.get(word::REPORTED) as u16).has(SessionFlags::DENIED);
         flags.has(SessionFlags::DENIED)
             && !flags.established()
             && !flags.closing()
-            && bits & state::SETTLED == 0
+            && bits & state::NO_UPDATES == 0
             && !(bits & state::ACKED != 0 && stored())
     }
 
-    fn lacks_handshake(&self, bits: u64, said_shift: u32) -> bool {
+    fn lacks_handshake(&self, bits: u64, flags_shift: u32) -> bool {
         const HANDSHAKE: u64 =
             (SessionFlags::BACKEND_ANSWERED.0 | SessionFlags::ESTABLISHED.0) as u64;
-        // Read `SAID` last, because it is in a different cache line than the state.
+        // Read `REPORTED` last, because it is in a different cache line than the state.
         bits & state::ACKED != 0
-            && bits & state::SETTLED == 0
+            && bits & state::NO_UPDATES == 0
             && bits & HANDSHAKE != 0
             && !SessionFlags((bits & state::FLAGS) as u16).closing()
-            && bits & !(self.get(word::SAID) >> said_shift) & HANDSHAKE != 0
+            && bits & !(self.get(word::REPORTED) >> flags_shift) & HANDSHAKE != 0
     }
 
     pub(super) fn incarnation(&self) -> Incarnation {
@@ -359,56 +363,59 @@ impl Record<'_> {
     }
 
     /// The later of the local and the reported observation, as (table time, sequence numbers).
-    pub(super) fn merged(&self, first: usize) -> (u64, u64) {
+    pub(super) fn latest_observation(&self, first: usize) -> (u64, u64) {
         let (local, remote) = (self.get(first + half::LOCAL), self.get(first + half::REMOTE));
         if local >= remote {
-            (local, self.get(first + half::LOCAL_NUMBERS))
+            (local, self.get(first + half::LOCAL_SEQ_ACK))
         } else {
-            (remote, self.get(first + half::REMOTE_NUMBERS))
+            (remote, self.get(first + half::REMOTE_SEQ_ACK))
         }
     }
 
     /// Table time of the last packet of either side that this director saw itself; 0: none.
-    pub(super) fn seen_here(&self) -> u64 {
+    pub(super) fn last_local_packet(&self) -> u64 {
         self.get(word::CLIENT + half::LOCAL).max(self.get(word::BACKEND + half::LOCAL))
     }
 
     /// How long ago (ms) this director itself saw a packet of the client, or `None` if it never did.
-    pub(super) fn client_seen_here(&self, now: u64) -> Option<u32> {
+    pub(super) fn local_client_age(&self, now: u64) -> Option<u32> {
         match self.get(word::CLIENT + half::LOCAL) {
             0 => None,
-            then => Some(age(now, then)),
+            seen_at => Some(age(now, seen_at)),
         }
     }
 
     /// The table time of the last packet of either side that any director saw, or else of creation.
-    pub(super) fn seen(&self) -> u64 {
-        self.merged(word::CLIENT).0.max(self.merged(word::BACKEND).0).max(self.get(word::CREATED))
+    pub(super) fn last_packet(&self) -> u64 {
+        self.latest_observation(word::CLIENT)
+            .0
+            .max(self.latest_observation(word::BACKEND).0)
+            .max(self.get(word::CREATED))
     }
 
     /// The table time at which the session expires unless a packet arrives.
-    pub(super) fn expires(&self) -> u64 {
+    pub(super) fn expires_at(&self) -> u64 {
         let limit = self.flags().idle_limit_ms(high(self.get(word::TIMES)));
-        self.seen() + u64::from(limit)
+        self.last_packet() + u64::from(limit)
     }
 
     /// Stores another director's report of a direction, unless it is older than the last report.
-    pub(super) fn report(&self, first: usize, seen: &HalfSeen, now: u64) {
-        let then = now.saturating_sub(u64::from(seen.age_ms)).max(1);
-        if then >= self.get(first + half::REMOTE) {
-            self.put(first + half::REMOTE_NUMBERS, pack(seen.seq, seen.ack));
-            self.put(first + half::REMOTE, then);
+    pub(super) fn store_report(&self, first: usize, seen: &DirectionState, now: u64) {
+        let seen_at = now.saturating_sub(u64::from(seen.age_ms)).max(1);
+        if seen_at >= self.get(first + half::REMOTE) {
+            self.put(first + half::REMOTE_SEQ_ACK, pack(seen.seq, seen.ack));
+            self.put(first + half::REMOTE, seen_at);
         }
     }
 
     /// One direction as reported to other directors. A side that was never seen counts as seen at creation.
-    pub(super) fn half_seen(&self, first: usize, now: u64) -> HalfSeen {
-        let (then, numbers) = match self.merged(first) {
+    pub(super) fn half_seen(&self, first: usize, now: u64) -> DirectionState {
+        let (seen_at, numbers) = match self.latest_observation(first) {
             // The sequence numbers are left over from the slot's previous session.
             (0, _) => (self.get(word::CREATED), 0),
             seen => seen,
         };
-        HalfSeen { age_ms: age(now, then), seq: high(numbers), ack: low(numbers) }
+        DirectionState { age_ms: age(now, seen_at), seq: high(numbers), ack: low(numbers) }
     }
 
     /// The session as a record for other directors, with ages relative to `now` (table time).
@@ -437,12 +444,12 @@ impl Record<'_> {
 /// Encodes replicate-after for a record, and returns whether replication is disabled.
 pub(super) fn pack_replicate_after(after: ReplicateAfter) -> (u32, bool) {
     match after {
-        ReplicateAfter::Millis(ms) => (ms.min(DEFAULT_AFTER - 1), false),
+        ReplicateAfter::Millis(ms) => (ms.min(LISTENER_REPLICATE_AFTER - 1), false),
         ReplicateAfter::Never => (0, true),
     }
 }
 
-pub(super) fn side_words(side: Side) -> usize {
+pub(super) fn side_offset(side: Side) -> usize {
     match side {
         Side::Client => word::CLIENT,
         Side::Backend => word::BACKEND,

@@ -2,45 +2,45 @@
 //!
 //! A record is [`WORDS`] atomic words on four cache lines of its own. The memory comes zeroed from the kernel and is
 //! touched only when a slot is first used, so a large limit costs address space, not memory. It can outlive the process
-//! ([`super::former`]). Unused slots form two intrusive lists, which need no allocation and cannot overflow: the *free*
+//! ([`super::restart_recovery`]). Unused slots form two intrusive lists, which need no allocation and cannot overflow: the *free*
 //! list, and *limbo* for slots that wait until all workers have been quiescent.
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
 
 use super::Slot;
-use super::memory::prefer_huge_pages;
+use super::memory_hints::prefer_huge_pages;
 use super::quiescence::Epochs;
 use super::record::{Record, word};
-use super::sync::{AtomicU32, AtomicU64, Mutex, Ordering, Words, nowhere, zeros};
+use super::sync::{AtomicU32, AtomicU64, Mutex, Ordering, SharedWords, dummy_record, zeros};
 
 /// Words of a record: four cache lines of 64 bytes.
 pub(super) const WORDS: usize = 32;
 
 /// The words of the header: one cache line before the first record, which describes the memory to a later process.
-pub(super) const HEAD: usize = 8;
+pub(super) const HEADER_WORDS: usize = 8;
 
 /// Indexes of the header's words.
-pub(super) mod head {
+pub(super) mod header {
     /// Slots below this have been used at some time.
-    pub const FRESH: usize = 0;
-    /// The layout version. This and the following words belong to [`former`](super::super::former).
+    pub const HIGH_WATER: usize = 0;
+    /// The layout version. This and the following words belong to [`former`](super::super::restart_recovery).
     pub const LAYOUT: usize = 1;
     /// A hash of the director's and the cluster's identity.
-    pub const WHOSE: usize = 2;
+    pub const IDENTITY: usize = 2;
     /// When (ms, CLOCK_MONOTONIC) the process began.
-    pub const BEGAN: usize = 3;
+    pub const STARTED_AT: usize = 3;
     /// The number of consecutive earlier processes that crashed soon after starting.
-    pub const FALLS: usize = 4;
+    pub const EARLY_CRASHES: usize = 4;
     /// Whether the process shut down cleanly.
-    pub const END: usize = 5;
+    pub const SHUTDOWN: usize = 5;
 }
 
 /// Records on a small page.
 const PAGE_RECORDS: usize = 4_096 / (WORDS * size_of::<u64>());
 
 /// The number of slots that are prefaulted beyond those in use: two huge pages.
-const WARM_AHEAD: u32 = 16_384;
+const PREFAULT_AHEAD: u32 = 16_384;
 
 /// Slots that were taken out of limbo together, and the epoch they wait for.
 #[derive(Default)]
@@ -51,10 +51,10 @@ struct Pending {
 }
 
 pub(super) struct Slab {
-    words: Words,
+    words: SharedWords,
     capacity: u32,
     /// Memory of slots below this has been touched.
-    warm: AtomicU32,
+    prefaulted: AtomicU32,
     /// Free list: index + 1 of its first (low half), a count of changes against ABA (high half).
     free: AtomicU64,
     /// Limbo: index + 1 of its first.
@@ -66,13 +66,13 @@ pub(super) struct Slab {
 impl Slab {
     /// Room for `capacity` records. Panics when the address space cannot hold them: at start only.
     pub(super) fn new(capacity: u32) -> Slab {
-        let words = zeros(HEAD + capacity as usize * WORDS);
+        let words = zeros(HEADER_WORDS + capacity as usize * WORDS);
         // This takes effect only if the system allows huge pages for shared memory (`shmem_enabled`).
         let _ = prefer_huge_pages(&words);
         Slab {
             words,
             capacity,
-            warm: AtomicU32::new(0),
+            prefaulted: AtomicU32::new(0),
             free: AtomicU64::new(0),
             limbo: AtomicU64::new(0),
             pending: Mutex::default(),
@@ -86,40 +86,40 @@ impl Slab {
 
     /// Every slot ever used is below this.
     pub(super) fn high_water(&self) -> u32 {
-        (self.head(head::FRESH).load(Ordering::Acquire) as u32).min(self.capacity)
+        (self.header(header::HIGH_WATER).load(Ordering::Acquire) as u32).min(self.capacity)
     }
 
     /// A word of the header.
-    pub(super) fn head(&self, word: usize) -> &AtomicU64 {
+    pub(super) fn header(&self, word: usize) -> &AtomicU64 {
         &self.words[word]
     }
 
     /// The slab's memory, which can be handed to a later process.
     #[cfg(not(all(test, feature = "loom")))]
-    pub(super) fn words(&self) -> &Words {
+    pub(super) fn words(&self) -> &SharedWords {
         &self.words
     }
 
     /// Prefaults memory beyond the slots in use, so that the kernel zeroes pages (possibly of 2 MB) on this thread and
     /// not on a worker.
-    pub(super) fn warm(&self) {
-        let end = self.high_water().saturating_add(WARM_AHEAD).min(self.capacity);
-        let from = self.warm.load(Ordering::Relaxed);
+    pub(super) fn prefault(&self) {
+        let end = self.high_water().saturating_add(PREFAULT_AHEAD).min(self.capacity);
+        let from = self.prefaulted.load(Ordering::Relaxed);
         for index in (from..end).step_by(PAGE_RECORDS) {
             // This write changes nothing, so it is safe even if another thread is using the slot.
             let version = &self.record(Slot(index)).0[word::VERSION];
             let _ = version.compare_exchange(0, 0, Ordering::Relaxed, Ordering::Relaxed);
         }
-        self.warm.fetch_max(end, Ordering::Relaxed);
+        self.prefaulted.fetch_max(end, Ordering::Relaxed);
     }
 
     #[inline]
     pub(super) fn record(&self, slot: Slot) -> Record<'_> {
-        let first = HEAD + slot.0 as usize * WORDS;
+        let first = HEADER_WORDS + slot.0 as usize * WORDS;
         let words = self.words.get(first..first + WORDS).and_then(|w| w.try_into().ok());
         match words {
             Some(words) => Record(words),
-            None => Record(nowhere()),
+            None => Record(dummy_record()),
         }
     }
 
@@ -139,7 +139,7 @@ impl Slab {
                 Err(seen) => head = seen,
             }
         }
-        self.head(head::FRESH)
+        self.header(header::HIGH_WATER)
             .fetch_update(Ordering::AcqRel, Ordering::Relaxed, |n| {
                 (n < u64::from(self.capacity)).then(|| n + 1)
             })
@@ -148,7 +148,7 @@ impl Slab {
     }
 
     /// Puts a slot on the free list. No thread may still hold it.
-    pub(super) fn give(&self, slot: Slot) {
+    pub(super) fn release(&self, slot: Slot) {
         let mut head = self.free.load(Ordering::Relaxed);
         loop {
             self.next(slot).store(head & u64::from(u32::MAX), Ordering::Relaxed);
@@ -206,7 +206,7 @@ impl Slab {
             && moved < budget
         {
             pending.head = self.next(Slot(index)).load(Ordering::Relaxed);
-            self.give(Slot(index));
+            self.release(Slot(index));
             moved += 1;
         }
         moved
@@ -256,7 +256,7 @@ mod tests {
                         let cell = &slab.record(slot).0[0];
                         assert_eq!(cell.swap(id, Ordering::AcqRel), 0);
                         assert_eq!(cell.swap(0, Ordering::AcqRel), id);
-                        slab.give(slot);
+                        slab.release(slot);
                     }
                 });
             }

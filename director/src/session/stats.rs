@@ -19,7 +19,7 @@ pub struct PassCounts {
     /// Acknowledged by the store.
     pub replicated: u64,
     /// Sessions of listeners that disable replication.
-    pub never: u64,
+    pub never_replicated: u64,
     /// Expired, and kept until their ends have been probed.
     pub expiring: u64,
 }
@@ -66,23 +66,23 @@ pub struct TableStats {
     pub superseded: u64,
     /// Expiries that were cancelled, because this director saw a packet within the idle timeout or a probe reply showed
     /// that the connection is alive.
-    pub vetoed: u64,
+    pub expiries_cancelled: u64,
     /// Open TCP sessions that reached their idle timeout and were kept for probing.
     pub expired: u64,
     /// Ends of such sessions that answered no probe.
-    pub ends_given_up: u64,
+    pub ends_unanswered: u64,
     /// Ends of such sessions that were not probed, for lack of table space or probe budget.
     pub ends_unprobed: u64,
     /// Sessions adopted from other directors.
     pub adopted: u64,
     /// Half-open sessions evicted by newer ones because there were too many.
-    pub gave_way: u64,
+    pub half_open_evicted: u64,
     /// Sessions recovered from this director's previous process.
-    pub taken_over: u64,
+    pub recovered: u64,
     /// Half-open sessions replaced by another director's duplicate session.
-    pub twins_adopted: u64,
+    pub duplicates_adopted: u64,
     /// Sessions that were kept although another director had registered a duplicate first.
-    pub twins_kept: u64,
+    pub duplicates_rejected: u64,
 }
 
 #[derive(Default)]
@@ -91,7 +91,7 @@ pub(super) struct Counts {
     pub half_open: AtomicU32,
     pub unreplicated: AtomicI64,
     /// The unreplicated sessions that are half-open.
-    pub unconfirmed: AtomicI64,
+    pub unreplicated_half_open: AtomicI64,
     pub passes: AtomicU64,
     pub opened: AtomicU64,
     pub received: AtomicU64,
@@ -103,13 +103,13 @@ pub(super) struct Counts {
     pub refused: AtomicU64,
     pub removed: AtomicU64,
     pub superseded: AtomicU64,
-    pub vetoed: AtomicU64,
+    pub expiries_cancelled: AtomicU64,
     pub expired: AtomicU64,
-    pub ends_given_up: AtomicU64,
+    pub ends_unanswered: AtomicU64,
     pub ends_unprobed: AtomicU64,
     pub adopted: AtomicU64,
-    pub taken_over: AtomicU64,
-    pub gave_way: AtomicU64,
+    pub recovered: AtomicU64,
+    pub half_open_evicted: AtomicU64,
 }
 
 pub(super) fn count(counter: &AtomicU64) {

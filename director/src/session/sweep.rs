@@ -11,16 +11,16 @@ use std::sync::atomic::Ordering;
 use holdfast_schema::bucket::{BUCKETS, Bucket, ShardId, ShardSet};
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::config::ReplicateAfter;
-use holdfast_schema::session::{HalfSeen, SessionChange, SessionFlags, SessionUpdate};
+use holdfast_schema::session::{DirectionState, SessionChange, SessionFlags, SessionUpdate};
 
 use super::Slot;
-use super::expiring::{Probe, ProbeBudget};
+use super::idle_expiry::{Probe, ProbeBudget};
 use super::index::Wait;
+use super::linger::Linger;
 use super::quiescence::WorkerHandle;
 use super::record::{
-    DEFAULT_AFTER, Record, SENT_SHIFT, TIME_BASE_MS, age, half, high, low, state, word,
+    LISTENER_REPLICATE_AFTER, Record, SENT_SHIFT, TIME_BASE_MS, age, half, high, low, state, word,
 };
-use super::rest::Rest;
 use super::stats::{PassCounts, count};
 use super::sync::fence;
 use super::table::SessionTable;
@@ -38,7 +38,7 @@ const UNCONFIRMED_MS: u64 = 5_000;
 
 /// How long, beyond a second idle limit, a session waits for the store to expire it. After that, the store is assumed
 /// to have lost it (for example when a shard was re-formed), and it is freed locally so that it does not leak.
-const FORGOTTEN_MS: u64 = 600_000;
+const LOST_BY_STORE_MS: u64 = 600_000;
 
 /// The maximum rate, in sessions per second, at which adoptions from a departed owner are proposed.
 const ADOPTIONS_PER_S: u64 = 20_000;
@@ -47,7 +47,7 @@ const ADOPTIONS_PER_S: u64 = 20_000;
 const DEFAULT_REPLICATE_AFTER_MS: u32 = 3_000;
 
 /// The state bits that other threads change and on which the sweep's decisions depend.
-const OTHERS: u64 = state::FLAGS | state::ACKED | state::DETACHED | state::EXPIRING;
+const CONCURRENT_BITS: u64 = state::FLAGS | state::ACKED | state::DETACHED | state::EXPIRING;
 
 /// The cluster state on which the sweep's decisions depend. It is passed in at every step.
 #[derive(Clone, Copy, Debug)]
@@ -65,17 +65,17 @@ pub struct SweepPolicy<'a> {
     /// has every ID ever assigned that is not serving.
     pub departed: &'a [DirectorId],
     /// The shards that this director leads. It probes their expiring sessions when the owner cannot.
-    pub leads: &'a [ShardId],
+    pub led_shards: &'a [ShardId],
 }
 
 impl SweepPolicy<'static> {
     /// The steady state: no planned change, no departed director, all shards available, and none led by this director.
-    pub const CALM: SweepPolicy<'static> = SweepPolicy {
+    pub const STEADY: SweepPolicy<'static> = SweepPolicy {
         flush: false,
         quorum: ShardSet::ALL,
         full: ShardSet::NONE,
         departed: &[],
-        leads: &[],
+        led_shards: &[],
     };
 }
 
@@ -106,8 +106,8 @@ pub struct Sweeper {
     probes: Vec<Probe>,
     probe_budget: ProbeBudget,
     /// The table time of the last pass that probed clients of dead backends. One pass per second does that.
-    woke: u64,
-    wakes: bool,
+    last_dead_backend_pass: u64,
+    probe_dead_backends: bool,
 }
 
 /// The context of one step.
@@ -121,7 +121,7 @@ pub(super) struct Step<'s> {
     quorum_everywhere: bool,
     pub(super) probes: &'s mut Vec<Probe>,
     pub(super) probe_budget: &'s mut ProbeBudget,
-    wakes: bool,
+    probe_dead_backends: bool,
     out: &'s mut Vec<(ShardId, SessionChange)>,
     progress: SweepProgress,
     flooded: bool,
@@ -139,8 +139,8 @@ impl Sweeper {
             quorum_since: [None; BUCKETS],
             probes: Vec::new(),
             probe_budget: ProbeBudget::default(),
-            woke: 0,
-            wakes: false,
+            last_dead_backend_pass: 0,
+            probe_dead_backends: false,
         }
     }
 
@@ -173,16 +173,17 @@ impl Sweeper {
         self.handle.online();
         let now = now_ms + TIME_BASE_MS;
         for (shard, since) in (0u16..).zip(&mut self.quorum_since) {
-            let has = policy.quorum.contains(ShardId(shard));
-            *since = has.then(|| since.unwrap_or(now));
+            let has_quorum = policy.quorum.contains(ShardId(shard));
+            *since = has_quorum.then(|| since.unwrap_or(now));
         }
         let quorum_everywhere = Bucket::all().all(|b| policy.quorum.contains(shards.shard(b)));
         let progress = SweepProgress::default();
         self.probes.clear();
         self.probe_budget.refill(now);
         if self.cursor == 0 {
-            self.wakes = now >= self.woke + REPEAT_MS;
-            self.woke = if self.wakes { now } else { self.woke };
+            self.probe_dead_backends = now >= self.last_dead_backend_pass + REPEAT_MS;
+            self.last_dead_backend_pass =
+                if self.probe_dead_backends { now } else { self.last_dead_backend_pass };
         }
         let (probes, probe_budget) = (&mut self.probes, &mut self.probe_budget);
         let mut step = Step {
@@ -194,7 +195,7 @@ impl Sweeper {
             quorum_everywhere,
             probes,
             probe_budget,
-            wakes: self.wakes,
+            probe_dead_backends: self.probe_dead_backends,
             out,
             progress,
             flooded: table.is_flooded(),
@@ -214,10 +215,10 @@ impl Sweeper {
         }
         self.handle.offline();
         if progress.pass_complete {
-            table.offer_refused();
+            table.retry_refused();
         }
         table.reclaim(budget.max(1_024));
-        table.slab.warm();
+        table.slab.prefault();
         progress.unreplicated = table.unreplicated();
         progress
     }
@@ -238,49 +239,53 @@ fn spread(slot: Slot) -> u32 {
 impl Step<'_> {
     fn visit(&mut self, slot: Slot, pass: &mut PassCounts) {
         let record = self.table.record(slot);
-        let Some(version) = record.live() else {
+        let Some(version) = record.live_version() else {
             return self.table.finish_free(slot, Wait::Yes);
         };
         let bits = record.get(word::STATE);
         let flags = SessionFlags((bits & state::FLAGS) as u16);
         tally(pass, bits, flags);
         if self.forwarding.has_dead() {
-            if bits & state::IN_LANE != 0 {
-                self.table.leave_the_dead(self.forwarding, slot, self.now - TIME_BASE_MS);
+            if bits & state::IN_FAST_LANE != 0 {
+                self.table.pause_if_backend_dead(self.forwarding, slot, self.now - TIME_BASE_MS);
             }
-            if self.wakes {
-                self.wake_client(slot, version, bits);
+            if self.probe_dead_backends {
+                self.probe_client_of_dead_backend(slot, version, bits);
             }
         }
         let due = record.get(word::DUE);
-        if self.now < due && !self.urgent(record, bits, flags) {
+        if self.now < due && !self.is_urgent(record, bits, flags) {
             return;
         }
-        let said = self.progress.updated + self.progress.created;
+        let proposed_before = self.progress.updated + self.progress.created;
         let next = self.examine(slot, record, version, bits, due);
         record.put(word::DUE, next);
-        // Pairs with the fence in `look_soon`, so that no concurrent state change is missed.
+        // Pairs with the fence in `mark_due`, so that no concurrent state change is missed.
         fence(Ordering::SeqCst);
-        // If this visit sent an update, `FAR` may have been cleared and set again meanwhile.
-        let now = record.get(word::STATE);
-        let told = self.progress.updated + self.progress.created > said;
-        if (now ^ bits) & OTHERS != 0 || (told || bits & state::FAR == 0) && now & state::FAR != 0 {
+        // If this visit sent an update, `SEQ_DRIFTED` may have been cleared and set again meanwhile.
+        let new_bits = record.get(word::STATE);
+        let proposed = self.progress.updated + self.progress.created > proposed_before;
+        if (new_bits ^ bits) & CONCURRENT_BITS != 0
+            || (proposed || bits & state::SEQ_DRIFTED == 0) && new_bits & state::SEQ_DRIFTED != 0
+        {
             record.put(word::DUE, 0);
         }
     }
 
     /// Whether the policy makes a record due before its time.
-    fn urgent(&self, record: Record<'_>, bits: u64, flags: SessionFlags) -> bool {
+    fn is_urgent(&self, record: Record<'_>, bits: u64, flags: SessionFlags) -> bool {
         let unproposed = bits & state::UNREPLICATED != 0 && bits & state::PROPOSED == 0;
-        let settled = flags.established() && !flags.closing();
+        let open = flags.established() && !flags.closing();
         let foreign = bits & state::OWNED == 0;
-        self.flushes(bits) && (unproposed || record.unsent(bits)) && self.has_quorum(record)
-            || !settled && !self.has_quorum(record)
-            || foreign && !self.policy.departed.is_empty() && self.departed(record.owner())
+        self.should_flush(bits)
+            && (unproposed || record.handshake_unsent(bits))
+            && self.has_quorum(record)
+            || !open && !self.has_quorum(record)
+            || foreign && !self.policy.departed.is_empty() && self.has_departed(record.owner())
     }
 
     /// Whether a session is proposed regardless of its age. Half-open sessions are excluded during a flood.
-    fn flushes(&self, bits: u64) -> bool {
+    fn should_flush(&self, bits: u64) -> bool {
         self.policy.flush && !(self.flooded && bits & state::HALF_OPEN != 0)
     }
 
@@ -293,33 +298,35 @@ impl Step<'_> {
         bits: u64,
         due: u64,
     ) -> u64 {
-        self.table.collect(record);
+        self.table.collect_activity(record);
         if bits & state::EXPIRING != 0 {
-            return self.tell_ends(slot, record, version, bits, due);
+            return self.advance_expiry(slot, record, version, bits, due);
         }
         let mut due = due;
         if bits & (state::OWNED | state::DETACHED) == 0 && self.adopt(slot, record, due) {
             due = self.now + self.adoption_delay(slot, record);
         }
-        let expires = record.expires();
+        let expires = record.expires_at();
         if self.now >= expires
             && bits & state::ACKED == 0
-            && let Some(then) = self.table.keeps_half_closed(record, self.now)
+            && let Some(recheck_at) = self.table.half_closed_recheck_at(record, self.now)
         {
-            return then;
+            return recheck_at;
         }
-        if self.now >= expires && self.is_over(record, bits, expires) {
-            if !self.knows_end(record, bits) || !self.table.begin_expiring(record, self.now) {
-                self.end(slot, version);
+        if self.now >= expires && self.should_end(record, bits, expires) {
+            if !self.can_confirm_expiry(record, bits)
+                || !self.table.begin_expiring(record, self.now)
+            {
+                self.free(slot, version);
             }
             return 0;
         }
-        match self.table.rest(record, bits, self.now) {
-            Some(Rest::Over) => {
-                self.end(slot, version);
+        match self.table.linger(record, bits, self.now) {
+            Some(Linger::Evict) => {
+                self.free(slot, version);
                 return 0;
             }
-            Some(Rest::Until(then)) => return then.min(expires),
+            Some(Linger::Until(recheck_at)) => return recheck_at.min(expires),
             None => {}
         }
         if bits & state::ACKED != 0 {
@@ -334,25 +341,30 @@ impl Step<'_> {
     /// Makes this director the owner if it sees the client and the owner does not. True if a departed
     /// owner was replaced, which others should learn before the next refresh.
     fn adopt(&mut self, slot: Slot, record: Record<'_>, due: u64) -> bool {
-        let here = record.get(word::CLIENT + half::LOCAL);
-        let elsewhere = record.get(word::CLIENT + half::REMOTE);
+        let seen_locally = record.get(word::CLIENT + half::LOCAL);
+        let seen_remotely = record.get(word::CLIENT + half::REMOTE);
         let me = self.table.me;
-        if here == 0 || here <= elsewhere || record.owner() == me || self.departed(me) {
+        if seen_locally == 0
+            || seen_locally <= seen_remotely
+            || record.owner() == me
+            || self.has_departed(me)
+        {
             return false;
         }
-        let departed = self.departed(record.owner());
+        let departed = self.has_departed(record.owner());
         // Adopt from a serving owner only together with a refresh, and only after the owner has had time to report a
         // packet. Two routers that hash differently send the client's packets to both directors, and the ownership must
         // not flap.
         let refreshed = record.get(word::REFRESHED) + refresh_ms(record, slot);
-        let told = elsewhere + u64::from(high(record.get(word::TIMES))) / 4 + OWNER_SILENT_MS;
-        let silent =
-            self.now >= due.max(refreshed).max(told) && here >= elsewhere + OWNER_SILENT_MS;
+        let report_deadline =
+            seen_remotely + u64::from(high(record.get(word::TIMES))) / 4 + OWNER_SILENT_MS;
+        let silent = self.now >= due.max(refreshed).max(report_deadline)
+            && seen_locally >= seen_remotely + OWNER_SILENT_MS;
         if !departed && !silent {
             return false;
         }
         let generation = low(record.get(word::OWNER)).wrapping_add(1);
-        self.table.change(record, Transition::Adopted);
+        self.table.apply_transition(record, Transition::Adopted);
         self.table.set_owner(record, self.table.me, generation);
         count(&self.table.counts.adopted);
         departed
@@ -360,8 +372,8 @@ impl Step<'_> {
 
     /// Whether this director can be sure that a session has expired everywhere: its shard has a quorum, or the session
     /// is never replicated.
-    fn knows_end(&self, record: Record<'_>, bits: u64) -> bool {
-        bits & state::NEVER != 0 || self.has_quorum(record)
+    fn can_confirm_expiry(&self, record: Record<'_>, bits: u64) -> bool {
+        bits & state::NEVER_REPLICATE != 0 || self.has_quorum(record)
     }
 
     /// Since when the shard of a session has had a quorum without interruption.
@@ -375,21 +387,21 @@ impl Step<'_> {
     }
 
     /// Whether the session's shard accepts proposals now.
-    fn is_heard(&self, record: Record<'_>) -> bool {
+    fn accepts_proposals(&self, record: Record<'_>) -> bool {
         let full = self.policy.full;
         let has_room = || !full.contains(self.forwarding.shard(record.bucket()));
         self.has_quorum(record) && (full == ShardSet::NONE || has_room())
     }
 
     /// Frees a session.
-    pub(super) fn end(&mut self, slot: Slot, version: u64) {
+    pub(super) fn free(&mut self, slot: Slot, version: u64) {
         if self.table.free(slot, version, Wait::Yes) {
             self.table.count_if_failed(slot);
             self.progress.freed += 1;
         }
     }
 
-    pub(super) fn departed(&self, director: DirectorId) -> bool {
+    pub(super) fn has_departed(&self, director: DirectorId) -> bool {
         self.policy.departed.binary_search(&director).is_ok()
     }
 
@@ -400,10 +412,10 @@ impl Step<'_> {
     }
 
     /// Whether a session past its idle limit should be ended locally now.
-    fn is_over(&self, record: Record<'_>, bits: u64, expires: u64) -> bool {
+    fn should_end(&self, record: Record<'_>, bits: u64, expires: u64) -> bool {
         let flags = SessionFlags((bits & state::FLAGS) as u16);
-        let settled = flags.established() && !flags.closing();
-        if bits & (state::DETACHED | state::NEVER) != 0 {
+        let open = flags.established() && !flags.closing();
+        if bits & (state::DETACHED | state::NEVER_REPLICATE) != 0 {
             true
         } else if bits & state::ACKED != 0 {
             // The store expires the session, but its clock stops without a quorum. Sessions that are not open
@@ -411,16 +423,16 @@ impl Step<'_> {
             // reach the store, which would otherwise report the connection as open. And a session that is half-open
             // here may be established elsewhere, and its later updates would find no record.
             let limit = u64::from(flags.idle_limit_ms(high(record.get(word::TIMES))));
-            let stored = SessionFlags(record.get(word::SAID) as u16);
-            let told = flags.closing() && stored.has(flags);
+            let stored = SessionFlags(record.get(word::REPORTED) as u16);
+            let close_stored = flags.closing() && stored.has(flags);
             match self.quorum_since(record) {
-                None => !settled && (told || self.table.is_in_the_way(record)),
-                Some(since) => self.now >= expires.max(since) + limit + FORGOTTEN_MS,
+                None => !open && (close_stored || self.table.blocks_new_sessions(record)),
+                Some(since) => self.now >= expires.max(since) + limit + LOST_BY_STORE_MS,
             }
-        } else if settled && !self.has_quorum(record) {
+        } else if open && !self.has_quorum(record) {
             // Another director may have taken the session over and cannot report it. Keep it until the quorum returns,
             // as long as the table and its port class have room.
-            self.table.is_in_the_way(record)
+            self.table.blocks_new_sessions(record)
         } else {
             // Its create may be in flight. The store then expires it, and this director must not do so first.
             bits & state::PROPOSED == 0 || self.now >= expires + UNCONFIRMED_MS
@@ -431,10 +443,11 @@ impl Step<'_> {
     fn refresh(&mut self, slot: Slot, record: Record<'_>, due: u64) -> u64 {
         let bits = record.get(word::STATE);
         let flags = SessionFlags((bits & state::FLAGS) as u16);
-        let said = record.get(word::SAID);
-        let (stored, sent) = (SessionFlags(said as u16), SessionFlags((said >> SENT_SHIFT) as u16));
+        let reported = record.get(word::REPORTED);
+        let (stored, sent) =
+            (SessionFlags(reported as u16), SessionFlags((reported >> SENT_SHIFT) as u16));
         if !stored.has(flags) {
-            if !self.is_heard(record) {
+            if !self.accepts_proposals(record) {
                 return self.now + REPEAT_MS;
             }
             if sent == flags && self.now < due {
@@ -444,15 +457,15 @@ impl Step<'_> {
         }
         let interval = refresh_ms(record, slot);
         let last = record.get(word::REFRESHED);
-        let adopted = bits & (state::ADOPTED | state::FAR) != 0;
-        let ripe = self.now >= last + interval || adopted && self.now >= due;
-        if !ripe {
-            return if adopted { due } else { last + interval };
+        let forced = bits & (state::ADOPTED | state::SEQ_DRIFTED) != 0;
+        let is_due = self.now >= last + interval || forced && self.now >= due;
+        if !is_due {
+            return if forced { due } else { last + interval };
         }
-        if !adopted && (record.seen_here() <= last || flags.closing()) {
+        if !forced && (record.last_local_packet() <= last || flags.closing()) {
             return self.now + interval;
         }
-        if !self.is_heard(record) {
+        if !self.accepts_proposals(record) {
             return self.now + REPEAT_MS;
         }
         self.update(record, flags);
@@ -462,14 +475,14 @@ impl Step<'_> {
     /// Emits an update. Returns the time at which to repeat it unless it is confirmed.
     fn update(&mut self, record: Record<'_>, flags: SessionFlags) -> u64 {
         // Clear the pending bits first, so that later changes cause another update.
-        self.table.change(record, Transition::Updated);
+        self.table.apply_transition(record, Transition::Updated);
         // Report only local observations. Repeating other directors' reports would make them slightly younger each
         // time.
         let half = |first: usize| {
-            let (then, numbers) =
-                (record.get(first + half::LOCAL), record.get(first + half::LOCAL_NUMBERS));
-            (then != 0).then(|| HalfSeen {
-                age_ms: age(self.now, then),
+            let (seen_at, numbers) =
+                (record.get(first + half::LOCAL), record.get(first + half::LOCAL_SEQ_ACK));
+            (seen_at != 0).then(|| DirectionState {
+                age_ms: age(self.now, seen_at),
                 seq: high(numbers),
                 ack: low(numbers),
             })
@@ -483,7 +496,7 @@ impl Step<'_> {
             client: half(word::CLIENT),
             backend_seen: half(word::BACKEND),
         };
-        self.say(record, flags, SessionChange::Update(update));
+        self.propose(record, flags, SessionChange::Update(update));
         self.progress.updated += 1;
         self.now + REPEAT_MS
     }
@@ -495,9 +508,9 @@ impl Step<'_> {
         }
         let flags = SessionFlags((bits & state::FLAGS) as u16);
         let proposed = bits & state::PROPOSED != 0;
-        let when = if proposed {
+        let propose_at = if proposed {
             due
-        } else if self.flushes(bits) {
+        } else if self.should_flush(bits) {
             self.now
         } else if flags.established() {
             record.get(word::CREATED) + self.replicate_after_ms(record)
@@ -505,13 +518,13 @@ impl Step<'_> {
             // Becoming established makes it due.
             return expires;
         };
-        if self.now < when {
-            return when;
+        if self.now < propose_at {
+            return propose_at;
         }
-        if self.is_heard(record) {
-            self.table.change(record, Transition::Proposed);
+        if self.accepts_proposals(record) {
+            self.table.apply_transition(record, Transition::Proposed);
             let description = record.describe(self.now);
-            self.say(record, description.flags, SessionChange::Create(description));
+            self.propose(record, description.flags, SessionChange::Create(description));
             self.progress.created += 1;
         }
         self.now + REPEAT_MS
@@ -519,7 +532,7 @@ impl Step<'_> {
 
     fn replicate_after_ms(&self, record: Record<'_>) -> u64 {
         let own = low(record.get(word::TIMES));
-        if own != DEFAULT_AFTER {
+        if own != LISTENER_REPLICATE_AFTER {
             return u64::from(own);
         }
         let listener = holdfast_schema::cluster::ListenerId(high(record.get(word::TARGET)));
@@ -530,11 +543,11 @@ impl Step<'_> {
         })
     }
 
-    fn say(&mut self, record: Record<'_>, flags: SessionFlags, change: SessionChange) {
+    fn propose(&mut self, record: Record<'_>, flags: SessionFlags, change: SessionChange) {
         // The low half has another writer (the store's calls), so only the high half is exchanged.
-        let cell = &record.0[word::SAID];
+        let cell = &record.0[word::REPORTED];
         let sent = u64::from(flags.0) << SENT_SHIFT;
-        let set = |said: u64| Some(said & u64::from(u16::MAX) | sent);
+        let set = |reported: u64| Some(reported & u64::from(u16::MAX) | sent);
         let _ = cell.fetch_update(Ordering::Relaxed, Ordering::Relaxed, set);
         record.put(word::REFRESHED, self.now);
         self.out.push((self.forwarding.shard(record.bucket()), change));
@@ -552,5 +565,5 @@ fn tally(pass: &mut PassCounts, bits: u64, flags: SessionFlags) {
     pass.owned += u64::from(owned);
     pass.owned_open += u64::from(owned && !closing && !expiring);
     pass.replicated += u64::from(bits & state::ACKED != 0);
-    pass.never += u64::from(bits & state::NEVER != 0);
+    pass.never_replicated += u64::from(bits & state::NEVER_REPLICATE != 0);
 }

@@ -12,7 +12,7 @@ mod real_or_model {
     pub(in crate::session) use dashmap::DashMap;
     pub(in crate::session) use parking_lot::Mutex;
 
-    pub(in crate::session) use crate::session::mapping::Words;
+    pub(in crate::session) use crate::session::shared_memory::SharedWords;
     use crate::session::slab::WORDS;
 
     /// The maximum number of concurrent guests. Further threads wait briefly.
@@ -20,16 +20,16 @@ mod real_or_model {
 
     /// Zeros that cost memory only when they are touched. Panics when the address space cannot hold them: at
     /// start only (see `Slab::new`).
-    pub(in crate::session) fn zeros(words: usize) -> Words {
-        Words::new(words).expect(
+    pub(in crate::session) fn zeros(words: usize) -> SharedWords {
+        SharedWords::new(words).expect(
             "cannot allocate memory for max_sessions records; choose a smaller max_sessions",
         )
     }
 
     /// The record returned for an index outside the slab. It is never live.
-    pub(in crate::session) fn nowhere() -> &'static [AtomicU64; WORDS] {
-        static NOWHERE: [AtomicU64; WORDS] = [const { AtomicU64::new(0) }; WORDS];
-        &NOWHERE
+    pub(in crate::session) fn dummy_record() -> &'static [AtomicU64; WORDS] {
+        static DUMMY: [AtomicU64; WORDS] = [const { AtomicU64::new(0) }; WORDS];
+        &DUMMY
     }
 }
 
@@ -39,18 +39,18 @@ mod real_or_model {
     pub(in crate::session) use loom::thread::yield_now;
 
     use crate::session::slab::WORDS;
-    pub(in crate::session) use crate::session::tests::models::map::DashMap;
+    pub(in crate::session) use crate::session::tests::loom_models::mock_dashmap::DashMap;
 
     /// One thread without a handle, which may be a guest twice at a time.
     pub(in crate::session) const GUESTS: usize = 2;
 
     pub(in crate::session) type Words = Vec<AtomicU64>;
 
-    pub(in crate::session) fn zeros(words: usize) -> Words {
+    pub(in crate::session) fn zeros(words: usize) -> SharedWords {
         (0..words).map(|_| AtomicU64::new(0)).collect()
     }
 
-    pub(in crate::session) fn nowhere() -> &'static [AtomicU64; WORDS] {
+    pub(in crate::session) fn dummy_record() -> &'static [AtomicU64; WORDS] {
         panic!("no model uses an index outside its slab")
     }
 

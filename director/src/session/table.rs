@@ -11,26 +11,26 @@ use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{ForwardingMode, SessionRecord, TIME_WAIT_LINGER_MS};
 use parking_lot::{Mutex, RwLock};
 
-use super::classes::ClassCounts;
-use super::fragments::Fragments;
+use super::duplicate::Duplicates;
+use super::fragment_table::FragmentTable;
 use super::handle::Session;
-use super::heard::Heard;
 use super::index::{Busy, Index, Target, Wait};
 use super::key::PackedKey;
 use super::open::CLASS_HALF_OPEN;
+use super::port_classes::ClassCounts;
 use super::quiescence::WorkerHandle;
 use super::record::{Record, TIME_BASE_MS, high, pack, state, word};
-use super::refused::Refused;
+use super::refused_records::RefusedRecords;
+use super::registration_times::RegistrationTimes;
 use super::slab::Slab;
 use super::stats::{Counts, PassCounts, TableStats, count};
 use super::sync::fence;
 use super::transition::Transition;
-use super::twin::Twins;
 use super::{Side, Slot};
-use crate::accounts::Accounts;
+use crate::counter_slots::CounterSlots;
 use crate::fast_lane::FastLane;
-use crate::reach::Reach;
-use crate::tables::Configured;
+use crate::reach::ReachChecks;
+use crate::tables::ConfiguredIds;
 
 /// Ports of a class, 1024 to 65535 in steps of 64.
 pub const CLASS_PORTS: u32 = (65_536 - 1_024) / BUCKETS as u32;
@@ -55,31 +55,31 @@ pub struct SessionTable {
     pub(super) l2: Index,
     pub(super) classes: ClassCounts,
     pub(super) counts: Counts,
-    pub(super) accounts: Accounts,
-    pub(super) refused: Refused,
-    pub(super) twins: Twins,
-    pub(super) heard: Heard,
-    pub(super) fragments: Fragments,
-    reach: Reach,
-    pub(super) configured: RwLock<Arc<Configured>>,
+    pub(super) counter_slots: CounterSlots,
+    pub(super) refused: RefusedRecords,
+    pub(super) duplicates: Duplicates,
+    pub(super) registrations: RegistrationTimes,
+    pub(super) fragments: FragmentTable,
+    reach: ReachChecks,
+    pub(super) configured: RwLock<Arc<ConfiguredIds>>,
     pub(super) pass: Mutex<PassCounts>,
     pub(super) me: DirectorId,
     pub(super) max_half_open: u32,
     pub(super) next_counter: AtomicU64,
-    pub(super) lane: OnceLock<Arc<FastLane>>,
+    pub(super) fast_lane: OnceLock<Arc<FastLane>>,
     /// The number of random draws made so far for evicting half-open sessions.
-    pub(super) drawn: AtomicU64,
+    pub(super) samples_drawn: AtomicU64,
     now: AtomicU64,
     shards: Vec<AtomicU16>,
     bucket_key: OnceLock<BucketKey>,
     #[cfg(feature = "simulation")]
-    pub(super) without_veto: std::sync::atomic::AtomicBool,
+    pub(super) expiry_cancellation_disabled: std::sync::atomic::AtomicBool,
     #[cfg(feature = "simulation")]
-    pub(super) without_incarnations: std::sync::atomic::AtomicBool,
+    pub(super) incarnation_check_disabled: std::sync::atomic::AtomicBool,
     #[cfg(feature = "simulation")]
-    pub(super) without_twins: std::sync::atomic::AtomicBool,
+    pub(super) duplicate_check_disabled: std::sync::atomic::AtomicBool,
     #[cfg(feature = "simulation")]
-    pub(super) without_leaving: std::sync::atomic::AtomicBool,
+    pub(super) fast_lane_removal_disabled: std::sync::atomic::AtomicBool,
 }
 
 impl SessionTable {
@@ -89,10 +89,10 @@ impl SessionTable {
         max_sessions: u32,
         max_half_open: u32,
         me: DirectorId,
-        incarnation: u64,
+        boot_count: u64,
     ) -> SessionTable {
         let hashers = [RandomState::new(), RandomState::new()];
-        SessionTable::hashed(max_sessions, max_half_open, me, incarnation, hashers)
+        SessionTable::with_hashers(max_sessions, max_half_open, me, boot_count, hashers)
     }
 
     /// Like `new`, with seeded hashers, so that hash collisions are reproducible.
@@ -101,52 +101,52 @@ impl SessionTable {
         max_sessions: u32,
         max_half_open: u32,
         me: DirectorId,
-        incarnation: u64,
+        boot_count: u64,
         seed: u64,
     ) -> SessionTable {
         let hashers = [1, 2].map(|n| RandomState::with_seeds(seed, n, n, n));
-        SessionTable::hashed(max_sessions, max_half_open, me, incarnation, hashers)
+        SessionTable::with_hashers(max_sessions, max_half_open, me, boot_count, hashers)
     }
 
-    fn hashed(
+    fn with_hashers(
         max_sessions: u32,
         max_half_open: u32,
         me: DirectorId,
-        incarnation: u64,
-        [hasher, heard]: [RandomState; 2],
+        boot_count: u64,
+        [hasher, second_hasher]: [RandomState; 2],
     ) -> SessionTable {
         let max_sessions = max_sessions.clamp(1, i32::MAX as u32);
         let slab = Slab::new(max_sessions);
-        slab.warm();
+        slab.prefault();
         SessionTable {
             slab,
             l2: Index::new(max_sessions, hasher.clone()),
             classes: ClassCounts::new(hasher),
             counts: Counts::default(),
-            accounts: Accounts::new(),
-            refused: Refused::new(max_sessions),
-            twins: Twins::new(),
-            fragments: Fragments::new(heard.clone()),
-            reach: Reach::default(),
-            heard: Heard::new(heard),
+            counter_slots: CounterSlots::new(),
+            refused: RefusedRecords::new(max_sessions),
+            duplicates: Duplicates::new(),
+            fragments: FragmentTable::new(second_hasher.clone()),
+            reach: ReachChecks::default(),
+            registrations: RegistrationTimes::new(second_hasher),
             configured: RwLock::default(),
             pass: Mutex::default(),
             me,
             max_half_open,
-            next_counter: AtomicU64::new(incarnation << 32),
-            lane: OnceLock::new(),
-            drawn: AtomicU64::new(0),
+            next_counter: AtomicU64::new(boot_count << 32),
+            fast_lane: OnceLock::new(),
+            samples_drawn: AtomicU64::new(0),
             now: AtomicU64::new(TIME_BASE_MS),
             shards: (0..BUCKETS).map(|_| AtomicU16::new(NO_SHARD)).collect(),
             bucket_key: OnceLock::new(),
             #[cfg(feature = "simulation")]
-            without_veto: std::sync::atomic::AtomicBool::new(false),
+            expiry_cancellation_disabled: std::sync::atomic::AtomicBool::new(false),
             #[cfg(feature = "simulation")]
-            without_incarnations: std::sync::atomic::AtomicBool::new(false),
+            incarnation_check_disabled: std::sync::atomic::AtomicBool::new(false),
             #[cfg(feature = "simulation")]
-            without_twins: std::sync::atomic::AtomicBool::new(false),
+            duplicate_check_disabled: std::sync::atomic::AtomicBool::new(false),
             #[cfg(feature = "simulation")]
-            without_leaving: std::sync::atomic::AtomicBool::new(false),
+            fast_lane_removal_disabled: std::sync::atomic::AtomicBool::new(false),
         }
     }
 
@@ -156,7 +156,7 @@ impl SessionTable {
     }
 
     /// The checks of backends that answer clients directly.
-    pub fn reach(&self) -> &Reach {
+    pub fn reach(&self) -> &ReachChecks {
         &self.reach
     }
 
@@ -171,8 +171,8 @@ impl SessionTable {
         let now = now_ms + TIME_BASE_MS;
         if self.now.load(Ordering::Relaxed) < now {
             self.now.store(now, Ordering::Relaxed);
-            if let Some(lane) = self.lane.get() {
-                lane.renew(now_ms);
+            if let Some(fast_lane) = self.fast_lane.get() {
+                fast_lane.renew_lease(now_ms);
             }
         }
     }
@@ -187,7 +187,7 @@ impl SessionTable {
     pub fn set_cluster(&self, key: &BucketKey, table: &ShardTable) {
         if self.bucket_key.set(*key).is_ok() {
             #[cfg(not(all(test, feature = "loom")))]
-            self.sign_memory(key);
+            self.write_identity(key);
             for (bucket, shard) in Bucket::all().zip(&self.shards) {
                 shard.store(table.shard(bucket).0, Ordering::Relaxed);
             }
@@ -249,14 +249,14 @@ impl SessionTable {
     #[inline]
     pub(super) fn matches(&self, slot: Slot, side: Side, key: &PackedKey) -> bool {
         let record = self.slab.record(slot);
-        let Some(version) = record.live() else { return false };
+        let Some(version) = record.live_version() else { return false };
         // A detached session's client key belongs to its successor.
         let detached = side == Side::Client && record.get(word::STATE) & state::DETACHED != 0;
-        !detached && record.key(side) == *key && record.still(version)
+        !detached && record.key(side) == *key && record.is_unchanged(version)
     }
 
     /// Makes a record due, so that the sweep examines it on its next visit.
-    pub(super) fn look_soon(&self, record: Record<'_>) {
+    pub(super) fn mark_due(&self, record: Record<'_>) {
         // Pairs with the fence in the sweep: either the sweep sees the changed state, or this zero is written last.
         fence(Ordering::SeqCst);
         record.put(word::DUE, 0);
@@ -264,9 +264,9 @@ impl SessionTable {
 
     pub(super) fn set_owner(&self, record: Record<'_>, owner: DirectorId, generation: u32) {
         record.put(word::OWNER, pack(owner.0, generation));
-        let mine = owner == self.me;
-        if mine != (record.get(word::STATE) & state::OWNED != 0) {
-            self.change(record, Transition::Owned(mine));
+        let owned = owner == self.me;
+        if owned != (record.get(word::STATE) & state::OWNED != 0) {
+            self.apply_transition(record, Transition::Owned(owned));
         }
     }
 
@@ -275,10 +275,10 @@ impl SessionTable {
     /// latest the sweep. Returns false if another thread freed it first.
     pub(super) fn free(&self, slot: Slot, version: u64, wait: Wait) -> bool {
         let record = self.record(slot);
-        if !record.end(version) {
+        if !record.mark_free(version) {
             return false;
         }
-        self.change(record, Transition::Freed);
+        self.apply_transition(record, Transition::Freed);
         self.counts.sessions.fetch_sub(1, Ordering::Relaxed);
         count(&self.counts.freed);
         self.unlink_and_retire(slot, wait);
@@ -288,7 +288,7 @@ impl SessionTable {
     /// Finishes any work that `free` had to leave undone. With `Wait::No`, the work may be left undone again.
     pub(super) fn finish_free(&self, slot: Slot, wait: Wait) {
         let record = self.record(slot);
-        if record.live().is_none() && record.take_linked() {
+        if record.live_version().is_none() && record.take_linked() {
             self.unlink_and_retire(slot, wait);
         }
     }
@@ -302,7 +302,7 @@ impl SessionTable {
             self.slab.retire(slot);
         } else {
             count(&self.counts.contended);
-            self.change(self.record(slot), Transition::StillLinked);
+            self.apply_transition(self.record(slot), Transition::StillLinked);
         }
     }
 
@@ -310,7 +310,7 @@ impl SessionTable {
     pub(super) fn unlink(&self, slot: Slot, side: Side, wait: Wait) -> Result<bool, Busy> {
         let removed = self.l2.remove(&self.slab, Target::new(slot, side), wait)?;
         if removed && side == Side::Backend {
-            self.classes.release(self.classes.place(&self.record(slot).key(side)));
+            self.classes.release(self.classes.counter_index(&self.record(slot).key(side)));
         }
         Ok(removed)
     }
@@ -319,20 +319,20 @@ impl SessionTable {
     pub(super) fn supersede(&self, slot: Slot, version: u64, wait: Wait) -> Result<(), Busy> {
         // If the entry is gone, another thread has already superseded the session.
         if self.unlink(slot, Side::Client, wait)? {
-            self.give_way(slot, version, wait);
+            self.detach_or_free(slot, version, wait);
         }
         Ok(())
     }
 
     /// Detaches or frees a session that has lost its client key to a newer one.
-    pub(super) fn give_way(&self, slot: Slot, version: u64, wait: Wait) {
+    pub(super) fn detach_or_free(&self, slot: Slot, version: u64, wait: Wait) {
         let record = self.record(slot);
         count(&self.counts.superseded);
         let flags = record.flags();
         let limit_ms = flags.idle_limit_ms(high(record.get(word::TIMES)));
         if flags.closing() && limit_ms == TIME_WAIT_LINGER_MS {
-            self.change(record, Transition::Superseded);
-            self.look_soon(record);
+            self.apply_transition(record, Transition::Superseded);
+            self.mark_due(record);
         } else {
             self.free(slot, version, wait);
         }
@@ -358,12 +358,12 @@ impl SessionTable {
     ) {
         for index in 0..self.slab.high_water() {
             let record = self.record(Slot(index));
-            let Some(version) = record.live() else { continue };
-            self.collect(record);
+            let Some(version) = record.live_version() else { continue };
+            self.collect_activity(record);
             let now = now_ms + TIME_BASE_MS;
-            let (description, seen) = (record.describe(now), record.client_seen_here(now));
+            let (description, seen) = (record.describe(now), record.local_client_age(now));
             let bits = record.get(word::STATE);
-            if record.still(version) && bits & state::DETACHED == 0 {
+            if record.is_unchanged(version) && bits & state::DETACHED == 0 {
                 visit(&description, bits & state::ACKED != 0, seen);
             }
         }
@@ -371,17 +371,17 @@ impl SessionTable {
 
     /// How many ports of the class of this reply key are in use.
     pub fn class_used(&self, reply: &FlowKey) -> u32 {
-        self.classes.used(self.classes.place(&PackedKey::new(reply)))
+        self.classes.used(self.classes.counter_index(&PackedKey::new(reply)))
     }
 
     /// The state of the table.
     pub fn stats(&self) -> TableStats {
         let counts = &self.counts;
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let (twins_adopted, twins_kept) = self.twins.counts();
+        let (duplicates_adopted, duplicates_rejected) = self.duplicates.counts();
         TableStats {
-            twins_adopted,
-            twins_kept,
+            duplicates_adopted,
+            duplicates_rejected,
             capacity: self.slab.capacity(),
             sessions: counts.sessions.load(Ordering::Relaxed),
             high_water: self.slab.high_water(),
@@ -400,11 +400,11 @@ impl SessionTable {
             refused: get(&counts.refused),
             removed: get(&counts.removed),
             superseded: get(&counts.superseded),
-            vetoed: get(&counts.vetoed),
-            taken_over: get(&counts.taken_over),
-            gave_way: get(&counts.gave_way),
+            expiries_cancelled: get(&counts.expiries_cancelled),
+            recovered: get(&counts.recovered),
+            half_open_evicted: get(&counts.half_open_evicted),
             expired: get(&counts.expired),
-            ends_given_up: get(&counts.ends_given_up),
+            ends_unanswered: get(&counts.ends_unanswered),
             ends_unprobed: get(&counts.ends_unprobed),
             adopted: get(&counts.adopted),
         }
@@ -421,19 +421,19 @@ impl SessionTable {
     }
 
     /// Whether the table is nearly full, so that no session is kept longer than necessary.
-    pub(super) fn crowded(&self) -> bool {
+    pub(super) fn is_nearly_full(&self) -> bool {
         let capacity = self.slab.capacity();
         self.sessions() >= capacity - capacity / 8
     }
 
     /// Whether a lingering session takes room that new ones need. It does if the table is nearly full or its port class
     /// is half used. A half-open session also does if the half-open pool or its class's quota is half used.
-    pub(super) fn is_in_the_way(&self, record: Record<'_>) -> bool {
+    pub(super) fn blocks_new_sessions(&self, record: Record<'_>) -> bool {
         let reply = record.key(Side::Backend);
-        let class = self.classes.place(&reply);
-        let half_open_class = self.classes.half_open_place(&reply, record.mode());
+        let class = self.classes.counter_index(&reply);
+        let half_open_class = self.classes.half_open_index(&reply, record.mode());
         let half_open = record.get(word::STATE) & state::HALF_OPEN != 0;
-        self.crowded()
+        self.is_nearly_full()
             || self.classes.is_half_used(class)
             || half_open
                 && (self.counts.half_open.load(Ordering::Relaxed) >= self.max_half_open / 2
@@ -445,7 +445,8 @@ impl SessionTable {
     pub fn unreplicated(&self) -> u64 {
         let all = self.counts.unreplicated.load(Ordering::Relaxed);
         let flooded = self.is_flooded();
-        let flood = if flooded { self.counts.unconfirmed.load(Ordering::Relaxed) } else { 0 };
+        let flood =
+            if flooded { self.counts.unreplicated_half_open.load(Ordering::Relaxed) } else { 0 };
         u64::try_from(all - flood).unwrap_or(0)
     }
 }

@@ -15,9 +15,9 @@ use super::table::SessionTable;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Transition {
     /// Packets have set these flags, at this director or at one that reported them to the store.
-    Showed(SessionFlags),
+    FlagsSet(SessionFlags),
     /// Another director has answered with its record.
-    HeardOf(SessionFlags),
+    QueryAnswered(SessionFlags),
     /// The store has applied its record. This cancels any local expiry.
     Stored(SessionFlags),
     /// It was proposed to the store.
@@ -33,18 +33,18 @@ pub(super) enum Transition {
     /// The store has named an owner since.
     OwnerConfirmed,
     /// The local sequence numbers are far from the replicated ones.
-    WentFar,
+    SeqDrifted,
 
     /// Sets whether the other directors were queried for a duplicate session.
-    Asked(bool),
+    Queried(bool),
     /// It was recovered from the previous process's memory. `never` is set if its listener disables replication.
-    Reborn { never: bool },
+    Recovered { never: bool },
     /// Another director has a duplicate session.
-    TwinFound,
+    DuplicateFound,
     /// It was decided which of the two duplicate sessions stays.
-    TwinSettled,
+    DuplicateResolved,
     /// Its backend was probed at this time (ms). The other directors have to be queried again.
-    BackendAsked(u64),
+    BackendProbed(u64),
     /// Its backend was sent a SYN with a different ISN. For an established session, this includes the time (ms).
     ForeignSyn(Option<u64>),
 
@@ -71,34 +71,38 @@ impl Transition {
     /// The state word after this transition, without updating the derived bits.
     fn apply(self, bits: u64) -> u64 {
         match self {
-            Transition::Showed(flags) => bits | u64::from(flags.0),
-            Transition::HeardOf(flags) => bits | u64::from(flags.0) | state::ASKED,
-            Transition::Stored(flags) => bits & !state::ENDING | u64::from(flags.0) | state::ACKED,
-            Transition::Proposed => bits & !(state::ADOPTED | state::FAR) | state::PROPOSED,
-            Transition::Updated => bits & !(state::ADOPTED | state::FAR),
-            Transition::NotStored => bits & !(state::ACKED | state::PROPOSED | state::ENDING),
+            Transition::FlagsSet(flags) => bits | u64::from(flags.0),
+            Transition::QueryAnswered(flags) => bits | u64::from(flags.0) | state::QUERIED,
+            Transition::Stored(flags) => {
+                bits & !state::EXPIRY_BITS | u64::from(flags.0) | state::ACKED
+            }
+            Transition::Proposed => bits & !(state::ADOPTED | state::SEQ_DRIFTED) | state::PROPOSED,
+            Transition::Updated => bits & !(state::ADOPTED | state::SEQ_DRIFTED),
+            Transition::NotStored => bits & !(state::ACKED | state::PROPOSED | state::EXPIRY_BITS),
             Transition::Owned(true) => bits | state::OWNED,
             Transition::Owned(false) => bits & !state::OWNED,
             Transition::Adopted => bits | state::ADOPTED,
             Transition::OwnerConfirmed => bits & !state::ADOPTED,
-            Transition::WentFar => bits | state::FAR,
+            Transition::SeqDrifted => bits | state::SEQ_DRIFTED,
 
-            Transition::Asked(true) => bits | state::ASKED,
-            Transition::Asked(false) => bits & !state::ASKED,
-            Transition::Reborn { never } => {
-                bits & !state::ASKED | if never { state::NEVER } else { 0 }
+            Transition::Queried(true) => bits | state::QUERIED,
+            Transition::Queried(false) => bits & !state::QUERIED,
+            Transition::Recovered { never } => {
+                bits & !state::QUERIED | if never { state::NEVER_REPLICATE } else { 0 }
             }
-            Transition::TwinFound => bits | state::TWIN,
-            Transition::TwinSettled => bits & !state::TWIN,
-            Transition::BackendAsked(now_ms) => backend_asked(bits, now_ms) & !state::ASKED,
-            Transition::ForeignSyn(Some(now_ms)) => at(bits, now_ms) | state::FOREIGN_SYN,
+            Transition::DuplicateFound => bits | state::HAS_DUPLICATE,
+            Transition::DuplicateResolved => bits & !state::HAS_DUPLICATE,
+            Transition::BackendProbed(now_ms) => with_backend_probe(bits, now_ms) & !state::QUERIED,
+            Transition::ForeignSyn(Some(now_ms)) => {
+                with_probe_time(bits, now_ms) | state::FOREIGN_SYN
+            }
             Transition::ForeignSyn(None) => bits | state::FOREIGN_SYN,
 
             Transition::Expired => {
-                let gone = state::ACKED | state::PROPOSED | state::ADOPTED | state::ENDING;
-                bits & !gone | state::EXPIRING
+                let cleared = state::ACKED | state::PROPOSED | state::ADOPTED | state::EXPIRY_BITS;
+                bits & !cleared | state::EXPIRING
             }
-            Transition::Closed => bits & !state::ENDING,
+            Transition::Closed => bits & !state::EXPIRY_BITS,
             Transition::Orphaned => bits | state::ORPHANED,
             Transition::EndsProbed => bits + (1 << state::PROBES_SHIFT),
             Transition::Reset(Side::Client) => bits | state::CLIENT_RESET,
@@ -113,27 +117,27 @@ impl Transition {
 
 /// The minimum interval (ms) for a second probe to count. It is measured in units of [`PROBED_UNIT_MS`], so the real
 /// threshold is between 65 and 192 ms. A burst arrives within a few milliseconds, and a client retransmits after 200.
-const ASKED_AGAIN_MS: u64 = 2 * PROBED_UNIT_MS;
+const SECOND_PROBE_MS: u64 = 2 * PROBED_UNIT_MS;
 
 /// Records a probe of the backend. Probes from one burst count once, because they may be lost together.
-fn backend_asked(bits: u64, now_ms: u64) -> u64 {
+fn with_backend_probe(bits: u64, now_ms: u64) -> u64 {
     if bits & state::PROBED == 0 {
-        at(bits, now_ms) | state::PROBED
-    } else if bits & state::PROBED_TWICE == 0 && since_asked_ms(bits, now_ms) >= ASKED_AGAIN_MS {
-        at(bits, now_ms) | state::PROBED_TWICE
+        with_probe_time(bits, now_ms) | state::PROBED
+    } else if bits & state::PROBED_TWICE == 0 && probe_age_ms(bits, now_ms) >= SECOND_PROBE_MS {
+        with_probe_time(bits, now_ms) | state::PROBED_TWICE
     } else {
         bits
     }
 }
 
-fn at(bits: u64, now_ms: u64) -> u64 {
+fn with_probe_time(bits: u64, now_ms: u64) -> u64 {
     bits & !state::PROBED_AT | (now_ms / PROBED_UNIT_MS) << state::PROBED_AT_SHIFT
 }
 
 /// The time (ms) since the last probe that counted.
-pub(super) fn since_asked_ms(bits: u64, now_ms: u64) -> u64 {
-    let then = bits >> state::PROBED_AT_SHIFT;
-    let since = (now_ms / PROBED_UNIT_MS).wrapping_sub(then) & 0xffff;
+pub(super) fn probe_age_ms(bits: u64, now_ms: u64) -> u64 {
+    let probed_at = bits >> state::PROBED_AT_SHIFT;
+    let since = (now_ms / PROBED_UNIT_MS).wrapping_sub(probed_at) & 0xffff;
     // Another worker's clock may be a little ahead.
     let since = if since < 0x8000 { since } else { 0 };
     since * PROBED_UNIT_MS
@@ -142,29 +146,31 @@ pub(super) fn since_asked_ms(bits: u64, now_ms: u64) -> u64 {
 /// Recomputes the derived bits of a state word.
 fn derive(bits: u64) -> u64 {
     let flags = SessionFlags((bits & state::FLAGS) as u16);
-    let settled = state::NEVER | state::ACKED | state::DETACHED | state::DEAD | state::EXPIRING;
+    let exempt =
+        state::NEVER_REPLICATE | state::ACKED | state::DETACHED | state::DEAD | state::EXPIRING;
     let mut bits = bits & !state::UNREPLICATED;
-    if bits & settled == 0 && !flags.closing() {
+    if bits & exempt == 0 && !flags.closing() {
         bits |= state::UNREPLICATED;
     }
     if flags.established() || bits & state::DEAD != 0 {
         bits &= !state::HALF_OPEN;
     }
-    let busy = state::EXPIRING | state::DETACHED | state::DEAD | state::TWIN;
+    let ineligible = state::EXPIRING | state::DETACHED | state::DEAD | state::HAS_DUPLICATE;
     // Until the backend has acknowledged the PROXY header, a worker must add it to the client's first data.
-    let told = !flags.has(SessionFlags::PREFACED) || flags.has(SessionFlags::PREFACE_HEARD);
-    let plain = flags.established() && !flags.ending() && told;
-    if plain && bits & busy == 0 {
-        bits |= state::QUIET;
+    let header_acked =
+        !flags.has(SessionFlags::PROXY_HEADER) || flags.has(SessionFlags::PROXY_HEADER_ACKED);
+    let open = flags.established() && !flags.ending() && header_acked;
+    if open && bits & ineligible == 0 {
+        bits |= state::FAST_LANE_ELIGIBLE;
     } else {
-        bits &= !(state::QUIET | state::IN_LANE);
+        bits &= !(state::FAST_LANE_ELIGIBLE | state::IN_FAST_LANE);
     }
     bits
 }
 
 impl SessionTable {
     /// Applies a transition to a session, and updates the counters that depend on its state.
-    pub(super) fn change(&self, record: Record<'_>, transition: Transition) -> u64 {
+    pub(super) fn apply_transition(&self, record: Record<'_>, transition: Transition) -> u64 {
         let cell = &record.0[word::STATE];
         let mut old = cell.load(Ordering::Relaxed);
         let new = loop {
@@ -176,18 +182,18 @@ impl SessionTable {
         };
         self.count_unreplicated(old, new);
         self.count_session(record, old, new);
-        if old & !new & state::IN_LANE != 0 {
-            self.leave_lane(record);
+        if old & !new & state::IN_FAST_LANE != 0 {
+            self.leave_fast_lane(record);
         }
         if old & !new & state::HALF_OPEN != 0 {
             let reply = record.key(Side::Backend);
-            self.release_half_open(self.classes.half_open_place(&reply, record.mode()));
+            self.release_half_open(self.classes.half_open_index(&reply, record.mode()));
         }
         new
     }
 
     /// Writes a record's initial state word and counts the session. The caller has reserved any half-open quota.
-    pub(super) fn begin_state(&self, record: Record<'_>, bits: u64) {
+    pub(super) fn init_state(&self, record: Record<'_>, bits: u64) {
         let bits = derive(bits);
         record.put(word::STATE, bits);
         self.count_unreplicated(0, bits);
@@ -200,7 +206,7 @@ impl SessionTable {
         const UNCONFIRMED: u64 = state::UNREPLICATED | state::HALF_OPEN;
         for (bits, counted) in [
             (state::UNREPLICATED, &self.counts.unreplicated),
-            (UNCONFIRMED, &self.counts.unconfirmed),
+            (UNCONFIRMED, &self.counts.unreplicated_half_open),
         ] {
             let change = i64::from(new & bits == bits) - i64::from(old & bits == bits);
             if change != 0 {
@@ -213,36 +219,38 @@ impl SessionTable {
 /// Transitions that change no count.
 impl Record<'_> {
     /// Marks the session as in the fast lane. Returns false if it is not eligible or already marked.
-    pub(super) fn enter_lane(&self) -> bool {
-        let enters = |bits: u64| {
-            let may = bits & (state::QUIET | state::IN_LANE) == state::QUIET;
-            may.then_some(bits | state::IN_LANE)
+    pub(super) fn mark_in_fast_lane(&self) -> bool {
+        let mark = |bits: u64| {
+            let eligible = bits & (state::FAST_LANE_ELIGIBLE | state::IN_FAST_LANE)
+                == state::FAST_LANE_ELIGIBLE;
+            eligible.then_some(bits | state::IN_FAST_LANE)
         };
-        self.0[word::STATE].fetch_update(Ordering::AcqRel, Ordering::Relaxed, enters).is_ok()
+        self.0[word::STATE].fetch_update(Ordering::AcqRel, Ordering::Relaxed, mark).is_ok()
     }
 
     /// Marks the session as not in the fast lane. It stays eligible.
-    pub(super) fn pause_lane(&self) {
-        self.0[word::STATE].fetch_and(!state::IN_LANE, Ordering::AcqRel);
+    pub(super) fn clear_in_fast_lane(&self) {
+        self.0[word::STATE].fetch_and(!state::IN_FAST_LANE, Ordering::AcqRel);
     }
 
     /// Records that a worker forwarded a packet eligible for the fast lane. Returns whether it had done so before.
     #[inline]
-    pub(super) fn carried(&self) -> bool {
+    pub(super) fn note_eligible_packet(&self) -> bool {
         let cell = &self.0[word::STATE];
-        let again = cell.load(Ordering::Relaxed) & state::CARRIED != 0;
-        if !again {
-            cell.fetch_or(state::CARRIED, Ordering::Relaxed);
+        let seen_before = cell.load(Ordering::Relaxed) & state::FORWARDED_ELIGIBLE != 0;
+        if !seen_before {
+            cell.fetch_or(state::FORWARDED_ELIGIBLE, Ordering::Relaxed);
         }
-        again
+        seen_before
     }
 
     /// Claims the removal of a freed session's remaining index entries. Returns false if there are none, or if another
     /// thread has claimed it.
     pub(super) fn take_linked(&self) -> bool {
         let cell = &self.0[word::STATE];
-        let left = |bits: u64| bits & state::LINKED != 0;
-        left(cell.load(Ordering::Relaxed)) && left(cell.fetch_and(!state::LINKED, Ordering::AcqRel))
+        let is_linked = |bits: u64| bits & state::LINKED != 0;
+        is_linked(cell.load(Ordering::Relaxed))
+            && is_linked(cell.fetch_and(!state::LINKED, Ordering::AcqRel))
     }
 }
 
@@ -258,21 +266,25 @@ mod tests {
 
     #[test]
     fn only_open_sessions_are_fast_lane_eligible() {
-        let quiet = |transitions: &[Transition]| after(OPEN, transitions) & state::QUIET != 0;
-        assert!(quiet(&[]));
-        assert_eq!(after(state::HALF_OPEN, &[]) & state::QUIET, 0);
-        for needs_thought in [
-            Transition::Showed(SessionFlags::CLIENT_FIN),
-            Transition::TwinFound,
+        let eligible =
+            |transitions: &[Transition]| after(OPEN, transitions) & state::FAST_LANE_ELIGIBLE != 0;
+        assert!(eligible(&[]));
+        assert_eq!(after(state::HALF_OPEN, &[]) & state::FAST_LANE_ELIGIBLE, 0);
+        for transition in [
+            Transition::FlagsSet(SessionFlags::CLIENT_FIN),
+            Transition::DuplicateFound,
             Transition::Expired,
             Transition::Superseded,
             Transition::Freed,
         ] {
-            assert!(!quiet(&[needs_thought]), "{needs_thought:?}");
+            assert!(!eligible(&[transition]), "{transition:?}");
         }
-        assert!(quiet(&[Transition::TwinFound, Transition::TwinSettled]));
-        assert!(quiet(&[Transition::Expired, Transition::NotStored]), "the expiry was cancelled");
-        assert!(quiet(&[Transition::Expired, Transition::Stored(SessionFlags(0))]));
+        assert!(eligible(&[Transition::DuplicateFound, Transition::DuplicateResolved]));
+        assert!(
+            eligible(&[Transition::Expired, Transition::NotStored]),
+            "the expiry was cancelled"
+        );
+        assert!(eligible(&[Transition::Expired, Transition::Stored(SessionFlags(0))]));
     }
 
     #[test]
@@ -284,26 +296,26 @@ mod tests {
         let stored = Transition::Stored(SessionFlags(0));
         assert!(!waits(&[Transition::Proposed, stored]));
         assert!(waits(&[Transition::Proposed, stored, Transition::NotStored]));
-        assert!(!waits(&[Transition::Reborn { never: true }]));
+        assert!(!waits(&[Transition::Recovered { never: true }]));
     }
 
     #[test]
     fn probes_of_one_burst_count_once() {
-        let asked = |times: &[u64]| {
+        let probed = |times: &[u64]| {
             let transitions: Vec<_> =
-                times.iter().map(|at| Transition::BackendAsked(*at)).collect();
+                times.iter().map(|at| Transition::BackendProbed(*at)).collect();
             after(0, &transitions) & (state::PROBED | state::PROBED_TWICE)
         };
-        assert_eq!(asked(&[1_000]), state::PROBED);
-        assert_eq!(asked(&[1_000, 1_010, 1_020]), state::PROBED);
-        assert_eq!(asked(&[1_000, 1_200]), state::PROBED | state::PROBED_TWICE);
+        assert_eq!(probed(&[1_000]), state::PROBED);
+        assert_eq!(probed(&[1_000, 1_010, 1_020]), state::PROBED);
+        assert_eq!(probed(&[1_000, 1_200]), state::PROBED | state::PROBED_TWICE);
     }
 
     #[test]
     fn session_is_half_open_until_established_or_freed() {
         let counted = |next: Transition| after(state::HALF_OPEN, &[next]) & state::HALF_OPEN != 0;
-        assert!(counted(Transition::Showed(SessionFlags::BACKEND_ANSWERED)));
-        assert!(!counted(Transition::Showed(SessionFlags(OPEN as u16))));
+        assert!(counted(Transition::FlagsSet(SessionFlags::BACKEND_ANSWERED)));
+        assert!(!counted(Transition::FlagsSet(SessionFlags(OPEN as u16))));
         assert!(!counted(Transition::Freed));
     }
 }

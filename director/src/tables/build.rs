@@ -13,19 +13,19 @@ use holdfast_schema::flow::{Addr, Protocol};
 use holdfast_schema::session::ForwardingMode;
 use siphasher::sip::SipHasher13;
 
-use super::configured::Configured;
+use super::configured::ConfiguredIds;
 use super::forwarding::{BackendEntry, ForwardingTables, ListenerEntry, Scheduler};
 use super::maglev::Maglev;
+use super::next_hop_ids::NextHopIds;
 use super::next_hops::NextHops;
 use super::ports::PortCursors;
-use super::ways::Ways;
 
 impl ForwardingTables {
     /// Builds the tables of one director. `health` returns whether a backend is healthy. `previous` supplies the state
     /// that survives a change (port cursors) and the results that need not be recomputed.
     pub fn build(
         cluster: &ClusterState,
-        me: DirectorId,
+        own_id: DirectorId,
         health: &dyn Fn(BackendId) -> bool,
         next_hops: Arc<NextHops>,
         previous: Option<&ForwardingTables>,
@@ -59,7 +59,7 @@ impl ForwardingTables {
             let has_backend = listener.scheduler.as_ref().is_some_and(|s| !s.eligible.is_empty());
             *vips.entry(listener.vip).or_insert(false) |= has_backend;
         }
-        let incarnation = cluster.members.get(&me).map_or(0, |member| member.incarnation);
+        let incarnation = cluster.members.get(&own_id).map_or(0, |member| member.incarnation);
         let ports = match previous {
             Some(previous) => {
                 previous.ports.set_incarnation(incarnation);
@@ -67,36 +67,37 @@ impl ForwardingTables {
             }
             None => Arc::new(PortCursors::new(incarnation)),
         };
-        let own = cluster.lips.iter().filter(|(_, lip)| lip.owner == Some(me) && !lip.quarantined);
-        let ways = Ways::new(&next_hops, previous.map(|p| (&*p.next_hops, &p.ways)));
+        let own =
+            cluster.lips.iter().filter(|(_, lip)| lip.owner == Some(own_id) && !lip.quarantined);
+        let hop_ids = NextHopIds::new(&next_hops, previous.map(|p| (&*p.next_hops, &p.hop_ids)));
         let mut tables = ForwardingTables {
             revision: cluster.revision,
             health_version: 0,
             hash: 0,
             bucket_key: cluster.bucket_key,
             shards: cluster.shards.clone(),
-            lives: cluster.members.values().map(|m| (m.id, m.incarnation)).collect(),
+            boot_counts: cluster.members.values().map(|m| (m.id, m.incarnation)).collect(),
             vips,
             lips: cluster.lips.keys().map(|ip| Addr::from(*ip)).collect(),
-            configured: Arc::new(Configured::of(cluster)),
+            configured: Arc::new(ConfiguredIds::of(cluster)),
             own_lips: own.map(|(ip, _)| Addr::from(*ip)).collect(),
             by_address: listeners
                 .iter()
                 .enumerate()
-                .map(|(at, l)| ((l.vip, l.port, l.protocol), at))
+                .map(|(index, l)| ((l.vip, l.port, l.protocol), index))
                 .collect(),
-            by_id: listeners.iter().enumerate().map(|(at, l)| (l.id, at)).collect(),
-            dead: dead(&backends),
+            by_id: listeners.iter().enumerate().map(|(index, l)| (l.id, index)).collect(),
+            dead: dead_backends(&backends),
             dead_since: HashMap::default(),
-            shapes: listeners.iter().any(|l| {
+            edits_segments: listeners.iter().any(|l| {
                 l.options.mss.is_some() || l.options.client_address != ClientAddress::None
             }),
-            dnat: dnat(&listeners, &backends),
+            dnat: dnat_sources(&listeners, &backends),
             listeners,
             backends,
             schedulers,
             next_hops,
-            ways,
+            hop_ids,
             ports,
         };
         tables.hash = content_hash(&tables);
@@ -105,21 +106,21 @@ impl ForwardingTables {
 }
 
 /// The source addresses of replies from backends of `dnat` listeners. Port 0 matches fragments that carry no port.
-fn dnat(
+fn dnat_sources(
     listeners: &[ListenerEntry],
     backends: &HashMap<BackendId, BackendEntry, RandomState>,
 ) -> HashSet<(Addr, u16, Protocol), RandomState> {
     let listeners = listeners.iter().filter(|l| l.mode == ForwardingMode::Dnat);
-    let of = |listener: &ListenerEntry| {
+    let sources_of = |listener: &ListenerEntry| {
         let (group, protocol) = (listener.group, listener.protocol);
         let backends = backends.values().filter(move |b| Some(b.group) == group);
         backends.flat_map(move |b| [b.port, 0].map(|port| (b.addr, port, protocol)))
     };
-    listeners.flat_map(of).collect()
+    listeners.flat_map(sources_of).collect()
 }
 
 /// Returns the unhealthy backends whose group has an eligible backend.
-fn dead(
+fn dead_backends(
     backends: &HashMap<BackendId, BackendEntry, RandomState>,
 ) -> HashSet<BackendId, RandomState> {
     let served: HashSet<GroupId> =
@@ -254,8 +255,8 @@ fn content_hash(tables: &ForwardingTables) -> u64 {
     groups.sort_by_key(|(id, _)| **id);
     for (id, scheduler) in groups {
         hasher.write_u32(id.0);
-        for place in scheduler.maglev.places() {
-            hasher.write_u16(*place);
+        for slot in scheduler.maglev.slots() {
+            hasher.write_u16(*slot);
         }
     }
     hasher.finish()

@@ -99,6 +99,12 @@ pub(crate) fn cluster(weights: &[u16]) -> ClusterState {
     }
 }
 
-pub(crate) fn tables(cluster: &ClusterState, me: u32) -> ForwardingTables {
-    ForwardingTables::build(cluster, DirectorId(me), &|_| true, Arc::new(NextHops::default()), None)
+pub(crate) fn tables(cluster: &ClusterState, own_id: u32) -> ForwardingTables {
+    ForwardingTables::build(
+        cluster,
+        DirectorId(own_id),
+        &|_| true,
+        Arc::new(NextHops::default()),
+        None,
+    )
 }

@@ -10,11 +10,11 @@ use holdfast_schema::config::{ListenerOptions, NewUdp, ReplicateAfter, UnknownSe
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 use holdfast_schema::session::ForwardingMode;
 
-use super::configured::Configured;
+use super::configured::ConfiguredIds;
 use super::maglev::Maglev;
+use super::next_hop_ids::NextHopIds;
 use super::next_hops::{NextHop, NextHops};
 use super::ports::PortCursors;
-use super::ways::Ways;
 use crate::session::{CLASS_PORTS, SessionTable};
 
 /// A listener.
@@ -91,7 +91,7 @@ pub struct PortsFree {
     /// Ports that no session uses.
     pub free: u64,
     /// Free ports of the class that has the fewest.
-    pub least: u64,
+    pub min_per_class: u64,
 }
 
 /// All the configuration that a director needs to forward packets. Immutable.
@@ -106,11 +106,11 @@ pub struct ForwardingTables {
     pub(super) bucket_key: BucketKey,
     pub(super) shards: ShardTable,
     /// Each member's boot count.
-    pub(super) lives: BTreeMap<DirectorId, u64>,
+    pub(super) boot_counts: BTreeMap<DirectorId, u64>,
     pub(super) vips: HashMap<Addr, bool, RandomState>,
     pub(super) lips: HashSet<Addr, RandomState>,
     pub(super) own_lips: Vec<Addr>,
-    pub(super) configured: Arc<Configured>,
+    pub(super) configured: Arc<ConfiguredIds>,
     pub(super) listeners: Vec<ListenerEntry>,
     pub(super) by_address: HashMap<(Addr, u16, Protocol), usize, RandomState>,
     pub(super) by_id: HashMap<ListenerId, usize, RandomState>,
@@ -118,14 +118,14 @@ pub struct ForwardingTables {
     /// Dead backends: those that are unhealthy while another backend of their group is eligible.
     pub(super) dead: HashSet<BackendId, RandomState>,
     /// Whether any listener has an option that modifies TCP segments.
-    pub(super) shapes: bool,
+    pub(super) edits_segments: bool,
     /// The source addresses of `dnat` replies, which are addressed to clients.
     pub(super) dnat: HashSet<(Addr, u16, Protocol), RandomState>,
     /// When each dead backend became dead (ms, CLOCK_MONOTONIC).
     pub(super) dead_since: HashMap<BackendId, u64, RandomState>,
     pub(super) schedulers: HashMap<GroupId, Arc<Scheduler>, RandomState>,
     pub(super) next_hops: Arc<NextHops>,
-    pub(super) ways: Arc<Ways>,
+    pub(super) hop_ids: Arc<NextHopIds>,
     pub(super) ports: Arc<PortCursors>,
 }
 
@@ -140,38 +140,43 @@ impl ForwardingTables {
     /// Records when each backend became dead: at `now_ms` (CLOCK_MONOTONIC), unless it was already dead in `previous`.
     /// A backend without a health check result does not count as dead.
     #[must_use]
-    pub fn dated(
+    pub fn with_dead_since(
         mut self,
         now_ms: u64,
-        judged: impl Fn(BackendId) -> bool,
+        has_health_result: impl Fn(BackendId) -> bool,
         previous: Option<&ForwardingTables>,
     ) -> ForwardingTables {
-        self.dead.retain(|id| judged(*id));
+        self.dead.retain(|id| has_health_result(*id));
         let before = |id: &BackendId| previous.and_then(|p| p.dead_since.get(id).copied());
         self.dead_since = self.dead.iter().map(|id| (*id, before(id).unwrap_or(now_ms))).collect();
         self
     }
 
     /// Whether the listener gives up on connections to this backend, which has been dead for its `reset-dead-after`.
-    pub fn gives_up(&self, listener: ListenerId, backend: BackendId, now_ms: u64) -> bool {
-        self.given_up_for(listener, backend, now_ms).is_some()
+    pub fn resets_dead_backend(
+        &self,
+        listener: ListenerId,
+        backend: BackendId,
+        now_ms: u64,
+    ) -> bool {
+        self.resetting_for_ms(listener, backend, now_ms).is_some()
     }
 
     /// How long ago (ms) the listener gave up on this backend, if it has.
-    pub fn given_up_for(
+    pub fn resetting_for_ms(
         &self,
         listener: ListenerId,
         backend: BackendId,
         now_ms: u64,
     ) -> Option<u64> {
         let since = *self.dead_since.get(&backend)?;
-        let waits = self.listener_by_id(listener)?.options.reset_dead_after_ms?;
-        now_ms.checked_sub(since + u64::from(waits))
+        let delay_ms = self.listener_by_id(listener)?.options.reset_dead_after_ms?;
+        now_ms.checked_sub(since + u64::from(delay_ms))
     }
 
     /// The listeners and backends that the tables were built from, for
     /// [`SessionTable::configure`](crate::session::SessionTable::configure).
-    pub fn configured(&self) -> &Arc<Configured> {
+    pub fn configured(&self) -> &Arc<ConfiguredIds> {
         &self.configured
     }
 
@@ -189,13 +194,13 @@ impl ForwardingTables {
 
     /// Whether any listener has an option that modifies TCP segments.
     #[inline]
-    pub fn shapes(&self) -> bool {
-        self.shapes
+    pub fn edits_segments(&self) -> bool {
+        self.edits_segments
     }
 
     /// Whether this address, port and protocol belong to a backend of a `dnat` listener.
     #[inline]
-    pub fn serves_by_dnat(&self, addr: &Addr, port: u16, protocol: Protocol) -> bool {
+    pub fn is_dnat_source(&self, addr: &Addr, port: u16, protocol: Protocol) -> bool {
         !self.dnat.is_empty() && self.dnat.contains(&(*addr, port, protocol))
     }
 
@@ -233,12 +238,12 @@ impl ForwardingTables {
     /// The listener on an address, port and protocol.
     #[inline]
     pub fn listener(&self, vip: &Addr, port: u16, protocol: Protocol) -> Option<&ListenerEntry> {
-        self.by_address.get(&(*vip, port, protocol)).and_then(|at| self.listeners.get(*at))
+        self.by_address.get(&(*vip, port, protocol)).and_then(|index| self.listeners.get(*index))
     }
 
     /// The listener with this ID.
     pub fn listener_by_id(&self, id: ListenerId) -> Option<&ListenerEntry> {
-        self.by_id.get(&id).and_then(|at| self.listeners.get(*at))
+        self.by_id.get(&id).and_then(|index| self.listeners.get(*index))
     }
 
     /// All listeners, sorted by ID.
@@ -311,8 +316,8 @@ impl ForwardingTables {
     }
 
     /// A member's boot count, as recorded in the cluster state.
-    pub fn life(&self, director: DirectorId) -> Option<u64> {
-        self.lives.get(&director).copied()
+    pub fn boot_count(&self, director: DirectorId) -> Option<u64> {
+        self.boot_counts.get(&director).copied()
     }
 
     /// The cursors over local ports; they survive rebuilds.
@@ -338,13 +343,13 @@ impl ForwardingTables {
     }
 
     /// The next-hop IDs that the fast lane uses.
-    pub(crate) fn ways(&self) -> &Ways {
-        &self.ways
+    pub(crate) fn hop_ids(&self) -> &NextHopIds {
+        &self.hop_ids
     }
 
     /// Counts the free ports of this director's LIPs over all backends. Visits every port class; meant for metrics.
     pub fn ports_free(&self, table: &SessionTable) -> PortsFree {
-        let mut free = PortsFree { least: u64::from(CLASS_PORTS), ..PortsFree::default() };
+        let mut free = PortsFree { min_per_class: u64::from(CLASS_PORTS), ..PortsFree::default() };
         let protocols = |id: GroupId| {
             let mut all: Vec<Protocol> =
                 self.listeners.iter().filter(|l| l.group == Some(id)).map(|l| l.protocol).collect();
@@ -366,7 +371,7 @@ impl ForwardingTables {
                         let left = u64::from(CLASS_PORTS.saturating_sub(table.class_used(&reply)));
                         free.total += u64::from(CLASS_PORTS);
                         free.free += left;
-                        free.least = free.least.min(left);
+                        free.min_per_class = free.min_per_class.min(left);
                     }
                 }
             }

@@ -16,20 +16,20 @@ const SMALL: usize = 16_381;
 const LARGE: usize = 65_521;
 
 /// With up to this many equally weighted backends, the small table gives each at least 255 slots.
-const FEW: usize = 64;
+const MAX_SMALL_BACKENDS: usize = 64;
 
 /// A lookup table over the eligible backends of a group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Maglev {
     /// For each slot, an index into the list of backends that the table was built from.
-    places: Vec<u16>,
+    slots: Vec<u16>,
     /// The backends that own slots, in the order in which they claimed their first slot.
-    holders: Vec<u16>,
+    owners: Vec<u16>,
 }
 
 /// Maximum number of slots that [`Maglev::lookup_nth`] scans. Equally weighted backends appear within a few slots, but
 /// a backend with a low weight may be thousands of slots away, and clients control how often this lookup runs.
-const MOST_STEPS: usize = 64;
+const MAX_STEPS: usize = 64;
 
 /// Domain separators. They make these hashes independent of the bucket hash, which uses the same key.
 const DOMAIN_FLOW: u8 = 1;
@@ -44,57 +44,57 @@ fn hash_of_backend(key: &BucketKey, domain: u8, id: BackendId) -> u64 {
 }
 
 /// One backend's position in its permutation, and its credit towards the next turn.
-struct Walk {
-    at: usize,
+struct Permutation {
+    next_slot: usize,
     step: usize,
     weight: u64,
     credit: u64,
-    holds: bool,
+    owns_slot: bool,
 }
 
 impl Maglev {
     /// The table size for a group. It must depend on the group's configuration and not on backend health, because
     /// tables of different sizes map flows in unrelated ways.
     pub fn size_for(configured_backends: usize) -> usize {
-        if configured_backends <= FEW { SMALL } else { LARGE }
+        if configured_backends <= MAX_SMALL_BACKENDS { SMALL } else { LARGE }
     }
 
     /// Builds a table of `size` slots (a prime) from (ID, weight) pairs. A backend with weight 0 gets no slot. The
     /// order of the backends slightly affects which one wins a slot, so callers sort them by ID.
     pub fn build(key: &BucketKey, backends: &[(BackendId, u16)], size: usize) -> Maglev {
         debug_assert!(backends.len() <= usize::from(u16::MAX));
-        let most = backends.iter().map(|(_, weight)| u64::from(*weight)).max().unwrap_or(0);
-        if most == 0 {
-            return Maglev { places: Vec::new(), holders: Vec::new() };
+        let max_weight = backends.iter().map(|(_, weight)| u64::from(*weight)).max().unwrap_or(0);
+        if max_weight == 0 {
+            return Maglev { slots: Vec::new(), owners: Vec::new() };
         }
-        let mut walks: Vec<Walk> = backends
+        let mut permutations: Vec<Permutation> = backends
             .iter()
-            .map(|(id, weight)| Walk {
-                at: (hash_of_backend(key, DOMAIN_OFFSET, *id) % size as u64) as usize,
+            .map(|(id, weight)| Permutation {
+                next_slot: (hash_of_backend(key, DOMAIN_OFFSET, *id) % size as u64) as usize,
                 step: (hash_of_backend(key, DOMAIN_STEP, *id) % (size as u64 - 1)) as usize + 1,
                 weight: u64::from(*weight),
                 credit: 0,
-                holds: false,
+                owns_slot: false,
             })
             .collect();
         const FREE: u16 = u16::MAX;
-        let mut places = vec![FREE; size];
-        let (mut filled, mut holders) = (0, Vec::new());
+        let mut slots = vec![FREE; size];
+        let (mut filled, mut owners) = (0, Vec::new());
         while filled < size {
             // The heaviest backend claims a slot in every round, and the others when they have enough credit.
-            for (position, walk) in walks.iter_mut().enumerate() {
-                walk.credit += walk.weight;
-                if walk.credit < most {
+            for (position, permutation) in permutations.iter_mut().enumerate() {
+                permutation.credit += permutation.weight;
+                if permutation.credit < max_weight {
                     continue;
                 }
-                walk.credit -= most;
-                while places[walk.at] != FREE {
-                    walk.at = (walk.at + walk.step) % size;
+                permutation.credit -= max_weight;
+                while slots[permutation.next_slot] != FREE {
+                    permutation.next_slot = (permutation.next_slot + permutation.step) % size;
                 }
-                places[walk.at] = position as u16;
-                if !walk.holds {
-                    walk.holds = true;
-                    holders.push(position as u16);
+                slots[permutation.next_slot] = position as u16;
+                if !permutation.owns_slot {
+                    permutation.owns_slot = true;
+                    owners.push(position as u16);
                 }
                 filled += 1;
                 if filled == size {
@@ -102,7 +102,7 @@ impl Maglev {
                 }
             }
         }
-        Maglev { places, holders }
+        Maglev { slots, owners }
     }
 
     /// The lookup hash of a client's flow. It is the same on all directors.
@@ -117,11 +117,11 @@ impl Maglev {
     /// Maps a hash to an index into the list of backends that the table was built from.
     #[inline]
     pub fn lookup(&self, hash: u64) -> Option<usize> {
-        if self.places.is_empty() {
+        if self.slots.is_empty() {
             return None;
         }
-        let place = (hash % self.places.len() as u64) as usize;
-        self.places.get(place).map(|position| usize::from(*position))
+        let slot = (hash % self.slots.len() as u64) as usize;
+        self.slots.get(slot).map(|position| usize::from(*position))
     }
 
     /// Returns the `nth` distinct backend index for a hash. Choice 0 is the result of [`lookup`](Self::lookup). Later
@@ -133,13 +133,13 @@ impl Maglev {
             return Some(first);
         }
         // The packet path asks for only a few choices, so a short list on the stack is enough.
-        const MOST: usize = 8;
-        if nth >= self.holders.len().min(MOST) {
+        const MAX_CHOICES: usize = 8;
+        if nth >= self.owners.len().min(MAX_CHOICES) {
             return None;
         }
-        let mut seen = [first; MOST];
+        let mut seen = [first; MAX_CHOICES];
         let mut distinct = 1;
-        for position in self.way(hash) {
+        for position in self.search_order(hash) {
             if seen[..distinct].contains(&position) {
                 continue;
             }
@@ -153,22 +153,22 @@ impl Maglev {
     }
 
     /// The search order for further choices. It is short, but includes every backend that owns a slot.
-    fn way(&self, hash: u64) -> impl Iterator<Item = usize> {
+    fn search_order(&self, hash: u64) -> impl Iterator<Item = usize> {
         let from = |all: &'_ [u16]| (hash % all.len().max(1) as u64) as usize;
-        let (start, turn) = (from(&self.places), from(&self.holders));
-        let places = self.places[start..].iter().chain(&self.places[..start]).take(MOST_STEPS);
-        let holders = self.holders[turn..].iter().chain(&self.holders[..turn]);
-        places.chain(holders).map(|position| usize::from(*position))
+        let (start, first_owner) = (from(&self.slots), from(&self.owners));
+        let slots = self.slots[start..].iter().chain(&self.slots[..start]).take(MAX_STEPS);
+        let owners = self.owners[first_owner..].iter().chain(&self.owners[..first_owner]);
+        slots.chain(owners).map(|position| usize::from(*position))
     }
 
     /// The number of slots.
     pub fn size(&self) -> usize {
-        self.places.len()
+        self.slots.len()
     }
 
     /// The slots, for hashing and tests.
-    pub fn places(&self) -> &[u16] {
-        &self.places
+    pub fn slots(&self) -> &[u16] {
+        &self.slots
     }
 }
 
@@ -184,7 +184,7 @@ mod tests {
     /// A SYN that finds no free port looks up further choices, so an attacker controls how often this runs.
     #[test]
     fn search_for_further_choices_is_bounded() {
-        for (weights, there) in
+        for (weights, expected) in
             [(&[1][..], 1), (&[1, 1], 2), (&[9_000, 1], 2), (&[5_000, 1, 0, 1], 3), (&[1; 20], 8)]
         {
             let table = table(weights);
@@ -192,11 +192,11 @@ mod tests {
                 let hash = n.wrapping_mul(0x9e37_79b9_7f4a_7c15);
                 let choices: Vec<_> =
                     (0..10).map_while(|nth| table.lookup_nth(hash, nth)).collect();
-                assert_eq!(choices.len(), there, "{weights:?}");
+                assert_eq!(choices.len(), expected, "{weights:?}");
                 assert!(choices.iter().all(|at| weights[*at] > 0));
                 let distinct: std::collections::BTreeSet<_> = choices.iter().collect();
-                assert_eq!(distinct.len(), there);
-                assert!(table.way(hash).count() <= MOST_STEPS + weights.len());
+                assert_eq!(distinct.len(), expected);
+                assert!(table.search_order(hash).count() <= MAX_STEPS + weights.len());
             }
         }
     }

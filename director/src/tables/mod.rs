@@ -8,14 +8,14 @@ mod configured;
 pub(crate) mod fixture;
 mod forwarding;
 mod maglev;
+mod next_hop_ids;
 mod next_hops;
 mod ports;
 mod requests;
 #[cfg(test)]
 mod tests;
-mod ways;
 
-pub use configured::Configured;
+pub use configured::ConfiguredIds;
 pub use forwarding::{BackendEntry, ForwardingTables, ListenerEntry, PortsFree};
 pub use maglev::Maglev;
 pub use next_hops::{NextHop, NextHops, Route};

@@ -55,7 +55,7 @@ impl Route {
 }
 
 /// Routes of one prefix length, by masked address.
-struct Length {
+struct PrefixLength {
     mask: u128,
     routes: HashMap<u128, Route, RandomState>,
 }
@@ -64,11 +64,11 @@ struct Length {
 #[derive(Default)]
 pub struct NextHops {
     /// Longest first. Lengths are those of mapped addresses: an IPv4 /24 is a /120 here.
-    lengths: Vec<Length>,
+    lengths: Vec<PrefixLength>,
     requests: Option<Arc<NeighbourRequests>>,
 }
 
-fn number(addr: &Addr) -> u128 {
+fn to_u128(addr: &Addr) -> u128 {
     u128::from_be_bytes(addr.0)
 }
 
@@ -92,37 +92,37 @@ impl NextHops {
         routes: impl IntoIterator<Item = (Prefix, Route)>,
         requests: Option<Arc<NeighbourRequests>>,
     ) -> NextHops {
-        let mut lengths: Vec<(u8, Length)> = Vec::new();
+        let mut lengths: Vec<(u8, PrefixLength)> = Vec::new();
         for (prefix, route) in routes {
             let address = Addr::from(prefix.address());
             let bits = prefix.length() + if address.is_v4() { 96 } else { 0 };
             let mask = u128::MAX.checked_shl(128 - u32::from(bits)).unwrap_or(0);
-            let at = match lengths.binary_search_by(|(other, _)| bits.cmp(other)) {
-                Ok(at) => at,
-                Err(at) => {
+            let index = match lengths.binary_search_by(|(other, _)| bits.cmp(other)) {
+                Ok(index) => index,
+                Err(index) => {
                     let routes = HashMap::with_hasher(RandomState::new());
-                    lengths.insert(at, (bits, Length { mask, routes }));
-                    at
+                    lengths.insert(index, (bits, PrefixLength { mask, routes }));
+                    index
                 }
             };
-            lengths[at].1.routes.entry(number(&address) & mask).or_insert(route);
+            lengths[index].1.routes.entry(to_u128(&address) & mask).or_insert(route);
         }
         NextHops { lengths: lengths.into_iter().map(|(_, length)| length).collect(), requests }
     }
 
     /// The resolved next hop towards an address, ignoring prefixes longer than `mask`.
-    fn within(&self, addr: u128, mask: u128) -> Option<NextHop> {
+    fn resolved_within(&self, addr: u128, mask: u128) -> Option<NextHop> {
         let mut lengths = self.lengths.iter().filter(|length| length.mask & !mask == 0);
         lengths.find_map(|l| l.routes.get(&(addr & l.mask)))?.resolved()
     }
 
     /// Whether every IPv4 address that had a resolved next hop in `before` still has the same next hop.
-    pub(super) fn keeps(&self, before: &NextHops) -> bool {
+    pub(super) fn preserves(&self, before: &NextHops) -> bool {
         let all = self.lengths.iter().chain(&before.lengths);
         let routes = all.flat_map(|l| l.routes.keys().map(|addr| (*addr, l.mask)));
         routes.filter(|(addr, _)| addr >> 32 == 0xffff).all(|(addr, mask)| {
-            let old = before.within(addr, mask);
-            old.is_none() || old == self.within(addr, mask)
+            let old = before.resolved_within(addr, mask);
+            old.is_none() || old == self.resolved_within(addr, mask)
         })
     }
 
@@ -135,7 +135,7 @@ impl NextHops {
     /// The longest route that matches an address.
     #[inline]
     fn route(&self, addr: &Addr) -> Option<&Route> {
-        let addr = number(addr);
+        let addr = to_u128(addr);
         self.lengths.iter().find_map(|l| l.routes.get(&(addr & l.mask)))
     }
 
@@ -217,8 +217,12 @@ mod tests {
         let with = |route| hops(&[subnet, ("10.0.0.2/32", route)], None);
         let (unknown, cached) = (hops(&[subnet], None), with(Route::Cached(hop(9))));
         let resolved = with(Route::Neighbour(hop(2)));
-        assert!(resolved.keeps(&unknown) && resolved.keeps(&cached) && unknown.keeps(&cached));
-        assert!(!with(Route::Neighbour(hop(3))).keeps(&resolved));
-        assert!(!unknown.keeps(&resolved));
+        assert!(
+            resolved.preserves(&unknown)
+                && resolved.preserves(&cached)
+                && unknown.preserves(&cached)
+        );
+        assert!(!with(Route::Neighbour(hop(3))).preserves(&resolved));
+        assert!(!unknown.preserves(&resolved));
     }
 }

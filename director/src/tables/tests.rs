@@ -203,22 +203,22 @@ proptest! {
         let total: u32 = weights.iter().map(|w| u32::from(*w)).sum();
         for (weight, id) in weights.iter().zip(1..) {
             let share = f64::from(counts.get(&BackendId(id)).copied().unwrap_or(0)) / f64::from(flows);
-            let wanted = f64::from(*weight) / f64::from(total);
+            let expected = f64::from(*weight) / f64::from(total);
             // The tolerance covers the lightest backend's hundred slots and the sampling noise of 40,000 flows.
-            prop_assert!((share - wanted).abs() < 0.01 + wanted * 0.05, "{share} for {wanted}");
+            prop_assert!((share - expected).abs() < 0.01 + expected * 0.05, "{share} for {expected}");
         }
     }
 
     #[test]
-    fn removing_a_backend_moves_few_other_flows(count in 3usize..20, gone in 0usize..20) {
-        let gone = BackendId((gone % count) as u32 + 1);
+    fn removing_a_backend_moves_few_other_flows(count in 3usize..20, removed in 0usize..20) {
+        let removed = BackendId((removed % count) as u32 + 1);
         let state = cluster(&vec![1; count]);
-        let (before, after) = (with_health(&state, &|_| true), with_health(&state, &|id| id != gone));
+        let (before, after) = (with_health(&state, &|_| true), with_health(&state, &|id| id != removed));
         let flows = 20_000;
         let mut moved = 0;
         for (old, new) in choices(&before, flows).into_iter().zip(choices(&after, flows)) {
-            prop_assert_ne!(new, Some(gone));
-            moved += u32::from(old != Some(gone) && old != new);
+            prop_assert_ne!(new, Some(removed));
+            moved += u32::from(old != Some(removed) && old != new);
         }
         // The Maglev paper reports less than 5% for this ratio of slots to backends.
         prop_assert!(f64::from(moved) < 0.05 * f64::from(flows), "{moved} of {flows}");
@@ -233,7 +233,7 @@ proptest! {
         let ip = |n: u16| IpAddr::from([10, 0, (n >> 8) as u8, n as u8]);
         let hop = |n: u8| (n > 60).then_some(NextHop { src_mac: [1; 6], dst_mac: [n; 6], mtu: 1_500 });
         let routes: Vec<(Prefix, Option<NextHop>)> =
-            routes.iter().map(|(n, length, mac)| (Prefix::holding(ip(*n), *length), hop(*mac))).collect();
+            routes.iter().map(|(n, length, mac)| (Prefix::containing(ip(*n), *length), hop(*mac))).collect();
         let hops = NextHops::new(routes.clone());
         for n in addresses {
             // `max_by_key` returns the last of equal elements, so search backwards to make the first route win.

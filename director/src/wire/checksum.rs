@@ -172,15 +172,15 @@ mod tests {
         #[test]
         fn incremental_equals_full(
             mut bytes in proptest::collection::vec(any::<u8>(), 16..200),
-            places in proptest::collection::vec((any::<u16>(), any::<u16>()), 1..20),
+            edits in proptest::collection::vec((any::<u16>(), any::<u16>()), 1..20),
             quad in any::<([u8; 4], u16)>(),
         ) {
             bytes.truncate(bytes.len() & !1);
             bytes[0] |= 1; // RFC 1624 needs some word that is not zero
             let before = reference(&bytes);
             let mut delta = Delta::NONE;
-            for (place, new) in places {
-                let at = 2 + usize::from(place) % (bytes.len() - 2) / 2 * 2;
+            for (position, new) in edits {
+                let at = 2 + usize::from(position) % (bytes.len() - 2) / 2 * 2;
                 let at = at.min(bytes.len() - 2);
                 let old = u16::from_be_bytes([bytes[at], bytes[at + 1]]);
                 delta = delta.word(old, new);

@@ -78,7 +78,7 @@ mod tests {
     #[test]
     fn ether_types_are_recognised() {
         let mut frame = [0u8; 15];
-        for (bytes, meant) in [
+        for (bytes, expected) in [
             ([0x08, 0x00], EtherType::Ipv4),
             ([0x86, 0xdd], EtherType::Ipv6),
             ([0x81, 0x00], EtherType::Vlan),
@@ -87,7 +87,7 @@ mod tests {
         ] {
             frame[12..14].copy_from_slice(&bytes);
             let view = Ethernet::parse(&frame).unwrap();
-            assert_eq!(view.ether_type(), meant);
+            assert_eq!(view.ether_type(), expected);
             assert_eq!(view.payload().len(), 1);
         }
         assert_eq!(Ethernet::parse(&frame[..13]).unwrap_err(), WireError::EthernetShort);

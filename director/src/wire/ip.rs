@@ -19,7 +19,7 @@ pub struct Fragment {
     /// The identification, which all fragments of a packet share.
     pub id: u32,
     /// Offset of the identification field from the start of the IP header, in bytes.
-    pub id_at: usize,
+    pub id_offset: usize,
     /// Offset of this fragment in the original payload, in bytes.
     pub offset: usize,
     /// Whether more fragments follow.
@@ -29,14 +29,14 @@ pub struct Fragment {
 impl Fragment {
     /// Parses an IPv6 fragment header (RFC 8200 section 4.5) that starts `at` bytes into its packet. Returns `None` if
     /// the packet is not fragmented.
-    pub(super) fn of_header(header: &[u8; 8], at: usize) -> Option<Fragment> {
+    pub(super) fn from_header(header: &[u8; 8], at: usize) -> Option<Fragment> {
         let [.., high, low, a, b, c, d] = *header;
-        let part = u16::from_be_bytes([high, low]);
-        (part & 0xfff9 != 0).then(|| Fragment {
+        let offset_and_flags = u16::from_be_bytes([high, low]);
+        (offset_and_flags & 0xfff9 != 0).then(|| Fragment {
             id: u32::from_be_bytes([a, b, c, d]),
-            id_at: at + 4,
-            offset: usize::from(part & 0xfff8),
-            more: part & 1 != 0,
+            id_offset: at + 4,
+            offset: usize::from(offset_and_flags & 0xfff8),
+            more: offset_and_flags & 1 != 0,
         })
     }
 }
@@ -52,10 +52,10 @@ impl<'a> Ip<'a> {
     }
 
     /// Parses the start of a packet, as quoted by an ICMP error of the same address family.
-    pub fn quoted(six: bool, bytes: &'a [u8]) -> Result<Ip<'a>, WireError> {
-        match six {
-            true => Ipv6::parse_beginning(bytes).map(Ip::V6),
-            false => Ipv4::parse_beginning(bytes).map(Ip::V4),
+    pub fn quoted(is_v6: bool, bytes: &'a [u8]) -> Result<Ip<'a>, WireError> {
+        match is_v6 {
+            true => Ipv6::parse_truncated(bytes).map(Ip::V6),
+            false => Ipv4::parse_truncated(bytes).map(Ip::V4),
         }
     }
 
@@ -64,7 +64,7 @@ impl<'a> Ip<'a> {
         match self {
             Ip::V4(ip) => ip.is_fragment().then(|| Fragment {
                 id: ip.identification().into(),
-                id_at: 4,
+                id_offset: 4,
                 offset: ip.fragment_offset(),
                 more: ip.more_fragments(),
             }),
@@ -151,11 +151,11 @@ fn sum_of(addr: &Addr) -> u64 {
 }
 
 /// The sum over the two addresses of a packet.
-pub fn sum_of_both(src: &Addr, dst: &Addr) -> u64 {
+pub fn address_sum(src: &Addr, dst: &Addr) -> u64 {
     sum_of(src) + sum_of(dst)
 }
 
 /// The sum of the pseudo header. One formula serves IPv4 (RFC 9293 section 3.1) and IPv6 (RFC 8200 section 8.1).
 pub fn pseudo_header(src: &Addr, dst: &Addr, protocol: u8, length: usize) -> u64 {
-    sum_of_both(src, dst) + u64::from(protocol) + length as u64
+    address_sum(src, dst) + u64::from(protocol) + length as u64
 }

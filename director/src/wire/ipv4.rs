@@ -43,7 +43,7 @@ impl<'a> Ipv4<'a> {
 
     /// Like [`Ipv4::parse`], but for the start of a packet as quoted by an ICMP error. The total length is not
     /// compared with the buffer's length.
-    pub fn parse_beginning(bytes: &'a [u8]) -> Result<Ipv4<'a>, WireError> {
+    pub fn parse_truncated(bytes: &'a [u8]) -> Result<Ipv4<'a>, WireError> {
         let (header, rest) = split(bytes)?;
         let (options, payload) =
             rest.split_at_checked(options_len(header)?).ok_or(WireError::Ipv4Short)?;
@@ -167,7 +167,7 @@ pub fn rewrite(header: &mut [u8; HEADER_LEN], src: [u8; 4], dst: [u8; 4], ttl: u
 }
 
 /// Replaces the identification and updates the header checksum.
-pub fn renumber(header: &mut [u8; HEADER_LEN], identification: u16) {
+pub fn set_identification(header: &mut [u8; HEADER_LEN], identification: u16) {
     let changed = Delta::NONE.word(be16!(header, 4), identification);
     [header[4], header[5]] = identification.to_be_bytes();
     [header[10], header[11]] = changed.apply(be16!(header, 10)).to_be_bytes();
@@ -221,7 +221,7 @@ mod tests {
         assert_eq!(changed(3, 19), Some(WireError::Ipv4TotalLength));
         assert_eq!(changed(3, 29), Some(WireError::Ipv4TotalLength));
         assert_eq!(changed(3, 28), None);
-        assert_eq!(Ipv4::parse_beginning(&good[..22]).unwrap().payload(), b"ab");
+        assert_eq!(Ipv4::parse_truncated(&good[..22]).unwrap().payload(), b"ab");
     }
 
     #[test]
@@ -250,7 +250,7 @@ mod tests {
         assert_eq!(parsed.header_checksum, parsed.calc_header_checksum());
         assert_eq!((parsed.source, parsed.destination), ([1, 2, 3, 4], [250, 251, 252, 253]));
         assert_eq!(parsed.time_to_live, 63);
-        renumber(bytes.first_chunk_mut().unwrap(), 0xabcd);
+        set_identification(bytes.first_chunk_mut().unwrap(), 0xabcd);
         let (parsed, _) = Ipv4Header::from_slice(&bytes).unwrap();
         assert_eq!(parsed.header_checksum, parsed.calc_header_checksum());
         assert_eq!(parsed.identification, 0xabcd);

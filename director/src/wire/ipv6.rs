@@ -10,10 +10,10 @@ pub const HEADER_LEN: usize = 40;
 pub const ICMP: u8 = 58;
 
 /// Maximum total length of the headers before the transport header. No sender needs more; such packets are dropped.
-const MOST_HEADERS: usize = 240;
+const MAX_HEADERS_LEN: usize = 240;
 
 /// The minimum IPv6 MTU (RFC 8200 section 5).
-pub const LEAST_MTU: u16 = 1_280;
+pub const MIN_MTU: u16 = 1_280;
 
 const HOP_BY_HOP: u8 = 0;
 const ROUTING: u8 = 43;
@@ -36,19 +36,22 @@ impl<'a> Ipv6<'a> {
     pub fn parse(bytes: &'a [u8]) -> Result<Ipv6<'a>, WireError> {
         let (header, rest) = split(bytes)?;
         let body = rest.get(..usize::from(be16!(header, 4))).ok_or(WireError::Ipv6Malformed)?;
-        Ipv6::with(header, body)
+        Ipv6::parse_extensions(header, body)
     }
 
     /// Like [`Ipv6::parse`], but for the start of a packet as quoted by an ICMP error.
-    pub fn parse_beginning(bytes: &'a [u8]) -> Result<Ipv6<'a>, WireError> {
+    pub fn parse_truncated(bytes: &'a [u8]) -> Result<Ipv6<'a>, WireError> {
         let (header, rest) = split(bytes)?;
-        Ipv6::with(header, rest)
+        Ipv6::parse_extensions(header, rest)
     }
 
     /// Skips the extension headers that do not affect forwarding: hop-by-hop and destination options, a routing header
     /// with no segments left, and the fragment header. An atomic fragment counts as unfragmented (RFC 6946). In a
     /// fragment other than the first, parsing stops after the fragment header, because the rest is data.
-    fn with(header: &'a [u8; HEADER_LEN], body: &'a [u8]) -> Result<Ipv6<'a>, WireError> {
+    fn parse_extensions(
+        header: &'a [u8; HEADER_LEN],
+        body: &'a [u8],
+    ) -> Result<Ipv6<'a>, WireError> {
         let (mut next, mut payload) = (header[6], body);
         let mut fragment = None;
         while matches!(next, HOP_BY_HOP | ROUTING | FRAGMENT | DESTINATION) {
@@ -56,7 +59,7 @@ impl<'a> Ipv6<'a> {
             let length = match next {
                 FRAGMENT => {
                     let at = HEADER_LEN + body.len() - payload.len();
-                    fragment = fragment.or(Fragment::of_header(start, at));
+                    fragment = fragment.or(Fragment::from_header(start, at));
                     8
                 }
                 ROUTING if start[3] != 0 => return Err(WireError::Ipv6Extension),
@@ -66,7 +69,7 @@ impl<'a> Ipv6<'a> {
             };
             next = start[0];
             payload = payload.get(length..).ok_or(WireError::Ipv6Malformed)?;
-            if HEADER_LEN + body.len() - payload.len() > MOST_HEADERS {
+            if HEADER_LEN + body.len() - payload.len() > MAX_HEADERS_LEN {
                 return Err(WireError::Ipv6Extension);
             }
             if fragment.is_some_and(|fragment| fragment.offset > 0) {
@@ -180,7 +183,7 @@ mod tests {
             (view.fragment(), view.protocol(), view.header_len())
         };
         assert_eq!(fragment(&[6, 0, 0, 0, 0, 0, 0, 1]), (None, 6, 48), "a whole packet");
-        let first = Fragment { id: 0x0102_0304, id_at: 44, offset: 0, more: true };
+        let first = Fragment { id: 0x0102_0304, id_offset: 44, offset: 0, more: true };
         let options = [60, 0, 0, 1, 1, 2, 3, 4, 17, 0, 1, 4, 0, 0, 0, 0];
         assert_eq!(fragment(&options), (Some(first), 17, 56));
         let later = Fragment { offset: 8, more: false, ..first };

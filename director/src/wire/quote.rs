@@ -34,7 +34,7 @@ impl Quote {
     /// Parses the body of an ICMP error. As RFC 5508 REQ-3 requires, the quoted IP checksum must be valid, IP options
     /// are skipped, and the quoted transport checksum is not validated.
     pub fn parse(body: &[u8]) -> Result<Quote, WireError> {
-        let ip = Ipv4::parse_beginning(body).map_err(|_| WireError::QuoteMalformed)?;
+        let ip = Ipv4::parse_truncated(body).map_err(|_| WireError::QuoteMalformed)?;
         if !ip.checksum_ok() {
             return Err(WireError::QuoteMalformed);
         }
@@ -70,11 +70,11 @@ impl Quote {
         *ports = new;
         let mut message = changed.word(old_check, super::be16!(ip, 10));
         // An 8-byte quote ends before the TCP checksum, so there may be no checksum to update.
-        let place = match self.flow.protocol {
+        let checksum_range = match self.flow.protocol {
             Protocol::Tcp => 16..18,
             Protocol::Udp => 6..8,
         };
-        if let Some([high, low]) = l4.get_mut(place) {
+        if let Some([high, low]) = l4.get_mut(checksum_range) {
             let old = u16::from_be_bytes([*high, *low]);
             let new = match self.flow.protocol {
                 Protocol::Tcp => changed.apply(old),

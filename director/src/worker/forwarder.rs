@@ -12,7 +12,7 @@ use crossbeam_queue::ArrayQueue;
 
 use super::{PacketCore, SendPacket};
 use crate::core::{
-    BATCH, Core, CoreConfig, DropReason, Frame, MissAnswer, MissQuestion, SharedCounters, Verdict,
+    BATCH, Core, CoreConfig, DropReason, Frame, MissAnswer, MissQuery, SharedCounters, Verdict,
 };
 use crate::reach::ReachCheck;
 use crate::session::{Probe, SessionTable, Slot};
@@ -20,7 +20,7 @@ use crate::tables::ForwardingTables;
 use crate::xdp::monotonic_ns;
 
 /// Maximum number of answers handled per turn under load, so that packets of known sessions are not delayed.
-const ANSWERS_A_TURN: usize = 64;
+const ANSWERS_PER_ITERATION: usize = 64;
 
 /// Capacity of a worker's answer queue. It exceeds the number of queries that can be outstanding.
 const ANSWERS: usize = 4096;
@@ -32,26 +32,26 @@ const PROBES: usize = 1024;
 const CLOCK_INTERVAL_NS: u64 = 1_000_000_000;
 
 /// Capacities of a worker's outgoing rings of queries and of young sessions.
-const QUESTIONS: usize = 4_096;
+const QUERIES: usize = 4_096;
 const YOUNG: usize = 16_384;
 
 /// The worker's end of the rings to the node. Using it neither allocates nor blocks.
 pub(crate) struct Outgoing {
-    questions: rtrb::Producer<MissQuestion>,
+    queries: rtrb::Producer<MissQuery>,
     young: rtrb::Producer<Slot>,
-    taker: Arc<Taker>,
+    consumer: Arc<RingConsumer>,
 }
 
 /// The thread that consumes the workers' outgoing rings.
 #[derive(Debug, Default)]
-pub(crate) struct Taker(OnceLock<Thread>);
+pub(crate) struct RingConsumer(OnceLock<Thread>);
 
-impl Taker {
+impl RingConsumer {
     /// Waits until a query is queued, for at most `most`. Returns at once if one was queued since the previous call.
     /// Only one thread may call this; the first call registers it for wake-ups.
-    pub(crate) fn wait(&self, most: Duration) {
+    pub(crate) fn wait(&self, timeout: Duration) {
         self.0.get_or_init(std::thread::current);
-        std::thread::park_timeout(most);
+        std::thread::park_timeout(timeout);
     }
 
     /// Wakes the thread. This makes a system call only if the thread is waiting.
@@ -64,15 +64,18 @@ impl Taker {
 
 /// The node's end of a worker's rings.
 pub(crate) struct Incoming {
-    pub(crate) questions: rtrb::Consumer<MissQuestion>,
+    pub(crate) queries: rtrb::Consumer<MissQuery>,
     pub(crate) young: rtrb::Consumer<Slot>,
 }
 
 /// Creates the rings of one worker.
-pub(crate) fn rings(taker: Arc<Taker>) -> (Outgoing, Incoming) {
-    let (ask, questions) = rtrb::RingBuffer::new(QUESTIONS);
-    let (tell, young) = rtrb::RingBuffer::new(YOUNG);
-    (Outgoing { questions: ask, young: tell, taker }, Incoming { questions, young })
+pub(crate) fn rings(consumer: Arc<RingConsumer>) -> (Outgoing, Incoming) {
+    let (query_producer, queries) = rtrb::RingBuffer::new(QUERIES);
+    let (young_producer, young) = rtrb::RingBuffer::new(YOUNG);
+    (
+        Outgoing { queries: query_producer, young: young_producer, consumer },
+        Incoming { queries, young },
+    )
 }
 
 /// The state that a worker's forwarder shares with other threads.
@@ -82,7 +85,7 @@ pub(crate) struct Shared {
     pub(crate) probes: ArrayQueue<Probe>,
     pub(crate) checks: ArrayQueue<ReachCheck>,
     pub(crate) counters: Arc<SharedCounters>,
-    udp_ask: AtomicBool,
+    query_udp: AtomicBool,
 }
 
 impl Shared {
@@ -92,13 +95,13 @@ impl Shared {
             probes: ArrayQueue::new(PROBES),
             checks: ArrayQueue::new(PROBES),
             counters: Arc::default(),
-            udp_ask: AtomicBool::new(false),
+            query_udp: AtomicBool::new(false),
         }
     }
 
     /// Sets whether every UDP miss queries the other directors.
-    pub(crate) fn set_udp_ask(&self, ask: bool) {
-        self.udp_ask.store(ask, Ordering::Relaxed);
+    pub(crate) fn set_query_udp(&self, enabled: bool) {
+        self.query_udp.store(enabled, Ordering::Relaxed);
     }
 }
 
@@ -107,9 +110,9 @@ pub(crate) struct Forwarder {
     core: Core,
     tables: Cache<Arc<ArcSwap<ForwardingTables>>, Arc<ForwardingTables>>,
     shared: Arc<Shared>,
-    questions: Vec<MissQuestion>,
+    queries: Vec<MissQuery>,
     outgoing: Outgoing,
-    clock_taken_ns: u64,
+    clock_read_ns: u64,
 }
 
 /// The Unix time (ms) at which the monotonic clock was 0.
@@ -129,7 +132,7 @@ impl Forwarder {
     ) -> Forwarder {
         let now_ns = monotonic_ns();
         config.unix_ms_at_zero = unix_ms_at_zero(now_ns);
-        let questions = Vec::with_capacity(config.waiting_flows as usize);
+        let queries = Vec::with_capacity(config.waiting_flows as usize);
         // The standard library's keys come from the operating system's random numbers.
         let seed = RandomState::new().build_hasher().finish();
         let handle = sessions.register_worker();
@@ -138,9 +141,9 @@ impl Forwarder {
             core,
             tables: Cache::new(tables),
             shared,
-            questions,
+            queries,
             outgoing,
-            clock_taken_ns: now_ns,
+            clock_read_ns: now_ns,
         }
     }
 
@@ -171,12 +174,12 @@ impl PacketCore for Forwarder {
         self.core.process(self.tables.load(), now_ns, frames, verdicts);
     }
 
-    fn turn(&mut self, now_ns: u64, received: usize, send: &mut SendPacket<'_>) {
+    fn run_pending(&mut self, now_ns: u64, received: usize, send: &mut SendPacket<'_>) {
         let mut unsent = [0; DropReason::COUNT];
         let parked = self.core.parked();
         // Answers must not delay received packets. If there were no packets, there is time for all answers.
-        let most = if received == 0 { ANSWERS } else { ANSWERS_A_TURN };
-        for _ in 0..self.shared.answers.len().min(most) {
+        let max_answers = if received == 0 { ANSWERS } else { ANSWERS_PER_ITERATION };
+        for _ in 0..self.shared.answers.len().min(max_answers) {
             let Some(answer) = self.shared.answers.pop() else { break };
             let release = &mut |frame: &mut Frame<'_>, verdict| {
                 Self::send_released(send, &mut unsent, frame, verdict);
@@ -213,35 +216,35 @@ impl PacketCore for Forwarder {
             let _ = send(frame.packet());
         });
         if self.core.parked() > 0 {
-            self.core.take_questions(now_ns, &mut self.questions);
+            self.core.take_queries(now_ns, &mut self.queries);
             // Only queries wake the consumer, because packets are waiting for the answers.
-            if !self.questions.is_empty() {
-                for question in self.questions.drain(..) {
-                    if self.outgoing.questions.push(question).is_err() {
-                        self.core.count_refused_question();
+            if !self.queries.is_empty() {
+                for query in self.queries.drain(..) {
+                    if self.outgoing.queries.push(query).is_err() {
+                        self.core.count_refused_query();
                     }
                 }
-                self.outgoing.taker.wake();
+                self.outgoing.consumer.wake();
             }
         }
         let young = &mut self.outgoing.young;
         self.core.take_young(|slot| young.push(slot).is_ok());
-        self.core.set_udp_ask(self.shared.udp_ask.load(Ordering::Relaxed));
-        if now_ns.saturating_sub(self.clock_taken_ns) >= CLOCK_INTERVAL_NS {
-            self.clock_taken_ns = now_ns;
+        self.core.set_query_udp(self.shared.query_udp.load(Ordering::Relaxed));
+        if now_ns.saturating_sub(self.clock_read_ns) >= CLOCK_INTERVAL_NS {
+            self.clock_read_ns = now_ns;
             self.core.set_unix_ms_at_zero(unix_ms_at_zero(now_ns));
         }
     }
 
-    fn waiting(&self) -> bool {
+    fn has_waiting_packets(&self) -> bool {
         self.core.parked() > 0
     }
 
-    fn unsent(&mut self, reason: DropReason) {
+    fn on_unsent(&mut self, reason: DropReason) {
         self.core.count_unsent(reason);
     }
 
-    fn discarded(&mut self, frames: u64, bytes: u64) {
+    fn on_discarded(&mut self, frames: u64, bytes: u64) {
         self.core.count_discarded(DropReason::Stale, frames, bytes);
         // Also discard parked packets, and answers that other directors sent before they took over.
         self.core.discard_waiting(DropReason::Stale);

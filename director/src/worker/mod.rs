@@ -1,24 +1,24 @@
 //! Workers: one thread per receive queue, which moves packets between the rings and the packet core.
 //!
-//! A queue pair (`Lane`) owns the rings and the packet memory of one queue, and a [`PacketCore`] decides what happens
+//! A queue pair (`QueuePair`) owns the rings and the packet memory of one queue, and a [`PacketCore`] decides what happens
 //! to each packet. The thread in `run` drives both: it receives a batch, gets the verdicts, queues the frames to send,
 //! wakes the kernel once, and recycles chunks. It waits in poll() only when idle, and never for more than a few
-//! milliseconds, because each loop iteration records a heartbeat ([`Beat`]).
+//! milliseconds, because each loop iteration records a heartbeat ([`Heartbeat`]).
 
-mod beat;
 mod counters;
 mod forwarder;
-pub(crate) mod lane;
+mod heartbeat;
 mod moderation;
+mod monitor;
 mod pool;
+pub(crate) mod queue_pair;
 mod run;
-mod watch;
 
 use crate::core::{DropReason, Frame, Verdict};
 
-pub use beat::Beat;
 pub use counters::{IoCounters, IoSnapshot};
-pub(crate) use forwarder::{Forwarder, Incoming, Shared, Taker, rings};
+pub(crate) use forwarder::{Forwarder, Incoming, RingConsumer, Shared, rings};
+pub use heartbeat::Heartbeat;
 pub use pool::{DEFAULT_CHUNKS, Pool, PoolConfig, PoolCounters, QueueCounters, Waker};
 
 /// Sends a packet, or returns the drop reason to count.
@@ -33,15 +33,15 @@ pub trait PacketCore: Send {
 
     /// Handles everything other than received packets: answers, queries and timeouts. Called once per loop iteration,
     /// after that iteration's `received` packets. `send` sends a packet.
-    fn turn(&mut self, now_ns: u64, received: usize, send: &mut SendPacket<'_>);
+    fn run_pending(&mut self, now_ns: u64, received: usize, send: &mut SendPacket<'_>);
 
     /// Whether packets are waiting in the core for an answer. If so, the core needs more frequent turns.
-    fn waiting(&self) -> bool;
+    fn has_waiting_packets(&self) -> bool;
 
     /// Reports that a frame with [`Verdict::Transmit`] could not be sent.
-    fn unsent(&mut self, reason: DropReason);
+    fn on_unsent(&mut self, reason: DropReason);
 
     /// Reports that received frames were discarded unread because they were queued during a stall. The core must also
     /// discard everything that is waiting in it.
-    fn discarded(&mut self, frames: u64, bytes: u64);
+    fn on_discarded(&mut self, frames: u64, bytes: u64);
 }

@@ -10,16 +10,16 @@ use crate::core::BATCH;
 const WINDOW_NS: u64 = 100_000_000;
 
 /// Below this packet rate (per second), the context switches cost little.
-const LEAST_RATE: u64 = 20_000;
+const MIN_RATE: u64 = 20_000;
 
 /// With fewer packets per wake-up than this, the senders are waiting for replies, so nothing would accumulate.
-const LEAST_BATCH: u64 = 3;
+const MIN_BATCH: u64 = 3;
 
 /// The receive ring must hold the packets of a hundredth of a second, which is a few scheduler time slices.
-const MOST_RINGS_A_SECOND: u64 = 100;
+const MAX_RINGS_PER_SECOND: u64 = 100;
 
 /// How long moderation stays off after the ring was half full. The receive rate alone shows neither bursts nor drops.
-const WARY_NS: u64 = 10_000_000_000;
+const SUSPEND_NS: u64 = 10_000_000_000;
 
 /// Measures a worker's load.
 #[derive(Default, Debug)]
@@ -27,11 +27,11 @@ pub(crate) struct Moderation {
     ring: u64,
     /// Packets in the current run of consecutive full batches.
     backlog: u64,
-    wary_until_ns: u64,
+    suspended_until_ns: u64,
     since_ns: u64,
     packets: u64,
     waits: u64,
-    gathers: bool,
+    accumulates: bool,
 }
 
 impl Moderation {
@@ -43,28 +43,29 @@ impl Moderation {
     /// Records a loop iteration; one without packets counts as a wait. If the decision changes, returns whether packets
     /// should now accumulate.
     #[inline]
-    pub(crate) fn round(&mut self, now_ns: u64, received: usize) -> Option<bool> {
+    pub(crate) fn record_iteration(&mut self, now_ns: u64, received: usize) -> Option<bool> {
         self.packets += received as u64;
         self.waits += u64::from(received == 0);
         self.backlog = if received < BATCH { 0 } else { self.backlog + received as u64 };
         if self.backlog >= self.ring / 2 {
-            self.wary_until_ns = now_ns + WARY_NS;
+            self.suspended_until_ns = now_ns + SUSPEND_NS;
             return self.decide(false);
         }
-        let watched_ns = now_ns.saturating_sub(self.since_ns);
-        if watched_ns < WINDOW_NS {
+        let elapsed_ns = now_ns.saturating_sub(self.since_ns);
+        if elapsed_ns < WINDOW_NS {
             return None;
         }
-        let rate = self.packets.saturating_mul(1_000_000_000) / watched_ns;
-        let gathers = (LEAST_RATE..=self.ring * MOST_RINGS_A_SECOND).contains(&rate)
-            && now_ns >= self.wary_until_ns
-            && self.packets >= LEAST_BATCH * self.waits;
+        let rate = self.packets.saturating_mul(1_000_000_000) / elapsed_ns;
+        let accumulates = (MIN_RATE..=self.ring * MAX_RINGS_PER_SECOND).contains(&rate)
+            && now_ns >= self.suspended_until_ns
+            && self.packets >= MIN_BATCH * self.waits;
         (self.since_ns, self.packets, self.waits) = (now_ns, 0, 0);
-        self.decide(gathers)
+        self.decide(accumulates)
     }
 
-    fn decide(&mut self, gathers: bool) -> Option<bool> {
-        (std::mem::replace(&mut self.gathers, gathers) != gathers).then_some(gathers)
+    fn decide(&mut self, accumulates: bool) -> Option<bool> {
+        (std::mem::replace(&mut self.accumulates, accumulates) != accumulates)
+            .then_some(accumulates)
     }
 }
 
@@ -78,8 +79,8 @@ mod tests {
         for &(wakes, packets) in loads {
             for _ in 0..wakes {
                 now_ns += 1_000_000_000 / wakes;
-                all.extend(moderation.round(now_ns, packets));
-                all.extend(moderation.round(now_ns, 0));
+                all.extend(moderation.record_iteration(now_ns, packets));
+                all.extend(moderation.record_iteration(now_ns, 0));
             }
         }
         all

@@ -10,14 +10,14 @@ use holdfast_schema::flow::{Addr, Protocol};
 use parking_lot::Mutex;
 
 use super::counters::IoSnapshot;
-use super::lane::Lane;
 use super::moderation::Moderation;
+use super::monitor::InterfaceMonitor;
+use super::queue_pair::QueuePair;
 use super::run::{Control, Port, Worker};
-use super::watch::Watch;
-use super::{Beat, PacketCore};
+use super::{Heartbeat, PacketCore};
 use crate::fast_lane::FastLane;
 use crate::xdp::{
-    AttachedMode, FrameRoom, Interface, KernelStatistics, MAX_QUEUES, Socket, SocketConfig,
+    AttachedMode, FrameLayout, Interface, KernelStatistics, MAX_QUEUES, Socket, SocketConfig,
     SteerCounters, Steering, XdpError, lift_memlock_limit,
 };
 
@@ -42,7 +42,7 @@ pub struct PoolConfig {
     /// The fast lane's capacity, in sessions.
     pub fast_lane_sessions: u32,
     /// Each worker's heartbeat cell. Workers without an entry use a private cell.
-    pub beats: Vec<&'static AtomicU64>,
+    pub heartbeats: Vec<&'static AtomicU64>,
 }
 
 impl PoolConfig {
@@ -56,7 +56,7 @@ impl PoolConfig {
             chunks: DEFAULT_CHUNKS,
             nice: None,
             fast_lane_sessions: 0,
-            beats: Vec::new(),
+            heartbeats: Vec::new(),
         }
     }
 }
@@ -91,7 +91,7 @@ pub struct PoolCounters {
 }
 
 #[derive(Debug)]
-struct Running {
+struct WorkerThread {
     control: Arc<Control>,
     queue: u32,
     sockets: Vec<Arc<Socket>>,
@@ -101,30 +101,30 @@ struct Running {
 /// Running workers. Dropping it stops them.
 #[derive(Debug)]
 pub struct Pool {
-    workers: Vec<Running>,
-    beats: Vec<Arc<Beat>>,
-    watches: Vec<Watch>,
+    workers: Vec<WorkerThread>,
+    heartbeats: Vec<Arc<Heartbeat>>,
+    monitors: Vec<InterfaceMonitor>,
     steering: Mutex<Steering>,
     mode: AttachedMode,
 }
 
 impl Pool {
-    /// Like [`Pool::start_after`], without a previous program to replace.
+    /// Like [`Pool::start_replacing`], without a previous program to replace.
     pub fn start<C: PacketCore + 'static>(
         config: &PoolConfig,
         vips: impl IntoIterator<Item = Addr>,
         lips: impl IntoIterator<Item = Addr>,
         core: impl FnMut(u32, Waker) -> C,
     ) -> Result<Pool, XdpError> {
-        Pool::start_after(None, config, vips, lips, core)
+        Pool::start_replacing(None, config, vips, lips, core)
     }
 
     /// Loads the XDP program, binds a socket to each queue, attaches the program, and starts a thread per worker.
     ///
-    /// `former` is the link that keeps a previous process's program attached in native mode; the new program replaces
+    /// `previous_link` is the link that keeps a previous process's program attached in native mode; the new program replaces
     /// that program. `core` creates a worker's packet core. On an error nothing is left behind.
-    pub fn start_after<C: PacketCore + 'static>(
-        former: Option<OwnedFd>,
+    pub fn start_replacing<C: PacketCore + 'static>(
+        previous_link: Option<OwnedFd>,
         config: &PoolConfig,
         vips: impl IntoIterator<Item = Addr>,
         lips: impl IntoIterator<Item = Addr>,
@@ -132,16 +132,16 @@ impl Pool {
     ) -> Result<Pool, XdpError> {
         let workers = u32::from(config.workers);
         // With two interfaces, each gets half of the queue indices.
-        let most = if config.second_interface.is_some() { MAX_QUEUES / 2 } else { MAX_QUEUES };
-        if workers == 0 || workers > most {
-            return Err(XdpError::WorkerCount { workers, most });
+        let max = if config.second_interface.is_some() { MAX_QUEUES / 2 } else { MAX_QUEUES };
+        if workers == 0 || workers > max {
+            return Err(XdpError::WorkerCount { workers, max });
         }
         let interfaces =
-            Interface::all_usable(&config.interface, config.second_interface.as_deref())?;
-        let mut rooms = Vec::new();
+            Interface::open_all(&config.interface, config.second_interface.as_deref())?;
+        let mut layouts = Vec::new();
         for interface in &interfaces {
             check_queues(interface, workers)?;
-            rooms.push(interface.room()?);
+            layouts.push(interface.frame_layout()?);
         }
         if let Err(e) = lift_memlock_limit() {
             tracing::warn!(
@@ -150,51 +150,55 @@ impl Pool {
             );
         }
         let second = interfaces.get(1).map(Interface::index);
-        let room = FrameRoom::of_all(&rooms);
-        let mut steering = Steering::load(config.fast_lane_sessions, room, second)?;
+        let layout = FrameLayout::common(&layouts);
+        let mut steering = Steering::load(config.fast_lane_sessions, layout, second)?;
         steering.set_addresses(vips, lips)?;
 
         let chunks = config.chunks.max(64).next_power_of_two();
-        let mut beats = Vec::new();
+        let mut heartbeats = Vec::new();
         let mut ready = Vec::new();
-        let mut make = |queue: u32, steering: &mut Steering| -> Result<Worker<C>, XdpError> {
-            let mut sockets = Vec::new();
-            for ((port, interface), room) in (0..).zip(&interfaces).zip(&rooms) {
-                let size = SocketConfig { chunks, room: *room };
-                let (socket, rings) = Socket::open((port, interface), queue, size)?;
-                steering.add_socket(&socket)?;
-                sockets.push((Arc::new(socket), rings));
-            }
-            let beat = Arc::new(match config.beats.get(queue as usize) {
-                Some(cell) => Beat::into_shared(cell),
-                None => Beat::new(),
-            });
-            beats.push(beat.clone());
-            let thread_failed = |source| XdpError::Thread { worker: queue, source };
-            let control = Arc::new(Control::new(beat).map_err(thread_failed)?);
-            let port =
-                |(socket, rings)| Port { lane: Lane::new(rings, control.counters.clone()), socket };
-            Ok(Worker {
-                queue,
-                ports: sockets.into_iter().map(port).collect(),
-                core: core(queue, Waker(control.clone())),
-                fast_lane: steering.fast_lane().clone(),
-                control,
-                nice: config.nice,
-                moderation: Moderation::new(chunks / 2),
-            })
-        };
+        let mut make_worker =
+            |queue: u32, steering: &mut Steering| -> Result<Worker<C>, XdpError> {
+                let mut sockets = Vec::new();
+                for ((port, interface), layout) in (0..).zip(&interfaces).zip(&layouts) {
+                    let size = SocketConfig { chunks, layout: *layout };
+                    let (socket, rings) = Socket::open((port, interface), queue, size)?;
+                    steering.add_socket(&socket)?;
+                    sockets.push((Arc::new(socket), rings));
+                }
+                let heartbeat = Arc::new(match config.heartbeats.get(queue as usize) {
+                    Some(cell) => Heartbeat::in_shared_cell(cell),
+                    None => Heartbeat::new(),
+                });
+                heartbeats.push(heartbeat.clone());
+                let thread_failed = |source| XdpError::Thread { worker: queue, source };
+                let control = Arc::new(Control::new(heartbeat).map_err(thread_failed)?);
+                let port = |(socket, rings)| Port {
+                    queue_pair: QueuePair::new(rings, control.counters.clone()),
+                    socket,
+                };
+                Ok(Worker {
+                    queue,
+                    ports: sockets.into_iter().map(port).collect(),
+                    core: core(queue, Waker(control.clone())),
+                    fast_lane: steering.fast_lane().clone(),
+                    control,
+                    nice: config.nice,
+                    moderation: Moderation::new(chunks / 2),
+                })
+            };
         for queue in 0..workers {
-            ready.push(make(queue, &mut steering)?);
+            ready.push(make_worker(queue, &mut steering)?);
         }
         // The program may be attached only now that every queue has a socket.
-        let receive = |of: &Interface| of.queues().map_or(workers, |queues| queues.receive);
-        let all_served = interfaces.iter().all(|of| receive(of) == workers);
-        let mode = attach(&mut steering, &interfaces, config.mode, former)?;
+        let receive =
+            |interface: &Interface| interface.queues().map_or(workers, |queues| queues.receive);
+        let all_served = interfaces.iter().all(|interface| receive(interface) == workers);
+        let mode = attach(&mut steering, &interfaces, config.mode, previous_link)?;
         // Attaching makes virtio_net enable spare queues for the program, and it receives on those too.
         let queues = interfaces.iter().map(receive).min().filter(|_| all_served);
-        for queue in workers..queues.unwrap_or(workers).min(most) {
-            match make(queue, &mut steering) {
+        for queue in workers..queues.unwrap_or(workers).min(max) {
+            match make_worker(queue, &mut steering) {
                 Ok(worker) => ready.push(worker),
                 Err(e) => tracing::warn!(
                     "cannot start a worker for a queue that the driver added for XDP: {e}"
@@ -202,11 +206,13 @@ impl Pool {
             }
         }
         // Attaching may change the number of queues, too.
-        let watch = |of| Watch::start(of, ready.len() as u32, steering.fast_lane().clone());
-        let watches = interfaces.into_iter().enumerate().map(watch).collect::<Result<_, _>>();
-        let watches = watches.map_err(|source| XdpError::Thread { worker: 0, source })?;
+        let monitor = |interface| {
+            InterfaceMonitor::start(interface, ready.len() as u32, steering.fast_lane().clone())
+        };
+        let monitors = interfaces.into_iter().enumerate().map(monitor).collect::<Result<_, _>>();
+        let monitors = monitors.map_err(|source| XdpError::Thread { worker: 0, source })?;
         let steering = Mutex::new(steering);
-        let mut pool = Pool { workers: Vec::new(), beats, watches, steering, mode };
+        let mut pool = Pool { workers: Vec::new(), heartbeats, monitors, steering, mode };
         for (worker, queue) in ready.into_iter().zip(0..) {
             let control = worker.control.clone();
             let sockets = worker.ports.iter().map(|port| port.socket.clone()).collect();
@@ -214,7 +220,7 @@ impl Pool {
                 .name(format!("hf-worker-{queue}"))
                 .spawn(move || worker.run())
                 .map_err(|source| XdpError::Thread { worker: queue, source })?;
-            pool.workers.push(Running { control, queue, sockets, thread: Some(thread) });
+            pool.workers.push(WorkerThread { control, queue, sockets, thread: Some(thread) });
         }
         Ok(pool)
     }
@@ -238,13 +244,13 @@ impl Pool {
     /// that has any is not ready.
     pub fn unserved_queues(&self) -> u32 {
         let workers = self.workers.len() as u32;
-        self.watches.iter().map(|watch| watch.queues().receive.saturating_sub(workers)).sum()
+        self.monitors.iter().map(|monitor| monitor.queues().receive.saturating_sub(workers)).sum()
     }
 
     /// Number of workers without a transmit queue. The kernel accepts their packets and drops them.
-    pub fn mute_workers(&self) -> u32 {
+    pub fn workers_without_tx_queue(&self) -> u32 {
         let workers = self.workers.len() as u32;
-        self.watches.iter().map(|watch| workers.saturating_sub(watch.queues().send)).sum()
+        self.monitors.iter().map(|monitor| workers.saturating_sub(monitor.queues().send)).sum()
     }
 
     /// The number of workers.
@@ -253,8 +259,8 @@ impl Pool {
     }
 
     /// The workers' heartbeats.
-    pub fn beats(&self) -> &[Arc<Beat>] {
-        &self.beats
+    pub fn heartbeats(&self) -> &[Arc<Heartbeat>] {
+        &self.heartbeats
     }
 
     /// Replaces the steered addresses.
@@ -282,8 +288,8 @@ impl Pool {
     /// Why a worker exited on its own, if any did. That worker's heartbeats have stopped too.
     pub fn failure(&self) -> Option<String> {
         // Check for a removed interface: its sockets only go idle, and the other interface keeps the workers running.
-        if let Some(gone) = self.watches.iter().find_map(Watch::gone) {
-            return Some(format!("the interface {gone} no longer exists"));
+        if let Some(removed) = self.monitors.iter().find_map(InterfaceMonitor::removed_interface) {
+            return Some(format!("the interface {removed} no longer exists"));
         }
         self.workers.iter().find_map(|w| {
             if let Some(failure) = w.control.failure() {
@@ -297,13 +303,13 @@ impl Pool {
     /// Returns a snapshot of the counters.
     pub fn counters(&self) -> Result<PoolCounters, XdpError> {
         let mut steer = self.steering.lock().counters()?;
-        steer.unsent = self.watches.iter().map(Watch::unsent).sum();
-        let queue = |w: &Running| -> Result<QueueCounters, XdpError> {
+        steer.unsent = self.monitors.iter().map(InterfaceMonitor::unsent).sum();
+        let queue = |w: &WorkerThread| -> Result<QueueCounters, XdpError> {
             let mut kernel = KernelStatistics::default();
             for socket in &w.sockets {
                 kernel += socket.statistics().map_err(|source| XdpError::Socket {
                     queue: w.queue,
-                    what: "reading its statistics (XDP_STATISTICS)",
+                    operation: "reading its statistics (XDP_STATISTICS)",
                     source,
                 })?;
             }
@@ -334,11 +340,11 @@ fn attach(
     steering: &mut Steering,
     interfaces: &[Interface],
     mode: XdpMode,
-    mut former: Option<OwnedFd>,
+    mut previous_link: Option<OwnedFd>,
 ) -> Result<AttachedMode, XdpError> {
     let mut slowest = AttachedMode::Native;
     for interface in interfaces {
-        let attached = steering.attach(interface, mode, former.take())?;
+        let attached = steering.attach(interface, mode, previous_link.take())?;
         if let (AttachedMode::Native, AttachedMode::Skb { reason }) = (&slowest, attached) {
             slowest = match interfaces {
                 [_] => AttachedMode::Skb { reason },
@@ -353,12 +359,12 @@ fn attach(
 fn check_queues(interface: &Interface, workers: u32) -> Result<(), XdpError> {
     // A driver that reports no queue count has at least one queue. Binding to a missing queue fails later.
     let Some(queues) = interface.queues() else { return Ok(()) };
-    let has = queues.receive.min(queues.send);
-    if has < workers {
+    let available = queues.receive.min(queues.send);
+    if available < workers {
         return Err(XdpError::TooFewQueues {
             interface: interface.name().to_owned(),
-            has,
-            wanted: workers,
+            available,
+            requested: workers,
         });
     }
     Ok(())

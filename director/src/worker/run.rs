@@ -7,9 +7,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::counters::{IoCounters, add};
-use super::lane::Lane;
 use super::moderation::Moderation;
-use super::{Beat, PacketCore};
+use super::queue_pair::QueuePair;
+use super::{Heartbeat, PacketCore};
 use crate::fast_lane::FastLane;
 use crate::xdp::Socket;
 use crate::xdp::sys::{self, EventFd, Ready};
@@ -27,7 +27,7 @@ const STALL: Duration = Duration::from_millis(300);
 #[derive(Debug)]
 pub(crate) struct Control {
     pub(crate) counters: Arc<IoCounters>,
-    pub(crate) beat: Arc<Beat>,
+    pub(crate) heartbeat: Arc<Heartbeat>,
     wake: EventFd,
     stop: AtomicBool,
     discard: AtomicBool,
@@ -35,10 +35,10 @@ pub(crate) struct Control {
 }
 
 impl Control {
-    pub(crate) fn new(beat: Arc<Beat>) -> io::Result<Control> {
+    pub(crate) fn new(heartbeat: Arc<Heartbeat>) -> io::Result<Control> {
         Ok(Control {
             counters: Arc::default(),
-            beat,
+            heartbeat,
             wake: EventFd::new()?,
             stop: AtomicBool::new(false),
             discard: AtomicBool::new(false),
@@ -71,7 +71,7 @@ impl Control {
 
 /// A receive queue of one interface.
 pub(crate) struct Port {
-    pub(crate) lane: Lane,
+    pub(crate) queue_pair: QueuePair,
     pub(crate) socket: Arc<Socket>,
 }
 
@@ -90,8 +90,8 @@ pub(crate) struct Worker<C> {
 
 impl Port {
     /// Whether a packet leaves through this interface, that is, whether its source MAC address is the interface's.
-    fn sends(&self, packet: &[u8], stations: &FastLane) -> bool {
-        packet.get(6..12) == Some(&stations.station(self.socket.port())[..])
+    fn is_egress_for(&self, packet: &[u8], fast_lane: &FastLane) -> bool {
+        packet.get(6..12) == Some(&fast_lane.mac_address(self.socket.port())[..])
     }
 }
 
@@ -111,13 +111,13 @@ impl<C: PacketCore> Worker<C> {
         let mut last_ns = sys::monotonic_ns();
         loop {
             let now_ns = sys::monotonic_ns();
-            self.control.beat.stamp(now_ns);
+            self.control.heartbeat.stamp(now_ns);
             if self.control.stop.load(Ordering::Acquire) {
                 return;
             }
-            self.throw_stale_away(now_ns, last_ns);
+            self.discard_stale(now_ns, last_ns);
             last_ns = now_ns;
-            if let Err(error) = self.round(now_ns) {
+            if let Err(error) = self.run_iteration(now_ns) {
                 let queue = self.queue;
                 tracing::error!(
                     queue,
@@ -131,70 +131,77 @@ impl<C: PacketCore> Worker<C> {
     }
 
     /// Discards packets received before a stall, because other directors have taken over in the meantime.
-    fn throw_stale_away(&mut self, now_ns: u64, last_ns: u64) {
+    fn discard_stale(&mut self, now_ns: u64, last_ns: u64) {
         let counters = &self.control.counters;
         let stalled = u128::from(now_ns - last_ns) >= STALL.as_nanos();
         if stalled {
             add(&counters.stalls, 1);
         }
         if self.control.discard.swap(false, Ordering::AcqRel) || stalled {
-            let all = self.ports.iter_mut().map(|port| port.lane.discard());
-            let (frames, bytes) = all.fold((0, 0), |sum, of| (sum.0 + of.0, sum.1 + of.1));
-            self.core.discarded(frames, bytes);
+            let all = self.ports.iter_mut().map(|port| port.queue_pair.discard());
+            let (frames, bytes) =
+                all.fold((0, 0), |sum, counts| (sum.0 + counts.0, sum.1 + counts.1));
+            self.core.on_discarded(frames, bytes);
         }
     }
 
     /// Runs one loop iteration. An error is fatal.
-    fn round(&mut self, now_ns: u64) -> io::Result<()> {
+    fn run_iteration(&mut self, now_ns: u64) -> io::Result<()> {
         add(&self.control.counters.rounds, 1);
-        self.ports.iter_mut().for_each(|port| port.lane.recycle());
+        self.ports.iter_mut().for_each(|port| port.queue_pair.recycle());
         let received = self.forward(now_ns);
-        let (ports, stations) = (&mut self.ports, &self.fast_lane);
-        self.core.turn(now_ns, received, &mut |packet| {
-            let at = ports.iter().position(|port| port.sends(packet, stations)).unwrap_or(0);
-            ports.get_mut(at).map_or(Ok(()), |port| port.lane.send_copy(packet))
+        let (ports, fast_lane) = (&mut self.ports, &self.fast_lane);
+        self.core.run_pending(now_ns, received, &mut |packet| {
+            let index =
+                ports.iter().position(|port| port.is_egress_for(packet, fast_lane)).unwrap_or(0);
+            ports.get_mut(index).map_or(Ok(()), |port| port.queue_pair.send_copy(packet))
         });
-        let mut left = false;
-        for Port { lane, socket } in &mut self.ports {
-            left |= lane.flush(|| socket.kick());
+        let mut tx_pending = false;
+        for Port { queue_pair, socket } in &mut self.ports {
+            tx_pending |= queue_pair.flush(|| socket.kick());
         }
         // Check all transmit rings, because a packet may leave through a different interface than it arrived on.
-        if self.ports.iter_mut().all(|port| port.lane.is_empty()) {
-            for Port { lane, socket } in &mut self.ports {
-                if let Some(ticket) = lane.take_ticket() {
-                    self.fast_lane.done(socket.number(), ticket, self.core.waiting());
+        if self.ports.iter_mut().all(|port| port.queue_pair.is_empty()) {
+            for Port { queue_pair, socket } in &mut self.ports {
+                if let Some(ticket) = queue_pair.take_ticket() {
+                    self.fast_lane.report_done(
+                        socket.global_queue_index(),
+                        ticket,
+                        self.core.has_waiting_packets(),
+                    );
                 }
             }
         }
-        if let Some(gathers) = self.moderation.round(now_ns, received) {
+        if let Some(accumulates) = self.moderation.record_iteration(now_ns, received) {
             // If the call is not permitted, the worker is merely slower.
-            let _ = sys::set_thread_preempts(!gathers);
+            let _ = sys::set_thread_preempts(!accumulates);
         }
         if received > 0 {
             return Ok(()); // There may be more; an empty iteration is cheaper than a system call.
         }
-        let patience = if left || self.core.waiting() { BUSY_WAIT_MS } else { IDLE_WAIT_MS };
+        let timeout_ms =
+            if tx_pending || self.core.has_waiting_packets() { BUSY_WAIT_MS } else { IDLE_WAIT_MS };
         add(&self.control.counters.waits, 1);
         let sockets = self.ports.iter().map(|port| port.socket.as_fd());
-        let ready = sys::wait(sockets, self.control.wake.as_fd(), patience)?;
+        let ready = sys::wait(sockets, self.control.wake.as_fd(), timeout_ms)?;
         self.after_wait(ready)
     }
 
     /// Forwards the frames received on each interface.
     fn forward(&mut self, now_ns: u64) -> usize {
         if let [port] = &mut self.ports[..] {
-            return port.lane.forward(now_ns, &mut self.core, None);
+            return port.queue_pair.forward(now_ns, &mut self.core, None);
         }
-        let (mut received, stations) = (0, &self.fast_lane);
+        let (mut received, fast_lane) = (0, &self.fast_lane);
         for index in 0..self.ports.len() {
             let (before, rest) = self.ports.split_at_mut(index);
             let Some((port, after)) = rest.split_first_mut() else { break };
-            let mut elsewhere = |packet: &[u8]| {
+            let mut other_interface = |packet: &[u8]| {
                 let mut others = before.iter_mut().chain(after.iter_mut());
-                let other = others.find(|other| other.sends(packet, stations))?;
-                Some(other.lane.send_copy(packet))
+                let other = others.find(|other| other.is_egress_for(packet, fast_lane))?;
+                Some(other.queue_pair.send_copy(packet))
             };
-            received += port.lane.forward(now_ns, &mut self.core, Some(&mut elsewhere));
+            received += port.queue_pair.forward(now_ns, &mut self.core, Some(&mut other_interface));
         }
         received
     }

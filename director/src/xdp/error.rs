@@ -25,7 +25,7 @@ pub enum XdpError {
     },
     /// The interface is a member of a bond, which receives its packets.
     #[error("interface `{interface}` is part of a bond: name the bond itself in the node file")]
-    PartOfBond {
+    BondMember {
         /// The interface.
         interface: String,
     },
@@ -34,7 +34,7 @@ pub enum XdpError {
         "interfaces `{interface}` and `{other}` have the same MAC address, but the source MAC address selects a \
          packet's outgoing interface; change one with `ip link set {interface} address`"
     )]
-    SameStation {
+    SameMacAddress {
         /// The second interface.
         interface: String,
         /// The first one.
@@ -42,32 +42,32 @@ pub enum XdpError {
     },
     /// Fewer receive queues than workers.
     #[error(
-        "interface `{interface}` has {has} queue(s) to receive and send on, but {wanted} worker(s) are configured; \
+        "interface `{interface}` has {available} queue(s) to receive and send on, but {requested} worker(s) are configured; \
          lower `workers` in the node file, or add queues with \
-         `ethtool -L {interface} combined {wanted}`"
+         `ethtool -L {interface} combined {requested}`"
     )]
     TooFewQueues {
         /// The interface.
         interface: String,
         /// Its receive queues.
-        has: u32,
+        available: u32,
         /// The workers that were configured.
-        wanted: u32,
+        requested: u32,
     },
     /// The number of workers is out of range.
     #[error(
-        "{workers} workers are configured, but `workers` in the node file must be between 1 and {most}"
+        "{workers} workers are configured, but `workers` in the node file must be between 1 and {max}"
     )]
     WorkerCount {
         /// The workers that were configured.
         workers: u32,
         /// The maximum.
-        most: u32,
+        max: u32,
     },
     /// The interface's MTU is too large.
     #[error(
-        "interface `{interface}` has an MTU of {mtu}, but the maximum is {most}; \
-         run `ip link set {interface} mtu {most}` (or use a smaller value)"
+        "interface `{interface}` has an MTU of {mtu}, but the maximum is {max}; \
+         run `ip link set {interface} mtu {max}` (or use a smaller value)"
     )]
     MtuTooLarge {
         /// The interface.
@@ -75,15 +75,15 @@ pub enum XdpError {
         /// Its MTU.
         mtu: u32,
         /// The largest supported MTU.
-        most: u32,
+        max: u32,
     },
     /// A system call on the interface failed.
-    #[error("interface `{interface}`: {what} failed: {source}{}", remedy(source))]
+    #[error("interface `{interface}`: {operation} failed: {source}{}", remedy(source))]
     Query {
         /// The interface.
         interface: String,
         /// The operation that failed.
-        what: &'static str,
+        operation: &'static str,
         /// The kernel's error.
         source: io::Error,
     },
@@ -122,20 +122,20 @@ pub enum XdpError {
         reason: String,
     },
     /// More VIPs and LIPs than the program's map holds.
-    #[error("{wanted} VIPs and LIPs, but the XDP program supports at most {most}")]
+    #[error("{requested} VIPs and LIPs, but the XDP program supports at most {max}")]
     TooManyAddresses {
         /// VIPs and LIPs together.
-        wanted: usize,
+        requested: usize,
         /// The maximum.
-        most: usize,
+        max: usize,
     },
     /// An AF_XDP socket could not be set up.
-    #[error("AF_XDP socket on queue {queue}: {what} failed: {source}{}", remedy(source))]
+    #[error("AF_XDP socket on queue {queue}: {operation} failed: {source}{}", remedy(source))]
     Socket {
         /// The receive queue.
         queue: u32,
         /// The step that failed.
-        what: &'static str,
+        operation: &'static str,
         /// The kernel's error.
         source: io::Error,
     },

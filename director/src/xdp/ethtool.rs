@@ -17,9 +17,9 @@ const ETHTOOL_GCHANNELS: u32 = 0x3c;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Offload {
     /// Strips VLAN tags, which would make the frames of all VLANs look alike.
-    Untag = 1 << 8,
+    VlanStripping = 1 << 8,
     /// Merges packets (LRO).
-    Merge = 1 << 15,
+    Lro = 1 << 15,
 }
 
 /// `struct ethtool_value`.
@@ -122,11 +122,11 @@ impl Request {
     }
 
     /// The interface's MAC address.
-    pub(super) fn station(&mut self) -> io::Result<[u8; 6]> {
+    pub(super) fn mac_address(&mut self) -> io::Result<[u8; 6]> {
         self.call(libc::SIOCGIFHWADDR as _)?;
         // SAFETY: SIOCGIFHWADDR fills this member.
         let address = unsafe { self.request.ifr_ifru.ifru_hwaddr }.sa_data;
-        Ok(std::array::from_fn(|at| address[at] as u8))
+        Ok(std::array::from_fn(|index| address[index] as u8))
     }
 
     fn channels(&mut self) -> io::Result<Channels> {
@@ -144,8 +144,8 @@ impl Request {
 
     /// The number of combined queues in use, and the card's maximum.
     pub(super) fn combined_queues(&mut self) -> io::Result<(u32, u32)> {
-        let Channels { combined, max: [.., most], .. } = self.channels()?;
-        Ok((combined, most))
+        let Channels { combined, max: [.., max_combined], .. } = self.channels()?;
+        Ok((combined, max_combined))
     }
 
     /// Whether received packets are merged by the kernel (GRO).

@@ -14,7 +14,7 @@ const LINK_HEADER: u32 = 18;
 pub(crate) const KERNEL_HEADROOM: u32 = 256;
 
 /// The largest supported MTU. Most switches support no more.
-const MOST_MTU: u32 = 9216;
+const MAX_MTU: u32 = 9216;
 
 /// A network interface of the network namespace it was looked up in.
 #[derive(Clone, Debug)]
@@ -27,16 +27,16 @@ pub struct Interface {
 
 impl Interface {
     /// Looks up an interface, and rejects it if it cannot carry an AF_XDP socket.
-    pub fn usable(name: &str) -> Result<Interface, XdpError> {
+    pub fn open(name: &str) -> Result<Interface, XdpError> {
         let control = control_socket().map_err(|source| XdpError::Query {
             interface: name.to_owned(),
-            what: "opening a socket for requests",
+            operation: "opening a socket for requests",
             source,
         })?;
         let interface = Interface::named(name, control)?;
-        let flags = interface.ask("reading its flags", Request::flags)?;
+        let flags = interface.query("reading its flags", Request::flags)?;
         if flags & libc::IFF_SLAVE != 0 {
-            return Err(XdpError::PartOfBond { interface: name.to_owned() });
+            return Err(XdpError::BondMember { interface: name.to_owned() });
         }
         if flags & libc::IFF_UP == 0 {
             return Err(XdpError::InterfaceDown { interface: name.to_owned() });
@@ -45,14 +45,14 @@ impl Interface {
     }
 
     /// Looks up the one or two interfaces of a director.
-    pub fn all_usable(first: &str, second: Option<&str>) -> Result<Vec<Interface>, XdpError> {
-        let mut all = vec![Interface::usable(first)?];
+    pub fn open_all(first: &str, second: Option<&str>) -> Result<Vec<Interface>, XdpError> {
+        let mut all = vec![Interface::open(first)?];
         if let Some(name) = second {
-            let second = Interface::usable(name)?;
+            let second = Interface::open(name)?;
             // The source MAC address selects a packet's outgoing interface, so the two addresses must differ.
-            if second.station()? == all[0].station()? {
+            if second.mac_address()? == all[0].mac_address()? {
                 let (interface, other) = (name.to_owned(), first.to_owned());
-                return Err(XdpError::SameStation { interface, other });
+                return Err(XdpError::SameMacAddress { interface, other });
             }
             all.push(second);
         }
@@ -63,7 +63,7 @@ impl Interface {
         let index = Request::new(&control, name).and_then(|mut r| r.index());
         let index = index.map_err(|source| match source.raw_os_error() {
             Some(libc::ENODEV) => XdpError::NoInterface { interface: name.to_owned() },
-            _ => XdpError::Query { interface: name.to_owned(), what: "looking it up", source },
+            _ => XdpError::Query { interface: name.to_owned(), operation: "looking it up", source },
         })?;
         let is_bond = std::fs::exists(format!("/sys/class/net/{name}/bonding")).unwrap_or(false);
         Ok(Interface { name: name.to_owned(), index, is_bond, control })
@@ -75,7 +75,7 @@ impl Interface {
     }
 
     /// The lower interfaces on which its packets arrive: the members of a bond, or the parent of a VLAN.
-    fn below(&self) -> Vec<Interface> {
+    fn lower(&self) -> Vec<Interface> {
         let Ok(entries) = std::fs::read_dir(format!("/sys/class/net/{}", self.name)) else {
             return Vec::new();
         };
@@ -96,117 +96,128 @@ impl Interface {
     }
 
     /// Whether its name now belongs to a different interface.
-    pub fn replaced(&self) -> bool {
-        self.ask("looking it up", Request::index).is_ok_and(|index| index != self.index)
+    pub fn is_replaced(&self) -> bool {
+        self.query("looking it up", Request::index).is_ok_and(|index| index != self.index)
     }
 
-    fn ask<T>(
+    fn query<T>(
         &self,
-        what: &'static str,
-        question: impl FnOnce(&mut Request) -> io::Result<T>,
+        operation: &'static str,
+        call: impl FnOnce(&mut Request) -> io::Result<T>,
     ) -> Result<T, XdpError> {
         Request::new(&self.control, &self.name)
-            .and_then(|mut request| question(&mut request))
-            .map_err(|source| XdpError::Query { interface: self.name.clone(), what, source })
+            .and_then(|mut request| call(&mut request))
+            .map_err(|source| XdpError::Query { interface: self.name.clone(), operation, source })
     }
 
     /// The number of queues in use, or `None` if the driver does not report it.
     pub fn queues(&self) -> Option<Queues> {
         if self.is_bond {
             // A packet keeps the index of the queue on which the bond's member received it.
-            let parts = self.below();
-            let of_parts = parts.iter().filter_map(|part| Some(part.queues()?.receive)).max()?;
+            let members = self.lower();
+            let member_queues =
+                members.iter().filter_map(|lower| Some(lower.queues()?.receive)).max()?;
             // An index that the bond does not have maps to the bond's first queue.
-            let receive = of_parts.min(self.listed_queues("rx-")?);
+            let receive = member_queues.min(self.listed_queues("rx-")?);
             return Some(Queues { receive, send: self.listed_queues("tx-")? });
         }
         let listed = self.listed_queues("rx-").zip(self.listed_queues("tx-"));
-        let asked = self.ask("counting its queues", Request::queues).ok();
-        match (asked.filter(|queues| queues.receive > 0), listed) {
+        let reported = self.query("counting its queues", Request::queues).ok();
+        match (reported.filter(|queues| queues.receive > 0), listed) {
             // virtio_net includes the queues that it enabled for an XDP program, but the kernel does not send from
             // sockets on those.
             (Some(Queues { receive, send }), Some((_, listed))) => {
                 Some(Queues { receive, send: send.min(listed) })
             }
             (None, Some((receive, send))) => Some(Queues { receive, send }),
-            (asked, None) => asked,
+            (reported, None) => reported,
         }
     }
 
     /// Whether `XDP_TX` would crash the kernel with this driver. virtio_net does so when it uses more queues than there
     /// are CPUs and lacks a spare queue for each CPU.
-    pub(super) fn crashes_by_sending(&self) -> bool {
+    pub(super) fn crashes_on_xdp_tx(&self) -> bool {
         let driver = std::fs::read_link(format!("/sys/class/net/{}/device/driver", self.name));
         let is_virtio = driver.is_ok_and(|path| path.ends_with("virtio_net"));
-        let processors = aya::util::nr_cpus().unwrap_or(1) as u32;
-        let queues = self.ask("counting its queues", Request::combined_queues);
-        is_virtio && queues.is_ok_and(|(used, most)| lacks_spare_queues(used, most, processors))
+        let cpus = aya::util::nr_cpus().unwrap_or(1) as u32;
+        let queues = self.query("counting its queues", Request::combined_queues);
+        is_virtio && queues.is_ok_and(|(used, max)| lacks_spare_queues(used, max, cpus))
     }
 
     /// Counts the queues in sysfs whose names start with `kind`. Returns `None` if sysfs lists none.
     fn listed_queues(&self, kind: &str) -> Option<u32> {
         let queues = std::fs::read_dir(format!("/sys/class/net/{}/queues", self.name)).ok()?;
-        let is_meant = |name: std::ffi::OsString| name.to_string_lossy().starts_with(kind);
-        let count = queues.flatten().filter(|queue| is_meant(queue.file_name())).count();
+        let has_prefix = |name: std::ffi::OsString| name.to_string_lossy().starts_with(kind);
+        let count = queues.flatten().filter(|queue| has_prefix(queue.file_name())).count();
         u32::try_from(count).ok().filter(|count| *count > 0)
     }
 
     /// How many frames of XDP programs the driver did not send, if it counts them.
     pub fn program_errors(&self) -> Option<u64> {
-        self.ask("reading its counters", Request::program_errors).ok().flatten()
+        self.query("reading its counters", Request::program_errors).ok().flatten()
     }
 
     /// Its MAC address.
-    pub fn station(&self) -> Result<[u8; 6], XdpError> {
-        self.ask("reading its MAC address", Request::station)
+    pub fn mac_address(&self) -> Result<[u8; 6], XdpError> {
+        self.query("reading its MAC address", Request::mac_address)
     }
 
     /// The layout of its packets in packet memory.
-    pub fn room(&self) -> Result<FrameRoom, XdpError> {
-        let mtu = self.ask("reading its MTU", Request::mtu)?;
-        FrameRoom::of(mtu).ok_or_else(|| XdpError::MtuTooLarge {
+    pub fn frame_layout(&self) -> Result<FrameLayout, XdpError> {
+        let mtu = self.query("reading its MTU", Request::mtu)?;
+        FrameLayout::for_mtu(mtu).ok_or_else(|| XdpError::MtuTooLarge {
             interface: self.name.clone(),
             mtu,
-            most: MOST_MTU,
+            max: MAX_MTU,
         })
     }
 
     /// Disables the offloads that modify received packets. Some drivers accept no XDP program until then.
-    pub(super) fn leave_packets_alone(&self) -> Changed {
-        let mut changed = Changed::default();
+    pub(super) fn disable_offloads(&self) -> DisabledFeatures {
+        let mut disabled = DisabledFeatures::default();
         // Lower interfaces come first: a change to this interface may propagate to them and hide their old state.
-        for part in self.below() {
-            let mut of_part = Changed::default();
-            part.turn_off(&mut of_part, Offload::Merge, "lro", "merged packets are dropped");
-            changed.below.push((part, of_part));
+        for lower in self.lower() {
+            let mut lower_changes = DisabledFeatures::default();
+            lower.turn_off(&mut lower_changes, Offload::Lro, "lro", "merged packets are dropped");
+            disabled.lower.push((lower, lower_changes));
         }
-        for (offload, switch, harm) in [
-            (Offload::Merge, "lro", "merged packets are dropped"),
-            (Offload::Untag, "rxvlan", "VLAN packets for a VIP are answered without their tag"),
+        for (offload, switch, consequence) in [
+            (Offload::Lro, "lro", "merged packets are dropped"),
+            (
+                Offload::VlanStripping,
+                "rxvlan",
+                "VLAN packets for a VIP are answered without their tag",
+            ),
         ] {
-            self.turn_off(&mut changed, offload, switch, harm);
+            self.turn_off(&mut disabled, offload, switch, consequence);
         }
-        changed
+        disabled
     }
 
-    fn turn_off(&self, changed: &mut Changed, offload: Offload, switch: &str, harm: &str) {
+    fn turn_off(
+        &self,
+        disabled: &mut DisabledFeatures,
+        offload: Offload,
+        switch: &str,
+        consequence: &str,
+    ) {
         // A driver that lacks the offload reports it as off. If the query fails, assume that it has none.
-        if !matches!(self.ask("reading its offloads", |r| r.has(offload)), Ok(true)) {
+        if !matches!(self.query("reading its offloads", |r| r.has(offload)), Ok(true)) {
             return;
         }
-        match self.ask("turning an offload off", |r| r.set(offload, false)) {
-            Ok(()) => changed.offloads.push(offload),
+        match self.query("turning an offload off", |r| r.set(offload, false)) {
+            Ok(()) => disabled.offloads.push(offload),
             Err(e) => tracing::warn!(
                 interface = self.name,
-                "{e}; {harm}: turn it off with `ethtool -K {} {switch} off`",
+                "{e}; {consequence}: turn it off with `ethtool -K {} {switch} off`",
                 self.name
             ),
         }
     }
 
     /// Disables GRO, for SKB mode. Lower interfaces are included, because the kernel merges packets where they arrive.
-    pub(super) fn stop_merging(&self, changed: &mut Changed) {
-        changed.below.iter_mut().for_each(|(part, changed)| part.stop_merging(changed));
+    pub(super) fn disable_gro(&self, disabled: &mut DisabledFeatures) {
+        disabled.lower.iter_mut().for_each(|(lower, disabled)| lower.disable_gro(disabled));
         let warn = |e: XdpError| {
             tracing::warn!(
                 interface = self.name,
@@ -215,10 +226,10 @@ impl Interface {
                 self.name
             );
         };
-        match self.ask("reading its GRO setting", Request::gro) {
+        match self.query("reading its GRO setting", Request::gro) {
             Ok(false) => {}
-            Ok(true) => match self.ask("turning GRO off", |r| r.set_gro(false)) {
-                Ok(()) => changed.gro = true,
+            Ok(true) => match self.query("turning GRO off", |r| r.set_gro(false)) {
+                Ok(()) => disabled.gro = true,
                 Err(e) => warn(e),
             },
             Err(e) => warn(e),
@@ -226,68 +237,69 @@ impl Interface {
     }
 
     /// Re-enables the features that were disabled.
-    pub(super) fn restore(&self, changed: &Changed) {
-        let say =
+    pub(super) fn restore(&self, disabled: &DisabledFeatures) {
+        let warn =
             |e: XdpError| tracing::warn!("an offload of `{}` remains disabled: {e}", self.name);
-        if changed.gro {
-            let _ = self.ask("turning GRO on again", |r| r.set_gro(true)).map_err(say);
+        if disabled.gro {
+            let _ = self.query("turning GRO on again", |r| r.set_gro(true)).map_err(warn);
         }
-        for offload in &changed.offloads {
-            let _ = self.ask("turning an offload on again", |r| r.set(*offload, true)).map_err(say);
+        for offload in &disabled.offloads {
+            let _ =
+                self.query("turning an offload on again", |r| r.set(*offload, true)).map_err(warn);
         }
-        changed.below.iter().for_each(|(part, changed)| part.restore(changed));
+        disabled.lower.iter().for_each(|(lower, disabled)| lower.restore(disabled));
     }
 
     /// Whether received packets may be merged (GRO or LRO).
-    pub fn merges(&self) -> Result<bool, XdpError> {
-        let gro = self.ask("reading its GRO setting", Request::gro)?;
-        Ok(gro || self.ask("reading its LRO setting", |r| r.has(Offload::Merge)).unwrap_or(false))
+    pub fn merges_packets(&self) -> Result<bool, XdpError> {
+        let gro = self.query("reading its GRO setting", Request::gro)?;
+        Ok(gro || self.query("reading its LRO setting", |r| r.has(Offload::Lro)).unwrap_or(false))
     }
 }
 
-fn lacks_spare_queues(used: u32, most: u32, processors: u32) -> bool {
-    used > processors && used + processors > most
+fn lacks_spare_queues(used: u32, max: u32, cpus: u32) -> bool {
+    used > cpus && used + cpus > max
 }
 
 /// The features that were disabled on an interface.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Changed {
+pub(super) struct DisabledFeatures {
     gro: bool,
     offloads: Vec<Offload>,
     /// The changes to its lower interfaces.
-    below: Vec<(Interface, Changed)>,
+    lower: Vec<(Interface, DisabledFeatures)>,
 }
 
 /// The layout of an interface's packets in packet memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct FrameRoom {
+pub struct FrameLayout {
     /// Size of a chunk, 2048 or 4096: it may not be larger than a page (xdp_umem_reg).
     pub chunk_bytes: u32,
     /// The longest frame, including headroom. A frame longer than a chunk arrives in several buffers.
     pub frame_bytes: u32,
 }
 
-impl FrameRoom {
+impl FrameLayout {
     /// The layout for an MTU, or `None` if the MTU is too large.
-    fn of(mtu: u32) -> Option<FrameRoom> {
+    fn for_mtu(mtu: u32) -> Option<FrameLayout> {
         let frame_bytes = KERNEL_HEADROOM + LINK_HEADER + mtu;
-        let whole = [2048, 4096].into_iter().find(|chunk| frame_bytes <= *chunk);
-        match whole {
-            Some(chunk_bytes) => Some(FrameRoom { chunk_bytes, frame_bytes: chunk_bytes }),
-            None => (mtu <= MOST_MTU).then_some(FrameRoom { chunk_bytes: 4096, frame_bytes }),
+        let single_chunk = [2048, 4096].into_iter().find(|chunk| frame_bytes <= *chunk);
+        match single_chunk {
+            Some(chunk_bytes) => Some(FrameLayout { chunk_bytes, frame_bytes: chunk_bytes }),
+            None => (mtu <= MAX_MTU).then_some(FrameLayout { chunk_bytes: 4096, frame_bytes }),
         }
     }
 
     /// The layout that one XDP program must assume to serve all of these interfaces.
-    pub fn of_all(rooms: &[FrameRoom]) -> FrameRoom {
-        let in_pieces = rooms.iter().find(|room| room.in_pieces());
-        let smallest = || rooms.iter().min_by_key(|room| room.chunk_bytes);
-        let none = FrameRoom { chunk_bytes: 2048, frame_bytes: 2048 };
-        *in_pieces.or_else(smallest).unwrap_or(&none)
+    pub fn common(layouts: &[FrameLayout]) -> FrameLayout {
+        let multi_buffer = layouts.iter().find(|layout| layout.is_multi_buffer());
+        let smallest = || layouts.iter().min_by_key(|layout| layout.chunk_bytes);
+        let none = FrameLayout { chunk_bytes: 2048, frame_bytes: 2048 };
+        *multi_buffer.or_else(smallest).unwrap_or(&none)
     }
 
     /// Whether packets may be longer than a chunk.
-    pub fn in_pieces(self) -> bool {
+    pub fn is_multi_buffer(self) -> bool {
         self.frame_bytes > self.chunk_bytes
     }
 }
@@ -298,13 +310,15 @@ mod tests {
 
     #[test]
     fn chunk_size_depends_on_the_mtu() {
-        let of = |mtu| FrameRoom::of(mtu).map(|room| (room.chunk_bytes, room.in_pieces()));
-        assert_eq!(of(1500), Some((2048, false)));
-        assert_eq!(of(1774), Some((2048, false)));
-        assert_eq!(of(1775), Some((4096, false)));
-        assert_eq!(of(3822), Some((4096, false)));
-        assert_eq!(of(9000), Some((4096, true)));
-        assert_eq!(of(9217), None);
+        let layout_for = |mtu| {
+            FrameLayout::for_mtu(mtu).map(|layout| (layout.chunk_bytes, layout.is_multi_buffer()))
+        };
+        assert_eq!(layout_for(1500), Some((2048, false)));
+        assert_eq!(layout_for(1774), Some((2048, false)));
+        assert_eq!(layout_for(1775), Some((4096, false)));
+        assert_eq!(layout_for(3822), Some((4096, false)));
+        assert_eq!(layout_for(9000), Some((4096, true)));
+        assert_eq!(layout_for(9217), None);
     }
 
     #[test]
@@ -316,7 +330,7 @@ mod tests {
 
     #[test]
     fn missing_interface_error_includes_name_and_remedy() {
-        let error = Interface::usable("hf-no-such-if").unwrap_err().to_string();
+        let error = Interface::open("hf-no-such-if").unwrap_err().to_string();
         assert!(error.contains("hf-no-such-if") && error.contains("ip -br link"), "{error}");
     }
 }

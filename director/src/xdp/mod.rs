@@ -21,11 +21,11 @@ pub(crate) mod umem;
 pub use error::XdpError;
 pub use ethtool::Queues;
 pub(crate) use interface::KERNEL_HEADROOM;
-pub use interface::{FrameRoom, Interface};
+pub use interface::{FrameLayout, Interface};
 pub(crate) use socket::Rings;
 pub use socket::{KernelStatistics, Socket, SocketConfig};
 #[cfg(test)]
-pub(crate) use steer::share;
+pub(crate) use steer::map_shared_array;
 pub use steer::{AttachedMode, MAX_ADDRESSES, MAX_QUEUES, SteerCounters, Steering};
 pub(crate) use sys::lift_memlock_limit;
 pub use sys::monotonic_ns;

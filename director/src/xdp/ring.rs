@@ -175,7 +175,7 @@ impl FillRing {
     }
 
     /// The number of free entries.
-    pub(crate) fn room(&mut self) -> u32 {
+    pub(crate) fn free_entries(&mut self) -> u32 {
         self.0.size - self.0.outstanding().min(self.0.size)
     }
 
@@ -239,7 +239,7 @@ impl TxRing {
     }
 
     /// The number of free entries.
-    pub(crate) fn room(&mut self) -> u32 {
+    pub(crate) fn free_entries(&mut self) -> u32 {
         self.0.size - self.0.outstanding().min(self.0.size)
     }
 
@@ -323,23 +323,23 @@ pub(crate) mod testing {
     }
 
     pub(crate) fn fill(size: u32, start: u32) -> (FillRing, Consumer<u64>) {
-        let (ours, kernels) = pair(size, start);
-        (FillRing(ours.0), kernels)
+        let (worker_end, kernel_end) = pair(size, start);
+        (FillRing(worker_end.0), kernel_end)
     }
 
     pub(crate) fn completion(size: u32, start: u32) -> (CompletionRing, Producer<u64>) {
-        let (kernels, ours) = pair(size, start);
-        (CompletionRing(ours.0), kernels)
+        let (kernel_end, worker_end) = pair(size, start);
+        (CompletionRing(worker_end.0), kernel_end)
     }
 
     pub(crate) fn rx(size: u32, start: u32) -> (RxRing, Producer<Descriptor>) {
-        let (kernels, ours) = pair(size, start);
-        (RxRing(ours.0), kernels)
+        let (kernel_end, worker_end) = pair(size, start);
+        (RxRing(worker_end.0), kernel_end)
     }
 
     pub(crate) fn tx(size: u32, start: u32) -> (TxRing, Consumer<Descriptor>) {
-        let (ours, kernels) = pair(size, start);
-        (TxRing(ours.0), kernels)
+        let (worker_end, kernel_end) = pair(size, start);
+        (TxRing(worker_end.0), kernel_end)
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::error::XdpError;
-use super::interface::{FrameRoom, Interface};
+use super::interface::{FrameLayout, Interface};
 use super::ring::{CompletionRing, FillRing, Layout, RxRing, TxRing};
 use super::steer::MAX_QUEUES;
 use super::sys::{self, Mapping};
@@ -22,7 +22,7 @@ const TX_BUDGET: u32 = 128;
 const SEND_BUFFER_BYTES: libc::c_int = 8 << 20;
 
 /// How long a queue may stay busy after its last socket was closed.
-const RELEASE_PATIENCE: Duration = Duration::from_secs(1);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The size of a socket's packet memory.
 #[derive(Clone, Copy, Debug)]
@@ -30,7 +30,7 @@ pub struct SocketConfig {
     /// Chunks of packet memory, a power of two.
     pub chunks: u32,
     /// The layout of packets in that memory.
-    pub room: FrameRoom,
+    pub layout: FrameLayout,
 }
 
 impl SocketConfig {
@@ -104,17 +104,17 @@ impl Socket {
         config: SocketConfig,
     ) -> Result<(Socket, Rings), XdpError> {
         let (socket, umem, chunks) = Socket::with_memory((port, queue), config)?;
-        let failed = |what| move |source| XdpError::Socket { queue, what, source };
+        let failed = |operation| move |source| XdpError::Socket { queue, operation, source };
         socket.raise_limits();
         let rings = socket.map_rings(config, umem, chunks).map_err(failed("mapping its rings"))?;
-        let in_pieces = config.room.in_pieces();
-        let what = match in_pieces {
+        let multi_buffer = config.layout.is_multi_buffer();
+        let operation = match multi_buffer {
             true => {
                 "binding it for multi-buffer packets (use Linux 6.6 or later, or lower the MTU)"
             }
             false => "binding it",
         };
-        socket.bind_patiently(interface, in_pieces).map_err(failed(what))?;
+        socket.bind_with_retry(interface, multi_buffer).map_err(failed(operation))?;
         Ok((socket, rings))
     }
 
@@ -123,8 +123,8 @@ impl Socket {
         (port, queue): (u32, u32),
         config: SocketConfig,
     ) -> Result<(Socket, Umem, Vec<Chunk>), XdpError> {
-        let failed = |what| move |source| XdpError::Socket { queue, what, source };
-        let (umem, chunks) = Umem::new(config.chunks, config.room.chunk_bytes)?;
+        let failed = |operation| move |source| XdpError::Socket { queue, operation, source };
+        let (umem, chunks) = Umem::new(config.chunks, config.layout.chunk_bytes)?;
         // SAFETY: takes integers, creates a descriptor.
         let fd = sys::owned(unsafe {
             libc::socket(libc::AF_XDP, libc::SOCK_RAW | libc::SOCK_CLOEXEC, 0)
@@ -133,14 +133,14 @@ impl Socket {
         let socket = Socket { fd, queue, port };
         socket.register(&umem).map_err(failed("registering packet memory (XDP_UMEM_REG)"))?;
         let entries = config.ring_entries();
-        for (option, size, what) in [
+        for (option, size, operation) in [
             (libc::XDP_UMEM_FILL_RING, entries, "creating the fill ring"),
             // One entry per chunk, so that the completion ring can never be full.
             (libc::XDP_UMEM_COMPLETION_RING, config.chunks, "creating the completion ring"),
             (libc::XDP_RX_RING, entries, "creating the receive ring"),
             (libc::XDP_TX_RING, entries, "creating the transmit ring"),
         ] {
-            socket.set(libc::SOL_XDP, option, &size).map_err(failed(what))?;
+            socket.set(libc::SOL_XDP, option, &size).map_err(failed(operation))?;
         }
         Ok((socket, umem, chunks))
     }
@@ -156,7 +156,7 @@ impl Socket {
     }
 
     /// Its queue's index among the queues of both interfaces.
-    pub fn number(&self) -> u32 {
+    pub fn global_queue_index(&self) -> u32 {
         self.queue + self.port * (MAX_QUEUES / 2)
     }
 
@@ -229,12 +229,12 @@ impl Socket {
         // SAFETY: xdp_mmap_offsets consists of integers.
         let offsets: libc::xdp_mmap_offsets =
             unsafe { self.get(libc::SOL_XDP, libc::XDP_MMAP_OFFSETS) }?;
-        let map = |of: &libc::xdp_ring_offset, entries: u32, entry: usize, page: i64| {
+        let map = |ring_offsets: &libc::xdp_ring_offset, entries: u32, entry: usize, page: i64| {
             let layout = Layout {
-                producer: of.producer as usize,
-                consumer: of.consumer as usize,
-                flags: of.flags as usize,
-                entries: of.desc as usize,
+                producer: ring_offsets.producer as usize,
+                consumer: ring_offsets.consumer as usize,
+                flags: ring_offsets.flags as usize,
+                entries: ring_offsets.desc as usize,
             };
             let bytes = layout.entries + entries as usize * entry;
             Mapping::shared(self.fd.as_fd(), bytes, page).map(|m| (Arc::new(m), layout))
@@ -250,16 +250,16 @@ impl Socket {
         let rx = RxRing::new(memory, layout, half)?;
         let (memory, layout) = map(&offsets.tx, half, packet, libc::XDP_PGOFF_TX_RING)?;
         let tx = TxRing::new(memory, layout, half)?;
-        let frame_bytes = config.room.frame_bytes;
+        let frame_bytes = config.layout.frame_bytes;
         Ok(Rings { umem, frame_bytes, chunks, fill, completion, rx, tx })
     }
 
     /// Binds the socket, retrying while the queue is busy. The kernel releases a closed socket's queue with a short
     /// delay (xp_release_deferred), so a daemon that restarts at once may find it busy.
-    fn bind_patiently(&self, interface: &Interface, in_pieces: bool) -> io::Result<()> {
-        let deadline = Instant::now() + RELEASE_PATIENCE;
+    fn bind_with_retry(&self, interface: &Interface, multi_buffer: bool) -> io::Result<()> {
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
         loop {
-            match self.bind(interface, in_pieces) {
+            match self.bind(interface, multi_buffer) {
                 Err(e) if e.raw_os_error() == Some(libc::EBUSY) && Instant::now() < deadline => {
                     std::thread::sleep(Duration::from_millis(5));
                 }
@@ -268,11 +268,11 @@ impl Socket {
         }
     }
 
-    fn bind(&self, interface: &Interface, in_pieces: bool) -> io::Result<()> {
-        let pieces = if in_pieces { XDP_USE_SG } else { 0 };
+    fn bind(&self, interface: &Interface, multi_buffer: bool) -> io::Result<()> {
+        let multi_buffer_flag = if multi_buffer { XDP_USE_SG } else { 0 };
         let address = libc::sockaddr_xdp {
             sxdp_family: libc::AF_XDP as u16,
-            sxdp_flags: libc::XDP_COPY | libc::XDP_USE_NEED_WAKEUP | pieces,
+            sxdp_flags: libc::XDP_COPY | libc::XDP_USE_NEED_WAKEUP | multi_buffer_flag,
             sxdp_ifindex: interface.index(),
             sxdp_queue_id: self.queue,
             sxdp_shared_umem_fd: 0,

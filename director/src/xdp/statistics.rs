@@ -17,7 +17,7 @@ const ETH_SS_STATS: u32 = 1;
 /// Bytes of a counter's name.
 const NAME_BYTES: usize = 32;
 /// More counters than any driver has.
-const MOST_COUNTERS: u32 = 1 << 16;
+const MAX_COUNTERS: u32 = 1 << 16;
 
 /// Sums the driver's `XDP_TX` error counters. Returns `None` if the driver has no such counter or was reconfigured
 /// during the reading. `ethtool` sends the request in a buffer, and the reply overwrites it.
@@ -38,19 +38,20 @@ pub(super) fn program_errors(
     let [a, b, c, d, e, f, g, h] = (1u64 << ETH_SS_STATS).to_ne_bytes();
     let mask = [[a, b, c, d], [e, f, g, h]].map(u32::from_ne_bytes);
     let count = request(&[ETHTOOL_GSSET_INFO, 0, mask[0], mask[1], 0], 0)?.0[4];
-    if count == 0 || count > MOST_COUNTERS {
+    if count == 0 || count > MAX_COUNTERS {
         return Ok(None);
     }
     let entries = count as usize;
-    let (named, names) = request(&[ETHTOOL_GSTRINGS, ETH_SS_STATS, count], entries * NAME_BYTES)?;
-    let (counted, values) = request(&[ETHTOOL_GSTATS, count], entries * size_of::<u64>())?;
-    if named[2] != count || counted[1] != count {
+    let (names_header, names) =
+        request(&[ETHTOOL_GSTRINGS, ETH_SS_STATS, count], entries * NAME_BYTES)?;
+    let (values_header, values) = request(&[ETHTOOL_GSTATS, count], entries * size_of::<u64>())?;
+    if names_header[2] != count || values_header[1] != count {
         return Ok(None);
     }
-    let is_meant = |name: &[u8]| name.windows(10).any(|part| part == b"xdp_tx_err");
+    let is_tx_error = |name: &[u8]| name.windows(10).any(|part| part == b"xdp_tx_err");
     let counters = names.chunks(NAME_BYTES).zip(values.as_chunks().0);
-    let meant = counters.filter(|(name, _)| is_meant(name));
-    Ok(meant.map(|(_, value)| u64::from_ne_bytes(*value)).reduce(u64::wrapping_add))
+    let tx_errors = counters.filter(|(name, _)| is_tx_error(name));
+    Ok(tx_errors.map(|(_, value)| u64::from_ne_bytes(*value)).reduce(u64::wrapping_add))
 }
 
 #[cfg(test)]

@@ -15,12 +15,12 @@ use holdfast_schema::config::XdpMode;
 use holdfast_schema::flow::{Addr, Protocol};
 
 use super::error::XdpError;
-use super::interface::{Changed, FrameRoom, Interface};
+use super::interface::{DisabledFeatures, FrameLayout, Interface};
 use super::socket::Socket;
 use super::sys::{self, Mapping, XdpFlags};
-use crate::accounts::ACCOUNTS;
+use crate::counter_slots::COUNTER_SLOTS;
 use crate::fast_lane::layout::Setup;
-use crate::fast_lane::{FastLane, Memory, Words};
+use crate::fast_lane::{FastLane, Memory, SharedWords};
 
 /// The compiled `bpf/steer.bpf.c`.
 static PROGRAM: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/steer.bpf.o"));
@@ -35,7 +35,7 @@ pub const MAX_ADDRESSES: usize = 16_384;
 pub const MAX_QUEUES: u32 = 256;
 
 /// How long to wait for another program to be detached.
-const OCCUPIED: Duration = Duration::from_secs(2);
+const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Value of a VIP in the map of addresses.
 const KIND_VIP: u32 = 1;
@@ -77,12 +77,12 @@ pub struct SteerCounters {
 pub struct Steering {
     // Dropped in this order: the link first, so that the program never runs without its maps.
     links: Vec<OwnedFd>,
-    restore: Vec<(Interface, Changed)>,
+    restore: Vec<(Interface, DisabledFeatures)>,
     ebpf: Ebpf,
     addresses: HashMap<MapData, [u8; 16], u32>,
     installed: BTreeMap<Addr, u32>,
     sources: HashMap<MapData, [u8; 20], u32>,
-    answering: BTreeSet<[u8; 20]>,
+    installed_sources: BTreeSet<[u8; 20]>,
     own: BTreeSet<Addr>,
     sockets: XskMap<MapData>,
     fast_lane: Arc<FastLane>,
@@ -111,16 +111,20 @@ where
 }
 
 impl Steering {
-    /// Loads the program into the kernel without attaching it. `sessions` is the fast lane's capacity, `room` is the
+    /// Loads the program into the kernel without attaching it. `sessions` is the fast lane's capacity, `layout` is the
     /// frame layout of the sockets, and `second` is the index of the second interface, if there is one.
-    pub fn load(sessions: u32, room: FrameRoom, second: Option<u32>) -> Result<Steering, XdpError> {
+    pub fn load(
+        sessions: u32,
+        layout: FrameLayout,
+        second: Option<u32>,
+    ) -> Result<Steering, XdpError> {
         let key = random_key();
-        let (program, hint) = match room.in_pieces() {
+        let (program, hint) = match layout.is_multi_buffer() {
             true => (JUMBO_PROGRAM, " (with this MTU it needs Linux 6.6)"),
             false => (PROGRAM, ""),
         };
-        let load = |sessions, on| {
-            let mut setup = FastLane::setup(sessions, room.chunk_bytes, key, on);
+        let load = |sessions, enabled| {
+            let mut setup = FastLane::setup(sessions, layout.chunk_bytes, key, enabled);
             setup[7] = second.unwrap_or(0);
             Steering::load_as(program, setup).map_err(|error| match error {
                 XdpError::Load { reason } => XdpError::Load { reason: reason + hint },
@@ -147,15 +151,15 @@ impl Steering {
     }
 
     fn load_as(program: &[u8], setup: Setup) -> Result<Steering, XdpError> {
-        let failed = |e: &dyn std::error::Error| XdpError::Load { reason: chain(e) };
-        let processors = aya::util::nr_cpus()
+        let failed = |e: &dyn std::error::Error| XdpError::Load { reason: error_chain(e) };
+        let cpus = aya::util::nr_cpus()
             .map_err(|(file, e)| XdpError::Load { reason: format!("reading {file}: {e}") })?
             as u32;
         let mut ebpf = EbpfLoader::new()
             .override_global("setup", &setup, true)
             .map_max_entries("lines", setup[4] + 1)
-            .map_max_entries("tallies", processors)
-            .map_max_entries("accounts", processors * ACCOUNTS as u32)
+            .map_max_entries("tallies", cpus)
+            .map_max_entries("accounts", cpus * COUNTER_SLOTS as u32)
             .load(program)
             .map_err(|e| failed(&e))?;
         let (addresses, sources, sockets, counters) = (
@@ -164,8 +168,9 @@ impl Steering {
             take(&mut ebpf, "sockets")?,
             take(&mut ebpf, "counters")?,
         );
-        let memory =
-            Memory::of(&setup, processors as usize, |name, words| share(&ebpf, name, words))?;
+        let memory = Memory::allocate(&setup, cpus as usize, |name, words| {
+            map_shared_array(&ebpf, name, words)
+        })?;
         let fast_lane = Arc::new(FastLane::new(memory, setup));
         let mut steering = Steering {
             links: Vec::new(),
@@ -174,7 +179,7 @@ impl Steering {
             addresses,
             installed: BTreeMap::new(),
             sources,
-            answering: BTreeSet::new(),
+            installed_sources: BTreeSet::new(),
             own: BTreeSet::new(),
             sockets,
             fast_lane,
@@ -193,8 +198,8 @@ impl Steering {
     /// A socket for queue 0 that receives nothing. It has to stay open.
     #[cfg(test)]
     pub(crate) fn add_idle_socket(&mut self) -> impl Sized + use<> {
-        let room = FrameRoom { chunk_bytes: 2_048, frame_bytes: 2_048 };
-        let size = super::SocketConfig { chunks: 64, room };
+        let layout = FrameLayout { chunk_bytes: 2_048, frame_bytes: 2_048 };
+        let size = super::SocketConfig { chunks: 64, layout };
         let idle = Socket::with_memory((0, 0), size).unwrap();
         self.add_socket(&idle.0).unwrap();
         idle
@@ -214,25 +219,28 @@ impl Steering {
         vips: impl IntoIterator<Item = Addr>,
         lips: impl IntoIterator<Item = Addr>,
     ) -> Result<(), XdpError> {
-        let mut wanted: BTreeMap<Addr, u32> = lips.into_iter().map(|a| (a, KIND_LIP)).collect();
-        wanted.extend(vips.into_iter().map(|a| (a, KIND_VIP)));
-        if wanted.len() > MAX_ADDRESSES {
-            return Err(XdpError::TooManyAddresses { wanted: wanted.len(), most: MAX_ADDRESSES });
+        let mut desired: BTreeMap<Addr, u32> = lips.into_iter().map(|a| (a, KIND_LIP)).collect();
+        desired.extend(vips.into_iter().map(|a| (a, KIND_VIP)));
+        if desired.len() > MAX_ADDRESSES {
+            return Err(XdpError::TooManyAddresses {
+                requested: desired.len(),
+                max: MAX_ADDRESSES,
+            });
         }
         let failed =
-            |e: &dyn std::error::Error| XdpError::Map { map: "addresses", reason: chain(e) };
+            |e: &dyn std::error::Error| XdpError::Map { map: "addresses", reason: error_chain(e) };
         // Remove the old addresses first only if both sets might not fit in the map together.
-        let remove_first = wanted.len() + self.installed.len() > MAX_ADDRESSES;
+        let remove_first = desired.len() + self.installed.len() > MAX_ADDRESSES;
         if remove_first {
-            self.remove_unwanted(&wanted)?;
+            self.remove_obsolete(&desired)?;
         }
-        for (address, kind) in &wanted {
+        for (address, kind) in &desired {
             if self.installed.get(address) != Some(kind) {
                 self.addresses.insert(address.0, kind, 0).map_err(|e| failed(&e))?;
                 self.installed.insert(*address, *kind);
             }
         }
-        self.remove_unwanted(&wanted)
+        self.remove_obsolete(&desired)
     }
 
     /// Replaces the sources whose packets are steered whatever their destination: backends that reply to clients.
@@ -247,32 +255,33 @@ impl Steering {
             key[18..].copy_from_slice(&u16::from(protocol.number()).to_ne_bytes());
             key
         };
-        let wanted: BTreeSet<[u8; 20]> = sources.into_iter().map(key).collect();
+        let desired: BTreeSet<[u8; 20]> = sources.into_iter().map(key).collect();
         // Replies to health checks come from the same sources, but go to this machine and must not be steered.
-        let own = if wanted.is_empty() { Ok(Vec::new()) } else { sys::own_addresses() };
+        let own = if desired.is_empty() { Ok(Vec::new()) } else { sys::own_addresses() };
         let own = own.map_err(|e| XdpError::Map { map: "addresses", reason: e.to_string() })?;
         self.set_own(own.into_iter().collect())?;
         // Each source also has an entry with port 0, for fragments.
-        let most = 2 * MAX_ADDRESSES;
-        if wanted.len() > most {
-            return Err(XdpError::TooManyAddresses { wanted: wanted.len(), most });
+        let max = 2 * MAX_ADDRESSES;
+        if desired.len() > max {
+            return Err(XdpError::TooManyAddresses { requested: desired.len(), max });
         }
-        let failed = |e: &dyn std::error::Error| XdpError::Map { map: "sources", reason: chain(e) };
-        for gone in self.answering.difference(&wanted) {
-            self.sources.remove(gone).map_err(|e| failed(&e))?;
+        let failed =
+            |e: &dyn std::error::Error| XdpError::Map { map: "sources", reason: error_chain(e) };
+        for obsolete in self.installed_sources.difference(&desired) {
+            self.sources.remove(obsolete).map_err(|e| failed(&e))?;
         }
-        for new in wanted.difference(&self.answering) {
+        for new in desired.difference(&self.installed_sources) {
             self.sources.insert(new, 1, 0).map_err(|e| failed(&e))?;
         }
-        self.answering = wanted;
+        self.installed_sources = desired;
         Ok(())
     }
 
     fn set_own(&mut self, own: BTreeSet<Addr>) -> Result<(), XdpError> {
         let failed =
-            |e: &dyn std::error::Error| XdpError::Map { map: "addresses", reason: chain(e) };
-        for gone in self.own.difference(&own).filter(|a| !self.installed.contains_key(a)) {
-            self.addresses.remove(&gone.0).map_err(|e| failed(&e))?;
+            |e: &dyn std::error::Error| XdpError::Map { map: "addresses", reason: error_chain(e) };
+        for obsolete in self.own.difference(&own).filter(|a| !self.installed.contains_key(a)) {
+            self.addresses.remove(&obsolete.0).map_err(|e| failed(&e))?;
         }
         for new in own.difference(&self.own).filter(|a| !self.installed.contains_key(a)) {
             self.addresses.insert(new.0, KIND_OWN, 0).map_err(|e| failed(&e))?;
@@ -281,13 +290,13 @@ impl Steering {
         Ok(())
     }
 
-    fn remove_unwanted(&mut self, wanted: &BTreeMap<Addr, u32>) -> Result<(), XdpError> {
-        let gone: Vec<Addr> =
-            self.installed.keys().filter(|a| !wanted.contains_key(a)).copied().collect();
-        for address in gone {
+    fn remove_obsolete(&mut self, desired: &BTreeMap<Addr, u32>) -> Result<(), XdpError> {
+        let obsolete: Vec<Addr> =
+            self.installed.keys().filter(|a| !desired.contains_key(a)).copied().collect();
+        for address in obsolete {
             self.addresses
                 .remove(&address.0)
-                .map_err(|e| XdpError::Map { map: "addresses", reason: chain(&e) })?;
+                .map_err(|e| XdpError::Map { map: "addresses", reason: error_chain(&e) })?;
             self.installed.remove(&address);
         }
         Ok(())
@@ -296,13 +305,15 @@ impl Steering {
     /// Steers the frames of the socket's queue to the socket.
     pub fn add_socket(&mut self, socket: &Socket) -> Result<(), XdpError> {
         self.sockets
-            .set(socket.number(), socket.as_fd().as_raw_fd(), 0)
-            .map_err(|e| XdpError::Map { map: "sockets", reason: chain(&e) })
+            .set(socket.global_queue_index(), socket.as_fd().as_raw_fd(), 0)
+            .map_err(|e| XdpError::Map { map: "sockets", reason: error_chain(&e) })
     }
 
     /// Frames of this queue for a VIP or a LIP are dropped from now on.
     pub fn remove_socket(&mut self, queue: u32) -> Result<(), XdpError> {
-        self.sockets.unset(queue).map_err(|e| XdpError::Map { map: "sockets", reason: chain(&e) })
+        self.sockets
+            .unset(queue)
+            .map_err(|e| XdpError::Map { map: "sockets", reason: error_chain(&e) })
     }
 
     /// Its fast lane.
@@ -311,16 +322,16 @@ impl Steering {
     }
 
     /// Attaches the program to an interface. With two interfaces, attach the first one first. `Auto` mode tries native
-    /// mode and falls back to SKB mode. `former` is the native-mode link of a process that has exited; it is switched
+    /// mode and falls back to SKB mode. `previous_link` is the native-mode link of a process that has exited; it is switched
     /// to this program atomically.
     pub fn attach(
         &mut self,
         interface: &Interface,
         mode: XdpMode,
-        former: Option<OwnedFd>,
+        previous_link: Option<OwnedFd>,
     ) -> Result<AttachedMode, XdpError> {
-        let crashes = interface.crashes_by_sending();
-        let attached = self.attach_by(interface, mode, former)?;
+        let crashes = interface.crashes_on_xdp_tx();
+        let attached = self.attach_in_mode(interface, mode, previous_link)?;
         // Nothing has been forwarded yet: the workers start later.
         if crashes && attached == AttachedMode::Native {
             self.fast_lane.close(
@@ -330,17 +341,17 @@ impl Steering {
         Ok(attached)
     }
 
-    fn attach_by(
+    fn attach_in_mode(
         &mut self,
         interface: &Interface,
         mode: XdpMode,
-        former: Option<OwnedFd>,
+        previous_link: Option<OwnedFd>,
     ) -> Result<AttachedMode, XdpError> {
-        self.fast_lane.set_station(self.restore.len(), interface.station()?);
+        self.fast_lane.set_mac_address(self.restore.len(), interface.mac_address()?);
         // Record the changes before anything can fail, so that dropping `self` reverts them.
-        let changed = interface.leave_packets_alone();
-        self.restore.push((interface.clone(), changed));
-        match former {
+        let disabled = interface.disable_offloads();
+        self.restore.push((interface.clone(), disabled));
+        match previous_link {
             Some(link) if mode != XdpMode::Skb => {
                 if self.take_over(interface, link)? {
                     return Ok(AttachedMode::Native);
@@ -364,8 +375,8 @@ impl Steering {
             },
         };
         self.attach_as(interface, XdpFlags::Skb)?;
-        if let Some((interface, changed)) = self.restore.last_mut() {
-            interface.stop_merging(changed);
+        if let Some((interface, disabled)) = self.restore.last_mut() {
+            interface.disable_gro(disabled);
         }
         tracing::warn!(
             interface = interface.name(),
@@ -377,9 +388,10 @@ impl Steering {
     /// Switches `link` to this program if it is attached to `interface`. Returns whether it was switched.
     fn take_over(&mut self, interface: &Interface, link: OwnedFd) -> Result<bool, XdpError> {
         let program = self.program()?.fd();
-        let program = program.map_err(|e| XdpError::Load { reason: chain(&e) })?.as_fd();
-        let there = sys::link_interface(link.as_fd()).is_ok_and(|at| at == interface.index());
-        let done = there && sys::replace_program(link.as_fd(), program).is_ok();
+        let program = program.map_err(|e| XdpError::Load { reason: error_chain(&e) })?.as_fd();
+        let same_interface =
+            sys::link_interface(link.as_fd()).is_ok_and(|index| index == interface.index());
+        let done = same_interface && sys::replace_program(link.as_fd(), program).is_ok();
         self.links.extend(Some(link).filter(|_| done));
         Ok(done)
     }
@@ -388,15 +400,15 @@ impl Steering {
         let mode = if flags == XdpFlags::Skb { "SKB" } else { "native" };
         let failed =
             |reason| XdpError::Attach { interface: interface.name().to_owned(), mode, reason };
-        let program = self.program()?.fd().map_err(|e| failed(chain(&e)))?;
-        let begun = Instant::now();
+        let program = self.program()?.fd().map_err(|e| failed(error_chain(&e)))?;
+        let started = Instant::now();
         let link = loop {
             match sys::xdp_link(program.as_fd(), interface.index(), flags) {
                 Ok(link) => break link,
                 // EEXIST: a program is attached in the other mode; EBUSY: in this one.
                 Err(e) if matches!(e.raw_os_error(), Some(libc::EBUSY | libc::EEXIST)) => {
                     // The guard of a dead daemon keeps that daemon's program attached for a moment.
-                    if begun.elapsed() > OCCUPIED {
+                    if started.elapsed() > DETACH_TIMEOUT {
                         return Err(XdpError::Occupied { interface: interface.name().to_owned() });
                     }
                     std::thread::sleep(Duration::from_millis(5));
@@ -419,7 +431,7 @@ impl Steering {
             let values = self
                 .counters
                 .get(&index, 0)
-                .map_err(|e| XdpError::Map { map: "counters", reason: chain(&e) })?;
+                .map_err(|e| XdpError::Map { map: "counters", reason: error_chain(&e) })?;
             Ok(values.iter().sum())
         };
         Ok(SteerCounters {
@@ -436,16 +448,20 @@ impl Steering {
 impl Drop for Steering {
     fn drop(&mut self) {
         self.links.clear();
-        self.restore.iter().rev().for_each(|(interface, changed)| interface.restore(changed));
+        self.restore.iter().rev().for_each(|(interface, disabled)| interface.restore(disabled));
     }
 }
 
 /// Maps the memory of an array that the program shares.
-pub(crate) fn share(ebpf: &Ebpf, name: &'static str, words: usize) -> Result<Words, XdpError> {
+pub(crate) fn map_shared_array(
+    ebpf: &Ebpf,
+    name: &'static str,
+    words: usize,
+) -> Result<SharedWords, XdpError> {
     let failed = |reason| XdpError::Map { map: name, reason };
     match ebpf.map(name) {
         Some(Map::Array(map)) => Mapping::shared(map.fd().as_fd(), words * size_of::<u64>(), 0)
-            .map(Words)
+            .map(SharedWords)
             .map_err(|e| failed(format!("mapping its memory: {e}"))),
         _ => Err(failed("not in the compiled program".to_owned())),
     }
@@ -460,7 +476,7 @@ fn random_key() -> [u32; 4] {
 }
 
 /// An error with its causes, in one line.
-fn chain(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {

@@ -8,20 +8,20 @@ use etherparse::icmpv4::DestUnreachableHeader;
 use etherparse::{Icmpv4Type, Icmpv6Type, IpHeaders, PacketBuilder, PacketBuilderStep};
 use holdfast_schema::flow::{Addr, Protocol};
 
-use super::{FrameRoom, Steering};
+use super::{FrameLayout, Steering};
 
 const XDP_DROP: u32 = 1;
 const XDP_PASS: u32 = 2;
 const XDP_REDIRECT: u32 = 4;
 
-const STATION: [u8; 6] = [2, 0, 0, 0, 0, 0xd0];
+const MAC: [u8; 6] = [2, 0, 0, 0, 0, 0xd0];
 const CLIENT: u8 = 1;
 const VIP: u8 = 2;
 const BACKEND: u8 = 3;
 const DIRECTOR: u8 = 4;
 
-fn address(host: u8, six: bool) -> IpAddr {
-    match six {
+fn address(host: u8, is_v6: bool) -> IpAddr {
+    match is_v6 {
         true => [0x2001, 0xdb8, 0, 0, 0, 0, 0, host.into()].into(),
         false => [203, 0, 113, host].into(),
     }
@@ -70,9 +70,9 @@ fn run(program: &OwnedFd, frame: &[u8], linear: usize) -> io::Result<u32> {
     if result == 0 { Ok(attributes.verdict) } else { Err(io::Error::last_os_error()) }
 }
 
-fn packet(from: u8, to: u8, six: bool) -> PacketBuilderStep<IpHeaders> {
-    let link = PacketBuilder::ethernet2([2, 0, 0, 0, 0, 1], STATION);
-    match (address(from, six), address(to, six)) {
+fn packet(from: u8, to: u8, is_v6: bool) -> PacketBuilderStep<IpHeaders> {
+    let link = PacketBuilder::ethernet2([2, 0, 0, 0, 0, 1], MAC);
+    match (address(from, is_v6), address(to, is_v6)) {
         (IpAddr::V4(from), IpAddr::V4(to)) => link.ipv4(from.octets(), to.octets(), 64),
         (IpAddr::V6(from), IpAddr::V6(to)) => link.ipv6(from.octets(), to.octets(), 64),
         _ => unreachable!("both are of one family"),
@@ -80,16 +80,16 @@ fn packet(from: u8, to: u8, six: bool) -> PacketBuilderStep<IpHeaders> {
 }
 
 /// Frames of one family with their verdicts. The backend serves `dnat` at UDP port 53.
-fn cases(six: bool) -> Vec<(&'static str, Vec<u8>, u32)> {
+fn cases(is_v6: bool) -> Vec<(&'static str, Vec<u8>, u32)> {
     let datagram = |from, to, ports: (u16, u16)| {
         let mut frame = Vec::new();
-        packet(from, to, six).udp(ports.0, ports.1).write(&mut frame, &[7; 20]).unwrap();
+        packet(from, to, is_v6).udp(ports.0, ports.1).write(&mut frame, &[7; 20]).unwrap();
         frame
     };
     let error_about = |port| {
         let (quote, mut frame) = (datagram(CLIENT, BACKEND, (40_000, port)), Vec::new());
-        let (error, unreachable) = (packet(9, CLIENT, six), DestUnreachableHeader::Port);
-        match six {
+        let (error, unreachable) = (packet(9, CLIENT, is_v6), DestUnreachableHeader::Port);
+        match is_v6 {
             true => error
                 .icmpv6(Icmpv6Type::PacketTooBig { mtu: 1_400 })
                 .write(&mut frame, &quote[14..]),
@@ -102,7 +102,7 @@ fn cases(six: bool) -> Vec<(&'static str, Vec<u8>, u32)> {
     };
     let one_byte_fragment = |from| {
         let mut frame = datagram(from, CLIENT, (53, 40_000));
-        if six {
+        if is_v6 {
             frame[18..21].copy_from_slice(&[0, 9, 44]);
             frame.splice(54.., [17, 0, 0x05, 0xa8, 0, 0, 0, 1, 7]);
         } else {
@@ -112,7 +112,7 @@ fn cases(six: bool) -> Vec<(&'static str, Vec<u8>, u32)> {
         frame
     };
     let mut bgp = Vec::new();
-    packet(CLIENT, DIRECTOR, six).tcp(179, 40_000, 1, 512).write(&mut bgp, &[0xff; 19]).unwrap();
+    packet(CLIENT, DIRECTOR, is_v6).tcp(179, 40_000, 1, 512).write(&mut bgp, &[0xff; 19]).unwrap();
     let query = datagram(CLIENT, VIP, (40_000, 53));
     let tagged = |frame: &[u8]| [&frame[..12], &[0x81, 0, 0, 5], &frame[12..]].concat();
     vec![
@@ -148,17 +148,17 @@ fn for_each_case(frame_bytes: u32, check: impl Fn(&OwnedFd, &str, &[u8], u32)) {
         return;
     }
     let mut steering =
-        Steering::load(16, FrameRoom { chunk_bytes: 4_096, frame_bytes }, None).unwrap();
-    assert!(!cfg!(target_arch = "x86_64") || steering.fast_lane().closed().is_none());
+        Steering::load(16, FrameLayout { chunk_bytes: 4_096, frame_bytes }, None).unwrap();
+    assert!(!cfg!(target_arch = "x86_64") || steering.fast_lane().closed_reason().is_none());
     let _socket = steering.add_idle_socket();
-    let both = |host| [false, true].map(|six| Addr::from(address(host, six)));
+    let both = |host| [false, true].map(|is_v6| Addr::from(address(host, is_v6)));
     steering.set_addresses(both(VIP), []).unwrap();
     let sources = both(BACKEND).map(|addr| [53, 0].map(|port| (addr, port, Protocol::Udp)));
     steering.set_sources(sources.into_iter().flatten()).unwrap();
-    steering.fast_lane().set_station(0, STATION);
+    steering.fast_lane().set_mac_address(0, MAC);
     let program = steering.program_fd().unwrap();
-    for (six, family) in [(false, "IPv4"), (true, "IPv6")] {
-        for (name, frame, verdict) in cases(six) {
+    for (is_v6, family) in [(false, "IPv4"), (true, "IPv6")] {
+        for (name, frame, verdict) in cases(is_v6) {
             check(&program, &format!("{name}, {family}"), &frame, verdict);
         }
     }
@@ -202,7 +202,7 @@ fn both_programs_load_without_cap_perfmon() {
         // SAFETY: as above. Only this short-lived thread loses capabilities.
         assert_eq!(unsafe { libc::syscall(libc::SYS_capset, &raw mut header, &raw mut sets) }, 0);
         for frame_bytes in [4_096, 9_274] {
-            Steering::load(16, FrameRoom { chunk_bytes: 4_096, frame_bytes }, None).unwrap();
+            Steering::load(16, FrameLayout { chunk_bytes: 4_096, frame_bytes }, None).unwrap();
         }
     };
     std::thread::spawn(load).join().unwrap();

@@ -250,7 +250,7 @@ impl EventFd {
 }
 
 /// Maximum number of sockets that one thread waits for.
-const MOST_WAITED: usize = 2;
+const MAX_SOCKETS: usize = 2;
 
 /// What ended a [`wait`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -270,13 +270,13 @@ pub(crate) fn wait<'f>(
     timeout_ms: i32,
 ) -> io::Result<Ready> {
     let entry = |fd: i32| libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
-    let mut fds = [entry(-1); MOST_WAITED + 1]; // poll() ignores negative descriptors
+    let mut fds = [entry(-1); MAX_SOCKETS + 1]; // poll() ignores negative descriptors
     fds[0] = entry(wake.as_raw_fd());
     fds[1..].iter_mut().zip(sockets).for_each(|(to, socket)| *to = entry(socket.as_raw_fd()));
     // SAFETY: `fds` is a valid array of `fds.len()` entries for the length of the call.
     let result =
         check(unsafe { libc::poll(fds.as_mut_ptr(), fds.len() as libc::nfds_t, timeout_ms) });
-    let reports = |fd: &libc::pollfd, what: i16| fd.revents & what != 0;
+    let reports = |fd: &libc::pollfd, events: i16| fd.revents & events != 0;
     match result {
         Ok(_) => Ok(Ready {
             socket: fds[1..].iter().any(|fd| reports(fd, libc::POLLIN)),

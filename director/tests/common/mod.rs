@@ -132,10 +132,10 @@ impl Link {
     /// A veth pair with this many queues in each direction.
     pub fn new(queues: u32) -> Link {
         let link = Link { director: Namespace::new(), peer: Namespace::new() };
-        let many = format!("numrxqueues {queues} numtxqueues {queues}");
+        let queue_args = format!("numrxqueues {queues} numtxqueues {queues}");
         link.director.ip(&format!(
-            "link add d0 address 02:00:00:00:00:d0 {many} type veth \
-             peer name p0 address 02:00:00:00:00:70 {many} netns {}",
+            "link add d0 address 02:00:00:00:00:d0 {queue_args} type veth \
+             peer name p0 address 02:00:00:00:00:70 {queue_args} netns {}",
             link.peer.path()
         ));
         link.peer.ethtool("p0", ETHTOOL_STXCSUM, 0);
@@ -237,12 +237,16 @@ impl RawSocket {
         }
     }
 
-    /// The first frame that satisfies `wanted`, within five seconds.
-    pub fn receive_such(&self, what: &str, wanted: impl Fn(&[u8]) -> bool) -> Vec<u8> {
+    /// The first frame that satisfies `predicate`, within five seconds.
+    pub fn receive_matching(
+        &self,
+        description: &str,
+        predicate: impl Fn(&[u8]) -> bool,
+    ) -> Vec<u8> {
         let mut found = None;
-        wait_for(what, || {
+        wait_for(description, || {
             while let Some(frame) = self.receive() {
-                if wanted(&frame) {
+                if predicate(&frame) {
                     found = Some(frame);
                     return true;
                 }
@@ -255,10 +259,10 @@ impl RawSocket {
 
 /// Waits until `condition` holds, for at most five seconds.
 #[track_caller]
-pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
+pub fn wait_for(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(5);
     while !condition() {
-        assert!(Instant::now() < deadline, "timed out after 5 s waiting for {what}");
+        assert!(Instant::now() < deadline, "timed out after 5 s waiting for {description}");
         std::thread::sleep(Duration::from_millis(1));
     }
 }

@@ -43,19 +43,19 @@ impl PacketCore for Reflector {
         }
     }
 
-    fn turn(&mut self, _now_ns: u64, _received: usize, send: &mut SendPacket<'_>) {
+    fn run_pending(&mut self, _now_ns: u64, _received: usize, send: &mut SendPacket<'_>) {
         if std::mem::take(&mut self.announce) {
             assert_eq!(send(&GREETING), Ok(()));
         }
     }
 
-    fn waiting(&self) -> bool {
+    fn has_waiting_packets(&self) -> bool {
         false
     }
 
-    fn unsent(&mut self, _reason: DropReason) {}
+    fn on_unsent(&mut self, _reason: DropReason) {}
 
-    fn discarded(&mut self, _frames: u64, _bytes: u64) {}
+    fn on_discarded(&mut self, _frames: u64, _bytes: u64) {}
 }
 
 pub fn config(workers: u16, mode: XdpMode) -> PoolConfig {
@@ -67,13 +67,13 @@ pub fn start(link: &Link, config: &PoolConfig) -> Result<Pool, XdpError> {
 }
 
 pub fn start_after(
-    former: Option<OwnedFd>,
+    previous: Option<OwnedFd>,
     link: &Link,
     config: &PoolConfig,
 ) -> Result<Pool, XdpError> {
     link.director.run(|| {
-        Pool::start_after(former, config, [Addr::from(VIP)], [Addr::from(LIP)], |_, _| Reflector {
-            announce: false,
+        Pool::start_replacing(previous, config, [Addr::from(VIP)], [Addr::from(LIP)], |_, _| {
+            Reflector { announce: false }
         })
     })
 }

@@ -5,15 +5,15 @@ use holdfast_schema::config::{ClientAddress, ListenerOptions};
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, SessionFlags, SessionSink};
 
-use super::families::{Case, Seen, Sent, read, write, write_with};
+use super::dual_stack::{Case, PacketSpec, ParsedPacket, read, write, write_with};
 use super::support::packet::{ACK, FIN, RST, SYN};
 
 const TCP: Protocol = Protocol::Tcp;
 const MSS: [u8; 4] = [2, 4, 5, 180]; // 1460
 
-pub(super) fn case(client_address: ClientAddress, mss: Option<u16>, six: (bool, bool)) -> Case {
+pub(super) fn case(client_address: ClientAddress, mss: Option<u16>, ipv6: (bool, bool)) -> Case {
     let options = ListenerOptions { client_address, mss, ..Default::default() };
-    Case::new(ForwardingMode::FullNat, six, options)
+    Case::new(ForwardingMode::FullNat, ipv6, options)
 }
 
 /// The TCP options in a frame, without leading no-operation options.
@@ -29,10 +29,14 @@ pub(super) fn options(frame: &[u8]) -> Vec<u8> {
 impl Case {
     /// Sends a client segment, and returns it as the backend receives it.
     #[track_caller]
-    pub(super) fn client(&mut self, tcp: (u8, u32, u32), payload: &[u8]) -> (Seen, Vec<u8>) {
+    pub(super) fn client(
+        &mut self,
+        tcp: (u8, u32, u32),
+        payload: &[u8],
+    ) -> (ParsedPacket, Vec<u8>) {
         let frame = write(&self.to_vip(TCP, tcp, payload));
         let got = self.lab.sent(&frame);
-        self.lab.pass(1);
+        self.lab.advance_ms(1);
         (read(&got), got)
     }
 
@@ -43,19 +47,19 @@ impl Case {
         tcp: (u8, u32, u32),
         payload: &[u8],
         options: &[u8],
-    ) -> (Seen, Vec<u8>) {
+    ) -> (ParsedPacket, Vec<u8>) {
         let dst = self.session(TCP).unwrap().reply.destination();
-        let sent = Sent { src: self.server, dst, protocol: TCP, tcp, payload };
+        let sent = PacketSpec { src: self.server, dst, protocol: TCP, tcp, payload };
         let got = self.lab.sent(&write_with(&sent, options));
-        self.lab.pass(1);
+        self.lab.advance_ms(1);
         (read(&got), got)
     }
 }
 
 #[test]
 fn toa_is_added_until_data_is_acknowledged() {
-    for (six, len) in [((false, false), 8), ((true, false), 20), ((false, true), 8)] {
-        let mut case = case(ClientAddress::Toa, None, six);
+    for (ipv6, len) in [((false, false), 8), ((true, false), 20), ((false, true), 8)] {
+        let mut case = case(ClientAddress::Toa, None, ipv6);
         let (_, syn) = case.client((SYN, 100, 0), b"");
         assert_eq!(options(&syn), [], "a SYN has no room for it");
         let (_, answer) = case.backend((SYN | ACK, 900, 101), b"", &MSS);
@@ -74,15 +78,15 @@ fn toa_is_added_until_data_is_acknowledged() {
         // The client's own TOA option is removed, and its options can neither hide nor crowd out the director's.
         let forged = [254, 8, 0, 80, 1, 2, 3, 4];
         let stamps = [8, 10, 1, 2, 3, 4, 5, 6, 7, 8];
-        for (said, left) in [
+        for (sent_options, remaining) in [
             (forged.to_vec(), vec![]),
             ([&[0, 0, 0, 0][..], &stamps, &[1, 1]].concat(), vec![]),
             (vec![1; 40], vec![]),
             ([&[1, 1][..], &stamps, &forged].concat(), [&stamps[..], &[1, 1]].concat()),
         ] {
-            let frame = write_with(&case.to_vip(TCP, (ACK, 101, 901), b"question"), &said);
+            let frame = write_with(&case.to_vip(TCP, (ACK, 101, 901), b"question"), &sent_options);
             let got = case.lab.sent(&frame);
-            assert_eq!(options(&got), [&expected[..], &left].concat(), "{said:?}");
+            assert_eq!(options(&got), [&expected[..], &remaining].concat(), "{sent_options:?}");
             assert_eq!(read(&got).payload, b"question");
         }
         case.backend((ACK, 901, 109), b"answer", &[]);
@@ -127,18 +131,19 @@ fn malformed_client_options_are_dropped() {
     case.backend((SYN | ACK, 900, 101), b"", &[]);
     for malformed in [[9, 0, 254, 2], [9, 1, 254, 2], [1, 1, 254, 8]] {
         let frame = write_with(&case.to_vip(TCP, (ACK, 101, 901), b""), &malformed);
-        assert_eq!(case.lab.one(&frame).0, Verdict::Drop(DropReason::TcpMalformed));
+        assert_eq!(case.lab.process_one(&frame).0, Verdict::Drop(DropReason::TcpMalformed));
     }
 }
 
 #[test]
 fn syn_data_is_removed_and_toa_removes_multipath() {
     let multipath = [30, 4, 1, 1];
-    for (method, left) in [(ClientAddress::Toa, &[][..]), (ClientAddress::ProxyV2, &multipath)] {
+    for (method, remaining) in [(ClientAddress::Toa, &[][..]), (ClientAddress::ProxyV2, &multipath)]
+    {
         let mut case = case(method, None, (false, false));
         let got =
             case.lab.sent(&write_with(&case.to_vip(TCP, (SYN, 100, 0), b"early"), &multipath));
-        assert_eq!((&options(&got)[..], read(&got).payload), (left, Vec::new()));
+        assert_eq!((&options(&got)[..], read(&got).payload), (remaining, Vec::new()));
     }
 }
 
@@ -147,8 +152,8 @@ fn syn_data_is_removed_and_toa_removes_multipath() {
 fn fast_open_and_toa_are_removed_from_syn() {
     for client_address in [ClientAddress::Toa, ClientAddress::ProxyV2] {
         let mut case = case(client_address, None, (false, false));
-        let said = [&MSS[..], &[34, 2], &[254, 8, 0, 80, 1, 2, 3, 4], &[1, 1]].concat();
-        let got = case.lab.sent(&write_with(&case.to_vip(TCP, (SYN, 100, 0), b""), &said));
+        let sent_options = [&MSS[..], &[34, 2], &[254, 8, 0, 80, 1, 2, 3, 4], &[1, 1]].concat();
+        let got = case.lab.sent(&write_with(&case.to_vip(TCP, (SYN, 100, 0), b""), &sent_options));
         assert_eq!(options(&got), [&MSS[..], &[1; 12]].concat());
         let _ = read(&got);
     }
@@ -210,8 +215,8 @@ pub(super) fn proxy_header(case: &Case) -> Vec<u8> {
 
 #[test]
 fn proxy_header_precedes_data_and_shifts_sequence_numbers() {
-    for six in [(false, false), (true, false), (true, true)] {
-        let mut case = case(ClientAddress::ProxyV2, None, six);
+    for ipv6 in [(false, false), (true, false), (true, true)] {
+        let mut case = case(ClientAddress::ProxyV2, None, ipv6);
         let header = proxy_header(&case);
         let len = header.len() as u32;
         case.client((SYN, 100, 0), b"");
@@ -237,8 +242,10 @@ fn proxy_header_precedes_data_and_shifts_sequence_numbers() {
 
         // A director that takes over the session applies the same shift.
         let record = case.session(TCP).unwrap();
-        assert!(record.flags.has(SessionFlags::PREFACED.with(SessionFlags::PREFACE_HEARD)));
-        let mut next = self::case(ClientAddress::ProxyV2, None, six);
+        assert!(
+            record.flags.has(SessionFlags::PROXY_HEADER.with(SessionFlags::PROXY_HEADER_ACKED))
+        );
+        let mut next = self::case(ClientAddress::ProxyV2, None, ipv6);
         next.lab.table.created(&record);
         let (seen, _) = next.client((ACK, 109, 907), b"more");
         assert_eq!((seen.tcp, &seen.payload[..]), ((ACK, 109 + len, 907), &b"more"[..]));
@@ -348,8 +355,8 @@ fn fast_lane_also_shifts_sequence_numbers() {
         assert_eq!(options(&frame)[2..], [112 + n, 122 + n].map(u32::to_be_bytes).concat());
     }
     let key = FlowKey::new(TCP, case.client, case.vip);
-    assert!(case.lab.table.is_in_lane(&key), "the session is in the fast lane");
+    assert!(case.lab.table.is_in_fast_lane(&key), "the session is in the fast lane");
     // A SYN may be forged, so it does not remove the session from the fast lane.
     case.client((SYN, 70_000, 0), b"");
-    assert!(case.lab.table.is_in_lane(&key));
+    assert!(case.lab.table.is_in_fast_lane(&key));
 }

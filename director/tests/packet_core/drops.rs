@@ -75,7 +75,7 @@ fn each_malformation_has_its_drop_reason() {
     let mut lab = Lab::new();
     for (name, bytes, reason) in cases {
         let before = lab.counters().dropped(reason);
-        assert_eq!(lab.one(&bytes).0, Verdict::Drop(reason), "{name}");
+        assert_eq!(lab.process_one(&bytes).0, Verdict::Drop(reason), "{name}");
         assert_eq!(lab.counters().dropped(reason), before + 1, "{name}");
     }
     assert_eq!(lab.counters().dropped_packets(), lab.counters().count(Count::ReceivedPackets));
@@ -96,7 +96,7 @@ fn each_failed_open_has_its_drop_reason() {
         ),
         (
             "no backend",
-            Packet::tcp(at(CLIENT, 7), at(DARK_VIP, WEB), SYN, 1, 0),
+            Packet::tcp(at(CLIENT, 7), at(UNHEALTHY_VIP, WEB), SYN, 1, 0),
             DropReason::NoBackend,
         ),
         (
@@ -126,14 +126,14 @@ fn each_failed_open_has_its_drop_reason() {
         ("SYN+RST", flags(SYN | RST), DropReason::TcpFlags),
         (
             "unresolved next hop",
-            Packet::tcp(at(CLIENT, 7), at(VIP, LOST), SYN, 1, 0),
+            Packet::tcp(at(CLIENT, 7), at(VIP, UNROUTABLE_WEB), SYN, 1, 0),
             DropReason::NoRoute,
         ),
     ] {
         let mut lab = Lab::new();
-        assert_eq!(lab.one(&packet.bytes()).0, Verdict::Drop(reason), "{name}");
+        assert_eq!(lab.process_one(&packet.bytes()).0, Verdict::Drop(reason), "{name}");
         assert_eq!(lab.counters().dropped(reason), 1, "{name}");
-        assert!(lab.questions().is_empty(), "{name}");
+        assert!(lab.take_queries().is_empty(), "{name}");
     }
 }
 
@@ -145,12 +145,12 @@ fn a_director_without_lips_opens_nothing() {
     }
     let mut lab = Lab::new();
     lab.tables = tables_of(&cluster);
-    assert_eq!(lab.one(&syn(1).bytes()).0, Verdict::Drop(DropReason::NoLip));
+    assert_eq!(lab.process_one(&syn(1).bytes()).0, Verdict::Drop(DropReason::NoLip));
 }
 
 #[test]
 fn a_full_table_refuses_new_sessions_and_keeps_the_old() {
-    let mut lab = Lab::with(20, CoreConfig::for_workers(20, 1));
+    let mut lab = Lab::with_config(20, CoreConfig::for_workers(20, 1));
     let first = syn(1);
     let (local, backend) = open(&mut lab, &first);
     for port in 2..11 {
@@ -165,7 +165,7 @@ fn a_full_table_refuses_new_sessions_and_keeps_the_old() {
             lab.sent(&answer.bytes());
             lab.sent(&Packet::tcp(at(CLIENT, 1), at(VIP, WEB), ACK, 2, 6).bytes());
         }
-        match lab.one(&Packet::udp(client, vip).bytes()) {
+        match lab.process_one(&Packet::udp(client, vip).bytes()) {
             (Verdict::Transmit, out) => {
                 let (local, backend) = verified_endpoints(&out);
                 lab.sent(&Packet::udp(backend, local).bytes());
@@ -191,10 +191,10 @@ fn port_exhaustion_tries_next_lip_then_next_backend() {
         .filter(|c| {
             KEY.bucket(holdfast_schema::flow::Protocol::Udp, &(*c.ip()).into(), c.port()) == target
         });
-    let mut lab = Lab::with(50_000, CoreConfig::for_workers(50_000, 1));
+    let mut lab = Lab::with_config(50_000, CoreConfig::for_workers(50_000, 1));
     let (mut opened, mut refused) = (0, 0);
     for client in clients {
-        match lab.one(&Packet::udp(client, at(VIP, DNS)).bytes()) {
+        match lab.process_one(&Packet::udp(client, at(VIP, DNS)).bytes()) {
             (Verdict::Transmit, out) => {
                 let (local, backend) = verified_endpoints(&out);
                 lab.sent(&Packet::udp(backend, local).bytes()); // established
@@ -249,8 +249,8 @@ fn free_port_is_found_after_long_run_of_used_ports() {
 #[test]
 fn no_session_is_opened_for_a_packet_that_cannot_be_sent() {
     let mut lab = Lab::new();
-    let lost = Packet::tcp(at(CLIENT, 7), at(VIP, LOST), SYN, 1, 0);
-    assert_eq!(lab.one(&lost.bytes()).0, Verdict::Drop(DropReason::NoRoute));
+    let lost = Packet::tcp(at(CLIENT, 7), at(VIP, UNROUTABLE_WEB), SYN, 1, 0);
+    assert_eq!(lab.process_one(&lost.bytes()).0, Verdict::Drop(DropReason::NoRoute));
     let expired = Packet { ttl: 1, ..syn(8) };
     lab.sent(&expired.bytes());
     assert_eq!(lab.counters().count(Count::AnsweredTtl), 1);
@@ -270,11 +270,11 @@ fn no_session_is_opened_for_a_packet_that_cannot_be_sent() {
 #[test]
 fn oversized_packet_without_df_is_fragmented_unless_it_has_options() {
     let mut lab = Lab::new();
-    let (client, vip) = (at(CLIENT, 50), at(VIP, NARROW_WEB));
+    let (client, vip) = (at(CLIENT, 50), at(VIP, SMALL_MTU_WEB));
     open_answered(&mut lab, &Packet::tcp(client, vip, SYN, 1, 0), 1);
     let big =
         Packet { dont_fragment: false, ..Packet::tcp(client, vip, ACK, 2, 2).payload(&[7; 1400]) };
-    let (verdict, first) = lab.one(&big.bytes());
+    let (verdict, first) = lab.process_one(&big.bytes());
     let (rest, whole) = (lab.poll(), big.bytes().len());
     assert_eq!((verdict, rest.len(), rest[0].0), (Verdict::Transmit, 1, Verdict::Transmit));
     assert_eq!(first.len() + rest[0].1.len(), whole + 34, "each has its own headers");
@@ -288,5 +288,5 @@ fn oversized_packet_without_df_is_fragmented_unless_it_has_options() {
     let sum: u32 = bytes[14..38].chunks(2).map(|w| u32::from(w[0]) << 8 | u32::from(w[1])).sum();
     let sum = (sum & 0xffff) + (sum >> 16);
     bytes[24..26].copy_from_slice(&(!(sum as u16)).to_be_bytes());
-    assert_eq!(lab.one(&bytes).0, Verdict::Drop(DropReason::TooBig));
+    assert_eq!(lab.process_one(&bytes).0, Verdict::Drop(DropReason::TooBig));
 }

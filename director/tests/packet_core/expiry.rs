@@ -13,12 +13,12 @@ use super::support::*;
 
 use std::net::SocketAddrV4;
 
-mod others;
+mod across_directors;
 
 const IDLE_MS: u64 = 900_000;
 
 /// All shards. A shard's leader sends the probes for sessions whose owner has departed.
-const ALL: [ShardId; 16] = {
+const ALL_SHARDS: [ShardId; 16] = {
     let mut all = [ShardId(0); 16];
     let mut at = 0;
     while at < 16 {
@@ -62,10 +62,10 @@ impl Case {
             lab.sent(&Packet::tcp(src, dst, bits, seq, ack).payload(&vec![7; len]).bytes());
         }
         let (client_next, backend_next) = (c.wrapping_add(30), b.wrapping_add(1_000));
-        Case::around(lab, client, vip, local, backend, (client_next, backend_next))
+        Case::with_lab(lab, client, vip, local, backend, (client_next, backend_next))
     }
 
-    fn around(
+    fn with_lab(
         lab: Lab,
         client: SocketAddrV4,
         vip: SocketAddrV4,
@@ -95,7 +95,11 @@ impl Case {
 
     /// Runs one pass of the sweep, and returns the frames of the probes that it requested.
     fn sweep(&mut self) -> Vec<Vec<u8>> {
-        let policy = SweepPolicy { departed: &self.departed, leads: &ALL, ..SweepPolicy::CALM };
+        let policy = SweepPolicy {
+            departed: &self.departed,
+            led_shards: &ALL_SHARDS,
+            ..SweepPolicy::STEADY
+        };
         let lab = &mut self.lab;
         let mut changes = Vec::new();
         let now_ms = lab.now_ns / MS;
@@ -123,19 +127,19 @@ impl Case {
     /// Lets the idle timeout pass and the store expire the session.
     fn expire(&mut self) {
         let (key, incarnation) = (self.key(), self.record().incarnation);
-        self.lab.pass(4_000);
+        self.lab.advance_ms(4_000);
         self.sweep();
-        self.lab.pass(IDLE_MS);
+        self.lab.advance_ms(IDLE_MS);
         self.sweep();
         self.lab.table.expired(&key, &incarnation);
     }
 
     /// Expires the session, waits for the time in which others may cancel the expiry, and returns the probes.
-    fn probed(&mut self) -> Vec<Vec<u8>> {
+    fn expire_and_probe(&mut self) -> Vec<Vec<u8>> {
         self.expire();
-        self.lab.pass(1_999);
+        self.lab.advance_ms(1_999);
         assert_eq!(self.sweep(), Vec::<Vec<u8>>::new());
-        self.lab.pass(1);
+        self.lab.advance_ms(1);
         self.sweep()
     }
 
@@ -154,8 +158,8 @@ impl Case {
 
     /// Asserts that the director consumes an idle endpoint's answer instead of forwarding it.
     #[track_caller]
-    fn keeps_to_itself(&mut self, answer: &Packet) {
-        let verdict = self.lab.one(&answer.bytes()).0;
+    fn assert_consumed(&mut self, answer: &Packet) {
+        let verdict = self.lab.process_one(&answer.bytes()).0;
         assert_eq!(verdict, Verdict::Drop(DropReason::EndAtRest));
     }
 
@@ -167,8 +171,8 @@ impl Case {
 
     /// Returns the frame sent for an answer after a query shows that no director knows about the other endpoint.
     #[track_caller]
-    fn sent_unless_others_know(&mut self, answer: &Packet) -> Vec<u8> {
-        sent_unless_others_know(&mut self.lab, answer)
+    fn sent_after_unknown_answer(&mut self, answer: &Packet) -> Vec<u8> {
+        sent_after_unknown_answer(&mut self.lab, answer)
     }
 
     fn exists(&self) -> bool {
@@ -176,17 +180,17 @@ impl Case {
     }
 
     fn expiring(&mut self) -> bool {
-        self.lab.pass(1);
+        self.lab.advance_ms(1);
         self.sweep();
         self.lab.table.stats().pass.expiring == 1
     }
 }
 
 #[track_caller]
-fn sent_unless_others_know(lab: &mut Lab, answer: &Packet) -> Vec<u8> {
-    assert_eq!(lab.one(&answer.bytes()).0, Verdict::Parked);
-    let id = lab.questions()[0].id;
-    let mut released = lab.answer(MissAnswer::DontKnow { id });
+fn sent_after_unknown_answer(lab: &mut Lab, answer: &Packet) -> Vec<u8> {
+    assert_eq!(lab.process_one(&answer.bytes()).0, Verdict::Parked);
+    let id = lab.take_queries()[0].id;
+    let mut released = lab.answer(MissAnswer::Unknown { id });
     let (verdict, bytes) = released.remove(0);
     assert_eq!((verdict, released.len()), (Verdict::Transmit, 0));
     bytes
@@ -199,22 +203,22 @@ fn connection_is_kept_when_both_endpoints_answer() {
         let mut case = Case::new(isns);
         let (c, b) = (case.client_next, case.backend_next);
         let (client, vip, local, backend) = (case.client, case.vip, case.local, case.backend);
-        let probes = case.probed();
+        let probes = case.expire_and_probe();
         let old = |next: u32| next.wrapping_sub(1);
         let expected = [
-            Packet::tcp(vip, client, ACK, old(b), c).own(true).bytes(),
-            Packet::tcp(local, backend, ACK, old(c), b).own(false).bytes(),
+            Packet::tcp(vip, client, ACK, old(b), c).generated_by_director(true).bytes(),
+            Packet::tcp(local, backend, ACK, old(c), b).generated_by_director(false).bytes(),
         ];
         assert_eq!(probes, expected, "{isns:?}");
         let [from_client, from_backend] = case.answers();
-        case.keeps_to_itself(&from_client);
-        case.keeps_to_itself(&from_backend);
+        case.assert_consumed(&from_client);
+        case.assert_consumed(&from_backend);
         assert!(!case.expiring(), "{isns:?}");
         assert_eq!(case.lab.counters().count(Count::IdleKept), 1);
-        case.lab.pass(1_000);
+        case.lab.advance_ms(1_000);
         assert_eq!(case.sweep(), Vec::<Vec<u8>>::new());
         // The probes are repeated at the next expiry.
-        assert_eq!(case.probed(), expected, "{isns:?}");
+        assert_eq!(case.expire_and_probe(), expected, "{isns:?}");
         assert_eq!(case.resets(), (0, 0));
     }
 }
@@ -225,23 +229,23 @@ fn connection_is_kept_when_both_endpoints_answer() {
 fn first_responder_is_not_reset_before_its_peer_answers() {
     for backend_first in [true, false] {
         let mut case = Case::new((100, 5_000));
-        assert_eq!(case.probed().len(), 2);
-        let [mut rests, mut lives] = case.answers();
+        assert_eq!(case.expire_and_probe().len(), 2);
+        let [mut idle, mut active] = case.answers();
         if backend_first {
-            std::mem::swap(&mut rests, &mut lives);
+            std::mem::swap(&mut idle, &mut active);
         }
-        case.keeps_to_itself(&rests);
+        case.assert_consumed(&idle);
         // A duplicate made by the network does not count as a second answer.
-        case.lab.pass(300);
-        case.keeps_to_itself(&rests);
-        let lives = with_numbers(lives, 582, 0);
+        case.lab.advance_ms(300);
+        case.assert_consumed(&idle);
+        let active = with_numbers(active, 582, 0);
         let (src, dst) = match backend_first {
             true => (case.local, case.backend),
             false => (case.vip, case.client),
         };
-        assert_eq!(case.lab.sent(&lives.bytes()), lives.forwarded(src, dst).bytes());
+        assert_eq!(case.lab.sent(&active.bytes()), active.forwarded(src, dst).bytes());
         assert!(!case.expiring());
-        case.lab.pass(1_000);
+        case.lab.advance_ms(1_000);
         assert_eq!(case.sweep(), Vec::<Vec<u8>>::new());
         assert_eq!(case.resets(), (0, 0));
     }
@@ -252,34 +256,34 @@ fn first_responder_is_not_reset_before_its_peer_answers() {
 fn endpoint_with_silent_peer_is_reset_at_second_answer() {
     // Ordinary sequence numbers, and ones that wrap during the connection.
     let isns = [(100, 5_000), (u32::MAX - 20, u32::MAX - 500), (u32::MAX, u32::MAX - 1_001)];
-    for (isns, of_client) in isns.into_iter().flat_map(|isns| [(isns, true), (isns, false)]) {
+    for (isns, client_answers) in isns.into_iter().flat_map(|isns| [(isns, true), (isns, false)]) {
         for lost in [false, true] {
             let mut case = Case::new(isns);
-            case.probed();
+            case.expire_and_probe();
             let [from_client, from_backend] = case.answers();
-            let answer = if of_client { from_client } else { from_backend };
+            let answer = if client_answers { from_client } else { from_backend };
             if lost {
-                case.lab.pass(1_000);
+                case.lab.advance_ms(1_000);
                 assert_eq!(case.sweep().len(), 2);
             }
-            case.keeps_to_itself(&answer);
-            case.lab.pass(1_000);
+            case.assert_consumed(&answer);
+            case.lab.advance_ms(1_000);
             assert_eq!(case.sweep().len(), 2);
-            let number = if of_client { case.backend_next } else { case.client_next };
+            let number = if client_answers { case.backend_next } else { case.client_next };
             let (src, dst) = (answer.dst, answer.src);
-            let reset = Packet::tcp(src, dst, RST, number, 0).own(of_client);
-            assert_eq!(case.sent_unless_others_know(&answer), reset.bytes());
-            assert_eq!(case.resets(), if of_client { (1, 0) } else { (0, 1) });
+            let reset = Packet::tcp(src, dst, RST, number, 0).generated_by_director(client_answers);
+            assert_eq!(case.sent_after_unknown_answer(&answer), reset.bytes());
+            assert_eq!(case.resets(), if client_answers { (1, 0) } else { (0, 1) });
             // The silent endpoint is probed three times in total.
             if !lost {
-                case.lab.pass(1_000);
+                case.lab.advance_ms(1_000);
                 assert_eq!(case.sweep().len(), 1);
             }
             assert!(case.exists());
-            case.lab.pass(1_000);
+            case.lab.advance_ms(1_000);
             assert_eq!(case.sweep(), Vec::<Vec<u8>>::new());
             assert!(!case.exists());
-            assert_eq!(case.lab.table.stats().ends_given_up, 1);
+            assert_eq!(case.lab.table.stats().ends_unanswered, 1);
         }
     }
 }
@@ -288,17 +292,17 @@ fn endpoint_with_silent_peer_is_reset_at_second_answer() {
 #[test]
 fn answers_before_a_sign_of_life_are_forgotten() {
     let mut case = Case::new((100, 5_000));
-    case.probed();
+    case.expire_and_probe();
     let [from_client, from_backend] = case.answers();
-    case.keeps_to_itself(&from_client);
+    case.assert_consumed(&from_client);
     case.lab.sent(&with_flags(from_backend.clone().payload(b"still here"), ACK | PSH).bytes());
     let acked = with_numbers(from_client, 0, 10);
     case.lab.sent(&acked.bytes());
     (case.client_next, case.backend_next) = (case.client_next, case.backend_next + 10);
     case.sweep();
-    assert_eq!(case.probed().len(), 2);
+    assert_eq!(case.expire_and_probe().len(), 2);
     let [_, from_backend] = case.answers();
-    case.keeps_to_itself(&from_backend);
+    case.assert_consumed(&from_backend);
     assert_eq!(case.resets(), (0, 0));
 }
 
@@ -311,14 +315,14 @@ impl Case {
 }
 
 /// Builds a packet from an active endpoint.
-type Sign = fn(&Case) -> Packet;
+type SignOfLife = fn(&Case) -> Packet;
 
 /// A packet is a sign of life if the endpoint sent it unprompted, or if it shows traffic since the last packet seen
 /// here. That traffic may have passed through a partitioned director.
 #[test]
 fn sign_of_life_is_forwarded_and_cancels_expiry() {
     for isns in [(100, 5_000), (u32::MAX - 20, u32::MAX - 500)] {
-        let signs: [(&str, Sign); 8] = [
+        let signs: [(&str, SignOfLife); 8] = [
             ("the client sent something since", |case| {
                 let [answer, _] = case.answers();
                 with_numbers(answer, 1, 0)
@@ -354,7 +358,7 @@ fn sign_of_life_is_forwarded_and_cancels_expiry() {
         ];
         for (name, sign) in signs {
             let mut case = Case::new(isns);
-            case.probed();
+            case.expire_and_probe();
             let packet = sign(&case);
             let (src, dst) = match packet.src == case.client {
                 true => (case.local, case.backend),
@@ -367,7 +371,7 @@ fn sign_of_life_is_forwarded_and_cancels_expiry() {
             );
             assert_eq!(case.lab.counters().count(Count::ExpiriesRefuted), 1, "{name}");
             assert!(!case.expiring(), "{name}");
-            assert_eq!(case.lab.table.stats().vetoed, 1, "{name}");
+            assert_eq!(case.lab.table.stats().expiries_cancelled, 1, "{name}");
             // It is proposed to the store again.
             let slot = case.lab.table.lookup(&case.key());
             let holdfast_director::session::Lookup::Found(slot, _) = slot else { panic!("{name}") };
@@ -400,7 +404,7 @@ fn with_flags(packet: Packet, flags: u8) -> Packet {
 fn no_reset_while_others_may_still_cancel_expiry() {
     let mut case = Case::new((100, 5_000));
     case.expire();
-    case.lab.pass(500);
+    case.lab.advance_ms(500);
     // An endpoint sends such an ACK unprompted when its application reads after a long pause.
     let [from_client, _] = case.answers();
     let forwarded = from_client.forwarded(case.local, case.backend).bytes();
@@ -412,19 +416,19 @@ fn no_reset_while_others_may_still_cancel_expiry() {
 fn a_packet_within_the_timeout_keeps_the_session() {
     let mut case = Case::new((100, 5_000));
     let (key, incarnation) = (case.key(), case.record().incarnation);
-    case.lab.pass(4_000);
+    case.lab.advance_ms(4_000);
     case.sweep();
     // A packet arrives just before the timeout, and the store decides without learning of it.
-    case.lab.pass(IDLE_MS - 4_001);
+    case.lab.advance_ms(IDLE_MS - 4_001);
     let [from_client, _] = case.answers();
     case.lab.sent(&from_client.bytes());
-    case.lab.pass(IDLE_MS - 1);
+    case.lab.advance_ms(IDLE_MS - 1);
     case.sweep();
     case.lab.table.expired(&key, &incarnation);
     case.sweep();
-    case.lab.pass(3_000);
+    case.lab.advance_ms(3_000);
     assert_eq!(case.sweep(), Vec::<Vec<u8>>::new());
-    assert_eq!(case.lab.table.stats().vetoed, 1);
+    assert_eq!(case.lab.table.stats().expiries_cancelled, 1);
     assert!(case.record().flags.established());
 }
 
@@ -433,7 +437,7 @@ fn a_packet_within_the_timeout_keeps_the_session() {
 #[test]
 fn reset_in_answer_to_a_probe_is_forwarded() {
     let mut case = Case::new((100, 5_000));
-    case.probed();
+    case.expire_and_probe();
     // A reset's sequence number is the acknowledgement number of the segment it answers (RFC 9293 section 3.10.7.1).
     let reset = Packet::tcp(case.client, case.vip, RST, case.client_next, 0);
     let forwarded = reset.forwarded(case.local, case.backend).bytes();
@@ -441,7 +445,7 @@ fn reset_in_answer_to_a_probe_is_forwarded() {
     assert!(!case.expiring());
     assert_eq!(case.lab.table.stats().pass.closing, 1);
     assert!(case.record().flags.has(SessionFlags::RESET));
-    assert_eq!(case.lab.table.stats().vetoed, 0);
+    assert_eq!(case.lab.table.stats().expiries_cancelled, 0);
 }
 
 #[test]
@@ -461,29 +465,29 @@ fn syn_replaces_an_expired_session() {
 #[test]
 fn no_probes_without_known_sequence_numbers() {
     let mut case = Case::new((100, 5_000));
-    let mut said = case.record();
+    let mut remote = case.record();
     let unseen = |mut record: SessionRecord, client: bool| {
         let half = if client { &mut record.client } else { &mut record.backend_seen };
         (half.seq, half.ack) = (0, 0);
         record
     };
-    let probes_with = |said: &SessionRecord, case: &Case| {
+    let probes_with = |remote: &SessionRecord, case: &Case| {
         let mut other = Lab::new();
         other.table.tick(other.now_ns / MS);
-        other.table.created(said);
-        other.pass(1);
+        other.table.created(remote);
+        other.advance_ms(1);
         let ends = (case.client, case.vip, case.local, case.backend);
         let next = (case.client_next, case.backend_next);
-        let mut case = Case::around(other, ends.0, ends.1, ends.2, ends.3, next);
+        let mut case = Case::with_lab(other, ends.0, ends.1, ends.2, ends.3, next);
         case.departed = vec![OTHER];
-        case.probed()
+        case.expire_and_probe()
     };
-    said.owner = OTHER;
+    remote.owner = OTHER;
     case.departed = vec![OTHER];
-    let all = probes_with(&said, &case);
+    let all = probes_with(&remote, &case);
     assert_eq!(all.len(), 2);
-    assert_eq!(probes_with(&unseen(said.clone(), false), &case), all);
-    let neither = unseen(unseen(said.clone(), false), true);
+    assert_eq!(probes_with(&unseen(remote.clone(), false), &case), all);
+    let neither = unseen(unseen(remote.clone(), false), true);
     assert_eq!(probes_with(&neither, &case), Vec::<Vec<u8>>::new());
 }
 
@@ -495,11 +499,11 @@ fn fast_lane_packet_cancels_expiry() {
     for _ in 0..12 {
         case.lab.sent(&packet.bytes());
     }
-    case.lab.pass(4_000);
+    case.lab.advance_ms(4_000);
     case.sweep();
     let (key, incarnation) = (case.key(), case.record().incarnation);
-    case.lab.pass(IDLE_MS);
+    case.lab.advance_ms(IDLE_MS);
     case.lab.sent(&packet.bytes());
     case.lab.table.expired(&key, &incarnation);
-    assert_eq!(case.lab.table.stats().vetoed, 1);
+    assert_eq!(case.lab.table.stats().expiries_cancelled, 1);
 }

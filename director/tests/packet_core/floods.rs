@@ -7,7 +7,7 @@ use super::support::*;
 
 /// A lab with an established session, and the next packet of its client.
 fn with_session(config: CoreConfig) -> (Lab, Vec<u8>) {
-    let mut lab = Lab::with(4_000, config);
+    let mut lab = Lab::with_config(4_000, config);
     let (client, vip) = (at(CLIENT, 40_000), at(VIP, WEB));
     let sent = lab.sent(&Packet::tcp(client, vip, SYN, 1, 0).bytes());
     let (local, backend) = verified_endpoints(&sent);
@@ -31,10 +31,10 @@ fn unknown_packet_flood_respects_budget_and_spares_known_sessions() {
     let config = CoreConfig {
         waiting_packets: 256,
         waiting_flows: 256,
-        asks_per_second: 1_000,
-        ask_burst: 100,
-        prefix_asks_per_second: 200,
-        prefix_ask_burst: 20,
+        queries_per_second: 1_000,
+        query_burst: 100,
+        prefix_queries_per_second: 200,
+        prefix_query_burst: 20,
         ..CoreConfig::for_workers(4_000, 1)
     };
     for (one_prefix, budget, reason) in [
@@ -43,7 +43,7 @@ fn unknown_packet_flood_respects_budget_and_spares_known_sessions() {
     ] {
         let (mut lab, known) = with_session(config.clone());
         for step in 0..1_000u16 {
-            lab.pass(1);
+            lab.advance_ms(1);
             batch_with(&mut lab, &known, |n| {
                 let number = step.wrapping_mul(BATCH as u16).wrapping_add(n);
                 let [a, b] = number.to_be_bytes();
@@ -53,14 +53,14 @@ fn unknown_packet_flood_respects_budget_and_spares_known_sessions() {
                 };
                 Packet::tcp(at(ip, 1_024 + number % 60_000), at(VIP, WEB), ACK, 1, 1).bytes()
             });
-            assert!(lab.questions().len() <= 256, "at most one query per parked flow");
+            assert!(lab.take_queries().len() <= 256, "at most one query per parked flow");
             lab.poll();
             assert!(lab.core.parked() <= 256);
         }
         // The queries use one second's budget plus the burst, and no more.
         let counters = lab.counters();
-        let questions = counters.count(Count::Questions);
-        assert!(budget.contains(&questions), "{questions} queries");
+        let queries = counters.count(Count::Questions);
+        assert!(budget.contains(&queries), "{queries} queries");
         assert!(counters.dropped(reason) > 50_000, "{}", counters.dropped(reason));
         assert_eq!(
             counters.count(Count::ToBackendPackets),
@@ -73,21 +73,21 @@ fn unknown_packet_flood_respects_budget_and_spares_known_sessions() {
 #[test]
 fn syn_flood_does_not_delay_known_sessions() {
     let (mut lab, known) = with_session(CoreConfig::for_workers(4_000, 1));
-    let (mut put_down, mut room) = (0, 500);
+    let (mut queued, mut room) = (0, 500);
     for step in 0..200u16 {
-        lab.pass(1);
+        lab.advance_ms(1);
         let verdicts = batch_with(&mut lab, &known, |n| {
             let number = step.wrapping_mul(BATCH as u16).wrapping_add(n);
             let ip = std::net::Ipv4Addr::new(11, (number >> 8) as u8, number as u8, 1);
             Packet::tcp(at(ip, 1_024 + n), at(VIP, WEB), SYN, 1, 0).bytes()
         });
-        let hindered = verdicts.iter().find(|v| !matches!(v, Verdict::Transmit));
-        assert_eq!(hindered, None);
+        let not_sent = verdicts.iter().find(|v| !matches!(v, Verdict::Transmit));
+        assert_eq!(not_sent, None);
         lab.table.reclaim(1_024); // as the sweep does
         // The thread that registers sessions with their witnesses does not keep up.
         lab.core.take_young(|_| {
             let fits = room > 0;
-            put_down += u64::from(fits);
+            queued += u64::from(fits);
             room -= usize::from(fits);
             fits
         });
@@ -97,7 +97,7 @@ fn syn_flood_does_not_delay_known_sessions() {
     assert_eq!(opened, 12_600 + 1, "new sessions evict older ones");
     assert_eq!(lab.table.stats().half_open, 2_000);
     // The known session was queued three times: when it was opened, answered and established.
-    let counted = put_down + counters.count(Count::RegistrationsDropped);
+    let counted = queued + counters.count(Count::RegistrationsDropped);
     assert_eq!(counted, opened + 2, "every registration is queued or counted as dropped");
     assert_eq!(counters.count(Count::ToBackendPackets), 12_600 + 202);
 }

@@ -13,7 +13,7 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 
 use super::client_address::proxy_header;
-use super::families::{Case, pairings, write_with};
+use super::dual_stack::{Case, family_pairs, write_with};
 use super::fragments::split;
 use super::support::packet::{ACK, FIN, RST, SYN};
 use backend::{Backend, URG};
@@ -39,10 +39,10 @@ struct Attack {
 }
 
 impl Attack {
-    fn new(seed: u64, six: (bool, bool), client_address: ClientAddress, cookies: bool) -> Attack {
+    fn new(seed: u64, ipv6: (bool, bool), client_address: ClientAddress, cookies: bool) -> Attack {
         let options = ListenerOptions { client_address, ..Default::default() };
-        let mut case = Case::new(ForwardingMode::FullNat, six, options);
-        case.lab.skip_account_checks();
+        let mut case = Case::new(ForwardingMode::FullNat, ipv6, options);
+        case.lab.skip_counter_slot_checks();
         let (backend, rng) = (Backend::new(cookies), SmallRng::seed_from_u64(seed));
         Attack { case, backend, rng, isns: Vec::new(), replies: Vec::new(), sent: Vec::new() }
     }
@@ -55,7 +55,7 @@ impl Attack {
             self.isns = vec![if port % 2 == 0 { near_wrap } else { self.rng.random() }];
             self.sent.clear();
             self.replies.clear();
-            self.backend.forget();
+            self.backend.clear();
             let syn = self.segment((SYN, self.isns[0], 0));
             self.deliver(vec![syn]);
             for _ in 0..STEPS {
@@ -156,10 +156,10 @@ impl Attack {
     fn deliver(&mut self, frames: Vec<Vec<u8>>) {
         let lab = &mut self.case.lab;
         let mut out = lab.batch(&frames);
-        for question in lab.questions() {
-            out.extend(lab.answer(MissAnswer::DontKnow { id: question.id }));
+        for query in lab.take_queries() {
+            out.extend(lab.answer(MissAnswer::Unknown { id: query.id }));
         }
-        lab.pass(25);
+        lab.advance_ms(25);
         out.extend(lab.poll());
         for (verdict, frame) in out {
             // The client can make the backend discard any segment, for example by a wrong checksum.
@@ -173,7 +173,7 @@ impl Attack {
         // With SYN cookies, the director has to see the end of a connection before the client's next segment.
         if self.backend.cookies || self.rng.random_ratio(2, 3) {
             for reply in std::mem::take(&mut self.replies) {
-                lab.one(&reply);
+                lab.process_one(&reply);
             }
         }
     }
@@ -181,8 +181,8 @@ impl Attack {
 
 fn streams_start_with_the_header(cookies: bool) {
     let mut complete = 0;
-    for (seed, six) in (0..SEEDS).zip(pairings().collect::<Vec<_>>().into_iter().cycle()) {
-        Attack::new(seed, six, ClientAddress::ProxyV2, cookies).run(|case, backend| {
+    for (seed, ipv6) in (0..SEEDS).zip(family_pairs().collect::<Vec<_>>().into_iter().cycle()) {
+        Attack::new(seed, ipv6, ClientAddress::ProxyV2, cookies).run(|case, backend| {
             let header = proxy_header(case);
             for stream in backend.streams() {
                 let start = &stream[..stream.len().min(header.len())];
@@ -208,9 +208,11 @@ fn syn_cookies_do_not_let_clients_write_the_header() {
 fn client_toa_option_never_reaches_a_backend() {
     let methods = [ClientAddress::None, ClientAddress::Toa, ClientAddress::ProxyV2];
     let mut genuine = 0;
-    for (method, six) in methods.into_iter().flat_map(|m| pairings().map(move |six| (m, six))) {
+    for (method, ipv6) in
+        methods.into_iter().flat_map(|m| family_pairs().map(move |ipv6| (m, ipv6)))
+    {
         for seed in 0..2 {
-            Attack::new(seed, six, method, seed == 1).run(|case, backend| {
+            Attack::new(seed, ipv6, method, seed == 1).run(|case, backend| {
                 let address = match case.client.ip() {
                     IpAddr::V4(ip) => ip.octets().to_vec(),
                     IpAddr::V6(ip) => ip.octets().to_vec(),

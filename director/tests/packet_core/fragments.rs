@@ -15,23 +15,23 @@ use holdfast_schema::config::{ClientAddress, ListenerOptions, Tunnel};
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, SessionSink};
 
-use super::families::{Case, Seen, Sent, read, write};
+use super::dual_stack::{Case, PacketSpec, ParsedPacket, read, write};
 use super::support::packet::{ACK, SYN};
 use super::support::*;
 
 /// Bytes of a packet's payload in each fragment.
-const PART: usize = 1_400;
+const FRAGMENT_BYTES: usize = 1_400;
 
 /// Splits a frame into fragments.
 pub(super) fn split(frame: &[u8], id: u32, part: usize) -> Vec<Vec<u8>> {
     let (ethernet, packet) = frame.split_at(14);
-    let six = packet[0] >> 4 == 6;
-    let payload = &packet[if six { 40 } else { 20 }..];
+    let ipv6 = packet[0] >> 4 == 6;
+    let payload = &packet[if ipv6 { 40 } else { 20 }..];
     let parts = payload.chunks(part).enumerate().map(|(n, bytes)| {
         let fragment_offset = IpFragOffset::try_new((n * part / 8) as u16).unwrap();
         let more_fragments = (n + 1) * part < payload.len();
         let mut out = ethernet.to_vec();
-        if six {
+        if ipv6 {
             let mut header = Ipv6Header::from_slice(packet).unwrap().0;
             let next_header = std::mem::replace(&mut header.next_header, IpNumber(44));
             header.set_payload_length(8 + bytes.len()).unwrap();
@@ -60,14 +60,14 @@ pub(super) fn split(frame: &[u8], id: u32, part: usize) -> Vec<Vec<u8>> {
 
 /// Reassembles fragments, keyed by addresses and identification.
 #[derive(Default)]
-struct Receiver(BTreeMap<(IpAddr, IpAddr, u32), Pieces>);
+struct Reassembler(BTreeMap<(IpAddr, IpAddr, u32), FragmentMap>);
 
 /// A packet's fragments by offset: the more-fragments flag, the data and the headers.
-type Pieces = BTreeMap<usize, (bool, Vec<u8>, Vec<u8>)>;
+type FragmentMap = BTreeMap<usize, (bool, Vec<u8>, Vec<u8>)>;
 
-impl Receiver {
+impl Reassembler {
     /// Adds a fragment, and returns the packet if it is now complete.
-    fn take(&mut self, frame: &[u8]) -> Option<Seen> {
+    fn add(&mut self, frame: &[u8]) -> Option<ParsedPacket> {
         let (ethernet, packet) = frame.split_at(14);
         let (ends, id, offset, more, payload, mut whole) = if packet[0] >> 4 == 6 {
             let (mut header, rest) = Ipv6Header::from_slice(packet).unwrap();
@@ -96,8 +96,8 @@ impl Receiver {
         };
         let key = (ends.0, ends.1, id);
         let parts = self.0.entry(key).or_default();
-        let twice = parts.insert(offset.into(), (more, payload.to_vec(), whole.clone()));
-        assert!(twice.is_none(), "two packets with one identification: {key:?}");
+        let previous = parts.insert(offset.into(), (more, payload.to_vec(), whole.clone()));
+        assert!(previous.is_none(), "two packets with one identification: {key:?}");
         let mut bytes = Vec::new();
         for (offset, (more, part, _)) in parts.iter() {
             if *offset != bytes.len() {
@@ -124,41 +124,41 @@ impl Receiver {
 }
 
 /// Passes these frames in one at a time, and returns all frames that are sent.
-fn pass(lab: &mut Lab, frames: &[Vec<u8>]) -> Vec<Vec<u8>> {
+fn forward_all(lab: &mut Lab, frames: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut out = Vec::new();
     for frame in frames {
-        out.extend(std::iter::once(lab.one(frame)).chain(lab.poll()));
+        out.extend(std::iter::once(lab.process_one(frame)).chain(lab.poll()));
     }
     out.into_iter().filter(|(verdict, _)| *verdict == Verdict::Transmit).map(|(_, f)| f).collect()
 }
 
 /// Passes these fragments in, and returns the single packet that is reassembled from the output.
 #[track_caller]
-fn arrives(lab: &mut Lab, frames: &[Vec<u8>]) -> Seen {
-    let (out, mut receiver) = (pass(lab, frames), Receiver::default());
+fn forward_and_reassemble(lab: &mut Lab, frames: &[Vec<u8>]) -> ParsedPacket {
+    let (out, mut receiver) = (forward_all(lab, frames), Reassembler::default());
     assert_eq!(out.len(), frames.len(), "{:?}", lab.counters());
-    let mut whole: Vec<Seen> = out.iter().filter_map(|frame| receiver.take(frame)).collect();
+    let mut whole: Vec<ParsedPacket> = out.iter().filter_map(|frame| receiver.add(frame)).collect();
     assert_eq!(whole.len(), 1);
     whole.remove(0)
 }
 
-fn dropped(lab: &mut Lab, frame: &[u8]) -> DropReason {
-    match lab.one(frame).0 {
+fn drop_reason(lab: &mut Lab, frame: &[u8]) -> DropReason {
+    match lab.process_one(frame).0 {
         Verdict::Drop(reason) => reason,
         other => panic!("{other:?}"),
     }
 }
 
 /// Opens a connection, and lets its backend accept it.
-fn accepted(case: &mut Case) {
+fn open_accepted(case: &mut Case) {
     let syn = case.to_vip(Protocol::Tcp, (SYN, 100, 0), b"");
-    let accepts = Sent {
+    let syn_ack = PacketSpec {
         src: case.server,
         dst: read(&case.lab.sent(&write(&syn))).src,
         tcp: (SYN | ACK, 900, 101),
         ..syn
     };
-    case.lab.sent(&write(&accepts));
+    case.lab.sent(&write(&syn_ack));
 }
 
 const ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
@@ -170,35 +170,39 @@ fn payload() -> Vec<u8> {
 #[test]
 fn datagrams_reassemble_in_any_order_and_both_directions() {
     // Fragments of this size fit the minimum IPv6 MTU, so none is fragmented again.
-    const PART: usize = 1_232;
+    const FRAGMENT_BYTES: usize = 1_232;
     let payload = payload()[..3_500].to_vec();
     let modes = [ForwardingMode::FullNat, ForwardingMode::Dnat];
-    let same = modes.into_iter().flat_map(|mode| [false, true].map(|six| (mode, (six, six))));
-    let across = [(false, true), (true, false)].map(|six| (ForwardingMode::FullNat, six));
-    for (mode, six) in same.chain(across) {
-        let mut case = Case::new(mode, six, ListenerOptions::default());
-        let question = write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload));
+    let same = modes.into_iter().flat_map(|mode| [false, true].map(|ipv6| (mode, (ipv6, ipv6))));
+    let across = [(false, true), (true, false)].map(|ipv6| (ForwardingMode::FullNat, ipv6));
+    for (mode, ipv6) in same.chain(across) {
+        let mut case = Case::new(mode, ipv6, ListenerOptions::default());
+        let request = write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload));
         let mut lip = None;
         for (id, order) in (7..).zip(ORDERS) {
-            let parts = split(&question, id, PART);
-            let there = arrives(&mut case.lab, &order.map(|n| parts[n].clone()));
-            assert_eq!((&there.payload, there.dst, there.ttl), (&payload, case.server, 59));
-            assert_eq!(*lip.get_or_insert(there.src), there.src, "one session");
-            let answer = Sent {
+            let parts = split(&request, id, FRAGMENT_BYTES);
+            let at_backend =
+                forward_and_reassemble(&mut case.lab, &order.map(|n| parts[n].clone()));
+            assert_eq!(
+                (&at_backend.payload, at_backend.dst, at_backend.ttl),
+                (&payload, case.server, 59)
+            );
+            assert_eq!(*lip.get_or_insert(at_backend.src), at_backend.src, "one session");
+            let answer = PacketSpec {
                 src: case.server,
-                dst: there.src,
+                dst: at_backend.src,
                 protocol: Protocol::Udp,
                 tcp: (0, 0, 0),
                 payload: &payload[1..],
             };
-            let parts = split(&write(&answer), id, PART);
-            let back = arrives(&mut case.lab, &order.map(|n| parts[n].clone()));
+            let parts = split(&write(&answer), id, FRAGMENT_BYTES);
+            let at_client = forward_and_reassemble(&mut case.lab, &order.map(|n| parts[n].clone()));
             assert_eq!(
-                (&back.payload[..], back.src),
+                (&at_client.payload[..], at_client.src),
                 (&payload[1..], case.vip),
-                "{mode:?} {six:?}"
+                "{mode:?} {ipv6:?}"
             );
-            assert_eq!(back.dst, case.client);
+            assert_eq!(at_client.dst, case.client);
         }
         let sums = case.lab.counters();
         assert_eq!(sums.count(Count::FragmentsForwarded), 36);
@@ -211,15 +215,15 @@ fn datagrams_reassemble_in_any_order_and_both_directions() {
 fn segment_fragments_in_one_batch_reassemble() {
     let payload = payload();
     let mut case = Case::new(ForwardingMode::FullNat, (false, false), ListenerOptions::default());
-    accepted(&mut case);
+    open_accepted(&mut case);
     let data = write(&case.to_vip(Protocol::Tcp, (ACK, 101, 901), &payload));
-    let mut parts = split(&data, 3, PART);
+    let mut parts = split(&data, 3, FRAGMENT_BYTES);
     parts.reverse();
-    let judged = case.lab.batch(&parts);
-    let out = judged.into_iter().chain(case.lab.poll());
+    let processed = case.lab.batch(&parts);
+    let out = processed.into_iter().chain(case.lab.poll());
     let out = out.filter(|(verdict, _)| *verdict == Verdict::Transmit);
-    let mut receiver = Receiver::default();
-    let whole: Vec<Seen> = out.filter_map(|(_, frame)| receiver.take(&frame)).collect();
+    let mut receiver = Reassembler::default();
+    let whole: Vec<ParsedPacket> = out.filter_map(|(_, frame)| receiver.add(&frame)).collect();
     assert_eq!((whole.len(), whole[0].tcp), (1, (ACK, 101, 901)));
     assert_eq!((&whole[0].payload, whole[0].dst), (&payload, case.server));
 }
@@ -228,20 +232,22 @@ fn segment_fragments_in_one_batch_reassemble() {
 fn direct_server_return_preserves_fragments() {
     let payload = payload();
     let tunnels = [Tunnel::Ipip, Tunnel::Gre, Tunnel::Gue].map(Some);
-    for (tunnel, six) in [None].into_iter().chain(tunnels).flat_map(|t| [(t, false), (t, true)]) {
+    for (tunnel, ipv6) in [None].into_iter().chain(tunnels).flat_map(|t| [(t, false), (t, true)]) {
         let mode = match tunnel {
             None => ForwardingMode::DsrL2,
             Some(_) => ForwardingMode::DsrTunnel,
         };
         let options =
             ListenerOptions { tunnel: tunnel.unwrap_or(Tunnel::Ipip), ..Default::default() };
-        let mut case = Case::new(mode, (six, six), options);
-        let sent = split(&write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload)), 9, PART);
-        let came = pass(&mut case.lab, &[sent[1].clone(), sent[0].clone(), sent[2].clone()]);
-        assert_eq!(came.len(), 3, "{tunnel:?} {six}");
-        for (came, sent) in came.iter().zip([0, 1, 2].map(|n| &sent[n])) {
+        let mut case = Case::new(mode, (ipv6, ipv6), options);
+        let sent =
+            split(&write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload)), 9, FRAGMENT_BYTES);
+        let output =
+            forward_all(&mut case.lab, &[sent[1].clone(), sent[0].clone(), sent[2].clone()]);
+        assert_eq!(output.len(), 3, "{tunnel:?} {ipv6}");
+        for (output, sent) in output.iter().zip([0, 1, 2].map(|n| &sent[n])) {
             let mut packet = sent[14..].to_vec();
-            if six {
+            if ipv6 {
                 packet[7] -= 1;
             } else {
                 let mut header = Ipv4Header::from_slice(&packet).unwrap().0;
@@ -249,8 +255,8 @@ fn direct_server_return_preserves_fragments() {
                 header.header_checksum = header.calc_header_checksum();
                 packet[..20].copy_from_slice(&header.to_bytes());
             }
-            assert!(came.ends_with(&packet), "{tunnel:?} {six}");
-            assert_eq!(came.len() == sent.len(), tunnel.is_none());
+            assert!(output.ends_with(&packet), "{tunnel:?} {ipv6}");
+            assert_eq!(output.len() == sent.len(), tunnel.is_none());
         }
     }
 }
@@ -260,30 +266,30 @@ fn direct_server_return_preserves_fragments() {
 fn packet_too_large_for_next_hop_is_fragmented() {
     let payload = payload();
     let tunnel = ListenerOptions { tunnel: Tunnel::Gue, ..ListenerOptions::default() };
-    for (mode, six, options) in [
+    for (mode, ipv6, options) in [
         (ForwardingMode::FullNat, (false, true), ListenerOptions::default()),
         (ForwardingMode::DsrTunnel, (false, false), tunnel),
     ] {
-        let mut case = Case::new(mode, six, options);
+        let mut case = Case::new(mode, ipv6, options);
         let full = write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload));
         // First a full-sized unfragmented packet, then full-sized fragments.
         let whole = write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload[..1_472]));
         let whole = split(&whole, 5, 1_480);
         assert_eq!((whole.len(), whole[0].len()), (1, 1_514));
         for (parts, expected) in [(whole, &payload[..1_472]), (split(&full, 6, 1_480), &payload)] {
-            let came: Vec<Vec<u8>> = pass(&mut case.lab, &parts)
+            let output: Vec<Vec<u8>> = forward_all(&mut case.lab, &parts)
                 .into_iter()
                 .chain(case.lab.poll().into_iter().map(|(_, frame)| frame))
                 .collect();
             let full = parts.iter().filter(|part| part.len() == 1_514).count();
-            assert_eq!(came.len(), parts.len() + full, "{mode:?}");
-            assert!(came.iter().all(|frame| frame.len() <= 1_514), "{mode:?}");
+            assert_eq!(output.len(), parts.len() + full, "{mode:?}");
+            assert!(output.iter().all(|frame| frame.len() <= 1_514), "{mode:?}");
             let inside = |frame: Vec<u8>| match mode {
                 ForwardingMode::DsrTunnel => [&frame[..14], &frame[14 + 20 + 8..]].concat(),
                 _ => frame,
             };
-            let mut receiver = Receiver::default();
-            let mut got = came.into_iter().filter_map(|frame| receiver.take(&inside(frame)));
+            let mut receiver = Reassembler::default();
+            let mut got = output.into_iter().filter_map(|frame| receiver.add(&inside(frame)));
             assert_eq!(got.next().expect("a reassembled packet").payload, expected, "{mode:?}");
         }
         let sums = case.lab.counters();
@@ -297,20 +303,21 @@ fn packet_too_large_for_next_hop_is_fragmented() {
 fn ipv4_without_df_is_fragmented_at_1280_for_ipv6() {
     let payload = payload();
     for from_backend in [false, true] {
-        let six = (from_backend, !from_backend);
-        let mut case = Case::new(ForwardingMode::FullNat, six, ListenerOptions::default());
+        let ipv6 = (from_backend, !from_backend);
+        let mut case = Case::new(ForwardingMode::FullNat, ipv6, ListenerOptions::default());
         let query = case.to_vip(Protocol::Udp, (0, 0, 0), b"");
         let lip = read(&case.lab.sent(&write(&query))).src;
-        let ends = if from_backend { Sent { src: case.server, dst: lip, ..query } } else { query };
-        let datagram = |bytes| write(&Sent { payload: &payload[..bytes], ..ends });
+        let ends =
+            if from_backend { PacketSpec { src: case.server, dst: lip, ..query } } else { query };
+        let datagram = |bytes| write(&PacketSpec { payload: &payload[..bytes], ..ends });
         let largest_whole = case.lab.sent(&split(&datagram(1_232), 1, 1_480)[0]);
         assert_eq!((largest_whole.len(), read(&largest_whole).payload.len()), (14 + 1_280, 1_232));
         assert_eq!(case.lab.sent(&datagram(1_400)).len(), 14 + 1_448, "DF is set");
         for (id, (bytes, part)) in (2..).zip([(1_233, 1_480), (1_472, 1_480), (4_000, 1_400)]) {
-            let out = pass(&mut case.lab, &split(&datagram(bytes), id, part));
+            let out = forward_all(&mut case.lab, &split(&datagram(bytes), id, part));
             assert!(out.iter().all(|frame| frame.len() <= 14 + 1_280), "{bytes}");
-            let mut receiver = Receiver::default();
-            let whole = out.iter().find_map(|frame| receiver.take(frame));
+            let mut receiver = Reassembler::default();
+            let whole = out.iter().find_map(|frame| receiver.add(frame));
             assert_eq!(whole.expect("a reassembled packet").payload, payload[..bytes]);
         }
     }
@@ -322,7 +329,7 @@ fn edited_segments_without_df_use_the_next_hops_mtu() {
     for client_address in [ClientAddress::Toa, ClientAddress::ProxyV2] {
         let options = ListenerOptions { client_address, ..ListenerOptions::default() };
         let mut case = Case::new(ForwardingMode::FullNat, (false, true), options);
-        accepted(&mut case);
+        open_accepted(&mut case);
         let data = write(&case.to_vip(Protocol::Tcp, (ACK, 101, 901), &[7; 1_400]));
         let sent = case.lab.sent(&split(&data, 9, 1_480)[0]);
         assert!(read(&sent).payload.ends_with(&[7; 1_400]), "{client_address:?}");
@@ -337,13 +344,13 @@ fn missing_udp_checksum_is_computed_before_fragmenting() {
     let whole = write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload[..1_472]));
     let mut whole = split(&whole, 5, 1_480);
     whole[0][40..42].fill(0);
-    let (came, mut receiver) = (pass(&mut case.lab, &whole), Receiver::default());
-    let got: Vec<Seen> = came.iter().filter_map(|frame| receiver.take(frame)).collect();
-    assert_eq!((came.len(), &got[0].payload[..]), (2, &payload[..1_472]));
+    let (output, mut receiver) = (forward_all(&mut case.lab, &whole), Reassembler::default());
+    let got: Vec<ParsedPacket> = output.iter().filter_map(|frame| receiver.add(frame)).collect();
+    assert_eq!((output.len(), &got[0].payload[..]), (2, &payload[..1_472]));
     // A fragment that cannot be forwarded leaves nothing parked.
     let mut parts = split(&write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload)), 6, 1_480);
     parts[0][40..42].fill(0);
-    assert_eq!(dropped(&mut case.lab, &parts[0]), DropReason::FragmentGrows);
+    assert_eq!(drop_reason(&mut case.lab, &parts[0]), DropReason::FragmentGrows);
     assert_eq!(case.lab.counters().parked(), 0);
 }
 
@@ -352,38 +359,42 @@ fn fragment_beyond_maximum_packet_length_is_not_refragmented() {
     let payload = payload();
     let mut case = Case::new(ForwardingMode::FullNat, (false, true), ListenerOptions::default());
     let mut parts = split(&write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload)), 6, 1_480);
-    assert_eq!(pass(&mut case.lab, &parts[..1]).len(), 2);
+    assert_eq!(forward_all(&mut case.lab, &parts[..1]).len(), 2);
     let mut header = Ipv4Header::from_slice(&parts[1][14..]).unwrap().0;
     header.fragment_offset = IpFragOffset::try_new(8_012).unwrap();
     header.header_checksum = header.calc_header_checksum();
     parts[1][14..34].copy_from_slice(&header.to_bytes());
-    assert_eq!(dropped(&mut case.lab, &parts[1]), DropReason::TooBig);
+    assert_eq!(drop_reason(&mut case.lab, &parts[1]), DropReason::TooBig);
 }
 
 #[test]
 fn untranslatable_fragments_are_dropped() {
     let payload = payload();
     let mut case = Case::new(ForwardingMode::FullNat, (false, true), ListenerOptions::default());
-    let mut parts = split(&write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload)), 9, PART);
+    let mut parts =
+        split(&write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload)), 9, FRAGMENT_BYTES);
     parts[0][14 + 20 + 6..][..2].fill(0);
-    assert_eq!(dropped(&mut case.lab, &parts[0]), DropReason::FragmentGrows, "no checksum");
+    assert_eq!(drop_reason(&mut case.lab, &parts[0]), DropReason::FragmentGrows, "no checksum");
     let options =
         ListenerOptions { client_address: ClientAddress::ProxyV2, ..ListenerOptions::default() };
     let mut case = Case::new(ForwardingMode::FullNat, (false, false), options);
-    accepted(&mut case);
+    open_accepted(&mut case);
     let data = write(&case.to_vip(Protocol::Tcp, (ACK, 101, 901), &payload));
-    assert_eq!(dropped(&mut case.lab, &split(&data, 9, PART)[0]), DropReason::FragmentGrows);
+    assert_eq!(
+        drop_reason(&mut case.lab, &split(&data, 9, FRAGMENT_BYTES)[0]),
+        DropReason::FragmentGrows
+    );
 }
 
 #[test]
 fn a_fragment_that_hides_a_header_is_dropped() {
-    for six in [false, true] {
-        let mut case = Case::new(ForwardingMode::FullNat, (six, six), ListenerOptions::default());
+    for ipv6 in [false, true] {
+        let mut case = Case::new(ForwardingMode::FullNat, (ipv6, ipv6), ListenerOptions::default());
         let syn = write(&case.to_vip(Protocol::Tcp, (SYN, 100, 0), &[7; 100]));
         let tiny = split(&syn, 1, 16);
-        assert_eq!(dropped(&mut case.lab, &tiny[0]), DropReason::FragmentTiny);
+        assert_eq!(drop_reason(&mut case.lab, &tiny[0]), DropReason::FragmentTiny);
         assert_eq!(
-            dropped(&mut case.lab, &tiny[1]),
+            drop_reason(&mut case.lab, &tiny[1]),
             DropReason::FragmentTiny,
             "overlaps the TCP flags"
         );
@@ -395,8 +406,8 @@ fn a_fragment_that_hides_a_header_is_dropped() {
     let mut bytes = Vec::new();
     ping.write(&mut bytes, &[0; 2_000]).unwrap();
     let mut lab = Lab::new();
-    for part in split(&bytes, 5, PART) {
-        assert_eq!(dropped(&mut lab, &part), DropReason::Fragment);
+    for part in split(&bytes, 5, FRAGMENT_BYTES) {
+        assert_eq!(drop_reason(&mut lab, &part), DropReason::Fragment);
     }
 }
 
@@ -407,46 +418,46 @@ fn orphan_fragments_are_limited_in_time_and_space() {
     let datagram = |client: u8, len: usize| {
         let src = ([198, 51, 100, client], 4_000).into();
         let (dst, protocol) = ((VIP, DNS).into(), Protocol::Udp);
-        write(&Sent { src, dst, protocol, tcp: (0, 0, 0), payload: &vec![1; len] })
+        write(&PacketSpec { src, dst, protocol, tcp: (0, 0, 0), payload: &vec![1; len] })
     };
-    let last = |client: u8, id: u32| split(&datagram(client, 2_000), id, PART).remove(1);
+    let last = |client: u8, id: u32| split(&datagram(client, 2_000), id, FRAGMENT_BYTES).remove(1);
     for id in 0..64 {
-        assert_eq!(lab.one(&last(7, id)).0, Verdict::Parked, "{id}");
+        assert_eq!(lab.process_one(&last(7, id)).0, Verdict::Parked, "{id}");
     }
-    assert_eq!(dropped(&mut lab, &last(7, 64)), DropReason::FragmentRoomFull);
-    assert_eq!(lab.one(&split(&datagram(8, 100), 1, 200)[0]).0, Verdict::Transmit);
-    lab.pass(20);
+    assert_eq!(drop_reason(&mut lab, &last(7, 64)), DropReason::FragmentRoomFull);
+    assert_eq!(lab.process_one(&split(&datagram(8, 100), 1, 200)[0]).0, Verdict::Transmit);
+    lab.advance_ms(20);
     let gone = lab.poll();
     assert_eq!(gone.len(), 64);
     assert!(gone.iter().all(|(verdict, _)| *verdict == Verdict::Drop(DropReason::FragmentAlone)));
-    assert_eq!(lab.one(&last(7, 64)).0, Verdict::Parked);
+    assert_eq!(lab.process_one(&last(7, 64)).0, Verdict::Parked);
     // Each source prefix has a budget.
     let config = CoreConfig {
-        prefix_asks_per_second: 1,
-        prefix_ask_burst: 2,
+        prefix_queries_per_second: 1,
+        prefix_query_burst: 2,
         ..CoreConfig::for_workers(10_000, 1)
     };
-    let mut lab = Lab::with(10_000, config);
+    let mut lab = Lab::with_config(10_000, config);
     for id in [0, 1] {
-        assert_eq!(lab.one(&last(7, id)).0, Verdict::Parked);
+        assert_eq!(lab.process_one(&last(7, id)).0, Verdict::Parked);
     }
-    assert_eq!(dropped(&mut lab, &last(7, 2)), DropReason::FragmentBudget);
-    assert_eq!(lab.one(&last(7, 1)).0, Verdict::Parked, "more of the same packet");
+    assert_eq!(drop_reason(&mut lab, &last(7, 2)), DropReason::FragmentBudget);
+    assert_eq!(lab.process_one(&last(7, 1)).0, Verdict::Parked, "more of the same packet");
 }
 
 #[test]
 fn fragments_for_foreign_addresses_are_dropped() {
     let mut lab = Lab::new();
     let src = (CLIENT, 4_000).into();
-    let stray = Sent {
+    let stray = PacketSpec {
         src,
         dst: ([192, 0, 2, 1], 9).into(),
         protocol: Protocol::Udp,
         tcp: (0, 0, 0),
         payload: &[1; 2_000],
     };
-    let parts = split(&write(&stray), 1, PART);
-    let reasons = [0, 1].map(|n| dropped(&mut lab, &parts[n]));
+    let parts = split(&write(&stray), 1, FRAGMENT_BYTES);
+    let reasons = [0, 1].map(|n| drop_reason(&mut lab, &parts[n]));
     assert_eq!(reasons, [DropReason::NotOurs; 2]);
 }
 
@@ -458,32 +469,33 @@ fn later_fragments_query_other_directors() {
     let table = Arc::new(SessionTable::new(10_000, 5_000, OTHER, 1));
     let healthy = |id| id != BackendId(6);
     let tables = ForwardingTables::build(&cluster(), OTHER, &healthy, next_hops(), None);
-    let mut second = Lab::on(table, tables, CoreConfig::for_workers(10_000, 1));
+    let mut second = Lab::with_table(table, tables, CoreConfig::for_workers(10_000, 1));
     let (src, dst): (SocketAddr, SocketAddr) = ((CLIENT, 4_000).into(), (VIP, DNS).into());
-    let sent = Sent { src, dst, protocol: Protocol::Udp, tcp: (0, 0, 0), payload: &payload };
-    let parts = split(&write(&sent), 77, PART);
+    let sent = PacketSpec { src, dst, protocol: Protocol::Udp, tcp: (0, 0, 0), payload: &payload };
+    let parts = split(&write(&sent), 77, FRAGMENT_BYTES);
     for part in &parts[1..] {
-        assert_eq!(second.one(part).0, Verdict::Parked);
+        assert_eq!(second.process_one(part).0, Verdict::Parked);
     }
-    let asked = second.questions();
+    let queries = second.take_queries();
     let key = FlowKey::of_fragment(src.ip().into(), dst.ip().into(), Protocol::Udp, 77);
-    assert_eq!((asked.len(), asked[0].key, asked[0].kind), (1, key, MissKind::Fragment));
+    assert_eq!((queries.len(), queries[0].key, queries[0].kind), (1, key, MissKind::Fragment));
     // No director has seen the first fragment yet.
     assert_eq!(first.table.find(&key).session(), None);
-    let id = asked[0].id;
-    assert!(second.answer(MissAnswer::DontKnow { id }).is_empty());
-    assert!(second.answer(MissAnswer::NoWithAuthority { id }).is_empty());
-    let begins = first.sent(&parts[0]);
-    second.pass(5);
-    assert_eq!(second.questions(), asked, "the query is repeated");
+    let id = queries[0].id;
+    assert!(second.answer(MissAnswer::Unknown { id }).is_empty());
+    assert!(second.answer(MissAnswer::Denied { id }).is_empty());
+    let first_fragment = first.sent(&parts[0]);
+    second.advance_ms(5);
+    assert_eq!(second.take_queries(), queries, "the query is repeated");
     let record = first.table.find(&key).session().expect("the first fragment's session");
     let rest = second.answer(MissAnswer::Found { id, record });
-    let mut receiver = Receiver::default();
-    assert_eq!(receiver.take(&begins), None);
-    let whole: Vec<Seen> = rest.iter().filter_map(|(_, frame)| receiver.take(frame)).collect();
+    let mut receiver = Reassembler::default();
+    assert_eq!(receiver.add(&first_fragment), None);
+    let whole: Vec<ParsedPacket> =
+        rest.iter().filter_map(|(_, frame)| receiver.add(frame)).collect();
     assert_eq!((whole.len(), &whole[0].payload), (1, &payload));
     // Further fragments are forwarded at once.
-    assert_eq!(second.one(&parts[2]).0, Verdict::Transmit);
+    assert_eq!(second.process_one(&parts[2]).0, Verdict::Transmit);
 }
 
 /// Clients that use the same identification send datagrams of many sizes, and their fragments are interleaved.
@@ -495,35 +507,36 @@ fn interleaved_fragments_of_many_flows_reassemble() {
             state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (state >> 33) as usize % below
     };
-    for six in [false, true] {
-        let mut case = Case::new(ForwardingMode::FullNat, (six, six), ListenerOptions::default());
+    for ipv6 in [false, true] {
+        let mut case = Case::new(ForwardingMode::FullNat, (ipv6, ipv6), ListenerOptions::default());
         for round in 0..50 {
-            let (mut wanted, mut frames) = (Vec::new(), Vec::new());
+            let (mut expected, mut frames) = (Vec::new(), Vec::new());
             for flow in 1..=5 {
                 let bytes = 1_500 + random(6_000);
                 let payload: Vec<u8> = (0..bytes).map(|_| random(256) as u8).collect();
-                let client: IpAddr = match six {
+                let client: IpAddr = match ipv6 {
                     true => [0x2001, 0xdb8, 0x51, 0, 0, 0, 0, flow].into(),
                     false => [198, 51, 100, flow as u8].into(),
                 };
                 let client = SocketAddr::new(client, 10_000);
-                let sent = Sent { src: client, ..case.to_vip(Protocol::Udp, (0, 0, 0), &payload) };
+                let sent =
+                    PacketSpec { src: client, ..case.to_vip(Protocol::Udp, (0, 0, 0), &payload) };
                 frames.extend(split(&write(&sent), round, 8 * (70 + random(100))));
-                wanted.push(payload);
+                expected.push(payload);
             }
             for at in (1..frames.len()).rev() {
                 frames.swap(at, random(at + 1));
             }
-            let mut receiver = Receiver::default();
-            let mut got: Vec<Vec<u8>> = pass(&mut case.lab, &frames)
+            let mut receiver = Reassembler::default();
+            let mut got: Vec<Vec<u8>> = forward_all(&mut case.lab, &frames)
                 .iter()
-                .filter_map(|frame| receiver.take(frame))
+                .filter_map(|frame| receiver.add(frame))
                 .map(|seen| seen.payload)
                 .collect();
             got.sort();
-            wanted.sort();
-            assert!(got == wanted, "{} of {} arrived", got.len(), wanted.len());
-            case.lab.pass(1);
+            expected.sort();
+            assert!(got == expected, "{} of {} arrived", got.len(), expected.len());
+            case.lab.advance_ms(1);
         }
     }
 }
@@ -533,17 +546,18 @@ fn interleaved_fragments_of_many_flows_reassemble() {
 fn colliding_identifications_are_made_distinct() {
     let mut lab = Lab::new();
     let payload = payload();
-    let mut receiver = Receiver::default();
+    let mut receiver = Reassembler::default();
     let parts: Vec<Vec<Vec<u8>>> = (1..=60)
         .map(|client| {
             let (src, dst) = (([198, 51, 100, client], 4_000).into(), (VIP, DNS).into());
             let sent =
-                Sent { src, dst, protocol: Protocol::Udp, tcp: (0, 0, 0), payload: &payload };
-            split(&write(&sent), 7, PART)
+                PacketSpec { src, dst, protocol: Protocol::Udp, tcp: (0, 0, 0), payload: &payload };
+            split(&write(&sent), 7, FRAGMENT_BYTES)
         })
         .collect();
     let mixed: Vec<Vec<u8>> =
         (0..3).flat_map(|n| parts.iter().map(move |parts| parts[n].clone())).collect();
-    let whole = pass(&mut lab, &mixed).iter().filter_map(|frame| receiver.take(frame)).count();
+    let whole =
+        forward_all(&mut lab, &mixed).iter().filter_map(|frame| receiver.add(frame)).count();
     assert_eq!(whole, 60);
 }

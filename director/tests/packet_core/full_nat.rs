@@ -100,16 +100,16 @@ fn a_computed_udp_checksum_of_zero_becomes_ones() {
     let mut lab = Lab::new();
     let (client, vip) = (at(CLIENT, 40_003), at(VIP, DNS));
     let (local, backend) = open(&mut lab, &Packet::udp(client, vip));
-    let mut met = false;
+    let mut found = false;
     for n in 0..=u16::MAX {
         let up = Packet::udp(client, vip).payload(&n.to_be_bytes());
         let expected = up.forwarded(local, backend).bytes();
         if expected[40..42] == [0xff, 0xff] {
-            met = true;
+            found = true;
             assert_eq!(lab.sent(&up.bytes()), expected);
         }
     }
-    assert!(met, "one of 65536 payloads gives this checksum");
+    assert!(found, "one of 65536 payloads gives this checksum");
 }
 
 #[test]
@@ -180,12 +180,12 @@ fn one_batch_holds_many_flows_in_order() {
 #[test]
 fn two_workers_share_sessions() {
     let mut a = Lab::new();
-    let mut b = Lab::on(
+    let mut b = Lab::with_table(
         a.table.clone(),
         tables_of(&cluster()),
         holdfast_director::core::CoreConfig::for_workers(10_000, 1),
     );
-    (a.alone, b.alone) = (false, false);
+    (a.check_counter_slots, b.check_counter_slots) = (false, false);
     let (client, vip) = (at(CLIENT, 40_006), at(VIP, WEB));
     let (local, backend) = open(&mut a, &Packet::tcp(client, vip, SYN, 1, 0));
     // Receive side scaling gives the replies to the other worker.
@@ -226,7 +226,7 @@ fn lock_contention_parks_packets() {
     let mut source = Lab::new();
     let mut records = Vec::new();
     for port in 1..200 {
-        let (client, vip) = (at(CLIENT, port), at(VIP, QUIET));
+        let (client, vip) = (at(CLIENT, port), at(VIP, DROPPING_WEB));
         open(&mut source, &Packet::tcp(client, vip, SYN, 1, 0));
         let mut record = source.table.session_of(client, vip);
         record.reply.dst = FOREIGN_LIP.into();
@@ -255,7 +255,7 @@ fn lock_contention_parks_packets() {
         let _stop = Stop(stop);
         for port in 10_000..10_000 + SYNS {
             let syn = Packet::tcp(at(CLIENT, port), at(VIP, WEB), SYN, 1, 0);
-            let mut outcome = lab.one(&syn.bytes());
+            let mut outcome = lab.process_one(&syn.bytes());
             while outcome.0 == Verdict::Parked {
                 lab.now_ns = START + begin.elapsed().as_nanos() as u64;
                 outcome = lab.poll().pop().unwrap_or((Verdict::Parked, Vec::new()));
@@ -283,5 +283,5 @@ fn lock_contention_parks_packets() {
 fn packet_for_foreign_address_is_dropped() {
     let mut lab = Lab::new();
     let stray = Packet::tcp(at(CLIENT, 1), at(std::net::Ipv4Addr::new(8, 8, 8, 8), 80), SYN, 1, 0);
-    assert_eq!(lab.one(&stray.bytes()).0, Verdict::Drop(DropReason::NotOurs));
+    assert_eq!(lab.process_one(&stray.bytes()).0, Verdict::Drop(DropReason::NotOurs));
 }

@@ -16,14 +16,15 @@ use etherparse::{IcmpEchoHeader, Icmpv4Type};
 use holdfast_schema::config::ClientAddress;
 use holdfast_schema::session::ForwardingMode;
 
-fn folder(target: &str) -> PathBuf {
+fn corpus_dir(target: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target)
 }
 
 /// Runs every file of a target's corpus; returns how many there were.
 fn replay(target: &str, check: fn(&[u8])) -> usize {
-    let folder = folder(target);
-    let files = std::fs::read_dir(&folder).unwrap_or_else(|e| panic!("{}: {e}", folder.display()));
+    let corpus_dir = corpus_dir(target);
+    let files =
+        std::fs::read_dir(&corpus_dir).unwrap_or_else(|e| panic!("{}: {e}", corpus_dir.display()));
     let mut count = 0;
     for file in files {
         let path = file.unwrap().path();
@@ -74,9 +75,9 @@ fn setups() -> impl Iterator<Item = [u8; 3]> {
 
 /// Scripts for one setup: a TCP connection with a hostile client, a UDP flow, and a takeover.
 fn session_seeds(setup: [u8; 3]) -> [(&'static str, Vec<u8>); 3] {
-    use script::{ANSWER, ERROR, MUTATE, OPEN, PASS, SEND, SETUP, TAKEOVER};
+    use script::{ADVANCE, ANSWER, ERROR, MUTATE, OPEN, SEND, SETUP, TAKEOVER};
     let send = |spec: Spec<'_>| step(SEND, &spec.encode());
-    let (client, backend) = (Spec::default(), Spec { who: Spec::BACKEND, ..Spec::default() });
+    let (client, backend) = (Spec::default(), Spec { flow_bits: Spec::BACKEND, ..Spec::default() });
     let forged = &[1, 1, 254, 8, 0, 80, 192, 0, 2, 99, 8, 10, 0, 0, 0, 1, 0, 0, 0, 2];
     let sack = &[1, 1, 5, 10, 0, 0, 0, 40, 0, 0, 0, 90];
     let open = step(OPEN, &[0, 0xff, 0xff, 0xff, 0xf0]);
@@ -87,20 +88,20 @@ fn session_seeds(setup: [u8; 3]) -> [(&'static str, Vec<u8>); 3] {
         too_big.clone(),
         send(Spec { options: sack, len: 300, ..backend }),
         send(Spec { options: forged, len: 2_000, first_fragment: 20, ..client }),
-        send(Spec { options: forged, len: 1_440, who: Spec::MAY_FRAGMENT, ..client }),
+        send(Spec { options: forged, len: 1_440, flow_bits: Spec::MAY_FRAGMENT, ..client }),
         send(Spec { len: 1_500, extension: 1, ..client }),
         send(Spec { options: forged, flags: SYN, seq: 900, ..client }),
         send(Spec { flags: FIN | ACK, ..backend }),
         step(MUTATE, &[1, 0x02]),
     ];
-    let datagram = Spec { who: Spec::UDP, len: 3_000, first_fragment: 150, ..client };
+    let datagram = Spec { flow_bits: Spec::UDP, len: 3_000, first_fragment: 150, ..client };
     let udp = vec![
         step(OPEN, &[Spec::UDP]),
-        step(PASS, &[5]),
+        step(ADVANCE, &[5]),
         send(Spec { order: Spec::REVERSED, ..datagram }),
-        send(Spec { who: Spec::UDP | Spec::BACKEND, order: Spec::ONE_BATCH, ..datagram }),
+        send(Spec { flow_bits: Spec::UDP | Spec::BACKEND, order: Spec::ONE_BATCH, ..datagram }),
         send(Spec {
-            who: Spec::UDP | Spec::MAY_FRAGMENT | Spec::NO_CHECKSUM,
+            flow_bits: Spec::UDP | Spec::MAY_FRAGMENT | Spec::NO_CHECKSUM,
             len: 1_472,
             ..client
         }),
@@ -121,8 +122,8 @@ fn session_seeds(setup: [u8; 3]) -> [(&'static str, Vec<u8>); 3] {
 fn ipv6_packets() -> impl Iterator<Item = (String, Vec<u8>)> {
     let setup = Setup::decode(&[0, 3]);
     let kinds = [(0, 0, 0), (Spec::UDP, 0x01, 0), (0, 0x11, 0), (0, 0x30, 0), (Spec::UDP, 0x22, 3)];
-    let frames = kinds.into_iter().flat_map(move |(who, extension, first_fragment)| {
-        let spec = Spec { who, extension, first_fragment, len: 33, ..Spec::default() };
+    let frames = kinds.into_iter().flat_map(move |(flow_bits, extension, first_fragment)| {
+        let spec = Spec { flow_bits, extension, first_fragment, len: 33, ..Spec::default() };
         spec.frames((setup.client(false), setup.vip()), (1, 2), 7)
     });
     frames.enumerate().map(|(n, frame)| (format!("ipv6_{n}"), frame[14..].to_vec()))
@@ -153,10 +154,10 @@ fn packets() -> Vec<(&'static str, Vec<u8>)> {
         ("dns", Packet::udp(client, at(VIP, DNS)).payload(b"query").ip_bytes()),
         ("game", Packet::udp(client, at(VIP, GAME)).payload(b"move").ip_bytes()),
         ("ttl", Packet { ttl: 1, ..Packet::tcp(client, vip, ACK, 2, 2) }.ip_bytes()),
-        ("narrow_syn", Packet::tcp(client, at(VIP, NARROW_WEB), SYN, 1, 0).ip_bytes()),
+        ("narrow_syn", Packet::tcp(client, at(VIP, SMALL_MTU_WEB), SYN, 1, 0).ip_bytes()),
         (
             "narrow_big",
-            Packet::tcp(client, at(VIP, NARROW_WEB), ACK, 2, 2).payload(&[7; 1400]).ip_bytes(),
+            Packet::tcp(client, at(VIP, SMALL_MTU_WEB), ACK, 2, 2).payload(&[7; 1400]).ip_bytes(),
         ),
         ("echo", icmp(CLIENT, VIP, echo, b"hello")[14..].to_vec()),
         ("error_to_vip", error(&Packet::tcp(vip, client, ACK, 1, 1), VIP)),
@@ -172,7 +173,7 @@ fn packets() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 fn core_seeds() -> Vec<(String, Vec<u8>)> {
-    use script::{ANSWER, PACKET, PASS, RAW, UDP_ASK};
+    use script::{ADVANCE, ANSWER, PACKET, RAW, UDP_ASK};
     let packets = packets();
     let packet = |name: &str| {
         let (_, bytes) = packets.iter().find(|(n, _)| *n == name).expect("a known name");
@@ -185,8 +186,8 @@ fn core_seeds() -> Vec<(String, Vec<u8>)> {
                 "deny" => step(ANSWER, &[0]),
                 "unknown" => step(ANSWER, &[1]),
                 "found" => step(ANSWER, &[2]),
-                "wait" => step(PASS, &[6]),
-                "expire" => step(PASS, &[25]),
+                "wait" => step(ADVANCE, &[6]),
+                "expire" => step(ADVANCE, &[25]),
                 "udp_ask" => step(UDP_ASK, &[1]),
                 name => packet(name),
             })
@@ -237,9 +238,9 @@ fn write_seeds() {
         for (target, seeds) in
             [("wire", wire.chain(ipv6_packets()).collect()), ("core", core_seeds())]
         {
-            std::fs::create_dir_all(folder(target)).unwrap();
+            std::fs::create_dir_all(corpus_dir(target)).unwrap();
             for (name, bytes) in seeds {
-                std::fs::write(folder(target).join(format!("seed_{name}")), bytes).unwrap();
+                std::fs::write(corpus_dir(target).join(format!("seed_{name}")), bytes).unwrap();
             }
         }
     });

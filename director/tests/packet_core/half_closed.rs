@@ -5,7 +5,7 @@ use holdfast_schema::config::ListenerOptions;
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::{ForwardingMode, SessionChange, SessionSink};
 
-use super::families::{Case, write};
+use super::dual_stack::{Case, write};
 use super::support::MS;
 use super::support::packet::{ACK, FIN, SYN};
 
@@ -29,13 +29,13 @@ fn half_close(case: &mut Case) {
 /// Advances the time, and returns the changes that one pass of the sweep proposes.
 fn sweep_after(case: &mut Case, ms: u64) -> Vec<SessionChange> {
     let (lab, mut out) = (&mut case.lab, Vec::new());
-    lab.pass(ms);
+    lab.advance_ms(ms);
     let now_ms = lab.now_ns / MS;
     Sweeper::new(&lab.table).step(
         &lab.table,
         &lab.tables,
         now_ms,
-        &SweepPolicy::CALM,
+        &SweepPolicy::STEADY,
         10_000,
         &mut out,
     );
@@ -76,7 +76,7 @@ fn half_closed_session_with_ongoing_reply_is_replicated() {
         send(&mut case, (ACK, 102, 901 + n * 1_448));
     }
     let Some(SessionChange::Create(record)) = proposed.first() else { panic!("{proposed:?}") };
-    assert!(record.prevails_over(&closed) && !record.flags.closing());
+    assert!(record.supersedes(&closed) && !record.flags.closing());
     assert_eq!(record.backend, closed.backend);
 }
 
@@ -92,7 +92,7 @@ fn acknowledged_backend_fin_leaves_the_session_closed() {
 #[test]
 fn closed_sessions_are_evicted_from_a_half_full_table() {
     let mut case = director();
-    case.lab.skip_account_checks();
+    case.lab.skip_counter_slot_checks();
     for port in 1..=6_000 {
         case.client.set_port(port);
         half_close(&mut case);

@@ -50,14 +50,14 @@ fn echo_to_a_served_vip_is_answered() {
 fn unserved_echo_is_dropped_with_its_reason() {
     let echo = Icmpv4Type::EchoRequest(IcmpEchoHeader { id: 1, seq: 1 });
     for (src, dst, reason) in [
-        (CLIENT, DARK_VIP, DropReason::EchoUnserved),
+        (CLIENT, UNHEALTHY_VIP, DropReason::EchoUnserved),
         (CLIENT, OWN_LIPS[0], DropReason::EchoUnserved),
         (CLIENT, Ipv4Addr::new(8, 8, 8, 8), DropReason::NotOurs),
         (VIP, VIP, DropReason::BadSource),
         (Ipv4Addr::new(192, 0, 2, 1), VIP, DropReason::NoRoute),
     ] {
         let mut lab = Lab::new();
-        assert_eq!(lab.one(&icmp(src, dst, echo.clone(), b"x")).0, Verdict::Drop(reason));
+        assert_eq!(lab.process_one(&icmp(src, dst, echo.clone(), b"x")).0, Verdict::Drop(reason));
     }
 }
 
@@ -182,7 +182,7 @@ fn padding_after_short_quote_is_not_treated_as_checksum() {
 fn an_error_does_not_touch_its_session() {
     let mut f = Flow::new(false, 0);
     let before = f.lab.table.session_of(f.client, f.vip);
-    f.lab.pass(700);
+    f.lab.advance_ms(700);
     let quote = f.packet(f.vip, f.client).ip_bytes();
     f.lab.sent(&icmp(ROUTER, VIP, errors()[1].clone(), &quote));
     let after = f.lab.table.session_of(f.client, f.vip);
@@ -259,7 +259,7 @@ fn bad_errors_are_dropped_with_their_reason() {
             DropReason::TtlExpired,
         ),
     ] {
-        assert_eq!(f.lab.one(&bytes).0, Verdict::Drop(reason), "{name}");
+        assert_eq!(f.lab.process_one(&bytes).0, Verdict::Drop(reason), "{name}");
     }
     f.lab.sent(&good);
 }
@@ -270,22 +270,22 @@ fn error_about_unknown_flow_causes_query_but_no_reset() {
     let (client, vip) = (at(CLIENT, 41_001), at(VIP, WEB));
     let quote = Packet::tcp(vip, client, ACK, 1, 1).ip_bytes();
     let error = icmp(ROUTER, VIP, errors()[0].clone(), &quote);
-    assert_eq!(lab.one(&error).0, Verdict::Parked);
-    let questions = lab.questions();
-    assert_eq!(questions.len(), 1);
-    assert_eq!(questions[0].kind, MissKind::IcmpError);
-    assert_eq!(questions[0].key.to_string(), format!("tcp {client} > {vip}"));
-    let released = lab.answer(MissAnswer::NoWithAuthority { id: questions[0].id });
+    assert_eq!(lab.process_one(&error).0, Verdict::Parked);
+    let queries = lab.take_queries();
+    assert_eq!(queries.len(), 1);
+    assert_eq!(queries[0].kind, MissKind::IcmpError);
+    assert_eq!(queries[0].key.to_string(), format!("tcp {client} > {vip}"));
+    let released = lab.answer(MissAnswer::Denied { id: queries[0].id });
     assert_eq!(released.len(), 1);
     assert_eq!(released[0].0, Verdict::Drop(DropReason::IcmpDenied));
     // The denial is cached, so there is no second query.
-    assert_eq!(lab.one(&error).0, Verdict::Drop(DropReason::IcmpDenied));
+    assert_eq!(lab.process_one(&error).0, Verdict::Drop(DropReason::IcmpDenied));
 }
 
 #[test]
 fn a_packet_too_big_with_df_is_answered() {
     let mut lab = Lab::new();
-    let (client, vip) = (at(CLIENT, 42_000), at(VIP, NARROW_WEB));
+    let (client, vip) = (at(CLIENT, 42_000), at(VIP, SMALL_MTU_WEB));
     let (local, backend) = open_answered(&mut lab, &Packet::tcp(client, vip, SYN, 1, 0), 1);
     let fits = Packet::tcp(client, vip, ACK, 2, 2).payload(&[7; 1360]);
     assert_eq!(lab.sent(&fits.bytes()), fits.forwarded(local, backend).bytes());
@@ -313,17 +313,17 @@ fn an_expired_ttl_is_answered_within_the_budget() {
         icmp_error_burst: 2,
         ..CoreConfig::for_workers(100, 1)
     };
-    let mut lab = Lab::with(100, config);
+    let mut lab = Lab::with_config(100, config);
     let (client, vip) = (at(CLIENT, 42_001), at(VIP, DNS));
     let (local, backend) = open(&mut lab, &Packet::udp(client, vip));
-    for (src, dst, us, them) in
+    for (src, dst, error_src, error_dst) in
         [(client, vip, VIP, CLIENT), (backend, local, *local.ip(), *backend.ip())]
     {
         let packet = Packet { ttl: 1, ..Packet::udp(src, dst) };
         let expected = icmp_frame(
             MAC_ME,
-            if us == VIP { MAC_ROUTER } else { MAC_BACKENDS },
-            (us, them),
+            if error_src == VIP { MAC_ROUTER } else { MAC_BACKENDS },
+            (error_src, error_dst),
             64,
             Icmpv4Type::TimeExceeded(TimeExceededCode::TtlExceededInTransit),
             &packet.ip_bytes(),
@@ -332,8 +332,8 @@ fn an_expired_ttl_is_answered_within_the_budget() {
         assert_eq!(lab.sent(&packet.bytes()), expected);
     }
     let packet = Packet { ttl: 1, ..Packet::udp(client, vip) };
-    assert_eq!(lab.one(&packet.bytes()).0, Verdict::Drop(DropReason::TtlExpired));
-    lab.pass(100);
+    assert_eq!(lab.process_one(&packet.bytes()).0, Verdict::Drop(DropReason::TtlExpired));
+    lab.advance_ms(100);
     lab.sent(&packet.bytes());
     assert_eq!(lab.counters().count(Count::AnsweredTtl), 3);
 }

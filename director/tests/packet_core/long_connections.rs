@@ -5,7 +5,7 @@ use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::{ForwardingMode, SessionSink};
 
 use super::client_address::{options, proxy_header};
-use super::families::{CLASS, Case, Seen, pairings, read, unwrap, write};
+use super::dual_stack::{CLASS, Case, ParsedPacket, decapsulate, family_pairs, read, write};
 use super::support::packet::{ACK, FIN, SYN};
 
 const TCP: Protocol = Protocol::Tcp;
@@ -18,19 +18,20 @@ const STEP: u32 = 1 << 19;
 const STEPS: u32 = 9 << 10;
 
 /// Sends a client's segment, and returns it as the backend reads it, with its options.
-fn upload(case: &mut Case, mode: ForwardingMode, tcp: (u8, u32, u32)) -> (Seen, Vec<u8>) {
+fn upload(case: &mut Case, mode: ForwardingMode, tcp: (u8, u32, u32)) -> (ParsedPacket, Vec<u8>) {
     let mut frame = case.lab.sent(&write(&case.to_vip(TCP, tcp, b"")));
     if mode == ForwardingMode::DsrTunnel {
-        frame = unwrap(&frame, ListenerOptions::default().tunnel, case.client.is_ipv6(), CLASS).2;
+        frame =
+            decapsulate(&frame, ListenerOptions::default().tunnel, case.client.is_ipv6(), CLASS).2;
     }
     (read(&frame), options(&frame))
 }
 
-fn carry_past_the_wrap(mode: ForwardingMode, six: (bool, bool), listener: ListenerOptions) {
-    let name = format!("{mode:?} {six:?} {listener:?}");
+fn carry_past_the_wrap(mode: ForwardingMode, ipv6: (bool, bool), listener: ListenerOptions) {
+    let name = format!("{mode:?} {ipv6:?} {listener:?}");
     let director = || {
-        let mut case = Case::new(mode, six, listener);
-        case.lab.skip_account_checks();
+        let mut case = Case::new(mode, ipv6, listener);
+        case.lab.skip_counter_slot_checks();
         case
     };
     let mut case = director();
@@ -68,7 +69,7 @@ fn carry_past_the_wrap(mode: ForwardingMode, six: (bool, bool), listener: Listen
             // Another director takes over.
             case = director();
             case.lab.table.created(&record);
-            case.lab.pass(1);
+            case.lab.advance_ms(1);
         }
     }
     assert!(case.session(TCP).unwrap().flags.closing(), "{name}");
@@ -77,9 +78,9 @@ fn carry_past_the_wrap(mode: ForwardingMode, six: (bool, bool), listener: Listen
 #[test]
 fn full_nat_carries_connections_past_4_gib() {
     for client_address in [ClientAddress::None, ClientAddress::Toa, ClientAddress::ProxyV2] {
-        for six in pairings() {
+        for ipv6 in family_pairs() {
             let options = ListenerOptions { client_address, ..Default::default() };
-            carry_past_the_wrap(ForwardingMode::FullNat, six, options);
+            carry_past_the_wrap(ForwardingMode::FullNat, ipv6, options);
         }
         let options = ListenerOptions { client_address, fast_lane: false, ..Default::default() };
         carry_past_the_wrap(ForwardingMode::FullNat, (false, false), options);
@@ -89,8 +90,8 @@ fn full_nat_carries_connections_past_4_gib() {
 #[test]
 fn other_modes_carry_connections_past_4_gib() {
     for mode in [ForwardingMode::Dnat, ForwardingMode::DsrL2, ForwardingMode::DsrTunnel] {
-        for six in [false, true] {
-            carry_past_the_wrap(mode, (six, six), ListenerOptions::default());
+        for ipv6 in [false, true] {
+            carry_past_the_wrap(mode, (ipv6, ipv6), ListenerOptions::default());
         }
     }
 }

@@ -1,26 +1,26 @@
 //! Packets in, packets out: the packet core against packets written and read by etherparse.
 
-mod accounts;
+mod arbitrary_input;
+mod backend_counters;
 #[path = "../../fuzz/checks/mod.rs"]
 mod checks;
 mod client_address;
-mod dead;
-mod delivery;
-mod direct;
-mod doubts;
+mod dead_backends;
+mod delivery_probes;
+mod direct_server_return;
 mod drops;
+mod dual_stack;
+mod duplicates;
 mod expiry;
-mod families;
+mod fast_lane;
 mod floods;
-mod forged;
 mod forged_address;
+mod forged_segments;
 mod fragments;
 mod full_nat;
 mod fuzz_replay;
 mod half_closed;
-mod hostile;
 mod icmp;
-mod lane;
 mod long_connections;
 mod misses;
 mod modes;
@@ -28,7 +28,7 @@ mod new_udp_flows;
 mod no_allocation;
 mod path_mtu;
 mod properties;
+mod revalidation;
 mod sessions;
 #[path = "../support/mod.rs"]
 mod support;
-mod twins;

@@ -3,7 +3,7 @@
 use std::net::SocketAddrV4;
 
 use holdfast_director::core::{
-    CoreConfig, Count, DropReason, MissAnswer, MissKind, MissQuestion, Verdict,
+    CoreConfig, Count, DropReason, MissAnswer, MissKind, MissQuery, Verdict,
 };
 use holdfast_schema::session::{SessionFlags, SessionRecord, SessionSink};
 
@@ -12,7 +12,7 @@ use super::support::packet::*;
 use super::support::*;
 
 /// A session that another director opened: the record that it would report, and the endpoints.
-pub(super) struct Foreign {
+pub(super) struct RemoteSession {
     pub(super) record: SessionRecord,
     pub(super) client: std::net::SocketAddrV4,
     pub(super) vip: std::net::SocketAddrV4,
@@ -20,16 +20,16 @@ pub(super) struct Foreign {
     pub(super) backend: std::net::SocketAddrV4,
 }
 
-pub(super) fn foreign(port: u16, udp: bool) -> Foreign {
-    begun(port, udp, true)
+pub(super) fn remote_session(port: u16, udp: bool) -> RemoteSession {
+    open_remotely(port, udp, true)
 }
 
 /// A connection of which another director has seen only the SYN.
-pub(super) fn half_open(port: u16) -> Foreign {
-    begun(port, false, false)
+pub(super) fn half_open(port: u16) -> RemoteSession {
+    open_remotely(port, false, false)
 }
 
-fn begun(port: u16, udp: bool, answered: bool) -> Foreign {
+fn open_remotely(port: u16, udp: bool, answered: bool) -> RemoteSession {
     let mut other = Lab::new();
     let mut cluster = cluster();
     for (ip, lip) in &mut cluster.lips {
@@ -40,23 +40,23 @@ fn begun(port: u16, udp: bool, answered: bool) -> Foreign {
     let first = if udp { Packet::udp(client, vip) } else { Packet::tcp(client, vip, SYN, 100, 0) };
     if udp {
         // The listener has `new-udp = "ask"`, and no other director has the flow.
-        assert_eq!(other.one(&first.bytes()).0, Verdict::Parked);
-        let id = other.questions()[0].id;
-        other.answer(MissAnswer::NoWithAuthority { id });
+        assert_eq!(other.process_one(&first.bytes()).0, Verdict::Parked);
+        let id = other.take_queries()[0].id;
+        other.answer(MissAnswer::Denied { id });
     } else {
         other.sent(&first.bytes());
     }
-    let (local, backend) = ends(&other.table.session_of(client, vip));
+    let (local, backend) = endpoints(&other.table.session_of(client, vip));
     if answered && !udp {
         other.sent(&Packet::tcp(backend, local, SYN | ACK, 500, 101).bytes());
         other.sent(&Packet::tcp(client, vip, ACK, 101, 501).bytes());
     }
     let record = other.table.session_of(client, vip);
-    Foreign { record, client, vip, local, backend }
+    RemoteSession { record, client, vip, local, backend }
 }
 
 /// A session's local and backend endpoints.
-fn ends(record: &SessionRecord) -> (SocketAddrV4, SocketAddrV4) {
+fn endpoints(record: &SessionRecord) -> (SocketAddrV4, SocketAddrV4) {
     let v4 = |a: std::net::SocketAddr| match a {
         std::net::SocketAddr::V4(a) => a,
         other => panic!("{other} is not IPv4"),
@@ -64,25 +64,26 @@ fn ends(record: &SessionRecord) -> (SocketAddrV4, SocketAddrV4) {
     (v4(record.reply.destination()), v4(record.reply.source()))
 }
 
-pub(super) fn found(question: &MissQuestion, record: &SessionRecord) -> MissAnswer {
-    MissAnswer::Found { id: question.id, record: record.clone() }
+pub(super) fn found(query: &MissQuery, record: &SessionRecord) -> MissAnswer {
+    MissAnswer::Found { id: query.id, record: record.clone() }
 }
 
 /// Packets may arrive faster than the core polls for parked flows whose session has become known.
 #[test]
 fn full_flow_queue_drops_nothing_once_session_is_known() {
-    let f = foreign(44_030, false);
-    let config = CoreConfig { waiting_packets_a_flow: 2, ..CoreConfig::for_workers(1_000, 1) };
-    let mut lab = Lab::with(1_000, config);
-    let data = |n: u32| Packet::tcp(f.client, f.vip, ACK, 101 + n, 501).payload(&[n as u8]);
-    let to = |n: u32| data(n).forwarded(f.local, f.backend).bytes();
+    let remote = remote_session(44_030, false);
+    let config = CoreConfig { waiting_packets_per_flow: 2, ..CoreConfig::for_workers(1_000, 1) };
+    let mut lab = Lab::with_config(1_000, config);
+    let data =
+        |n: u32| Packet::tcp(remote.client, remote.vip, ACK, 101 + n, 501).payload(&[n as u8]);
+    let to = |n: u32| data(n).forwarded(remote.local, remote.backend).bytes();
     for n in 0..2 {
-        assert_eq!(lab.one(&data(n).bytes()).0, Verdict::Parked);
+        assert_eq!(lab.process_one(&data(n).bytes()).0, Verdict::Parked);
     }
-    assert_eq!(lab.one(&data(2).bytes()).0, Verdict::Drop(DropReason::WaitingFlowFull));
-    lab.table.created(&f.record);
-    assert_eq!(lab.one(&data(2).bytes()), (Verdict::Transmit, to(2)));
-    lab.pass(1);
+    assert_eq!(lab.process_one(&data(2).bytes()).0, Verdict::Drop(DropReason::WaitingFlowFull));
+    lab.table.created(&remote.record);
+    assert_eq!(lab.process_one(&data(2).bytes()), (Verdict::Transmit, to(2)));
+    lab.advance_ms(1);
     assert_eq!(lab.poll(), [(Verdict::Transmit, to(0)), (Verdict::Transmit, to(1))]);
     lab.check_counters();
 }
@@ -90,37 +91,41 @@ fn full_flow_queue_drops_nothing_once_session_is_known() {
 #[test]
 fn packets_wait_for_the_answer_and_leave_in_order() {
     for reply in [false, true] {
-        let f = foreign(44_000, false);
+        let remote = remote_session(44_000, false);
         let mut lab = Lab::new();
         let packets: Vec<Packet> = (0..5u8)
             .map(|n| {
-                let (src, dst) = if reply { (f.backend, f.local) } else { (f.client, f.vip) };
+                let (src, dst) = if reply {
+                    (remote.backend, remote.local)
+                } else {
+                    (remote.client, remote.vip)
+                };
                 Packet::tcp(src, dst, ACK, 101 + u32::from(n), 501).payload(&[n])
             })
             .collect();
         for packet in &packets {
-            assert_eq!(lab.one(&packet.bytes()).0, Verdict::Parked);
+            assert_eq!(lab.process_one(&packet.bytes()).0, Verdict::Parked);
         }
-        let questions = lab.questions();
-        assert_eq!(questions.len(), 1, "one query per flow");
-        assert_eq!(questions[0].kind, if reply { MissKind::LipReply } else { MissKind::Tcp });
-        assert_eq!(questions[0].key, if reply { f.record.reply } else { f.record.key });
-        let released = lab.answer(found(&questions[0], &f.record));
+        let queries = lab.take_queries();
+        assert_eq!(queries.len(), 1, "one query per flow");
+        assert_eq!(queries[0].kind, if reply { MissKind::LipReply } else { MissKind::Tcp });
+        assert_eq!(queries[0].key, if reply { remote.record.reply } else { remote.record.key });
+        let released = lab.answer(found(&queries[0], &remote.record));
         let expected: Vec<_> = packets
             .iter()
             .map(|packet| match reply {
-                true => packet.forwarded(f.vip, f.client).bytes(),
-                false => packet.forwarded(f.local, f.backend).bytes(),
+                true => packet.forwarded(remote.vip, remote.client).bytes(),
+                false => packet.forwarded(remote.local, remote.backend).bytes(),
             })
             .map(|bytes| (Verdict::Transmit, bytes))
             .collect();
         assert_eq!(released, expected);
         assert_eq!(lab.core.parked(), 0);
         // From now on it is known, in both directions.
-        let up = Packet::tcp(f.client, f.vip, ACK, 200, 600);
-        assert_eq!(lab.sent(&up.bytes()), up.forwarded(f.local, f.backend).bytes());
-        let down = Packet::tcp(f.backend, f.local, ACK, 600, 200);
-        assert_eq!(lab.sent(&down.bytes()), down.forwarded(f.vip, f.client).bytes());
+        let up = Packet::tcp(remote.client, remote.vip, ACK, 200, 600);
+        assert_eq!(lab.sent(&up.bytes()), up.forwarded(remote.local, remote.backend).bytes());
+        let down = Packet::tcp(remote.backend, remote.local, ACK, 600, 200);
+        assert_eq!(lab.sent(&down.bytes()), down.forwarded(remote.vip, remote.client).bytes());
         let counters = lab.counters();
         assert_eq!(counters.count(Count::Parked), 5);
         assert_eq!(counters.count(Count::Released), 5);
@@ -132,20 +137,20 @@ fn packets_wait_for_the_answer_and_leave_in_order() {
 fn queries_are_repeated_until_the_timeout() {
     let mut lab = Lab::new();
     let packet = Packet::tcp(at(CLIENT, 44_001), at(VIP, WEB), ACK, 1, 1).bytes();
-    assert_eq!(lab.one(&packet).0, Verdict::Parked);
-    let first = lab.questions();
+    assert_eq!(lab.process_one(&packet).0, Verdict::Parked);
+    let first = lab.take_queries();
     assert_eq!(first.len(), 1);
     let mut repeated = Vec::new();
     for _ in 0..19 {
-        lab.pass(1);
+        lab.advance_ms(1);
         assert_eq!(lab.poll(), []);
-        repeated.extend(lab.questions());
+        repeated.extend(lab.take_queries());
     }
     assert_eq!(repeated, vec![first[0]; 3], "at 5, 10 and 15 ms");
-    lab.pass(1);
+    lab.advance_ms(1);
     assert_eq!(lab.poll(), [(Verdict::Drop(DropReason::MissTimeout), packet)]);
     assert_eq!(lab.core.parked(), 0);
-    assert!(lab.questions().is_empty());
+    assert!(lab.take_queries().is_empty());
     let counters = lab.counters();
     assert_eq!(counters.count(Count::Questions), 1);
     assert_eq!(counters.count(Count::QuestionsRepeated), 3);
@@ -153,41 +158,41 @@ fn queries_are_repeated_until_the_timeout() {
 
 #[test]
 fn late_answer_still_installs_the_session() {
-    let f = foreign(44_002, false);
+    let remote = remote_session(44_002, false);
     let mut lab = Lab::new();
-    let up = Packet::tcp(f.client, f.vip, ACK, 101, 501);
-    lab.one(&up.bytes());
-    let question = lab.questions()[0];
-    lab.pass(20);
+    let up = Packet::tcp(remote.client, remote.vip, ACK, 101, 501);
+    lab.process_one(&up.bytes());
+    let query = lab.take_queries()[0];
+    lab.advance_ms(20);
     lab.poll();
-    assert_eq!(lab.answer(found(&question, &f.record)), []);
+    assert_eq!(lab.answer(found(&query, &remote.record)), []);
     assert_eq!(lab.counters().count(Count::AnswersLate), 1);
-    assert_eq!(lab.sent(&up.bytes()), up.forwarded(f.local, f.backend).bytes());
+    assert_eq!(lab.sent(&up.bytes()), up.forwarded(remote.local, remote.backend).bytes());
 }
 
 /// After a stall, a worker finds answers that are as old as its parked packets. Other directors have taken over those
 /// sessions by now, so a reset would end a live connection.
 #[test]
 fn an_answer_after_a_stall_resets_nothing() {
-    let f = foreign(44_020, false);
-    let up = Packet::tcp(f.client, f.vip, ACK, 101, 501);
+    let remote = remote_session(44_020, false);
+    let up = Packet::tcp(remote.client, remote.vip, ACK, 101, 501);
     let mut lab = Lab::new();
-    let ask = |lab: &mut Lab| {
-        assert_eq!(lab.one(&up.bytes()).0, Verdict::Parked);
-        let question = lab.questions()[0];
-        lab.pass(300);
-        question
+    let park_and_stall = |lab: &mut Lab| {
+        assert_eq!(lab.process_one(&up.bytes()).0, Verdict::Parked);
+        let query = lab.take_queries()[0];
+        lab.advance_ms(300);
+        query
     };
     let expired = [(Verdict::Drop(DropReason::MissTimeout), up.bytes())];
-    let id = ask(&mut lab).id;
-    assert_eq!(lab.answer(MissAnswer::NoWithAuthority { id }), expired);
-    let id = ask(&mut lab).id;
-    assert_eq!(lab.answer(MissAnswer::DontKnow { id }), expired, "the denial was not cached");
-    let question = ask(&mut lab);
-    assert_eq!(lab.answer(found(&question, &f.record)), expired);
+    let id = park_and_stall(&mut lab).id;
+    assert_eq!(lab.answer(MissAnswer::Denied { id }), expired);
+    let id = park_and_stall(&mut lab).id;
+    assert_eq!(lab.answer(MissAnswer::Unknown { id }), expired, "the denial was not cached");
+    let query = park_and_stall(&mut lab);
+    assert_eq!(lab.answer(found(&query, &remote.record)), expired);
     assert_eq!(lab.counters().count(Count::AnswersLate), 3);
     // The session's record was still installed.
-    assert_eq!(lab.sent(&up.bytes()), up.forwarded(f.local, f.backend).bytes());
+    assert_eq!(lab.sent(&up.bytes()), up.forwarded(remote.local, remote.backend).bytes());
 }
 
 #[test]
@@ -195,66 +200,69 @@ fn parked_packets_are_discarded_after_a_stall() {
     let mut lab = Lab::new();
     for port in 1..4 {
         let packet = Packet::tcp(at(CLIENT, port), at(VIP, WEB), ACK, 1, 1).bytes();
-        assert_eq!(lab.one(&packet).0, Verdict::Parked);
+        assert_eq!(lab.process_one(&packet).0, Verdict::Parked);
     }
-    let asked = lab.questions();
+    let queries = lab.take_queries();
     lab.core.discard_waiting(DropReason::Stale);
     lab.check_counters();
     assert_eq!((lab.core.parked(), lab.counters().dropped(DropReason::Stale)), (0, 3));
-    assert_eq!(lab.answer(MissAnswer::NoWithAuthority { id: asked[0].id }), []);
+    assert_eq!(lab.answer(MissAnswer::Denied { id: queries[0].id }), []);
 }
 
 /// The worker's loop runs much more often than sessions change.
 #[test]
 fn parked_flows_are_looked_up_once_per_millisecond() {
-    let mut f = foreign(44_021, false);
-    f.record.flags = SessionFlags::CLIENT_OPENED.with(SessionFlags::ESTABLISHED);
+    let mut remote = remote_session(44_021, false);
+    remote.record.flags = SessionFlags::CLIENT_OPENED.with(SessionFlags::ESTABLISHED);
     let mut lab = Lab::new();
-    let up = Packet::tcp(f.client, f.vip, ACK, 101, 501);
-    lab.one(&up.bytes());
+    let up = Packet::tcp(remote.client, remote.vip, ACK, 101, 501);
+    lab.process_one(&up.bytes());
     assert_eq!(lab.poll(), []);
-    lab.table.created(&f.record);
+    lab.table.created(&remote.record);
     lab.now_ns += MS - 1;
     assert_eq!(lab.poll(), []);
     lab.now_ns += 1;
-    assert_eq!(lab.poll(), [(Verdict::Transmit, up.forwarded(f.local, f.backend).bytes())]);
+    assert_eq!(
+        lab.poll(),
+        [(Verdict::Transmit, up.forwarded(remote.local, remote.backend).bytes())]
+    );
 }
 
 #[test]
 fn datagram_too_large_to_park_is_scheduled() {
     let config = CoreConfig { waiting_bytes: 200, ..CoreConfig::for_workers(1_000, 1) };
-    let mut lab = Lab::with(1_000, config);
+    let mut lab = Lab::with_config(1_000, config);
     let game = |port, size| Packet::udp(at(CLIENT, port), at(VIP, GAME)).payload(&vec![1; size]);
     open(&mut lab, &game(1, 1_000));
     assert_eq!(lab.counters().count(Count::UdpScheduledUnasked), 1);
     // It is not scheduled if a query for its flow is pending, because the answer may arrive at any moment.
-    assert_eq!(lab.one(&game(2, 10).bytes()).0, Verdict::Parked);
-    let large = lab.one(&game(2, 1_000).bytes()).0;
+    assert_eq!(lab.process_one(&game(2, 10).bytes()).0, Verdict::Parked);
+    let large = lab.process_one(&game(2, 1_000).bytes()).0;
     assert_eq!(large, Verdict::Drop(DropReason::ParkTooLarge));
 }
 
 #[test]
 fn session_from_the_store_releases_parked_packets() {
-    let mut f = foreign(44_003, false);
-    f.record.flags = SessionFlags::CLIENT_OPENED.with(SessionFlags::ESTABLISHED);
+    let mut remote = remote_session(44_003, false);
+    remote.record.flags = SessionFlags::CLIENT_OPENED.with(SessionFlags::ESTABLISHED);
     let mut lab = Lab::new();
-    let up = Packet::tcp(f.client, f.vip, ACK, 101, 501);
-    assert_eq!(lab.one(&up.bytes()).0, Verdict::Parked);
-    lab.table.created(&f.record);
+    let up = Packet::tcp(remote.client, remote.vip, ACK, 101, 501);
+    assert_eq!(lab.process_one(&up.bytes()).0, Verdict::Parked);
+    lab.table.created(&remote.record);
     // A new packet does not overtake the parked one.
     let second = Packet { id: 2, ..up.clone() };
-    assert_eq!(lab.one(&second.bytes()).0, Verdict::Parked);
+    assert_eq!(lab.process_one(&second.bytes()).0, Verdict::Parked);
     let released = lab.poll();
-    let expected =
-        [up, second].map(|p| (Verdict::Transmit, p.forwarded(f.local, f.backend).bytes()));
+    let expected = [up, second]
+        .map(|p| (Verdict::Transmit, p.forwarded(remote.local, remote.backend).bytes()));
     assert_eq!(released, expected);
 }
 
 /// Sends a packet of an unknown session, denies the query with authority, and returns the released packets.
-pub(super) fn is_denied(lab: &mut Lab, packet: &[u8]) -> Vec<(Verdict, Vec<u8>)> {
-    assert_eq!(lab.one(packet).0, Verdict::Parked);
-    let id = lab.questions()[0].id;
-    lab.answer(MissAnswer::NoWithAuthority { id })
+pub(super) fn send_and_deny(lab: &mut Lab, packet: &[u8]) -> Vec<(Verdict, Vec<u8>)> {
+    assert_eq!(lab.process_one(packet).0, Verdict::Parked);
+    let id = lab.take_queries()[0].id;
+    lab.answer(MissAnswer::Denied { id })
 }
 
 /// Tests the reset for each kind of denied TCP segment (RFC 9293 section 3.10.7.1).
@@ -273,9 +281,9 @@ fn second_denial_resets_the_connection() {
     ] {
         let mut lab = Lab::new();
         let packet = Packet::tcp(client, vip, flags, seq, ack).payload(&vec![5; payload]);
-        let released = is_denied(&mut lab, &packet.bytes());
+        let released = send_and_deny(&mut lab, &packet.bytes());
         assert_eq!(released.len(), 1);
-        let direct = lab.one(&packet.bytes());
+        let direct = lab.process_one(&packet.bytes());
         match answer {
             Some((flags, seq, ack)) => {
                 let once = (Verdict::Drop(DropReason::DeniedOnce), packet.bytes());
@@ -284,9 +292,9 @@ fn second_denial_resets_the_connection() {
                     (&once, &once),
                     "a registration may be in flight"
                 );
-                lab.pass(200);
-                let released = is_denied(&mut lab, &packet.bytes());
-                let direct = lab.one(&packet.bytes());
+                lab.advance_ms(200);
+                let released = send_and_deny(&mut lab, &packet.bytes());
+                let direct = lab.process_one(&packet.bytes());
                 let reset = Packet {
                     src_mac: MAC_ME,
                     dst_mac: MAC_ROUTER,
@@ -313,15 +321,15 @@ fn denial_is_cached_for_100_ms_or_until_a_new_session() {
     let (client, vip) = (at(CLIENT, 44_005), at(VIP, WEB));
     let packet = Packet::tcp(client, vip, ACK, 1, 1).bytes();
     let mut lab = Lab::new();
-    is_denied(&mut lab, &packet);
-    lab.pass(200);
-    is_denied(&mut lab, &packet);
-    lab.pass(99);
+    send_and_deny(&mut lab, &packet);
+    lab.advance_ms(200);
+    send_and_deny(&mut lab, &packet);
+    lab.advance_ms(99);
     lab.sent(&packet);
-    lab.pass(1);
-    assert_eq!(lab.one(&packet).0, Verdict::Parked, "the query is repeated");
-    let id = lab.questions()[0].id;
-    lab.answer(MissAnswer::NoWithAuthority { id });
+    lab.advance_ms(1);
+    assert_eq!(lab.process_one(&packet).0, Verdict::Parked, "the query is repeated");
+    let id = lab.take_queries()[0].id;
+    lab.answer(MissAnswer::Denied { id });
     // A SYN opens a session at once, and the cached denial does not apply to that session.
     let (local, backend) = open_answered(&mut lab, &Packet::tcp(client, vip, SYN, 9, 0), 0);
     let up = Packet::tcp(client, vip, ACK, 10, 1);
@@ -330,42 +338,42 @@ fn denial_is_cached_for_100_ms_or_until_a_new_session() {
 
 #[test]
 fn registration_clears_a_cached_denial() {
-    let f = foreign(44_014, false);
-    let packet = Packet::tcp(f.client, f.vip, ACK, 1, 1).bytes();
+    let remote = remote_session(44_014, false);
+    let packet = Packet::tcp(remote.client, remote.vip, ACK, 1, 1).bytes();
     let mut lab = Lab::new();
-    is_denied(&mut lab, &packet);
-    lab.pass(200);
-    assert_eq!(is_denied(&mut lab, &packet)[0].0, Verdict::Transmit, "a reset");
-    lab.pass(10);
-    assert_eq!(lab.one(&packet).0, Verdict::Transmit, "the denial is cached");
-    lab.table.registered(std::slice::from_ref(&f.record));
-    assert_eq!(lab.one(&packet).0, Verdict::Parked, "the query is repeated");
+    send_and_deny(&mut lab, &packet);
+    lab.advance_ms(200);
+    assert_eq!(send_and_deny(&mut lab, &packet)[0].0, Verdict::Transmit, "a reset");
+    lab.advance_ms(10);
+    assert_eq!(lab.process_one(&packet).0, Verdict::Transmit, "the denial is cached");
+    lab.table.registered(std::slice::from_ref(&remote.record));
+    assert_eq!(lab.process_one(&packet).0, Verdict::Parked, "the query is repeated");
     // A denial that was in flight when the registration arrived is ignored too.
-    let id = lab.questions()[0].id;
-    lab.pass(1);
+    let id = lab.take_queries()[0].id;
+    lab.advance_ms(1);
     lab.table.tick(lab.now_ns / MS);
-    lab.table.registered(std::slice::from_ref(&f.record));
+    lab.table.registered(std::slice::from_ref(&remote.record));
     let dropped = Verdict::Drop(DropReason::MissUnknown);
-    assert_eq!(lab.answer(MissAnswer::NoWithAuthority { id }), [(dropped, packet.clone())]);
-    lab.pass(1);
-    assert_eq!(is_denied(&mut lab, &packet)[0].0, Verdict::Transmit);
+    assert_eq!(lab.answer(MissAnswer::Denied { id }), [(dropped, packet.clone())]);
+    lab.advance_ms(1);
+    assert_eq!(send_and_deny(&mut lab, &packet)[0].0, Verdict::Transmit);
 }
 
 /// A connection's first packets arrived here while its registration was in flight, so all directors denied it.
 #[test]
 fn single_denial_causes_no_reset() {
-    let f = foreign(44_015, false);
-    let up = Packet::tcp(f.client, f.vip, ACK, 101, 501).payload(b"one");
+    let remote = remote_session(44_015, false);
+    let up = Packet::tcp(remote.client, remote.vip, ACK, 101, 501).payload(b"one");
     let once = Verdict::Drop(DropReason::DeniedOnce);
     let mut lab = Lab::new();
-    assert_eq!(is_denied(&mut lab, &up.bytes()), [(once, up.bytes())]);
+    assert_eq!(send_and_deny(&mut lab, &up.bytes()), [(once, up.bytes())]);
     // Packets that follow closely cause no reset either, even if they are denied again.
     for ms in [1, 98, 1, 49] {
-        lab.pass(ms);
-        let verdict = lab.one(&up.bytes()).0;
+        lab.advance_ms(ms);
+        let verdict = lab.process_one(&up.bytes()).0;
         if verdict == Verdict::Parked {
-            let id = lab.questions()[0].id;
-            let released = lab.answer(MissAnswer::NoWithAuthority { id });
+            let id = lab.take_queries()[0].id;
+            let released = lab.answer(MissAnswer::Denied { id });
             assert_eq!(released, [(once, up.bytes())]);
         } else {
             assert_eq!(verdict, once);
@@ -373,11 +381,11 @@ fn single_denial_causes_no_reset() {
     }
     assert_eq!(lab.counters().count(Count::AnswersDenied), 2);
     // The client retransmits, and by now the other directors have the session.
-    lab.pass(100);
-    assert_eq!(lab.one(&up.bytes()).0, Verdict::Parked);
-    let question = lab.questions()[0];
-    let to = up.forwarded(f.local, f.backend).bytes();
-    assert_eq!(lab.answer(found(&question, &f.record)), [(Verdict::Transmit, to)]);
+    lab.advance_ms(100);
+    assert_eq!(lab.process_one(&up.bytes()).0, Verdict::Parked);
+    let query = lab.take_queries()[0];
+    let to = up.forwarded(remote.local, remote.backend).bytes();
+    assert_eq!(lab.answer(found(&query, &remote.record)), [(Verdict::Transmit, to)]);
     assert_eq!(lab.counters().count(Count::AnsweredReset), 0);
     lab.check_counters();
 }
@@ -390,17 +398,20 @@ fn denial_does_not_carry_over_to_the_next_connection() {
     let next = Packet::tcp(client, vip, ACK, 2_000, 1 << 31).bytes();
     let once = Verdict::Drop(DropReason::DeniedOnce);
     let mut lab = Lab::new();
-    assert_eq!(is_denied(&mut lab, &last)[0].0, once);
-    lab.pass(1_000);
-    assert_eq!(is_denied(&mut lab, &next)[0].0, once);
-    lab.pass(200);
-    assert_eq!(is_denied(&mut lab, &next)[0].0, Verdict::Transmit);
+    assert_eq!(send_and_deny(&mut lab, &last)[0].0, once);
+    lab.advance_ms(1_000);
+    assert_eq!(send_and_deny(&mut lab, &next)[0].0, once);
+    lab.advance_ms(200);
+    assert_eq!(send_and_deny(&mut lab, &next)[0].0, Verdict::Transmit);
 }
 
 #[test]
 fn denied_replies_and_drop_policy_packets_are_dropped() {
     for (packet, reason) in [
-        (Packet::tcp(at(CLIENT, 44_006), at(VIP, QUIET), ACK, 1, 1), DropReason::SessionDenied),
+        (
+            Packet::tcp(at(CLIENT, 44_006), at(VIP, DROPPING_WEB), ACK, 1, 1),
+            DropReason::SessionDenied,
+        ),
         (
             Packet::tcp(at(BACKENDS[0], 8080), at(OWN_LIPS[0], 2000), ACK, 1, 1),
             DropReason::ReplyDenied,
@@ -412,9 +423,9 @@ fn denied_replies_and_drop_policy_packets_are_dropped() {
         (Packet::udp(at(BACKENDS[0], 8080), at(FOREIGN_LIP, 2000)), DropReason::ReplyDenied),
     ] {
         let mut lab = Lab::new();
-        assert_eq!(lab.one(&packet.bytes()).0, Verdict::Parked);
-        let id = lab.questions()[0].id;
-        let released = lab.answer(MissAnswer::NoWithAuthority { id });
+        assert_eq!(lab.process_one(&packet.bytes()).0, Verdict::Parked);
+        let id = lab.take_queries()[0].id;
+        let released = lab.answer(MissAnswer::Denied { id });
         assert_eq!(released, [(Verdict::Drop(reason), packet.bytes())]);
     }
 }
@@ -423,11 +434,11 @@ fn denied_replies_and_drop_policy_packets_are_dropped() {
 fn dont_know_answer_never_causes_a_reset() {
     let mut lab = Lab::new();
     let packet = Packet::tcp(at(CLIENT, 44_007), at(VIP, WEB), ACK, 1, 1).bytes();
-    lab.one(&packet);
-    let id = lab.questions()[0].id;
-    let released = lab.answer(MissAnswer::DontKnow { id });
+    lab.process_one(&packet);
+    let id = lab.take_queries()[0].id;
+    let released = lab.answer(MissAnswer::Unknown { id });
     assert_eq!(released, [(Verdict::Drop(DropReason::MissUnknown), packet.clone())]);
-    assert_eq!(lab.one(&packet).0, Verdict::Parked, "the answer is not cached");
+    assert_eq!(lab.process_one(&packet).0, Verdict::Parked, "the answer is not cached");
 }
 
 #[test]
@@ -436,63 +447,67 @@ fn udp_queries_in_ask_mode_or_after_a_change() {
     let dns = |port| Packet::udp(at(CLIENT, port), at(VIP, DNS));
     let game = |port| Packet::udp(at(CLIENT, port), at(VIP, GAME));
     open(&mut lab, &dns(1));
-    assert_eq!(lab.one(&game(1).bytes()).0, Verdict::Parked);
-    lab.core.set_udp_ask(true);
-    assert_eq!(lab.one(&dns(2).bytes()).0, Verdict::Parked);
-    let questions = lab.questions();
-    assert_eq!(questions.len(), 2);
-    for (question, packet) in questions.iter().zip([game(1), dns(2)]) {
-        assert_eq!(question.kind, MissKind::Udp);
-        let released = lab.answer(MissAnswer::NoWithAuthority { id: question.id });
+    assert_eq!(lab.process_one(&game(1).bytes()).0, Verdict::Parked);
+    lab.core.set_query_udp(true);
+    assert_eq!(lab.process_one(&dns(2).bytes()).0, Verdict::Parked);
+    let queries = lab.take_queries();
+    assert_eq!(queries.len(), 2);
+    for (query, packet) in queries.iter().zip([game(1), dns(2)]) {
+        assert_eq!(query.kind, MissKind::Udp);
+        let released = lab.answer(MissAnswer::Denied { id: query.id });
         assert_eq!(released.len(), 1);
         let (local, backend) = verified_endpoints(&released[0].1);
         assert_eq!(released[0], (Verdict::Transmit, packet.forwarded(local, backend).bytes()));
     }
     assert_eq!(lab.counters().count(Count::SessionsOpenedUdp), 3);
     // A flow that is found elsewhere keeps its backend.
-    let f = foreign(2, true);
-    let packet = Packet::udp(f.client, f.vip);
-    assert_eq!(lab.one(&packet.bytes()).0, Verdict::Parked);
-    let question = lab.questions()[0];
-    let released = lab.answer(found(&question, &f.record));
-    assert_eq!(released, [(Verdict::Transmit, packet.forwarded(f.local, f.backend).bytes())]);
+    let remote = remote_session(2, true);
+    let packet = Packet::udp(remote.client, remote.vip);
+    assert_eq!(lab.process_one(&packet.bytes()).0, Verdict::Parked);
+    let query = lab.take_queries()[0];
+    let released = lab.answer(found(&query, &remote.record));
+    assert_eq!(
+        released,
+        [(Verdict::Transmit, packet.forwarded(remote.local, remote.backend).bytes())]
+    );
 }
 
 #[test]
 fn query_budget_limits_queries_and_schedules_udp() {
     let config = CoreConfig {
-        asks_per_second: 1_000,
-        ask_burst: 10,
-        prefix_asks_per_second: 100,
-        prefix_ask_burst: 4,
+        queries_per_second: 1_000,
+        query_burst: 10,
+        prefix_queries_per_second: 100,
+        prefix_query_burst: 4,
         ..CoreConfig::for_workers(1_000, 1)
     };
-    let mut lab = Lab::with(1_000, config);
+    let mut lab = Lab::with_config(1_000, config);
     let ack = |host, port| {
         let ip = std::net::Ipv4Addr::new(198, 51, host, 9);
         Packet::tcp(at(ip, port), at(VIP, WEB), ACK, 1, 1).bytes()
     };
-    let ends =
-        |lab: &mut Lab, host| (0..12).map(|port| lab.one(&ack(host, port)).0).collect::<Vec<_>>();
-    let first = ends(&mut lab, 1);
+    let verdicts = |lab: &mut Lab, host| {
+        (0..12).map(|port| lab.process_one(&ack(host, port)).0).collect::<Vec<_>>()
+    };
+    let first = verdicts(&mut lab, 1);
     assert_eq!(first[..4], [Verdict::Parked; 4]);
     assert_eq!(first[4..], [Verdict::Drop(DropReason::AskBudgetPrefix); 8]);
-    let second = ends(&mut lab, 2);
+    let second = verdicts(&mut lab, 2);
     assert_eq!(second[..4], [Verdict::Parked; 4], "another prefix has its own share");
-    let third = ends(&mut lab, 3);
+    let third = verdicts(&mut lab, 3);
     assert_eq!(third[..2], [Verdict::Parked; 2]);
     assert_eq!(third[2..4], [Verdict::Drop(DropReason::AskBudget); 2], "the total is limited too");
     // Further packets of a flow with a pending query use no budget.
-    assert_eq!(lab.one(&ack(1, 0)).0, Verdict::Parked);
+    assert_eq!(lab.process_one(&ack(1, 0)).0, Verdict::Parked);
     // Known and new sessions are unaffected.
     open(&mut lab, &Packet::tcp(at(CLIENT, 1), at(VIP, WEB), SYN, 1, 0));
     // UDP is scheduled rather than dropped.
     open(&mut lab, &Packet::udp(at(CLIENT, 1), at(VIP, GAME)));
     assert_eq!(lab.counters().count(Count::UdpScheduledUnasked), 1);
-    lab.pass(1);
+    lab.advance_ms(1);
     let reply = Packet::tcp(at(BACKENDS[0], 8080), at(OWN_LIPS[0], 2000), ACK, 1, 1);
     assert_eq!(
-        lab.one(&reply.bytes()).0,
+        lab.process_one(&reply.bytes()).0,
         Verdict::Parked,
         "the budget grows by one query per millisecond"
     );
@@ -502,30 +517,30 @@ fn query_budget_limits_queries_and_schedules_udp() {
 /// flow, until their original timeout.
 #[test]
 fn rejected_record_is_queried_again_within_original_timeout() {
-    let config = CoreConfig { ask_burst: 2, ..CoreConfig::for_workers(1_000, 1) };
-    let mut lab = Lab::with(1_000, config);
+    let config = CoreConfig { query_burst: 2, ..CoreConfig::for_workers(1_000, 1) };
+    let mut lab = Lab::with_config(1_000, config);
     let holder = Packet::tcp(at(CLIENT, 44_010), at(VIP, WEB), SYN, 1, 0);
     let (local, backend) = open(&mut lab, &holder);
     lab.sent(&Packet::tcp(backend, local, SYN | ACK, 1, 2).bytes());
     lab.sent(&Packet::tcp(at(CLIENT, 44_010), at(VIP, WEB), ACK, 2, 2).bytes());
-    let mut record = foreign(44_011, false).record;
+    let mut record = remote_session(44_011, false).record;
     record.reply = lab.table.session_of(at(CLIENT, 44_010), at(VIP, WEB)).reply;
     record.incarnation.stamp = 0;
     let packet = Packet::tcp(at(CLIENT, 44_011), at(VIP, WEB), ACK, 5, 5).bytes();
     for _ in 0..5 {
-        assert_eq!(lab.one(&packet).0, Verdict::Parked);
+        assert_eq!(lab.process_one(&packet).0, Verdict::Parked);
     }
-    let first = lab.questions()[0];
-    lab.pass(12);
+    let first = lab.take_queries()[0];
+    lab.advance_ms(12);
     assert_eq!(lab.answer(found(&first, &record)), [], "all packets are parked again");
     assert_eq!(lab.core.parked(), 5);
-    lab.pass(4);
-    assert!(lab.questions().is_empty(), "an answer does not trigger the next query at once");
-    lab.pass(1);
-    let again = lab.questions();
+    lab.advance_ms(4);
+    assert!(lab.take_queries().is_empty(), "an answer does not trigger the next query at once");
+    lab.advance_ms(1);
+    let again = lab.take_queries();
     assert_eq!(again.len(), 1);
     assert_ne!(again[0].id, first.id);
-    lab.pass(3);
+    lab.advance_ms(3);
     assert_eq!(lab.poll(), vec![(Verdict::Drop(DropReason::MissTimeout), packet); 5]);
 }
 
@@ -534,25 +549,25 @@ fn the_waiting_room_is_bounded() {
     let config = CoreConfig {
         waiting_packets: 6,
         waiting_flows: 3,
-        waiting_packets_a_flow: 3,
+        waiting_packets_per_flow: 3,
         waiting_bytes: 200,
         ..CoreConfig::for_workers(1_000, 1)
     };
-    let mut lab = Lab::with(1_000, config);
+    let mut lab = Lab::with_config(1_000, config);
     let ack = |port, payload: usize| {
         Packet::tcp(at(CLIENT, port), at(VIP, WEB), ACK, 1, 1).payload(&vec![0; payload]).bytes()
     };
-    assert_eq!(lab.one(&ack(1, 200)).0, Verdict::Drop(DropReason::ParkTooLarge));
+    assert_eq!(lab.process_one(&ack(1, 200)).0, Verdict::Drop(DropReason::ParkTooLarge));
     for _ in 0..3 {
-        assert_eq!(lab.one(&ack(1, 0)).0, Verdict::Parked);
+        assert_eq!(lab.process_one(&ack(1, 0)).0, Verdict::Parked);
     }
-    assert_eq!(lab.one(&ack(1, 0)).0, Verdict::Drop(DropReason::WaitingFlowFull));
-    assert_eq!(lab.one(&ack(2, 0)).0, Verdict::Parked);
-    assert_eq!(lab.one(&ack(3, 0)).0, Verdict::Parked);
-    assert_eq!(lab.one(&ack(4, 0)).0, Verdict::Drop(DropReason::WaitingRoomFull));
-    assert_eq!(lab.one(&ack(3, 0)).0, Verdict::Parked);
-    assert_eq!(lab.one(&ack(2, 0)).0, Verdict::Drop(DropReason::WaitingRoomFull));
-    lab.pass(20);
+    assert_eq!(lab.process_one(&ack(1, 0)).0, Verdict::Drop(DropReason::WaitingFlowFull));
+    assert_eq!(lab.process_one(&ack(2, 0)).0, Verdict::Parked);
+    assert_eq!(lab.process_one(&ack(3, 0)).0, Verdict::Parked);
+    assert_eq!(lab.process_one(&ack(4, 0)).0, Verdict::Drop(DropReason::WaitingRoomFull));
+    assert_eq!(lab.process_one(&ack(3, 0)).0, Verdict::Parked);
+    assert_eq!(lab.process_one(&ack(2, 0)).0, Verdict::Drop(DropReason::WaitingRoomFull));
+    lab.advance_ms(20);
     assert_eq!(lab.poll().len(), 6);
     assert_eq!(lab.core.parked(), 0);
 }

@@ -13,20 +13,23 @@ use holdfast_schema::config::{BackendSpec, ListenerOptions, Tunnel};
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::ForwardingMode;
 
-use super::families::*;
+use super::dual_stack::*;
 use super::support::packet::{ACK, FIN, RST, SYN};
 use super::support::*;
 
 #[test]
 fn full_nat_translates_between_all_families() {
-    for (six, protocol) in pairings().flat_map(|six| [(six, Protocol::Tcp), (six, Protocol::Udp)]) {
-        let mut case = Case::new(ForwardingMode::FullNat, six, ListenerOptions::default());
-        let first = case.to_vip(protocol, (SYN, 100, 0), if six.0 { b"odd" } else { b"" });
+    for (ipv6, protocol) in
+        family_pairs().flat_map(|ipv6| [(ipv6, Protocol::Tcp), (ipv6, Protocol::Udp)])
+    {
+        let mut case = Case::new(ForwardingMode::FullNat, ipv6, ListenerOptions::default());
+        let first = case.to_vip(protocol, (SYN, 100, 0), if ipv6.0 { b"odd" } else { b"" });
         let there = read(&case.lab.sent(&write(&first)));
-        same_but_for_ends(&first, &there, there.src, case.server);
-        let lip = if six.1 { ip(OWN_LIP_V6) } else { there.src.ip() };
-        assert_eq!(there.src.ip(), lip, "{six:?}");
-        let back = |tcp, payload| Sent { src: case.server, dst: there.src, protocol, tcp, payload };
+        assert_same_except_endpoints(&first, &there, there.src, case.server);
+        let lip = if ipv6.1 { ip(OWN_LIP_V6) } else { there.src.ip() };
+        assert_eq!(there.src.ip(), lip, "{ipv6:?}");
+        let back =
+            |tcp, payload| PacketSpec { src: case.server, dst: there.src, protocol, tcp, payload };
         for (tcp, payload) in [
             ((SYN | ACK, 900, 101), &b""[..]),
             ((ACK, 901, 101), b"data"),
@@ -34,12 +37,12 @@ fn full_nat_translates_between_all_families() {
         ] {
             let answer = back(tcp, payload);
             let got = read(&case.lab.sent(&write(&answer)));
-            same_but_for_ends(&answer, &got, case.vip, case.client);
+            assert_same_except_endpoints(&answer, &got, case.vip, case.client);
         }
         let more = case.to_vip(protocol, (ACK, 101, 910), b"question");
         let got = read(&case.lab.sent(&write(&more)));
-        same_but_for_ends(&more, &got, there.src, case.server);
-        assert!(case.session(protocol).unwrap().flags.established(), "{six:?} {protocol}");
+        assert_same_except_endpoints(&more, &got, there.src, case.server);
+        assert!(case.session(protocol).unwrap().flags.established(), "{ipv6:?} {protocol}");
     }
 }
 
@@ -50,21 +53,23 @@ fn a_datagram_without_checksum_gets_one_for_ipv6() {
     let mut frame = write(&sent);
     frame[40..42].fill(0);
     let got = read(&case.lab.sent(&frame));
-    same_but_for_ends(&sent, &got, got.src, case.server);
+    assert_same_except_endpoints(&sent, &got, got.src, case.server);
 }
 
 /// The packet sizes are at the limit set by the difference between the IPv4 and IPv6 header lengths.
 #[test]
 fn too_big_after_translation_reports_the_adjusted_mtu() {
-    for (six, largest, told) in [((false, true), 1_480, 1_480), ((true, false), 1_520, 1_500)] {
-        let mut case = Case::new(ForwardingMode::FullNat, six, ListenerOptions::default());
-        let headers = if six.0 { 48 } else { 28 };
+    for (ipv6, largest, reported_mtu) in
+        [((false, true), 1_480, 1_480), ((true, false), 1_520, 1_500)]
+    {
+        let mut case = Case::new(ForwardingMode::FullNat, ipv6, ListenerOptions::default());
+        let headers = if ipv6.0 { 48 } else { 28 };
         let payload = vec![7; 1_600];
         let fits = case.to_vip(Protocol::Udp, (0, 0, 0), &payload[..largest - headers]);
         assert_eq!(read(&case.lab.sent(&write(&fits))).payload.len(), largest - headers);
         let mut large =
             write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload[..largest + 1 - headers]));
-        if !six.0 {
+        if !ipv6.0 {
             large[20] |= 0x40; // don't fragment
             let header = etherparse::Ipv4Header::from_slice(&large[14..]).unwrap().0;
             large[24..26].copy_from_slice(&header.calc_header_checksum().to_be_bytes());
@@ -84,24 +89,24 @@ fn too_big_after_translation_reports_the_adjusted_mtu() {
             },
             other => panic!("{other:?}"),
         };
-        let told = if six.0 { told + 20 } else { told };
-        assert_eq!(mtu, told as u32, "{six:?}");
+        let reported_mtu = if ipv6.0 { reported_mtu + 20 } else { reported_mtu };
+        assert_eq!(mtu, reported_mtu as u32, "{ipv6:?}");
     }
 }
 
 /// An ICMP error about a packet, from a router on its path.
-fn error_about(packet: &[u8], router: IpAddr, told: (Icmpv4Type, Icmpv6Type)) -> Vec<u8> {
+fn error_about(packet: &[u8], router: IpAddr, icmp_types: (Icmpv4Type, Icmpv6Type)) -> Vec<u8> {
     let quote = &packet[14..];
     let link = PacketBuilder::ethernet2(MAC_ROUTER, MAC_ME);
     let mut bytes = Vec::new();
     match (router, read(packet).src.ip()) {
         (IpAddr::V4(router), IpAddr::V4(to)) => {
             let net = link.ipv4(router.octets(), to.octets(), 50);
-            net.icmpv4(told.0).write(&mut bytes, quote).unwrap();
+            net.icmpv4(icmp_types.0).write(&mut bytes, quote).unwrap();
         }
         (IpAddr::V6(router), IpAddr::V6(to)) => {
             let net = link.ipv6(router.octets(), to.octets(), 50);
-            net.icmpv6(told.1).write(&mut bytes, quote).unwrap();
+            net.icmpv6(icmp_types.1).write(&mut bytes, quote).unwrap();
         }
         _ => panic!("one family"),
     }
@@ -110,12 +115,12 @@ fn error_about(packet: &[u8], router: IpAddr, told: (Icmpv4Type, Icmpv6Type)) ->
 
 #[test]
 fn icmp_errors_are_translated_between_families() {
-    for six in pairings().filter(|six| *six != (false, false)) {
-        let mut case = Case::new(ForwardingMode::FullNat, six, ListenerOptions::default());
+    for ipv6 in family_pairs().filter(|ipv6| *ipv6 != (false, false)) {
+        let mut case = Case::new(ForwardingMode::FullNat, ipv6, ListenerOptions::default());
         let syn = case.to_vip(Protocol::Tcp, (SYN, 100, 0), b"");
         let there = case.lab.sent(&write(&syn));
         let lip = read(&there).src;
-        let answer = Sent {
+        let answer = PacketSpec {
             src: case.server,
             dst: lip,
             protocol: Protocol::Tcp,
@@ -124,9 +129,9 @@ fn icmp_errors_are_translated_between_families() {
         };
         let back = case.lab.sent(&write(&answer));
         // An error on the path to the client is delivered to the backend, and vice versa.
-        for (hindered, router, sender, its_peer, six_there, six_here) in [
-            (&back, six.0, case.server, lip, six.1, six.0),
-            (&there, six.1, case.client, case.vip, six.0, six.1),
+        for (undelivered, router, sender, peer, sender_ipv6, router_ipv6) in [
+            (&back, ipv6.0, case.server, lip, ipv6.1, ipv6.0),
+            (&there, ipv6.1, case.client, case.vip, ipv6.0, ipv6.1),
         ] {
             let router = ip(if router { "2001:db8:ff::1" } else { "172.16.5.1" });
             let (v4, v6) = (
@@ -135,12 +140,12 @@ fn icmp_errors_are_translated_between_families() {
                 }),
                 Icmpv6Type::PacketTooBig { mtu: 1_400 },
             );
-            let error = error_about(hindered, router, (v4, v6));
+            let error = error_about(undelivered, router, (v4, v6));
             let got = case.lab.sent(&error);
             let sliced = SlicedPacket::from_ethernet(&got).unwrap();
             let (mtu, quote) = match (sliced.net.unwrap(), sliced.transport.unwrap()) {
                 (NetSlice::Ipv4(net), TransportSlice::Icmpv4(icmp)) => {
-                    assert_eq!(IpAddr::V4(net.header().source_addr()), its_peer.ip());
+                    assert_eq!(IpAddr::V4(net.header().source_addr()), peer.ip());
                     assert_eq!(IpAddr::V4(net.header().destination_addr()), sender.ip());
                     assert_eq!(icmp.checksum(), icmp.icmp_type().calc_checksum(icmp.payload()));
                     let Icmpv4Type::DestinationUnreachable(
@@ -152,7 +157,7 @@ fn icmp_errors_are_translated_between_families() {
                     (u32::from(next_hop_mtu), icmp.payload().to_vec())
                 }
                 (NetSlice::Ipv6(net), TransportSlice::Icmpv6(icmp)) => {
-                    assert_eq!(IpAddr::V6(net.header().source_addr()), its_peer.ip());
+                    assert_eq!(IpAddr::V6(net.header().source_addr()), peer.ip());
                     assert_eq!(IpAddr::V6(net.header().destination_addr()), sender.ip());
                     let (src, dst) = (net.header().source(), net.header().destination());
                     assert!(icmp.is_checksum_valid(src, dst));
@@ -163,17 +168,17 @@ fn icmp_errors_are_translated_between_families() {
                 }
                 other => panic!("{other:?}"),
             };
-            let between = match (six_there, six_here) {
+            let header_difference = match (sender_ipv6, router_ipv6) {
                 (true, false) => 20,
                 (false, true) => -20,
                 _ => 0,
             };
-            assert_eq!(i64::from(mtu), 1_400 + between, "{six:?}");
+            assert_eq!(i64::from(mtu), 1_400 + header_difference, "{ipv6:?}");
             // A quote may end before its packet does.
             let quoted = etherparse::LaxSlicedPacket::from_ip(&quote).unwrap();
             let Some(TransportSlice::Tcp(tcp)) = quoted.transport else { panic!("{quoted:?}") };
             let ports = (tcp.source_port(), tcp.destination_port());
-            assert_eq!(ports, (sender.port(), its_peer.port()), "as its sender sent it");
+            assert_eq!(ports, (sender.port(), peer.port()), "as its sender sent it");
         }
     }
 }
@@ -182,39 +187,39 @@ fn icmp_errors_are_translated_between_families() {
 /// which the client does not know.
 #[test]
 fn errors_on_dnat_backend_path_reach_the_client() {
-    for (six, protocol) in
-        [false, true].into_iter().flat_map(|six| [(six, Protocol::Tcp), (six, Protocol::Udp)])
+    for (ipv6, protocol) in
+        [false, true].into_iter().flat_map(|ipv6| [(ipv6, Protocol::Tcp), (ipv6, Protocol::Udp)])
     {
-        let mut case = Case::new(ForwardingMode::Dnat, (six, six), ListenerOptions::default());
+        let mut case = Case::new(ForwardingMode::Dnat, (ipv6, ipv6), ListenerOptions::default());
         let first = case.lab.sent(&write(&case.to_vip(protocol, (SYN, 100, 0), &[7; 300])));
-        let router = ip(if six { "2001:db8:ff::1" } else { "172.16.5.1" });
+        let router = ip(if ipv6 { "2001:db8:ff::1" } else { "172.16.5.1" });
         let needed = DestUnreachableHeader::FragmentationNeeded { next_hop_mtu: 1_400 };
-        let told =
+        let icmp_types =
             (Icmpv4Type::DestinationUnreachable(needed), Icmpv6Type::PacketTooBig { mtu: 1_400 });
-        let error = error_about(&first, router, told.clone());
+        let error = error_about(&first, router, icmp_types.clone());
         let got = case.lab.sent(&error);
         let sliced = SlicedPacket::from_ethernet(&got).unwrap();
         let quote = match (sliced.net.unwrap(), sliced.transport.unwrap()) {
             (NetSlice::Ipv4(net), TransportSlice::Icmpv4(icmp)) => {
                 assert_eq!(IpAddr::V4(net.header().source_addr()), case.vip.ip());
                 assert_eq!(IpAddr::V4(net.header().destination_addr()), case.client.ip());
-                assert_eq!(icmp.icmp_type(), told.0);
+                assert_eq!(icmp.icmp_type(), icmp_types.0);
                 icmp.payload().to_vec()
             }
             (NetSlice::Ipv6(net), TransportSlice::Icmpv6(icmp)) => {
                 assert_eq!(IpAddr::V6(net.header().source_addr()), case.vip.ip());
                 assert_eq!(IpAddr::V6(net.header().destination_addr()), case.client.ip());
-                assert_eq!(icmp.icmp_type(), told.1);
+                assert_eq!(icmp.icmp_type(), icmp_types.1);
                 icmp.payload().to_vec()
             }
             other => panic!("{other:?}"),
         };
-        let kind = if six { [0x86, 0xdd] } else { [8, 0] };
+        let kind = if ipv6 { [0x86, 0xdd] } else { [8, 0] };
         let quoted = read(&[&[0; 12], &kind[..], &quote].concat());
         assert_eq!((quoted.src, quoted.dst), (case.client, case.vip), "as its client sent it");
         // An error about a session that this director does not have causes a query.
-        let mut other = Case::new(ForwardingMode::Dnat, (six, six), ListenerOptions::default());
-        assert_eq!(other.lab.one(&error).0, Verdict::Parked);
+        let mut other = Case::new(ForwardingMode::Dnat, (ipv6, ipv6), ListenerOptions::default());
+        assert_eq!(other.lab.process_one(&error).0, Verdict::Parked);
     }
 }
 
@@ -235,9 +240,9 @@ fn ipv6_vip_answers_echo_and_resets_unknown_sessions() {
 
     let stray = write(&case.to_vip(Protocol::Tcp, (ACK, 5, 77), b"?"));
     for last in [false, true] {
-        assert_eq!(case.lab.one(&stray).0, Verdict::Parked);
-        let id = case.lab.questions()[0].id;
-        let released = case.lab.answer(MissAnswer::NoWithAuthority { id });
+        assert_eq!(case.lab.process_one(&stray).0, Verdict::Parked);
+        let id = case.lab.take_queries()[0].id;
+        let released = case.lab.answer(MissAnswer::Denied { id });
         assert_eq!(released.len(), 1);
         match last {
             false => assert_eq!(released[0].0, Verdict::Drop(DropReason::DeniedOnce)),
@@ -247,20 +252,20 @@ fn ipv6_vip_answers_echo_and_resets_unknown_sessions() {
                 assert_eq!(reset.tcp, (RST, 77, 0));
             }
         }
-        case.lab.pass(1_200);
+        case.lab.advance_ms(1_200);
     }
 }
 
 #[test]
 fn dnat_keeps_the_clients_address() {
-    for (six, protocol) in
-        [false, true].into_iter().flat_map(|six| [(six, Protocol::Tcp), (six, Protocol::Udp)])
+    for (ipv6, protocol) in
+        [false, true].into_iter().flat_map(|ipv6| [(ipv6, Protocol::Tcp), (ipv6, Protocol::Udp)])
     {
-        let mut case = Case::new(ForwardingMode::Dnat, (six, six), ListenerOptions::default());
+        let mut case = Case::new(ForwardingMode::Dnat, (ipv6, ipv6), ListenerOptions::default());
         let syn = case.to_vip(protocol, (SYN, 100, 0), b"");
         let got = read(&case.lab.sent(&write(&syn)));
-        same_but_for_ends(&syn, &got, case.client, case.server);
-        let answer = Sent {
+        assert_same_except_endpoints(&syn, &got, case.client, case.server);
+        let answer = PacketSpec {
             src: case.server,
             dst: case.client,
             protocol,
@@ -268,25 +273,25 @@ fn dnat_keeps_the_clients_address() {
             payload: b"",
         };
         let got = read(&case.lab.sent(&write(&answer)));
-        same_but_for_ends(&answer, &got, case.vip, case.client);
+        assert_same_except_endpoints(&answer, &got, case.vip, case.client);
         // A reply of an unknown session causes a query, but traffic from the backend's other ports does not.
         let other = SocketAddr::new(case.client.ip(), 41_001);
-        let stray = Sent { dst: other, tcp: (ACK, 1, 1), ..answer };
-        assert_eq!(case.lab.one(&write(&stray)).0, Verdict::Parked);
-        let own = Sent { src: SocketAddr::new(case.server.ip(), 55_000), ..stray };
-        assert_eq!(case.lab.one(&write(&own)).0, Verdict::Drop(DropReason::NotOurs));
+        let stray = PacketSpec { dst: other, tcp: (ACK, 1, 1), ..answer };
+        assert_eq!(case.lab.process_one(&write(&stray)).0, Verdict::Parked);
+        let own = PacketSpec { src: SocketAddr::new(case.server.ip(), 55_000), ..stray };
+        assert_eq!(case.lab.process_one(&write(&own)).0, Verdict::Drop(DropReason::NotOurs));
     }
 }
 
 #[test]
 fn dnat_backend_is_never_scheduled_to_itself() {
-    for (six, protocol) in
-        [false, true].into_iter().flat_map(|six| [(six, Protocol::Tcp), (six, Protocol::Udp)])
+    for (ipv6, protocol) in
+        [false, true].into_iter().flat_map(|ipv6| [(ipv6, Protocol::Tcp), (ipv6, Protocol::Udp)])
     {
-        let mut case = Case::new(ForwardingMode::Dnat, (six, six), ListenerOptions::default());
+        let mut case = Case::new(ForwardingMode::Dnat, (ipv6, ipv6), ListenerOptions::default());
         let (own, vip) = (case.server.ip(), case.vip);
         let syn = |port| {
-            write(&Sent {
+            write(&PacketSpec {
                 src: (own, port).into(),
                 dst: vip,
                 protocol,
@@ -294,11 +299,11 @@ fn dnat_backend_is_never_scheduled_to_itself() {
                 payload: b"",
             })
         };
-        assert_eq!(case.lab.one(&syn(999)).0, Verdict::Drop(DropReason::NoBackend));
+        assert_eq!(case.lab.process_one(&syn(999)).0, Verdict::Drop(DropReason::NoBackend));
 
         // The client's host has more backends than the director tries for a session.
         let others =
-            if six { ["2001:db8:1::2", "2001:db8:1::3"] } else { ["10.1.0.2", "10.1.0.3"] };
+            if ipv6 { ["2001:db8:1::2", "2001:db8:1::3"] } else { ["10.1.0.2", "10.1.0.3"] };
         let others = others.map(ip);
         let group = case.cluster.groups.get_mut("modes").unwrap();
         for (id, addr) in (21..).zip([own, own, own, others[0], others[1]]) {
@@ -317,11 +322,11 @@ fn dnat_backend_is_never_scheduled_to_itself() {
 }
 
 /// Returns a `dnat` director with a second VIP for the same backend, and that VIP.
-fn dnat_with_two_vips(six: bool) -> (Case, SocketAddr) {
-    let mut case = Case::new(ForwardingMode::Dnat, (six, six), ListenerOptions::default());
+fn dnat_with_two_vips(ipv6: bool) -> (Case, SocketAddr) {
+    let mut case = Case::new(ForwardingMode::Dnat, (ipv6, ipv6), ListenerOptions::default());
     let mut spec = case.cluster.listeners["modes-tcp"].spec.clone();
     (spec.name, spec.vip) =
-        ("second".into(), ip(if six { "2001:db8:113::21" } else { "203.0.113.21" }));
+        ("second".into(), ip(if ipv6 { "2001:db8:113::21" } else { "203.0.113.21" }));
     let vip = SocketAddr::new(spec.vip, spec.port);
     case.cluster.listeners.insert(spec.name.clone(), Listener { id: ListenerId(22), spec });
     case.cluster.next.listener = 23;
@@ -331,7 +336,13 @@ fn dnat_with_two_vips(six: bool) -> (Case, SocketAddr) {
 
 /// The frame of a `dnat` backend's segment.
 fn from_backend(case: &Case, tcp: (u8, u32, u32)) -> Vec<u8> {
-    write(&Sent { src: case.server, dst: case.client, protocol: Protocol::Tcp, tcp, payload: b"" })
+    write(&PacketSpec {
+        src: case.server,
+        dst: case.client,
+        protocol: Protocol::Tcp,
+        tcp,
+        payload: b"",
+    })
 }
 
 /// The segments of a connection whose backend closes first, and whether the backend sends each.
@@ -351,12 +362,17 @@ fn send(case: &mut Case, (backend, tcp): (bool, (u8, u32, u32))) {
 
 #[test]
 fn closed_dnat_session_yields_its_port_to_another_vip() {
-    for six in [false, true] {
-        let (mut case, second) = dnat_with_two_vips(six);
-        let syn = write(&Sent { dst: second, ..case.to_vip(Protocol::Tcp, (SYN, 7_000, 0), b"") });
+    for ipv6 in [false, true] {
+        let (mut case, second) = dnat_with_two_vips(ipv6);
+        let syn =
+            write(&PacketSpec { dst: second, ..case.to_vip(Protocol::Tcp, (SYN, 7_000, 0), b"") });
         for (n, segment) in CONNECTION.into_iter().enumerate() {
             if n > 0 {
-                assert_eq!(case.lab.one(&syn).0, Verdict::Drop(DropReason::NoFreePort), "{n}");
+                assert_eq!(
+                    case.lab.process_one(&syn).0,
+                    Verdict::Drop(DropReason::NoFreePort),
+                    "{n}"
+                );
             }
             send(&mut case, segment);
         }
@@ -381,7 +397,7 @@ fn tunnels_over_ipv6_have_one_flow_label_per_flow() {
         let mut label = |port, payload| {
             case.client.set_port(port);
             let sent = case.lab.sent(&write(&case.to_vip(Protocol::Udp, (0, 0, 0), payload)));
-            unwrap(&sent, tunnel, client_v6, CLASS);
+            decapsulate(&sent, tunnel, client_v6, CLASS);
             let outer = etherparse::Ipv6HeaderSlice::from_slice(&sent[14..]).unwrap();
             assert_eq!(outer.traffic_class(), CLASS);
             outer.flow_label().value()
@@ -404,8 +420,8 @@ fn dnat_answer_on_a_closed_session_follows_the_new_vip() {
     other.vip = second;
     send(&mut other, (false, (SYN, 7_000, 0)));
     let answer = from_backend(&case, (SYN | ACK, 50_000, 7_001));
-    assert_eq!(case.lab.one(&answer).0, Verdict::Parked);
-    let (id, record) = (case.lab.questions()[0].id, other.session(Protocol::Tcp).unwrap());
+    assert_eq!(case.lab.process_one(&answer).0, Verdict::Parked);
+    let (id, record) = (case.lab.take_queries()[0].id, other.session(Protocol::Tcp).unwrap());
     let released = case.lab.answer(MissAnswer::Found { id, record });
     assert_eq!((released[0].0, read(&released[0].1).src), (Verdict::Transmit, second));
 }

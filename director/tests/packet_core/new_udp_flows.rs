@@ -21,26 +21,23 @@ fn after_a_change(change: impl FnOnce(&mut ClusterState)) -> Lab {
     cluster.listeners.get_mut("game").unwrap().spec.new_udp = NewUdp::Schedule;
     change(&mut cluster);
     lab.install(&cluster);
-    lab.skip_account_checks();
-    lab.core.set_udp_ask(true);
+    lab.skip_counter_slot_checks();
+    lab.core.set_query_udp(true);
     lab
 }
 
 #[test]
 fn new_flow_is_served_whatever_happens_to_its_query() {
     type Reply = fn(u64) -> Option<MissAnswer>;
-    let replies: [Reply; 3] = [
-        |_| None,
-        |id| Some(MissAnswer::DontKnow { id }),
-        |id| Some(MissAnswer::NoWithAuthority { id }),
-    ];
+    let replies: [Reply; 3] =
+        [|_| None, |id| Some(MissAnswer::Unknown { id }), |id| Some(MissAnswer::Denied { id })];
     for (reply, delay_ms) in replies.into_iter().flat_map(|r| [(r, 1), (r, 500)]) {
         let mut lab = after_a_change(|_| {});
-        assert_eq!(lab.one(&datagram(1, DNS)).0, Verdict::Parked);
-        let id = lab.questions()[0].id;
-        lab.pass(delay_ms);
+        assert_eq!(lab.process_one(&datagram(1, DNS)).0, Verdict::Parked);
+        let id = lab.take_queries()[0].id;
+        lab.advance_ms(delay_ms);
         let mut released = reply(id).map(|answer| lab.answer(answer)).unwrap_or_default();
-        lab.pass(20);
+        lab.advance_ms(20);
         released.extend(lab.poll());
         assert!(matches!(released[..], [(Verdict::Transmit, _)]), "{:?}, {delay_ms}", reply(id));
     }
@@ -49,9 +46,9 @@ fn new_flow_is_served_whatever_happens_to_its_query() {
 /// Sends 4,000 new flows within half a second, and denies every query.
 fn flood_with_new_flows(lab: &mut Lab) {
     for port in 1..=4_000 {
-        lab.one(&datagram(port, DNS));
-        for question in lab.questions() {
-            lab.answer(MissAnswer::NoWithAuthority { id: question.id });
+        lab.process_one(&datagram(port, DNS));
+        for query in lab.take_queries() {
+            lab.answer(MissAnswer::Denied { id: query.id });
         }
         lab.now_ns += 125_000;
     }
@@ -64,18 +61,22 @@ fn listener_with_only_new_flows_stops_querying() {
     let count = |count| lab.counters().count(count);
     assert!(count(Count::Questions) <= 600, "{} queries", count(Count::Questions));
     assert_eq!(count(Count::ToBackendPackets), 4_000);
-    assert_eq!(lab.one(&datagram(1, GAME)).0, Verdict::Parked, "other listeners still query");
+    assert_eq!(
+        lab.process_one(&datagram(1, GAME)).0,
+        Verdict::Parked,
+        "other listeners still query"
+    );
 }
 
 #[test]
 fn moved_flows_keep_their_sessions_among_new_ones() {
     let (mut lab, mut previous) = (after_a_change(|_| {}), Lab::new());
-    previous.skip_account_checks();
+    previous.skip_counter_slot_checks();
     for port in 1..=4_000 {
         let frame = datagram(port, DNS);
         let expected = (port % 4 == 0).then(|| previous.sent(&frame));
-        assert_eq!(lab.one(&frame).0, Verdict::Parked, "port {port}");
-        let id = lab.questions()[0].id;
+        assert_eq!(lab.process_one(&frame).0, Verdict::Parked, "port {port}");
+        let id = lab.take_queries()[0].id;
         let key = FlowKey::new(Protocol::Udp, (CLIENT, port).into(), (VIP, DNS).into());
         let released = lab.answer(match previous.table.find(&key).session() {
             Some(mut record) => {
@@ -85,7 +86,7 @@ fn moved_flows_keep_their_sessions_among_new_ones() {
                 record.flags = record.flags.with(SessionFlags::ESTABLISHED);
                 MissAnswer::Found { id, record }
             }
-            None => MissAnswer::NoWithAuthority { id },
+            None => MissAnswer::Denied { id },
         });
         assert_eq!(released[0].1[26..30] == FOREIGN_LIP.octets(), expected.is_some());
         lab.now_ns += 250_000;

@@ -41,7 +41,7 @@ use std::sync::Arc;
 
 use crate::support::packet::*;
 use crate::support::*;
-use holdfast_director::core::{CoreConfig, Count, Frame, MissAnswer, MissQuestion, Verdict};
+use holdfast_director::core::{CoreConfig, Count, Frame, MissAnswer, MissQuery, Verdict};
 use holdfast_director::session::{SessionTable, Slot, SweepPolicy, Sweeper};
 use holdfast_schema::session::{SessionFlags, SessionRecord, SessionSink};
 
@@ -49,7 +49,7 @@ const CHUNK: usize = 2048;
 const FLOWS: u16 = 400;
 
 /// Sessions opened by another director. This director learns some of them and opens duplicates of the others.
-fn sessions_of_another() -> Vec<SessionRecord> {
+fn remote_sessions() -> Vec<SessionRecord> {
     let mut other = Lab::new();
     let mut cluster = cluster();
     for (ip, lip) in &mut cluster.lips {
@@ -80,7 +80,7 @@ struct Bench {
     lab: Lab,
     chunks: Vec<Vec<u8>>,
     verdicts: Vec<Verdict>,
-    questions: Vec<MissQuestion>,
+    queries: Vec<MissQuery>,
     /// Allocations inside the core so far.
     allocated: u64,
 }
@@ -88,12 +88,12 @@ struct Bench {
 impl Bench {
     fn new() -> Bench {
         let table = Arc::new(SessionTable::new(4_000, 1_000, ME, 1));
-        let lab = Lab::on(table, tables_of(&cluster()), CoreConfig::for_workers(2_000, 1));
+        let lab = Lab::with_table(table, tables_of(&cluster()), CoreConfig::for_workers(2_000, 1));
         Bench {
             lab,
             chunks: Vec::new(),
             verdicts: Vec::new(),
-            questions: Vec::with_capacity(4_096),
+            queries: Vec::with_capacity(4_096),
             allocated: 0,
         }
     }
@@ -126,23 +126,23 @@ impl Bench {
             .collect()
     }
 
-    fn ask(&mut self) -> usize {
-        self.questions.clear();
+    fn take_queries(&mut self) -> usize {
+        self.queries.clear();
         let before = counting::count();
-        self.lab.core.take_questions(self.lab.now_ns, &mut self.questions);
+        self.lab.core.take_queries(self.lab.now_ns, &mut self.queries);
         self.allocated += counting::count() - before;
-        self.questions.len()
+        self.queries.len()
     }
 
     /// Answers every query with the record of its flow.
-    fn tell_all(&mut self, known: &[SessionRecord]) -> usize {
+    fn answer_all(&mut self, known: &[SessionRecord]) -> usize {
         let answers: Vec<MissAnswer> = self
-            .questions
+            .queries
             .iter()
-            .map(|question| {
+            .map(|query| {
                 let record =
-                    known.iter().find(|r| r.key == question.key).expect("a record for the key");
-                MissAnswer::Found { id: question.id, record: record.clone() }
+                    known.iter().find(|r| r.key == query.key).expect("a record for the key");
+                MissAnswer::Found { id: query.id, record: record.clone() }
             })
             .collect();
         let mut released = 0;
@@ -158,7 +158,7 @@ impl Bench {
     }
 
     /// Moves the new sessions into the ring that leads to their witnesses.
-    fn put_down(&mut self, opened: &mut rtrb::Producer<Slot>) {
+    fn queue_registrations(&mut self, opened: &mut rtrb::Producer<Slot>) {
         let before = counting::count();
         self.lab.core.take_young(|slot| opened.push(slot).is_ok());
         self.allocated += counting::count() - before;
@@ -180,8 +180,8 @@ impl Bench {
         let mut released = 0;
         let before = counting::count();
         let Lab { core, tables, now_ns, .. } = &mut self.lab;
-        for question in &self.questions {
-            let answer = MissAnswer::NoWithAuthority { id: question.id };
+        for query in &self.queries {
+            let answer = MissAnswer::Denied { id: query.id };
             core.answer(tables, *now_ns, &answer, &mut |_, _| released += 1);
         }
         self.allocated += counting::count() - before;
@@ -201,13 +201,13 @@ impl Bench {
 #[test]
 fn the_packet_path_allocates_nothing() {
     let mut bench = Bench::new();
-    let (mut opened_ring, mut homes) = rtrb::RingBuffer::new(600);
-    let known = sessions_of_another();
+    let (mut opened_ring, mut witness_ring) = rtrb::RingBuffer::new(600);
+    let known = remote_sessions();
     let flows = |make: &dyn Fn(u16) -> Packet| -> Vec<Vec<u8>> {
         (0..FLOWS).map(|n| make(20_000 + n).bytes()).collect()
     };
     for round in 0..3u32 {
-        bench.lab.pass(1_000);
+        bench.lab.advance_ms(1_000);
         let isn = round * 1_000;
         // New sessions, established ones, and ones that are opened again after a reset.
         let syn = |port| Packet::tcp(at(CLIENT, port), at(VIP, WEB), SYN, isn, 0);
@@ -224,13 +224,13 @@ fn the_packet_path_allocates_nothing() {
             let next = |port| Packet::tcp(at(CLIENT, port), at(VIP, WEB), flags, isn + 1, 10);
             assert!(bench.process(&flows(&next)).iter().all(Option::is_some));
         }
-        bench.put_down(&mut opened_ring);
+        bench.queue_registrations(&mut opened_ring);
         // Sessions of another director: their packets are parked, cause queries, and are forwarded after the answer.
         let moved = |port| Packet::tcp(at(CLIENT, port + 10_000), at(VIP, WEB), ACK, 1, 1);
         if round == 0 {
             bench.process(&flows(&moved));
-            assert_eq!(bench.ask(), usize::from(FLOWS));
-            assert_eq!(bench.tell_all(&known), usize::from(FLOWS));
+            assert_eq!(bench.take_queries(), usize::from(FLOWS));
+            assert_eq!(bench.answer_all(&known), usize::from(FLOWS));
         }
         assert!(bench.process(&flows(&moved)).iter().all(Option::is_some));
         // Unknown sessions: their packets are parked and cause queries. They are reset after a second denial, or
@@ -238,18 +238,18 @@ fn the_packet_path_allocates_nothing() {
         let denied = |port| Packet::tcp(at(CLIENT, port + 30_000), at(VIP, WEB), ACK, 1, 1);
         for _ in 0..2 {
             bench.process(&flows(&denied));
-            assert_eq!(bench.ask(), usize::from(FLOWS));
+            assert_eq!(bench.take_queries(), usize::from(FLOWS));
             assert_eq!(bench.deny_all(), usize::from(FLOWS));
-            bench.lab.pass(200);
+            bench.lab.advance_ms(200);
         }
         assert!(bench.lab.counters().count(Count::AnsweredReset) > 0);
-        let unknown = |port| Packet::tcp(at(CLIENT, port), at(VIP, QUIET), ACK, 1, 1);
+        let unknown = |port| Packet::tcp(at(CLIENT, port), at(VIP, DROPPING_WEB), ACK, 1, 1);
         bench.process(&flows(&unknown));
-        assert_eq!(bench.ask(), usize::from(FLOWS));
+        assert_eq!(bench.take_queries(), usize::from(FLOWS));
         assert_eq!(bench.deny_all(), usize::from(FLOWS));
-        bench.lab.pass(200);
+        bench.lab.advance_ms(200);
         bench.process(&flows(&unknown));
-        bench.lab.pass(25);
+        bench.lab.advance_ms(25);
         assert_eq!(bench.poll(), usize::from(FLOWS));
         // Packets without a listener, and garbage.
         let nowhere = |port| Packet::tcp(at(CLIENT, port), at(VIP, 9), SYN, 1, 0);
@@ -258,11 +258,11 @@ fn the_packet_path_allocates_nothing() {
     }
     // Packets that do not match their session are parked and cause queries. They are then forwarded, or trigger a probe
     // of the backend. A SYN-ACK starts a new incarnation of the session.
-    let of_known =
+    let known_segment =
         |port, ack| Packet::tcp(at(CLIENT, port + 10_000), at(VIP, WEB), ACK, 1 << 30, ack);
-    let far = |port| of_known(port, 1);
-    let refuted = |port| of_known(port, 1 << 30).payload(b"data");
-    let of_another: Vec<Vec<u8>> = known
+    let far = |port| known_segment(port, 1);
+    let refuted = |port| known_segment(port, 1 << 30).payload(b"data");
+    let new_syn_acks: Vec<Vec<u8>> = known
         .iter()
         .filter(|record| record.key.src_port < 40_000)
         .map(|record| {
@@ -274,18 +274,18 @@ fn the_packet_path_allocates_nothing() {
             Packet::tcp(from, to, SYN | ACK, 9, 1 << 20).bytes()
         })
         .collect();
-    for packets in [flows(&refuted), flows(&far), of_another] {
-        bench.lab.pass(1_000);
+    for packets in [flows(&refuted), flows(&far), new_syn_acks] {
+        bench.lab.advance_ms(1_000);
         assert!(bench.process(&packets).iter().all(Option::is_none));
-        assert_eq!(bench.ask(), usize::from(FLOWS));
+        assert_eq!(bench.take_queries(), usize::from(FLOWS));
         assert_eq!(bench.deny_all(), usize::from(FLOWS));
     }
     assert_eq!(bench.lab.counters().count(Count::AnsweredProbe), u64::from(FLOWS));
-    bench.put_down(&mut opened_ring);
+    bench.queue_registrations(&mut opened_ring);
     // Each of these sessions is replaced by a duplicate once the client's ACK selects the duplicate.
-    let twin = |port| Packet::tcp(at(CLIENT, port + 20_000), at(VIP, WEB), SYN, 100, 0);
-    let opened = bench.process(&flows(&twin));
-    bench.put_down(&mut opened_ring);
+    let duplicate = |port| Packet::tcp(at(CLIENT, port + 20_000), at(VIP, WEB), SYN, 100, 0);
+    let opened = bench.process(&flows(&duplicate));
+    bench.queue_registrations(&mut opened_ring);
     let replies: Vec<Vec<u8>> = opened
         .iter()
         .map(|sent| {
@@ -294,21 +294,21 @@ fn the_packet_path_allocates_nothing() {
         })
         .collect();
     bench.process(&replies);
-    bench.put_down(&mut opened_ring);
+    bench.queue_registrations(&mut opened_ring);
     // Half of the duplicates are reported in advance, and the other half only in answer to a query.
-    known.iter().skip(known.len() / 2).for_each(|first| bench.lab.table.twin(first));
+    known.iter().skip(known.len() / 2).for_each(|first| bench.lab.table.duplicate_found(first));
     let acked = |port| Packet::tcp(at(CLIENT, port + 20_000), at(VIP, WEB), ACK, 101, 1 << 30);
     let half = usize::from(FLOWS / 2);
     assert_eq!(bench.process(&flows(&acked)).iter().flatten().count(), half);
-    assert_eq!(bench.ask(), half);
-    assert_eq!(bench.tell_all(&known), half);
-    assert_eq!(bench.lab.table.stats().twins_adopted, u64::from(FLOWS));
+    assert_eq!(bench.take_queries(), half);
+    assert_eq!(bench.answer_all(&known), half);
+    assert_eq!(bench.lab.table.stats().duplicates_adopted, u64::from(FLOWS));
     assert_eq!(bench.reset_half_open(), usize::from(FLOWS));
-    let mut told = 0;
-    while homes.pop().is_ok() {
-        told += 1;
+    let mut registered = 0;
+    while witness_ring.pop().is_ok() {
+        registered += 1;
     }
-    assert_eq!(told, 600, "the ring is full");
+    assert_eq!(registered, 600, "the ring is full");
     let lost = bench.lab.counters().count(Count::RegistrationsDropped);
     // Three rounds had a complete handshake (three registrations), and two an incomplete one (two registrations).
     assert_eq!(lost, u64::from(FLOWS) * (3 * 3 + 2 * 2) - 600);
@@ -339,7 +339,7 @@ fn fragments_allocate_nothing() {
     };
     let halves = |first| -> Vec<Vec<u8>> { (0..FLOWS).map(|n| half(n, first)).collect() };
     assert!(bench.process(&halves(false)).iter().all(Option::is_none));
-    assert_eq!(bench.ask(), usize::from(FLOWS));
+    assert_eq!(bench.take_queries(), usize::from(FLOWS));
     assert!(bench.process(&halves(true)).iter().all(Option::is_some));
     assert_eq!(bench.poll(), usize::from(FLOWS));
     let forwarded = bench.lab.counters().count(Count::FragmentsForwarded);
@@ -361,10 +361,10 @@ fn probing_and_resetting_expired_sessions_allocates_nothing() {
         ends.push((local, backend));
     }
     let mut sweeper = Sweeper::new(&bench.lab.table);
-    let policy = SweepPolicy::CALM;
+    let policy = SweepPolicy::STEADY;
     let mut probed = 0;
     for wait_ms in [900_000, 2_000] {
-        bench.lab.pass(wait_ms);
+        bench.lab.advance_ms(wait_ms);
         let Lab { core, table, tables, now_ns, .. } = &mut bench.lab;
         sweeper.step(table, tables, *now_ns / MS, &policy, 10_000, &mut Vec::new());
         for probe in sweeper.take_probes() {
@@ -379,15 +379,15 @@ fn probing_and_resetting_expired_sessions_allocates_nothing() {
     let clients = (0..ends.len()).map(|n| Packet::tcp(client(n), vip, ACK, 2, 10).bytes());
     // The clients are silent until the backends have answered twice.
     bench.process(&backends);
-    bench.lab.pass(1_000);
+    bench.lab.advance_ms(1_000);
     bench.process(&backends);
-    assert_eq!(bench.ask(), ends.len());
+    assert_eq!(bench.take_queries(), ends.len());
     // No answer arrives to show that another director has received packets from the clients.
-    bench.lab.pass(20);
+    bench.lab.advance_ms(20);
     bench.poll();
     bench.process(&clients.collect::<Vec<_>>());
     let reset = |count| bench.lab.counters().count(count);
-    let told = (reset(Count::ExpiredClientsReset), reset(Count::ExpiredBackendsReset));
-    assert_eq!(told, (u64::from(FLOWS), u64::from(FLOWS)));
+    let resets = (reset(Count::ExpiredClientsReset), reset(Count::ExpiredBackendsReset));
+    assert_eq!(resets, (u64::from(FLOWS), u64::from(FLOWS)));
     assert_eq!(bench.allocated, 0);
 }

@@ -9,15 +9,15 @@ use holdfast_schema::config::ClientAddress;
 use holdfast_schema::flow::Protocol;
 
 use super::client_address::{case, options, proxy_header};
-use super::families::{Case, pairings, read, write};
+use super::dual_stack::{Case, family_pairs, read, write};
 use super::support::packet::{ACK, Packet, SYN};
 use super::support::*;
 
 const TCP: Protocol = Protocol::Tcp;
 const METHODS: [ClientAddress; 2] = [ClientAddress::Toa, ClientAddress::ProxyV2];
 
-fn opened(method: ClientAddress, six: (bool, bool)) -> Case {
-    let mut case = case(method, None, six);
+fn opened(method: ClientAddress, ipv6: (bool, bool)) -> Case {
+    let mut case = case(method, None, ipv6);
     case.client((SYN, 100, 0), b"");
     case.backend((SYN | ACK, 900, 101), b"", &[]);
     case
@@ -61,17 +61,23 @@ fn reported(frame: &[u8], (vip, client): (SocketAddr, SocketAddr)) -> (u16, u32)
 
 #[test]
 fn routers_mtu_is_reduced_by_the_added_bytes() {
-    for (method, six) in METHODS.into_iter().flat_map(|m| pairings().map(move |six| (m, six))) {
-        let mut case = opened(method, six);
+    for (method, ipv6) in
+        METHODS.into_iter().flat_map(|m| family_pairs().map(move |ipv6| (m, ipv6)))
+    {
+        let mut case = opened(method, ipv6);
         let payload = [7; 1_300];
         for seq in [101, 1_401] {
-            let came = write(&case.to_vip(TCP, (ACK, seq, 901), &payload));
-            let left = case.lab.sent(&came);
-            let error = case.lab.sent(&too_big(&left, 1_400));
+            let received = write(&case.to_vip(TCP, (ACK, seq, 901), &payload));
+            let forwarded = case.lab.sent(&received);
+            let error = case.lab.sent(&too_big(&forwarded, 1_400));
             let (mtu, quoted) = reported(&error, (case.vip, case.client));
-            assert_eq!(quoted, seq, "{method:?} {six:?}");
+            assert_eq!(quoted, seq, "{method:?} {ipv6:?}");
             if seq == 101 {
-                assert_eq!(usize::from(mtu) + left.len() - came.len(), 1_400, "{method:?} {six:?}");
+                assert_eq!(
+                    usize::from(mtu) + forwarded.len() - received.len(),
+                    1_400,
+                    "{method:?} {ipv6:?}"
+                );
             }
         }
     }
@@ -91,7 +97,7 @@ fn retransmission_is_cut_to_the_minimum_ipv6_mtu() {
 }
 
 /// Sends a full-sized segment without "don't fragment", and returns the frames that leave.
-fn send_divisible(case: &mut Case, seq: u32, bytes: usize) -> Vec<Vec<u8>> {
+fn send_fragmentable(case: &mut Case, seq: u32, bytes: usize) -> Vec<Vec<u8>> {
     let mut frame = write(&case.to_vip(TCP, (ACK, seq, 901), &vec![7; bytes]));
     frame[20] = 0;
     let sum = etherparse::Ipv4Header::from_slice(&frame[14..]).unwrap().0.calc_header_checksum();
@@ -104,7 +110,7 @@ fn send_divisible(case: &mut Case, seq: u32, bytes: usize) -> Vec<Vec<u8>> {
 fn segment_without_df_is_cut_and_keeps_the_address() {
     for method in METHODS {
         let mut case = opened(method, (false, false));
-        let [frame] = &send_divisible(&mut case, 101, 1_460)[..] else { panic!("one frame") };
+        let [frame] = &send_fragmentable(&mut case, 101, 1_460)[..] else { panic!("one frame") };
         assert_eq!(frame.len(), 14 + 1_500);
         match method {
             ClientAddress::Toa => assert_eq!(options(frame)[..2], [254, 8]),
@@ -118,26 +124,26 @@ fn later_proxied_segment_is_fragmented_and_shifted_once() {
     let mut case = opened(ClientAddress::ProxyV2, (false, false));
     case.client((ACK, 101, 901), b"");
     case.backend((ACK, 901, 129), b"", &[]);
-    let frames = send_divisible(&mut case, 101, 1_600);
+    let frames = send_fragmentable(&mut case, 101, 1_600);
     assert_eq!((frames.len(), &frames[0][38..42]), (2, &129u32.to_be_bytes()[..]));
 }
 
 #[test]
 fn too_big_budget_is_isolated_from_other_errors_and_clients() {
-    let mut lab = Lab::with(10_000, CoreConfig::for_workers(10_000, 1));
-    lab.skip_account_checks();
+    let mut lab = Lab::with_config(10_000, CoreConfig::for_workers(10_000, 1));
+    lab.skip_counter_slot_checks();
     let syn = |host: u8, port: u16| {
         let client = std::net::SocketAddrV4::new([198, 51, host, 7].into(), port);
-        Packet::tcp(client, std::net::SocketAddrV4::new(VIP, NARROW_WEB), SYN, 1, 0)
+        Packet::tcp(client, std::net::SocketAddrV4::new(VIP, SMALL_MTU_WEB), SYN, 1, 0)
     };
     let oversized =
         |host| Packet { payload: vec![0; 1_400], dont_fragment: true, ..syn(host, 2) }.bytes();
     for _ in 0..3_000 {
-        lab.one(&Packet { ttl: 1, ..syn(1, 1) }.bytes());
-        lab.one(&oversized(1));
+        lab.process_one(&Packet { ttl: 1, ..syn(1, 1) }.bytes());
+        lab.process_one(&oversized(1));
     }
     let answered = lab.counters().count(Count::AnsweredTooBig);
     assert!(answered < 3_000, "the budget is bounded");
-    assert_eq!(lab.one(&oversized(2)).0, Verdict::Transmit);
+    assert_eq!(lab.process_one(&oversized(2)).0, Verdict::Transmit);
     assert_eq!(lab.counters().count(Count::AnsweredTooBig), answered + 1);
 }

@@ -103,9 +103,9 @@ proptest! {
 
         let reply = Packet { src: packet.dst, dst: packet.src, ..packet.clone() };
         let out = lab.sent(&icmp(router, *packet.dst.ip(), error.clone(), &cut(&reply)));
-        let behind = Packet { src: backend, dst: local, ..packet.clone() };
+        let backend_reply = Packet { src: backend, dst: local, ..packet.clone() };
         let ends = (*local.ip(), *backend.ip());
-        let expected = icmp_frame(MAC_ME, MAC_BACKENDS, ends, 59, error, &cut(&behind), |_| ());
+        let expected = icmp_frame(MAC_ME, MAC_BACKENDS, ends, 59, error, &cut(&backend_reply), |_| ());
         prop_assert_eq!(out, expected);
     }
 
@@ -119,28 +119,28 @@ proptest! {
                 Step::Bytes(batch) => {
                     for (before, (verdict, after)) in batch.iter().zip(lab.batch(&batch)) {
                         if verdict == Verdict::Transmit {
-                            verifies_as_before(before, &after)?;
+                            assert_checksum_validity_kept(before, &after)?;
                         }
                     }
                 }
-                Step::Pass(ms) => {
-                    lab.pass(ms);
+                Step::Advance(ms) => {
+                    lab.advance_ms(ms);
                     for (verdict, _) in lab.poll() {
                         prop_assert!(verdict != Verdict::Parked);
                     }
                 }
                 Step::Answer(known) => {
-                    for question in lab.questions() {
-                        let id = question.id;
+                    for query in lab.take_queries() {
+                        let id = query.id;
                         lab.answer(match known {
-                            true => MissAnswer::NoWithAuthority { id },
-                            false => MissAnswer::DontKnow { id },
+                            true => MissAnswer::Denied { id },
+                            false => MissAnswer::Unknown { id },
                         });
                     }
                 }
             }
         }
-        lab.pass(21);
+        lab.advance_ms(21);
         lab.poll();
         lab.poll();
         prop_assert_eq!(lab.core.parked(), 0);
@@ -161,7 +161,7 @@ pub(super) fn checksum(parts: &[&[u8]]) -> u16 {
 
 /// Asserts that the IPv4 header checksum is valid. Returns the source, the destination, and whether the transport
 /// checksum is valid.
-fn judged(frame: &[u8]) -> ([u8; 4], [u8; 4], bool) {
+fn check_checksums(frame: &[u8]) -> ([u8; 4], [u8; 4], bool) {
     let ip = &frame[14..];
     let header = usize::from(ip[0] & 15) * 4;
     let total = usize::from(u16::from_be_bytes([ip[2], ip[3]]));
@@ -171,35 +171,35 @@ fn judged(frame: &[u8]) -> ([u8; 4], [u8; 4], bool) {
     let body = &ip[header..total];
     let length = (body.len() as u16).to_be_bytes();
     let pseudo = [&src[..], &dst, &[0, ip[9]], &length].concat();
-    let right = match ip[9] {
+    let valid = match ip[9] {
         1 => checksum(&[body]) == 0,
         17 if body[6..8] == [0, 0] => true, // none
         _ => checksum(&[&pseudo, body]) == 0,
     };
-    (src, dst, right)
+    (src, dst, valid)
 }
 
 /// Checks that forwarding neither damages nor repairs a checksum. Only the director's own replies may differ, by being
 /// valid.
-fn verifies_as_before(before: &[u8], after: &[u8]) -> Result<(), TestCaseError> {
-    let (from, _, was_right) = judged(before);
-    let (_, to, is_right) = judged(after);
+fn assert_checksum_validity_kept(before: &[u8], after: &[u8]) -> Result<(), TestCaseError> {
+    let (from, _, was_valid) = check_checksums(before);
+    let (_, to, is_valid) = check_checksums(after);
     let answered = to == from;
-    prop_assert!(is_right || !was_right, "damaged on the way");
-    prop_assert!(answered || is_right == was_right, "repaired on the way");
+    prop_assert!(is_valid || !was_valid, "damaged on the way");
+    prop_assert!(answered || is_valid == was_valid, "repaired on the way");
     Ok(())
 }
 
 #[derive(Clone, Debug)]
 enum Step {
     Bytes(Vec<Vec<u8>>),
-    Pass(u64),
+    Advance(u64),
     Answer(bool),
 }
 
 /// Generates valid packets, packets that are modified or truncated, and random bytes.
 fn bytes() -> impl Strategy<Value = Vec<u8>> {
-    let hurt = (packet(), vec((any::<u16>(), any::<u8>()), 0..4), any::<u16>(), any::<bool>());
+    let damaged = (packet(), vec((any::<u16>(), any::<u8>()), 0..4), any::<u16>(), any::<bool>());
     prop_oneof![
         1 => vec(any::<u8>(), 0..120),
         2 => (vec(any::<u8>(), 0..100), any::<[u8; 2]>()).prop_map(|(body, icmp)| {
@@ -213,11 +213,11 @@ fn bytes() -> impl Strategy<Value = Vec<u8>> {
                 |_| (),
             )
         }),
-        5 => hurt.prop_map(|(packet, changes, cut, whole)| {
+        5 => damaged.prop_map(|(packet, changes, cut, whole)| {
             let mut bytes = packet.bytes();
-            for (place, value) in changes {
-                let place = usize::from(place) % bytes.len().min(60);
-                bytes[place] = value;
+            for (offset, value) in changes {
+                let offset = usize::from(offset) % bytes.len().min(60);
+                bytes[offset] = value;
             }
             if !whole {
                 bytes.truncate(usize::from(cut) % (bytes.len() + 1));
@@ -230,7 +230,7 @@ fn bytes() -> impl Strategy<Value = Vec<u8>> {
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         6 => vec(bytes(), 1..10).prop_map(Step::Bytes),
-        1 => (0u64..15).prop_map(Step::Pass),
+        1 => (0u64..15).prop_map(Step::Advance),
         1 => any::<bool>().prop_map(Step::Answer),
     ]
 }

@@ -8,7 +8,7 @@ use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{SessionFlags as F, SessionSink};
 
 use super::full_nat::{open, open_answered};
-use super::misses::is_denied;
+use super::misses::send_and_deny;
 use super::support::packet::*;
 use super::support::*;
 
@@ -25,7 +25,7 @@ fn state_is_tracked_from_syn_to_last_fin() {
     let state = |lab: &Lab| lab.table.session_of(client, vip).flags.0;
     assert_eq!(state(&lab), flags(&expected));
     assert_eq!(lab.table.stats().half_open, 1);
-    for (down, bits, seq, ack, payload, news) in [
+    for (down, bits, seq, ack, payload, new_flags) in [
         (true, SYN | ACK, 500, 101, 0, &[F::BACKEND_ANSWERED][..]),
         (false, ACK, 101, 501, 0, &[F::ESTABLISHED]),
         (false, ACK | PSH, 101, 501, 10, &[]),
@@ -36,9 +36,9 @@ fn state_is_tracked_from_syn_to_last_fin() {
         (true, ACK, 506, 112, 0, &[]),
     ] {
         let (src, dst) = if down { (backend, local) } else { (client, vip) };
-        lab.pass(10);
+        lab.advance_ms(10);
         lab.sent(&Packet::tcp(src, dst, bits, seq, ack).payload(&vec![1; payload]).bytes());
-        expected.extend_from_slice(news);
+        expected.extend_from_slice(new_flags);
         assert_eq!(state(&lab), flags(&expected));
         let record = lab.table.session_of(client, vip);
         let seen = if down { record.backend_seen } else { record.client };
@@ -64,7 +64,7 @@ fn a_blind_reset_is_forwarded_and_ends_nothing() {
             false => (client, vip, local, backend),
             true => (backend, local, vip, client),
         };
-        lab.pass(50);
+        lab.advance_ms(50);
         // Repeat the reset, because the first one must not update the sender's recorded sequence number.
         for seq in [7_000, 7_000, 7_001] {
             let blind = Packet::tcp(src, dst, RST, seq, 0);
@@ -74,8 +74,8 @@ fn a_blind_reset_is_forwarded_and_ends_nothing() {
         assert_eq!(after.flags.0, before.flags.0, "the session stays open");
         assert_eq!((after.client.seq, after.backend_seen.seq), (101, 501));
         assert_eq!(lab.counters().count(Count::ResetsUnbelieved), 3);
-        let true_one = Packet::tcp(src, dst, RST, if from_backend { 501 } else { 101 }, 0);
-        assert_eq!(lab.sent(&true_one.bytes()), true_one.forwarded(to_src, to_dst).bytes());
+        let genuine = Packet::tcp(src, dst, RST, if from_backend { 501 } else { 101 }, 0);
+        assert_eq!(lab.sent(&genuine.bytes()), genuine.forwarded(to_src, to_dst).bytes());
         assert!(lab.table.session_of(client, vip).flags.has(F::RESET));
     }
 }
@@ -198,7 +198,7 @@ fn sessions_keep_their_backend_when_the_tables_change() {
     let (client, vip) = (at(CLIENT, 43_005), at(VIP, WEB));
     let (local, backend) = open_answered(&mut lab, &Packet::tcp(client, vip, SYN, 100, 0), 500);
     let name = backend.ip().to_string();
-    let stays = |lab: &mut Lab| {
+    let assert_same_backend = |lab: &mut Lab| {
         let up = Packet::tcp(client, vip, ACK, 101, 501);
         assert_eq!(lab.sent(&up.bytes()), up.forwarded(local, backend).bytes());
         let down = Packet::tcp(backend, local, ACK, 501, 101);
@@ -220,7 +220,7 @@ fn sessions_keep_their_backend_when_the_tables_change() {
             }
         }
         lab.install(&cluster);
-        stays(&mut lab);
+        assert_same_backend(&mut lab);
     }
     // Other backends are added and removed, and other listeners are removed.
     cluster.next.backend += 1;
@@ -230,23 +230,23 @@ fn sessions_keep_their_backend_when_the_tables_change() {
     new.spec.address = "10.1.0.4:8080".parse().unwrap();
     cluster.groups.get_mut("web").unwrap().backends.insert("new".into(), new);
     lab.install(&cluster);
-    stays(&mut lab);
+    assert_same_backend(&mut lab);
     cluster.groups.get_mut("web").unwrap().backends.retain(|other, _| *other == name);
     cluster.groups.retain(|group, _| group == "web");
     cluster.listeners.retain(|listener, _| listener == "web");
     lab.install(&cluster);
-    stays(&mut lab);
+    assert_same_backend(&mut lab);
     // All backends are unhealthy, including this one.
     lab.tables = ForwardingTables::build(&cluster, ME, &|_| false, next_hops(), None);
     lab.table.configure(lab.tables.configured());
-    stays(&mut lab);
+    assert_same_backend(&mut lab);
     assert_eq!(lab.table.stats().removed, 0);
     // Removing the backend ends its session.
     cluster.groups.get_mut("web").unwrap().backends.clear();
     lab.install(&cluster);
     assert_eq!((lab.table.sessions(), lab.table.stats().removed), (0, 1));
     let down = Packet::tcp(backend, local, ACK, 501, 101);
-    assert_eq!(lab.one(&down.bytes()).0, Verdict::Parked, "the session is now unknown");
+    assert_eq!(lab.process_one(&down.bytes()).0, Verdict::Parked, "the session is now unknown");
 }
 
 /// After a backend's forced removal, the packets of its sessions are treated as those of unknown sessions.
@@ -267,19 +267,19 @@ fn sessions_of_a_removed_backend_become_unknown() {
     lab.install(&cluster);
     // All directors deny the client's segments, so the listener's `unknown-session` policy applies.
     let up = Packet::tcp(client(0), web, ACK, 101, 501);
-    assert_eq!(lab.one(&up.bytes()).0, Verdict::Parked);
+    assert_eq!(lab.process_one(&up.bytes()).0, Verdict::Parked);
     // A director with an older configuration reports the session. That neither restores nor denies it.
-    let question = lab.questions()[0];
-    let told = MissAnswer::Found { id: question.id, record: record.clone() };
-    assert_eq!(lab.answer(told), []);
+    let query = lab.take_queries()[0];
+    let answer = MissAnswer::Found { id: query.id, record: record.clone() };
+    assert_eq!(lab.answer(answer), []);
     lab.table.created(&record);
     assert_eq!(lab.core.parked(), 1, "the packet is parked again");
-    lab.pass(5);
-    let question = lab.questions()[0];
-    let released = lab.answer(MissAnswer::NoWithAuthority { id: question.id });
+    lab.advance_ms(5);
+    let query = lab.take_queries()[0];
+    let released = lab.answer(MissAnswer::Denied { id: query.id });
     assert_eq!(released, [(Verdict::Drop(DropReason::DeniedOnce), up.bytes())]);
-    lab.pass(200);
-    let released = is_denied(&mut lab, &up.bytes());
+    lab.advance_ms(200);
+    let released = send_and_deny(&mut lab, &up.bytes());
     let reset = Packet {
         src_mac: MAC_ME,
         dst_mac: MAC_ROUTER,
@@ -294,9 +294,9 @@ fn sessions_of_a_removed_backend_become_unknown() {
     assert_ne!(other, backend);
     // The removed backend's packets are dropped.
     let down = Packet::tcp(backend, local, ACK, 501, 101).bytes();
-    assert_eq!(lab.one(&down).0, Verdict::Parked);
-    let question = lab.questions()[0];
-    let released = lab.answer(MissAnswer::NoWithAuthority { id: question.id });
+    assert_eq!(lab.process_one(&down).0, Verdict::Parked);
+    let query = lab.take_queries()[0];
+    let released = lab.answer(MissAnswer::Denied { id: query.id });
     assert_eq!(released, [(Verdict::Drop(DropReason::ReplyDenied), down)]);
     // A new connection of the client works at once.
     let (_, other) = open(&mut lab, &Packet::tcp(client(0), web, SYN, 7_000, 0));
@@ -316,10 +316,10 @@ fn a_syn_for_a_backend_that_was_just_removed_goes_to_another() {
     cluster.groups.get_mut("web").unwrap().backends.remove(&name).unwrap();
     let newer = tables_of(&cluster);
     lab.table.configure(newer.configured());
-    assert_eq!(lab.one(&syn.bytes()).0, Verdict::Parked);
+    assert_eq!(lab.process_one(&syn.bytes()).0, Verdict::Parked);
     assert_eq!(lab.table.sessions(), 0);
     lab.tables = newer;
-    lab.pass(1);
+    lab.advance_ms(1);
     let released = lab.poll();
     assert_eq!(released.len(), 1);
     let (local, backend) = verified_endpoints(&released[0].1);
@@ -330,9 +330,9 @@ fn a_syn_for_a_backend_that_was_just_removed_goes_to_another() {
     let newer = tables_of(&cluster);
     lab.table.configure(newer.configured());
     let syn = Packet::tcp(at(CLIENT, 43_013), vip, SYN, 100, 0).bytes();
-    assert_eq!(lab.one(&syn).0, Verdict::Parked);
+    assert_eq!(lab.process_one(&syn).0, Verdict::Parked);
     lab.tables = newer;
-    lab.pass(1);
+    lab.advance_ms(1);
     assert_eq!(lab.poll(), [(Verdict::Drop(DropReason::NoListener), syn)]);
 }
 
@@ -340,7 +340,7 @@ fn a_syn_for_a_backend_that_was_just_removed_goes_to_another() {
 fn stamps_are_unix_time() {
     let config =
         CoreConfig { unix_ms_at_zero: 1_700_000_000_000, ..CoreConfig::for_workers(10, 1) };
-    let mut lab = Lab::with(10, config);
+    let mut lab = Lab::with_config(10, config);
     let (client, vip) = (at(CLIENT, 43_006), at(VIP, DNS));
     open(&mut lab, &Packet::udp(client, vip));
     let stamp = lab.table.session_of(client, vip).incarnation.stamp;
@@ -356,7 +356,7 @@ fn a_session_freed_by_another_thread_is_not_used_again() {
     let Lookup::Found(slot, Side::Client) = lab.table.lookup(&key) else { panic!("known") };
     assert!(lab.table.remove(slot, &key));
     let up = Packet::tcp(client, vip, ACK, 101, 501);
-    assert_eq!(lab.one(&up.bytes()).0, Verdict::Parked, "the session is now unknown");
+    assert_eq!(lab.process_one(&up.bytes()).0, Verdict::Parked, "the session is now unknown");
 }
 
 /// A sender may offload checksums to a device that never sees the packet, as between guests on one hypervisor. The
@@ -371,9 +371,9 @@ fn bad_checksum_is_counted_and_opens_no_session() {
     ] {
         let mut frame = packet.bytes();
         frame[checksum_at] ^= 1;
-        assert_eq!(lab.one(&frame).0, Verdict::Drop(DropReason::TransportChecksum));
+        assert_eq!(lab.process_one(&frame).0, Verdict::Drop(DropReason::TransportChecksum));
         assert_eq!(lab.table.stats().half_open, 0);
-        assert_eq!(lab.one(&packet.bytes()).0, Verdict::Transmit);
+        assert_eq!(lab.process_one(&packet.bytes()).0, Verdict::Transmit);
         lab = Lab::new();
     }
 }

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 
-use holdfast_director::accounts::Sums;
 use holdfast_director::core::{
-    Core, CoreConfig, Count, Counters, Frame, MissAnswer, MissQuestion, SharedCounters, Verdict,
+    Core, CoreConfig, Count, Counters, Frame, MissAnswer, MissQuery, SharedCounters, Verdict,
 };
+use holdfast_director::counter_slots::Totals;
 use holdfast_director::fast_lane::FastLane;
 use holdfast_director::session::SessionTable;
 use holdfast_director::tables::{ForwardingTables, NextHop, NextHops};
@@ -27,14 +27,14 @@ pub const KEY: BucketKey = BucketKey(*b"holdfast-testkey");
 
 pub const VIP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
 /// A VIP whose only backend is unhealthy.
-pub const DARK_VIP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 11);
+pub const UNHEALTHY_VIP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 11);
 pub const OWN_LIPS: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 9, 0, 1), Ipv4Addr::new(10, 9, 0, 2)];
 pub const FOREIGN_LIP: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 3);
 pub const CLIENT: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
 pub const BACKENDS: [Ipv4Addr; 3] =
     [Ipv4Addr::new(10, 1, 0, 1), Ipv4Addr::new(10, 1, 0, 2), Ipv4Addr::new(10, 1, 0, 3)];
 /// Reached over a next hop with an MTU of 1400.
-pub const NARROW: Ipv4Addr = Ipv4Addr::new(10, 1, 9, 1);
+pub const SMALL_MTU_BACKEND: Ipv4Addr = Ipv4Addr::new(10, 1, 9, 1);
 /// Reached over a next hop that is not resolved.
 pub const UNRESOLVED: Ipv4Addr = Ipv4Addr::new(10, 1, 8, 1);
 
@@ -48,11 +48,11 @@ pub const MAC_BACKENDS: [u8; 6] = [2, 0, 0, 0, 0, 0xb];
 /// TCP, unknown sessions are reset.
 pub const WEB: u16 = 80;
 /// TCP, unknown sessions are dropped.
-pub const QUIET: u16 = 81;
+pub const DROPPING_WEB: u16 = 81;
 /// TCP, backends behind a next hop with a small MTU.
-pub const NARROW_WEB: u16 = 82;
+pub const SMALL_MTU_WEB: u16 = 82;
 /// TCP, a backend whose next hop is not resolved.
-pub const LOST: u16 = 83;
+pub const UNROUTABLE_WEB: u16 = 83;
 /// UDP, new flows are scheduled.
 pub const DNS: u16 = 53;
 /// UDP, new flows cause a query.
@@ -105,7 +105,7 @@ pub fn cluster() -> ClusterState {
     };
     let groups: BTreeMap<String, Group> = [
         group(1, "web", &BACKENDS),
-        group(2, "narrow", &[NARROW]),
+        group(2, "narrow", &[SMALL_MTU_BACKEND]),
         group(3, "lost", &[UNRESOLVED]),
         group(4, "dark", &[Ipv4Addr::new(10, 1, 0, 66)]),
     ]
@@ -114,12 +114,12 @@ pub fn cluster() -> ClusterState {
     let (tcp, udp) = (Protocol::Tcp, Protocol::Udp);
     let specs = [
         listener("web", VIP, WEB, tcp, "web"),
-        listener("quiet", VIP, QUIET, tcp, "web"),
-        listener("narrow", VIP, NARROW_WEB, tcp, "narrow"),
-        listener("lost", VIP, LOST, tcp, "lost"),
+        listener("quiet", VIP, DROPPING_WEB, tcp, "web"),
+        listener("narrow", VIP, SMALL_MTU_WEB, tcp, "narrow"),
+        listener("lost", VIP, UNROUTABLE_WEB, tcp, "lost"),
         listener("dns", VIP, DNS, udp, "web"),
         listener("game", VIP, GAME, udp, "web"),
-        listener("dark", DARK_VIP, WEB, tcp, "dark"),
+        listener("dark", UNHEALTHY_VIP, WEB, tcp, "dark"),
     ];
     let lip = |owner| LipAssignment { owner: Some(owner), quarantined: false };
     ClusterState {
@@ -204,36 +204,40 @@ pub struct Lab {
     pub shared: Arc<SharedCounters>,
     pub now_ns: u64,
     /// Whether this is the only worker that counts in the session table.
-    pub alone: bool,
+    pub check_counter_slots: bool,
 }
 
 impl Lab {
     pub fn new() -> Lab {
         // The waiting room is smaller than in production, because it is re-created for each of many cases.
         let config = CoreConfig { waiting_packets: 256, ..CoreConfig::for_workers(10_000, 1) };
-        Lab::with(10_000, config)
+        Lab::with_config(10_000, config)
     }
 
-    pub fn with(max_sessions: u32, config: CoreConfig) -> Lab {
+    pub fn with_config(max_sessions: u32, config: CoreConfig) -> Lab {
         let table = Arc::new(SessionTable::new(max_sessions, max_sessions / 2, ME, 1));
-        Lab::on(table, tables_of(&cluster()), config)
+        Lab::with_table(table, tables_of(&cluster()), config)
     }
 
-    pub fn on(table: Arc<SessionTable>, tables: ForwardingTables, config: CoreConfig) -> Lab {
+    pub fn with_table(
+        table: Arc<SessionTable>,
+        tables: ForwardingTables,
+        config: CoreConfig,
+    ) -> Lab {
         let shared = Arc::new(SharedCounters::default());
         let worker = table.register_worker();
-        let lane = FastLane::without_program_for(
+        let fast_lane = FastLane::without_program_for(
             table.stats().capacity,
             [0x9e37_79b9, 0x7f4a_7c15, 0x85eb_ca6b, 1],
         );
-        lane.prepare(&tables);
-        table.set_lane(Arc::new(lane));
+        fast_lane.prepare(&tables);
+        table.set_fast_lane(Arc::new(fast_lane));
         let core = Core::new(table.clone(), worker, config, 0x5eed, shared.clone());
-        Lab { core, table, tables, shared, now_ns: START, alone: true }
+        Lab { core, table, tables, shared, now_ns: START, check_counter_slots: true }
     }
 
     /// Processes one packet, and returns its verdict and the resulting frame.
-    pub fn one(&mut self, packet: &[u8]) -> (Verdict, Vec<u8>) {
+    pub fn process_one(&mut self, packet: &[u8]) -> (Verdict, Vec<u8>) {
         let mut all = self.batch(&[packet.to_vec()]);
         all.remove(0)
     }
@@ -241,7 +245,7 @@ impl Lab {
     /// Processes one packet, asserts that a frame is sent, and returns that frame.
     #[track_caller]
     pub fn sent(&mut self, packet: &[u8]) -> Vec<u8> {
-        let (verdict, bytes) = self.one(packet);
+        let (verdict, bytes) = self.process_one(packet);
         assert_eq!(verdict, Verdict::Transmit);
         bytes
     }
@@ -250,8 +254,8 @@ impl Lab {
     pub fn batch(&mut self, packets: &[Vec<u8>]) -> Vec<(Verdict, Vec<u8>)> {
         const HEADROOM: usize = 100;
         // A test may have replaced the tables.
-        if let Some(lane) = self.table.lane() {
-            lane.prepare(&self.tables);
+        if let Some(fast_lane) = self.table.fast_lane() {
+            fast_lane.prepare(&self.tables);
         }
         let mut chunks: Vec<Vec<u8>> = packets
             .iter()
@@ -278,9 +282,9 @@ impl Lab {
         self.table.configure(self.tables.configured());
     }
 
-    pub fn questions(&mut self) -> Vec<MissQuestion> {
+    pub fn take_queries(&mut self) -> Vec<MissQuery> {
         let mut out = Vec::new();
-        self.core.take_questions(self.now_ns, &mut out);
+        self.core.take_queries(self.now_ns, &mut out);
         out
     }
 
@@ -303,11 +307,11 @@ impl Lab {
     }
 
     /// For tests with many packets, where summing all counter slots after every batch would take most of the time.
-    pub fn skip_account_checks(&mut self) {
-        self.alone = false;
+    pub fn skip_counter_slot_checks(&mut self) {
+        self.check_counter_slots = false;
     }
 
-    pub fn pass(&mut self, ms: u64) {
+    pub fn advance_ms(&mut self, ms: u64) {
         self.now_ns += ms * MS;
     }
 
@@ -316,9 +320,9 @@ impl Lab {
     }
 
     /// The sum of the counters of all listeners and backends.
-    pub fn sums(&self) -> Sums {
-        let (counted, mut sums) = self.table.counted();
-        counted.iter().for_each(|counted| sums += &counted.sums);
+    pub fn sums(&self) -> Totals {
+        let (counted, mut sums) = self.table.counter_values();
+        counted.iter().for_each(|counted| sums += &counted.totals);
         sums
     }
 
@@ -329,7 +333,7 @@ impl Lab {
         assert_eq!(counters.unaccounted(), 0, "{counters:?}");
         assert_eq!(counters.parked(), u64::from(self.core.parked()));
         assert_eq!(self.shared.read(), *counters);
-        if !self.alone {
+        if !self.check_counter_slots {
             return;
         }
         let forwarded = [false, true].map(|from_backend| self.sums().forwarded(from_backend));

@@ -70,7 +70,7 @@ impl Packet {
     }
 
     /// This segment with the header fields that the director uses for segments it generates.
-    pub fn own(self, to_client: bool) -> Packet {
+    pub fn generated_by_director(self, to_client: bool) -> Packet {
         let dst_mac = if to_client { MAC_ROUTER } else { MAC_BACKENDS };
         Packet { src_mac: MAC_ME, dst_mac, ttl: 64, id: 0, window: 0, ..self }
     }

@@ -19,12 +19,13 @@ fn skb_mode_disables_gro_and_restores_it() {
     }
     let link = Link::new(1);
     link.director.ethtool("d0", ETHTOOL_SGRO, 1);
-    let merges = || link.director.run(|| Interface::usable("d0").unwrap().merges().unwrap());
-    assert!(merges());
+    let gro_enabled =
+        || link.director.run(|| Interface::open("d0").unwrap().merges_packets().unwrap());
+    assert!(gro_enabled());
     let pool = start(&link, &config(1, XdpMode::Skb)).unwrap();
-    assert!(!merges());
+    assert!(!gro_enabled());
     pool.stop();
-    assert!(merges());
+    assert!(gro_enabled());
 }
 
 #[test]
@@ -34,7 +35,7 @@ fn unusable_setups_are_refused_with_a_remedy() {
     }
     let link = Link::new(1);
     let error = start(&link, &config(2, XdpMode::Native)).unwrap_err();
-    assert!(matches!(error, XdpError::TooFewQueues { has: 1, wanted: 2, .. }), "{error}");
+    assert!(matches!(error, XdpError::TooFewQueues { available: 1, requested: 2, .. }), "{error}");
     assert!(error.to_string().contains("ethtool -L d0 combined 2"));
     let error = start(&link, &config(0, XdpMode::Native)).unwrap_err();
     assert!(matches!(error, XdpError::WorkerCount { workers: 0, .. }), "{error}");
@@ -59,22 +60,22 @@ fn bond_is_accepted_but_its_members_are_not() {
         return;
     }
     let link = Link::new(1);
-    let made = link
+    let output = link
         .director
         .run(|| Command::new("ip").args(["link", "add", "b0", "type", "bond"]).output().unwrap());
-    if !made.status.success() {
+    if !output.status.success() {
         eprintln!(
             "skipped: this kernel has no bonding ({})",
-            String::from_utf8_lossy(&made.stderr)
+            String::from_utf8_lossy(&output.stderr)
         );
         return;
     }
     link.director.ip("link set d0 down");
     link.director.ip("link set d0 master b0");
     link.director.ip("link set b0 up");
-    let error = link.director.run(|| Interface::usable("d0")).unwrap_err();
-    assert!(matches!(error, XdpError::PartOfBond { .. }), "{error}");
-    assert!(link.director.run(|| Interface::usable("b0")).unwrap().is_bond());
+    let error = link.director.run(|| Interface::open("d0")).unwrap_err();
+    assert!(matches!(error, XdpError::BondMember { .. }), "{error}");
+    assert!(link.director.run(|| Interface::open("b0")).unwrap().is_bond());
 }
 
 #[test]
@@ -86,10 +87,10 @@ fn removing_the_interface_stops_the_worker() {
     let pool = start(&link, &config(1, XdpMode::Native)).unwrap();
     link.director.ip("link del d0");
     wait_for("the worker's failure", || pool.failure().is_some());
-    let last = pool.beats()[0].last_ns();
+    let last = pool.heartbeats()[0].last_ns();
     let failure = pool.failure().unwrap();
     assert!(failure.contains("queue 0"), "{failure}");
-    assert_eq!(pool.beats()[0].last_ns(), last, "no heartbeats after the failure");
+    assert_eq!(pool.heartbeats()[0].last_ns(), last, "no heartbeats after the failure");
 }
 
 /// Not a real test: `killing_the_process_detaches_its_program` runs it in a child process.
@@ -121,7 +122,7 @@ fn killing_the_process_detaches_its_program() {
             .spawn()
             .unwrap()
     });
-    raw.receive_such("the child's greeting", |f| f == GREETING);
+    raw.receive_matching("the child's greeting", |f| f == GREETING);
     let occupied = start(&link, &config(1, XdpMode::Native));
     child.kill().unwrap();
     child.wait().unwrap();
@@ -141,21 +142,21 @@ fn new_program_replaces_the_previous_one() {
     let link = Link::new(1);
     let native = config(1, XdpMode::Native);
     let old = start(&link, &native).unwrap();
-    let former = old.link();
+    let previous = old.link();
     old.stop();
     let raw = link.raw();
     let reflects = |pool: &Pool| {
         let frame = datagram(VIP, 1000);
         raw.send(&frame);
-        raw.receive_such("the reflected frame", |f| f == reflected(&frame));
+        raw.receive_matching("the reflected frame", |f| f == reflected(&frame));
         assert_eq!(pool.mode(), &AttachedMode::Native);
     };
-    let next = start_after(former, &link, &native).unwrap();
+    let next = start_after(previous, &link, &native).unwrap();
     reflects(&next);
     // A native-mode link would block SKB mode, so it must be released.
-    let former = next.link();
+    let previous = next.link();
     next.stop();
-    start_after(former, &link, &config(1, XdpMode::Skb)).unwrap().stop();
+    start_after(previous, &link, &config(1, XdpMode::Skb)).unwrap().stop();
     // A link to an interface that no longer exists is ignored.
     let elsewhere = Link::new(1);
     let foreign = start(&elsewhere, &native).unwrap().link();
@@ -173,7 +174,7 @@ fn queue_count_changes_are_detected() {
     link.peer.command("ethtool", "-L p0 rx 1 tx 1");
     link.director.command("ethtool", "-L d0 rx 1 tx 1");
     let pool = start(&link, &config(1, XdpMode::Native)).unwrap();
-    assert_eq!((pool.unserved_queues(), pool.mute_workers()), (0, 0));
+    assert_eq!((pool.unserved_queues(), pool.workers_without_tx_queue()), (0, 0));
     link.director.command("ethtool", "-L d0 rx 2 tx 2");
     wait_for("the second queue", || pool.unserved_queues() == 1);
     link.director.command("ethtool", "-L d0 rx 1 tx 1");
@@ -187,10 +188,10 @@ fn recreated_interface_is_detected_as_replaced() {
         return;
     }
     let link = Link::new(1);
-    let interface = link.director.run(|| Interface::usable("d0")).unwrap();
-    assert!(!interface.replaced());
+    let interface = link.director.run(|| Interface::open("d0")).unwrap();
+    assert!(!interface.is_replaced());
     link.director.ip("link set d0 name d1");
-    assert!(!interface.replaced(), "no other interface has the old name");
+    assert!(!interface.is_replaced(), "no other interface has the old name");
     link.director.ip("link add d0 type veth peer name d2");
-    assert!(interface.replaced());
+    assert!(interface.is_replaced());
 }

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use holdfast_director::core::{Count, DropReason, MissAnswer, MissKind, MissQuestion};
+use holdfast_director::core::{Count, DropReason, MissAnswer, MissKind, MissQuery};
 use holdfast_director::director::{Director, DirectorConfig, WorkerId};
 use holdfast_director::tables::ForwardingTables;
 use holdfast_director::worker::DEFAULT_CHUNKS;
@@ -49,25 +49,25 @@ fn start(link: &Link, workers: u16, tables: Arc<ForwardingTables>) -> Director {
 }
 
 /// Waits for the next query from a worker.
-fn asked(director: &Director) -> (WorkerId, MissQuestion) {
-    const PATIENCE: Duration = Duration::from_secs(20);
-    let (begun, mut question) = (Instant::now(), None);
-    while question.is_none() {
-        director.wait_for_questions(2 * PATIENCE);
-        assert!(begun.elapsed() < PATIENCE, "no query arrived, or it did not wake this thread");
-        director.take_questions(1, |worker, asked| question = Some((worker, asked)));
+fn next_query(director: &Director) -> (WorkerId, MissQuery) {
+    const TIMEOUT: Duration = Duration::from_secs(20);
+    let (started, mut query) = (Instant::now(), None);
+    while query.is_none() {
+        director.wait_for_queries(2 * TIMEOUT);
+        assert!(started.elapsed() < TIMEOUT, "no query arrived, or it did not wake this thread");
+        director.take_queries(1, |worker, taken| query = Some((worker, taken)));
     }
-    question.expect("the loop ends with a query")
+    query.expect("the loop ends with a query")
 }
 
 /// Waits until the workers are idle and the counters account for every received packet.
-fn accounted(director: &Director) {
+fn wait_until_accounted(director: &Director) {
     wait_for("every packet to be accounted for", || {
         director.counters().unwrap().packets.unaccounted() == 0
     });
 }
 
-fn serves(workers: u16) {
+fn assert_serves_traffic(workers: u16) {
     let link = link(u32::from(workers));
     let server = link.peer.run(|| TcpListener::bind((PEER, 0)).unwrap());
     let backend = server.local_addr().unwrap();
@@ -101,10 +101,10 @@ fn serves(workers: u16) {
             writer.write_all(&sent).unwrap();
             writer.shutdown(std::net::Shutdown::Write).unwrap();
         });
-        let mut heard = Vec::new();
-        client.read_to_end(&mut heard).unwrap();
+        let mut received = Vec::new();
+        client.read_to_end(&mut received).unwrap();
         writing.join().unwrap();
-        assert!(heard == data, "{} of {} bytes", heard.len(), data.len());
+        assert!(received == data, "{} of {} bytes", received.len(), data.len());
     }
     serving.join().unwrap();
 
@@ -121,7 +121,7 @@ fn serves(workers: u16) {
         assert_eq!((&buffer[..length], from.to_string().as_str()), (&[n; 100][..], VIP));
     }
 
-    accounted(&director);
+    wait_until_accounted(&director);
     let counters = director.counters().unwrap();
     assert_eq!(counters.packets.count(Count::SessionsOpenedTcp), 8);
     assert_eq!(counters.packets.count(Count::SessionsOpenedUdp), 1);
@@ -147,14 +147,14 @@ fn serves(workers: u16) {
 #[test]
 fn tcp_and_udp_through_one_worker() {
     if privileged() {
-        serves(1);
+        assert_serves_traffic(1);
     }
 }
 
 #[test]
 fn tcp_and_udp_through_two_workers() {
     if privileged() {
-        serves(2);
+        assert_serves_traffic(2);
     }
 }
 
@@ -173,25 +173,25 @@ fn query_answer_releases_or_resets_the_connection() {
     let mut accepted = server.accept().unwrap().0;
     accepted.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
     client.write_all(b"one").unwrap();
-    let mut heard = [0; 3];
-    accepted.read_exact(&mut heard).unwrap();
+    let mut received = [0; 3];
+    accepted.read_exact(&mut received).unwrap();
     let old = first.sessions().clone();
     first.stop();
 
     let second = start(&link, 1, tables);
     client.write_all(b"two").unwrap();
-    let (worker, question) = asked(&second);
-    assert_eq!(question.kind, MissKind::Tcp);
+    let (worker, query) = next_query(&second);
+    assert_eq!(query.kind, MissKind::Tcp);
     let mut record = None;
-    old.for_each(0, |r, _| record = (r.key == question.key).then(|| r.clone()));
+    old.for_each(0, |r, _| record = (r.key == query.key).then(|| r.clone()));
     let record = record.expect("the first director's record");
-    assert!(second.answer(worker, MissAnswer::Found { id: question.id, record }));
-    accepted.read_exact(&mut heard).unwrap();
-    assert_eq!(&heard, b"two");
+    assert!(second.answer(worker, MissAnswer::Found { id: query.id, record }));
+    accepted.read_exact(&mut received).unwrap();
+    assert_eq!(&received, b"two");
     // Both directions still work.
     accepted.write_all(b"six").unwrap();
-    client.read_exact(&mut heard).unwrap();
-    assert_eq!(&heard, b"six");
+    client.read_exact(&mut received).unwrap();
+    assert_eq!(&received, b"six");
 
     // A session that all directors deny is reset when its client retransmits and it is denied again.
     second.stop();
@@ -200,16 +200,16 @@ fn query_answer_releases_or_resets_the_connection() {
     let reading = std::thread::spawn(move || client.read(&mut [0; 3]).unwrap_err().kind());
     // A query is repeated after a few milliseconds, even if its answer is on the way.
     wait_for("the reset", || {
-        third.take_questions(1, |worker, question| {
-            assert!(third.answer(worker, MissAnswer::NoWithAuthority { id: question.id }));
+        third.take_queries(1, |worker, query| {
+            assert!(third.answer(worker, MissAnswer::Denied { id: query.id }));
         });
         reading.is_finished()
     });
     assert_eq!(reading.join().unwrap(), std::io::ErrorKind::ConnectionReset);
     assert!(third.counters().unwrap().packets.dropped(DropReason::DeniedOnce) > 0);
-    assert!(!third.answer(WorkerId(7), MissAnswer::DontKnow { id: 0 }), "no such worker");
+    assert!(!third.answer(WorkerId(7), MissAnswer::Unknown { id: 0 }), "no such worker");
     assert_eq!(third.counters().unwrap().answers_refused, 1);
-    accounted(&third);
+    wait_until_accounted(&third);
 }
 
 #[test]
@@ -244,7 +244,7 @@ fn new_tables_change_what_is_steered_and_served() {
     let passed = director.counters().unwrap().steer.passed;
     client.send_to(b"z", VIP).unwrap();
     wait_for("the packet to be passed on", || director.counters().unwrap().steer.passed > passed);
-    accounted(&director);
+    wait_until_accounted(&director);
 }
 
 #[test]

@@ -19,9 +19,9 @@ const SECOND_MAC: [u8; 6] = [2, 0, 0, 0, 0, 0xd1];
 const INSIDE_MAC: [u8; 6] = [2, 0, 0, 0, 0, 0x71];
 
 /// Packets for the VIP go to the backend, all others to the client.
-struct Through;
+struct Relay;
 
-impl PacketCore for Through {
+impl PacketCore for Relay {
     fn process(&mut self, _now_ns: u64, frames: &mut [Frame<'_>], verdicts: &mut [Verdict]) {
         for (frame, verdict) in frames.iter_mut().zip(verdicts) {
             let packet = frame.packet_mut();
@@ -35,21 +35,21 @@ impl PacketCore for Through {
         }
     }
 
-    fn turn(&mut self, _now_ns: u64, _received: usize, _send: &mut SendPacket<'_>) {}
+    fn run_pending(&mut self, _now_ns: u64, _received: usize, _send: &mut SendPacket<'_>) {}
 
-    fn waiting(&self) -> bool {
+    fn has_waiting_packets(&self) -> bool {
         false
     }
 
-    fn unsent(&mut self, reason: DropReason) {
+    fn on_unsent(&mut self, reason: DropReason) {
         panic!("{reason:?}");
     }
 
-    fn discarded(&mut self, _frames: u64, _bytes: u64) {}
+    fn on_discarded(&mut self, _frames: u64, _bytes: u64) {}
 }
 
 /// Creates the backend-side veth pair: `d1` at the director and `p1` in the returned namespace.
-fn inside(link: &Link, address: &str) -> Namespace {
+fn backend_side(link: &Link, address: &str) -> Namespace {
     let peer = Namespace::new();
     link.director.ip(&format!(
         "link add d1 address {address} type veth peer name p1 address 02:00:00:00:00:71 netns {}",
@@ -68,7 +68,7 @@ fn inside(link: &Link, address: &str) -> Namespace {
 
 fn start(link: &Link) -> Result<Pool, XdpError> {
     let config = PoolConfig { second_interface: Some("d1".to_owned()), ..PoolConfig::new("d0") };
-    link.director.run(|| Pool::start(&config, [Addr::from(VIP)], [Addr::from(LIP)], |_, _| Through))
+    link.director.run(|| Pool::start(&config, [Addr::from(VIP)], [Addr::from(LIP)], |_, _| Relay))
 }
 
 fn datagram(to: Ipv4Addr, [from_mac, to_mac]: [[u8; 6]; 2], bytes: usize) -> Vec<u8> {
@@ -85,23 +85,23 @@ fn packets_are_forwarded_between_interfaces() {
         return;
     }
     let link = Link::new(1);
-    let peer = inside(&link, "02:00:00:00:00:d1");
+    let peer = backend_side(&link, "02:00:00:00:00:d1");
     let pool = start(&link).unwrap();
     let (clients, backends) = (link.raw(), peer.run(|| RawSocket::open("p1")));
     for bytes in [20, 1_400] {
-        let question = datagram(VIP, [PEER_MAC, DIRECTOR_MAC], bytes);
-        clients.send(&question);
-        let there = [&INSIDE_MAC[..], &SECOND_MAC, &question[12..]].concat();
-        backends.receive_such("the request", |frame| frame == there);
+        let request = datagram(VIP, [PEER_MAC, DIRECTOR_MAC], bytes);
+        clients.send(&request);
+        let forwarded_request = [&INSIDE_MAC[..], &SECOND_MAC, &request[12..]].concat();
+        backends.receive_matching("the request", |frame| frame == forwarded_request);
         let answer = datagram(LIP, [INSIDE_MAC, SECOND_MAC], bytes);
         backends.send(&answer);
-        let back = [&PEER_MAC[..], &DIRECTOR_MAC, &answer[12..]].concat();
-        clients.receive_such("the answer", |frame| frame == back);
+        let forwarded_answer = [&PEER_MAC[..], &DIRECTOR_MAC, &answer[12..]].concat();
+        clients.receive_matching("the answer", |frame| frame == forwarded_answer);
     }
     // A frame that is not addressed to the receiving interface's MAC address is passed to the kernel.
     backends.send(&datagram(LIP, [INSIDE_MAC, DIRECTOR_MAC], 20));
     clients.send(&datagram(VIP, [PEER_MAC, DIRECTOR_MAC], 21));
-    backends.receive_such("the last request", |frame| frame.len() == 14 + 28 + 21);
+    backends.receive_matching("the last request", |frame| frame.len() == 14 + 28 + 21);
     let counters = pool.counters().unwrap();
     assert_eq!((counters.steer.redirected, counters.queues[0].io.received), (5, 5));
     assert_eq!(counters.queues[0].io.transmitted, 5);
@@ -114,7 +114,7 @@ fn interfaces_with_the_same_mac_are_refused() {
         return;
     }
     let link = Link::new(1);
-    let _peer = inside(&link, "02:00:00:00:00:d0");
+    let _peer = backend_side(&link, "02:00:00:00:00:d0");
     let error = start(&link).unwrap_err().to_string();
     assert!(error.contains("`d1` and `d0` have the same MAC address"), "{error}");
 }
@@ -126,10 +126,10 @@ fn losing_one_interface_is_a_failure() {
         return;
     }
     let link = Link::new(1);
-    let _peer = inside(&link, "02:00:00:00:00:d1");
+    let _peer = backend_side(&link, "02:00:00:00:00:d1");
     let pool = start(&link).unwrap();
     assert_eq!(pool.failure(), None);
     link.director.ip("link del d1");
-    let gone = |why: String| why == "the interface d1 no longer exists";
-    common::wait_for("a failure that names the interface", || pool.failure().is_some_and(gone));
+    let is_gone = |reason: String| reason == "the interface d1 no longer exists";
+    common::wait_for("a failure that names the interface", || pool.failure().is_some_and(is_gone));
 }

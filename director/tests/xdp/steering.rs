@@ -13,7 +13,7 @@ use holdfast_schema::flow::{Addr, Protocol};
 use crate::common::reflector::{GREETING, LIP, Reflector, VIP, config, datagram, reflected, start};
 use crate::common::{DIRECTOR_MAC, Link, PEER_MAC, privileged, wait_for};
 
-fn steers(mode: XdpMode) {
+fn assert_steers(mode: XdpMode) {
     let link = Link::new(1);
     let pool = start(&link, &config(1, mode)).unwrap();
     match (mode, pool.mode()) {
@@ -24,15 +24,15 @@ fn steers(mode: XdpMode) {
     for to in [VIP, LIP] {
         let frame = datagram(to, 1000);
         raw.send(&frame);
-        raw.receive_such("the reflected frame", |f| f == reflected(&frame));
+        raw.receive_matching("the reflected frame", |f| f == reflected(&frame));
     }
     // The kernel still receives its own traffic: ARP, and TCP to the interface's address.
     let listener = link.director.run(|| TcpListener::bind("192.0.2.1:80").unwrap());
     let mut client = link.peer.run(|| TcpStream::connect("192.0.2.1:80").unwrap());
     client.write_all(b"hello").unwrap();
-    let mut heard = [0; 5];
-    listener.accept().unwrap().0.read_exact(&mut heard).unwrap();
-    assert_eq!(&heard, b"hello");
+    let mut received = [0; 5];
+    listener.accept().unwrap().0.read_exact(&mut received).unwrap();
+    assert_eq!(&received, b"hello");
     let counters = pool.counters().unwrap();
     assert_eq!(counters.steer.redirected, 2);
     assert!(counters.steer.passed >= 2, "{counters:?}");
@@ -44,14 +44,14 @@ fn steers(mode: XdpMode) {
 #[test]
 fn native_mode_steers_vips_and_lips_and_nothing_else() {
     if privileged() {
-        steers(XdpMode::Native);
+        assert_steers(XdpMode::Native);
     }
 }
 
 #[test]
 fn skb_mode_steers_the_same() {
     if privileged() {
-        steers(XdpMode::Skb);
+        assert_steers(XdpMode::Skb);
     }
 }
 
@@ -75,7 +75,7 @@ fn jumbo_frames_are_forwarded_intact() {
             let mut frame = Vec::new();
             builder.write(&mut frame, &payload).unwrap();
             raw.send(&frame);
-            raw.receive_such("the reflected frame", |f| f == reflected(&frame));
+            raw.receive_matching("the reflected frame", |f| f == reflected(&frame));
         }
         let counters = pool.counters().unwrap().queues[0];
         assert_eq!((counters.io.received, counters.io.transmitted), (3, 3), "{mode:?}");
@@ -105,7 +105,7 @@ fn tags_fragments_and_broken_headers() {
     let mut fragment = frame.clone();
     fragment[20..22].copy_from_slice(&[0x20, 0x10]);
     raw.send(&fragment);
-    raw.receive_such("the reflected fragment", |f| f == reflected(&fragment));
+    raw.receive_matching("the reflected fragment", |f| f == reflected(&fragment));
 
     let before = pool.counters().unwrap().steer.dropped_malformed;
     raw.send(&frame[..30]);
@@ -132,7 +132,7 @@ fn ipv6_addresses_are_steered() {
     builder.write(&mut frame, &[7; 20]).unwrap();
     let raw = link.raw();
     raw.send(&frame);
-    raw.receive_such("the reflected frame", |f| f == reflected(&frame));
+    raw.receive_matching("the reflected frame", |f| f == reflected(&frame));
     // Packets for the old addresses are passed to the kernel again.
     let passed = pool.counters().unwrap().steer.passed;
     raw.send(&datagram(VIP, 1000));
@@ -140,10 +140,10 @@ fn ipv6_addresses_are_steered() {
 }
 
 /// A router's ICMP error for a client, about the client's datagram to this port of a backend.
-fn error_about_a_packet_to(port: u16, six: bool) -> Vec<u8> {
+fn error_about_a_packet_to(port: u16, ipv6: bool) -> Vec<u8> {
     let (mut quote, mut frame) = (Vec::new(), Vec::new());
     let link = PacketBuilder::ethernet2(PEER_MAC, DIRECTOR_MAC);
-    if six {
+    if ipv6 {
         let datagram = PacketBuilder::ipv6([9; 16], [7; 16], 60).udp(40_000, port);
         datagram.write(&mut quote, &[7; 20]).unwrap();
         let error = link.ipv6([8; 16], [9; 16], 64).icmpv6(Icmpv6Type::PacketTooBig { mtu: 1_400 });
@@ -169,9 +169,9 @@ fn dnat_replies_are_steered_by_their_source() {
     let link = Link::new(1);
     let pool = start(&link, &config(1, XdpMode::Native)).unwrap();
     let raw = link.raw();
-    let to = |dst, port, six: bool| {
+    let to = |dst, port, ipv6: bool| {
         let link = PacketBuilder::ethernet2(PEER_MAC, DIRECTOR_MAC);
-        let net = match six {
+        let net = match ipv6 {
             true => link.ipv6([7; 16], [9; 16], 64),
             false => link.ipv4([10, 1, 0, 7], dst, 64),
         };
@@ -179,13 +179,13 @@ fn dnat_replies_are_steered_by_their_source() {
         net.udp(port, 40_000).write(&mut frame, &[7; 20]).unwrap();
         frame
     };
-    let answer = |port, six| to([198, 51, 100, 9], port, six);
+    let answer = |port, ipv6| to([198, 51, 100, 9], port, ipv6);
     let sources = [Addr::from_v4_octets([10, 1, 0, 7]), Addr([7; 16])];
     let sources = sources.map(|addr| [53, 0].map(|port| (addr, port, Protocol::Udp)));
     // In a later fragment, the bytes at the position of the ports are data.
-    let later_fragment = |six: bool| {
-        let mut frame = answer(54, six);
-        if six {
+    let later_fragment = |ipv6: bool| {
+        let mut frame = answer(54, ipv6);
+        if ipv6 {
             (frame[19], frame[20]) = (frame[19] + 8, 44);
             drop(frame.splice(54..54, [17, 0, 0, 8, 0, 0, 0, 1]));
         } else {
@@ -198,24 +198,24 @@ fn dnat_replies_are_steered_by_their_source() {
     let passed = pool.counters().unwrap().steer.passed;
     raw.send(&to([192, 0, 2, 1], 53, false));
     wait_for("the machine's own packet", || pool.counters().unwrap().steer.passed > passed);
-    for six in [false, true] {
+    for ipv6 in [false, true] {
         let passed = pool.counters().unwrap().steer.passed;
-        raw.send(&answer(54, six));
+        raw.send(&answer(54, ipv6));
         wait_for("the kernel's packet", || pool.counters().unwrap().steer.passed > passed);
-        for frame in [answer(53, six), later_fragment(six)] {
+        for frame in [answer(53, ipv6), later_fragment(ipv6)] {
             raw.send(&frame);
-            raw.receive_such("the reflected frame", |f| f == reflected(&frame));
+            raw.receive_matching("the reflected frame", |f| f == reflected(&frame));
         }
     }
     // A router's errors about the path to these backends are addressed to the same clients, and are steered too.
-    for (six, port, ours) in
+    for (ipv6, port, steered) in
         [(false, 53, true), (true, 53, true), (false, 54, false), (true, 54, false)]
     {
-        let frame = error_about_a_packet_to(port, six);
+        let frame = error_about_a_packet_to(port, ipv6);
         let passed = pool.counters().unwrap().steer.passed;
         raw.send(&frame);
-        match ours {
-            true => drop(raw.receive_such("the reflected error", |f| f == reflected(&frame))),
+        match steered {
+            true => drop(raw.receive_matching("the reflected error", |f| f == reflected(&frame))),
             false => {
                 wait_for("the kernel's error", || pool.counters().unwrap().steer.passed > passed);
             }
@@ -248,16 +248,16 @@ fn a_queue_without_a_socket_drops_and_counts() {
     });
     let steer = pool.counters().unwrap().steer;
     assert!(steer.dropped_no_socket > 0 && steer.redirected > 0, "{steer:?}");
-    let mut back = 0;
+    let mut returned = 0;
     wait_for("the redirected frames to come back", || {
         while let Some(frame) = raw.receive() {
             if frame[12..14] != [8, 0] {
                 continue;
             }
             assert_eq!(frame[23], 17, "the kernel must not send an ICMP error");
-            back += 1;
+            returned += 1;
         }
-        back == steer.redirected
+        returned == steer.redirected
     });
 }
 
@@ -268,7 +268,7 @@ fn two_workers_serve_two_queues() {
     }
     let link = Link::new(2);
     let pool = start(&link, &config(2, XdpMode::Native)).unwrap();
-    assert_eq!((pool.unserved_queues(), pool.workers(), pool.beats().len()), (0, 2, 2));
+    assert_eq!((pool.unserved_queues(), pool.workers(), pool.heartbeats().len()), (0, 2, 2));
     let raw = link.raw();
     let frames: Vec<Vec<u8>> = (0..64).map(|port| datagram(VIP, 3000 + port)).collect();
     frames.iter().for_each(|frame| raw.send(frame));
@@ -304,9 +304,11 @@ fn idle_core_can_send_and_heartbeats_continue() {
         })
         .unwrap();
     waker.unwrap().wake();
-    raw.receive_such("the worker's own frame", |f| f == GREETING);
-    let first = pool.beats()[0].last_ns();
-    wait_for("the idle worker's next beats", || pool.beats()[0].last_ns() > first + 20_000_000);
+    raw.receive_matching("the worker's own frame", |f| f == GREETING);
+    let first = pool.heartbeats()[0].last_ns();
+    wait_for("the idle worker's next beats", || {
+        pool.heartbeats()[0].last_ns() > first + 20_000_000
+    });
     assert_eq!(pool.failure(), None);
 }
 
@@ -341,8 +343,8 @@ fn priority_tag_is_not_treated_as_a_vlan() {
     let _pool = start(&link, &config(1, XdpMode::Native)).unwrap();
     let raw = link.raw();
     let frame = datagram(VIP, 1000);
-    let mut urgent = frame.clone();
-    urgent.splice(12..12, [0x81, 0, 0xa0, 0]);
-    raw.send(&urgent);
-    raw.receive_such("the frame without its tag", |f| f == reflected(&frame));
+    let mut priority_tagged = frame.clone();
+    priority_tagged.splice(12..12, [0x81, 0, 0xa0, 0]);
+    raw.send(&priority_tagged);
+    raw.receive_matching("the frame without its tag", |f| f == reflected(&frame));
 }

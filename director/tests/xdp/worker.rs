@@ -17,34 +17,34 @@ use crate::common::{DIRECTOR_MAC, ETHTOOL_STXCSUM, Link, PEER_MAC, privileged, w
 const VIP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
 
 /// A core that reflects frames. Before each batch it notifies the test and blocks until the test releases it.
-struct Held {
+struct BlockingCore {
     reached: mpsc::Sender<()>,
-    go_on: mpsc::Receiver<()>,
+    resume: mpsc::Receiver<()>,
     discarded: mpsc::Sender<(u64, u64)>,
 }
 
 /// The test's ends of the channels.
-struct Holder {
+struct CoreControl {
     reached: mpsc::Receiver<()>,
-    go_on: mpsc::Sender<()>,
+    resume: mpsc::Sender<()>,
     discarded: mpsc::Receiver<(u64, u64)>,
 }
 
-fn held() -> (Held, Holder) {
+fn blocking_core() -> (BlockingCore, CoreControl) {
     let (reached, was_reached) = mpsc::channel();
-    let (let_go, go_on) = mpsc::channel();
+    let (resume_sender, resume) = mpsc::channel();
     let (discarded, was_discarded) = mpsc::channel();
     (
-        Held { reached, go_on, discarded },
-        Holder { reached: was_reached, go_on: let_go, discarded: was_discarded },
+        BlockingCore { reached, resume, discarded },
+        CoreControl { reached: was_reached, resume: resume_sender, discarded: was_discarded },
     )
 }
 
-impl PacketCore for Held {
+impl PacketCore for BlockingCore {
     fn process(&mut self, _now_ns: u64, frames: &mut [Frame<'_>], verdicts: &mut [Verdict]) {
         let _ = self.reached.send(());
         // This fails once the test has dropped its end, and the core then no longer blocks.
-        let _ = self.go_on.recv();
+        let _ = self.resume.recv();
         for (frame, verdict) in frames.iter_mut().zip(verdicts) {
             if let Some(macs) = frame.packet_mut().get_mut(..12) {
                 macs.rotate_left(6);
@@ -53,15 +53,15 @@ impl PacketCore for Held {
         }
     }
 
-    fn turn(&mut self, _now_ns: u64, _received: usize, _send: &mut SendPacket<'_>) {}
+    fn run_pending(&mut self, _now_ns: u64, _received: usize, _send: &mut SendPacket<'_>) {}
 
-    fn waiting(&self) -> bool {
+    fn has_waiting_packets(&self) -> bool {
         false
     }
 
-    fn unsent(&mut self, _reason: DropReason) {}
+    fn on_unsent(&mut self, _reason: DropReason) {}
 
-    fn discarded(&mut self, frames: u64, bytes: u64) {
+    fn on_discarded(&mut self, frames: u64, bytes: u64) {
         let _ = self.discarded.send((frames, bytes));
     }
 }
@@ -81,14 +81,14 @@ fn reflected(frame: &[u8]) -> Vec<u8> {
     frame
 }
 
-fn start(link: &Link, config: &PoolConfig) -> (Pool, Holder) {
-    let (core, holder) = held();
+fn start(link: &Link, config: &PoolConfig) -> (Pool, CoreControl) {
+    let (core, control) = blocking_core();
     let mut core = Some(core);
     let pool = link
         .director
         .run(|| Pool::start(config, [Addr::from(VIP)], [], |_, _| core.take().unwrap()))
         .unwrap();
-    (pool, holder)
+    (pool, control)
 }
 
 fn native() -> PoolConfig {
@@ -97,12 +97,12 @@ fn native() -> PoolConfig {
 
 /// Blocks the worker for `pause`, optionally requests a discard, and checks that the queued packets are discarded.
 /// Returns the number of stalls.
-fn throws_away(pause: Duration, discard: bool) -> u64 {
+fn assert_discards_queued(pause: Duration, discard: bool) -> u64 {
     let link = Link::new(1);
-    let (pool, holder) = start(&link, &native());
+    let (pool, control) = start(&link, &native());
     let raw = link.raw();
     raw.send(&datagram(DIRECTOR_MAC, 1));
-    holder.reached.recv_timeout(Duration::from_secs(5)).unwrap();
+    control.reached.recv_timeout(Duration::from_secs(5)).unwrap();
     let late = datagram(DIRECTOR_MAC, 2);
     for _ in 0..5 {
         raw.send(&late);
@@ -112,15 +112,15 @@ fn throws_away(pause: Duration, discard: bool) -> u64 {
         pool.discard_rings();
     }
     std::thread::sleep(pause);
-    holder.go_on.send(()).unwrap();
-    let discarded = holder.discarded.recv_timeout(Duration::from_secs(5)).unwrap();
+    control.resume.send(()).unwrap();
+    let discarded = control.discarded.recv_timeout(Duration::from_secs(5)).unwrap();
     assert_eq!(discarded, (5, 5 * late.len() as u64));
     // Later packets are forwarded.
     let fresh = datagram(DIRECTOR_MAC, 3);
     raw.send(&fresh);
-    holder.reached.recv_timeout(Duration::from_secs(5)).unwrap();
-    holder.go_on.send(()).unwrap();
-    raw.receive_such("the fresh packet", |f| f == reflected(&fresh));
+    control.reached.recv_timeout(Duration::from_secs(5)).unwrap();
+    control.resume.send(()).unwrap();
+    raw.receive_matching("the fresh packet", |f| f == reflected(&fresh));
     let io = pool.counters().unwrap().queues[0].io;
     assert_eq!((io.stale, io.received, io.transmitted), (5, 7, 2));
     io.stalls
@@ -130,14 +130,14 @@ fn throws_away(pause: Duration, discard: bool) -> u64 {
 fn stalled_worker_discards_queued_packets() {
     if privileged() {
         // The pause itself is under test, so there is no condition to wait for.
-        assert_eq!(throws_away(Duration::from_millis(350), false), 1);
+        assert_eq!(assert_discards_queued(Duration::from_millis(350), false), 1);
     }
 }
 
 #[test]
 fn discarding_on_request_needs_no_stall() {
     if privileged() {
-        throws_away(Duration::ZERO, true);
+        assert_discards_queued(Duration::ZERO, true);
     }
 }
 
@@ -147,17 +147,17 @@ fn an_interface_that_was_down_serves_again() {
         return;
     }
     let link = Link::new(1);
-    let (pool, holder) = start(&link, &native());
-    drop(holder);
+    let (pool, control) = start(&link, &native());
+    drop(control);
     let raw = link.raw();
     link.director.ip("link set d0 down");
     link.director.ip("link set d0 up");
     let frame = datagram(DIRECTOR_MAC, 1);
-    let mut back = false;
+    let mut returned = false;
     wait_for("a packet to come back", || {
         raw.send(&frame);
-        back |= std::iter::from_fn(|| raw.receive()).any(|f| f == reflected(&frame));
-        back
+        returned |= std::iter::from_fn(|| raw.receive()).any(|f| f == reflected(&frame));
+        returned
     });
     assert_eq!(pool.failure(), None);
 }
@@ -176,13 +176,13 @@ fn auto_mode_falls_back_to_skb_with_a_reason() {
     let config = PoolConfig { mode: XdpMode::Native, ..PoolConfig::new("m0") };
     let error = link
         .director
-        .run(|| Pool::start(&config, [], [], |_, _| held().0))
+        .run(|| Pool::start(&config, [], [], |_, _| blocking_core().0))
         .expect_err("native mode must fail on a macvlan");
     assert!(error.to_string().contains("native"), "{error}");
 
     let config = PoolConfig { mode: XdpMode::Auto, ..PoolConfig::new("m0") };
-    let (pool, holder) = start(&link, &config);
-    drop(holder);
+    let (pool, control) = start(&link, &config);
+    drop(control);
     match pool.mode() {
         AttachedMode::Skb { reason } => assert!(reason.contains("no native XDP"), "{reason}"),
         AttachedMode::Native => panic!("a macvlan with native XDP"),
@@ -190,7 +190,7 @@ fn auto_mode_falls_back_to_skb_with_a_reason() {
     let raw = link.raw();
     let frame = datagram(MACVLAN, 1);
     raw.send(&frame);
-    raw.receive_such("the reflected frame", |f| f == reflected(&frame));
+    raw.receive_matching("the reflected frame", |f| f == reflected(&frame));
 }
 
 /// The nice value of this process's thread with that name.

@@ -10,13 +10,13 @@ use holdfast_schema::facts::BackendFacts;
 use nix::fcntl::{Flock, FlockArg};
 
 use crate::config::{Config, Tunnel};
-use crate::judge::{Finding, GUE_SUBJECTS, PROGRAM_ORDER, Survey, judge, tunnel_mtu};
-use crate::machine::{Direction, Link, Machine, SETTINGS, set_setting, setting};
+use crate::desired::DesiredState;
+use crate::machine::{ARP_SETTINGS, Direction, Link, Machine, set_setting, setting};
 use crate::maps::{Change, DaemonMaps, IS_VIP, Maps, NO_TUNNEL_CLAMP, Settings, folder};
-use crate::programs::{ANSWER_HOOKS, CLIENT_HOOKS, Programs, detach_from_interface};
+use crate::programs::{CLIENT_HOOKS, Programs, REPLY_HOOKS, detach_from_interface};
 use crate::retirement::Retirement;
 use crate::survey::{cgroup, own_addresses, survey};
-use crate::wanted::Wanted;
+use crate::validate::{Finding, GUE_SUBJECTS, PROGRAM_ORDER, Survey, tunnel_mtu, validate};
 use crate::{sys, tcx};
 
 /// Applies changes to this machine. Only one agent runs at a time.
@@ -31,9 +31,9 @@ pub struct Agent {
     programs: Programs,
     cgroup: Option<PathBuf>,
     /// The programs that this process has attached. Those attached by an earlier process are replaced.
-    current: BTreeSet<(u32, bool)>,
+    attached: BTreeSet<(u32, bool)>,
     hooks: Option<(bool, bool)>,
-    _alone: Flock<File>,
+    _lock: Flock<File>,
 }
 
 /// Takes the lock that stops other processes from changing this installation.
@@ -65,23 +65,24 @@ impl Agent {
     pub async fn start(config: Config, facts: Option<&BackendFacts>) -> anyhow::Result<Agent> {
         let machine = Machine::open()?;
         let own = own_addresses(&config, &machine).await?;
-        let first = facts.map(|facts| Wanted::new(facts, &own)).transpose()?.unwrap_or_default();
-        let found = survey(&config, &first, &machine).await?;
-        if let Some(reasons) = refusals(&judge(&config, &first, &found)) {
+        let desired =
+            facts.map(|facts| DesiredState::new(facts, &own)).transpose()?.unwrap_or_default();
+        let survey_result = survey(&config, &desired, &machine).await?;
+        if let Some(reasons) = refusals(&validate(&config, &desired, &survey_result)) {
             bail!("{reasons}");
         }
         let programs = Programs::load(&config.pins)?;
-        let alone = lock(&config.pins)?;
+        let instance_lock = lock(&config.pins)?;
         let maps = Maps::open(&config.pins)?;
         let mut daemon_maps = DaemonMaps::open(&config.pins)?;
         daemon_maps
             .set_netns(sys::netns_cookie().context("cannot identify the network namespace")?)?;
-        let remembered = Wanted {
+        let previous = DesiredState {
             roles: maps.roles()?,
             lips: maps.lips()?,
             mss_limits: daemon_maps.mss_limits()?,
             kept_interfaces: maps.interfaces()?,
-            ..Wanted::default()
+            ..DesiredState::default()
         };
         let mut agent = Agent {
             cgroup: cgroup(&config),
@@ -92,34 +93,35 @@ impl Agent {
             retirement: Retirement::default(),
             warnings: Vec::new(),
             programs,
-            current: BTreeSet::new(),
+            attached: BTreeSet::new(),
             hooks: None,
-            _alone: alone,
+            _lock: instance_lock,
         };
         match facts {
             Some(facts) => agent.update(facts).await?,
-            None => agent.apply(&remembered).await?,
+            None => agent.apply(&previous).await?,
         }
         Ok(agent)
     }
 
     /// Applies the cluster's facts, and keeps the VIPs that earlier sessions may still use.
     pub async fn update(&mut self, facts: &BackendFacts) -> anyhow::Result<()> {
-        let mut wanted = Wanted::new(facts, &own_addresses(&self.config, &self.machine).await?)?;
+        let mut desired =
+            DesiredState::new(facts, &own_addresses(&self.config, &self.machine).await?)?;
         let idle = self.daemon_maps.idle_roles()?;
         let retiring =
-            self.retirement.retain(&mut wanted, &self.maps.roles()?, &idle, Instant::now());
-        self.daemon_maps.watch_roles(&retiring, &idle)?;
+            self.retirement.retain(&mut desired, &self.maps.roles()?, &idle, Instant::now());
+        self.daemon_maps.mark_idle(&retiring, &idle)?;
         if !retiring.is_empty() {
-            wanted.kept_interfaces = self.maps.interfaces()?;
+            desired.kept_interfaces = self.maps.interfaces()?;
         }
-        self.apply(&wanted).await
+        self.apply(&desired).await
     }
 
     /// Applies the desired state. Anything that already matches is left alone.
-    async fn apply(&mut self, wanted: &Wanted) -> anyhow::Result<()> {
-        let found = survey(&self.config, wanted, &self.machine).await?;
-        let findings = judge(&self.config, wanted, &found);
+    async fn apply(&mut self, desired: &DesiredState) -> anyhow::Result<()> {
+        let survey_result = survey(&self.config, desired, &self.machine).await?;
+        let findings = validate(&self.config, desired, &survey_result);
         let mut tunnels: u32 = self.config.tunnels.iter().map(|tunnel| tunnel.bit()).sum();
         // Turn GUE off: merged packets would be lost silently, or forged ones accepted. GUE packets that are left
         // to the kernel are at least counted.
@@ -130,27 +132,30 @@ impl Agent {
         if !self.config.clamp_mss {
             tunnels |= NO_TUNNEL_CLAMP;
         }
-        self.warn_of_order(&findings);
-        self.daemon_maps.set_mss_limits(&wanted.mss_limits)?;
-        self.maps
-            .set_settings(Settings { tunnels, mtu: tunnel_mtu(&self.config, wanted, &found) })?;
-        self.maps.set_roles(&wanted.roles)?;
-        self.maps.set_lips(&wanted.lips)?;
-        self.attach_hooks(wanted)?;
-        self.attach_filters(wanted, &found).await?;
-        self.hold_vips(wanted).await?;
+        self.warn_about_order(&findings);
+        self.daemon_maps.set_mss_limits(&desired.mss_limits)?;
+        self.maps.set_settings(Settings {
+            tunnels,
+            mtu: tunnel_mtu(&self.config, desired, &survey_result),
+        })?;
+        self.maps.set_roles(&desired.roles)?;
+        self.maps.set_lips(&desired.lips)?;
+        self.attach_hooks(desired)?;
+        self.attach_filters(desired, &survey_result).await?;
+        self.configure_vips(desired).await?;
         match refusals(&findings) {
             Some(reasons) => bail!("{reasons}"),
             None => Ok(()),
         }
     }
 
-    fn attach_hooks(&mut self, wanted: &Wanted) -> anyhow::Result<()> {
-        let hooks = (self.config.client_addresses, self.config.udp_answers && wanted.has(IS_VIP));
+    fn attach_hooks(&mut self, desired: &DesiredState) -> anyhow::Result<()> {
+        let hooks =
+            (self.config.client_addresses, self.config.udp_answers && desired.has_role(IS_VIP));
         if self.hooks == Some(hooks) {
             return Ok(());
         }
-        for (on, hooks) in [(hooks.0, CLIENT_HOOKS), (hooks.1, ANSWER_HOOKS)] {
+        for (on, hooks) in [(hooks.0, CLIENT_HOOKS), (hooks.1, REPLY_HOOKS)] {
             match (&self.cgroup, on) {
                 (Some(cgroup), true) => self.programs.attach_to_cgroup(hooks, cgroup)?,
                 (None, true) => bail!("there is no cgroup v2 to attach programs to"),
@@ -161,9 +166,9 @@ impl Agent {
         Ok(())
     }
 
-    fn warn_of_order(&mut self, findings: &[Finding]) {
+    fn warn_about_order(&mut self, findings: &[Finding]) {
         // Until this process has attached, the order is that of its predecessor.
-        if self.current.is_empty() {
+        if self.attached.is_empty() {
             return;
         }
         let order = findings.iter().filter(|finding| finding.subject == PROGRAM_ORDER);
@@ -176,19 +181,28 @@ impl Agent {
         self.warnings = warnings;
     }
 
-    async fn attach_filters(&mut self, wanted: &Wanted, found: &Survey) -> anyhow::Result<()> {
+    async fn attach_filters(
+        &mut self,
+        desired: &DesiredState,
+        survey_result: &Survey,
+    ) -> anyhow::Result<()> {
         let mut used = BTreeSet::new();
-        for link in found.ways.iter().filter(|way| !way.ingress_qdisc).map(|way| &way.link) {
+        for link in survey_result
+            .interfaces
+            .iter()
+            .filter(|interface| !interface.ingress_qdisc)
+            .map(|interface| &interface.link)
+        {
             for direction in [Direction::In, Direction::Out] {
-                if wanted.needs_program(&self.config, direction) {
-                    self.attach_filter(link, direction, found.tcx).await?;
+                if desired.needs_program(&self.config, direction) {
+                    self.attach_filter(link, direction, survey_result.tcx).await?;
                     used.insert(link.index);
                 } else {
                     detach(&self.config.pins, &self.machine, link, direction).await?;
                 }
             }
         }
-        leave_interfaces(&self.config.pins, &self.machine, &mut self.maps, |index| {
+        detach_from_interfaces(&self.config.pins, &self.machine, &mut self.maps, |index| {
             !used.contains(&index)
         })
         .await
@@ -202,8 +216,8 @@ impl Agent {
         use_tcx: bool,
     ) -> anyhow::Result<()> {
         let (pins, key) = (&self.config.pins, (link.index, direction == Direction::Out));
-        let is_current = self.current.contains(&key);
-        let has_filter = self.machine.filters(link.index, direction).await?.ours;
+        let is_current = self.attached.contains(&key);
+        let has_filter = self.machine.filters(link.index, direction).await?.has_own;
         if use_tcx {
             if !(is_current && tcx::is_attached(pins, link.index, direction)?) {
                 self.programs.attach_with_tcx(pins, link, direction, &mut self.maps)?;
@@ -222,29 +236,29 @@ impl Agent {
             }
             tcx::detach(pins, link.index, direction)?;
         }
-        self.current.insert(key);
+        self.attached.insert(key);
         Ok(())
     }
 
-    async fn hold_vips(&mut self, wanted: &Wanted) -> anyhow::Result<()> {
+    async fn configure_vips(&mut self, desired: &DesiredState) -> anyhow::Result<()> {
         let vips: BTreeSet<_> = match self.config.hold_vips {
-            true => wanted.that_are(IS_VIP).collect(),
+            true => desired.with_role(IS_VIP).collect(),
             false => BTreeSet::new(),
         };
         if !vips.is_empty() {
             // Change the settings before adding the addresses, so that ARP never reveals the VIPs.
-            for (at, (name, least)) in SETTINGS.into_iter().enumerate() {
+            for (index, (name, minimum)) in ARP_SETTINGS.into_iter().enumerate() {
                 let old = setting("all", name)?;
-                if old < least {
-                    self.maps.remember(Change::Setting(at as u32), old)?;
-                    set_setting("all", name, least)?;
+                if old < minimum {
+                    self.maps.record_change(Change::Setting(index as u32), old)?;
+                    set_setting("all", name, minimum)?;
                 }
             }
         }
-        let held = self.machine.held().await?;
+        let held = self.machine.loopback_addresses().await?;
         for vip in vips.difference(&held) {
-            self.maps.remember(Change::Address(*vip), 1)?;
-            self.machine.hold(*vip).await?;
+            self.maps.record_change(Change::Address(*vip), 1)?;
+            self.machine.add_to_loopback(*vip).await?;
         }
         release_vips(&self.machine, &mut self.maps, |vip| !vips.contains(&vip)).await?;
         if vips.is_empty() {
@@ -262,27 +276,27 @@ async fn detach(
     direction: Direction,
 ) -> anyhow::Result<()> {
     tcx::detach(pins, link.index, direction)?;
-    if machine.filters(link.index, direction).await?.ours {
+    if machine.filters(link.index, direction).await?.has_own {
         detach_from_interface(&link.name, direction);
-        if machine.filters(link.index, direction).await?.ours {
+        if machine.filters(link.index, direction).await?.has_own {
             bail!("cannot detach the program from `{}`; see `tc filter show dev {0}`", link.name);
         }
     }
     Ok(())
 }
 
-/// Detaches our programs from the interfaces that `which` selects.
-pub async fn leave_interfaces(
+/// Detaches our programs from the interfaces that `is_selected` selects.
+pub async fn detach_from_interfaces(
     pins: &Path,
     machine: &Machine,
     maps: &mut Maps,
-    which: impl Fn(u32) -> bool,
+    is_selected: impl Fn(u32) -> bool,
 ) -> anyhow::Result<()> {
     let changes = maps.changes()?;
     let links = machine.links().await?;
     for change in changes.keys() {
         let Change::Interface(index) = *change else { continue };
-        if !which(index) {
+        if !is_selected(index) {
             continue;
         }
         let link = links.iter().find(|link| link.index == index);
@@ -297,25 +311,25 @@ pub async fn leave_interfaces(
             if link.is_some() {
                 machine.remove_qdisc(index).await?;
             }
-            maps.forget(Change::Qdisc(index))?;
+            maps.remove_change(Change::Qdisc(index))?;
         }
-        maps.forget(*change)?;
+        maps.remove_change(*change)?;
     }
     Ok(())
 }
 
-/// Removes the VIPs that `which` selects from `lo`, if we added them.
+/// Removes the VIPs that `is_selected` selects from `lo`, if we added them.
 pub async fn release_vips(
     machine: &Machine,
     maps: &mut Maps,
-    which: impl Fn(std::net::IpAddr) -> bool,
+    is_selected: impl Fn(std::net::IpAddr) -> bool,
 ) -> anyhow::Result<()> {
     for change in maps.changes()?.into_keys() {
         if let Change::Address(vip) = change
-            && which(vip)
+            && is_selected(vip)
         {
-            machine.release(vip).await?;
-            maps.forget(change)?;
+            machine.remove_from_loopback(vip).await?;
+            maps.remove_change(change)?;
         }
     }
     Ok(())
@@ -324,13 +338,13 @@ pub async fn release_vips(
 /// Restores the old kernel settings, except those that have been changed externally since.
 pub fn restore_settings(maps: &mut Maps) -> anyhow::Result<()> {
     for (change, old) in maps.changes()? {
-        let Change::Setting(at) = change else { continue };
-        if let Some((name, ours)) = SETTINGS.get(at as usize)
-            && setting("all", name)? == *ours
+        let Change::Setting(index) = change else { continue };
+        if let Some((name, our_value)) = ARP_SETTINGS.get(index as usize)
+            && setting("all", name)? == *our_value
         {
             set_setting("all", name, old)?;
         }
-        maps.forget(change)?;
+        maps.remove_change(change)?;
     }
     Ok(())
 }

@@ -36,7 +36,7 @@ impl Tunnel {
 
     /// The maximum number of bytes between the outer and the inner IP header. This assumes GRE with a key, and GUE
     /// with its first word followed by two hops.
-    pub fn most_bytes(self) -> u32 {
+    pub fn max_header_bytes(self) -> u32 {
         match self {
             Tunnel::Ipip => 0,
             Tunnel::Gre => 8,
@@ -170,7 +170,7 @@ fn all_tunnels() -> Vec<Tunnel> {
 }
 
 /// `https://ADDRESS:PORT`.
-fn director(url: &str) -> anyhow::Result<SocketAddr> {
+fn parse_director_url(url: &str) -> anyhow::Result<SocketAddr> {
     let address = url.strip_prefix("https://").map(|rest| rest.trim_end_matches('/'));
     address.and_then(|text| text.parse().ok()).with_context(|| {
         format!(
@@ -217,7 +217,8 @@ impl Config {
                          authentication"
                     );
                 };
-                let addresses = urls.iter().map(|url| director(url)).collect::<Result<_, _>>()?;
+                let addresses =
+                    urls.iter().map(|url| parse_director_url(url)).collect::<Result<_, _>>()?;
                 Source::Directors(Directors { addresses, certificate, key, ca })
             }
             (Some(_), Some(_)) => {
@@ -260,7 +261,7 @@ impl Config {
 mod tests {
     use super::*;
 
-    fn wrong(text: &str) -> String {
+    fn parse_error(text: &str) -> String {
         format!("{:#}", Config::parse(text).unwrap_err())
     }
 
@@ -287,22 +288,28 @@ mod tests {
     #[test]
     fn directors_source_requires_certificates() {
         let text = "directors = [\"https://10.0.0.1:7443\", \"https://[2001:db8::1]:7443/\"]";
-        assert!(wrong(text).contains("`certificate`, `key` and `ca`"));
-        let with = format!("{text}\ncertificate = \"c\"\nkey = \"k\"\nca = \"a\"");
-        let Source::Directors(directors) = Config::parse(&with).unwrap().source else { panic!() };
+        assert!(parse_error(text).contains("`certificate`, `key` and `ca`"));
+        let complete = format!("{text}\ncertificate = \"c\"\nkey = \"k\"\nca = \"a\"");
+        let Source::Directors(directors) = Config::parse(&complete).unwrap().source else {
+            panic!()
+        };
         assert_eq!(directors.addresses.len(), 2);
     }
 
     #[test]
     fn config_errors_include_a_remedy() {
-        assert!(wrong("").contains("Add `facts"));
-        assert!(wrong("facts = \"f\"\ndirectors = [\"https://1.2.3.4:5\"]").contains("exclusive"));
-        assert!(wrong("facts = \"f\"\ntunnel = []").contains("unknown field `tunnel`"));
-        assert!(wrong("facts = \"f\"\ntunnels = [\"vxlan\"]").contains("`ipip`, `gre`, `gue`"));
-        assert!(wrong("facts = \"f\"\ninterfaces = 3").contains("\"auto\" or a list"));
-        assert!(wrong("facts = \"f\"\ninterfaces = []").contains("at least one"));
-        assert!(wrong("facts = \"f\"\nrefresh-seconds = 0").contains("1 or more"));
+        assert!(parse_error("").contains("Add `facts"));
+        assert!(
+            parse_error("facts = \"f\"\ndirectors = [\"https://1.2.3.4:5\"]").contains("exclusive")
+        );
+        assert!(parse_error("facts = \"f\"\ntunnel = []").contains("unknown field `tunnel`"));
+        assert!(
+            parse_error("facts = \"f\"\ntunnels = [\"vxlan\"]").contains("`ipip`, `gre`, `gue`")
+        );
+        assert!(parse_error("facts = \"f\"\ninterfaces = 3").contains("\"auto\" or a list"));
+        assert!(parse_error("facts = \"f\"\ninterfaces = []").contains("at least one"));
+        assert!(parse_error("facts = \"f\"\nrefresh-seconds = 0").contains("1 or more"));
         let url = "directors = [\"http://lb\"]\ncertificate = \"c\"\nkey = \"k\"\nca = \"a\"";
-        assert!(wrong(url).contains("`https://ADDRESS:PORT`"));
+        assert!(parse_error(url).contains("`https://ADDRESS:PORT`"));
     }
 }

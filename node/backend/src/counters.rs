@@ -117,9 +117,9 @@ mod tests {
 
     #[test]
     fn every_bpf_counter_is_exported_once() {
-        let mut told: Vec<u32> =
+        let mut exported: Vec<u32> =
             FAMILIES.iter().flat_map(|f| f.counters).map(|(counter, ..)| *counter as u32).collect();
-        told.sort_unstable();
+        exported.sort_unstable();
         let source = include_str!("../bpf/maps.h");
         let (_, names) = source.split_once("enum counter {").unwrap();
         let (names, _) = names.split_once("COUNTERS,").unwrap();
@@ -128,7 +128,7 @@ mod tests {
             .filter_map(|line| line.trim().split_once(',').map(|(name, _)| name))
             .filter(|name| name.chars().all(|c| c.is_ascii_uppercase() || c == '_'))
             .collect();
-        assert_eq!(told, (0..names.len() as u32).collect::<Vec<_>>(), "{names:?}");
+        assert_eq!(exported, (0..names.len() as u32).collect::<Vec<_>>(), "{names:?}");
         assert_eq!(names[TunnelMalformed as usize], "TUNNEL_MALFORMED");
         assert_eq!(names[UdpAnswers as usize], "UDP_ANSWERS");
     }

@@ -20,7 +20,7 @@ pub const LOOPBACK: u32 = 1;
 
 /// The kernel settings that stop ARP from announcing VIPs. Each has its name under `/proc/sys/net/ipv4/conf/all` and
 /// the minimum value needed.
-pub const SETTINGS: [(&str, u32); 2] = [("arp_ignore", 1), ("arp_announce", 2)];
+pub const ARP_SETTINGS: [(&str, u32); 2] = [("arp_ignore", 1), ("arp_announce", 2)];
 
 /// A network interface.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -60,11 +60,11 @@ impl Direction {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Filters {
     /// Whether our filter is attached.
-    pub ours: bool,
+    pub has_own: bool,
     /// The number of other filters.
     pub others: usize,
     /// The priorities of the other filters that can run before ours.
-    pub earlier: BTreeSet<u32>,
+    pub earlier_priorities: BTreeSet<u32>,
 }
 
 /// A netlink connection to the kernel.
@@ -131,12 +131,13 @@ impl Machine {
     }
 
     /// The outgoing interface for this address, or `None` if there is no route.
-    pub async fn way_to(&self, address: IpAddr) -> anyhow::Result<Option<u32>> {
+    pub async fn interface_to(&self, address: IpAddr) -> anyhow::Result<Option<u32>> {
         let length = if address.is_ipv4() { 32 } else { 128 };
-        let ask = RouteMessageBuilder::<IpAddr>::new().destination_prefix(address, length)?.build();
-        let mut answer = self.0.route().get(ask).execute();
-        match answer.try_next().await {
-            Ok(route) => Ok(route.as_ref().and_then(leaves_by)),
+        let request =
+            RouteMessageBuilder::<IpAddr>::new().destination_prefix(address, length)?.build();
+        let mut response = self.0.route().get(request).execute();
+        match response.try_next().await {
+            Ok(route) => Ok(route.as_ref().and_then(output_interface)),
             Err(error) if matches!(errno(&error), Some(libc::ENETUNREACH | libc::EHOSTUNREACH)) => {
                 Ok(None)
             }
@@ -147,15 +148,16 @@ impl Machine {
     }
 
     /// The interfaces of default routes.
-    pub async fn ways_out(&self) -> anyhow::Result<BTreeSet<u32>> {
+    pub async fn default_interfaces(&self) -> anyhow::Result<BTreeSet<u32>> {
         let mut found = BTreeSet::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-            let mut ask = RouteMessage::default();
-            ask.header.address_family = family;
-            let mut dump = self.0.route().get(ask).execute();
+            let mut request = RouteMessage::default();
+            request.header.address_family = family;
+            let mut dump = self.0.route().get(request).execute();
             while let Some(route) = dump.try_next().await.context("cannot list routes")? {
                 let default = route.header.destination_prefix_length == 0;
-                found.extend(leaves_by(&route).filter(|index| default && *index != LOOPBACK));
+                found
+                    .extend(output_interface(&route).filter(|index| default && *index != LOOPBACK));
             }
         }
         Ok(found)
@@ -194,7 +196,7 @@ impl Machine {
     }
 
     /// The addresses on `lo`.
-    pub async fn held(&self) -> anyhow::Result<BTreeSet<IpAddr>> {
+    pub async fn loopback_addresses(&self) -> anyhow::Result<BTreeSet<IpAddr>> {
         let mut found = BTreeSet::new();
         let mut dump = self.0.address().get().set_link_index_filter(LOOPBACK).execute();
         while let Some(message) = dump.try_next().await.context("cannot list addresses")? {
@@ -207,7 +209,7 @@ impl Machine {
     }
 
     /// Adds an address to `lo` as a host address.
-    pub async fn hold(&self, address: IpAddr) -> anyhow::Result<()> {
+    pub async fn add_to_loopback(&self, address: IpAddr) -> anyhow::Result<()> {
         let length = if address.is_ipv4() { 32 } else { 128 };
         match self.0.address().add(LOOPBACK, address, length).execute().await {
             Err(error) if errno(&error) != Some(libc::EEXIST) => {
@@ -218,12 +220,12 @@ impl Machine {
     }
 
     /// Removes an address from `lo`.
-    pub async fn release(&self, address: IpAddr) -> anyhow::Result<()> {
+    pub async fn remove_from_loopback(&self, address: IpAddr) -> anyhow::Result<()> {
         let mut dump = self.0.address().get().set_link_index_filter(LOOPBACK).execute();
         while let Some(message) = dump.try_next().await.context("cannot list addresses")? {
             if message.attributes.contains(&AddressAttribute::Address(address)) {
-                let done = self.0.address().del(message).execute().await;
-                return done.with_context(|| format!("cannot remove {address} from `lo`"));
+                let result = self.0.address().del(message).execute().await;
+                return result.with_context(|| format!("cannot remove {address} from `lo`"));
             }
         }
         Ok(())
@@ -246,15 +248,15 @@ impl Machine {
                     if handle == TcHandle::UNSPEC {
                         continue;
                     }
-                    let ours = priority == u32::from(FILTER_PRIORITY)
+                    let is_own = priority == u32::from(FILTER_PRIORITY)
                         && handle == TcHandle { major: 0, minor: FILTER_HANDLE };
-                    found.ours |= ours;
-                    found.others += usize::from(!ours);
+                    found.has_own |= is_own;
+                    found.others += usize::from(!is_own);
                     // Packets begin in chain 0. Within one priority, the newest filter runs first.
-                    let elsewhere =
+                    let in_other_chain =
                         message.attributes.iter().any(|a| matches!(a, TcAttribute::Chain(1..)));
-                    if !ours && !elsewhere && priority <= u32::from(FILTER_PRIORITY) {
-                        found.earlier.insert(priority);
+                    if !is_own && !in_other_chain && priority <= u32::from(FILTER_PRIORITY) {
+                        found.earlier_priorities.insert(priority);
                     }
                 }
                 Ok(None) => return Ok(found),
@@ -275,8 +277,8 @@ impl Machine {
     /// Removes `clsact` from an interface, unless any filter is still attached to it.
     pub async fn remove_qdisc(&self, index: u32) -> anyhow::Result<()> {
         for direction in [Direction::In, Direction::Out] {
-            let there = self.filters(index, direction).await?;
-            if there.ours || there.others > 0 {
+            let filters = self.filters(index, direction).await?;
+            if filters.has_own || filters.others > 0 {
                 return Ok(());
             }
         }
@@ -293,7 +295,7 @@ impl Machine {
     }
 }
 
-fn leaves_by(route: &RouteMessage) -> Option<u32> {
+fn output_interface(route: &RouteMessage) -> Option<u32> {
     route.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Oif(index) => Some(*index),
         RouteAttribute::MultiPath(hops) => hops.first().map(|hop| hop.interface_index),

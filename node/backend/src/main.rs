@@ -9,7 +9,7 @@ mod agent;
 mod check;
 mod config;
 mod counters;
-mod judge;
+mod desired;
 mod machine;
 mod maps;
 mod programs;
@@ -22,7 +22,7 @@ mod survey;
 mod sys;
 mod tcx;
 mod uninstall;
-mod wanted;
+mod validate;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -68,13 +68,13 @@ enum Command {
     Uninstall,
 }
 
-async fn obey(arguments: Arguments) -> anyhow::Result<ExitCode> {
+async fn run_command(arguments: Arguments) -> anyhow::Result<ExitCode> {
     let config = || Config::read(&arguments.config);
     match arguments.command {
         Command::Run => run::run(config()?).await?,
         Command::Check { json } => {
-            let fine = check::check(&config()?, json).await?;
-            return Ok(if fine { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+            let passed = check::check(&config()?, json).await?;
+            return Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
         Command::Status { json } => status::status(&config()?, json).await?,
         Command::Uninstall => {
@@ -96,7 +96,7 @@ fn main() -> ExitCode {
         .enable_all()
         .build()
         .map_err(anyhow::Error::from)
-        .and_then(|runtime| runtime.block_on(obey(arguments)));
+        .and_then(|runtime| runtime.block_on(run_command(arguments)));
     result.unwrap_or_else(|error| {
         eprintln!("error: {error:#}");
         ExitCode::FAILURE

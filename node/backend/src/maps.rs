@@ -29,8 +29,8 @@ pub const IS_RETIRING: u32 = 8;
 pub const NO_TUNNEL_CLAMP: u32 = 1 << 31;
 
 /// The capacities of `roles` and `lips`, as in `bpf/maps.h`.
-const MOST_ROLES: usize = 16_384;
-const MOST_LIPS: usize = 4_096;
+const MAX_ROLES: usize = 16_384;
+const MAX_LIPS: usize = 4_096;
 
 /// The settings that the BPF programs read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -46,7 +46,7 @@ pub struct Settings {
 pub enum Change {
     /// An address was added to `lo`.
     Address(IpAddr),
-    /// The kernel setting at this index of [`crate::machine::SETTINGS`] was changed. The map stores its old value.
+    /// The kernel setting at this index of [`crate::machine::ARP_SETTINGS`] was changed. The map stores its old value.
     Setting(u32),
     /// The qdisc `clsact` was added to the interface with this index.
     Qdisc(u32),
@@ -56,15 +56,15 @@ pub enum Change {
 
 impl Change {
     fn bytes(self) -> [u8; 24] {
-        let (kind, which, address) = match self {
+        let (kind, index, address) = match self {
             Change::Address(address) => (1u32, 0, Addr::from(address).0),
-            Change::Setting(which) => (2, which, [0; 16]),
-            Change::Qdisc(which) => (3, which, [0; 16]),
-            Change::Interface(which) => (4, which, [0; 16]),
+            Change::Setting(index) => (2, index, [0; 16]),
+            Change::Qdisc(index) => (3, index, [0; 16]),
+            Change::Interface(index) => (4, index, [0; 16]),
         };
         let mut bytes = [0; 24];
         bytes[..4].copy_from_slice(&kind.to_ne_bytes());
-        bytes[4..8].copy_from_slice(&which.to_ne_bytes());
+        bytes[4..8].copy_from_slice(&index.to_ne_bytes());
         bytes[8..].copy_from_slice(&address);
         bytes
     }
@@ -138,7 +138,7 @@ impl Maps {
 
     /// The roles of all known addresses.
     pub fn roles(&self) -> anyhow::Result<BTreeMap<IpAddr, u32>> {
-        let pairs = self.roles.iter().map(|pair| pair.map(|(key, is)| (Addr(key).to_ip(), is)));
+        let pairs = self.roles.iter().map(|pair| pair.map(|(key, role)| (Addr(key).to_ip(), role)));
         Ok(pairs.collect::<Result<_, _>>()?)
     }
 
@@ -146,33 +146,35 @@ impl Maps {
     pub fn lips(&self) -> anyhow::Result<BTreeSet<Prefix>> {
         let prefix = |key: Key<[u8; 16]>| {
             let address = Addr(key.data()).to_ip();
-            let beyond = if address.is_ipv4() { 96 } else { 0 };
-            Prefix::holding(address, key.prefix_len().saturating_sub(beyond) as u8)
+            let mapped_bits = if address.is_ipv4() { 96 } else { 0 };
+            Prefix::containing(address, key.prefix_len().saturating_sub(mapped_bits) as u8)
         };
         Ok(self.lips.keys().map(|key| key.map(prefix)).collect::<Result<_, _>>()?)
     }
 
     /// Replaces the roles with `wanted`. New entries are added before old ones are removed.
-    pub fn set_roles(&mut self, wanted: &BTreeMap<IpAddr, u32>) -> anyhow::Result<()> {
-        let there = self.roles()?;
-        fits(wanted.len(), MOST_ROLES, "VIPs and directors")?;
-        for (address, is) in wanted.iter().filter(|(address, is)| there.get(address) != Some(is)) {
-            self.roles.insert(Addr::from(*address).0, *is, 0)?;
+    pub fn set_roles(&mut self, desired: &BTreeMap<IpAddr, u32>) -> anyhow::Result<()> {
+        let current = self.roles()?;
+        check_capacity(desired.len(), MAX_ROLES, "VIPs and directors")?;
+        for (address, role) in
+            desired.iter().filter(|(address, role)| current.get(address) != Some(role))
+        {
+            self.roles.insert(Addr::from(*address).0, *role, 0)?;
         }
-        for address in there.keys().filter(|address| !wanted.contains_key(address)) {
+        for address in current.keys().filter(|address| !desired.contains_key(address)) {
             self.roles.remove(&Addr::from(*address).0)?;
         }
         Ok(())
     }
 
     /// Replaces the trusted LIP prefixes.
-    pub fn set_lips(&mut self, wanted: &BTreeSet<Prefix>) -> anyhow::Result<()> {
-        let there = self.lips()?;
-        fits(wanted.len(), MOST_LIPS, "LIP prefixes")?;
-        for prefix in wanted.difference(&there) {
+    pub fn set_lips(&mut self, desired: &BTreeSet<Prefix>) -> anyhow::Result<()> {
+        let current = self.lips()?;
+        check_capacity(desired.len(), MAX_LIPS, "LIP prefixes")?;
+        for prefix in desired.difference(&current) {
             self.lips.insert(&trie_key(prefix), 1, 0)?;
         }
-        for prefix in there.difference(wanted) {
+        for prefix in current.difference(desired) {
             self.lips.remove(&trie_key(prefix))?;
         }
         Ok(())
@@ -191,12 +193,12 @@ impl Maps {
     }
 
     /// Records a change. Call this before making the change, because the process may die before it could record it.
-    pub fn remember(&mut self, change: Change, value: u32) -> anyhow::Result<()> {
+    pub fn record_change(&mut self, change: Change, value: u32) -> anyhow::Result<()> {
         Ok(self.changes.insert(change.bytes(), value, 0)?)
     }
 
     /// Removes the record of a change that has been reverted or was never made.
-    pub fn forget(&mut self, change: Change) -> anyhow::Result<()> {
+    pub fn remove_change(&mut self, change: Change) -> anyhow::Result<()> {
         Ok(self.changes.remove(&change.bytes())?)
     }
 }
@@ -224,13 +226,13 @@ impl DaemonMaps {
         Ok(self.netns_cookie.set(0, cookie.unwrap_or(0), 0)?)
     }
 
-    /// The roles that no packet has needed since [`DaemonMaps::watch_roles`].
+    /// The roles that no packet has needed since [`DaemonMaps::mark_idle`].
     pub fn idle_roles(&self) -> anyhow::Result<BTreeSet<(IpAddr, u32)>> {
         Ok(entries(&self.idle_roles)?.into_keys().collect())
     }
 
     /// Marks these roles as idle. The next packet that needs one removes its mark.
-    pub fn watch_roles(
+    pub fn mark_idle(
         &mut self,
         roles: &BTreeSet<(IpAddr, u32)>,
         idle: &BTreeSet<(IpAddr, u32)>,
@@ -258,15 +260,15 @@ impl DaemonMaps {
     }
 
     /// Replaces the MSS limits.
-    pub fn set_mss_limits(&mut self, wanted: &BTreeMap<SocketAddr, u16>) -> anyhow::Result<()> {
-        let there = self.mss_limits()?;
-        fits(wanted.len(), MOST_ROLES, "listeners with `mss`")?;
+    pub fn set_mss_limits(&mut self, desired: &BTreeMap<SocketAddr, u16>) -> anyhow::Result<()> {
+        let current = self.mss_limits()?;
+        check_capacity(desired.len(), MAX_ROLES, "listeners with `mss`")?;
         let key = |listener: &SocketAddr| pair_key((listener.ip(), listener.port().into()));
-        for listener in there.keys().filter(|listener| !wanted.contains_key(listener)) {
+        for listener in current.keys().filter(|listener| !desired.contains_key(listener)) {
             self.mss_limits.remove(&key(listener))?;
         }
         for (listener, mss) in
-            wanted.iter().filter(|(listener, mss)| there.get(listener) != Some(mss))
+            desired.iter().filter(|(listener, mss)| current.get(listener) != Some(mss))
         {
             self.mss_limits.insert(key(listener), u32::from(*mss), 0)?;
         }
@@ -290,15 +292,15 @@ fn entries(map: &HashMap<MapData, [u8; 20], u32>) -> anyhow::Result<BTreeMap<(Ip
     Ok(map.iter().map(|pair| pair.map(entry)).collect::<Result<_, _>>()?)
 }
 
-fn fits(wanted: usize, most: usize, what: &str) -> anyhow::Result<()> {
+fn check_capacity(count: usize, max: usize, description: &str) -> anyhow::Result<()> {
     let error =
-        || anyhow!("the cluster has {wanted} {what}, but a backend supports at most {most}");
-    (wanted <= most).then_some(()).ok_or_else(error)
+        || anyhow!("the cluster has {count} {description}, but a backend supports at most {max}");
+    (count <= max).then_some(()).ok_or_else(error)
 }
 
 fn trie_key(prefix: &Prefix) -> Key<[u8; 16]> {
-    let beyond = if prefix.address().is_ipv4() { 96 } else { 0 };
-    Key::new(beyond + u32::from(prefix.length()), Addr::from(prefix.address()).0)
+    let mapped_bits = if prefix.address().is_ipv4() { 96 } else { 0 };
+    Key::new(mapped_bits + u32::from(prefix.length()), Addr::from(prefix.address()).0)
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ pub const CLIENT_HOOKS: Hooks =
     &[("learn_client", 3), ("show_client4", 29), ("show_client6", 30), ("tell_client", 21)];
 
 /// The programs that give UDP replies the VIP as their source.
-pub const ANSWER_HOOKS: Hooks = &[("answer4", 14), ("answer6", 15)];
+pub const REPLY_HOOKS: Hooks = &[("answer4", 14), ("answer6", 15)];
 
 const LINK_PREFIX: &str = "link_";
 
@@ -42,7 +42,7 @@ pub struct Programs {
     folder: PathBuf,
 }
 
-fn chain(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
@@ -56,7 +56,7 @@ fn chain(error: &dyn std::error::Error) -> String {
 }
 
 /// Keeps the end of a verifier log. The log can have thousands of lines, and the last ones show the error.
-fn short(text: &str) -> &str {
+fn log_tail(text: &str) -> &str {
     let from = text.len().saturating_sub(600);
     text.char_indices().find(|(at, _)| *at >= from).map_or("", |(at, _)| &text[at..])
 }
@@ -76,7 +76,7 @@ impl Programs {
             anyhow!(
                 "the kernel rejected the BPF maps ({}). They need Linux 5.10 or newer, CAP_BPF and \
                  CAP_NET_ADMIN, and `pins` in a BPF file system",
-                short(&chain(&error))
+                log_tail(&error_chain(&error))
             )
         })?;
         Ok(Programs { ebpf, folder })
@@ -98,7 +98,7 @@ impl Programs {
                 anyhow!(
                     "the kernel rejected the BPF program `{name}` ({}). It needs Linux 5.10 or newer, CAP_BPF, \
                      CAP_NET_ADMIN and CAP_PERFMON",
-                    short(&chain(&error))
+                    log_tail(&error_chain(&error))
                 )
             })?;
         }
@@ -115,12 +115,12 @@ impl Programs {
     pub fn attach_to_cgroup(&mut self, hooks: Hooks, cgroup: &Path) -> anyhow::Result<()> {
         let root =
             File::open(cgroup).with_context(|| format!("cannot open {}", cgroup.display()))?;
-        let number = root.metadata()?.ino();
+        let cgroup_id = root.metadata()?.ino();
         for (name, attach_type) in hooks {
             let program: OwnedFd = self.program(name)?.fd()?.as_fd().try_clone_to_owned()?;
             let pin = self.folder.join(format!("{LINK_PREFIX}{name}"));
-            if let Ok(link) = sys::pinned(&pin) {
-                if sys::cgroup_of(link.as_fd()).is_ok_and(|of| of == number)
+            if let Ok(link) = sys::open_pinned(&pin) {
+                if sys::cgroup_of(link.as_fd()).is_ok_and(|id| id == cgroup_id)
                     && sys::update_link(link.as_fd(), program.as_fd()).is_ok()
                 {
                     continue;
@@ -166,7 +166,7 @@ impl Programs {
     ) -> anyhow::Result<()> {
         let name = filter(direction).0;
         let program = self.program(name)?.fd()?.as_fd();
-        maps.remember(Change::Interface(link.index), 1)?;
+        maps.record_change(Change::Interface(link.index), 1)?;
         tcx::attach(pins, program, link.index, direction).with_context(|| {
             format!("cannot attach the BPF program `{name}` to `{}` with tcx", link.name)
         })
@@ -183,14 +183,14 @@ impl Programs {
         let (name, attach_type) = filter(direction);
         let program = self.program(name)?;
         let program: &mut SchedClassifier = program.try_into()?;
-        maps.remember(Change::Interface(index), 1)?;
+        maps.record_change(Change::Interface(index), 1)?;
         match tc::qdisc_add_clsact(interface) {
-            Ok(()) => maps.remember(Change::Qdisc(index), 1)?,
+            Ok(()) => maps.record_change(Change::Qdisc(index), 1)?,
             Err(TcError::NetlinkError(e)) if e.raw_os_error() == Some(libc::EEXIST) => {}
-            Err(error) => bail!("cannot add clsact to `{interface}`: {}", chain(&error)),
+            Err(error) => bail!("cannot add clsact to `{interface}`: {}", error_chain(&error)),
         }
         if let Ok(link) = program.attach_to_link(our_filter(interface, attach_type)?) {
-            keep(program, link)?;
+            leak_link(program, link)?;
             return Ok(());
         }
         let options = NlOptions {
@@ -204,10 +204,10 @@ impl Programs {
                 anyhow!(
                     "cannot attach the BPF program `{name}` to `{interface}` ({}). `tc filter show dev {interface}` \
                      shows whether another program has priority {FILTER_PRIORITY}",
-                    chain(&error)
+                    error_chain(&error)
                 )
             })?;
-        keep(program, link)
+        leak_link(program, link)
     }
 }
 
@@ -225,7 +225,7 @@ fn our_filter(interface: &str, attach_type: TcAttachType) -> io::Result<SchedCla
 }
 
 /// Leaks the link so that the filter outlives this process. Aya removes a filter when its link is dropped.
-fn keep(program: &mut SchedClassifier, link: tc::SchedClassifierLinkId) -> anyhow::Result<()> {
+fn leak_link(program: &mut SchedClassifier, link: tc::SchedClassifierLinkId) -> anyhow::Result<()> {
     std::mem::forget(program.take_link(link)?);
     Ok(())
 }

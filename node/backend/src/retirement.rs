@@ -7,35 +7,35 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
 
+use crate::desired::DesiredState;
 use crate::maps::{IS_RETIRING, IS_TUNNELLED, IS_VIP};
-use crate::wanted::Wanted;
 
 /// When each retiring role of a VIP was last seen in use. A restart of the daemon restarts these timers.
 #[derive(Default)]
 pub struct Retirement(BTreeMap<(IpAddr, u32), Instant>);
 
 impl Retirement {
-    /// Adds to `wanted` those `current` roles that sessions may still need, and returns them. No packet has needed the
+    /// Adds to `desired` those `current` roles that sessions may still need, and returns them. No packet has needed the
     /// roles in `idle` since the last call.
     pub fn retain(
         &mut self,
-        wanted: &mut Wanted,
+        desired: &mut DesiredState,
         current: &BTreeMap<IpAddr, u32>,
         idle: &BTreeSet<(IpAddr, u32)>,
         now: Instant,
     ) -> BTreeSet<(IpAddr, u32)> {
-        let earlier = std::mem::take(&mut self.0);
+        let previous = std::mem::take(&mut self.0);
         for (vip, roles) in current {
             // Sessions end with their listener, so a VIP without listeners is released at once.
-            let Some(timeout) = wanted.idle_timeouts.get(vip) else { continue };
-            let lost = roles & !wanted.roles.get(vip).copied().unwrap_or(0);
+            let Some(timeout) = desired.idle_timeouts.get(vip) else { continue };
+            let lost = roles & !desired.roles.get(vip).copied().unwrap_or(0);
             for role in [IS_VIP, IS_TUNNELLED].into_iter().filter(|role| lost & role != 0) {
                 let key = (*vip, role);
                 let used =
-                    earlier.get(&key).copied().filter(|_| idle.contains(&key)).unwrap_or(now);
+                    previous.get(&key).copied().filter(|_| idle.contains(&key)).unwrap_or(now);
                 if now.duration_since(used) < *timeout {
                     self.0.insert(key, used);
-                    *wanted.roles.entry(*vip).or_default() |= role | IS_RETIRING;
+                    *desired.roles.entry(*vip).or_default() |= role | IS_RETIRING;
                 }
             }
         }
@@ -59,19 +59,19 @@ mod tests {
         let (start, mut retirement) = (Instant::now(), Retirement::default());
         let (mut current, mut idle) = (BTreeMap::from([(VIP, BOTH)]), BTreeSet::new());
         let step = |(second, used): &(u64, u32)| {
-            let mut wanted = Wanted {
+            let mut desired = DesiredState {
                 idle_timeouts: [(VIP, Duration::from_secs(10))].into(),
-                ..Wanted::default()
+                ..DesiredState::default()
             };
-            wanted.roles.extend((role != 0).then_some((VIP, role)));
+            desired.roles.extend((role != 0).then_some((VIP, role)));
             idle.retain(|(_, role)| role & used == 0);
             idle = retirement.retain(
-                &mut wanted,
+                &mut desired,
                 &current,
                 &idle,
                 start + Duration::from_secs(*second),
             );
-            current = wanted.roles;
+            current = desired.roles;
             current.get(&VIP).copied().unwrap_or(0)
         };
         steps.iter().map(step).collect()
@@ -91,9 +91,9 @@ mod tests {
 
     #[test]
     fn vip_without_listener_is_released_at_once() {
-        let (mut wanted, current) = (Wanted::default(), [(VIP, BOTH)].into());
+        let (mut desired, current) = (DesiredState::default(), [(VIP, BOTH)].into());
         let retiring =
-            Retirement::default().retain(&mut wanted, &current, &BTreeSet::new(), Instant::now());
-        assert!(retiring.is_empty() && wanted.roles.is_empty());
+            Retirement::default().retain(&mut desired, &current, &BTreeSet::new(), Instant::now());
+        assert!(retiring.is_empty() && desired.roles.is_empty());
     }
 }

@@ -25,14 +25,14 @@ use crate::source::fetch;
 #[derive(Default)]
 struct Health {
     /// When the facts were last applied, in seconds since the start; 0 if never.
-    seen: AtomicU64,
+    applied_at: AtomicU64,
     revision: AtomicU64,
     failures: AtomicU64,
 }
 
 /// Runs until SIGTERM or SIGINT. The programs stay attached, so connections keep their client address across a restart.
 pub async fn run(config: Config) -> anyhow::Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let health = Arc::new(Health::default());
     let listener = match config.metrics {
         Some(address) => Some(TcpListener::bind(address).await.with_context(|| {
@@ -40,7 +40,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         })?),
         None => None,
     };
-    let first = match fetch(&config.source).await {
+    let initial_facts = match fetch(&config.source).await {
         Ok(facts) => Some(facts),
         // An unreadable file is fatal, whereas unreachable directors may come back.
         Err(error) if matches!(config.source, Source::File(_)) => return Err(error),
@@ -51,12 +51,12 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         }
     };
     let (source, refresh, pins) = (config.source.clone(), config.refresh, config.pins.clone());
-    let mut agent = Agent::start(config, first.as_ref()).await?;
-    if let Some(facts) = &first {
-        note(&health, begun, facts.revision);
+    let mut agent = Agent::start(config, initial_facts.as_ref()).await?;
+    if let Some(facts) = &initial_facts {
+        record_success(&health, started, facts.revision);
     }
     if let Some(listener) = listener {
-        serve(listener, pins, begun, health.clone())?;
+        serve(listener, pins, started, health.clone())?;
     }
     // Without systemd there is nothing to notify.
     let _ = sd_notify::notify(&[NotifyState::Ready]);
@@ -77,7 +77,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         };
         match result {
             Ok(revision) => {
-                note(&health, begun, revision);
+                record_success(&health, started, revision);
                 if !last_error.is_empty() {
                     tracing::info!("refreshing the facts succeeded again");
                     last_error.clear();
@@ -96,33 +96,37 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     }
 }
 
-fn note(health: &Health, begun: Instant, revision: u64) {
+fn record_success(health: &Health, started: Instant, revision: u64) {
     health.revision.store(revision, Ordering::Relaxed);
-    health.seen.store(begun.elapsed().as_secs().max(1), Ordering::Relaxed);
+    health.applied_at.store(started.elapsed().as_secs().max(1), Ordering::Relaxed);
 }
 
 fn serve(
     listener: TcpListener,
     pins: PathBuf,
-    begun: Instant,
+    started: Instant,
     health: Arc<Health>,
 ) -> anyhow::Result<SocketAddr> {
     let address = listener.local_addr()?;
-    let answer = move || {
-        let text = metrics(&pins, begun, &health);
+    let handler = move || {
+        let text = metrics(&pins, started, &health);
         async move { text.map_err(|e| (StatusCode::INTERNAL_SERVER_ERROR, format!("{e:#}\n"))) }
     };
-    let router = Router::new().route("/metrics", get(answer));
+    let router = Router::new().route("/metrics", get(handler));
     tokio::spawn(async move { axum::serve(listener, router).await });
     tracing::info!("metrics at http://{address}/metrics");
     Ok(address)
 }
 
-fn metrics(pins: &std::path::Path, begun: Instant, health: &Health) -> anyhow::Result<String> {
+fn metrics(pins: &std::path::Path, started: Instant, health: &Health) -> anyhow::Result<String> {
     let maps = Maps::open(pins)?;
     let mut text = exposition(|counter| maps.count(counter))?;
-    let seen = Duration::from_secs(health.seen.load(Ordering::Relaxed));
-    let age = if seen.is_zero() { f64::INFINITY } else { (begun.elapsed() - seen).as_secs_f64() };
+    let applied_at = Duration::from_secs(health.applied_at.load(Ordering::Relaxed));
+    let age = if applied_at.is_zero() {
+        f64::INFINITY
+    } else {
+        (started.elapsed() - applied_at).as_secs_f64()
+    };
     for (name, kind, help, value) in [
         (
             "facts_age_seconds",

@@ -26,16 +26,16 @@ use tokio_rustls::TlsConnector;
 use crate::config::{Directors, Source};
 
 /// Maximum size of a response. It exceeds the facts of the largest cluster.
-const MOST_BYTES: usize = 4 << 20;
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 /// A director that does not answer within this time is skipped.
-const PATIENCE: Duration = Duration::from_secs(3);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Fetches the facts once.
 pub async fn fetch(source: &Source) -> anyhow::Result<BackendFacts> {
     match source {
         Source::File(path) => read(path),
-        Source::Directors(directors) => ask(directors).await,
+        Source::Directors(directors) => fetch_from_directors(directors).await,
     }
 }
 
@@ -47,32 +47,35 @@ fn read(path: &Path) -> anyhow::Result<BackendFacts> {
 }
 
 /// Tries the directors in order until one answers. Every director has the complete facts.
-async fn ask(directors: &Directors) -> anyhow::Result<BackendFacts> {
+async fn fetch_from_directors(directors: &Directors) -> anyhow::Result<BackendFacts> {
     // Read the files each time, because certificates expire and are replaced.
-    let tls = TlsConnector::from(Arc::new(tls(directors)?));
+    let tls = TlsConnector::from(Arc::new(tls_config(directors)?));
     let mut errors = Vec::new();
     for address in &directors.addresses {
-        match tokio::time::timeout(PATIENCE, ask_one(*address, &tls)).await {
+        match tokio::time::timeout(FETCH_TIMEOUT, fetch_from_director(*address, &tls)).await {
             Ok(Ok(facts)) => return Ok(facts),
             Ok(Err(error)) => errors.push(format!("{address}: {error:#}")),
             Err(_) => {
-                errors.push(format!("{address}: no response within {} s", PATIENCE.as_secs()))
+                errors.push(format!("{address}: no response within {} s", FETCH_TIMEOUT.as_secs()))
             }
         }
     }
     bail!("cannot fetch the cluster's facts from any director ({})", errors.join("; "))
 }
 
-async fn ask_one(address: SocketAddr, tls: &TlsConnector) -> anyhow::Result<BackendFacts> {
+async fn fetch_from_director(
+    address: SocketAddr,
+    tls: &TlsConnector,
+) -> anyhow::Result<BackendFacts> {
     let stream = TcpStream::connect(address).await?;
     let stream = tls.connect(ServerName::from(address.ip()), stream).await?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let connection = tokio::spawn(connection);
     let request = Request::get("/v1/backend-facts").header("host", address.to_string());
-    let answer = sender.send_request(request.body(Empty::<Bytes>::new())?).await?;
-    let status = answer.status();
-    let body = Limited::new(answer.into_body(), MOST_BYTES).collect().await;
+    let response = sender.send_request(request.body(Empty::<Bytes>::new())?).await?;
+    let status = response.status();
+    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
     connection.abort();
     let body = body.map_err(|e| anyhow!("cannot read the response body: {e}"))?.to_bytes();
     if status != StatusCode::OK {
@@ -94,7 +97,7 @@ fn certificates(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
     Ok(found)
 }
 
-fn tls(directors: &Directors) -> anyhow::Result<ClientConfig> {
+fn tls_config(directors: &Directors) -> anyhow::Result<ClientConfig> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(&directors.ca)? {
         roots.add(certificate)?;
@@ -105,7 +108,7 @@ fn tls(directors: &Directors) -> anyhow::Result<ClientConfig> {
     ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyDirector { roots, provider }))
+        .with_custom_certificate_verifier(Arc::new(DirectorVerifier { roots, provider }))
         .with_client_auth_cert(certificates(&directors.certificate)?, key)
         .with_context(|| {
             format!(
@@ -119,12 +122,12 @@ fn tls(directors: &Directors) -> anyhow::Result<ClientConfig> {
 /// Accepts any server certificate that the cluster's CA has signed, because the CA issues those only to directors.
 /// The name is not checked: the certificates identify directors by ID, not by address.
 #[derive(Debug)]
-struct AnyDirector {
+struct DirectorVerifier {
     roots: RootCertStore,
     provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for AnyDirector {
+impl ServerCertVerifier for DirectorVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::config::{Config, Tunnel};
 use crate::counters::FAMILIES;
-use crate::machine::{Direction, Machine, SETTINGS};
+use crate::machine::{ARP_SETTINGS, Direction, Machine};
 use crate::maps::{Change, IS_DIRECTOR, IS_RETIRING, IS_VIP, Maps};
 use crate::programs::attached;
 use crate::tcx;
@@ -40,15 +40,15 @@ struct Status {
     counters: BTreeMap<String, u64>,
 }
 
-async fn look(config: &Config) -> anyhow::Result<Status> {
+async fn collect_status(config: &Config) -> anyhow::Result<Status> {
     let maps = Maps::open(&config.pins)
         .context("no programs are attached. `systemctl start holdfast-backend` attaches them")?;
     let machine = Machine::open()?;
     let links = machine.links().await?;
     let settings = maps.settings()?;
     let roles = maps.roles()?;
-    let that_are = |role: u32| {
-        roles.iter().filter(|(_, is)| **is & role != 0).map(|(address, _)| *address).collect()
+    let with_role = |role: u32| {
+        roles.iter().filter(|(_, bits)| **bits & role != 0).map(|(address, _)| *address).collect()
     };
     let mut status = Status {
         programs: attached(&config.pins),
@@ -59,9 +59,9 @@ async fn look(config: &Config) -> anyhow::Result<Status> {
             .collect(),
         tunnel_mtu: settings.mtu,
         lips: maps.lips()?.into_iter().collect(),
-        directors: that_are(IS_DIRECTOR),
-        vips: that_are(IS_VIP),
-        retiring_vips: that_are(IS_RETIRING),
+        directors: with_role(IS_DIRECTOR),
+        vips: with_role(IS_VIP),
+        retiring_vips: with_role(IS_RETIRING),
         held_vips: Vec::new(),
         changed_settings: BTreeMap::new(),
         counters: BTreeMap::new(),
@@ -70,7 +70,7 @@ async fn look(config: &Config) -> anyhow::Result<Status> {
         match change {
             Change::Address(vip) => status.held_vips.push(vip),
             Change::Setting(at) => {
-                let name = SETTINGS.get(at as usize).map_or("unknown", |(name, _)| *name);
+                let name = ARP_SETTINGS.get(at as usize).map_or("unknown", |(name, _)| *name);
                 status.changed_settings.insert(name, value);
             }
             Change::Qdisc(_) => {}
@@ -79,7 +79,7 @@ async fn look(config: &Config) -> anyhow::Result<Status> {
                 let directions = status.interfaces.entry(link.name.clone()).or_default();
                 for (direction, name) in [(Direction::In, "in"), (Direction::Out, "out")] {
                     if tcx::is_attached(&config.pins, index, direction)?
-                        || machine.filters(index, direction).await?.ours
+                        || machine.filters(index, direction).await?.has_own
                     {
                         directions.push(name);
                     }
@@ -117,7 +117,7 @@ fn print_to(out: &mut impl std::io::Write, text: &str) -> anyhow::Result<()> {
 
 /// Prints the status.
 pub async fn status(config: &Config, json: bool) -> anyhow::Result<()> {
-    let status = look(config).await?;
+    let status = collect_status(config).await?;
     if json {
         return print(&(serde_json::to_string_pretty(&status)? + "\n"));
     }

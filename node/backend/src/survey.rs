@@ -1,4 +1,4 @@
-//! Collects the state of this machine for [`crate::judge`].
+//! Collects the state of this machine for [`crate::validate`].
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -7,21 +7,21 @@ use std::path::{Path, PathBuf};
 use caps::{CapSet, Capability};
 
 use crate::config::{Config, Interfaces};
-use crate::judge::{Survey, Way};
-use crate::machine::{Direction, Link, Machine, SETTINGS, setting};
+use crate::desired::DesiredState;
+use crate::machine::{ARP_SETTINGS, Direction, Link, Machine, setting};
 use crate::maps::{IS_DIRECTOR, IS_VIP};
-use crate::wanted::Wanted;
+use crate::validate::{Interface, Survey};
 use crate::{sys, tcx};
 
-const NEEDED: [Capability; 3] =
+const REQUIRED_CAPABILITIES: [Capability; 3] =
     [Capability::CAP_BPF, Capability::CAP_NET_ADMIN, Capability::CAP_PERFMON];
 
 /// The root of the cgroup v2 hierarchy: as configured, or where it is mounted.
 pub fn cgroup(config: &Config) -> Option<PathBuf> {
     // Every folder of such a hierarchy has this file.
-    let is_one = |path: &PathBuf| path.join("cgroup.procs").exists();
+    let is_cgroup = |path: &PathBuf| path.join("cgroup.procs").exists();
     if let Some(path) = &config.cgroup {
-        return Some(path.clone()).filter(|path| is_one(path) && is_unified(path));
+        return Some(path.clone()).filter(|path| is_cgroup(path) && is_unified(path));
     }
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let mut found = mounts.lines().filter_map(|line| {
@@ -29,7 +29,7 @@ pub fn cgroup(config: &Config) -> Option<PathBuf> {
         let (path, kind) = (words.next()?, words.next()?);
         (kind == "cgroup2").then(|| PathBuf::from(path))
     });
-    found.find(is_one)
+    found.find(is_cgroup)
 }
 
 /// Whether this is a cgroup v2. Version 1 hierarchies have no `cgroup.controllers`.
@@ -43,58 +43,67 @@ pub async fn own_addresses(config: &Config, machine: &Machine) -> anyhow::Result
 }
 
 /// Collects all state that the checks need.
-pub async fn survey(config: &Config, wanted: &Wanted, machine: &Machine) -> anyhow::Result<Survey> {
+pub async fn survey(
+    config: &Config,
+    desired: &DesiredState,
+    machine: &Machine,
+) -> anyhow::Result<Survey> {
     let links = machine.links().await?;
-    let mut arrive = BTreeSet::new();
-    for director in wanted.that_are(IS_DIRECTOR) {
-        arrive.extend(machine.way_to(director).await?);
+    let mut ingress = BTreeSet::new();
+    for director in desired.with_role(IS_DIRECTOR) {
+        ingress.extend(machine.interface_to(director).await?);
     }
-    let leave = machine.ways_out().await?;
-    let mut absent = Vec::new();
+    let egress = machine.default_interfaces().await?;
+    let mut missing = Vec::new();
     let chosen: Vec<&Link> = match &config.interfaces {
         Interfaces::Auto => {
-            let mut all: BTreeSet<u32> = arrive.union(&leave).copied().collect();
-            all.extend(&wanted.kept_interfaces);
+            let mut all: BTreeSet<u32> = ingress.union(&egress).copied().collect();
+            all.extend(&desired.kept_interfaces);
             let addresses = machine.addresses().await?;
-            all.extend(wanted.direct_addresses.iter().filter_map(|address| addresses.get(address)));
-            let wired = links.iter().filter(|link| link.ethernet);
-            wired.filter(|link| all.contains(&link.index)).collect()
+            all.extend(
+                desired.direct_addresses.iter().filter_map(|address| addresses.get(address)),
+            );
+            let ethernet = links.iter().filter(|link| link.ethernet);
+            ethernet.filter(|link| all.contains(&link.index)).collect()
         }
         Interfaces::Named(names) => {
-            let there = |name: &&String| links.iter().any(|link| link.name == **name);
-            absent.extend(names.iter().filter(|name| !there(name)).cloned());
+            let exists = |name: &&String| links.iter().any(|link| link.name == **name);
+            missing.extend(names.iter().filter(|name| !exists(name)).cloned());
             links.iter().filter(|link| names.contains(&link.name)).collect()
         }
     };
-    let held = machine.held().await?;
+    let on_loopback = machine.loopback_addresses().await?;
     let tcx = config.tcx && tcx::is_supported();
     let ingress_qdiscs = if tcx { BTreeSet::new() } else { machine.ingress_qdiscs().await? };
-    let mut ways = Vec::new();
+    let mut interfaces = Vec::new();
     for link in chosen {
-        let mut way = way(link, arrive.contains(&link.index), leave.contains(&link.index))?;
-        way.ingress_qdisc = ingress_qdiscs.contains(&link.index);
+        let mut interface =
+            inspect_interface(link, ingress.contains(&link.index), egress.contains(&link.index))?;
+        interface.ingress_qdisc = ingress_qdiscs.contains(&link.index);
         for direction in [Direction::In, Direction::Out] {
-            if wanted.needs_program(config, direction) && !way.ingress_qdisc {
+            if desired.needs_program(config, direction) && !interface.ingress_qdisc {
                 let earlier = earlier_programs(config, machine, link, direction, tcx).await?;
-                way.earlier.extend(earlier.into_iter().map(|program| (direction, program)));
+                interface
+                    .earlier_programs
+                    .extend(earlier.into_iter().map(|program| (direction, program)));
             }
         }
-        ways.push(way);
+        interfaces.push(interface);
     }
     Ok(Survey {
-        capabilities: missing_capabilities(),
+        missing_capabilities: missing_capabilities(),
         cgroup: cgroup(config).is_some(),
         tcx,
-        ways,
-        absent,
-        dnat_sources: wanted
+        interfaces,
+        missing_interfaces: missing,
+        dnat_sources: desired
             .dnat_addresses
             .keys()
             .filter_map(|listener| Some((*listener, source_for(*listener)?)))
             .collect(),
-        not_held: wanted
-            .that_are(IS_VIP)
-            .filter(|vip| !held.contains(vip))
+        missing_vips: desired
+            .with_role(IS_VIP)
+            .filter(|vip| !on_loopback.contains(vip))
             .map(|vip| vip.to_string())
             .collect(),
     })
@@ -123,19 +132,22 @@ async fn earlier_programs(
     }
     let filters = machine.filters(link.index, direction).await?;
     // `run` will attach before all others. A filter of an earlier release counts until then.
-    if use_tcx && !filters.ours {
+    if use_tcx && !filters.has_own {
         return Ok(Vec::new());
     }
     let mut found = tcx::describe(&link.name, direction, &ids);
     found.extend(
-        filters.earlier.iter().map(|priority| format!("a tc filter with priority {priority}")),
+        filters
+            .earlier_priorities
+            .iter()
+            .map(|priority| format!("a tc filter with priority {priority}")),
     );
     Ok(found)
 }
 
 fn missing_capabilities() -> Vec<String> {
     let has = |cap: &Capability| caps::has_cap(None, CapSet::Effective, *cap).unwrap_or(false);
-    NEEDED.iter().filter(|cap| !has(cap)).map(ToString::to_string).collect()
+    REQUIRED_CAPABILITIES.iter().filter(|cap| !has(cap)).map(ToString::to_string).collect()
 }
 
 /// The effective value of a setting: the kernel uses the larger of the interface's value and that of `all`.
@@ -143,12 +155,16 @@ fn effective(interface: &str, name: &str) -> anyhow::Result<u32> {
     Ok(setting("all", name)?.max(setting(interface, name)?))
 }
 
-fn way(link: &Link, from_directors: bool, to_clients: bool) -> anyhow::Result<Way> {
+fn inspect_interface(
+    link: &Link,
+    from_directors: bool,
+    to_clients: bool,
+) -> anyhow::Result<Interface> {
     let mut arp = [0; 2];
-    for (value, (name, _)) in arp.iter_mut().zip(SETTINGS) {
+    for (value, (name, _)) in arp.iter_mut().zip(ARP_SETTINGS) {
         *value = effective(&link.name, name)?;
     }
-    Ok(Way {
+    Ok(Interface {
         link: link.clone(),
         rp_filter: effective(&link.name, "rp_filter")?,
         arp,
@@ -156,6 +172,6 @@ fn way(link: &Link, from_directors: bool, to_clients: bool) -> anyhow::Result<Wa
         features: sys::features(&link.name).unwrap_or_default(),
         from_directors,
         to_clients,
-        ..Way::default()
+        ..Interface::default()
     })
 }

@@ -59,7 +59,7 @@ struct LinkInfo {
     padding: u32,
     cgroup: u64,
     attach_type: u32,
-    padding_behind: u32,
+    trailing_padding: u32,
 }
 
 /// Makes the `bpf` system call. `T` must be the fully initialised prefix of `bpf_attr` for this command, and every
@@ -77,7 +77,7 @@ fn owned(fd: libc::c_int) -> OwnedFd {
     unsafe { OwnedFd::from_raw_fd(fd) }
 }
 
-fn number(fd: BorrowedFd<'_>) -> u32 {
+fn fd_number(fd: BorrowedFd<'_>) -> u32 {
     fd.as_raw_fd().cast_unsigned()
 }
 
@@ -91,12 +91,12 @@ pub fn link(
     cgroup: BorrowedFd<'_>,
     attach_type: u32,
 ) -> io::Result<OwnedFd> {
-    bpf(LINK_CREATE, &[number(program), number(cgroup), attach_type, 0]).map(owned)
+    bpf(LINK_CREATE, &[fd_number(program), fd_number(cgroup), attach_type, 0]).map(owned)
 }
 
 /// Atomically replaces the program of a link.
 pub fn update_link(link: BorrowedFd<'_>, program: BorrowedFd<'_>) -> io::Result<()> {
-    bpf(LINK_UPDATE, &[number(link), number(program), 0, 0]).map(drop)
+    bpf(LINK_UPDATE, &[fd_number(link), fd_number(program), 0, 0]).map(drop)
 }
 
 /// Attaches a program to a tcx hook of an interface, before all others there.
@@ -105,12 +105,12 @@ pub fn link_first(
     interface: u32,
     attach_type: u32,
 ) -> io::Result<OwnedFd> {
-    bpf(LINK_CREATE, &[number(program), interface, attach_type, BEFORE]).map(owned)
+    bpf(LINK_CREATE, &[fd_number(program), interface, attach_type, BEFORE]).map(owned)
 }
 
 /// Detaches a link's program now. Removing the pin alone does so only after a delay.
 pub fn detach_link(link: BorrowedFd<'_>) -> io::Result<()> {
-    bpf(LINK_DETACH, &number(link)).map(drop)
+    bpf(LINK_DETACH, &fd_number(link)).map(drop)
 }
 
 /// The IDs of the programs at a tcx hook, in the order in which they run. Aya's query also opens each program, which
@@ -142,7 +142,7 @@ pub fn program_of(link: BorrowedFd<'_>) -> io::Result<u32> {
 fn link_info(link: BorrowedFd<'_>) -> io::Result<LinkInfo> {
     let mut info = LinkInfo::default();
     let request = InfoRequest {
-        fd: number(link),
+        fd: fd_number(link),
         length: size_of::<LinkInfo>() as u32,
         info: std::ptr::from_mut(&mut info) as u64,
     };
@@ -153,12 +153,12 @@ fn link_info(link: BorrowedFd<'_>) -> io::Result<LinkInfo> {
 /// Pins an object at a path in bpffs.
 pub fn pin(object: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
     let path = c_path(path)?;
-    let request = Pin { path: path.as_ptr() as u64, fd: number(object), flags: 0 };
+    let request = Pin { path: path.as_ptr() as u64, fd: fd_number(object), flags: 0 };
     bpf(OBJECT_PIN, &request).map(drop)
 }
 
 /// Opens a pinned object.
-pub fn pinned(path: &Path) -> io::Result<OwnedFd> {
+pub fn open_pinned(path: &Path) -> io::Result<OwnedFd> {
     let path = c_path(path)?;
     bpf(OBJECT_GET, &Pin { path: path.as_ptr() as u64, fd: 0, flags: 0 }).map(owned)
 }
@@ -193,7 +193,7 @@ const GET_FEATURES: u32 = 0x3a;
 const FEATURES: u32 = 4;
 const NAME_BYTES: usize = 32;
 /// An upper limit on the number of features, well above what Linux has.
-const MOST_FEATURES: u32 = 1024;
+const MAX_FEATURES: u32 = 1024;
 
 /// Makes one ethtool request. `words` must be as long as its header declares.
 fn ethtool(socket: &OwnedFd, interface: &str, words: &mut [u32]) -> io::Result<()> {
@@ -222,7 +222,7 @@ pub fn features(interface: &str) -> io::Result<Vec<String>> {
     // Command, reserved, mask of sets (64 bits), then the size.
     let mut size = [GET_SIZE, 0, 1 << FEATURES, 0, 0];
     ethtool(&socket, interface, &mut size)?;
-    let count = size[4].min(MOST_FEATURES);
+    let count = size[4].min(MAX_FEATURES);
     // Command, set, count, then the names.
     let mut names = vec![0; 3 + count as usize * NAME_BYTES / 4];
     names[..3].copy_from_slice(&[GET_STRINGS, FEATURES, count]);

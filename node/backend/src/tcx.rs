@@ -24,7 +24,7 @@ fn pin_path(pins: &Path, index: u32, direction: Direction) -> PathBuf {
 }
 
 fn pinned_link(path: &Path) -> anyhow::Result<Option<OwnedFd>> {
-    match sys::pinned(path) {
+    match sys::open_pinned(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         link => link.map(Some).with_context(|| format!("cannot open {}", path.display())),
     }
@@ -55,8 +55,8 @@ pub fn position(pins: &Path, index: u32, direction: Direction) -> anyhow::Result
         return Ok(None);
     }
     let Some(link) = pinned_link(&pin_path(pins, index, direction))? else { return Ok(None) };
-    let ours = sys::program_of(link.as_fd())?;
-    Ok(ids.iter().position(|id| *id == ours))
+    let own_id = sys::program_of(link.as_fd())?;
+    Ok(ids.iter().position(|id| *id == own_id))
 }
 
 /// Whether our program is attached.
@@ -91,7 +91,7 @@ pub fn attach(
     direction: Direction,
 ) -> anyhow::Result<()> {
     let path = pin_path(pins, index, direction);
-    let staged = staged(&path);
+    let staged = staging_path(&path);
     remove(&staged)?;
     let old = pinned_link(&path)?;
     let link = sys::link_first(program, index, attach_type(direction))?;
@@ -104,12 +104,12 @@ pub fn attach(
 /// Detaches our program, if it is attached.
 pub fn detach(pins: &Path, index: u32, direction: Direction) -> anyhow::Result<()> {
     let path = pin_path(pins, index, direction);
-    remove(&staged(&path))?;
+    remove(&staging_path(&path))?;
     remove(&path)
 }
 
 /// Where a new link is pinned before it replaces the old one. A process that was killed may have left one there.
-fn staged(path: &Path) -> PathBuf {
+fn staging_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push("_new");
     name.into()

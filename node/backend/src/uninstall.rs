@@ -5,18 +5,18 @@ use std::path::Path;
 
 use anyhow::Context;
 
-use crate::agent::{leave_interfaces, lock, release_vips, restore_settings};
+use crate::agent::{detach_from_interfaces, lock, release_vips, restore_settings};
 use crate::machine::Machine;
 use crate::maps::{Maps, folder};
 
 /// Removes the programs, pins, addresses and settings. Open connections show a LIP as their peer from then on.
 pub async fn uninstall(pins: &Path) -> anyhow::Result<()> {
     if folder(pins).exists() {
-        let _alone = lock(pins)?;
+        let _lock = lock(pins)?;
         // If the maps are incomplete, the process died while creating them and had not changed anything else.
         if let Ok(mut maps) = Maps::open(pins) {
             let machine = Machine::open()?;
-            leave_interfaces(pins, &machine, &mut maps, |_| true).await?;
+            detach_from_interfaces(pins, &machine, &mut maps, |_| true).await?;
             release_vips(&machine, &mut maps, |_| true).await?;
             restore_settings(&mut maps)?;
         }

@@ -5,7 +5,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::extract::rejection::JsonRejection;
 use holdfast_schema::admin::{
-    BackupMade, BackupRequest, Blob, ErrorCode, RestoreRequest, Restored,
+    BackupRequest, BackupResponse, Blob, ErrorCode, RestoreRequest, RestoreResponse,
 };
 use holdfast_state_store::StoreError;
 use holdfast_state_store::backup::{self, BackupError};
@@ -15,7 +15,7 @@ use super::error::ApiError;
 use super::server::Api;
 
 /// Maximum size of a restore request. A backup of the largest configuration fits easily.
-pub const RESTORE_BYTES: usize = 64 << 20;
+pub const MAX_RESTORE_BYTES: usize = 64 << 20;
 
 /// Runs CPU-heavy work on a blocking thread.
 async fn compute<T: Send + 'static>(
@@ -31,24 +31,24 @@ async fn compute<T: Send + 'static>(
 pub async fn back_up(
     State(api): State<Api>,
     request: Result<Json<BackupRequest>, JsonRejection>,
-) -> Result<Json<BackupMade>, ApiError> {
+) -> Result<Json<BackupResponse>, ApiError> {
     let passphrase = body(request)?.passphrase.0;
-    let record = api.node.store.to_back_up()?;
+    let record = api.node.store.backup_record()?;
     let cluster = &record.cluster;
     let (cluster_id, revision) = (cluster.cluster_id.clone(), cluster.revision);
     let directors = cluster.members.values().map(|m| m.name.clone()).collect();
     let file = compute(move || backup::seal(&record, &passphrase)).await?;
-    Ok(Json(BackupMade { cluster_id, revision, directors, file: Blob(file) }))
+    Ok(Json(BackupResponse { cluster_id, revision, directors, file: Blob(file) }))
 }
 
 /// `POST /v1/cluster/restore`
 pub async fn restore(
     State(api): State<Api>,
     request: Result<Json<RestoreRequest>, JsonRejection>,
-) -> Result<Json<Restored>, ApiError> {
+) -> Result<Json<RestoreResponse>, ApiError> {
     let RestoreRequest { file, passphrase } = body(request)?;
     let record = compute(move || backup::open(&file.0, &passphrase.0)).await?;
     let (cluster_id, revision) = (record.cluster.cluster_id.clone(), record.cluster.revision);
     let removed = api.node.store.restore_cluster(record).await?;
-    Ok(Json(Restored { cluster_id, revision, director: api.node.spec.id.clone(), removed }))
+    Ok(Json(RestoreResponse { cluster_id, revision, director: api.node.spec.id.clone(), removed }))
 }

@@ -7,15 +7,15 @@ use axum::extract::rejection::JsonRejection;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use holdfast_schema::admin::{
-    BackendCertificate, CertificateRequest, Done, DrainStatus, ErrorCode, ForceRequest,
+    BackendCertificate, CertificateRequest, ChangeResponse, DrainStatus, ErrorCode, ForceRequest,
     HoldRequest, InitRequest, NodeAddRequest, NodeAdded,
 };
 use holdfast_schema::cluster::{ControlCommand, Member, MemberState};
-use holdfast_schema::config::there_are;
+use holdfast_schema::config::list_existing;
 use holdfast_schema::format::Format;
-use holdfast_state_store::pki::backends::{self, Issue};
+use holdfast_state_store::pki::backends::{self, Credentials};
 
-use super::error::{ApiError, done};
+use super::error::{ApiError, into_revision};
 use super::quorum;
 use super::server::Api;
 use crate::announce::others;
@@ -23,13 +23,13 @@ use crate::format::holders;
 use crate::peers::{Request, Response};
 
 /// How long a command to the cluster may take.
-pub const COMMAND: Duration = Duration::from_secs(10);
+pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long another director may take to report the progress of its drain.
-const ANSWER: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum lifetime (s) of a join token: one month.
-pub const MOST_TOKEN_LIFE_S: u64 = 31 * 86_400;
+pub const MAX_TOKEN_LIFETIME_S: u64 = 31 * 86_400;
 
 /// Extracts the JSON body of a request, or returns a bad-request error.
 pub fn body<T>(body: Result<Json<T>, JsonRejection>) -> Result<T, ApiError> {
@@ -43,7 +43,7 @@ pub fn body<T>(body: Result<Json<T>, JsonRejection>) -> Result<T, ApiError> {
 pub async fn init(
     State(api): State<Api>,
     request: Result<Json<InitRequest>, JsonRejection>,
-) -> Result<Json<Done>, ApiError> {
+) -> Result<Json<ChangeResponse>, ApiError> {
     let request = body(request)?;
     if !(1..=64).contains(&request.shards) {
         let message =
@@ -54,47 +54,49 @@ pub async fn init(
     let cluster = api.node.cluster();
     let id = cluster.as_ref().map_or_else(String::new, |c| c.cluster_id.clone());
     let message = format!("cluster {id} was created with director {}", api.node.spec.id);
-    Ok(Json(Done { revision: cluster.map_or(0, |c| c.revision), message }))
+    Ok(Json(ChangeResponse { revision: cluster.map_or(0, |c| c.revision), message }))
 }
 
 /// `PUT /v1/cluster/format`
 pub async fn hold_format(
     State(api): State<Api>,
     request: Result<Json<HoldRequest>, JsonRejection>,
-) -> Result<Json<Done>, ApiError> {
+) -> Result<Json<ChangeResponse>, ApiError> {
     let HoldRequest { hold } = body(request)?;
     let node = api.node.clone();
     let cluster = node.cluster().ok_or(holdfast_state_store::StoreError::NotMember)?;
-    let written = tokio::task::spawn_blocking(move || node.hold.set(hold)).await;
+    let written = tokio::task::spawn_blocking(move || node.format_hold.set(hold)).await;
     if let Ok(Err(error)) = written {
         let message = format!("cannot save the format hold in the data directory: {error}");
         return Err(ApiError::new(ErrorCode::Internal, message, "nothing was changed"));
     }
     let message = match hold {
         true => format!("the cluster stays at format {}", cluster.format),
-        false => released(&api.node.spec.id, cluster.format, &holders(&api.node, &cluster)),
+        false => {
+            hold_released_message(&api.node.spec.id, cluster.format, &holders(&api.node, &cluster))
+        }
     };
-    Ok(Json(Done { revision: cluster.revision, message }))
+    Ok(Json(ChangeResponse { revision: cluster.revision, message }))
 }
 
 /// The message for a released hold. It names the other directors that still hold the format.
-fn released(director: &str, format: Format, others: &[String]) -> String {
-    let released = format!("director {director} no longer holds the cluster at format {format}");
+fn hold_released_message(director: &str, format: Format, others: &[String]) -> String {
+    let message = format!("director {director} no longer holds the cluster at format {format}");
     match others {
-        [] => released,
+        [] => message,
         others => format!(
-            "{released}, but it is still held by {}: release it there, too",
+            "{message}, but it is still held by {}: release it there, too",
             others.join(", ")
         ),
     }
 }
 
 /// `POST /v1/cluster/authority`
-pub async fn rotate_ca(State(api): State<Api>) -> Result<Json<Done>, ApiError> {
-    quorum::needed(&api.node).await?;
-    let void = api.node.store.replace_authority(COMMAND).await?;
+pub async fn rotate_ca(State(api): State<Api>) -> Result<Json<ChangeResponse>, ApiError> {
+    quorum::require(&api.node).await?;
+    let invalidated = api.node.store.replace_authority(COMMAND_TIMEOUT).await?;
     let revision = api.node.cluster().map_or(0, |cluster| cluster.revision);
-    Ok(Json(Done { revision, message: rotated(&void) }))
+    Ok(Json(ChangeResponse { revision, message: ca_rotated_message(&invalidated) }))
 }
 
 /// `POST /v1/cluster/backend-certificates`
@@ -110,15 +112,15 @@ pub async fn certify_backend(
     let authority = api.node.store.authority()?;
     let issue = backends::for_backend(&authority, &request.name, SystemTime::now())
         .map_err(|e| ApiError::new(ErrorCode::Internal, e.to_string(), ""))?;
-    let Issue { certificate, key, authority } = issue;
+    let Credentials { certificate, key, authority } = issue;
     Ok(Json(BackendCertificate { certificate, key, ca: authority }))
 }
 
 /// The message for a CA rotation. It names the directors whose unused join tokens became invalid.
-fn rotated(void: &[String]) -> String {
+fn ca_rotated_message(invalidated: &[String]) -> String {
     let new = "the cluster has a new CA, and every director renews its certificate automatically; make a new \
                backup and destroy the old backups, because they would restore the old CA";
-    match void {
+    match invalidated {
         [] => new.to_owned(),
         names => format!(
             "{new}; unused join tokens are now invalid, issue new ones with `holdfast node add` for: {}",
@@ -137,11 +139,11 @@ pub async fn add(
         let message = format!("`{}` is not a valid director name: {cause}", request.name);
         return Err(ApiError::new(ErrorCode::BadRequest, message, ""));
     }
-    if !(1..=MOST_TOKEN_LIFE_S).contains(&request.expires_in_s) {
-        let message = format!("the lifetime of a token must be 1 to {MOST_TOKEN_LIFE_S} s");
+    if !(1..=MAX_TOKEN_LIFETIME_S).contains(&request.expires_in_s) {
+        let message = format!("the lifetime of a token must be 1 to {MAX_TOKEN_LIFETIME_S} s");
         return Err(ApiError::new(ErrorCode::BadRequest, message, ""));
     }
-    quorum::needed(&api.node).await?;
+    quorum::require(&api.node).await?;
     let ttl = Duration::from_secs(request.expires_in_s);
     let token = api.node.store.issue_token(&request.name, ttl).await?;
     let command = format!("holdfastd --config /etc/holdfast/node.toml --join {token}");
@@ -153,7 +155,7 @@ fn member(api: &Api, name: &str) -> Result<Member, ApiError> {
     cluster.member_named(name).cloned().ok_or_else(|| {
         let names: Vec<&str> = cluster.members.values().map(|m| m.name.as_str()).collect();
         let message = format!("there is no director `{name}`");
-        ApiError::new(ErrorCode::NotFound, message, there_are(&names))
+        ApiError::new(ErrorCode::NotFound, message, list_existing(&names))
     })
 }
 
@@ -163,26 +165,26 @@ async fn set_state(
     state: MemberState,
     force: Option<String>,
 ) -> Result<u64, ApiError> {
-    quorum::needed(&api.node).await?;
+    quorum::require(&api.node).await?;
     let command = ControlCommand::SetState { director: member.id, state, force };
-    done(api.node.store.control(command, COMMAND).await?)
+    into_revision(api.node.store.control(command, COMMAND_TIMEOUT).await?)
 }
 
 /// Refuses a drain that would leave no director serving. The control group's own check only sees each director's
 /// configured state; this check uses what each director actually announces.
-fn others_serve(api: &Api, member: &Member, force: Option<&str>) -> Result<(), ApiError> {
+fn ensure_others_serve(api: &Api, member: &Member, force: Option<&str>) -> Result<(), ApiError> {
     let Some(cluster) = api.node.cluster() else { return Ok(()) };
-    let by_wish = cluster
+    let other_active = cluster
         .members
         .values()
         .any(|m| m.id != member.id && m.state == MemberState::Active && !m.down);
     // If no other director is active, the control group refuses the drain itself and reports the counts.
     // Draining a director that announces nothing removes no capacity.
-    if !by_wish || announces_nothing(api, member) {
+    if !other_active || announces_nothing(api, member) {
         return Ok(());
     }
-    let served = others::serve(&others::all_but(&api.node, &cluster, member.id));
-    let refusal = unless_served(&member.name, served);
+    let served = others::check_any_serves(&others::all_except(&api.node, &cluster, member.id));
+    let refusal = require_serving_director(&member.name, served);
     if let (Err(error), Some(reason)) = (&refusal, force) {
         tracing::warn!(reason, message = error.0.message, "forcing a drain");
         return Ok(());
@@ -197,11 +199,11 @@ fn announces_nothing(api: &Api, member: &Member) -> bool {
     }
 }
 
-fn unless_served(name: &str, served: Result<(), String>) -> Result<(), ApiError> {
-    served.map_err(|why| {
+fn require_serving_director(name: &str, served: Result<(), String>) -> Result<(), ApiError> {
+    served.map_err(|reason| {
         ApiError::new(
             ErrorCode::Precondition,
-            format!("without director {name} no director would serve traffic: {why}"),
+            format!("without director {name} no director would serve traffic: {reason}"),
             "wait until another director is ready and announced (`holdfast status`), or force it with \
              a reason",
         )
@@ -217,7 +219,7 @@ pub async fn drain(
     let force = body(request)?.force;
     let member = member(&api, &name)?;
     if !matches!(member.state, MemberState::Draining | MemberState::Drained) {
-        others_serve(&api, &member, force.as_deref())?;
+        ensure_others_serve(&api, &member, force.as_deref())?;
         set_state(&api, &member, MemberState::Draining, force).await?;
     }
     Ok((StatusCode::ACCEPTED, Json(progress(&api, &name).await?)))
@@ -233,11 +235,11 @@ pub async fn drain_status(
 
 /// Merges the local view of a director's state with that director's own view. The two apply the same changes at
 /// different times, and a drain only moves forward, so the more advanced state is correct.
-fn later(here: MemberState, there: MemberState) -> MemberState {
-    match (here, there) {
+fn most_advanced_state(local: MemberState, remote: MemberState) -> MemberState {
+    match (local, remote) {
         (MemberState::Drained, _) | (_, MemberState::Drained) => MemberState::Drained,
         (MemberState::Draining, _) | (_, MemberState::Draining) => MemberState::Draining,
-        (here, _) => here,
+        (local, _) => local,
     }
 }
 
@@ -246,9 +248,9 @@ async fn progress(api: &Api, name: &str) -> Result<DrainStatus, ApiError> {
     if api.node.me() == Some(member.id) {
         return Ok(api.node.drain_status());
     }
-    match api.node.ask(member.id, &Request::Drain, ANSWER).await {
+    match api.node.request(member.id, &Request::Drain, RESPONSE_TIMEOUT).await {
         Ok(Response::Drain(mut status)) => {
-            status.state = later(member.state, status.state);
+            status.state = most_advanced_state(member.state, status.state);
             Ok(status)
         }
         Ok(_) | Err(_) => {
@@ -277,17 +279,17 @@ async fn progress(api: &Api, name: &str) -> Result<DrainStatus, ApiError> {
 pub async fn undrain(
     State(api): State<Api>,
     Path(name): Path<String>,
-) -> Result<Json<Done>, ApiError> {
+) -> Result<Json<ChangeResponse>, ApiError> {
     let member = member(&api, &name)?;
     let revision = match member.state {
         MemberState::Active | MemberState::Joining => api.node.cluster().map_or(0, |c| c.revision),
         _ => set_state(&api, &member, MemberState::Active, None).await?,
     };
-    Ok(Json(Done { revision, message: undrained(&name, member.state) }))
+    Ok(Json(ChangeResponse { revision, message: undrain_message(&name, member.state) }))
 }
 
 /// The message that describes the effect of an `undrain` on a director in this state.
-fn undrained(name: &str, state: MemberState) -> String {
+fn undrain_message(name: &str, state: MemberState) -> String {
     match state {
         MemberState::Drained => format!("director {name} will serve again"),
         MemberState::Draining => {
@@ -311,12 +313,12 @@ pub async fn remove(
     State(api): State<Api>,
     Path(name): Path<String>,
     request: Result<Json<ForceRequest>, JsonRejection>,
-) -> Result<Json<Done>, ApiError> {
+) -> Result<Json<ChangeResponse>, ApiError> {
     let force = body(request)?.force;
     let member = member(&api, &name)?;
-    quorum::needed(&api.node).await?;
-    let revision = done(api.node.store.remove(member.id, force, COMMAND).await?)?;
-    Ok(Json(Done { revision, message: format!("director {name} is no longer a member") }))
+    quorum::require(&api.node).await?;
+    let revision = into_revision(api.node.store.remove(member.id, force, COMMAND_TIMEOUT).await?)?;
+    Ok(Json(ChangeResponse { revision, message: format!("director {name} is no longer a member") }))
 }
 
 #[cfg(test)]
@@ -325,8 +327,9 @@ mod tests {
 
     #[test]
     fn draining_last_serving_director_is_refused() {
-        assert!(unless_served("d1", Ok(())).is_ok());
-        let refused = unless_served("d1", Err("d2 is down; d3: not ready (no rule)".to_owned()));
+        assert!(require_serving_director("d1", Ok(())).is_ok());
+        let refused =
+            require_serving_director("d1", Err("d2 is down; d3: not ready (no rule)".to_owned()));
         let error = refused.unwrap_err().0;
         assert_eq!(error.code, ErrorCode::Precondition);
         assert_eq!(
@@ -338,32 +341,32 @@ mod tests {
 
     #[test]
     fn ca_rotation_lists_invalidated_tokens() {
-        assert!(!rotated(&[]).contains("token"));
-        assert!(rotated(&["d4".to_owned(), "d5".to_owned()]).ends_with("for: d4, d5"));
+        assert!(!ca_rotated_message(&[]).contains("token"));
+        assert!(ca_rotated_message(&["d4".to_owned(), "d5".to_owned()]).ends_with("for: d4, d5"));
     }
 
     #[test]
     fn releasing_hold_names_remaining_holders() {
-        assert!(!released("d1", Format::FIRST, &[]).contains("but"));
-        let held = released("d1", Format::FIRST, &["d2".to_owned(), "d3".to_owned()]);
+        assert!(!hold_released_message("d1", Format::FIRST, &[]).contains("but"));
+        let held = hold_released_message("d1", Format::FIRST, &["d2".to_owned(), "d3".to_owned()]);
         assert!(held.contains("still held by d2, d3"), "{held}");
     }
 
     #[test]
     fn undrain_message_depends_on_state() {
-        assert_eq!(undrained("d2", MemberState::Drained), "director d2 will serve again");
+        assert_eq!(undrain_message("d2", MemberState::Drained), "director d2 will serve again");
         for state in [MemberState::Active, MemberState::Joining] {
-            assert!(undrained("d2", state).contains("nothing changes"));
+            assert!(undrain_message("d2", state).contains("nothing changes"));
         }
     }
 
     #[test]
     fn more_advanced_drain_state_wins() {
         use MemberState::{Active, Drained, Draining};
-        assert_eq!(later(Draining, Active), Draining);
-        assert_eq!(later(Active, Draining), Draining);
-        assert_eq!(later(Draining, Drained), Drained);
-        assert_eq!(later(Drained, Draining), Drained);
-        assert_eq!(later(Active, Active), Active);
+        assert_eq!(most_advanced_state(Draining, Active), Draining);
+        assert_eq!(most_advanced_state(Active, Draining), Draining);
+        assert_eq!(most_advanced_state(Draining, Drained), Drained);
+        assert_eq!(most_advanced_state(Drained, Draining), Drained);
+        assert_eq!(most_advanced_state(Active, Active), Active);
     }
 }

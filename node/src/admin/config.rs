@@ -6,7 +6,9 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
-use holdfast_schema::admin::{ConfigChange, ConfigDocument, Done, ErrorCode, SessionCount};
+use holdfast_schema::admin::{
+    ChangeResponse, ConfigChange, ConfigDocument, ErrorCode, SessionCount,
+};
 use holdfast_schema::cluster::{ClusterState, ControlCommand, RequestId};
 use holdfast_schema::config::{ClusterSpec, ListenerSpec, validate};
 use holdfast_schema::format::Format;
@@ -15,15 +17,15 @@ use holdfast_state_store::codec::disk::ControlRecord;
 use holdfast_state_store::codec::wire::{ControlEntry, Proposal};
 use holdfast_state_store::{StoreError, control};
 
-use super::cluster::COMMAND;
-use super::error::{ApiError, done};
-use super::narrow;
+use super::cluster::COMMAND_TIMEOUT;
+use super::error::{ApiError, into_revision};
+use super::omitted_keys::SubmittedChange;
 use super::quorum;
 use super::server::Api;
-use super::unsaid::Written;
+use super::tunnel_mtu;
 use crate::format;
 use crate::node::Node;
-use crate::peers::Uses;
+use crate::peers::ResourceSet;
 use crate::sessions::gather;
 
 /// `GET /v1/config`
@@ -36,31 +38,34 @@ pub async fn read(State(api): State<Api>) -> Result<Json<ConfigDocument>, ApiErr
 pub async fn change(
     State(api): State<Api>,
     request: Result<Bytes, BytesRejection>,
-) -> Result<Json<Done>, ApiError> {
-    let (cluster, change) = may_change(&api, Written::read(request)?).await?;
-    let revision = done(api.node.store.control(command(change), COMMAND).await?)?;
+) -> Result<Json<ChangeResponse>, ApiError> {
+    let (cluster, change) = validate_change(&api, SubmittedChange::read(request)?).await?;
+    let revision = into_revision(api.node.store.control(command(change), COMMAND_TIMEOUT).await?)?;
     let message = match revision == cluster.revision {
         true => format!("nothing changed, revision {revision}"),
         false => format!("revision {revision}"),
     };
-    Ok(Json(Done { revision, message }))
+    Ok(Json(ChangeResponse { revision, message }))
 }
 
 /// `POST /v1/config/check`: a dry run that validates a change without applying it.
 pub async fn check(
     State(api): State<Api>,
     request: Result<Bytes, BytesRejection>,
-) -> Result<Json<Done>, ApiError> {
-    let (cluster, change) = may_change(&api, Written::read(request)?).await?;
-    let revision = try_out(&cluster, command(change))?;
-    Ok(Json(Done { revision, message: "the cluster would accept this change".to_owned() }))
+) -> Result<Json<ChangeResponse>, ApiError> {
+    let (cluster, change) = validate_change(&api, SubmittedChange::read(request)?).await?;
+    let revision = dry_run(&cluster, command(change))?;
+    Ok(Json(ChangeResponse {
+        revision,
+        message: "the cluster would accept this change".to_owned(),
+    }))
 }
 
 /// Describes the tunnels for which the MTU from this director to a backend is too small.
-pub fn too_narrow(node: &Node, spec: &ClusterSpec) -> Vec<String> {
+pub fn tunnel_mtu_problems(node: &Node, spec: &ClusterSpec) -> Vec<String> {
     let Some(forwarder) = node.forwarder.get() else { return Vec::new() };
     let tables = forwarder.tables();
-    narrow::tunnels(spec, |to| tables.next_hop(&to.into()).map(|hop| hop.mtu))
+    tunnel_mtu::problems(spec, |to| tables.next_hop(&to.into()).map(|hop| hop.mtu))
 }
 
 fn command(change: ConfigChange) -> ControlCommand {
@@ -69,42 +74,42 @@ fn command(change: ConfigChange) -> ControlCommand {
 }
 
 /// Validates a change before it is proposed. Returns the state it was validated against and the completed change.
-async fn may_change(
+async fn validate_change(
     api: &Api,
-    written: Written,
+    submitted: SubmittedChange,
 ) -> Result<(Arc<ClusterState>, ConfigChange), ApiError> {
     let cluster = api.node.cluster().ok_or(StoreError::NotMember)?;
-    let change = written.complete(&cluster)?;
+    let change = submitted.complete(&cluster)?;
     let errors = validate(&change.spec);
     if !errors.is_empty() {
         let text: Vec<String> = errors.iter().map(ToString::to_string).collect();
         return Err(ApiError::new(ErrorCode::Invalid, text.join("\n"), ""));
     }
     // A tunnel whose MTU is already too small must not block unrelated changes.
-    let mut narrow = too_narrow(&api.node, &change.spec);
-    let before = too_narrow(&api.node, &cluster.spec);
-    narrow.retain(|tunnel| !before.contains(tunnel));
-    if !narrow.is_empty() {
-        let message = format!("as seen from {}: {}", api.node.spec.id, narrow.join("; "));
+    let mut mtu_problems = tunnel_mtu_problems(&api.node, &change.spec);
+    let before = tunnel_mtu_problems(&api.node, &cluster.spec);
+    mtu_problems.retain(|tunnel| !before.contains(tunnel));
+    if !mtu_problems.is_empty() {
+        let message = format!("as seen from {}: {}", api.node.spec.id, mtu_problems.join("; "));
         return Err(ApiError::new(ErrorCode::Invalid, message, "nothing was changed"));
     }
-    let needs = change.spec.needs();
-    if needs > cluster.format {
+    let required = change.spec.required_format();
+    if required > cluster.format {
         let waits_for = format::status(&api.node, &cluster).waits_for;
-        return Err(too_old(needs, cluster.format, &waits_for));
+        return Err(format_too_old_error(required, cluster.format, &waits_for));
     }
-    quorum::needed(&api.node).await?;
+    quorum::require(&api.node).await?;
     if change.force.is_none() {
-        refuse_live(api, &cluster, &change.spec).await?;
+        ensure_removed_items_unused(api, &cluster, &change.spec).await?;
     }
     Ok((cluster, change))
 }
 
 /// The error for a configuration that needs a newer format than the cluster uses.
-fn too_old(needs: Format, has: Format, waits_for: &[String]) -> ApiError {
+fn format_too_old_error(required: Format, current: Format, waits_for: &[String]) -> ApiError {
     let message = format!(
-        "IPv6, modes other than full-nat and the newer options of listeners need format {needs}, and the cluster is \
-         at format {has}"
+        "IPv6, modes other than full-nat and the newer options of listeners need format {required}, and the cluster is \
+         at format {current}"
     );
     let hint = match waits_for {
         [] => "all directors support that format: the cluster will switch to it within a minute or two".to_owned(),
@@ -114,7 +119,7 @@ fn too_old(needs: Format, has: Format, waits_for: &[String]) -> ApiError {
 }
 
 /// Predicts the cluster's response by running the leader's checks and the state machine on a copy of the state.
-fn try_out(cluster: &ClusterState, command: ControlCommand) -> Result<u64, ApiError> {
+fn dry_run(cluster: &ClusterState, command: ControlCommand) -> Result<u64, ApiError> {
     if let Some(refusal) = control::objection(cluster, &command) {
         return Err(refusal.into());
     }
@@ -122,7 +127,7 @@ fn try_out(cluster: &ClusterState, command: ControlCommand) -> Result<u64, ApiEr
     let proposal = Proposal { request, command, incarnation: 0 };
     let cluster = ClusterState { requests: Vec::new(), ..cluster.clone() };
     let mut copy = ControlRecord { cluster, shards: Vec::new(), forced: Vec::new() };
-    done(control::apply(&mut copy, &ControlEntry::Command(Box::new(proposal))).outcome)
+    into_revision(control::apply(&mut copy, &ControlEntry::Command(Box::new(proposal))).outcome)
 }
 
 /// Why the open sessions of a listener would break if it were changed in place, or `None` if they would continue.
@@ -150,8 +155,8 @@ fn breaks_sessions(old: &ListenerSpec, new: &ListenerSpec) -> Option<&'static st
 
 /// The listeners and backends that the new configuration removes. An item that would get a new ID counts as
 /// removed, because existing sessions refer to the old ID.
-fn removed(cluster: &ClusterState, spec: &ClusterSpec) -> Uses {
-    let mut gone = Uses::default();
+fn removed(cluster: &ClusterState, spec: &ClusterSpec) -> ResourceSet {
+    let mut removed_items = ResourceSet::default();
     for (name, listener) in &cluster.listeners {
         let old = &listener.spec;
         let kept = spec.listeners.iter().any(|new| {
@@ -160,7 +165,7 @@ fn removed(cluster: &ClusterState, spec: &ClusterSpec) -> Uses {
                 && (new.vip, new.port, new.protocol) == (old.vip, old.port, old.protocol)
         });
         if !kept {
-            gone.listeners.insert(listener.id);
+            removed_items.listeners.insert(listener.id);
         }
     }
     for (name, group) in &cluster.groups {
@@ -169,24 +174,24 @@ fn removed(cluster: &ClusterState, spec: &ClusterSpec) -> Uses {
             let kept = new.and_then(|n| n.backends.iter().find(|s| s.name == *name));
             // Another address is another backend, whatever its name.
             if kept.is_none_or(|s| s.address != backend.spec.address) {
-                gone.backends.insert(backend.id);
+                removed_items.backends.insert(backend.id);
             }
         }
     }
-    gone
+    removed_items
 }
 
 /// Refuses to remove a listener or backend that live sessions use.
-async fn refuse_live(
+async fn ensure_removed_items_unused(
     api: &Api,
     cluster: &ClusterState,
     spec: &ClusterSpec,
 ) -> Result<(), ApiError> {
-    let gone = removed(cluster, spec);
-    if gone.is_empty() {
+    let removed_items = removed(cluster, spec);
+    if removed_items.is_empty() {
         return Ok(());
     }
-    judge(&gather::live(&api.node, gone).await).map_err(|mut refusal| {
+    require_no_sessions(&gather::live(&api.node, removed_items).await).map_err(|mut refusal| {
         refusal.0.message.extend(explanations(cluster, spec));
         refusal
     })
@@ -203,21 +208,21 @@ fn explanations(cluster: &ClusterState, spec: &ClusterSpec) -> Vec<String> {
 
 /// Succeeds only if every director reported zero sessions. A director that does not respond may have
 /// unreplicated sessions.
-fn judge(live: &SessionCount) -> Result<(), ApiError> {
+fn require_no_sessions(live: &SessionCount) -> Result<(), ApiError> {
     let refuse = |message, hint| Err(ApiError::new(ErrorCode::Precondition, message, hint));
-    let silent = live.missing.join(", ");
+    let unresponsive = live.missing.join(", ");
     if live.total > 0 {
-        let by: Vec<String> =
+        let per_director: Vec<String> =
             live.by_director.iter().map(|(name, n)| format!("{n} on {name}")).collect();
-        let unknown = match silent.as_str() {
+        let unknown = match unresponsive.as_str() {
             "" => String::new(),
-            silent => format!("; {silent} did not answer and may have more"),
+            unresponsive => format!("; {unresponsive} did not answer and may have more"),
         };
         return refuse(
             format!(
                 "{} live sessions use a listener or backend that would be removed ({}){unknown}",
                 live.total,
-                by.join(", ")
+                per_director.join(", ")
             ),
             "drain the backend first and wait, or repeat with --force REASON, which breaks the sessions",
         );
@@ -225,7 +230,7 @@ fn judge(live: &SessionCount) -> Result<(), ApiError> {
     if !live.missing.is_empty() {
         return refuse(
             format!(
-                "{silent} did not answer and may have sessions that use a listener or backend that \
+                "{unresponsive} did not answer and may have sessions that use a listener or backend that \
                  would be removed"
             ),
             "wait until the director responds or is declared down, or repeat with --force REASON, which breaks \
@@ -238,7 +243,7 @@ fn judge(live: &SessionCount) -> Result<(), ApiError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::announce::wish::tests::cluster;
+    use crate::announce::desired::tests::cluster;
     use holdfast_schema::cluster::{Backend, BackendId, DirectorId, Group, GroupId};
     use holdfast_schema::config::{BackendSpec, GroupSpec, ListenerSpec, Tunnel};
     use holdfast_schema::flow::Protocol;
@@ -277,11 +282,11 @@ mod tests {
             ("protocol", |l| l.protocol = Protocol::Udp),
             ("name", |l| l.name = "www".to_owned()),
         ];
-        for (what, change) in changes {
+        for (field, change) in changes {
             let mut spec = same.clone();
             change(&mut spec.listeners[0]);
-            let gone = removed(&cluster, &spec);
-            assert_eq!(gone.listeners.len(), 1, "{what}");
+            let removed_items = removed(&cluster, &spec);
+            assert_eq!(removed_items.listeners.len(), 1, "{field}");
         }
         let mut spec = same.clone();
         spec.listeners[0].idle_timeout_ms += 1;
@@ -296,9 +301,9 @@ mod tests {
             (spec.listeners[0].mode, spec.listeners[0].options.tunnel) = (mode, Tunnel::Gue);
             cluster.listeners.get_mut("web").unwrap().spec = spec.listeners[0].clone();
             change(&mut spec.listeners[0]);
-            let gone = removed(&cluster, &spec).listeners.len();
-            assert_eq!(explanations(&cluster, &spec).len(), gone);
-            gone == 1
+            let removed_items = removed(&cluster, &spec).listeners.len();
+            assert_eq!(explanations(&cluster, &spec).len(), removed_items);
+            removed_items == 1
         };
         let modes = [FullNat, Dnat, DsrL2, DsrTunnel];
         for old in modes {
@@ -340,7 +345,7 @@ mod tests {
         );
         let attempt = |cluster: &ClusterState, expected_revision, spec: &ClusterSpec| {
             let spec = spec.clone();
-            try_out(cluster, command(ConfigChange { expected_revision, spec, force: None }))
+            dry_run(cluster, command(ConfigChange { expected_revision, spec, force: None }))
         };
         let before = cluster.clone();
         assert_eq!(attempt(&cluster, 1, &spec).unwrap(), 2);
@@ -361,12 +366,12 @@ mod tests {
             by_state: Vec::new(),
             missing: missing.iter().map(|name| (*name).to_owned()).collect(),
         };
-        assert!(judge(&count(0, &[])).is_ok());
-        let refused = |live: SessionCount| judge(&live).unwrap_err().0;
-        let silent = refused(count(0, &["d2", "d3"]));
-        assert_eq!(silent.code, ErrorCode::Precondition);
-        assert!(silent.message.contains("d2, d3 did not answer"), "{}", silent.message);
-        assert!(silent.hint.contains("--force"), "{}", silent.hint);
+        assert!(require_no_sessions(&count(0, &[])).is_ok());
+        let refused = |live: SessionCount| require_no_sessions(&live).unwrap_err().0;
+        let unresponsive = refused(count(0, &["d2", "d3"]));
+        assert_eq!(unresponsive.code, ErrorCode::Precondition);
+        assert!(unresponsive.message.contains("d2, d3 did not answer"), "{}", unresponsive.message);
+        assert!(unresponsive.hint.contains("--force"), "{}", unresponsive.hint);
         let both = refused(count(4, &["d2"])).message;
         assert!(both.contains("4 live sessions") && both.contains("d2 did not answer"), "{both}");
     }

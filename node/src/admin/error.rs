@@ -44,7 +44,7 @@ impl From<StoreError> for ApiError {
     fn from(error: StoreError) -> ApiError {
         let (code, hint) = match &error {
             StoreError::Refused(refusal) => return refusal.clone().into(),
-            StoreError::NotMember | StoreError::Disowned(_) => (ErrorCode::Unavailable, ""),
+            StoreError::NotMember | StoreError::Evicted(_) => (ErrorCode::Unavailable, ""),
             StoreError::AlreadyMember { .. } | StoreError::Locked(_) => {
                 (ErrorCode::Precondition, "")
             }
@@ -67,7 +67,7 @@ impl From<StoreError> for ApiError {
 }
 
 /// Converts a command's outcome into the resulting revision, or into an error if it was refused.
-pub fn done(outcome: ControlOutcome) -> Result<u64, ApiError> {
+pub fn into_revision(outcome: ControlOutcome) -> Result<u64, ApiError> {
     match outcome {
         ControlOutcome::Done { revision, .. } => Ok(revision),
         ControlOutcome::Refused(refusal) => Err(refusal.into()),

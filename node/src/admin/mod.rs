@@ -4,7 +4,7 @@ mod backup;
 mod cluster;
 mod config;
 pub mod error;
-mod narrow;
+mod omitted_keys;
 mod quorum;
 mod recovery;
 pub mod server;
@@ -12,6 +12,6 @@ mod services;
 mod sessions;
 pub mod settled;
 mod status;
-mod unsaid;
+mod tunnel_mtu;
 
-pub use cluster::MOST_TOKEN_LIFE_S;
+pub use cluster::MAX_TOKEN_LIFETIME_S;

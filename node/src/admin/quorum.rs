@@ -8,38 +8,38 @@ use holdfast_schema::cluster::{ClusterState, DirectorId};
 use tokio::time::Instant;
 
 use super::error::ApiError;
-use super::settled::majority;
+use super::settled::require_majority;
 use crate::node::Node;
 
 /// How long voters may be unreachable before a command is refused. A voter may just be restarting.
-const PATIENCE: Duration = Duration::from_secs(1);
+const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Interval between checks.
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Fails if no majority of the control group's voters is up.
-pub async fn needed(node: &Node) -> Result<(), ApiError> {
-    let until = Instant::now() + PATIENCE;
+pub async fn require(node: &Node) -> Result<(), ApiError> {
+    let until = Instant::now() + GRACE_PERIOD;
     loop {
-        let Err(why) = there(node) else { return Ok(()) };
+        let Err(reason) = check_majority(node) else { return Ok(()) };
         if Instant::now() >= until {
-            return Err(refusal(&why));
+            return Err(refusal(&reason));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn refusal(why: &str) -> ApiError {
+fn refusal(reason: &str) -> ApiError {
     ApiError::new(
         ErrorCode::Unavailable,
-        format!("nothing was changed: {why}"),
+        format!("nothing was changed: {reason}"),
         "bring a majority of the voters up again; if they never come back: `holdfast cluster recover`",
     )
 }
 
-fn there(node: &Node) -> Result<(), String> {
+fn check_majority(node: &Node) -> Result<(), String> {
     // Peers do not talk to a removed director. Its store reports that error itself.
-    let Some(cluster) = node.cluster().filter(|_| node.store.disowned().is_none()) else {
+    let Some(cluster) = node.cluster().filter(|_| node.store.eviction_reason().is_none()) else {
         return Ok(());
     };
     let groups = node.store.groups();
@@ -47,7 +47,7 @@ fn there(node: &Node) -> Result<(), String> {
     let Some(control) = groups.first().filter(|control| !control.joint) else { return Ok(()) };
     let peers = node.store.peers();
     let up = |id: &DirectorId| peers.iter().find(|p| p.id == *id).is_none_or(|p| p.up);
-    majority(control.voters.iter().map(|id| (name(&cluster, id), up(id))))
+    require_majority(control.voters.iter().map(|id| (name(&cluster, id), up(id))))
 }
 
 fn name<'c>(cluster: &'c ClusterState, id: &DirectorId) -> &'c str {
@@ -60,11 +60,15 @@ mod tests {
 
     #[test]
     fn refusal_reports_voter_counts() {
-        assert!(majority([("d1", true), ("d2", true), ("d3", false)].into_iter()).is_ok());
-        assert!(majority([("d1", true)].into_iter()).is_ok());
-        let why = majority([("d1", true), ("d2", false), ("d3", false)].into_iter()).unwrap_err();
-        let said = refusal(&why).0;
-        assert_eq!(said.code.exit_code(), 5);
-        assert_eq!(said.message, "nothing was changed: no majority: 1 of 3 voters up; d2, d3 down");
+        assert!(require_majority([("d1", true), ("d2", true), ("d3", false)].into_iter()).is_ok());
+        assert!(require_majority([("d1", true)].into_iter()).is_ok());
+        let reason =
+            require_majority([("d1", true), ("d2", false), ("d3", false)].into_iter()).unwrap_err();
+        let error = refusal(&reason).0;
+        assert_eq!(error.code.exit_code(), 5);
+        assert_eq!(
+            error.message,
+            "nothing was changed: no majority: 1 of 3 voters up; d2, d3 down"
+        );
     }
 }

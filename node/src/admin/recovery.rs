@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use axum::Json;
 use axum::extract::State;
 use axum::extract::rejection::JsonRejection;
-use holdfast_schema::admin::{Done, ErrorCode, RecoverRequest, RecoveryPlan};
+use holdfast_schema::admin::{ChangeResponse, ErrorCode, RecoverRequest, RecoveryPlan};
 
 use super::cluster::body;
 use super::error::ApiError;
@@ -13,7 +13,7 @@ use super::server::Api;
 use crate::recovery;
 
 /// How long the command waits for the new generation's leader.
-const ELECTED: Duration = Duration::from_secs(10);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `GET /v1/cluster/recover`
 pub async fn plan(State(api): State<Api>) -> Result<Json<RecoveryPlan>, ApiError> {
@@ -24,7 +24,7 @@ pub async fn plan(State(api): State<Api>) -> Result<Json<RecoveryPlan>, ApiError
 pub async fn recover(
     State(api): State<Api>,
     request: Result<Json<RecoverRequest>, JsonRejection>,
-) -> Result<Json<Done>, ApiError> {
+) -> Result<Json<ChangeResponse>, ApiError> {
     let RecoverRequest { lost, force } = body(request)?;
     if lost.is_empty() {
         let hint = "`holdfast cluster recover` without --lost shows which directors respond";
@@ -32,9 +32,9 @@ pub async fn recover(
     }
     let reason = force.unwrap_or_else(|| "a majority of the directors is lost".to_owned());
     recovery::recover(&api.node, &lost, &reason).await?;
-    let begun = Instant::now();
+    let started = Instant::now();
     while api.node.control_term().is_none() {
-        if begun.elapsed() > ELECTED {
+        if started.elapsed() > ELECTION_TIMEOUT {
             let message = "the control group was re-created, but has no leader yet";
             return Err(ApiError::new(ErrorCode::Unavailable, message, "see `holdfast status`"));
         }
@@ -45,5 +45,5 @@ pub async fn recover(
         api.node.spec.id,
         lost.join(", ")
     );
-    Ok(Json(Done { revision: api.node.cluster().map_or(0, |c| c.revision), message }))
+    Ok(Json(ChangeResponse { revision: api.node.cluster().map_or(0, |c| c.revision), message }))
 }

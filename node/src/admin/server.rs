@@ -21,10 +21,10 @@ use super::{backup, cluster, config, recovery, sessions, status};
 use crate::node::Node;
 
 /// Maximum number of concurrent requests. Further requests are refused with 503.
-pub const CONCURRENT: usize = 32;
+pub const MAX_CONCURRENT_REQUESTS: usize = 32;
 
 /// The largest body: a configuration of ten thousand backends fits easily.
-const BODY_BYTES: usize = 8 << 20;
+const MAX_BODY_BYTES: usize = 8 << 20;
 
 /// How long a request may take.
 pub const DEADLINE: Duration = Duration::from_secs(60);
@@ -39,7 +39,7 @@ pub struct Api {
 
 /// The routes of the API.
 pub fn router(node: Arc<Node>) -> Router {
-    let api = Api { node, permits: Arc::new(Semaphore::new(CONCURRENT)) };
+    let api = Api { node, permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)) };
     Router::new()
         .route("/v1/status", get(status::status))
         .route("/v1/cluster/init", post(cluster::init))
@@ -48,7 +48,7 @@ pub fn router(node: Arc<Node>) -> Router {
         .route("/v1/cluster/backup", post(backup::back_up))
         .route(
             "/v1/cluster/restore",
-            post(backup::restore).layer(DefaultBodyLimit::max(backup::RESTORE_BYTES)),
+            post(backup::restore).layer(DefaultBodyLimit::max(backup::MAX_RESTORE_BYTES)),
         )
         .route("/v1/cluster/authority", post(cluster::rotate_ca))
         .route("/v1/cluster/backend-certificates", post(cluster::certify_backend))
@@ -60,14 +60,14 @@ pub fn router(node: Arc<Node>) -> Router {
         .route("/v1/config/check", post(config::check))
         .route("/v1/sessions", get(sessions::list))
         .route("/v1/sessions/count", get(sessions::count))
-        .fallback(unknown)
+        .fallback(not_found)
         .method_not_allowed_fallback(wrong_method)
-        .layer(DefaultBodyLimit::max(BODY_BYTES))
-        .layer(from_fn_with_state(api.clone(), bounded))
+        .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
+        .layer(from_fn_with_state(api.clone(), enforce_limits))
         .with_state(api)
 }
 
-async fn unknown(uri: http::Uri) -> ApiError {
+async fn not_found(uri: http::Uri) -> ApiError {
     ApiError::new(
         ErrorCode::NotFound,
         format!("the admin API has no `{}`", uri.path()),
@@ -81,18 +81,18 @@ async fn wrong_method(method: http::Method, uri: http::Uri) -> ApiError {
 }
 
 /// Limits the number of concurrent requests and the duration of each.
-async fn bounded(State(api): State<Api>, request: Request, next: Next) -> Response {
+async fn enforce_limits(State(api): State<Api>, request: Request, next: Next) -> Response {
     api.node.counters.admin_requests.fetch_add(1, Ordering::Relaxed);
     let Ok(_permit) = api.permits.try_acquire() else {
         api.node.counters.admin_busy.fetch_add(1, Ordering::Relaxed);
-        let message = format!("{CONCURRENT} requests are already in progress");
+        let message = format!("{MAX_CONCURRENT_REQUESTS} requests are already in progress");
         return ApiError::new(ErrorCode::Unavailable, message, "try again").into_response();
     };
-    let under_way = &api.node.counters.admin_under_way;
-    under_way.fetch_add(1, Ordering::Relaxed);
-    let answered = tokio::time::timeout(DEADLINE, next.run(request)).await;
-    under_way.fetch_sub(1, Ordering::Relaxed);
-    match answered {
+    let in_progress = &api.node.counters.admin_in_progress;
+    in_progress.fetch_add(1, Ordering::Relaxed);
+    let result = tokio::time::timeout(DEADLINE, next.run(request)).await;
+    in_progress.fetch_sub(1, Ordering::Relaxed);
+    match result {
         Ok(response) => response,
         Err(_) => {
             let message = format!("the request did not finish within {} s", DEADLINE.as_secs());

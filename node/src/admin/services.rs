@@ -8,19 +8,19 @@ pub fn listeners<'l>(
     listeners: impl Iterator<Item = &'l ListenerSpec>,
     backends: &[BackendStatus],
 ) -> Vec<ListenerStatus> {
-    listeners.map(|listener| judge(listener, backends)).collect()
+    listeners.map(|listener| listener_status(listener, backends)).collect()
 }
 
-fn judge(listener: &ListenerSpec, backends: &[BackendStatus]) -> ListenerStatus {
-    let of_group: Vec<_> = backends.iter().filter(|b| b.group == listener.group).collect();
-    let wanted: Vec<_> = of_group.iter().filter(|b| !b.draining && b.weight > 0).collect();
-    let healthy = wanted.iter().filter(|b| b.healthy == Some(true)).count();
+fn listener_status(listener: &ListenerSpec, backends: &[BackendStatus]) -> ListenerStatus {
+    let group_backends: Vec<_> = backends.iter().filter(|b| b.group == listener.group).collect();
+    let eligible: Vec<_> = group_backends.iter().filter(|b| !b.draining && b.weight > 0).collect();
+    let healthy = eligible.iter().filter(|b| b.healthy == Some(true)).count();
     let group = &listener.group;
-    let problem = match (healthy, wanted.is_empty()) {
+    let problem = match (healthy, eligible.is_empty()) {
         (1.., _) => None,
-        (0, true) if of_group.is_empty() => Some(format!("group {group} has no backends")),
+        (0, true) if group_backends.is_empty() => Some(format!("group {group} has no backends")),
         (0, true) => Some(format!("every backend of group {group} is draining or has weight 0")),
-        (0, false) if wanted.iter().all(|b| b.healthy.is_none()) => {
+        (0, false) if eligible.iter().all(|b| b.healthy.is_none()) => {
             Some(format!("no backend of group {group} has been checked yet"))
         }
         (0, false) => Some(format!("no backend of group {group} is healthy")),
@@ -64,20 +64,20 @@ mod tests {
     fn listener_needs_one_eligible_backend() {
         let (up, down) = (backend("web", Some(true)), backend("web", Some(false)));
         assert_eq!(problem(&[up.clone(), down.clone(), up.clone()]), (2, None));
-        let why = |backends: &[BackendStatus]| {
+        let reason = |backends: &[BackendStatus]| {
             let (healthy, problem) = problem(backends);
             assert_eq!(healthy, 0);
             problem.expect("a listener without backends reports a problem")
         };
         assert_eq!(
-            why(&[down.clone(), backend("api", Some(true))]),
+            reason(&[down.clone(), backend("api", Some(true))]),
             "no backend of group web is healthy"
         );
-        assert_eq!(why(&[down, backend("web", None)]), "no backend of group web is healthy");
-        assert_eq!(why(&[backend("web", None)]), "no backend of group web has been checked yet");
-        assert_eq!(why(&[backend("api", Some(true))]), "group web has no backends");
+        assert_eq!(reason(&[down, backend("web", None)]), "no backend of group web is healthy");
+        assert_eq!(reason(&[backend("web", None)]), "no backend of group web has been checked yet");
+        assert_eq!(reason(&[backend("api", Some(true))]), "group web has no backends");
         let idle =
             [BackendStatus { draining: true, ..up.clone() }, BackendStatus { weight: 0, ..up }];
-        assert_eq!(why(&idle), "every backend of group web is draining or has weight 0");
+        assert_eq!(reason(&idle), "every backend of group web is draining or has weight 0");
     }
 }

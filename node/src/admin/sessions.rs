@@ -5,7 +5,7 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use holdfast_schema::admin::{ErrorCode, SESSION_STATES, SessionCount, SessionList, SessionQuery};
 use holdfast_schema::cluster::ClusterState;
-use holdfast_schema::config::there_are;
+use holdfast_schema::config::list_existing;
 use holdfast_state_store::StoreError;
 
 use super::error::ApiError;
@@ -14,9 +14,9 @@ use crate::sessions::gather;
 use crate::sessions::query::backends;
 
 /// Maximum number of names listed in an error.
-const MOST_NAMES: usize = 20;
+const MAX_NAMES: usize = 20;
 
-fn checked(
+fn validate_query(
     api: &Api,
     query: Result<Query<SessionQuery>, QueryRejection>,
 ) -> Result<SessionQuery, ApiError> {
@@ -30,27 +30,27 @@ fn checked(
         return Err(ApiError::new(ErrorCode::BadRequest, message, hint));
     }
     if let Some(backend) = &query.backend {
-        known(&*api.node.cluster().ok_or(StoreError::NotMember)?, backend)?;
+        require_backend(&*api.node.cluster().ok_or(StoreError::NotMember)?, backend)?;
     }
     Ok(query)
 }
 
 /// Fails if the backend does not exist. Otherwise a mistyped name would look like a backend without sessions.
-fn known(cluster: &ClusterState, wanted: &str) -> Result<(), ApiError> {
+fn require_backend(cluster: &ClusterState, requested: &str) -> Result<(), ApiError> {
     let all: Vec<(&str, String)> = backends(cluster).map(|(g, name, _)| (g, name)).collect();
-    if all.iter().any(|(_, name)| name == wanted) {
+    if all.iter().any(|(_, name)| name == requested) {
         return Ok(());
     }
-    let group = wanted.split_once('/').map_or(wanted, |(group, _)| group);
+    let group = requested.split_once('/').map_or(requested, |(group, _)| group);
     let in_group = all.iter().any(|(g, _)| *g == group);
     let mut names = all.iter().filter(|(g, _)| !in_group || *g == group).map(|(_, n)| n.as_str());
-    let shown: Vec<&str> = names.by_ref().take(MOST_NAMES).collect();
+    let shown: Vec<&str> = names.by_ref().take(MAX_NAMES).collect();
     let hint = match (shown.is_empty(), names.count()) {
         (true, _) => "no backends are configured".to_owned(),
-        (_, 0) => there_are(&shown),
+        (_, 0) => list_existing(&shown),
         (_, more) => format!("there are {} and {more} more", shown.join(", ")),
     };
-    Err(ApiError::new(ErrorCode::NotFound, format!("there is no backend `{wanted}`"), hint))
+    Err(ApiError::new(ErrorCode::NotFound, format!("there is no backend `{requested}`"), hint))
 }
 
 /// `GET /v1/sessions`
@@ -58,7 +58,7 @@ pub async fn list(
     State(api): State<Api>,
     query: Result<Query<SessionQuery>, QueryRejection>,
 ) -> Result<Json<SessionList>, ApiError> {
-    Ok(Json(gather::list(&api.node, checked(&api, query)?).await))
+    Ok(Json(gather::list(&api.node, validate_query(&api, query)?).await))
 }
 
 /// `GET /v1/sessions/count`
@@ -66,25 +66,25 @@ pub async fn count(
     State(api): State<Api>,
     query: Result<Query<SessionQuery>, QueryRejection>,
 ) -> Result<Json<SessionCount>, ApiError> {
-    Ok(Json(gather::count(&api.node, checked(&api, query)?).await))
+    Ok(Json(gather::count(&api.node, validate_query(&api, query)?).await))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::announce::wish::tests::cluster;
+    use crate::announce::desired::tests::cluster;
     use holdfast_schema::cluster::{Backend, BackendId, Group, GroupId};
     use holdfast_schema::config::{BackendSpec, GroupSpec};
 
     fn with_backends(groups: &[(&str, u16)]) -> ClusterState {
         let mut cluster = cluster();
-        for (name, many) in groups {
+        for (name, count) in groups {
             let group = GroupSpec {
                 name: (*name).to_owned(),
                 health: Default::default(),
                 backends: Vec::new(),
             };
-            let backends = (0..*many).map(|n| {
+            let backends = (0..*count).map(|n| {
                 let spec = BackendSpec {
                     name: format!("b{n}"),
                     address: ([10, 0, 0, 1], n).into(),
@@ -101,8 +101,8 @@ mod tests {
         cluster
     }
 
-    fn refused(cluster: &ClusterState, name: &str) -> String {
-        let body = known(cluster, name).unwrap_err().0;
+    fn error_hint(cluster: &ClusterState, name: &str) -> String {
+        let body = require_backend(cluster, name).unwrap_err().0;
         assert_eq!(body.code, ErrorCode::NotFound);
         assert!(body.message.contains(name), "{}", body.message);
         body.hint
@@ -111,12 +111,12 @@ mod tests {
     #[test]
     fn unknown_backend_is_an_error_with_suggestions() {
         let cluster = with_backends(&[("api", 1), ("web", 2)]);
-        assert!(known(&cluster, "web/b1").is_ok());
-        assert_eq!(refused(&cluster, "web/b2"), "there are web/b0, web/b1");
-        assert_eq!(refused(&cluster, "wbe/b0"), "there are api/b0, web/b0, web/b1");
-        assert_eq!(refused(&cluster, "web"), "there are web/b0, web/b1");
-        assert_eq!(refused(&with_backends(&[]), "web/b0"), "no backends are configured");
-        let many = refused(&with_backends(&[("web", 30)]), "web/c");
-        assert!(many.ends_with(" and 10 more"), "{many}");
+        assert!(require_backend(&cluster, "web/b1").is_ok());
+        assert_eq!(error_hint(&cluster, "web/b2"), "there are web/b0, web/b1");
+        assert_eq!(error_hint(&cluster, "wbe/b0"), "there are api/b0, web/b0, web/b1");
+        assert_eq!(error_hint(&cluster, "web"), "there are web/b0, web/b1");
+        assert_eq!(error_hint(&with_backends(&[]), "web/b0"), "no backends are configured");
+        let count = error_hint(&with_backends(&[("web", 30)]), "web/c");
+        assert!(count.ends_with(" and 10 more"), "{count}");
     }
 }

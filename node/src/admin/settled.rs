@@ -5,35 +5,37 @@ use std::sync::Arc;
 
 use holdfast_schema::admin::{BackendStatus, NodeStatus, PlannedStatus, RaftGroupStatus};
 use holdfast_schema::cluster::{MemberState, PlannedKind};
-use holdfast_state_store::control::voters_wanted;
+use holdfast_state_store::control::odd_voter_count;
 
 use crate::peers::{Summary, announcement_problem};
 
 /// The reasons why the cluster has not settled, with causes before their consequences; empty if it has settled.
 /// `said` returns a director's summary.
-pub fn unsettled(
+pub fn unsettled_reasons(
     nodes: &[NodeStatus],
-    said: impl Fn(&NodeStatus) -> Option<Arc<Summary>>,
+    summary_of: impl Fn(&NodeStatus) -> Option<Arc<Summary>>,
     groups: &[RaftGroupStatus],
     planned: &[PlannedStatus],
     backends: &[BackendStatus],
 ) -> Vec<String> {
     let down = nodes.iter().filter(|n| !n.up).map(|n| format!("{} is down", n.name));
-    let mut why: Vec<String> = down.collect();
-    why.extend(nodes.iter().filter(|n| n.up).filter_map(|n| restless(n, said(n).as_deref())));
-    why.extend(complaints(nodes, groups));
-    why.extend(changes(nodes, planned));
+    let mut reasons: Vec<String> = down.collect();
+    reasons.extend(
+        nodes.iter().filter(|n| n.up).filter_map(|n| director_problem(n, summary_of(n).as_deref())),
+    );
+    reasons.extend(raft_problems(nodes, groups));
+    reasons.extend(describe_planned_changes(nodes, planned));
     match backends.iter().filter(|b| b.healthy.is_none()).count() {
         0 => {}
-        1 => why.push("1 backend has not been checked yet".to_owned()),
-        n => why.push(format!("{n} backends have not been checked yet")),
+        1 => reasons.push("1 backend has not been checked yet".to_owned()),
+        n => reasons.push(format!("{n} backends have not been checked yet")),
     }
-    why
+    reasons
 }
 
 /// Describes each director's planned changes. Directors that are down are skipped, because their changes expire soon.
-fn changes(nodes: &[NodeStatus], planned: &[PlannedStatus]) -> Vec<String> {
-    let mut of: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+fn describe_planned_changes(nodes: &[NodeStatus], planned: &[PlannedStatus]) -> Vec<String> {
+    let mut by_director: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     let is_down = |name: &str| nodes.iter().any(|n| n.name == name && !n.up);
     for change in planned.iter().filter(|change| !is_down(&change.director)) {
         let kind = match change.kind {
@@ -41,72 +43,74 @@ fn changes(nodes: &[NodeStatus], planned: &[PlannedStatus]) -> Vec<String> {
             PlannedKind::Drain => "drain",
             PlannedKind::Undrain => "undrain",
         };
-        of.entry(&change.director).or_default().push(kind);
+        by_director.entry(&change.director).or_default().push(kind);
     }
-    let say = |(name, kinds): (&str, Vec<&str>)| {
+    let describe = |(name, kinds): (&str, Vec<&str>)| {
         format!("a planned change of {name} is in progress ({})", kinds.join(", "))
     };
-    of.into_iter().map(say).collect()
+    by_director.into_iter().map(describe).collect()
 }
 
 /// One sentence on why a director that is up has not settled, or `None` if it has.
-fn restless(node: &NodeStatus, said: Option<&Summary>) -> Option<String> {
+fn director_problem(node: &NodeStatus, summary: Option<&Summary>) -> Option<String> {
     let name = &node.name;
     match node.state {
         MemberState::Joining => return Some(format!("{name} is joining")),
         MemberState::Draining => return Some(format!("{name} is draining")),
         MemberState::Active if node.ready != Some(true) => {
-            let because = said.map(|s| s.not_ready.join("; ")).filter(|why| !why.is_empty());
-            let because = because.map_or_else(String::new, |why| format!(": {why}"));
-            return Some(format!("{name} is not ready{because}"));
+            let detail = summary.map(|s| s.not_ready.join("; ")).filter(|text| !text.is_empty());
+            let detail = detail.map_or_else(String::new, |text| format!(": {text}"));
+            return Some(format!("{name} is not ready{detail}"));
         }
         MemberState::Active
-            if said.is_none_or(|s| s.announces)
+            if summary.is_none_or(|s| s.announces)
                 && node.announcement.as_deref() != Some("announced") =>
         {
-            let what = announcement_problem(node.announcement.as_deref());
-            return Some(format!("{name}: {what}"));
+            let problem = announcement_problem(node.announcement.as_deref());
+            return Some(format!("{name}: {problem}"));
         }
         MemberState::Active | MemberState::Drained => {}
     }
-    let behind = !said.is_some_and(|s| s.caught_up);
+    let behind = !summary.is_some_and(|s| s.caught_up);
     behind.then(|| format!("{name} has not caught up"))
 }
 
 /// Describes the problems of the Raft groups. A problem usually affects many groups and is reported only once.
-fn complaints(nodes: &[NodeStatus], groups: &[RaftGroupStatus]) -> Vec<String> {
+fn raft_problems(nodes: &[NodeStatus], groups: &[RaftGroupStatus]) -> Vec<String> {
     let mut found: Vec<(String, Vec<&str>)> = Vec::new();
     for group in groups {
-        for complaint in complaints_of(nodes, group) {
-            match found.iter_mut().find(|(known, _)| *known == complaint) {
-                Some((_, of)) => of.push(&group.name),
-                None => found.push((complaint, vec![&group.name])),
+        for problem in group_problems(nodes, group) {
+            match found.iter_mut().find(|(known, _)| *known == problem) {
+                Some((_, affected)) => affected.push(&group.name),
+                None => found.push((problem, vec![&group.name])),
             }
         }
     }
-    let say = |(what, of): (String, Vec<&str>)| match of.as_slice() {
-        [one] => format!("{one}: {what}"),
-        all if all.len() == groups.len() => format!("all Raft groups: {what}"),
-        [first, .., last] => format!("{} Raft groups ({first} to {last}): {what}", of.len()),
-        [] => what,
+    let describe = |(problem, affected): (String, Vec<&str>)| match affected.as_slice() {
+        [one] => format!("{one}: {problem}"),
+        all if all.len() == groups.len() => format!("all Raft groups: {problem}"),
+        [first, .., last] => {
+            format!("{} Raft groups ({first} to {last}): {problem}", affected.len())
+        }
+        [] => problem,
     };
-    found.into_iter().map(say).collect()
+    found.into_iter().map(describe).collect()
 }
 
-fn complaints_of(nodes: &[NodeStatus], group: &RaftGroupStatus) -> Vec<String> {
+fn group_problems(nodes: &[NodeStatus], group: &RaftGroupStatus) -> Vec<String> {
     let mut found = Vec::new();
     let voters = group.voters.len();
     let up = |name: &String| nodes.iter().all(|n| n.name != *name || n.up);
-    match majority(group.voters.iter().map(|name| (name.as_str(), up(name)))) {
-        Err(why) => found.push(why),
+    match require_majority(group.voters.iter().map(|name| (name.as_str(), up(name)))) {
+        Err(reason) => found.push(reason),
         Ok(()) if group.leader.is_none() => found.push("no leader".to_owned()),
         Ok(()) => {}
     }
     // A drained director votes only as a last resort.
     let serving = nodes.iter().filter(|n| n.up && n.state != MemberState::Drained).count();
-    let (least, most) = (voters_wanted(serving), voters_wanted(nodes.len()));
-    if voters < least || voters > most || voters.is_multiple_of(2) {
-        found.push(format!("{voters} of {least} voters are in place"));
+    let (min_voters, max_voters) = (odd_voter_count(serving), odd_voter_count(nodes.len()));
+    if voters < min_voters || voters > max_voters || voters.is_multiple_of(2) {
+        found.push(format!("{voters} of {min_voters} voters are in place"));
     }
     let missing = nodes
         .iter()
@@ -119,7 +123,7 @@ fn complaints_of(nodes: &[NodeStatus], group: &RaftGroupStatus) -> Vec<String> {
 }
 
 /// Checks that a majority of these voters (name, up) is up. The error gives the counts and names those that are down.
-pub fn majority<'n>(voters: impl Iterator<Item = (&'n str, bool)>) -> Result<(), String> {
+pub fn require_majority<'n>(voters: impl Iterator<Item = (&'n str, bool)>) -> Result<(), String> {
     let (up, down): (Vec<_>, Vec<_>) = voters.partition(|(_, up)| *up);
     let all = up.len() + down.len();
     if all == 0 || up.len() > all / 2 {
@@ -164,13 +168,13 @@ mod tests {
     }
 
     fn check(nodes: &[NodeStatus], groups: &[RaftGroupStatus]) -> Vec<String> {
-        let said = Summary { announces: true, caught_up: true, ..Summary::default() };
-        unsettled(nodes, |_| Some(Arc::new(said.clone())), groups, &[], &[])
+        let summary = Summary { announces: true, caught_up: true, ..Summary::default() };
+        unsettled_reasons(nodes, |_| Some(Arc::new(summary.clone())), groups, &[], &[])
     }
 
     #[test]
     fn voter_count_follows_cluster_size() {
-        let wanted: Vec<usize> = (0..8).map(voters_wanted).collect();
+        let wanted: Vec<usize> = (0..8).map(odd_voter_count).collect();
         assert_eq!(wanted, [0, 1, 1, 3, 3, 5, 5, 5]);
     }
 
@@ -197,9 +201,10 @@ mod tests {
         nodes[1].announcement = Some("announced".to_owned());
         nodes[1].ready = None;
         assert_eq!(check(&nodes, &whole), ["b is not ready"]);
-        let said = Summary { not_ready: vec!["no rule".to_owned()], ..Summary::default() };
-        let why = unsettled(&nodes[1..2], |_| Some(Arc::new(said.clone())), &[], &[], &[]);
-        assert_eq!(why, ["b is not ready: no rule"]);
+        let summary = Summary { not_ready: vec!["no rule".to_owned()], ..Summary::default() };
+        let reasons =
+            unsettled_reasons(&nodes[1..2], |_| Some(Arc::new(summary.clone())), &[], &[], &[]);
+        assert_eq!(reasons, ["b is not ready: no rule"]);
         nodes[1].ready = Some(true);
         assert_eq!(
             check(&nodes, &[group(&["a"], &["b", "c"])]),
@@ -214,20 +219,21 @@ mod tests {
     #[test]
     fn planned_changes_are_named_by_director() {
         let mut nodes = [node("a"), node("b"), node("c")];
-        let change = |kind, of: &str| PlannedStatus { id: 1, kind, director: of.to_owned() };
+        let change =
+            |kind, director: &str| PlannedStatus { id: 1, kind, director: director.to_owned() };
         let planned = [
             change(PlannedKind::Drain, "b"),
             change(PlannedKind::Undrain, "b"),
             change(PlannedKind::Join, "c"),
         ];
-        let said = changes(&nodes, &planned);
+        let messages = describe_planned_changes(&nodes, &planned);
         assert!(
-            said.len() == 2 && said[0].ends_with("of b is in progress (drain, undrain)"),
-            "{said:?}"
+            messages.len() == 2 && messages[0].ends_with("of b is in progress (drain, undrain)"),
+            "{messages:?}"
         );
         nodes[1].up = false;
         nodes[2].up = false;
-        assert!(changes(&nodes, &planned).is_empty());
+        assert!(describe_planned_changes(&nodes, &planned).is_empty());
     }
 
     #[test]

@@ -15,17 +15,17 @@ use holdfast_state_store::Phase;
 use super::config;
 use super::server::Api;
 use super::services;
-use super::settled::unsettled;
+use super::settled::unsettled_reasons;
 use crate::certificates;
-use crate::node::{Announced, Node};
+use crate::node::{AnnouncerStatus, Node};
 use crate::peers::Summary;
 
 /// `GET /v1/status`
 pub async fn status(State(api): State<Api>) -> Json<Status> {
-    Json(of(&api.node))
+    Json(build_status(&api.node))
 }
 
-fn of(node: &Node) -> Status {
+fn build_status(node: &Node) -> Status {
     let announced = node.announced.lock().clone();
     let phase = match node.store.phase() {
         Phase::Waiting => "waiting",
@@ -47,17 +47,19 @@ fn of(node: &Node) -> Status {
     {
         warnings.push(error.to_string());
     }
-    warnings.extend(besides(&announced));
+    warnings.extend(additional_warnings(&announced));
     let table = node.forwarder.get().map(|forwarder| forwarder.sessions().stats());
-    warnings.extend(table.and_then(|t| pressure(t.half_open, t.max_half_open, t.gave_way)));
-    warnings.extend(node.cluster().iter().flat_map(|c| config::too_narrow(node, &c.spec)));
-    let disowned = node.store.disowned();
+    warnings.extend(
+        table.and_then(|t| half_open_warning(t.half_open, t.max_half_open, t.half_open_evicted)),
+    );
+    warnings.extend(node.cluster().iter().flat_map(|c| config::tunnel_mtu_problems(node, &c.spec)));
+    let disowned = node.store.eviction_reason();
     let not_ready = match node.store.phase() {
         Phase::Waiting => {
             vec!["waiting for `holdfast cluster init`, or for a start with a join token".to_owned()]
         }
         Phase::Member => {
-            disowned.clone().map_or_else(|| announced.not_ready.clone(), |why| vec![why])
+            disowned.clone().map_or_else(|| announced.not_ready.clone(), |reason| vec![reason])
         }
     };
     let cluster = node.cluster().map(|cluster| {
@@ -66,7 +68,7 @@ fn of(node: &Node) -> Status {
         let status = cluster_status(node, &cluster, found.outages);
         match disowned {
             None => status,
-            Some(why) => last_known(status, &cluster, why),
+            Some(reason) => last_known_status(status, &cluster, reason),
         }
     });
     warnings.extend(cluster.iter().flat_map(|c| certificates::warnings(&c.certificates)));
@@ -90,12 +92,12 @@ fn of(node: &Node) -> Status {
 }
 
 /// Returns a warning if many sessions are half-open, which indicates a SYN flood or unresponsive backends.
-fn pressure(half_open: u32, most: u32, gave_way: u64) -> Option<String> {
+fn half_open_warning(half_open: u32, capacity: u32, evicted: u64) -> Option<String> {
     // With few backends, local ports are exhausted long before a large session table is full.
-    let crowded = gave_way > 0 && half_open >= 10_000;
-    (crowded || half_open >= most.div_ceil(2)).then(|| {
+    let crowded = evicted > 0 && half_open >= 10_000;
+    (crowded || half_open >= capacity.div_ceil(2)).then(|| {
         format!(
-            "{half_open} of at most {most} half-open sessions: the cause is a SYN flood or unresponsive backends; \
+            "{half_open} of at most {capacity} half-open sessions: the cause is a SYN flood or unresponsive backends; \
              when table space or ports run out, new sessions replace the oldest sessions that no client has confirmed"
         )
     })
@@ -103,18 +105,23 @@ fn pressure(half_open: u32, most: u32, gave_way: u64) -> Option<String> {
 
 /// Warnings in addition to the reasons why the director is not ready: faults that do not cause a withdrawal,
 /// and the notes of its drain.
-fn besides(announced: &Announced) -> Vec<String> {
-    let local = announced.local.iter().filter(|l| !announced.not_ready.contains(l)).cloned();
+fn additional_warnings(announced: &AnnouncerStatus) -> Vec<String> {
+    let local =
+        announced.local_problems.iter().filter(|l| !announced.not_ready.contains(l)).cloned();
     let drain = announced.drain.iter().flat_map(|(_, notes)| notes);
     local.chain(drain.map(|note| format!("drain: {note}"))).collect()
 }
 
 /// The cluster status as reported by a removed director. Its peers no longer communicate with it, which does
 /// not mean that they are down.
-fn last_known(status: ClusterStatus, cluster: &ClusterState, why: String) -> ClusterStatus {
+fn last_known_status(
+    status: ClusterStatus,
+    cluster: &ClusterState,
+    reason: String,
+) -> ClusterStatus {
     let down = |id| cluster.members.get(&DirectorId(id)).is_some_and(|m| m.down);
     let nodes = status.nodes.into_iter().map(|n| NodeStatus { up: !down(n.id), ..n }).collect();
-    ClusterStatus { nodes, settled: false, unsettled: vec![why], ..status }
+    ClusterStatus { nodes, settled: false, unsettled: vec![reason], ..status }
 }
 
 fn cluster_status(node: &Node, cluster: &ClusterState, outages: Vec<Outage>) -> ClusterStatus {
@@ -142,8 +149,8 @@ fn cluster_status(node: &Node, cluster: &ClusterState, outages: Vec<Outage>) -> 
         .members
         .values()
         .map(|member| {
-            let heard = peers.iter().find(|p| p.id == member.id).is_none_or(|p| p.up);
-            let up = !member.down && heard;
+            let reachable = peers.iter().find(|p| p.id == member.id).is_none_or(|p| p.up);
+            let up = !member.down && reachable;
             // The last summary of a director that is down is out of date.
             let summary = summaries.get(&member.id).filter(|_| up);
             NodeStatus {
@@ -168,19 +175,19 @@ fn cluster_status(node: &Node, cluster: &ClusterState, outages: Vec<Outage>) -> 
         .collect();
     let backends = backends(node, cluster, leader.is_none());
     let listeners = services::listeners(cluster.listeners.values().map(|l| &l.spec), &backends);
-    let of = |n: &NodeStatus| summaries.get(&DirectorId(n.id)).cloned();
-    let mut why = unsettled(&nodes, of, &groups, &planned, &backends);
+    let summary_of = |n: &NodeStatus| summaries.get(&DirectorId(n.id)).cloned();
+    let mut reasons = unsettled_reasons(&nodes, summary_of, &groups, &planned, &backends);
     for n in &nodes {
-        if let Some(summary) = of(n).filter(|s| n.up && s.revision != cluster.revision) {
-            why.push(format!(
+        if let Some(summary) = summary_of(n).filter(|s| n.up && s.revision != cluster.revision) {
+            reasons.push(format!(
                 "{} still uses configuration revision {}, not {}",
                 n.name, summary.revision, cluster.revision
             ));
         }
     }
-    why.extend(differing_tables(node, &nodes, &summaries));
+    reasons.extend(differing_tables(node, &nodes, &summaries));
     if raft.iter().any(|g| g.joint) {
-        why.push("a change of voters is in progress".to_owned());
+        reasons.push("a change of voters is in progress".to_owned());
     }
     ClusterStatus {
         id: cluster.cluster_id.clone(),
@@ -195,8 +202,8 @@ fn cluster_status(node: &Node, cluster: &ClusterState, outages: Vec<Outage>) -> 
         backends,
         listeners: Some(listeners),
         outages: Some(outages),
-        settled: why.is_empty(),
-        unsettled: why,
+        settled: reasons.is_empty(),
+        unsettled: reasons,
     }
 }
 
@@ -214,13 +221,13 @@ fn differing_tables(
                 && s.table_hash != own.table_hash
         })
     };
-    let say = |n: &NodeStatus| {
+    let describe = |n: &NodeStatus| {
         format!(
             "{} and this director have different forwarding tables at revision {}",
             n.name, own.revision
         )
     };
-    nodes.iter().filter(|n| n.up).filter(differs).map(say).collect()
+    nodes.iter().filter(|n| n.up).filter(differs).map(describe).collect()
 }
 
 /// The latest summary of each member, including this director.
@@ -239,16 +246,16 @@ fn summaries(node: &Node, cluster: &ClusterState) -> BTreeMap<DirectorId, Arc<Su
 /// Without a leader the cluster's health version is frozen. Then a backend takes connections only if the forwarding
 /// tables still use it and this director's own check passes.
 fn backends(node: &Node, cluster: &ClusterState, leaderless: bool) -> Vec<BackendStatus> {
-    let (_, judged) = node.health.view(leaderless);
+    let (_, cluster_health) = node.health.view(leaderless);
     let local = node.health.runner.local();
     let mut rows = Vec::new();
     for (group, g) in &cluster.groups {
         for (name, backend) in &g.backends {
             let local = local.get(&backend.id);
-            let fails_here = leaderless && local.is_some_and(|l| l.healthy == Some(false));
-            let healthy = judged.get(&backend.id).map(|healthy| *healthy && !fails_here);
+            let fails_locally = leaderless && local.is_some_and(|l| l.healthy == Some(false));
+            let healthy = cluster_health.get(&backend.id).map(|healthy| *healthy && !fails_locally);
             let reason = match healthy {
-                Some(true) => local.and_then(|l| l.lacks.clone()),
+                Some(true) => local.and_then(|l| l.warning.clone()),
                 _ => local.and_then(|l| l.reason.clone()),
             };
             rows.push(BackendStatus {
@@ -271,25 +278,29 @@ mod tests {
 
     #[test]
     fn fault_on_serving_director_is_a_warning() {
-        let mut announced = Announced {
-            local: vec!["the rule is missing".to_owned()],
+        let mut announced = AnnouncerStatus {
+            local_problems: vec!["the rule is missing".to_owned()],
             drain: Some(("vips-worse", vec!["no other director can serve".to_owned()])),
-            ..Announced::default()
+            ..AnnouncerStatus::default()
         };
         assert_eq!(
-            besides(&announced),
+            additional_warnings(&announced),
             ["the rule is missing", "drain: no other director can serve"]
         );
-        announced.not_ready = announced.local.clone();
+        announced.not_ready = announced.local_problems.clone();
         announced.drain = None;
-        assert!(besides(&announced).is_empty(), "a fault is reported only once");
+        assert!(additional_warnings(&announced).is_empty(), "a fault is reported only once");
     }
 
     #[test]
     fn many_half_open_sessions_are_a_warning() {
-        assert_eq!(pressure(49, 100, 7), None);
-        assert_eq!(pressure(90_000, 250_000, 0), None);
-        assert!(pressure(90_000, 250_000, 7).is_some());
-        assert!(pressure(50, 100, 0).unwrap().starts_with("50 of at most 100 half-open sessions"));
+        assert_eq!(half_open_warning(49, 100, 7), None);
+        assert_eq!(half_open_warning(90_000, 250_000, 0), None);
+        assert!(half_open_warning(90_000, 250_000, 7).is_some());
+        assert!(
+            half_open_warning(50, 100, 0)
+                .unwrap()
+                .starts_with("50 of at most 100 half-open sessions")
+        );
     }
 }

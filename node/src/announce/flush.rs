@@ -1,5 +1,5 @@
 //! Waits until all directors have replicated their unreplicated sessions and have applied the result. No I/O: the
-//! daemon queries the other directors in tasks ([`super::asking`]), and the simulation uses its own messages.
+//! daemon queries the other directors in tasks ([`super::flush_job`]), and the simulation uses its own messages.
 
 use std::collections::BTreeSet;
 
@@ -7,17 +7,17 @@ use holdfast_schema::cluster::DirectorId;
 
 /// How long (ms) the directors may take to answer. A dead director is declared down after a second and is then no
 /// longer queried.
-pub const ANSWER_MS: u64 = 300;
+pub const ANSWER_TIMEOUT_MS: u64 = 300;
 
 /// Pause (ms) before a query is repeated.
 const PAUSE_MS: u64 = 20;
 
 /// How long (ms) all directors may take to apply the shards' logs.
-pub const APPLY_MS: u64 = 3_000;
+pub const APPLY_TIMEOUT_MS: u64 = 3_000;
 
 /// A query to another director.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Question {
+pub enum FlushQuery {
     /// Asks whether the director has replicated all its sessions for this planned change.
     Flushed(u64),
     /// Asks for the director's applied index in each shard.
@@ -26,20 +26,20 @@ pub enum Question {
 
 #[derive(Debug)]
 enum Step {
-    Resting { until_ms: u64 },
-    Asking { waits_for: BTreeSet<DirectorId>, until_ms: u64 },
+    Paused { until_ms: u64 },
+    Querying { waits_for: BTreeSet<DirectorId>, until_ms: u64 },
     Committing { until_ms: u64 },
-    Applying { at_least: Vec<u64>, waits_for: BTreeSet<DirectorId>, asked_ms: u64, until_ms: u64 },
+    Applying { at_least: Vec<u64>, waits_for: BTreeSet<DirectorId>, queried_ms: u64, until_ms: u64 },
 }
 
 /// The director's state as input to the flush.
-pub struct Around<'a> {
+pub struct FlushInputs<'a> {
     /// The current time.
     pub now_ms: u64,
     /// The other members that are not down.
     pub others: &'a [DirectorId],
     /// Whether this director has flushed for the planned change.
-    pub flushed_here: bool,
+    pub flushed_locally: bool,
     /// This director's applied index in each shard.
     pub applied: &'a [u64],
     /// The log position of each shard, once the barrier is committed.
@@ -49,19 +49,19 @@ pub struct Around<'a> {
 /// The flush in progress, if any. Only one runs at a time.
 #[derive(Debug)]
 pub struct Flush {
-    wanted: Option<u64>,
+    target: Option<u64>,
     done: Option<u64>,
     step: Step,
 }
 
 impl Default for Flush {
     fn default() -> Flush {
-        Flush { wanted: None, done: None, step: Step::Resting { until_ms: 0 } }
+        Flush { target: None, done: None, step: Step::Paused { until_ms: 0 } }
     }
 }
 
 fn reached(applied: &[u64], at_least: &[u64]) -> bool {
-    at_least.iter().enumerate().all(|(n, want)| applied.get(n).is_some_and(|at| at >= want))
+    at_least.iter().enumerate().all(|(n, required)| applied.get(n).is_some_and(|at| at >= required))
 }
 
 impl Flush {
@@ -71,21 +71,21 @@ impl Flush {
     }
 
     /// Sets the planned change to flush for.
-    pub fn want(&mut self, planned: Option<u64>) {
+    pub fn set_target(&mut self, planned: Option<u64>) {
         if planned.is_some() && self.done != planned {
             self.done = None;
         }
-        if self.wanted != planned {
-            self.wanted = planned;
-            self.step = Step::Resting { until_ms: 0 };
+        if self.target != planned {
+            self.target = planned;
+            self.step = Step::Paused { until_ms: 0 };
         }
     }
 
     /// Handles another director's report of whether it has flushed.
-    pub fn flushed(&mut self, from: DirectorId, planned: u64, yes: bool) {
-        if let Step::Asking { waits_for, .. } = &mut self.step
-            && self.wanted == Some(planned)
-            && yes
+    pub fn flushed(&mut self, from: DirectorId, planned: u64, flushed: bool) {
+        if let Step::Querying { waits_for, .. } = &mut self.step
+            && self.target == Some(planned)
+            && flushed
         {
             waits_for.remove(&from);
         }
@@ -102,49 +102,53 @@ impl Flush {
 
     /// Advances the flush. If this returns true, the caller must commit a no-op in every shard and pass the
     /// resulting log positions as `barrier`.
-    pub fn turn(&mut self, around: &Around<'_>, mut ask: impl FnMut(DirectorId, Question)) -> bool {
-        let Some(planned) = self.wanted.filter(|planned| self.done != Some(*planned)) else {
+    pub fn step(
+        &mut self,
+        inputs: &FlushInputs<'_>,
+        mut send_query: impl FnMut(DirectorId, FlushQuery),
+    ) -> bool {
+        let Some(planned) = self.target.filter(|planned| self.done != Some(*planned)) else {
             return false;
         };
-        let now_ms = around.now_ms;
-        let rest = Step::Resting { until_ms: now_ms + PAUSE_MS };
+        let now_ms = inputs.now_ms;
+        let pause = Step::Paused { until_ms: now_ms + PAUSE_MS };
         match &mut self.step {
-            Step::Resting { until_ms } if now_ms < *until_ms => {}
-            Step::Resting { .. } if !around.flushed_here => self.step = rest,
-            Step::Resting { .. } => {
-                around.others.iter().for_each(|to| ask(*to, Question::Flushed(planned)));
-                let waits_for = around.others.iter().copied().collect();
-                self.step = Step::Asking { waits_for, until_ms: now_ms + ANSWER_MS };
+            Step::Paused { until_ms } if now_ms < *until_ms => {}
+            Step::Paused { .. } if !inputs.flushed_locally => self.step = pause,
+            Step::Paused { .. } => {
+                inputs.others.iter().for_each(|to| send_query(*to, FlushQuery::Flushed(planned)));
+                let waits_for = inputs.others.iter().copied().collect();
+                self.step = Step::Querying { waits_for, until_ms: now_ms + ANSWER_TIMEOUT_MS };
             }
-            Step::Asking { waits_for, .. } if waits_for.is_empty() => {
-                self.step = Step::Committing { until_ms: now_ms + APPLY_MS };
+            Step::Querying { waits_for, .. } if waits_for.is_empty() => {
+                self.step = Step::Committing { until_ms: now_ms + APPLY_TIMEOUT_MS };
                 return true;
             }
-            Step::Asking { until_ms, .. } if now_ms >= *until_ms => self.step = rest,
-            Step::Asking { .. } => {}
-            Step::Committing { until_ms } => match &around.barrier {
+            Step::Querying { until_ms, .. } if now_ms >= *until_ms => self.step = pause,
+            Step::Querying { .. } => {}
+            Step::Committing { until_ms } => match &inputs.barrier {
                 Some(at_least) => {
                     self.step = Step::Applying {
                         at_least: at_least.clone(),
-                        waits_for: around.others.iter().copied().collect(),
-                        asked_ms: 0,
-                        until_ms: now_ms + APPLY_MS,
+                        waits_for: inputs.others.iter().copied().collect(),
+                        queried_ms: 0,
+                        until_ms: now_ms + APPLY_TIMEOUT_MS,
                     };
                 }
-                None if now_ms >= *until_ms => self.step = rest,
+                None if now_ms >= *until_ms => self.step = pause,
                 None => {}
             },
-            Step::Applying { at_least, waits_for, asked_ms, until_ms } => {
-                if waits_for.is_empty() && reached(around.applied, at_least) {
+            Step::Applying { at_least, waits_for, queried_ms, until_ms } => {
+                if waits_for.is_empty() && reached(inputs.applied, at_least) {
                     self.done = Some(planned);
-                    self.step = rest;
+                    self.step = pause;
                 } else if now_ms >= *until_ms {
-                    self.step = rest;
-                } else if now_ms >= *asked_ms + PAUSE_MS {
-                    *asked_ms = now_ms;
+                    self.step = pause;
+                } else if now_ms >= *queried_ms + PAUSE_MS {
+                    *queried_ms = now_ms;
                     // Stop waiting for directors that have gone down in the meantime.
-                    waits_for.retain(|id| around.others.contains(id));
-                    waits_for.iter().for_each(|to| ask(*to, Question::Applied));
+                    waits_for.retain(|id| inputs.others.contains(id));
+                    waits_for.iter().for_each(|to| send_query(*to, FlushQuery::Applied));
                 }
             }
         }
@@ -162,7 +166,7 @@ mod tests {
         flush: Flush,
         now_ms: u64,
         others: Vec<DirectorId>,
-        flushed_here: bool,
+        flushed_locally: bool,
         applied: u64,
         barrier: Option<Vec<u64>>,
     }
@@ -170,64 +174,64 @@ mod tests {
     impl World {
         fn new() -> World {
             let (others, flush) = (vec![OTHER], Flush::default());
-            World { flush, now_ms: 1_000, others, flushed_here: true, applied: 9, barrier: None }
+            World { flush, now_ms: 1_000, others, flushed_locally: true, applied: 9, barrier: None }
         }
 
         /// Runs one turn. Returns the queries sent and whether the shards must commit a no-op.
-        fn turn(&mut self) -> (Vec<Question>, bool) {
+        fn step(&mut self) -> (Vec<FlushQuery>, bool) {
             self.now_ms += PAUSE_MS;
-            let mut asked = Vec::new();
-            let around = Around {
+            let mut queries = Vec::new();
+            let inputs = FlushInputs {
                 now_ms: self.now_ms,
                 others: &self.others,
-                flushed_here: self.flushed_here,
+                flushed_locally: self.flushed_locally,
                 applied: &[self.applied],
                 barrier: self.barrier.clone(),
             };
-            let commit = self.flush.turn(&around, |_, question| asked.push(question));
-            (asked, commit)
+            let commit = self.flush.step(&inputs, |_, query| queries.push(query));
+            (queries, commit)
         }
     }
 
     #[test]
     fn all_flush_then_all_apply() {
         let mut world = World::new();
-        assert_eq!(world.turn(), (vec![], false), "no flush is requested");
-        world.flush.want(Some(7));
-        world.flushed_here = false;
-        assert_eq!(world.turn(), (vec![], false), "this director has not flushed yet");
-        world.flushed_here = true;
-        assert_eq!(world.turn().0, [Question::Flushed(7)]);
+        assert_eq!(world.step(), (vec![], false), "no flush is requested");
+        world.flush.set_target(Some(7));
+        world.flushed_locally = false;
+        assert_eq!(world.step(), (vec![], false), "this director has not flushed yet");
+        world.flushed_locally = true;
+        assert_eq!(world.step().0, [FlushQuery::Flushed(7)]);
         world.flush.flushed(OTHER, 7, false);
-        assert_eq!(world.turn(), (vec![], false));
-        world.now_ms += ANSWER_MS;
-        while world.turn().0 != [Question::Flushed(7)] {}
+        assert_eq!(world.step(), (vec![], false));
+        world.now_ms += ANSWER_TIMEOUT_MS;
+        while world.step().0 != [FlushQuery::Flushed(7)] {}
         world.flush.flushed(OTHER, 7, true);
-        assert_eq!(world.turn(), (vec![], true));
+        assert_eq!(world.step(), (vec![], true));
         world.barrier = Some(vec![10]);
-        world.turn();
-        assert_eq!(world.turn().0, [Question::Applied]);
+        world.step();
+        assert_eq!(world.step().0, [FlushQuery::Applied]);
         world.flush.applied(OTHER, &[10]);
-        world.turn();
+        world.step();
         assert_eq!(world.flush.done(), None, "this director is behind");
         world.applied = 10;
-        world.turn();
+        world.step();
         assert_eq!(world.flush.done(), Some(7));
     }
 
     #[test]
     fn flush_stops_waiting_for_down_director() {
         let mut world = World::new();
-        world.flush.want(Some(7));
-        world.turn();
+        world.flush.set_target(Some(7));
+        world.step();
         world.flush.flushed(OTHER, 7, true);
-        world.turn();
+        world.step();
         world.barrier = Some(vec![5]);
-        world.turn();
-        world.turn();
+        world.step();
+        world.step();
         world.others.clear();
-        world.turn();
-        world.turn();
+        world.step();
+        world.step();
         assert_eq!(world.flush.done(), Some(7));
     }
 }

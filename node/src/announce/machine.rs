@@ -5,8 +5,8 @@
 
 use holdfast_schema::cluster::{MemberState, PlannedChange, PlannedKind};
 
+use super::desired::{DesiredLevels, Level};
 use super::steps::{Drain, DrainStep};
-use super::wish::{Level, Wish};
 
 /// How long after the last change of an announcement a planned change ends.
 pub const SETTLE_MS: u64 = 10_000;
@@ -19,7 +19,7 @@ const LEADERLESS_MS: u64 = 10_000;
 const CUT_OFF_MS: u64 = 4_000;
 
 /// How long the quorum must be back before this director no longer counts as cut off.
-const BACK_MS: u64 = 1_000;
+const RECONNECTED_MS: u64 = 1_000;
 
 /// How long a command to the cluster may stay without effect before it is repeated.
 const REPEAT_MS: u64 = 1_000;
@@ -40,13 +40,13 @@ pub struct Inputs {
     /// Whether the replicas have caught up, with the reason if they have not.
     pub caught_up: Result<(), String>,
     /// Local problems that prevent announcing, apart from the guard.
-    pub local: Vec<String>,
+    pub local_problems: Vec<String>,
     /// Whether the guard holds the device (or none is needed).
     pub guard: bool,
     /// The planned change for which all directors have flushed and applied.
     pub flushed: Option<u64>,
     /// The levels at which BIRD announces the VIPs and the LIPs; `None` if unknown.
-    pub shown: Option<Wish>,
+    pub exported: Option<DesiredLevels>,
     /// The number of groups in which this director votes.
     pub votes: u32,
     /// Whether other directors can replace it as a voter.
@@ -65,7 +65,7 @@ pub struct Inputs {
 
 /// A command to propose to the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ask {
+pub enum ClusterRequest {
     /// Begin a planned change of this director.
     Begin(PlannedKind),
     /// End a planned change.
@@ -80,13 +80,13 @@ pub enum Ask {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Outputs {
     /// The desired announcement levels.
-    pub wish: Wish,
+    pub desired: DesiredLevels,
     /// Whether the guard is needed.
     pub guard: bool,
     /// The planned change for which all directors must flush.
     pub flush: Option<u64>,
     /// The commands to propose to the cluster.
-    pub asks: Vec<Ask>,
+    pub requests: Vec<ClusterRequest>,
     /// Whether BIRD should be polled frequently.
     pub awaiting_bird: bool,
 }
@@ -114,7 +114,7 @@ pub enum Stage {
 
 impl Stage {
     /// The stage's name, for logs and `status`.
-    pub fn word(&self) -> &'static str {
+    pub fn name(&self) -> &'static str {
         match self {
             Stage::Down => "down",
             Stage::Planning => "planning",
@@ -134,19 +134,19 @@ pub struct Machine {
     stage: Stage,
     since_ms: u64,
     /// The levels announced while a join or undrain is being prepared.
-    base: Wish,
+    base: DesiredLevels,
     kind: PlannedKind,
     /// When an announcement last changed.
     changed_ms: u64,
     quorum_since_ms: Option<u64>,
     quorum_lost_ms: Option<u64>,
     cut_off: bool,
-    last_wish: Wish,
-    last_ask: Vec<(Ask, u64)>,
+    last_desired: DesiredLevels,
+    recent_requests: Vec<(ClusterRequest, u64)>,
     /// The latest planned change that existed before this join or undrain began. Its flush is out of date, so it
     /// must not be reused.
     stale: Option<u64>,
-    waits: Vec<String>,
+    not_ready_reasons: Vec<String>,
 }
 
 impl Machine {
@@ -155,16 +155,16 @@ impl Machine {
         Machine {
             stage: Stage::Down,
             since_ms: now_ms,
-            base: Wish::default(),
+            base: DesiredLevels::default(),
             kind: PlannedKind::Join,
             changed_ms: now_ms,
             quorum_since_ms: None,
             quorum_lost_ms: Some(now_ms),
             cut_off: false,
-            last_wish: Wish::default(),
-            last_ask: Vec::new(),
+            last_desired: DesiredLevels::default(),
+            recent_requests: Vec::new(),
             stale: None,
-            waits: vec!["just started".to_owned()],
+            not_ready_reasons: vec!["just started".to_owned()],
         }
     }
 
@@ -176,12 +176,12 @@ impl Machine {
     /// Whether the director is ready, meaning that all preconditions held when it announced.
     pub fn ready(&self) -> bool {
         matches!(self.stage, Stage::Serving | Stage::Vips(_) | Stage::Draining(_))
-            && self.waits.is_empty()
+            && self.not_ready_reasons.is_empty()
     }
 
     /// The reasons why the director is not ready, if any.
     pub fn not_ready(&self) -> &[String] {
-        &self.waits
+        &self.not_ready_reasons
     }
 
     /// Whether an announcement changed within the last `ms`.
@@ -190,15 +190,15 @@ impl Machine {
     }
 
     /// Handles the loss of the routes (guard release or stall). The director goes through the join steps again.
-    pub fn fell(&mut self, now_ms: u64, why: &str) {
+    pub fn on_routes_lost(&mut self, now_ms: u64, reason: &str) {
         if matches!(self.stage, Stage::Drained) {
             return;
         }
-        self.base = Wish::default();
-        self.last_wish = Wish::default();
+        self.base = DesiredLevels::default();
+        self.last_desired = DesiredLevels::default();
         self.changed_ms = now_ms;
         self.kind = PlannedKind::Join;
-        self.waits = vec![why.to_owned()];
+        self.not_ready_reasons = vec![reason.to_owned()];
         self.enter(Stage::Down, now_ms);
         // Rejoining needs a leader, so the wait for one restarts now.
         if self.quorum_lost_ms.is_some() {
@@ -208,7 +208,7 @@ impl Machine {
 
     fn enter(&mut self, stage: Stage, now_ms: u64) {
         if self.stage != stage {
-            tracing::info!(from = self.stage.word(), to = stage.word(), "announcement stage");
+            tracing::info!(from = self.stage.name(), to = stage.name(), "announcement stage");
         }
         self.stage = stage;
         self.since_ms = now_ms;
@@ -216,18 +216,18 @@ impl Machine {
 
     /// Advances the machine by one step.
     pub fn step(&mut self, inputs: &Inputs) -> Outputs {
-        self.note_quorum(inputs);
+        self.track_quorum(inputs);
         let mut out = Outputs::default();
         let Some(state) = inputs.state else {
-            self.base = Wish::default();
-            self.waits = vec!["not a member of a cluster".to_owned()];
+            self.base = DesiredLevels::default();
+            self.not_ready_reasons = vec!["not a member of a cluster".to_owned()];
             if self.stage != Stage::Down {
                 self.enter(Stage::Down, inputs.now_ms);
             }
-            return self.finish(inputs, out, Wish::default());
+            return self.finish(inputs, out, DesiredLevels::default());
         };
         self.follow_state(inputs, state);
-        let wish = match self.stage.clone() {
+        let desired = match self.stage.clone() {
             Stage::Down => self.down(inputs),
             Stage::Planning => self.planning(inputs, &mut out),
             Stage::Flushing(id) => self.flushing(inputs, id, &mut out),
@@ -236,19 +236,19 @@ impl Machine {
             Stage::Serving => self.serving(inputs, &mut out),
             Stage::Draining(drain) => self.draining(inputs, drain, &mut out),
             Stage::Drained => {
-                self.waits = vec!["drained".to_owned()];
-                Wish::default()
+                self.not_ready_reasons = vec!["drained".to_owned()];
+                DesiredLevels::default()
             }
         };
-        self.finish(inputs, out, wish)
+        self.finish(inputs, out, desired)
     }
 
-    fn note_quorum(&mut self, inputs: &Inputs) {
+    fn track_quorum(&mut self, inputs: &Inputs) {
         let now = inputs.now_ms;
         if inputs.quorum {
             self.quorum_lost_ms = None;
             let since = *self.quorum_since_ms.get_or_insert(now);
-            self.cut_off &= now < since + BACK_MS;
+            self.cut_off &= now < since + RECONNECTED_MS;
         } else {
             self.quorum_since_ms = None;
             let lost = *self.quorum_lost_ms.get_or_insert(now);
@@ -262,53 +262,54 @@ impl Machine {
         match (state, &self.stage) {
             (MemberState::Drained, Stage::Drained) => {}
             (MemberState::Drained, _) => {
-                self.base = Wish::default();
+                self.base = DesiredLevels::default();
                 self.enter(Stage::Drained, now);
             }
             (MemberState::Draining, Stage::Draining(_)) => {}
             // The drain starts from the current announcement. That may be nothing (after a restart in the middle
             // of the drain), or the reduced announcement of a director that has not caught up.
             (MemberState::Draining, _) => {
-                let drain = Drain::new(self.last_wish, now);
+                let drain = Drain::new(self.last_desired, now);
                 self.enter(Stage::Draining(drain), now);
             }
             (_, Stage::Drained | Stage::Draining(_)) => {
-                self.base = self.last_wish;
+                self.base = self.last_desired;
                 self.kind = PlannedKind::Undrain;
-                self.waits = vec!["returning from a drain".to_owned()];
+                self.not_ready_reasons = vec!["returning from a drain".to_owned()];
                 self.enter(Stage::Down, now);
             }
             _ => {}
         }
     }
 
-    fn down(&mut self, inputs: &Inputs) -> Wish {
-        self.waits = inputs.local.clone();
+    fn down(&mut self, inputs: &Inputs) -> DesiredLevels {
+        self.not_ready_reasons = inputs.local_problems.clone();
         if !inputs.quorum {
-            self.waits.push("no leader is reachable".to_owned());
+            self.not_ready_reasons.push("no leader is reachable".to_owned());
         } else if self.cut_off {
-            self.waits.push("contact with the cluster was only just restored".to_owned());
-        } else if let Err(why) = &inputs.caught_up {
-            self.waits.push(why.clone());
+            self.not_ready_reasons
+                .push("contact with the cluster was only just restored".to_owned());
+        } else if let Err(reason) = &inputs.caught_up {
+            self.not_ready_reasons.push(reason.clone());
         }
-        if self.waits.is_empty() {
+        if self.not_ready_reasons.is_empty() {
             self.stale = inputs.planned.iter().map(|p| p.id).max();
             self.enter(Stage::Planning, inputs.now_ms);
         } else if let Some(lost) = self.quorum_lost_ms
-            && inputs.local.is_empty()
+            && inputs.local_problems.is_empty()
             && inputs.now_ms >= lost.max(self.since_ms) + LEADERLESS_MS
         {
             // All directors may be waiting for each other, so serve with the last configuration.
-            self.base = Wish { vips: Level::Worse, lips: Level::Worse };
+            self.base = DesiredLevels { vips: Level::Worse, lips: Level::Worse };
         }
         self.base
     }
 
     /// Returns to `Stage::Down` if a local problem appears or the director is cut off. Returns whether it did.
-    fn lost_ground(&mut self, inputs: &Inputs) -> bool {
-        let lost = !inputs.local.is_empty() || self.cut_off;
+    fn abort_on_fault(&mut self, inputs: &Inputs) -> bool {
+        let lost = !inputs.local_problems.is_empty() || self.cut_off;
         if lost {
-            self.waits = inputs.local.clone();
+            self.not_ready_reasons = inputs.local_problems.clone();
             self.enter(Stage::Down, inputs.now_ms);
         }
         lost
@@ -318,21 +319,24 @@ impl Machine {
         inputs.planned.iter().filter(|p| p.kind == kind).map(|p| p.id).max()
     }
 
-    fn planning(&mut self, inputs: &Inputs, out: &mut Outputs) -> Wish {
-        if self.lost_ground(inputs) {
+    fn planning(&mut self, inputs: &Inputs, out: &mut Outputs) -> DesiredLevels {
+        if self.abort_on_fault(inputs) {
             return self.base;
         }
-        self.waits = vec!["waiting for the cluster to begin the planned change".to_owned()];
+        self.not_ready_reasons =
+            vec!["waiting for the cluster to begin the planned change".to_owned()];
         match self.planned(inputs, self.kind) {
-            Some(id) if self.stale.is_some_and(|stale| id <= stale) => out.asks.push(Ask::End(id)),
+            Some(id) if self.stale.is_some_and(|stale| id <= stale) => {
+                out.requests.push(ClusterRequest::End(id))
+            }
             Some(id) => self.enter(Stage::Flushing(id), inputs.now_ms),
-            None => out.asks.push(Ask::Begin(self.kind)),
+            None => out.requests.push(ClusterRequest::Begin(self.kind)),
         }
         self.base
     }
 
-    fn flushing(&mut self, inputs: &Inputs, id: u64, out: &mut Outputs) -> Wish {
-        if self.lost_ground(inputs) {
+    fn flushing(&mut self, inputs: &Inputs, id: u64, out: &mut Outputs) -> DesiredLevels {
+        if self.abort_on_fault(inputs) {
             return self.base;
         }
         if self.planned(inputs, self.kind) != Some(id) {
@@ -340,89 +344,99 @@ impl Machine {
             self.enter(Stage::Planning, inputs.now_ms);
             return self.base;
         }
-        self.waits = vec!["waiting until all directors have replicated their sessions".to_owned()];
+        self.not_ready_reasons =
+            vec!["waiting until all directors have replicated their sessions".to_owned()];
         out.flush = Some(id);
         out.guard = true;
         if inputs.flushed == Some(id) && inputs.caught_up.is_ok() {
             if inputs.guard {
                 self.enter(Stage::Lips(id), inputs.now_ms);
             } else {
-                self.waits = vec!["the guard does not hold the TUN device yet".to_owned()];
+                self.not_ready_reasons =
+                    vec!["the guard does not hold the TUN device yet".to_owned()];
             }
         }
         self.base
     }
 
-    fn lips(&mut self, inputs: &Inputs, id: u64, state: MemberState, out: &mut Outputs) -> Wish {
-        if self.lost_ground(inputs) {
+    fn lips(
+        &mut self,
+        inputs: &Inputs,
+        id: u64,
+        state: MemberState,
+        out: &mut Outputs,
+    ) -> DesiredLevels {
+        if self.abort_on_fault(inputs) {
             return self.base;
         }
-        let wish = Wish { vips: self.base.vips, lips: Level::Normal };
-        self.waits = vec!["waiting for BIRD to announce the LIPs".to_owned()];
+        let desired = DesiredLevels { vips: self.base.vips, lips: Level::Normal };
+        self.not_ready_reasons = vec!["waiting for BIRD to announce the LIPs".to_owned()];
         if state == MemberState::Joining {
-            out.asks.push(Ask::Active);
-        } else if inputs.shown.is_some_and(|s| s.lips == Level::Normal) {
-            self.base = wish;
+            out.requests.push(ClusterRequest::Active);
+        } else if inputs.exported.is_some_and(|s| s.lips == Level::Normal) {
+            self.base = desired;
             self.enter(Stage::Vips(id), inputs.now_ms);
         }
         out.awaiting_bird = true;
-        wish
+        desired
     }
 
-    fn vips(&mut self, inputs: &Inputs, _id: u64, out: &mut Outputs) -> Wish {
-        if self.lost_ground(inputs) {
+    fn vips(&mut self, inputs: &Inputs, _id: u64, out: &mut Outputs) -> DesiredLevels {
+        if self.abort_on_fault(inputs) {
             return self.base;
         }
-        let wish = Wish { vips: Level::Normal, lips: Level::Normal };
-        self.waits = vec!["waiting for BIRD to announce the VIPs".to_owned()];
-        if inputs.shown == Some(wish) {
-            self.waits.clear();
-            self.base = wish;
+        let desired = DesiredLevels { vips: Level::Normal, lips: Level::Normal };
+        self.not_ready_reasons = vec!["waiting for BIRD to announce the VIPs".to_owned()];
+        if inputs.exported == Some(desired) {
+            self.not_ready_reasons.clear();
+            self.base = desired;
             self.enter(Stage::Serving, inputs.now_ms);
         }
         out.awaiting_bird = true;
-        wish
+        desired
     }
 
-    fn serving(&mut self, inputs: &Inputs, out: &mut Outputs) -> Wish {
-        self.waits.clear();
+    fn serving(&mut self, inputs: &Inputs, out: &mut Outputs) -> DesiredLevels {
+        self.not_ready_reasons.clear();
         for change in &inputs.planned {
             if !self.changed_within(inputs.now_ms, SETTLE_MS) {
-                out.asks.push(Ask::End(change.id));
+                out.requests.push(ClusterRequest::End(change.id));
             }
         }
         // A director that is cut off still forwards, but routers should prefer any other director.
         let vips = if self.cut_off { Level::Worse } else { Level::Normal };
-        Wish { vips, lips: Level::Normal }
+        DesiredLevels { vips, lips: Level::Normal }
     }
 
-    fn draining(&mut self, inputs: &Inputs, mut drain: Drain, out: &mut Outputs) -> Wish {
-        self.waits.clear();
+    fn draining(&mut self, inputs: &Inputs, mut drain: Drain, out: &mut Outputs) -> DesiredLevels {
+        self.not_ready_reasons.clear();
         let planned = self.planned(inputs, PlannedKind::Drain);
-        let wish = drain.step(inputs, planned, out);
-        if drain.step_now() == DrainStep::Drained {
-            out.asks.push(Ask::Drained);
+        let desired = drain.step(inputs, planned, out);
+        if drain.current_step() == DrainStep::Drained {
+            out.requests.push(ClusterRequest::Drained);
         }
         self.stage = Stage::Draining(drain);
-        wish
+        desired
     }
 
-    fn finish(&mut self, inputs: &Inputs, mut out: Outputs, wish: Wish) -> Outputs {
+    fn finish(&mut self, inputs: &Inputs, mut out: Outputs, desired: DesiredLevels) -> Outputs {
         let now = inputs.now_ms;
-        if wish != self.last_wish {
+        if desired != self.last_desired {
             self.changed_ms = now;
-            self.last_wish = wish;
+            self.last_desired = desired;
         }
         if self.stage == Stage::Drained {
             let over = !self.changed_within(now, SETTLE_MS);
-            out.asks.extend(inputs.planned.iter().filter(|_| over).map(|p| Ask::End(p.id)));
+            out.requests
+                .extend(inputs.planned.iter().filter(|_| over).map(|p| ClusterRequest::End(p.id)));
         }
-        out.wish = wish;
-        out.guard |= wish.any();
+        out.desired = desired;
+        out.guard |= desired.any();
         // Propose each command once, then repeat it periodically until it takes effect.
-        self.last_ask.retain(|(_, at)| now < at + REPEAT_MS);
-        out.asks.retain(|ask| !self.last_ask.iter().any(|(said, _)| said == ask));
-        self.last_ask.extend(out.asks.iter().map(|ask| (*ask, now)));
+        self.recent_requests.retain(|(_, at)| now < at + REPEAT_MS);
+        out.requests
+            .retain(|request| !self.recent_requests.iter().any(|(sent, _)| sent == request));
+        self.recent_requests.extend(out.requests.iter().map(|request| (*request, now)));
         out
     }
 }

@@ -1,7 +1,7 @@
 use super::*;
 use holdfast_schema::cluster::DirectorId;
 
-const FULL: Wish = Wish { vips: Level::Normal, lips: Level::Normal };
+const FULL: DesiredLevels = DesiredLevels { vips: Level::Normal, lips: Level::Normal };
 
 /// A machine's simulated environment. The cluster, BIRD and the guard carry out requests immediately.
 struct World {
@@ -9,8 +9,8 @@ struct World {
     inputs: Inputs,
     /// Whether the routers stop sending as soon as the VIPs are announced as the last resort.
     obedient_routers: bool,
-    asked: Vec<Ask>,
-    wishes: Vec<Wish>,
+    requests: Vec<ClusterRequest>,
+    level_history: Vec<DesiredLevels>,
 }
 
 impl World {
@@ -22,10 +22,10 @@ impl World {
             others_drain_first: false,
             quorum: true,
             caught_up: Ok(()),
-            local: Vec::new(),
+            local_problems: Vec::new(),
             guard: true,
             flushed: None,
-            shown: Some(Wish::default()),
+            exported: Some(DesiredLevels::default()),
             votes: 0,
             votes_movable: true,
             quiet_clients_ms: 0,
@@ -35,12 +35,12 @@ impl World {
             others_serve: Ok(()),
         };
         let machine = Machine::new(1_000);
-        World { machine, inputs, obedient_routers: true, asked: vec![], wishes: vec![] }
+        World { machine, inputs, obedient_routers: true, requests: vec![], level_history: vec![] }
     }
 
     fn tick(&mut self) -> Outputs {
         self.inputs.now_ms += 20;
-        let quiet = self.obedient_routers && self.machine.last_wish.vips <= Level::Draining;
+        let quiet = self.obedient_routers && self.machine.last_desired.vips <= Level::Draining;
         for quiet_ms in [
             &mut self.inputs.quiet_clients_ms,
             &mut self.inputs.quiet_new_ms,
@@ -49,27 +49,27 @@ impl World {
             *quiet_ms = if quiet { *quiet_ms + 20 } else { 0 };
         }
         let out = self.machine.step(&self.inputs);
-        for ask in &out.asks {
-            match ask {
-                Ask::Begin(kind) if self.inputs.quorum => {
-                    let id = 7 + self.asked.len() as u64;
+        for request in &out.requests {
+            match request {
+                ClusterRequest::Begin(kind) if self.inputs.quorum => {
+                    let id = 7 + self.requests.len() as u64;
                     self.inputs.planned.push(PlannedChange {
                         id,
                         director: DirectorId(1),
                         kind: *kind,
                     });
                 }
-                Ask::End(id) => self.inputs.planned.retain(|p| p.id != *id),
-                Ask::Active => self.inputs.state = Some(MemberState::Active),
-                Ask::Drained => self.inputs.state = Some(MemberState::Drained),
-                Ask::Begin(_) => {}
+                ClusterRequest::End(id) => self.inputs.planned.retain(|p| p.id != *id),
+                ClusterRequest::Active => self.inputs.state = Some(MemberState::Active),
+                ClusterRequest::Drained => self.inputs.state = Some(MemberState::Drained),
+                ClusterRequest::Begin(_) => {}
             }
         }
         self.inputs.flushed = out.flush.filter(|_| self.inputs.quorum);
-        self.inputs.shown = self.inputs.shown.map(|_| out.wish);
-        self.asked.extend(&out.asks);
-        if self.wishes.last() != Some(&out.wish) {
-            self.wishes.push(out.wish);
+        self.inputs.exported = self.inputs.exported.map(|_| out.desired);
+        self.requests.extend(&out.requests);
+        if self.level_history.last() != Some(&out.desired) {
+            self.level_history.push(out.desired);
         }
         out
     }
@@ -93,31 +93,31 @@ fn a_joiner_announces_lips_then_vips_and_ends_its_planned_change() {
     let mut world = World::new(MemberState::Joining);
     world.run(1_000);
     assert!(world.machine.ready());
-    let lips_first = Wish { vips: Level::Nothing, lips: Level::Normal };
-    assert_eq!(world.wishes, [Wish::default(), lips_first, FULL]);
-    assert_eq!(world.asked, [Ask::Begin(PlannedKind::Join), Ask::Active]);
+    let lips_first = DesiredLevels { vips: Level::Nothing, lips: Level::Normal };
+    assert_eq!(world.level_history, [DesiredLevels::default(), lips_first, FULL]);
+    assert_eq!(world.requests, [ClusterRequest::Begin(PlannedKind::Join), ClusterRequest::Active]);
     world.run(8_500);
-    assert_eq!(world.asked.len(), 2, "not before ten seconds have passed");
+    assert_eq!(world.requests.len(), 2, "not before ten seconds have passed");
     world.run(2_000);
-    assert_eq!(world.asked.last(), Some(&Ask::End(7)));
+    assert_eq!(world.requests.last(), Some(&ClusterRequest::End(7)));
     assert!(world.inputs.planned.is_empty());
 }
 
 #[test]
 fn nothing_is_announced_before_everything_is_in_place() {
-    type Break = fn(&mut Inputs);
-    let breaks: [(&str, Break); 5] = [
+    type Fault = fn(&mut Inputs);
+    let faults: [(&str, Fault); 5] = [
         ("quorum", |i| i.quorum = false),
         ("catching up", |i| i.caught_up = Err("shard-3 lags".to_owned())),
-        ("local", |i| i.local = vec!["no rule".to_owned()]),
+        ("local", |i| i.local_problems = vec!["no rule".to_owned()]),
         ("guard", |i| i.guard = false),
         ("member", |i| i.state = None),
     ];
-    for (name, break_it) in breaks {
+    for (name, inject_fault) in faults {
         let mut world = World::new(MemberState::Active);
-        break_it(&mut world.inputs);
+        inject_fault(&mut world.inputs);
         world.run(5_000);
-        assert_eq!(world.wishes, [Wish::default()], "{name}");
+        assert_eq!(world.level_history, [DesiredLevels::default()], "{name}");
         assert!(!world.machine.not_ready().is_empty(), "{name}");
     }
 }
@@ -130,7 +130,7 @@ fn join_waits_for_all_directors_to_flush() {
         world.inputs.flushed = None;
     }
     assert!(matches!(world.machine.stage(), Stage::Flushing(_)));
-    assert_eq!(world.wishes, [Wish::default()]);
+    assert_eq!(world.level_history, [DesiredLevels::default()]);
 }
 
 #[test]
@@ -141,7 +141,10 @@ fn flush_of_earlier_join_is_not_reused() {
     world.inputs.planned.push(PlannedChange { id: 3, director, kind });
     world.run(2_000);
     assert_eq!(world.machine.stage(), &Stage::Serving);
-    assert_eq!(world.asked[..2], [Ask::End(3), Ask::Begin(PlannedKind::Join)]);
+    assert_eq!(
+        world.requests[..2],
+        [ClusterRequest::End(3), ClusterRequest::Begin(PlannedKind::Join)]
+    );
 }
 
 #[test]
@@ -149,16 +152,20 @@ fn leaderless_start_announces_worse_then_joins_without_gap() {
     let mut world = World::new(MemberState::Active);
     world.inputs.quorum = false;
     world.run(9_000);
-    assert_eq!(world.wishes, [Wish::default()]);
+    assert_eq!(world.level_history, [DesiredLevels::default()]);
     world.run(2_000);
-    let worse = Wish { vips: Level::Worse, lips: Level::Worse };
-    assert_eq!(world.wishes, [Wish::default(), worse]);
+    let worse = DesiredLevels { vips: Level::Worse, lips: Level::Worse };
+    assert_eq!(world.level_history, [DesiredLevels::default(), worse]);
     world.inputs.quorum = true;
     world.tick();
     assert_eq!(world.machine.stage(), &Stage::Down, "the quorum must be stable first");
     world.run(2_000);
     assert_eq!(world.machine.stage(), &Stage::Serving);
-    assert!(world.wishes[1..].iter().all(|w| w.vips >= Level::Worse), "{:?}", world.wishes);
+    assert!(
+        world.level_history[1..].iter().all(|w| w.vips >= Level::Worse),
+        "{:?}",
+        world.level_history
+    );
 }
 
 #[test]
@@ -168,53 +175,62 @@ fn partition_announces_worse_but_election_does_not() {
     world.run(3_000);
     world.inputs.quorum = true;
     world.run(3_000);
-    assert_eq!(world.wishes.last(), Some(&FULL));
+    assert_eq!(world.level_history.last(), Some(&FULL));
     world.inputs.quorum = false;
     world.run(5_000);
-    assert_eq!(world.wishes.last(), Some(&Wish { vips: Level::Worse, lips: Level::Normal }));
+    assert_eq!(
+        world.level_history.last(),
+        Some(&DesiredLevels { vips: Level::Worse, lips: Level::Normal })
+    );
     world.inputs.quorum = true;
     world.run(3_000);
-    assert_eq!(world.wishes.last(), Some(&FULL));
+    assert_eq!(world.level_history.last(), Some(&FULL));
 }
 
 #[test]
 fn a_local_fault_while_serving_does_not_withdraw() {
     let mut world = World::serving();
-    world.inputs.local = vec!["the router does not answer ARP".to_owned()];
+    world.inputs.local_problems = vec!["the router does not answer ARP".to_owned()];
     world.run(2_000);
-    assert_eq!(world.wishes.last(), Some(&FULL), "the router's BFD detects such faults");
+    assert_eq!(world.level_history.last(), Some(&FULL), "the router's BFD detects such faults");
 }
 
 #[test]
 fn director_rejoins_after_guard_release() {
     let mut world = World::serving();
-    world.asked.clear();
+    world.requests.clear();
     world.inputs.planned.clear();
-    world.machine.fell(world.inputs.now_ms, "the guard released the routes");
+    world.machine.on_routes_lost(world.inputs.now_ms, "the guard released the routes");
     assert!(!world.machine.ready());
     world.run(2_000);
     assert_eq!(world.machine.stage(), &Stage::Serving);
-    assert_eq!(world.asked, [Ask::Begin(PlannedKind::Join)]);
-    assert!(world.wishes.contains(&Wish::default()));
+    assert_eq!(world.requests, [ClusterRequest::Begin(PlannedKind::Join)]);
+    assert!(world.level_history.contains(&DesiredLevels::default()));
 }
 
 #[test]
 fn drain_withdraws_in_steps_and_undrain_restores() {
     let mut world = World::serving();
     world.run(12_000);
-    world.asked.clear();
-    world.wishes.clear();
+    world.requests.clear();
+    world.level_history.clear();
     world.inputs.state = Some(MemberState::Draining);
     world.run(6_000);
     assert_eq!(world.machine.stage(), &Stage::Drained);
-    let worse = |lips| Wish { vips: Level::Draining, lips };
-    assert_eq!(world.wishes, [FULL, worse(Level::Normal), worse(Level::Draining), Wish::default()]);
-    assert_eq!(world.asked, [Ask::Begin(PlannedKind::Drain), Ask::Drained]);
+    let worse = |lips| DesiredLevels { vips: Level::Draining, lips };
+    assert_eq!(
+        world.level_history,
+        [FULL, worse(Level::Normal), worse(Level::Draining), DesiredLevels::default()]
+    );
+    assert_eq!(
+        world.requests,
+        [ClusterRequest::Begin(PlannedKind::Drain), ClusterRequest::Drained]
+    );
     world.run(12_000);
     assert!(world.inputs.planned.is_empty(), "ended ten seconds after the withdrawal");
     world.inputs.state = Some(MemberState::Active);
     world.run(2_000);
-    assert!(world.asked.contains(&Ask::Begin(PlannedKind::Undrain)));
+    assert!(world.requests.contains(&ClusterRequest::Begin(PlannedKind::Undrain)));
     assert_eq!(world.machine.stage(), &Stage::Serving);
 }
 
@@ -224,7 +240,10 @@ fn drain_withdraws_vips_if_routers_ignore_signal() {
     world.obedient_routers = false;
     world.inputs.state = Some(MemberState::Draining);
     world.run(4_000);
-    assert_eq!(world.wishes.last(), Some(&Wish { vips: Level::Nothing, lips: Level::Normal }));
+    assert_eq!(
+        world.level_history.last(),
+        Some(&DesiredLevels { vips: Level::Nothing, lips: Level::Normal })
+    );
     let Stage::Draining(drain) = world.machine.stage() else {
         panic!("{:?}", world.machine.stage())
     };
@@ -240,11 +259,14 @@ fn a_drain_waits_for_an_earlier_one_and_for_unreplicated_sessions() {
     world.inputs.state = Some(MemberState::Draining);
     world.inputs.others_drain_first = true;
     world.run(3_000);
-    assert_eq!(world.wishes.last(), Some(&FULL));
+    assert_eq!(world.level_history.last(), Some(&FULL));
     world.inputs.others_drain_first = false;
     world.inputs.unreplicated = 5;
     world.run(4_000);
-    assert_eq!(world.wishes.last(), Some(&Wish { vips: Level::Draining, lips: Level::Normal }));
+    assert_eq!(
+        world.level_history.last(),
+        Some(&DesiredLevels { vips: Level::Draining, lips: Level::Normal })
+    );
     world.inputs.unreplicated = 0;
     world.run(3_000);
     assert_eq!(world.machine.stage(), &Stage::Drained);
@@ -256,7 +278,7 @@ fn drain_waits_for_votes_only_if_movable() {
     world.inputs.votes = 17;
     world.inputs.state = Some(MemberState::Draining);
     world.run(3_000);
-    assert_eq!(world.wishes.last(), Some(&FULL), "the votes must move first");
+    assert_eq!(world.level_history.last(), Some(&FULL), "the votes must move first");
     world.inputs.votes_movable = false;
     world.run(4_000);
     assert_eq!(world.machine.stage(), &Stage::Drained);
@@ -267,7 +289,7 @@ fn a_drain_interrupted_by_a_restart_ends_without_announcing() {
     let mut world = World::new(MemberState::Draining);
     world.run(10_000);
     assert_eq!(world.machine.stage(), &Stage::Drained);
-    assert_eq!(world.wishes, [Wish::default()]);
+    assert_eq!(world.level_history, [DesiredLevels::default()]);
 }
 
 #[test]
@@ -275,35 +297,35 @@ fn guard_release_during_drain_does_not_reannounce() {
     let mut world = World::serving();
     world.inputs.state = Some(MemberState::Draining);
     world.run(500);
-    world.wishes.clear();
-    world.machine.fell(world.inputs.now_ms, "the guard released the routes");
+    world.level_history.clear();
+    world.machine.on_routes_lost(world.inputs.now_ms, "the guard released the routes");
     world.run(8_000);
     assert_eq!(world.machine.stage(), &Stage::Drained);
-    assert_eq!(world.wishes, [Wish::default()]);
+    assert_eq!(world.level_history, [DesiredLevels::default()]);
 }
 
 #[test]
 fn an_undrain_in_the_middle_of_a_drain_never_withdraws() {
     let mut world = World::serving();
-    world.wishes.clear();
+    world.level_history.clear();
     world.inputs.state = Some(MemberState::Draining);
     world.run(500);
     world.inputs.state = Some(MemberState::Active);
     world.run(3_000);
     assert_eq!(world.machine.stage(), &Stage::Serving);
-    assert_eq!(world.wishes.last(), Some(&FULL));
-    assert!(world.wishes.iter().all(Wish::any), "{:?}", world.wishes);
+    assert_eq!(world.level_history.last(), Some(&FULL));
+    assert!(world.level_history.iter().all(DesiredLevels::any), "{:?}", world.level_history);
 }
 
 /// The current drain step and its notes.
 fn drain_of(world: &World) -> (DrainStep, String) {
     match world.machine.stage() {
-        Stage::Draining(drain) => (drain.step_now(), drain.notes().join("; ")),
+        Stage::Draining(drain) => (drain.current_step(), drain.notes().join("; ")),
         other => panic!("{other:?}"),
     }
 }
 
-const LAST_RESORT: Wish = Wish { vips: Level::Draining, lips: Level::Normal };
+const LAST_RESORT: DesiredLevels = DesiredLevels { vips: Level::Draining, lips: Level::Normal };
 
 #[test]
 fn drain_stays_last_resort_while_no_other_serves() {
@@ -315,7 +337,7 @@ fn drain_stays_last_resort_while_no_other_serves() {
     world.inputs.others_serve = Err("d2 is down".to_owned());
     world.obedient_routers = false;
     world.run(60_000);
-    assert_eq!(world.wishes.last(), Some(&LAST_RESORT));
+    assert_eq!(world.level_history.last(), Some(&LAST_RESORT));
     let (step, notes) = drain_of(&world);
     assert_eq!(step, DrainStep::VipsWorse);
     assert!(notes.contains("d2 is down") && !notes.contains("ignores"), "{notes}");
@@ -327,24 +349,24 @@ fn drain_stays_last_resort_while_no_other_serves() {
 
 #[test]
 fn withdrawn_drain_reannounces_when_other_directors_die() {
-    let at_the_end = Wish { vips: Level::Draining, lips: Level::Draining };
+    let final_levels = DesiredLevels { vips: Level::Draining, lips: Level::Draining };
     for withdrawn in [false, true] {
         let mut world = World::serving();
         world.obedient_routers = !withdrawn;
         world.inputs.state = Some(MemberState::Draining);
-        let wanted = if withdrawn { DrainStep::VipsWorse } else { DrainStep::Quiet };
+        let expected_step = if withdrawn { DrainStep::VipsWorse } else { DrainStep::Quiet };
         for _ in 0..1_000 {
             world.tick();
             let (step, notes) = drain_of(&world);
-            if step == wanted && notes.contains("ignores") == withdrawn {
+            if step == expected_step && notes.contains("ignores") == withdrawn {
                 break;
             }
         }
-        assert_eq!(drain_of(&world).0, wanted);
+        assert_eq!(drain_of(&world).0, expected_step);
         world.inputs.others_serve = Err("d2 is down".to_owned());
         world.run(2_000);
-        let wish = world.wishes.last();
-        assert_eq!(wish, Some(if withdrawn { &LAST_RESORT } else { &at_the_end }));
+        let desired = world.level_history.last();
+        assert_eq!(desired, Some(if withdrawn { &LAST_RESORT } else { &final_levels }));
         world.inputs.others_serve = Ok(());
         world.obedient_routers = true;
         world.run(8_000);
@@ -360,15 +382,15 @@ fn blocked_drain_flushes_again_after_change_expires() {
     world.inputs.others_serve = Err("d2 is down".to_owned());
     world.run(1_000);
     world.inputs.planned.clear();
-    world.asked.clear();
+    world.requests.clear();
     world.run(1_000);
-    assert_eq!(world.asked, [], "a blocked drain needs no planned change");
+    assert_eq!(world.requests, [], "a blocked drain needs no planned change");
     world.inputs.others_serve = Ok(());
     world.tick();
-    assert_eq!(world.asked, [Ask::Begin(PlannedKind::Drain)]);
+    assert_eq!(world.requests, [ClusterRequest::Begin(PlannedKind::Drain)]);
     let out = world.tick();
     assert_eq!(out.flush, world.inputs.planned.first().map(|p| p.id));
-    assert_eq!(out.wish, LAST_RESORT);
+    assert_eq!(out.desired, LAST_RESORT);
     world.run(6_000);
     assert_eq!(world.machine.stage(), &Stage::Drained);
 }
@@ -381,7 +403,7 @@ fn drain_blocks_on_unreplicated_sessions() {
     world.inputs.unreplicated = 5;
     world.inputs.quorum = false;
     world.run(60_000);
-    assert_eq!(world.wishes.last(), Some(&LAST_RESORT));
+    assert_eq!(world.level_history.last(), Some(&LAST_RESORT));
     let (step, notes) = drain_of(&world);
     assert_eq!(step, DrainStep::VipsWorse);
     assert!(notes.contains("5 sessions"), "{notes}");
@@ -408,16 +430,16 @@ fn drain_from_worse_level_never_raises_it() {
     let mut world = World::new(MemberState::Active);
     world.inputs.quorum = false;
     world.run(12_000);
-    let worse = Wish { vips: Level::Worse, lips: Level::Worse };
-    assert_eq!(world.wishes.last(), Some(&worse));
-    world.wishes.clear();
+    let worse = DesiredLevels { vips: Level::Worse, lips: Level::Worse };
+    assert_eq!(world.level_history.last(), Some(&worse));
+    world.level_history.clear();
     world.inputs.state = Some(MemberState::Draining);
     world.inputs.quorum = true;
     world.run(8_000);
     assert_eq!(world.machine.stage(), &Stage::Drained);
-    let at_last = Wish { vips: Level::Draining, lips: Level::Draining };
-    let first = Wish { vips: Level::Draining, lips: Level::Worse };
-    assert_eq!(world.wishes, [worse, first, at_last, Wish::default()]);
+    let final_levels = DesiredLevels { vips: Level::Draining, lips: Level::Draining };
+    let first = DesiredLevels { vips: Level::Draining, lips: Level::Worse };
+    assert_eq!(world.level_history, [worse, first, final_levels, DesiredLevels::default()]);
 }
 
 mod any_order {
@@ -429,7 +451,7 @@ mod any_order {
         Quorum(bool),
         CaughtUp(bool),
         Local(bool),
-        Fell,
+        RoutesLost,
         State(u8),
         Others(bool),
         Unreplicated(bool),
@@ -442,7 +464,7 @@ mod any_order {
             any::<bool>().prop_map(Event::Quorum),
             any::<bool>().prop_map(Event::CaughtUp),
             any::<bool>().prop_map(Event::Local),
-            Just(Event::Fell),
+            Just(Event::RoutesLost),
             (0u8..3).prop_map(Event::State),
             any::<bool>().prop_map(Event::Others),
             any::<bool>().prop_map(Event::Unreplicated),
@@ -453,12 +475,13 @@ mod any_order {
 
     /// Runs one tick and checks that a drain never raises a level, except to the last resort when no other
     /// director serves. In that case the drain must not withdraw anything either.
-    fn drains_only_lower(world: &mut World) -> Result<Outputs, TestCaseError> {
-        let before = world.machine.last_wish;
+    fn tick_and_check_drain(world: &mut World) -> Result<Outputs, TestCaseError> {
+        let before = world.machine.last_desired;
         let out = world.tick();
         if matches!(world.machine.stage(), Stage::Draining(_)) {
             let alone = world.inputs.others_serve.is_err();
-            for (before, now) in [(before.vips, out.wish.vips), (before.lips, out.wish.lips)] {
+            for (before, now) in [(before.vips, out.desired.vips), (before.lips, out.desired.lips)]
+            {
                 let last_resort = alone && now == Level::Draining;
                 prop_assert!(now <= before || last_resort, "{before:?} -> {now:?}");
                 prop_assert!(now == before || !alone || now != Level::Nothing);
@@ -480,11 +503,11 @@ mod any_order {
                     Event::Quorum(q) => world.inputs.quorum = q,
                     Event::CaughtUp(true) => world.inputs.caught_up = Ok(()),
                     Event::CaughtUp(false) => world.inputs.caught_up = Err("lags".to_owned()),
-                    Event::Local(true) => world.inputs.local.clear(),
-                    Event::Local(false) => world.inputs.local = vec!["fault".to_owned()],
-                    Event::Fell => {
+                    Event::Local(true) => world.inputs.local_problems.clear(),
+                    Event::Local(false) => world.inputs.local_problems = vec!["fault".to_owned()],
+                    Event::RoutesLost => {
                         let now = world.inputs.now_ms;
-                        world.machine.fell(now, "test");
+                        world.machine.on_routes_lost(now, "test");
                     }
                     Event::State(0) => world.inputs.state = Some(MemberState::Active),
                     Event::State(1) => world.inputs.state = Some(MemberState::Draining),
@@ -495,19 +518,19 @@ mod any_order {
                     Event::Obedient(o) => world.obedient_routers = o,
                     Event::Wait(ms) => {
                         for _ in 0..ms / 20 {
-                            drains_only_lower(&mut world)?;
+                            tick_and_check_drain(&mut world)?;
                         }
                     }
                 }
-                let before = world.machine.last_wish;
-                let out = drains_only_lower(&mut world)?;
-                if out.wish.vips == Level::Normal && before.vips != Level::Normal {
+                let before = world.machine.last_desired;
+                let out = tick_and_check_drain(&mut world)?;
+                if out.desired.vips == Level::Normal && before.vips != Level::Normal {
                     prop_assert!(!matches!(world.machine.stage(), Stage::Down | Stage::Planning | Stage::Flushing(_)));
                 }
             }
             world.inputs.quorum = true;
             world.inputs.caught_up = Ok(());
-            world.inputs.local.clear();
+            world.inputs.local_problems.clear();
             world.inputs.others_serve = Ok(());
             world.inputs.unreplicated = 0;
             world.obedient_routers = true;

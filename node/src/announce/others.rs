@@ -12,7 +12,7 @@ use crate::peers::Summary;
 
 /// The local view of another director.
 #[derive(Clone, Debug)]
-pub struct Other {
+pub struct OtherDirector {
     /// Its name.
     pub name: String,
     /// Its state in the membership.
@@ -23,9 +23,9 @@ pub struct Other {
     pub summary: Option<Arc<Summary>>,
 }
 
-impl Other {
+impl OtherDirector {
     /// Why it cannot serve, or `None` if it can.
-    fn obstacle(&self) -> Option<String> {
+    fn unavailable_reason(&self) -> Option<String> {
         let name = &self.name;
         if !self.up {
             return Some(format!("{name} is down"));
@@ -38,17 +38,17 @@ impl Other {
         }
         match &self.summary {
             None => Some(format!("{name} has not reported its status recently")),
-            Some(summary) => summary.obstacle().map(|why| format!("{name}: {why}")),
+            Some(summary) => summary.unavailable_reason().map(|reason| format!("{name}: {reason}")),
         }
     }
 }
 
-/// All directors except `one`.
-pub fn all_but(node: &Node, cluster: &ClusterState, one: DirectorId) -> Vec<Other> {
+/// All directors except `excluded`.
+pub fn all_except(node: &Node, cluster: &ClusterState, excluded: DirectorId) -> Vec<OtherDirector> {
     let peers = node.store.peers();
-    let others = cluster.members.values().filter(|m| m.id != one);
+    let others = cluster.members.values().filter(|m| m.id != excluded);
     others
-        .map(|m| Other {
+        .map(|m| OtherDirector {
             name: m.name.clone(),
             state: m.state,
             up: !m.down && peers.iter().find(|p| p.id == m.id).is_none_or(|p| p.up),
@@ -61,27 +61,32 @@ pub fn all_but(node: &Node, cluster: &ClusterState, one: DirectorId) -> Vec<Othe
 }
 
 /// Checks that at least one of the directors can serve. The error explains why each of them cannot.
-pub fn serve(others: &[Other]) -> Result<(), String> {
-    let obstacles: Vec<Option<String>> = others.iter().map(Other::obstacle).collect();
-    if obstacles.iter().any(Option::is_none) {
+pub fn check_any_serves(others: &[OtherDirector]) -> Result<(), String> {
+    let unavailable_reasons: Vec<Option<String>> =
+        others.iter().map(OtherDirector::unavailable_reason).collect();
+    if unavailable_reasons.iter().any(Option::is_none) {
         return Ok(());
     }
-    let why: Vec<String> = obstacles.into_iter().flatten().collect();
-    Err(if why.is_empty() { "there are no other directors".to_owned() } else { why.join("; ") })
+    let reasons: Vec<String> = unavailable_reasons.into_iter().flatten().collect();
+    Err(if reasons.is_empty() {
+        "there are no other directors".to_owned()
+    } else {
+        reasons.join("; ")
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn other(name: &str) -> Other {
+    fn other(name: &str) -> OtherDirector {
         let summary = Summary {
             ready: true,
             announces: true,
             announcement: Some("announced".to_owned()),
             ..Summary::default()
         };
-        Other {
+        OtherDirector {
             name: name.to_owned(),
             state: MemberState::Active,
             up: true,
@@ -89,7 +94,7 @@ mod tests {
         }
     }
 
-    fn saying(change: impl FnOnce(&mut Summary)) -> Other {
+    fn with_summary(change: impl FnOnce(&mut Summary)) -> OtherDirector {
         let mut other = other("d2");
         if let Some(summary) = &mut other.summary {
             change(Arc::make_mut(summary));
@@ -99,47 +104,47 @@ mod tests {
 
     #[test]
     fn one_serving_director_is_enough() {
-        let down = Other { up: false, ..other("d2") };
-        assert_eq!(serve(&[down.clone(), other("d3")]), Ok(()));
-        assert_eq!(serve(&[]), Err("there are no other directors".to_owned()));
-        let silent = Other { summary: None, ..other("d3") };
-        let why = "d2 is down; d3 has not reported its status recently".to_owned();
-        assert_eq!(serve(&[down, silent]), Err(why));
+        let down = OtherDirector { up: false, ..other("d2") };
+        assert_eq!(check_any_serves(&[down.clone(), other("d3")]), Ok(()));
+        assert_eq!(check_any_serves(&[]), Err("there are no other directors".to_owned()));
+        let silent = OtherDirector { summary: None, ..other("d3") };
+        let expected = "d2 is down; d3 has not reported its status recently".to_owned();
+        assert_eq!(check_any_serves(&[down, silent]), Err(expected));
     }
 
     #[test]
     fn director_must_be_active_ready_and_announced() {
-        let not_ready = saying(|s| {
+        let not_ready = with_summary(|s| {
             s.ready = false;
             s.not_ready = vec!["the rule is missing".to_owned()];
         });
-        for (other, why) in [
-            (Other { state: MemberState::Joining, ..other("d2") }, "d2 is joining"),
-            (Other { state: MemberState::Draining, ..other("d2") }, "d2 is draining"),
-            (Other { state: MemberState::Drained, ..other("d2") }, "d2 is drained"),
+        for (other, expected) in [
+            (OtherDirector { state: MemberState::Joining, ..other("d2") }, "d2 is joining"),
+            (OtherDirector { state: MemberState::Draining, ..other("d2") }, "d2 is draining"),
+            (OtherDirector { state: MemberState::Drained, ..other("d2") }, "d2 is drained"),
             (not_ready, "d2: not ready (the rule is missing)"),
             (
-                saying(|s| s.announcement = None),
+                with_summary(|s| s.announcement = None),
                 "d2: the state of its BIRD announcements is unknown",
             ),
             (
-                saying(|s| {
+                with_summary(|s| {
                     s.announcement = None;
                     s.announces = false;
                 }),
                 "d2: it announces nothing (no `[announce]` in its node file)",
             ),
             (
-                saying(|s| s.announcement = Some("withdrawn".to_owned())),
+                with_summary(|s| s.announcement = Some("withdrawn".to_owned())),
                 "d2: BIRD announces none of its VIPs",
             ),
             (
-                saying(|s| s.announcement = Some("worse".to_owned())),
+                with_summary(|s| s.announcement = Some("worse".to_owned())),
                 "d2: BIRD does not announce all its VIPs at normal preference (a VIP was just added, or the \
                  director is draining or has lost contact with the cluster)",
             ),
         ] {
-            assert_eq!(serve(&[other]), Err(why.to_owned()));
+            assert_eq!(check_any_serves(&[other]), Err(expected.to_owned()));
         }
     }
 }

@@ -9,32 +9,34 @@ use std::time::Duration;
 use holdfast_schema::cluster::{ClusterState, ControlOutcome, DirectorId};
 use tokio::time::Instant;
 
-use super::alone::Alone;
-use super::asking::FlushJob;
-use super::machine::{Ask, Inputs, Machine, Outputs, Stage};
+use super::desired::{
+    DesiredLevels, Level, METRIC_BEST, METRIC_DRAINING, METRIC_OTHERS, METRIC_WORSE,
+};
+use super::flush_job::FlushJob;
+use super::machine::{ClusterRequest, Inputs, Machine, Outputs, Stage};
 use super::others;
-use super::view::{Around, View, command};
-use super::wish::{Level, METRIC_BEST, METRIC_DRAINING, METRIC_OTHERS, METRIC_WORSE, Wish};
+use super::sole_director::SoleDirector;
+use super::view::{InputBuilder, Observations, command};
 use crate::bird::Exported;
 use crate::clock::mono_ms;
 use crate::guard::child::GuardError;
 use crate::netlink::Netlink;
-use crate::netlink::routes::{Announcements, Wanted};
-use crate::node::{Announced, Node};
+use crate::netlink::routes::{Announcements, DesiredRoutes};
+use crate::node::{AnnouncerStatus, Node};
 use crate::readiness;
 
-/// Polling intervals: `BUSY` during a transition, `CALM` otherwise.
-const BUSY: Duration = Duration::from_millis(20);
-const CALM: Duration = Duration::from_millis(50);
+/// Polling intervals: `BUSY_INTERVAL` during a transition, `IDLE_INTERVAL` otherwise.
+const BUSY_INTERVAL: Duration = Duration::from_millis(20);
+const IDLE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How often routes are compared with the kernel's when the desired routes have not changed.
-const RECONCILE: Duration = Duration::from_secs(1);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a command may take.
-const COMMAND: Duration = Duration::from_secs(5);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A guard whose heartbeat is older than this counts as frozen.
-const GUARD_FROZEN: Duration = Duration::from_secs(2);
+const GUARD_FROZEN_AFTER: Duration = Duration::from_secs(2);
 
 /// A guard that could not be started is tried again after this time (ms).
 const GUARD_RETRY_MS: u64 = 1_000;
@@ -44,33 +46,33 @@ pub struct Announcer {
     node: Arc<Node>,
     machine: Machine,
     flush: FlushJob,
-    view: View,
-    alone: Alone,
+    view: InputBuilder,
+    sole_director: SoleDirector,
     announcements: Option<Announcements>,
-    applied: Option<(u32, Wanted)>,
+    applied: Option<(u32, DesiredRoutes)>,
     next_reconcile: Instant,
-    last_wish: Wish,
+    last_desired: DesiredLevels,
     guard_error: Option<String>,
     guard_retry_ms: u64,
 }
 
 /// Converts BIRD's exported routes into announcement levels. Addresses that should not be announced are ignored.
-fn shown(
+fn exported_levels(
     exported: &Exported,
     cluster: &ClusterState,
     me: DirectorId,
-    wish: Wish,
+    desired: DesiredLevels,
     withheld: &BTreeSet<IpAddr>,
-) -> Wish {
+) -> DesiredLevels {
     let vips: Vec<IpAddr> = cluster.vips().into_iter().filter(|v| !withheld.contains(v)).collect();
     let (own, others): (Vec<_>, Vec<_>) =
         cluster.lips.iter().partition(|(_, a)| a.owner == Some(me));
     let ips = |list: &[(&IpAddr, _)]| list.iter().map(|(ip, _)| **ip).collect::<Vec<_>>();
     let (own, others) = (ips(&own), ips(&others));
     let all: Vec<IpAddr> = own.iter().chain(&others).copied().collect();
-    let level = |set: &[IpAddr], normal: bool, wished: Level| {
+    let level = |set: &[IpAddr], normal: bool, desired_level: Level| {
         if set.is_empty() {
-            return wished;
+            return desired_level;
         }
         let announced = set.iter().any(|a| exported.routes.contains_key(a));
         match () {
@@ -82,7 +84,10 @@ fn shown(
     };
     let vips_normal = exported.has_all(vips.iter().copied(), METRIC_WORSE - 1);
     let lips_normal = exported.has_all(own, METRIC_BEST) && exported.has_all(others, METRIC_OTHERS);
-    Wish { vips: level(&vips, vips_normal, wish.vips), lips: level(&all, lips_normal, wish.lips) }
+    DesiredLevels {
+        vips: level(&vips, vips_normal, desired.vips),
+        lips: level(&all, lips_normal, desired.lips),
+    }
 }
 
 impl Announcer {
@@ -92,15 +97,15 @@ impl Announcer {
         let own = || Netlink::open().unwrap_or_else(|_| node.netlink.clone());
         let announcements = node.spec.announce.as_ref().map(|a| Announcements::new(own(), a.table));
         Announcer {
-            alone: Alone::new(&node),
+            sole_director: SoleDirector::new(&node),
             node,
             machine: Machine::new(mono_ms()),
             flush: FlushJob::default(),
-            view: View::default(),
+            view: InputBuilder::default(),
             announcements,
             applied: None,
             next_reconcile: Instant::now(),
-            last_wish: Wish::default(),
+            last_desired: DesiredLevels::default(),
             guard_error: None,
             guard_retry_ms: 0,
         }
@@ -109,40 +114,40 @@ impl Announcer {
     /// Runs until the daemon stops, then withdraws.
     pub async fn run(mut self) {
         while !self.node.withdrawing.load(Ordering::Relaxed) {
-            let busy = self.turn().await;
-            tokio::time::sleep(if busy { BUSY } else { CALM }).await;
+            let busy = self.step().await;
+            tokio::time::sleep(if busy { BUSY_INTERVAL } else { IDLE_INTERVAL }).await;
         }
-        if !self.alone.kept() {
-            self.put_routes(Wish::default(), &BTreeSet::new()).await;
+        if !self.sole_director.routes_kept() {
+            self.apply_routes(DesiredLevels::default(), &BTreeSet::new()).await;
         }
     }
 
     /// Runs one turn. Returns whether a transition is in progress.
-    async fn turn(&mut self) -> bool {
+    async fn step(&mut self) -> bool {
         let now_ms = mono_ms();
-        self.notice_falls(now_ms);
+        self.detect_route_loss(now_ms);
         let cluster = self.node.cluster();
         let withheld = match &cluster {
             Some(cluster) => self.node.health.withheld(&self.node, cluster),
             None => BTreeSet::new(),
         };
-        self.alone.turn(&self.node, cluster.as_deref());
+        self.sole_director.update(&self.node, cluster.as_deref());
         let inputs = self.inputs(now_ms, cluster.as_deref(), &withheld);
         let out = self.machine.step(&inputs);
         // The machine does not request a guard while it waits for a guard error to clear, or when the routes
         // outlive their guard, so both cases are handled here.
-        if out.guard || self.guard_error.is_some() || self.alone.kept() {
+        if out.guard || self.guard_error.is_some() || self.sole_director.routes_kept() {
             self.ensure_guard(now_ms).await;
         }
-        self.flush.turn(&self.node, out.flush);
-        if out.wish != self.last_wish {
-            tracing::info!(vips = ?out.wish.vips, lips = ?out.wish.lips, "announcing");
-            self.node.note_change();
+        self.flush.step(&self.node, out.flush);
+        if out.desired != self.last_desired {
+            tracing::info!(vips = ?out.desired.vips, lips = ?out.desired.lips, "announcing");
+            self.node.record_change();
         }
-        self.last_wish = out.wish;
-        self.put_routes(out.wish, &withheld).await;
-        for ask in &out.asks {
-            self.say(*ask);
+        self.last_desired = out.desired;
+        self.apply_routes(out.desired, &withheld).await;
+        for request in &out.requests {
+            self.propose(*request);
         }
         if let Some(bird) = &self.node.bird {
             bird.expect_change(out.awaiting_bird);
@@ -156,9 +161,9 @@ impl Announcer {
     }
 
     /// Notifies the machine if the guard released the routes or the control loop detected a stall.
-    fn notice_falls(&mut self, now_ms: u64) {
+    fn detect_route_loss(&mut self, now_ms: u64) {
         if let Some(guard) = &self.node.guard
-            && guard.end_if_frozen(GUARD_FROZEN)
+            && guard.kill_if_frozen(GUARD_FROZEN_AFTER)
         {
             tracing::warn!("killed the frozen guard; starting a new one");
         }
@@ -170,15 +175,15 @@ impl Announcer {
                 tracing::warn!(reason = reason.label(), "the guard exited; starting a new one");
                 return;
             }
-            if reason.wanted() {
+            if reason.is_orderly() {
                 tracing::info!("the guard released the routes as requested");
             } else {
                 tracing::warn!(reason = reason.label(), "the guard released the routes");
             }
-            self.machine.fell(now_ms, "the guard released the routes");
+            self.machine.on_routes_lost(now_ms, "the guard released the routes");
         }
         if self.node.stalled.swap(false, Ordering::AcqRel) {
-            self.machine.fell(now_ms, "this director was stalled and is rejoining");
+            self.machine.on_routes_lost(now_ms, "this director was stalled and is rejoining");
         }
     }
 
@@ -190,39 +195,41 @@ impl Announcer {
     ) -> Inputs {
         let node = &self.node;
         // If another host started later with the same identity, that host is the member and this one is not.
-        let is_it = |id: &DirectorId| {
+        let is_current_member = |id: &DirectorId| {
             let member = cluster.and_then(|c| c.members.get(id));
             member.is_some_and(|m| m.incarnation <= node.store.incarnation())
-                && node.store.disowned().is_none()
+                && node.store.eviction_reason().is_none()
         };
-        let me = node.me().filter(is_it);
-        let mut local = readiness::local_problems(node);
-        local.extend(self.guard_error.clone());
-        let shown = match (&node.bird, cluster, node.me()) {
+        let me = node.me().filter(is_current_member);
+        let mut local_problems = readiness::local_problems(node);
+        local_problems.extend(self.guard_error.clone());
+        let levels = match (&node.bird, cluster, node.me()) {
             (Some(bird), Some(cluster), Some(me)) => match &*bird.latest() {
-                Ok(exported) => Some(shown(exported, cluster, me, self.last_wish, withheld)),
+                Ok(exported) => {
+                    Some(exported_levels(exported, cluster, me, self.last_desired, withheld))
+                }
                 Err(_) => None,
             },
             // This director is not configured to announce, so the desired levels count as reached immediately.
-            (None, ..) => Some(self.last_wish),
+            (None, ..) => Some(self.last_desired),
             _ => None,
         };
         let others = || match (cluster, me) {
-            (Some(cluster), Some(me)) => others::all_but(node, cluster, me),
+            (Some(cluster), Some(me)) => others::all_except(node, cluster, me),
             _ => Vec::new(),
         };
-        self.view.inputs(Around {
+        self.view.inputs(Observations {
             now_ms,
             me,
             cluster,
             quorum: node.store.has_quorum(),
             caught_up: node.store.caught_up(),
-            local,
-            guard: node.guard.as_ref().is_none_or(|g| g.holding()),
+            local_problems,
+            guard: node.guard.as_ref().is_none_or(|g| g.is_holding()),
             flushed: self.flush.done(),
-            shown,
+            exported: levels,
             votes: node.votes(node.me()),
-            passed: node.forwarder.get().map(|f| f.passed()),
+            traffic_totals: node.forwarder.get().map(|f| f.traffic_totals()),
             unreplicated: node.forwarder.get().map_or(0, |f| f.sessions().unreplicated()),
             announces: node.spec.announce.is_some(),
             others: &others,
@@ -231,7 +238,7 @@ impl Announcer {
 
     async fn ensure_guard(&mut self, now_ms: u64) {
         let Some(guard) = self.node.guard.clone() else { return };
-        if guard.holding() || now_ms < self.guard_retry_ms {
+        if guard.is_holding() || now_ms < self.guard_retry_ms {
             return;
         }
         self.applied = None;
@@ -242,7 +249,7 @@ impl Announcer {
                 self.guard_error = None;
             }
             // The guard released after this turn polled it. The next turn handles the release before restarting it.
-            Ok(Err(GuardError::Unnoticed)) => {}
+            Ok(Err(GuardError::ReleasePending)) => {}
             Ok(Err(error)) => {
                 tracing::error!(%error, "cannot start the guard; no routes are announced");
                 self.guard_error = Some(error.to_string());
@@ -252,59 +259,59 @@ impl Announcer {
         }
     }
 
-    async fn put_routes(&mut self, wish: Wish, withheld: &BTreeSet<IpAddr>) {
+    async fn apply_routes(&mut self, desired: DesiredLevels, withheld: &BTreeSet<IpAddr>) {
         let (Some(announcements), Some(guard)) = (&self.announcements, &self.node.guard) else {
             return;
         };
-        if !guard.holding() || self.alone.inherits(&self.node, wish) {
+        if !guard.is_holding() || self.sole_director.keeps_inherited_routes(&self.node, desired) {
             return;
         }
         let ifindex = guard.page().ifindex.load(Ordering::Relaxed) as u32;
-        let wanted = match (self.node.cluster(), self.node.me()) {
-            (Some(cluster), Some(me)) => wish.routes(&cluster, me, withheld),
-            _ => Wanted::new(),
+        let routes = match (self.node.cluster(), self.node.me()) {
+            (Some(cluster), Some(me)) => desired.routes(&cluster, me, withheld),
+            _ => DesiredRoutes::new(),
         };
         let due = Instant::now() >= self.next_reconcile;
-        let target = (ifindex, wanted);
+        let target = (ifindex, routes);
         if self.applied.as_ref() == Some(&target) && !due {
             return;
         }
-        self.next_reconcile = Instant::now() + RECONCILE;
+        self.next_reconcile = Instant::now() + RECONCILE_INTERVAL;
         match announcements.apply(ifindex, &target.1).await {
             Ok(changed) => {
                 if changed > 0 {
                     tracing::info!(changed, routes = target.1.len(), "routes changed");
                     self.node.counters.route_changes.fetch_add(changed as u64, Ordering::Relaxed);
-                    self.node.note_change();
+                    self.node.record_change();
                 }
                 self.applied = Some(target);
             }
             Err(error) => {
                 self.applied = None;
                 // The device may just have disappeared with its guard. The next turn detects that.
-                if guard.holding() {
+                if guard.is_holding() {
                     tracing::error!(%error, "cannot change the routes");
                 }
             }
         }
     }
 
-    fn say(&self, ask: Ask) {
+    fn propose(&self, request: ClusterRequest) {
         let Some(me) = self.node.me() else { return };
-        let command = command(me, ask);
+        let command = command(me, request);
         let store = self.node.store.clone();
         tokio::spawn(async move {
-            match store.control(command, COMMAND).await {
-                Ok(ControlOutcome::Done { .. }) => tracing::debug!(?ask, "committed"),
+            match store.control(command, COMMAND_TIMEOUT).await {
+                Ok(ControlOutcome::Done { .. }) => tracing::debug!(?request, "committed"),
                 Ok(ControlOutcome::Refused(refusal)) => {
                     tracing::warn!(
-                        ?ask,
+                        ?request,
                         message = refusal.message,
                         "the cluster refused a command"
                     );
                 }
                 Err(error) => {
-                    tracing::warn!(?ask, %error, "cannot reach the cluster; retrying")
+                    tracing::warn!(?request, %error, "cannot reach the cluster; retrying")
                 }
             }
         });
@@ -312,39 +319,39 @@ impl Announcer {
 
     /// Names an address that BIRD was given but does not announce. If that applies to a whole address family, BIRD
     /// has no channel for the family.
-    fn awaited(&self) -> Option<String> {
+    fn describe_missing_route(&self) -> Option<String> {
         let seen = self.node.bird.as_ref()?.latest();
-        let (_, wanted) = self.applied.as_ref()?;
+        let (_, routes) = self.applied.as_ref()?;
         let exported = seen.as_ref().as_ref().ok()?;
-        let lacking = exported.lacks(wanted.keys())?;
+        let missing = exported.first_missing(routes.keys())?;
         let cause = match exported.down.first().filter(|_| exported.established.is_empty()) {
             Some(down) => format!(" (BGP session {}: {:?})", down.name, down.info),
             None => String::new(),
         };
-        Some(format!("BIRD does not announce {lacking}{cause}"))
+        Some(format!("BIRD does not announce {missing}{cause}"))
     }
 
     fn publish(&self, inputs: &Inputs) {
         let stage = self.machine.stage();
         let drain = match stage {
-            Stage::Draining(drain) => Some((drain.step_now().word(), drain.notes())),
+            Stage::Draining(drain) => Some((drain.current_step().name(), drain.notes())),
             _ => None,
         };
         let announcement =
-            self.node.bird.as_ref().and(inputs.shown).map(|s| s.vips.word().to_owned());
+            self.node.bird.as_ref().and(inputs.exported).map(|s| s.vips.name().to_owned());
         let mut not_ready = self.machine.not_ready().to_vec();
         if matches!(stage, Stage::Lips(_) | Stage::Vips(_)) {
-            not_ready.extend(self.awaited());
+            not_ready.extend(self.describe_missing_route());
         }
-        let announced = Announced {
+        let announced = AnnouncerStatus {
             ready: self.machine.ready(),
             not_ready,
-            local: inputs.local.clone(),
-            stage: stage.word().to_owned(),
+            local_problems: inputs.local_problems.clone(),
+            stage: stage.name().to_owned(),
             announcement,
             drain,
             quiet_ms: inputs.quiet_clients_ms,
-            routes: self.applied.as_ref().map_or(0, |(_, wanted)| wanted.len()),
+            routes: self.applied.as_ref().map_or(0, |(_, routes)| routes.len()),
         };
         *self.node.announced.lock() = Arc::new(announced);
     }

@@ -1,7 +1,7 @@
 //! The steps of a drain. No I/O.
 
-use super::machine::{Ask, Inputs, Outputs};
-use super::wish::{Level, Wish};
+use super::desired::{DesiredLevels, Level};
+use super::machine::{ClusterRequest, Inputs, Outputs};
 use holdfast_schema::cluster::PlannedKind;
 
 /// How long a drain waits for its votes to move to other directors before it continues as a voter.
@@ -40,7 +40,7 @@ pub enum DrainStep {
 
 impl DrainStep {
     /// The step's name in the admin API.
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             DrainStep::Waiting => "waiting",
             DrainStep::Flushing => "flushing",
@@ -60,45 +60,45 @@ pub struct Drain {
     step: DrainStep,
     since_ms: u64,
     /// The levels announced when the drain began.
-    full: Wish,
+    initial: DesiredLevels,
     /// When BIRD first showed the levels that this step requires.
-    shown_ms: Option<u64>,
+    exported_at_ms: Option<u64>,
     /// Set if the routers ignored the lower preference. The VIPs are then withdrawn while forwarding continues.
     withdrawn: bool,
     /// The planned change for which all directors have flushed.
     flushed: Option<u64>,
     /// What the drain is currently waiting for.
-    held: Option<String>,
+    blocked_on: Option<String>,
     notes: Vec<String>,
 }
 
 impl Drain {
-    /// Begins a drain from the currently announced levels, `full`.
-    pub fn new(full: Wish, now_ms: u64) -> Drain {
+    /// Begins a drain from the currently announced levels, `initial`.
+    pub fn new(initial: DesiredLevels, now_ms: u64) -> Drain {
         Drain {
             step: DrainStep::Waiting,
             since_ms: now_ms,
-            full,
-            shown_ms: None,
+            initial,
+            exported_at_ms: None,
             withdrawn: false,
             flushed: None,
-            held: None,
+            blocked_on: None,
             notes: Vec::new(),
         }
     }
 
     /// The current step.
-    pub fn step_now(&self) -> DrainStep {
+    pub fn current_step(&self) -> DrainStep {
         self.step
     }
 
     /// What the drain is waiting for, followed by notes for the operator.
     pub fn notes(&self) -> Vec<String> {
-        self.held.iter().chain(&self.notes).cloned().collect()
+        self.blocked_on.iter().chain(&self.notes).cloned().collect()
     }
 
     fn enter(&mut self, step: DrainStep, now_ms: u64) {
-        tracing::info!(from = self.step.word(), to = step.word(), "drain step");
+        tracing::info!(from = self.step.name(), to = step.name(), "drain step");
         self.step = step;
         self.restart(now_ms);
     }
@@ -106,7 +106,7 @@ impl Drain {
     /// Restarts the current step's timers.
     fn restart(&mut self, now_ms: u64) {
         self.since_ms = now_ms;
-        self.shown_ms = None;
+        self.exported_at_ms = None;
     }
 
     fn note(&mut self, note: &str) {
@@ -116,19 +116,24 @@ impl Drain {
     }
 
     /// One step; `planned` is this drain's planned change, once committed.
-    pub fn step(&mut self, inputs: &Inputs, planned: Option<u64>, out: &mut Outputs) -> Wish {
+    pub fn step(
+        &mut self,
+        inputs: &Inputs,
+        planned: Option<u64>,
+        out: &mut Outputs,
+    ) -> DesiredLevels {
         let now = inputs.now_ms;
-        self.held = None;
+        self.blocked_on = None;
         match self.step {
             DrainStep::Waiting => {
                 match planned {
-                    None => out.asks.push(Ask::Begin(PlannedKind::Drain)),
+                    None => out.requests.push(ClusterRequest::Begin(PlannedKind::Drain)),
                     Some(_) if inputs.others_drain_first => {
-                        self.held = Some("waiting for an earlier drain".to_owned());
+                        self.blocked_on = Some("waiting for an earlier drain".to_owned());
                     }
                     Some(_) => self.enter(DrainStep::Flushing, now),
                 }
-                self.full
+                self.initial
             }
             DrainStep::Flushing => {
                 if planned.is_none() {
@@ -136,7 +141,7 @@ impl Drain {
                 } else if self.all_flushed(inputs, planned, out) {
                     self.enter(DrainStep::MovingVotes, now);
                 }
-                self.full
+                self.initial
             }
             DrainStep::MovingVotes => {
                 let elapsed = now.saturating_sub(self.since_ms);
@@ -146,79 +151,87 @@ impl Drain {
                     self.note("the director remains a voter: no other director can replace it");
                     self.enter(DrainStep::VipsWorse, now);
                 }
-                self.full
+                self.initial
             }
             DrainStep::VipsWorse | DrainStep::LipsWorse | DrainStep::Quiet | DrainStep::Drained => {
-                self.give_away(inputs, planned, out)
+                self.hand_over_traffic(inputs, planned, out)
             }
         }
     }
 
     /// Runs the steps that lower or withdraw announcements.
-    fn give_away(&mut self, inputs: &Inputs, planned: Option<u64>, out: &mut Outputs) -> Wish {
+    fn hand_over_traffic(
+        &mut self,
+        inputs: &Inputs,
+        planned: Option<u64>,
+        out: &mut Outputs,
+    ) -> DesiredLevels {
         let now = inputs.now_ms;
-        if self.full.any() {
-            if self.alone(inputs) {
+        if self.initial.any() {
+            if self.stay_last_resort(inputs) {
                 self.restart(now);
-                return self.wish();
+                return self.desired_levels();
             }
             let worse = matches!(self.step, DrainStep::VipsWorse | DrainStep::LipsWorse);
             if worse && !self.all_flushed(inputs, planned, out) {
-                self.held = Some("waiting until all directors have flushed again".to_owned());
+                self.blocked_on = Some("waiting until all directors have flushed again".to_owned());
                 self.restart(now);
-                return self.wish();
+                return self.desired_levels();
             }
         }
         if self.step == DrainStep::Drained {
-            return self.wish();
+            return self.desired_levels();
         }
-        out.awaiting_bird = self.shown_ms.is_none();
-        let heeded = match self.step {
-            DrainStep::VipsWorse => inputs.shown.is_none_or(|s| s.vips <= Level::Draining),
-            DrainStep::LipsWorse => inputs.shown.is_none_or(|s| s.lips <= Level::Draining),
-            _ => inputs.shown.is_none_or(|s| !s.any()),
+        out.awaiting_bird = self.exported_at_ms.is_none();
+        let is_exported = match self.step {
+            DrainStep::VipsWorse => inputs.exported.is_none_or(|s| s.vips <= Level::Draining),
+            DrainStep::LipsWorse => inputs.exported.is_none_or(|s| s.lips <= Level::Draining),
+            _ => inputs.exported.is_none_or(|s| !s.any()),
         };
-        if heeded {
-            self.shown_ms.get_or_insert(now);
+        if is_exported {
+            self.exported_at_ms.get_or_insert(now);
         }
-        let shown_for = self.shown_ms.map(|at| now - at);
+        let exported_for_ms = self.exported_at_ms.map(|at| now - at);
         let elapsed = now.saturating_sub(self.since_ms);
         let replicated = self.replicated(inputs);
-        let (over, next) = match self.step {
-            DrainStep::VipsWorse => {
-                (self.vips_moved(inputs, shown_for, elapsed, replicated), DrainStep::LipsWorse)
+        let (finished, next) = match self.step {
+            DrainStep::VipsWorse => (
+                self.vips_moved(inputs, exported_for_ms, elapsed, replicated),
+                DrainStep::LipsWorse,
+            ),
+            DrainStep::LipsWorse => {
+                (self.lips_moved(inputs, exported_for_ms, elapsed), DrainStep::Quiet)
             }
-            DrainStep::LipsWorse => (self.lips_moved(inputs, shown_for, elapsed), DrainStep::Quiet),
-            _ => (self.is_quiet(inputs, shown_for, elapsed), DrainStep::Drained),
+            _ => (self.is_quiet(inputs, exported_for_ms, elapsed), DrainStep::Drained),
         };
-        let wish = self.wish();
-        if over && replicated {
+        let levels = self.desired_levels();
+        if finished && replicated {
             self.enter(next, now);
         }
-        wish
+        levels
     }
 
     /// The levels that the current step announces.
-    fn wish(&self) -> Wish {
+    fn desired_levels(&self) -> DesiredLevels {
         let worse = |level: Level| level.min(Level::Draining);
-        let vips = if self.withdrawn { Level::Nothing } else { worse(self.full.vips) };
+        let vips = if self.withdrawn { Level::Nothing } else { worse(self.initial.vips) };
         match self.step {
-            DrainStep::VipsWorse => Wish { vips, lips: self.full.lips },
-            DrainStep::LipsWorse => Wish { vips, lips: worse(self.full.lips) },
-            DrainStep::Quiet | DrainStep::Drained => Wish::default(),
-            DrainStep::Waiting | DrainStep::Flushing | DrainStep::MovingVotes => self.full,
+            DrainStep::VipsWorse => DesiredLevels { vips, lips: self.initial.lips },
+            DrainStep::LipsWorse => DesiredLevels { vips, lips: worse(self.initial.lips) },
+            DrainStep::Quiet | DrainStep::Drained => DesiredLevels::default(),
+            DrainStep::Waiting | DrainStep::Flushing | DrainStep::MovingVotes => self.initial,
         }
     }
 
     /// Returns true if no other director could serve. This director then remains, or again becomes, the last resort.
-    fn alone(&mut self, inputs: &Inputs) -> bool {
-        let Err(why) = &inputs.others_serve else { return false };
+    fn stay_last_resort(&mut self, inputs: &Inputs) -> bool {
+        let Err(reason) = &inputs.others_serve else { return false };
         if matches!(self.step, DrainStep::Quiet | DrainStep::Drained) {
             self.enter(DrainStep::LipsWorse, inputs.now_ms);
         }
         self.withdrawn = false;
-        self.held = Some(format!(
-            "the director remains the last resort: no other director can serve ({why})"
+        self.blocked_on = Some(format!(
+            "the director remains the last resort: no other director can serve ({reason})"
         ));
         true
     }
@@ -227,7 +240,7 @@ impl Drain {
     /// blocked, a new one is requested, because unreplicated sessions may have appeared since.
     fn all_flushed(&mut self, inputs: &Inputs, planned: Option<u64>, out: &mut Outputs) -> bool {
         match planned {
-            None => out.asks.push(Ask::Begin(PlannedKind::Drain)),
+            None => out.requests.push(ClusterRequest::Begin(PlannedKind::Drain)),
             Some(_) if self.flushed == planned => {}
             Some(_) => {
                 out.flush = planned;
@@ -242,10 +255,10 @@ impl Drain {
     /// Whether all sessions count as replicated. While new sessions keep arriving, some are always being
     /// replicated; that is accepted if every group has a leader, because their replication will then complete.
     fn replicated(&mut self, inputs: &Inputs) -> bool {
-        let on_its_way = inputs.quorum && inputs.quiet_new_ms < NO_NEW_MS;
-        let replicated = inputs.unreplicated == 0 || on_its_way;
+        let in_progress = inputs.quorum && inputs.quiet_new_ms < NO_NEW_MS;
+        let replicated = inputs.unreplicated == 0 || in_progress;
         if !replicated {
-            self.held = Some(format!(
+            self.blocked_on = Some(format!(
                 "{} sessions exist only on this director: waiting until they are replicated",
                 inputs.unreplicated
             ));
@@ -256,35 +269,35 @@ impl Drain {
     fn vips_moved(
         &mut self,
         inputs: &Inputs,
-        shown_for: Option<u64>,
+        exported_for_ms: Option<u64>,
         elapsed: u64,
         replicated: bool,
     ) -> bool {
-        let still_comes = inputs.quiet_clients_ms < QUIET_MS;
-        let heeded = shown_for.is_some_and(|ms| ms >= SIGNAL_MS);
-        if heeded && still_comes && replicated && !self.withdrawn {
+        let traffic_continues = inputs.quiet_clients_ms < QUIET_MS;
+        let signal_timed_out = exported_for_ms.is_some_and(|ms| ms >= SIGNAL_MS);
+        if signal_timed_out && traffic_continues && replicated && !self.withdrawn {
             self.note(
                 "the router ignores GRACEFUL_SHUTDOWN and prepending: VIPs were withdrawn instead",
             );
             self.withdrawn = true;
         }
-        let calm = inputs.quiet_new_ms >= NO_NEW_MS && !still_comes;
-        let moved = shown_for.is_some_and(|ms| ms >= QUIET_MS) && calm;
-        !self.full.any() || moved || elapsed >= STEP_MS
+        let idle = inputs.quiet_new_ms >= NO_NEW_MS && !traffic_continues;
+        let moved = exported_for_ms.is_some_and(|ms| ms >= QUIET_MS) && idle;
+        !self.initial.any() || moved || elapsed >= STEP_MS
     }
 
-    fn lips_moved(&mut self, inputs: &Inputs, shown_for: Option<u64>, elapsed: u64) -> bool {
-        let shown_for = shown_for.unwrap_or(0);
-        let moved = shown_for >= QUIET_MS && inputs.quiet_all_ms >= QUIET_MS;
-        !self.full.any() || moved || shown_for >= SIGNAL_MS || elapsed >= STEP_MS
+    fn lips_moved(&mut self, inputs: &Inputs, exported_for_ms: Option<u64>, elapsed: u64) -> bool {
+        let exported_for_ms = exported_for_ms.unwrap_or(0);
+        let moved = exported_for_ms >= QUIET_MS && inputs.quiet_all_ms >= QUIET_MS;
+        !self.initial.any() || moved || exported_for_ms >= SIGNAL_MS || elapsed >= STEP_MS
     }
 
-    fn is_quiet(&mut self, inputs: &Inputs, shown_for: Option<u64>, elapsed: u64) -> bool {
+    fn is_quiet(&mut self, inputs: &Inputs, exported_for_ms: Option<u64>, elapsed: u64) -> bool {
         let quiet = inputs.quiet_all_ms >= QUIET_MS && elapsed >= QUIET_MS;
-        let over = shown_for.is_some() && quiet || elapsed >= STEP_MS;
-        if over && !quiet {
+        let finished = exported_for_ms.is_some() && quiet || elapsed >= STEP_MS;
+        if finished && !quiet {
             self.note("packets still arrive although nothing is announced");
         }
-        over
+        finished
     }
 }

@@ -5,15 +5,15 @@ use holdfast_director::core::{Count, Counters};
 use holdfast_schema::cluster::{
     ClusterState, ControlCommand, DirectorId, MemberState, PlannedKind,
 };
-use holdfast_state_store::control::voters_of;
+use holdfast_state_store::control::target_voter_count;
 
-use super::machine::{Ask, Inputs};
-use super::others::{self, Other};
-use super::wish::Wish;
+use super::desired::DesiredLevels;
+use super::machine::{ClusterRequest, Inputs};
+use super::others::{self, OtherDirector};
 
 /// What the packet path has forwarded so far.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Passed {
+pub struct TrafficTotals {
     /// Packets of clients.
     pub clients: u64,
     /// Packets of both directions.
@@ -22,29 +22,29 @@ pub struct Passed {
     pub new: u64,
 }
 
-impl Passed {
+impl TrafficTotals {
     /// Extracts the totals from the packet cores' counters.
-    pub fn of(counters: &Counters) -> Passed {
+    pub fn from_counters(counters: &Counters) -> TrafficTotals {
         let opened = [Count::SessionsOpenedTcp, Count::SessionsOpenedUdp];
-        Passed {
+        TrafficTotals {
             clients: counters.count(Count::ToBackendPackets),
             all: counters.forwarded_packets(),
-            new: opened.into_iter().map(|which| counters.count(which)).sum(),
+            new: opened.into_iter().map(|counter| counters.count(counter)).sum(),
         }
     }
 }
 
 /// When packets last passed, by sampling counters.
 #[derive(Debug, Default)]
-struct Traffic {
-    last: Passed,
+struct TrafficTimes {
+    last: TrafficTotals,
     clients_ms: u64,
     all_ms: u64,
     new_ms: u64,
 }
 
-impl Traffic {
-    fn sample(&mut self, now: Passed, now_ms: u64) {
+impl TrafficTimes {
+    fn sample(&mut self, now: TrafficTotals, now_ms: u64) {
         let last = std::mem::replace(&mut self.last, now);
         for (at_ms, changed) in [
             (&mut self.clients_ms, now.clients != last.clients),
@@ -59,7 +59,7 @@ impl Traffic {
 }
 
 /// The state that the caller (the daemon or the simulation) supplies.
-pub struct Around<'a> {
+pub struct Observations<'a> {
     /// The current time.
     pub now_ms: u64,
     /// This director's ID, if the cluster recognises this process as the member with that ID.
@@ -71,42 +71,44 @@ pub struct Around<'a> {
     /// Whether the replicas have caught up, with the reason if they have not.
     pub caught_up: Result<(), String>,
     /// Local problems that prevent announcing, apart from the guard.
-    pub local: Vec<String>,
+    pub local_problems: Vec<String>,
     /// Whether the guard holds the device (or none is needed).
     pub guard: bool,
     /// The planned change for which all directors have flushed and applied.
     pub flushed: Option<u64>,
     /// The levels that BIRD announces; `None` if unknown.
-    pub shown: Option<Wish>,
+    pub exported: Option<DesiredLevels>,
     /// The number of groups in which this director votes.
     pub votes: u32,
     /// The traffic forwarded so far; `None` if the forwarder has not started.
-    pub passed: Option<Passed>,
+    pub traffic_totals: Option<TrafficTotals>,
     /// The number of unreplicated sessions.
     pub unreplicated: u64,
     /// Whether this director announces anything at all.
     pub announces: bool,
     /// All directors but this one.
-    pub others: &'a dyn Fn() -> Vec<Other>,
+    pub others: &'a dyn Fn() -> Vec<OtherDirector>,
 }
 
 /// Builds the machine's inputs, tracking when traffic was last seen.
 #[derive(Debug, Default)]
-pub struct View {
-    traffic: Traffic,
+pub struct InputBuilder {
+    traffic: TrafficTimes,
 }
 
-impl View {
+impl InputBuilder {
     /// Builds the inputs for one step of the machine.
-    pub fn inputs(&mut self, around: Around<'_>) -> Inputs {
-        let Around { now_ms, me, cluster, .. } = around;
-        if let Some(passed) = around.passed {
-            self.traffic.sample(passed, now_ms);
+    pub fn inputs(&mut self, observed: Observations<'_>) -> Inputs {
+        let Observations { now_ms, me, cluster, .. } = observed;
+        if let Some(traffic_totals) = observed.traffic_totals {
+            self.traffic.sample(traffic_totals, now_ms);
         }
         let state = cluster.and_then(|c| Some(c.members.get(&me?)?.state));
         let planned = cluster.map(|c| c.planned.as_slice()).unwrap_or_default();
-        let mine: Vec<_> = planned.iter().filter(|p| Some(p.director) == me).cloned().collect();
-        let my_drain = mine.iter().filter(|p| p.kind == PlannedKind::Drain).map(|p| p.id).max();
+        let own_changes: Vec<_> =
+            planned.iter().filter(|p| Some(p.director) == me).cloned().collect();
+        let own_drain =
+            own_changes.iter().filter(|p| p.kind == PlannedKind::Drain).map(|p| p.id).max();
         // A finished drain that is only waiting out its ten seconds of settling time does not block other drains.
         let draining = |id: DirectorId| {
             cluster.is_some_and(|c| {
@@ -117,31 +119,33 @@ impl View {
             p.kind == PlannedKind::Drain
                 && Some(p.director) != me
                 && draining(p.director)
-                && my_drain.is_some_and(|id| p.id < id)
+                && own_drain.is_some_and(|id| p.id < id)
         });
         // Only a draining director that announces routes needs this check.
         let others_serve = match state {
-            Some(MemberState::Draining) if around.announces => others::serve(&(around.others)()),
+            Some(MemberState::Draining) if observed.announces => {
+                others::check_any_serves(&(observed.others)())
+            }
             _ => Ok(()),
         };
         let since = |at_ms: u64| now_ms.saturating_sub(at_ms);
         Inputs {
             now_ms,
             state,
-            planned: mine,
+            planned: own_changes,
             others_drain_first,
-            quorum: around.quorum,
-            caught_up: around.caught_up,
-            local: around.local,
-            guard: around.guard,
-            flushed: around.flushed,
-            shown: around.shown,
-            votes: around.votes,
+            quorum: observed.quorum,
+            caught_up: observed.caught_up,
+            local_problems: observed.local_problems,
+            guard: observed.guard,
+            flushed: observed.flushed,
+            exported: observed.exported,
+            votes: observed.votes,
             votes_movable: cluster.is_some_and(|c| votes_movable(c, me)),
             quiet_clients_ms: since(self.traffic.clients_ms),
             quiet_all_ms: since(self.traffic.all_ms),
             quiet_new_ms: since(self.traffic.new_ms),
-            unreplicated: around.unreplicated,
+            unreplicated: observed.unreplicated,
             others_serve,
         }
     }
@@ -150,18 +154,18 @@ impl View {
 /// Whether enough others serve to make up the voters without this director.
 fn votes_movable(cluster: &ClusterState, me: Option<DirectorId>) -> bool {
     let live = cluster.members.values().filter(|m| !m.down);
-    let wanted = voters_of(live.clone().count(), cluster.members.len());
-    live.filter(|m| Some(m.id) != me && m.state == MemberState::Active).count() >= wanted
+    let required_voters = target_voter_count(live.clone().count(), cluster.members.len());
+    live.filter(|m| Some(m.id) != me && m.state == MemberState::Active).count() >= required_voters
 }
 
-/// Converts an `Ask` into the control command to propose.
-pub fn command(me: DirectorId, ask: Ask) -> ControlCommand {
+/// Converts an `ClusterRequest` into the control command to propose.
+pub fn command(me: DirectorId, request: ClusterRequest) -> ControlCommand {
     let proceed = |from, to| ControlCommand::Proceed { director: me, from, to };
-    match ask {
-        Ask::Begin(kind) => ControlCommand::BeginPlanned { director: me, kind },
-        Ask::End(id) => ControlCommand::EndPlanned { id },
-        Ask::Active => proceed(MemberState::Joining, MemberState::Active),
-        Ask::Drained => proceed(MemberState::Draining, MemberState::Drained),
+    match request {
+        ClusterRequest::Begin(kind) => ControlCommand::BeginPlanned { director: me, kind },
+        ClusterRequest::End(id) => ControlCommand::EndPlanned { id },
+        ClusterRequest::Active => proceed(MemberState::Joining, MemberState::Active),
+        ClusterRequest::Drained => proceed(MemberState::Draining, MemberState::Drained),
     }
 }
 
@@ -172,43 +176,48 @@ mod tests {
     use super::*;
     use crate::planned::tests::member;
 
-    fn looks(view: &mut View, cluster: &ClusterState, now_ms: u64, clients: u64) -> Inputs {
-        view.inputs(Around {
+    fn inputs_at(
+        view: &mut InputBuilder,
+        cluster: &ClusterState,
+        now_ms: u64,
+        clients: u64,
+    ) -> Inputs {
+        view.inputs(Observations {
             now_ms,
             me: Some(DirectorId(1)),
             cluster: Some(cluster),
             quorum: true,
             caught_up: Ok(()),
-            local: Vec::new(),
+            local_problems: Vec::new(),
             guard: true,
             flushed: None,
-            shown: None,
+            exported: None,
             votes: 0,
-            passed: Some(Passed { clients, all: clients, new: 0 }),
+            traffic_totals: Some(TrafficTotals { clients, all: clients, new: 0 }),
             unreplicated: 0,
             announces: true,
             others: &Vec::new,
         })
     }
 
-    fn three() -> ClusterState {
-        let mut cluster = crate::announce::wish::tests::cluster();
+    fn three_directors() -> ClusterState {
+        let mut cluster = crate::announce::desired::tests::cluster();
         cluster.members = (1..4).map(|id| (DirectorId(id), member(id, false))).collect();
         cluster
     }
 
     #[test]
     fn quiet_time_resets_when_counter_changes() {
-        let (mut view, cluster) = (View::default(), three());
-        assert_eq!(looks(&mut view, &cluster, 1_000, 5).quiet_clients_ms, 0);
-        assert_eq!(looks(&mut view, &cluster, 1_300, 5).quiet_clients_ms, 300);
-        let moved = looks(&mut view, &cluster, 1_400, 6);
+        let (mut view, cluster) = (InputBuilder::default(), three_directors());
+        assert_eq!(inputs_at(&mut view, &cluster, 1_000, 5).quiet_clients_ms, 0);
+        assert_eq!(inputs_at(&mut view, &cluster, 1_300, 5).quiet_clients_ms, 300);
+        let moved = inputs_at(&mut view, &cluster, 1_400, 6);
         assert_eq!((moved.quiet_clients_ms, moved.quiet_new_ms), (0, 400));
     }
 
     #[test]
     fn drains_run_in_order_of_id() {
-        let (mut view, mut cluster) = (View::default(), three());
+        let (mut view, mut cluster) = (InputBuilder::default(), three_directors());
         let drain = |id, director| PlannedChange {
             id,
             director: DirectorId(director),
@@ -218,9 +227,9 @@ mod tests {
         for id in [1, 2] {
             cluster.members.get_mut(&DirectorId(id)).unwrap().state = MemberState::Draining;
         }
-        let first = looks(&mut view, &cluster, 1_000, 0);
+        let first = inputs_at(&mut view, &cluster, 1_000, 0);
         assert!(first.others_drain_first && first.others_serve.is_err());
         cluster.members.get_mut(&DirectorId(2)).unwrap().state = MemberState::Drained;
-        assert!(!looks(&mut view, &cluster, 1_000, 0).others_drain_first);
+        assert!(!inputs_at(&mut view, &cluster, 1_000, 0).others_drain_first);
     }
 }

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{Parser, ValueEnum};
-use holdfast_node::kept::Kept;
+use holdfast_node::fd_store::FdStorage;
 use holdfast_node::{daemon, install, metrics, os, privileges};
 use holdfast_schema::config::{NodeSpec, TextError, decode, parse_node};
 use holdfast_state_store::StoreError;
@@ -43,7 +43,7 @@ struct Arguments {
 }
 
 /// The exit code when the data directory is lost. A restart would not help, so the systemd unit attempts none.
-const LOST: u8 = 3;
+const EXIT_DATA_LOST: u8 = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 enum LogFormat {
@@ -83,10 +83,10 @@ fn run(args: Arguments) -> anyhow::Result<()> {
         return Ok(());
     }
     start_logging(args.log_format);
-    if let Some(lacking) = privileges::missing() {
-        anyhow::bail!(lacking);
+    if let Some(message) = privileges::missing() {
+        anyhow::bail!(message);
     }
-    let kept = Kept::receive();
+    let fd_store = FdStorage::receive();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .thread_name("hf-runtime")
@@ -95,7 +95,7 @@ fn run(args: Arguments) -> anyhow::Result<()> {
     if args.install_rules {
         return runtime.block_on(install::rules(&spec));
     }
-    if let Err(error) = os::forbid_core_dumps() {
+    if let Err(error) = os::disable_core_dumps() {
         tracing::warn!(%error, "cannot disable core dumps; a core dump would delay a takeover for seconds");
     }
     if let Err(error) = os::raise_autogroup() {
@@ -105,7 +105,7 @@ fn run(args: Arguments) -> anyhow::Result<()> {
         tracing::warn!(%error, "cannot raise the limit of open files");
     }
     let token = args.join.or_else(|| std::env::var("HOLDFAST_JOIN_TOKEN").ok());
-    let result = runtime.block_on(daemon::run(spec, token.filter(|t| !t.is_empty()), kept));
+    let result = runtime.block_on(daemon::run(spec, token.filter(|t| !t.is_empty()), fd_store));
     // A hung blocking task must not prevent the process from exiting.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
     result
@@ -117,7 +117,7 @@ fn main() -> ExitCode {
         Err(error) => {
             eprintln!("holdfastd: {error:#}");
             match error.downcast_ref::<StoreError>() {
-                Some(StoreError::Lost { .. }) => ExitCode::from(LOST),
+                Some(StoreError::Lost { .. }) => ExitCode::from(EXIT_DATA_LOST),
                 _ => ExitCode::FAILURE,
             }
         }

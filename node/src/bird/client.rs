@@ -9,17 +9,17 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::sync::{Notify, watch};
 
-use super::reply::{MOST_BYTES, Malformed, Parser, Reply};
+use super::reply::{MAX_REPLY_BYTES, Malformed, Parser, Reply};
 use super::view::{DownSession, Exported, bfd_protocols, bfd_sessions, bgp_sessions, hosts};
 
 /// How long one poll of BIRD may take.
 const DEADLINE: Duration = Duration::from_secs(2);
 
 /// Polling interval while no change is expected.
-const CALM: Duration = Duration::from_secs(1);
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Polling interval while a change is expected.
-const EAGER: Duration = Duration::from_millis(20);
+const FAST_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Why BIRD's state is unknown.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -62,18 +62,18 @@ pub struct Client {
 impl Client {
     /// Connects and reads the greeting.
     pub async fn connect(path: &Path) -> Result<Client, BirdError> {
-        let stream = UnixStream::connect(path).await.map_err(|e| socket(path, &e))?;
-        let lines = BufReader::new(stream).take(MOST_BYTES as u64);
+        let stream = UnixStream::connect(path).await.map_err(|e| socket_error(path, &e))?;
+        let lines = BufReader::new(stream).take(MAX_REPLY_BYTES as u64);
         let mut client = Client { path: path.to_owned(), lines, parser: Parser::default() };
         client.reply().await?;
         Ok(client)
     }
 
     /// Sends one request and reads its reply.
-    pub async fn ask(&mut self, request: &str) -> Result<Reply, BirdError> {
+    pub async fn request(&mut self, request: &str) -> Result<Reply, BirdError> {
         let stream = self.lines.get_mut().get_mut();
         let line = format!("{request}\n");
-        stream.write_all(line.as_bytes()).await.map_err(|e| socket(&self.path, &e))?;
+        stream.write_all(line.as_bytes()).await.map_err(|e| socket_error(&self.path, &e))?;
         let reply = self.reply().await?;
         if !reply.ok() {
             let answer = reply.last().to_owned();
@@ -82,16 +82,16 @@ impl Client {
         Ok(reply)
     }
 
-    /// Like [`Client::ask`], but a refusal gives an empty reply: the protocol may just have been removed.
-    async fn ask_optional(&mut self, request: &str) -> Result<Reply, BirdError> {
-        match self.ask(request).await {
+    /// Like [`Client::request`], but a refusal gives an empty reply: the protocol may just have been removed.
+    async fn request_optional(&mut self, request: &str) -> Result<Reply, BirdError> {
+        match self.request(request).await {
             Err(BirdError::Refused { .. }) => Ok(Reply::default()),
             result => result,
         }
     }
 
     async fn reply(&mut self) -> Result<Reply, BirdError> {
-        self.lines.set_limit(MOST_BYTES as u64);
+        self.lines.set_limit(MAX_REPLY_BYTES as u64);
         let mut line = Vec::new();
         loop {
             line.clear();
@@ -99,9 +99,9 @@ impl Client {
                 .lines
                 .read_until(b'\n', &mut line)
                 .await
-                .map_err(|e| socket(&self.path, &e))?;
+                .map_err(|e| socket_error(&self.path, &e))?;
             if n == 0 {
-                return Err(socket(
+                return Err(socket_error(
                     &self.path,
                     &"the connection was closed in the middle of a reply",
                 ));
@@ -117,23 +117,23 @@ impl Client {
     }
 }
 
-fn socket(path: &Path, cause: &dyn std::fmt::Display) -> BirdError {
+fn socket_error(path: &Path, cause: &dyn std::fmt::Display) -> BirdError {
     BirdError::Socket { path: path.to_owned(), cause: cause.to_string() }
 }
 
 /// Reads what BIRD announces now.
 pub async fn exported(path: &Path) -> Result<Exported, BirdError> {
-    let ask = async {
+    let poll = async {
         let mut client = Client::connect(path).await?;
-        let protocols = client.ask("show protocols").await?;
+        let protocols = client.request("show protocols").await?;
         let sessions = bgp_sessions(&protocols);
         let mut exported = Exported { sessions: sessions.len(), ..Exported::default() };
         for (name, established) in sessions {
             if established {
                 // `export` shows the metrics that the current filters assign, and `exported` shows which routes were
                 // actually sent. A session that disappears between the requests exports nothing.
-                let announced = client.ask(&format!("show route export {name} all")).await;
-                let sent = client.ask(&format!("show route exported {name}")).await;
+                let announced = client.request(&format!("show route export {name} all")).await;
+                let sent = client.request(&format!("show route exported {name}")).await;
                 let (announced, sent) = match (announced, sent) {
                     (Ok(announced), Ok(sent)) => (announced, hosts(&sent)),
                     // BIRD before 2.0.8 does not support `show route exported`.
@@ -147,19 +147,20 @@ pub async fn exported(path: &Path) -> Result<Exported, BirdError> {
                 exported.add(&announced, &sent);
                 exported.established.push(name);
             } else {
-                let details = client.ask_optional(&format!("show protocols all {name}")).await?;
-                exported.down.push(DownSession::of(name, &details));
+                let details =
+                    client.request_optional(&format!("show protocols all {name}")).await?;
+                exported.down.push(DownSession::from_reply(name, &details));
             }
         }
         for name in bfd_protocols(&protocols) {
-            let sessions = client.ask_optional(&format!("show bfd sessions {name}")).await?;
+            let sessions = client.request_optional(&format!("show bfd sessions {name}")).await?;
             exported.bfd.extend(bfd_sessions(&sessions));
         }
         Ok(exported)
     };
-    match tokio::time::timeout(DEADLINE, ask).await {
+    match tokio::time::timeout(DEADLINE, poll).await {
         Ok(result) => result,
-        Err(_) => Err(socket(path, &format!("no answer within {} s", DEADLINE.as_secs()))),
+        Err(_) => Err(socket_error(path, &format!("no answer within {} s", DEADLINE.as_secs()))),
     }
 }
 
@@ -167,17 +168,17 @@ pub async fn exported(path: &Path) -> Result<Exported, BirdError> {
 #[derive(Clone)]
 pub struct BirdWatch {
     view: watch::Receiver<Arc<Result<Exported, BirdError>>>,
-    eager: Arc<AtomicBool>,
+    fast_polling: Arc<AtomicBool>,
     wake: Arc<Notify>,
 }
 
 impl BirdWatch {
     /// Starts the polling task.
     pub fn start(path: PathBuf) -> BirdWatch {
-        let unknown = socket(&path, &"not polled yet");
+        let unknown = socket_error(&path, &"not polled yet");
         let (sender, view) = watch::channel(Arc::new(Err(unknown)));
-        let (eager, wake) = (Arc::new(AtomicBool::new(false)), Arc::new(Notify::new()));
-        let bird = BirdWatch { view, eager: eager.clone(), wake: wake.clone() };
+        let (fast_polling, wake) = (Arc::new(AtomicBool::new(false)), Arc::new(Notify::new()));
+        let bird = BirdWatch { view, fast_polling: fast_polling.clone(), wake: wake.clone() };
         tokio::spawn(async move {
             let mut had_failed = false;
             while !sender.is_closed() {
@@ -189,7 +190,11 @@ impl BirdWatch {
                 }
                 had_failed = result.is_err();
                 sender.send_replace(Arc::new(result));
-                let pause = if eager.load(Ordering::Relaxed) { EAGER } else { CALM };
+                let pause = if fast_polling.load(Ordering::Relaxed) {
+                    FAST_INTERVAL
+                } else {
+                    IDLE_INTERVAL
+                };
                 tokio::select! {
                     () = tokio::time::sleep(pause) => {}
                     () = wake.notified() => {}
@@ -205,8 +210,8 @@ impl BirdWatch {
     }
 
     /// Sets whether a change is expected. If so, BIRD is polled more often.
-    pub fn expect_change(&self, awaited: bool) {
-        if self.eager.swap(awaited, Ordering::Relaxed) != awaited && awaited {
+    pub fn expect_change(&self, expected: bool) {
+        if self.fast_polling.swap(expected, Ordering::Relaxed) != expected && expected {
             self.wake.notify_one();
         }
     }
@@ -261,7 +266,7 @@ mod tests {
             "the second route passes the filters but has not been sent yet"
         );
         let mut client = Client::connect(&path).await.unwrap();
-        assert!(matches!(client.ask("nonsense").await, Err(BirdError::Refused { .. })));
+        assert!(matches!(client.request("nonsense").await, Err(BirdError::Refused { .. })));
     }
 
     #[tokio::test]

@@ -5,7 +5,7 @@
 //! 1 and 2 data, 8 the request failed, 9 the request was not understood (bird doc/reply_codes).
 
 /// Maximum size of one reply.
-pub const MOST_BYTES: usize = 16 << 20;
+pub const MAX_REPLY_BYTES: usize = 16 << 20;
 
 /// A complete reply.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -35,7 +35,7 @@ pub enum Malformed {
     #[error("a line begins neither with a code nor with a space: `{0}`")]
     Line(String),
     /// The reply exceeds the size limit.
-    #[error("a reply is longer than {MOST_BYTES} bytes")]
+    #[error("a reply is longer than {MAX_REPLY_BYTES} bytes")]
     TooLong,
 }
 
@@ -50,7 +50,7 @@ impl Parser {
     /// Parses one line (without its newline). Returns the reply if this line completes it.
     pub fn line(&mut self, line: &str) -> Result<Option<Reply>, Malformed> {
         self.bytes += line.len() + 1;
-        if self.bytes > MOST_BYTES {
+        if self.bytes > MAX_REPLY_BYTES {
             return Err(Malformed::TooLong);
         }
         if line.starts_with('+') {

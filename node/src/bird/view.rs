@@ -35,7 +35,7 @@ pub struct DownSession {
 
 impl DownSession {
     /// Reads a reply to `show protocols all NAME`.
-    pub fn of(name: String, reply: &Reply) -> DownSession {
+    pub fn from_reply(name: String, reply: &Reply) -> DownSession {
         let field = |label: &str| {
             let mut lines = reply.lines.iter();
             lines.find_map(|(_, text)| Some(text.trim().strip_prefix(label)?.trim()))
@@ -44,12 +44,12 @@ impl DownSession {
         let info = field("Last error:").map_or_else(|| state.to_owned(), str::to_owned);
         // A link-local address has its interface appended.
         let neighbor = field("Neighbor address:").and_then(|a| a.split('%').next()?.parse().ok());
-        DownSession { name, neighbor, info: info.chars().take(MOST_INFO_CHARS).collect() }
+        DownSession { name, neighbor, info: info.chars().take(MAX_INFO_CHARS).collect() }
     }
 }
 
 /// The longest error text that is kept.
-const MOST_INFO_CHARS: usize = 200;
+const MAX_INFO_CHARS: usize = 200;
 
 /// A BFD session.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -103,7 +103,10 @@ impl Exported {
     }
 
     /// The first of these addresses that is not announced at all.
-    pub fn lacks<'a>(&self, addresses: impl IntoIterator<Item = &'a IpAddr>) -> Option<IpAddr> {
+    pub fn first_missing<'a>(
+        &self,
+        addresses: impl IntoIterator<Item = &'a IpAddr>,
+    ) -> Option<IpAddr> {
         addresses.into_iter().find(|a| !self.routes.contains_key(a)).copied()
     }
 
@@ -196,7 +199,7 @@ mod tests {
              \tLast error:       Received: Bad peer AS\n\
              0000 \n",
         );
-        let down = DownSession::of("r2".to_owned(), &details);
+        let down = DownSession::from_reply("r2".to_owned(), &details);
         assert_eq!(
             (down.neighbor, &down.info[..]),
             ("fe80::1".parse().ok(), "Received: Bad peer AS")
@@ -236,9 +239,9 @@ mod tests {
             ),
         );
         let ip = |s: &str| s.parse::<IpAddr>().unwrap();
-        let mut of_bird_3 = Exported::default();
+        let mut from_bird_3 = Exported::default();
         announce(
-            &mut of_bird_3,
+            &mut from_bird_3,
             &reply(
                 "1007-203.0.113.10/32 unicast [served4 10:00:00.000] * (10)\n\
              1012-\tkrt_metric: 100\n \
@@ -246,7 +249,7 @@ mod tests {
              0000 \n",
             ),
         );
-        assert_eq!(of_bird_3.routes, [(ip("203.0.113.10"), 300)].into_iter().collect());
+        assert_eq!(from_bird_3.routes, [(ip("203.0.113.10"), 300)].into_iter().collect());
         assert_eq!(
             exported.routes,
             [(ip("203.0.113.10"), 300), (ip("198.51.100.1"), 200)].into_iter().collect()
@@ -276,6 +279,9 @@ mod tests {
         let ips =
             ["203.0.113.10", "2001:db8:1::10", "2001:db8:1::11"].map(|ip| ip.parse().unwrap());
         assert_eq!(exported.routes, [(ips[0], 100), (ips[1], 200)].into());
-        assert_eq!((exported.lacks(&ips[..2]), exported.lacks(&ips)), (None, Some(ips[2])));
+        assert_eq!(
+            (exported.first_missing(&ips[..2]), exported.first_missing(&ips)),
+            (None, Some(ips[2]))
+        );
     }
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::Reason;
+use super::ReleaseReason;
 use super::run::Arguments;
 use super::tun::Tun;
 use crate::clock::mono_ns;
@@ -39,13 +39,13 @@ pub enum GuardError {
         "the guard exited immediately ({0}); its message is in the log above (CAP_NET_ADMIN and /dev/net/tun are \
          needed)"
     )]
-    Ended(std::process::ExitStatus),
+    Exited(std::process::ExitStatus),
     /// The previous guard released the routes, and `poll` has not reported that yet.
     #[error("the previous guard's release has not been handled yet")]
-    Unnoticed,
+    ReleasePending,
     /// The guard did not hold its device within the deadline.
     #[error("the guard did not hold its device within {} s", START_DEADLINE.as_secs())]
-    Slow,
+    StartTimeout,
     /// An operating system call failed.
     #[error("guard: {0}")]
     Os(#[from] io::Error),
@@ -71,13 +71,13 @@ struct State {
     /// The current guard, until `poll` reports its release or exit.
     child: Option<Child>,
     /// The previous guard. Its release has been reported, but its process may not have exited yet.
-    ending: Option<Child>,
+    exiting: Option<Child>,
     /// The number of releases by reason, counted when the daemon detects them.
-    releases: BTreeMap<Reason, u64>,
+    releases: BTreeMap<ReleaseReason, u64>,
 }
 
 /// Whether a process has exited. Reaps it if so.
-fn has_ended(child: &mut Child) -> bool {
+fn has_exited(child: &mut Child) -> bool {
     !matches!(child.try_wait(), Ok(None))
 }
 
@@ -86,9 +86,9 @@ pub fn default_program() -> PathBuf {
     if let Some(path) = std::env::var_os("HOLDFAST_GUARD") {
         return path.into();
     }
-    let beside =
+    let sibling =
         std::env::current_exe().ok().and_then(|me| Some(me.parent()?.join("holdfast-guard")));
-    beside.unwrap_or_else(|| "holdfast-guard".into())
+    sibling.unwrap_or_else(|| "holdfast-guard".into())
 }
 
 impl Guard {
@@ -109,7 +109,7 @@ impl Guard {
     }
 
     /// Guards that are started from now on hold the XDP program's attachment, too.
-    pub fn hold(&self, link: OwnedFd) {
+    pub fn set_xdp_link(&self, link: OwnedFd) {
         // There is one forwarder, which starts once.
         let _ = self.link.set(link);
     }
@@ -131,7 +131,7 @@ impl Guard {
     }
 
     /// Closes the device inherited from the previous process.
-    pub fn disinherit(&self) {
+    pub fn close_inherited_device(&self) {
         *self.device.lock() = None;
     }
 
@@ -174,10 +174,10 @@ impl Guard {
         if state.child.is_some() {
             return match self.page.guard_state() {
                 GuardState::Holding => Ok(self.page.ifindex.load(Ordering::Relaxed) as u32),
-                _ => Err(GuardError::Unnoticed),
+                _ => Err(GuardError::ReleasePending),
             };
         }
-        if let Some(mut old) = state.ending.take() {
+        if let Some(mut old) = state.exiting.take() {
             // The old guard has released the device. Kill it, because two guards must not share one page.
             let _ = old.kill();
             old.wait()?;
@@ -210,14 +210,14 @@ impl Guard {
         let deadline = Instant::now() + START_DEADLINE;
         while self.page.guard_state() != GuardState::Holding {
             if let Some(status) = child.try_wait()? {
-                return Err(GuardError::Ended(status));
+                return Err(GuardError::Exited(status));
             }
             if Instant::now() > deadline {
                 let _ = child.kill();
                 child.wait()?;
                 // The guard may have taken the device at the last moment, and the page would show it as held forever.
                 self.page.reset_guard();
-                return Err(GuardError::Slow);
+                return Err(GuardError::StartTimeout);
             }
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -237,16 +237,16 @@ impl Guard {
     }
 
     /// Whether a guard holds the device now.
-    pub fn holding(&self) -> bool {
+    pub fn is_holding(&self) -> bool {
         self.page.guard_state() == GuardState::Holding
     }
 
     /// Kills a guard whose heartbeat is older than `longer_than`, because a frozen guard would hold the routes of a
     /// dead daemon. Returns whether it did; [`Guard::poll`] then reports the release.
-    pub fn end_if_frozen(&self, longer_than: Duration) -> bool {
-        let beat_ns = self.page.guard_beat_ns.load(Ordering::Relaxed);
-        let silent = Duration::from_nanos(mono_ns().saturating_sub(beat_ns));
-        if !self.holding() || beat_ns == 0 || silent < longer_than {
+    pub fn kill_if_frozen(&self, max_age: Duration) -> bool {
+        let heartbeat_ns = self.page.guard_heartbeat_ns.load(Ordering::Relaxed);
+        let silent = Duration::from_nanos(mono_ns().saturating_sub(heartbeat_ns));
+        if !self.is_holding() || heartbeat_ns == 0 || silent < max_age {
             return false;
         }
         let Some(mut state) = self.state.try_lock() else { return false };
@@ -260,24 +260,24 @@ impl Guard {
     }
 
     /// Returns the reason for a guard's release, once per guard. Does not block.
-    pub fn poll(&self) -> Option<Reason> {
+    pub fn poll(&self) -> Option<ReleaseReason> {
         let mut state = self.state.try_lock()?;
-        if state.ending.as_mut().is_some_and(has_ended) {
-            state.ending = None;
+        if state.exiting.as_mut().is_some_and(has_exited) {
+            state.exiting = None;
         }
         // The order of these checks matters, because a guard records its release before it exits. It may be slow
         // to exit, but its routes are already gone.
-        let ended = has_ended(state.child.as_mut()?);
+        let exited = has_exited(state.child.as_mut()?);
         let released = self.page.guard_state() == GuardState::Released;
-        if !ended && !released {
+        if !exited && !released {
             return None;
         }
-        state.ending = state.child.take().filter(|_| !ended);
+        state.exiting = state.child.take().filter(|_| !exited);
         self.pid.store(0, Ordering::Relaxed);
         // A guard that exited without recording a reason was killed, and the device disappeared with it.
         let reason = match released {
-            true => Reason::of(self.page.reason.load(Ordering::Relaxed)),
-            false => Reason::GuardFailed,
+            true => ReleaseReason::from_word(self.page.reason.load(Ordering::Relaxed)),
+            false => ReleaseReason::GuardFailed,
         };
         self.page.state.store(GuardState::Released as u64, Ordering::Release);
         *state.releases.entry(reason).or_default() += 1;
@@ -285,9 +285,9 @@ impl Guard {
     }
 
     /// The number of releases by reason.
-    pub fn releases(&self) -> BTreeMap<Reason, u64> {
+    pub fn releases(&self) -> BTreeMap<ReleaseReason, u64> {
         let counted = &self.state.lock().releases;
-        Reason::ALL.into_iter().map(|r| (r, counted.get(&r).copied().unwrap_or(0))).collect()
+        ReleaseReason::ALL.into_iter().map(|r| (r, counted.get(&r).copied().unwrap_or(0))).collect()
     }
 }
 
@@ -296,8 +296,8 @@ impl Drop for Guard {
         self.command_release();
         let state = self.state.get_mut();
         let deadline = Instant::now() + Duration::from_millis(500);
-        for mut child in [state.child.take(), state.ending.take()].into_iter().flatten() {
-            while Instant::now() < deadline && !has_ended(&mut child) {
+        for mut child in [state.child.take(), state.exiting.take()].into_iter().flatten() {
+            while Instant::now() < deadline && !has_exited(&mut child) {
                 std::thread::sleep(Duration::from_millis(2));
             }
             let _ = child.kill();
@@ -326,7 +326,7 @@ mod tests {
         });
     }
 
-    fn let_go(guard: &Guard, reason: Reason) {
+    fn simulate_release(guard: &Guard, reason: ReleaseReason) {
         guard.page.reason.store(reason as u64, Ordering::Relaxed);
         guard.page.state.store(GuardState::Released as u64, Ordering::Release);
     }
@@ -336,10 +336,10 @@ mod tests {
         let guard = lingering();
         start(&guard);
         assert_eq!(guard.poll(), None);
-        let_go(&guard, Reason::ControlSilent);
-        assert_eq!(guard.poll(), Some(Reason::ControlSilent));
+        simulate_release(&guard, ReleaseReason::ControlSilent);
+        assert_eq!(guard.poll(), Some(ReleaseReason::ControlSilent));
         assert_eq!(guard.poll(), None, "a release is reported only once");
-        assert_eq!((guard.pid(), guard.releases()[&Reason::ControlSilent]), (None, 1));
+        assert_eq!((guard.pid(), guard.releases()[&ReleaseReason::ControlSilent]), (None, 1));
         start(&guard);
         assert_eq!(guard.poll(), None, "the new guard holds the device");
     }
@@ -349,9 +349,9 @@ mod tests {
         let guard = lingering();
         start(&guard);
         let pid = guard.pid();
-        let_go(&guard, Reason::WorkerSilent);
-        assert!(matches!(guard.start(), Err(GuardError::Unnoticed)));
+        simulate_release(&guard, ReleaseReason::WorkerSilent);
+        assert!(matches!(guard.start(), Err(GuardError::ReleasePending)));
         assert_eq!(guard.pid(), pid);
-        assert_eq!(guard.poll(), Some(Reason::WorkerSilent));
+        assert_eq!(guard.poll(), Some(ReleaseReason::WorkerSilent));
     }
 }

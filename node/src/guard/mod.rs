@@ -16,7 +16,7 @@ pub mod watch;
 /// Why the guard released the routes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(u64)]
-pub enum Reason {
+pub enum ReleaseReason {
     /// The daemon requested it because it is stopping.
     Command = 1,
     /// The daemon is dead.
@@ -31,36 +31,39 @@ pub enum Reason {
     Stalled = 6,
 }
 
-impl Reason {
+impl ReleaseReason {
     /// All reasons.
-    pub const ALL: [Reason; 6] = [
-        Reason::Command,
-        Reason::DaemonDied,
-        Reason::ControlSilent,
-        Reason::WorkerSilent,
-        Reason::GuardFailed,
-        Reason::Stalled,
+    pub const ALL: [ReleaseReason; 6] = [
+        ReleaseReason::Command,
+        ReleaseReason::DaemonDied,
+        ReleaseReason::ControlSilent,
+        ReleaseReason::WorkerSilent,
+        ReleaseReason::GuardFailed,
+        ReleaseReason::Stalled,
     ];
 
     /// The reason's name in logs and metrics.
     pub fn label(self) -> &'static str {
         match self {
-            Reason::Command => "command",
-            Reason::DaemonDied => "daemon-died",
-            Reason::ControlSilent => "control-silent",
-            Reason::WorkerSilent => "worker-silent",
-            Reason::GuardFailed => "guard-failed",
-            Reason::Stalled => "stalled",
+            ReleaseReason::Command => "command",
+            ReleaseReason::DaemonDied => "daemon-died",
+            ReleaseReason::ControlSilent => "control-silent",
+            ReleaseReason::WorkerSilent => "worker-silent",
+            ReleaseReason::GuardFailed => "guard-failed",
+            ReleaseReason::Stalled => "stalled",
         }
     }
 
     /// Decodes a reason. An unknown value counts as a failure of the guard.
-    pub fn of(word: u64) -> Reason {
-        Reason::ALL.into_iter().find(|r| *r as u64 == word).unwrap_or(Reason::GuardFailed)
+    pub fn from_word(word: u64) -> ReleaseReason {
+        ReleaseReason::ALL
+            .into_iter()
+            .find(|r| *r as u64 == word)
+            .unwrap_or(ReleaseReason::GuardFailed)
     }
 
     /// Whether the release is part of an orderly stop. Every other release deserves attention.
-    pub fn wanted(self) -> bool {
-        self == Reason::Command
+    pub fn is_orderly(self) -> bool {
+        self == ReleaseReason::Command
     }
 }

@@ -9,7 +9,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::mman::{MlockAllFlags, mlockall};
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
 
-use super::Reason;
+use super::ReleaseReason;
 use super::tun::Tun;
 use super::watch::Watch;
 use crate::clock::mono_ns;
@@ -74,7 +74,7 @@ impl Arguments {
             }
         }
         let missing =
-            |what: &str| format!("{what} is missing; holdfastd starts this program itself");
+            |name: &str| format!("{name} is missing; holdfastd starts this program itself");
         Ok(Arguments {
             device: device.ok_or_else(|| missing("--device"))?,
             timeout_ms: timeout_ms.ok_or_else(|| missing("--timeout-ms"))?,
@@ -87,7 +87,7 @@ impl Arguments {
 }
 
 /// Writes a line to stderr without allocating.
-macro_rules! say {
+macro_rules! log_line {
     ($($arg:tt)*) => {{
         let mut line = [0u8; 200];
         let mut rest = &mut line[..];
@@ -99,11 +99,11 @@ macro_rules! say {
 }
 
 /// Runs the guard until it releases the routes. An error means that it never held them.
-pub fn run(args: &Arguments) -> Result<Reason, String> {
+pub fn run(args: &Arguments) -> Result<ReleaseReason, String> {
     // The page's descriptor stands in for an absent link or device, so it may be listed more than once.
     let [link, device] = [args.link_fd, args.device_fd].map(|fd| fd.unwrap_or(args.page_fd));
     os::close_all_but([args.page_fd, args.pid_fd, link, device]);
-    let explain = |what: &str, e: &dyn std::fmt::Display| format!("{what}: {e}");
+    let explain = |name: &str, e: &dyn std::fmt::Display| format!("{name}: {e}");
     let page_fd = os::adopt_fd(args.page_fd).map_err(|e| explain("--page-fd", &e))?;
     let pid_fd = os::adopt_fd(args.pid_fd).map_err(|e| explain("--pid-fd", &e))?;
     let link = args.link_fd.map(os::adopt_fd).transpose().map_err(|e| explain("--link-fd", &e))?;
@@ -127,16 +127,16 @@ pub fn run(args: &Arguments) -> Result<Reason, String> {
         format!("TUN device `{}`: {e} (needs CAP_NET_ADMIN and /dev/net/tun)", args.device)
     })?;
     if let Err(e) = mlockall(MlockAllFlags::MCL_CURRENT | MlockAllFlags::MCL_FUTURE) {
-        say!("holdfast-guard: warning: memory is not locked ({e}); needs CAP_IPC_LOCK");
+        log_line!("holdfast-guard: warning: memory is not locked ({e}); needs CAP_IPC_LOCK");
     }
     if let Err(e) = os::realtime_priority(PRIORITY) {
-        say!("holdfast-guard: warning: no real-time priority ({e}); needs CAP_SYS_NICE");
+        log_line!("holdfast-guard: warning: no real-time priority ({e}); needs CAP_SYS_NICE");
     }
     // Best effort: needs CAP_SYS_RESOURCE.
     let _ = std::fs::write("/proc/self/oom_score_adj", "-1000");
 
     page.ifindex.store(u64::from(tun.ifindex()), Ordering::Relaxed);
-    page.guard_beat_ns.store(mono_ns(), Ordering::Relaxed);
+    page.guard_heartbeat_ns.store(mono_ns(), Ordering::Relaxed);
     page.state.store(GuardState::Holding as u64, Ordering::Release);
 
     let (reason, slot) = watch(page, pid_fd.as_fd(), args.timeout_ms);
@@ -149,15 +149,15 @@ pub fn run(args: &Arguments) -> Result<Reason, String> {
     page.released_ns.store(now, Ordering::Relaxed);
     page.state.store(GuardState::Released as u64, Ordering::Release);
     match reason {
-        Reason::Command => {}
-        Reason::WorkerSilent => {
-            say!("holdfast-guard: released {}: worker {} silent", args.device, slot - 1);
+        ReleaseReason::Command => {}
+        ReleaseReason::WorkerSilent => {
+            log_line!("holdfast-guard: released {}: worker {} silent", args.device, slot - 1);
         }
-        _ => say!("holdfast-guard: released {}: {}", args.device, reason.label()),
+        _ => log_line!("holdfast-guard: released {}: {}", args.device, reason.label()),
     }
     // The routers need a moment to react. Until then the XDP program keeps forwarding its established sessions.
     let alone = page.alone.load(Ordering::Relaxed) != 0;
-    if link.is_some() && reason == Reason::DaemonDied && !alone {
+    if link.is_some() && reason == ReleaseReason::DaemonDied && !alone {
         std::thread::sleep(LINGER);
     }
     Ok(reason)
@@ -169,28 +169,28 @@ fn watch(
     page: &SharedPage,
     pid_fd: std::os::fd::BorrowedFd<'_>,
     timeout_ms: u64,
-) -> (Reason, usize) {
+) -> (ReleaseReason, usize) {
     let mut watch = Watch::new(timeout_ms * 1_000_000, u64::from(POLL_MS) * 1_000_000);
     let mut last = mono_ns();
     loop {
         let mut fds = [PollFd::new(pid_fd, PollFlags::POLLIN)];
         match poll(&mut fds, PollTimeout::from(POLL_MS)) {
             Ok(0) | Err(nix::errno::Errno::EINTR) => {}
-            Ok(_) => return (Reason::DaemonDied, 0),
-            Err(_) => return (Reason::GuardFailed, 0),
+            Ok(_) => return (ReleaseReason::DaemonDied, 0),
+            Err(_) => return (ReleaseReason::GuardFailed, 0),
         }
-        match page.wanted() {
+        match page.current_command() {
             Command::Hold => {}
-            Command::Release => return (Reason::Command, 0),
-            Command::Stalled => return (Reason::Stalled, 0),
+            Command::Release => return (ReleaseReason::Command, 0),
+            Command::Stalled => return (ReleaseReason::Stalled, 0),
         }
         let now = mono_ns();
-        page.guard_beat_ns.store(now, Ordering::Relaxed);
-        let silent = watch.look(now - last, |slot| page.beat(slot).load(Ordering::Relaxed));
+        page.guard_heartbeat_ns.store(now, Ordering::Relaxed);
+        let silent = watch.check(now - last, |slot| page.heartbeat(slot).load(Ordering::Relaxed));
         last = now;
         match silent.filter(|_| page.alone.load(Ordering::Relaxed) == 0) {
-            Some(0) => return (Reason::ControlSilent, 0),
-            Some(slot) => return (Reason::WorkerSilent, slot),
+            Some(0) => return (ReleaseReason::ControlSilent, 0),
+            Some(slot) => return (ReleaseReason::WorkerSilent, slot),
             None => {}
         }
     }

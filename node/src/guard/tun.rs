@@ -44,11 +44,12 @@ impl Tun {
         if unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &mut tun) } < 0 {
             return Err(io::Error::last_os_error());
         }
-        let any = socket(AddressFamily::Inet, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
+        let control_socket =
+            socket(AddressFamily::Inet, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
         let mut up = request(name)?;
         up.ifr_ifru.ifru_flags = (libc::IFF_UP | libc::IFF_RUNNING) as libc::c_short;
         // SAFETY: SIOCSIFFLAGS reads one ifreq. `up` is an ifreq and outlives the call.
-        if unsafe { libc::ioctl(any.as_raw_fd(), libc::SIOCSIFFLAGS, &up) } < 0 {
+        if unsafe { libc::ioctl(control_socket.as_raw_fd(), libc::SIOCSIFFLAGS, &up) } < 0 {
             return Err(io::Error::last_os_error());
         }
         let ifindex = nix::net::if_::if_nametoindex(name)?;
@@ -57,12 +58,12 @@ impl Tun {
 
     /// Adopts a device that another process created. Fails if the device has a different name.
     pub fn adopt(device: OwnedFd, name: &str) -> io::Result<Tun> {
-        let mut asked = request(name)?;
-        // SAFETY: TUNGETIFF writes one ifreq. `asked` is an ifreq and outlives the call.
-        if unsafe { libc::ioctl(device.as_raw_fd(), libc::TUNGETIFF, &mut asked) } < 0 {
+        let mut actual = request(name)?;
+        // SAFETY: TUNGETIFF writes one ifreq. `actual` is an ifreq and outlives the call.
+        if unsafe { libc::ioctl(device.as_raw_fd(), libc::TUNGETIFF, &mut actual) } < 0 {
             return Err(io::Error::last_os_error());
         }
-        if asked.ifr_name != request(name)?.ifr_name {
+        if actual.ifr_name != request(name)?.ifr_name {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
                 "the device has a different name",

@@ -4,19 +4,19 @@ use crate::shm::SLOTS;
 
 /// The most time that one check may count, in polling intervals. If the whole machine was paused, the guard was
 /// not watching the daemon during the pause and must not count that time against it.
-const MOST_POLLS_A_LOOK: u64 = 4;
+const MAX_POLLS_PER_CHECK: u64 = 4;
 
 #[derive(Clone, Copy, Default)]
-struct Seen {
-    beat: u64,
+struct SlotState {
+    heartbeat: u64,
     unchanged_ns: u64,
 }
 
 /// Watches heartbeats. A slot whose value is 0 has not started beating and is ignored.
 pub struct Watch {
     timeout_ns: u64,
-    most_a_look_ns: u64,
-    seen: [Seen; SLOTS],
+    max_per_check_ns: u64,
+    slots: [SlotState; SLOTS],
 }
 
 impl Watch {
@@ -24,23 +24,27 @@ impl Watch {
     pub fn new(timeout_ns: u64, poll_ns: u64) -> Watch {
         Watch {
             timeout_ns,
-            most_a_look_ns: poll_ns * MOST_POLLS_A_LOOK,
-            seen: [Seen::default(); SLOTS],
+            max_per_check_ns: poll_ns * MAX_POLLS_PER_CHECK,
+            slots: [SlotState::default(); SLOTS],
         }
     }
 
     /// Checks the heartbeats, `elapsed_ns` after the last check. Returns a slot that has timed out, if any.
-    pub fn look(&mut self, elapsed_ns: u64, mut beat: impl FnMut(usize) -> u64) -> Option<usize> {
-        let watched = elapsed_ns.min(self.most_a_look_ns);
+    pub fn check(
+        &mut self,
+        elapsed_ns: u64,
+        mut heartbeat: impl FnMut(usize) -> u64,
+    ) -> Option<usize> {
+        let watched = elapsed_ns.min(self.max_per_check_ns);
         let mut silent = None;
-        for (slot, seen) in self.seen.iter_mut().enumerate() {
-            let now = beat(slot);
-            if now == 0 || now != seen.beat {
-                *seen = Seen { beat: now, unchanged_ns: 0 };
+        for (slot, state) in self.slots.iter_mut().enumerate() {
+            let now = heartbeat(slot);
+            if now == 0 || now != state.heartbeat {
+                *state = SlotState { heartbeat: now, unchanged_ns: 0 };
                 continue;
             }
-            seen.unchanged_ns += watched;
-            if seen.unchanged_ns > self.timeout_ns && silent.is_none() {
+            state.unchanged_ns += watched;
+            if state.unchanged_ns > self.timeout_ns && silent.is_none() {
                 silent = Some(slot);
             }
         }
@@ -60,9 +64,9 @@ mod tests {
         let mut watch = Watch::new(50 * MS, 5 * MS);
         let mut at = 0;
         // Slot 2 beats until 100 ms and then stops. Slot 1 keeps beating. The other slots never start.
-        let noticed = loop {
+        let detected_at = loop {
             at += 5;
-            let silent = watch.look(5 * MS, |slot| match slot {
+            let silent = watch.check(5 * MS, |slot| match slot {
                 1 => at,
                 2 => at.min(100),
                 _ => 0,
@@ -72,19 +76,19 @@ mod tests {
                 break at;
             }
         };
-        assert!((150..=160).contains(&noticed), "{noticed}");
+        assert!((150..=160).contains(&detected_at), "{detected_at}");
     }
 
     #[test]
     fn machine_wide_stall_does_not_trigger_release() {
         let mut watch = Watch::new(50 * MS, 5 * MS);
-        assert_eq!(watch.look(5 * MS, |_| 1), None);
+        assert_eq!(watch.check(5 * MS, |_| 1), None);
         // The whole machine was paused for ten seconds, and the guard happens to run first.
-        assert_eq!(watch.look(10_000 * MS, |_| 1), None);
-        assert_eq!(watch.look(5 * MS, |_| 2), None);
+        assert_eq!(watch.check(10_000 * MS, |_| 1), None);
+        assert_eq!(watch.check(5 * MS, |_| 2), None);
         // A daemon whose heartbeat does not resume afterwards is still detected.
-        let looks = (0..20).take_while(|_| watch.look(5 * MS, |_| 2).is_none()).count();
-        assert!(looks <= 11, "{looks}");
+        let checks = (0..20).take_while(|_| watch.check(5 * MS, |_| 2).is_none()).count();
+        assert!(checks <= 11, "{checks}");
     }
 
     proptest! {
@@ -92,14 +96,14 @@ mod tests {
         #[test]
         fn beating_slots_are_never_released(steps in proptest::collection::vec((1u64..40, 0u8..3), 1..300)) {
             let mut watch = Watch::new(50 * MS, 5 * MS);
-            let (mut beat, mut since) = (1u64, 0u64);
+            let (mut heartbeat, mut since) = (1u64, 0u64);
             for (elapsed_ms, beats) in steps {
                 since += elapsed_ms;
                 if beats > 0 || since > 45 {
-                    beat += 1;
+                    heartbeat += 1;
                     since = 0;
                 }
-                prop_assert_eq!(watch.look(elapsed_ms * MS, |_| beat), None);
+                prop_assert_eq!(watch.check(elapsed_ms * MS, |_| heartbeat), None);
             }
         }
     }

@@ -15,7 +15,7 @@ const REPORT_LIFETIME_MS: u64 = 6_000;
 const FIRST_HOLD_MS: u64 = 500;
 
 /// Maximum time (ms) for which a flapping backend is held unhealthy.
-const MOST_HOLD_MS: u64 = 30_000;
+const MAX_HOLD_MS: u64 = 30_000;
 
 /// Flaps longer ago than this are forgotten.
 const FLAP_MEMORY_MS: u64 = 60_000;
@@ -36,7 +36,7 @@ pub struct HealthReport {
     pub healthy: BTreeMap<BackendId, bool>,
 }
 
-struct Received {
+struct ReceivedReport {
     report: HealthReport,
     at_ms: u64,
 }
@@ -50,7 +50,7 @@ struct Damping {
 /// Collects reports and produces versions. Every director collects reports, so that a new leader already has them.
 #[derive(Default)]
 pub struct Aggregator {
-    reports: BTreeMap<DirectorId, Received>,
+    reports: BTreeMap<DirectorId, ReceivedReport>,
     damping: BTreeMap<BackendId, Damping>,
     last_version_ms: u64,
     /// Set if the next version may differ, because a report has changed or a backend is being held unhealthy.
@@ -61,7 +61,7 @@ impl Aggregator {
     /// Records a director's report.
     pub fn report(&mut self, from: DirectorId, report: HealthReport, now_ms: u64) {
         self.due |= self.reports.get(&from).is_none_or(|r| r.report != report);
-        self.reports.insert(from, Received { report, at_ms: now_ms });
+        self.reports.insert(from, ReceivedReport { report, at_ms: now_ms });
     }
 
     /// Whether there are changes that [`Aggregator::next`] has not processed. This does not cover changes of members
@@ -91,8 +91,8 @@ impl Aggregator {
         let mut healthy = BTreeMap::new();
         for id in backends {
             let old = current.healthy.get(id).copied();
-            if let Some(judgement) = self.judge(*id, old, live, now_ms) {
-                healthy.insert(*id, judgement);
+            if let Some(is_healthy) = self.evaluate(*id, old, live, now_ms) {
+                healthy.insert(*id, is_healthy);
             }
         }
         let first_of_term = current.version >> 32 < term;
@@ -104,7 +104,7 @@ impl Aggregator {
         Some(HealthVersion { version: term << 32 | count, healthy })
     }
 
-    fn judge(
+    fn evaluate(
         &mut self,
         id: BackendId,
         old: Option<bool>,
@@ -139,9 +139,9 @@ impl Aggregator {
             }
             (Some(false), true) if damping.flaps > 1 => {
                 let hold = FIRST_HOLD_MS << (damping.flaps - 1).min(10);
-                let over = now_ms >= damping.down_at_ms + hold.min(MOST_HOLD_MS);
-                self.due |= !over;
-                Some(over)
+                let hold_expired = now_ms >= damping.down_at_ms + hold.min(MAX_HOLD_MS);
+                self.due |= !hold_expired;
+                Some(hold_expired)
             }
             _ => Some(votes),
         }
@@ -162,7 +162,7 @@ mod tests {
     }
 
     impl Cluster {
-        fn of(directors: u32) -> Cluster {
+        fn with_directors(directors: u32) -> Cluster {
             let live = (1..=directors).map(DirectorId).collect();
             Cluster {
                 aggregator: Aggregator::default(),
@@ -172,7 +172,7 @@ mod tests {
             }
         }
 
-        fn says(&mut self, director: u32, healthy: bool) -> &mut Self {
+        fn report(&mut self, director: u32, healthy: bool) -> &mut Self {
             let report = HealthReport { healthy: [(B, healthy)].into() };
             self.aggregator.report(DirectorId(director), report, self.now_ms);
             self
@@ -191,70 +191,70 @@ mod tests {
             changed
         }
 
-        fn judged(&self) -> Option<bool> {
+        fn health(&self) -> Option<bool> {
             self.version.healthy.get(&B).copied()
         }
     }
 
     #[test]
     fn a_majority_of_the_reports_decides() {
-        let mut cluster = Cluster::of(3);
-        cluster.says(1, true).next(5);
-        assert_eq!(cluster.judged(), Some(true), "the first report decides");
-        cluster.says(2, false).next(5);
-        assert_eq!(cluster.judged(), Some(true), "a tie changes nothing");
-        cluster.says(3, false).next(5);
-        assert_eq!(cluster.judged(), Some(false));
+        let mut cluster = Cluster::with_directors(3);
+        cluster.report(1, true).next(5);
+        assert_eq!(cluster.health(), Some(true), "the first report decides");
+        cluster.report(2, false).next(5);
+        assert_eq!(cluster.health(), Some(true), "a tie changes nothing");
+        cluster.report(3, false).next(5);
+        assert_eq!(cluster.health(), Some(false));
         cluster.live.remove(&DirectorId(3));
-        cluster.says(1, true).says(2, true).next(5);
-        assert_eq!(cluster.judged(), Some(true));
+        cluster.report(1, true).report(2, true).next(5);
+        assert_eq!(cluster.health(), Some(true));
     }
 
     #[test]
     fn only_changes_and_new_terms_create_versions() {
-        let mut cluster = Cluster::of(1);
-        assert!(cluster.says(1, true).next(5));
-        assert!(!cluster.says(1, true).next(5));
-        assert!(cluster.says(1, true).next(6), "a new leader publishes one version");
+        let mut cluster = Cluster::with_directors(1);
+        assert!(cluster.report(1, true).next(5));
+        assert!(!cluster.report(1, true).next(5));
+        assert!(cluster.report(1, true).next(6), "a new leader publishes one version");
         assert_eq!(cluster.version.version, 6 << 32 | 1);
     }
 
     #[test]
     fn stale_reports_do_not_change_health() {
-        let mut cluster = Cluster::of(2);
-        cluster.says(1, true).says(2, true).next(1);
+        let mut cluster = Cluster::with_directors(2);
+        cluster.report(1, true).report(2, true).next(1);
         cluster.now_ms += 10 * REPORT_LIFETIME_MS;
         assert!(!cluster.next(1));
-        assert_eq!(cluster.judged(), Some(true));
+        assert_eq!(cluster.health(), Some(true));
     }
 
     #[test]
     fn flapping_backend_is_held_down_with_backoff() {
-        let mut cluster = Cluster::of(1);
+        let mut cluster = Cluster::with_directors(1);
         let mut versions = 0;
         for tick in 0..1200 {
-            versions += usize::from(cluster.says(1, tick % 2 == 0).next(1));
+            versions += usize::from(cluster.report(1, tick % 2 == 0).next(1));
         }
         assert!(versions < 30, "{versions} versions in two minutes of flapping");
-        cluster.now_ms += MOST_HOLD_MS;
-        cluster.says(1, true).next(1);
-        assert_eq!(cluster.judged(), Some(true), "a stable backend becomes healthy again");
+        cluster.now_ms += MAX_HOLD_MS;
+        cluster.report(1, true).next(1);
+        assert_eq!(cluster.health(), Some(true), "a stable backend becomes healthy again");
     }
 
     #[test]
     fn due_after_changed_report_and_during_hold() {
-        let mut cluster = Cluster::of(1);
+        let mut cluster = Cluster::with_directors(1);
         assert!(!cluster.aggregator.due());
-        cluster.says(1, true);
+        cluster.report(1, true);
         assert!(cluster.aggregator.due());
         cluster.next(1);
-        assert!(!cluster.says(1, true).aggregator.due(), "nothing new");
+        assert!(!cluster.report(1, true).aggregator.due(), "nothing new");
         for healthy in [false, true, false, true] {
-            cluster.says(1, healthy).next(1);
+            cluster.report(1, healthy).next(1);
         }
-        assert_eq!(cluster.judged(), Some(false), "held down");
+        assert_eq!(cluster.health(), Some(false), "held down");
         assert!(cluster.aggregator.due());
-        while cluster.judged() == Some(false) {
+        while cluster.health() == Some(false) {
             assert!(cluster.aggregator.due(), "the end of the hold would be missed");
             cluster.next(1);
         }

@@ -8,14 +8,14 @@ use holdfast_schema::config::HealthCheck;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::answer::{self, Status};
 use super::proxy::{LOCAL_HEADER, ProxyHeader};
+use super::response::{self, Status};
 
 /// The most bytes read while waiting for the final status.
-const MOST_HEAD_BYTES: usize = 16 * 1024;
+const MAX_HEAD_BYTES: usize = 16 * 1024;
 
 /// The most bytes of a page that are read only to end its connection cleanly.
-const MOST_PAGE_BYTES: usize = 256 * 1024;
+const MAX_PAGE_BYTES: usize = 256 * 1024;
 
 /// Why a check did not succeed.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -23,13 +23,13 @@ pub enum Failure {
     /// The backend failed the check.
     Backend(String),
     /// A local error prevented the check, so the backend's state is unknown.
-    Here(String),
+    Local(String),
     /// The backend failed an earlier check along the clients' path, and that check cannot be repeated now.
-    Unseen,
+    Unverifiable,
 }
 
 /// The result of a check, and the connection to [`close`].
-pub struct Checked {
+pub struct CheckOutcome {
     /// Whether the backend passed.
     pub result: Result<(), Failure>,
     /// The check's connection, if it is still open.
@@ -38,42 +38,42 @@ pub struct Checked {
 
 /// The outcome of one connection to a backend.
 struct Attempt {
-    checked: Checked,
+    outcome: CheckOutcome,
     connected: bool,
     timed_out: bool,
 }
 
 /// Checks a backend, and records in `header` which form of the check it accepted.
 pub async fn check(
-    how: &HealthCheck,
+    method: &HealthCheck,
     backend: SocketAddr,
     header: &mut ProxyHeader,
     timeout: Duration,
-) -> Checked {
+) -> CheckOutcome {
     let send = header.send();
-    let first = attempt(how, backend, send, timeout).await;
-    if first.checked.result.is_ok() {
+    let first = attempt(method, backend, send, timeout).await;
+    if first.outcome.result.is_ok() {
         header.confirm(send);
-        return first.checked;
+        return first.outcome;
     }
     // Without a connection, the header cannot have been the cause.
     if !first.connected || !header.retries(first.timed_out) {
-        return first.checked;
+        return first.outcome;
     }
     // A check may hold one descriptor at a time.
-    let Checked { result, connection } = first.checked;
+    let CheckOutcome { result, connection } = first.outcome;
     drop(connection);
-    let second = attempt(how, backend, !send, timeout).await.checked;
+    let second = attempt(method, backend, !send, timeout).await.outcome;
     match second.result {
         Ok(()) => header.confirm(!send),
-        Err(Failure::Backend(_)) => return Checked { result, ..second },
-        Err(Failure::Here(_) | Failure::Unseen) => {}
+        Err(Failure::Backend(_)) => return CheckOutcome { result, ..second },
+        Err(Failure::Local(_) | Failure::Unverifiable) => {}
     }
     second
 }
 
 async fn attempt(
-    how: &HealthCheck,
+    method: &HealthCheck,
     backend: SocketAddr,
     header: bool,
     timeout: Duration,
@@ -81,7 +81,7 @@ async fn attempt(
     let header: &[u8] = if header { LOCAL_HEADER } else { &[] };
     let mut connection = None;
     let exchange = async {
-        match how {
+        match method {
             HealthCheck::None => Ok(()),
             HealthCheck::Tcp { port } => {
                 let stream = connection.insert(connect(backend, *port).await?);
@@ -98,21 +98,21 @@ async fn attempt(
             }
         }
     };
-    let outcome = tokio::time::timeout(timeout, exchange).await;
-    let (connected, timed_out) = (connection.is_some(), outcome.is_err());
-    let result = outcome.unwrap_or_else(|_| {
+    let timed_result = tokio::time::timeout(timeout, exchange).await;
+    let (connected, timed_out) = (connection.is_some(), timed_result.is_err());
+    let result = timed_result.unwrap_or_else(|_| {
         Err(Failure::Backend(format!("no answer within {} ms", timeout.as_millis())))
     });
     // After a timeout there is nothing to wait for.
     let connection = connection.filter(|_| !timed_out);
-    Attempt { checked: Checked { result, connection }, connected, timed_out }
+    Attempt { outcome: CheckOutcome { result, connection }, connected, timed_out }
 }
 
 /// Reads the backend's remaining data, so that it sees an orderly close. Closing a connection with unread data
 /// would reset it.
 pub async fn close(mut connection: TcpStream, timeout: Duration) {
     let rest = async {
-        let mut left = MOST_PAGE_BYTES;
+        let mut left = MAX_PAGE_BYTES;
         let mut chunk = [0u8; 4096];
         while let Ok(n @ 1..) = connection.read(&mut chunk).await {
             left = left.saturating_sub(n);
@@ -126,13 +126,13 @@ pub async fn close(mut connection: TcpStream, timeout: Duration) {
 }
 
 /// Connect errors that indicate a local shortage of descriptors, memory, ports or neighbour entries.
-const OURS: [i32; 6] =
+const LOCAL_ERRORS: [i32; 6] =
     [libc::EMFILE, libc::ENFILE, libc::ENOMEM, libc::ENOBUFS, libc::EADDRNOTAVAIL, libc::EAGAIN];
 
-fn failed(what: &str, error: &io::Error) -> Failure {
-    let reason = format!("{what}: {error}");
+fn classify_error(operation: &str, error: &io::Error) -> Failure {
+    let reason = format!("{operation}: {error}");
     match error.raw_os_error() {
-        Some(code) if OURS.contains(&code) => Failure::Here(reason),
+        Some(code) if LOCAL_ERRORS.contains(&code) => Failure::Local(reason),
         _ => Failure::Backend(reason),
     }
 }
@@ -141,7 +141,9 @@ async fn connect(mut backend: SocketAddr, port: Option<u16>) -> Result<TcpStream
     if let Some(port) = port {
         backend.set_port(port);
     }
-    TcpStream::connect(backend).await.map_err(|e| failed(&format!("connect to {backend}"), &e))
+    TcpStream::connect(backend)
+        .await
+        .map_err(|e| classify_error(&format!("connect to {backend}"), &e))
 }
 
 async fn http(
@@ -157,17 +159,17 @@ async fn http(
     stream
         .write_all(&[header, request.as_bytes()].concat())
         .await
-        .map_err(|e| failed("send", &e))?;
+        .map_err(|e| classify_error("send", &e))?;
     let not_http =
         || Failure::Backend("the response does not begin with an HTTP status line".to_owned());
     let mut head = Vec::with_capacity(1024);
     let status = loop {
-        match answer::status(&head, expected) {
-            Status::Is(status) => break status,
-            Status::Incomplete if head.len() < MOST_HEAD_BYTES => {}
+        match response::status(&head, expected) {
+            Status::Code(status) => break status,
+            Status::Incomplete if head.len() < MAX_HEAD_BYTES => {}
             Status::Incomplete | Status::NotHttp => return Err(not_http()),
         }
-        let n = stream.read_buf(&mut head).await.map_err(|e| failed("receive", &e))?;
+        let n = stream.read_buf(&mut head).await.map_err(|e| classify_error("receive", &e))?;
         if n == 0 {
             let reason = "the connection was closed before a response arrived";
             return Err(Failure::Backend(reason.to_owned()));
@@ -186,7 +188,7 @@ mod tests {
     use tokio::net::TcpListener;
     use tokio::sync::mpsc;
 
-    const SOON: Duration = Duration::from_secs(5);
+    const TIMEOUT: Duration = Duration::from_secs(5);
 
     /// A server that reads a request, if there is one, sends this response and reports how the connection ended.
     async fn server(answer: &'static [u8]) -> (SocketAddr, mpsc::UnboundedReceiver<&'static str>) {
@@ -210,15 +212,15 @@ mod tests {
         (address, ended)
     }
 
-    async fn result(how: &HealthCheck, address: SocketAddr) -> Result<(), String> {
-        let checked = check(how, address, &mut ProxyHeader::new(false), SOON).await;
-        if let Some(connection) = checked.connection {
-            close(connection, SOON).await;
+    async fn result(method: &HealthCheck, address: SocketAddr) -> Result<(), String> {
+        let outcome = check(method, address, &mut ProxyHeader::new(false), TIMEOUT).await;
+        if let Some(connection) = outcome.connection {
+            close(connection, TIMEOUT).await;
         }
-        checked.result.map_err(|failure| match failure {
+        outcome.result.map_err(|failure| match failure {
             Failure::Backend(reason) => reason,
-            Failure::Here(reason) => panic!("unexpected local error: {reason}"),
-            Failure::Unseen => panic!("unexpected reachability failure"),
+            Failure::Local(reason) => panic!("unexpected local error: {reason}"),
+            Failure::Unverifiable => panic!("unexpected reachability failure"),
         })
     }
 
@@ -242,10 +244,10 @@ mod tests {
         assert_eq!(result(&http(Some(200)), good).await.unwrap_err(), "HTTP status 204");
         let (bad, _ended) = server(b"HTTP/1.1 503 Busy\r\n\r\n").await;
         assert_eq!(result(&http(None), bad).await.unwrap_err(), "HTTP status 503");
-        let (odd, _ended) = server(b"SSH-2.0-OpenSSH\r\n").await;
-        assert!(result(&http(None), odd).await.unwrap_err().contains("status line"));
-        let (shut, _ended) = server(b"").await;
-        assert!(result(&http(None), shut).await.unwrap_err().contains("closed"));
+        let (ssh_server, _ended) = server(b"SSH-2.0-OpenSSH\r\n").await;
+        assert!(result(&http(None), ssh_server).await.unwrap_err().contains("status line"));
+        let (closing_server, _ended) = server(b"").await;
+        assert!(result(&http(None), closing_server).await.unwrap_err().contains("closed"));
     }
 
     #[tokio::test]
@@ -270,8 +272,8 @@ mod tests {
         assert_eq!(ended.recv().await, Some("closed"), "after a page");
         assert!(result(&http(Some(404)), address).await.is_err());
         assert_eq!(ended.recv().await, Some("closed"), "after a page with the wrong status");
-        let (speaks, mut ended) = server(b"220 mail.example.com ESMTP\r\n").await;
-        assert_eq!(result(&HealthCheck::Tcp { port: None }, speaks).await, Ok(()));
+        let (greeting_server, mut ended) = server(b"220 mail.example.com ESMTP\r\n").await;
+        assert_eq!(result(&HealthCheck::Tcp { port: None }, greeting_server).await, Ok(()));
         assert_eq!(ended.recv().await, Some("closed"), "after a greeting");
     }
 
@@ -280,16 +282,16 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut header = ProxyHeader::new(false);
-        let checked = check(&http(None), address, &mut header, Duration::from_millis(50)).await;
-        assert_eq!(checked.result, Err(Failure::Backend("no answer within 50 ms".to_owned())));
+        let outcome = check(&http(None), address, &mut header, Duration::from_millis(50)).await;
+        assert_eq!(outcome.result, Err(Failure::Backend("no answer within 50 ms".to_owned())));
     }
 
     #[test]
     fn local_resource_errors_are_not_backend_failures() {
         let full = io::Error::from_raw_os_error(libc::EMFILE);
-        assert!(matches!(failed("connect", &full), Failure::Here(_)));
+        assert!(matches!(classify_error("connect", &full), Failure::Local(_)));
         let refused = io::Error::from_raw_os_error(libc::ECONNREFUSED);
-        assert!(matches!(failed("connect", &refused), Failure::Backend(_)));
+        assert!(matches!(classify_error("connect", &refused), Failure::Backend(_)));
     }
 
     const OK: Option<&str> = Some("HTTP/1.1 200 OK\r\n\r\n");
@@ -327,9 +329,9 @@ mod tests {
     #[tokio::test]
     async fn checks_behind_proxy_v2_send_local_header() {
         let (address, mut reports) = selective_server(OK, BAD_REQUEST).await;
-        for how in [HealthCheck::Tcp { port: None }, http(None)] {
-            let checked = check(&how, address, &mut ProxyHeader::new(true), SOON).await;
-            assert_eq!((checked.result, reports.recv().await), (Ok(()), Some(true)));
+        for method in [HealthCheck::Tcp { port: None }, http(None)] {
+            let outcome = check(&method, address, &mut ProxyHeader::new(true), TIMEOUT).await;
+            assert_eq!((outcome.result, reports.recv().await), (Ok(()), Some(true)));
         }
         assert_eq!(result(&http(None), address).await.unwrap_err(), "HTTP status 400");
         assert_eq!(drain(&mut reports), [false], "other checks never send it");
@@ -337,7 +339,7 @@ mod tests {
 
     #[tokio::test]
     async fn server_that_rejects_header_stays_healthy() {
-        for (rejection, timeout) in [(BAD_REQUEST, SOON), (None, Duration::from_secs(1))] {
+        for (rejection, timeout) in [(BAD_REQUEST, TIMEOUT), (None, Duration::from_secs(1))] {
             let (address, mut reports) = selective_server(rejection, OK).await;
             let mut header = ProxyHeader::new(true);
             for _ in 0..2 {
@@ -351,8 +353,8 @@ mod tests {
     async fn failure_of_both_forms_reports_the_preferred_one() {
         let busy = Some("HTTP/1.1 503 Busy\r\n\r\n");
         let (address, _reports) = selective_server(busy, BAD_REQUEST).await;
-        let checked = check(&http(None), address, &mut ProxyHeader::new(true), SOON).await;
-        assert_eq!(checked.result, Err(Failure::Backend("HTTP status 503".to_owned())));
+        let outcome = check(&http(None), address, &mut ProxyHeader::new(true), TIMEOUT).await;
+        assert_eq!(outcome.result, Err(Failure::Backend("HTTP status 503".to_owned())));
     }
 
     #[tokio::test]

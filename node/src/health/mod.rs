@@ -4,16 +4,16 @@
 //! [`check`] runs one check, and [`reach`] runs one along the path of the clients' packets. [`runner`] schedules the
 //! checks of all backends, and [`service`] exchanges reports and versions with the other directors.
 //!
-//! The other modules do no I/O. [`answer`] parses HTTP responses, [`judge`] counts one backend's successes and
+//! The other modules do no I/O. [`response`] parses HTTP responses, [`tracker`] counts one backend's successes and
 //! failures, [`pace`] limits the check rate, [`aggregate`] turns reports into versions, and [`proxy`] decides which
 //! checks send a PROXY header.
 
 pub mod aggregate;
-pub mod answer;
 pub mod check;
-pub mod judge;
 pub mod pace;
 pub mod proxy;
 pub mod reach;
+pub mod response;
 pub mod runner;
 pub mod service;
+pub mod tracker;

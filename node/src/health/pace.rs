@@ -3,40 +3,40 @@
 use holdfast_schema::config::limits;
 
 /// Maximum number of checks started per second: enough for the maximum number of backends at the default 2 s interval.
-pub const MOST_PER_SECOND: usize = limits::BACKENDS / 2;
+pub const MAX_CHECKS_PER_SECOND: usize = limits::BACKENDS / 2;
 
 /// Maximum number of concurrent checks of one group's unhealthy backends. An unresponsive backend occupies a slot
 /// for its whole timeout.
-pub const UNHEALTHY_PLACES: usize = 512;
+pub const MAX_UNHEALTHY_CHECKS: usize = 512;
 
-/// The per-group limit on checks per second that keeps the total within [`MOST_PER_SECOND`]. Groups that need less
-/// than the limit are not affected. `wanted` holds each group's configured rate.
-pub fn most_of_a_group(mut wanted: Vec<f64>) -> f64 {
-    wanted.sort_by(f64::total_cmp);
-    let mut left = MOST_PER_SECOND as f64;
-    for (at, want) in wanted.iter().enumerate() {
-        let share = left / (wanted.len() - at) as f64;
-        if *want > share {
+/// The per-group limit on checks per second that keeps the total within [`MAX_CHECKS_PER_SECOND`]. Groups that need less
+/// than the limit are not affected. `required_rate` holds each group's configured rate.
+pub fn group_rate_limit(mut rates: Vec<f64>) -> f64 {
+    rates.sort_by(f64::total_cmp);
+    let mut left = MAX_CHECKS_PER_SECOND as f64;
+    for (index, rate) in rates.iter().enumerate() {
+        let share = left / (rates.len() - index) as f64;
+        if *rate > share {
             return share;
         }
-        left -= want;
+        left -= rate;
     }
     f64::INFINITY
 }
 
 /// The checks per second that `backends` backends need at this interval.
-pub fn wanted(backends: usize, interval_ms: u32) -> f64 {
+pub fn required_rate(backends: usize, interval_ms: u32) -> f64 {
     backends as f64 * 1_000.0 / f64::from(interval_ms.max(1))
 }
 
-/// The interval (ms) at which `backends` backends cause a total of `most` checks per second.
-pub fn shortest_interval_ms(backends: usize, most: f64) -> u32 {
-    (backends as f64 * 1_000.0 / most).ceil() as u32
+/// The interval (ms) at which `backends` backends cause a total of `rate_limit` checks per second.
+pub fn shortest_interval_ms(backends: usize, rate_limit: f64) -> u32 {
+    (backends as f64 * 1_000.0 / rate_limit).ceil() as u32
 }
 
 /// The period (ms) over which the first checks of `new` new backends are spread.
 pub fn first_checks_ms(new: usize) -> u64 {
-    (new * 1_000 / MOST_PER_SECOND).max(20) as u64
+    (new * 1_000 / MAX_CHECKS_PER_SECOND).max(20) as u64
 }
 
 #[cfg(test)]
@@ -45,8 +45,9 @@ mod tests {
 
     /// The intervals at which groups (backends, interval in ms) are checked.
     fn intervals(groups: &[(usize, u32)]) -> Vec<u32> {
-        let most = most_of_a_group(groups.iter().map(|(n, ms)| wanted(*n, *ms)).collect());
-        groups.iter().map(|(n, ms)| shortest_interval_ms(*n, most).max(*ms)).collect()
+        let rate_limit =
+            group_rate_limit(groups.iter().map(|(n, ms)| required_rate(*n, *ms)).collect());
+        groups.iter().map(|(n, ms)| shortest_interval_ms(*n, rate_limit).max(*ms)).collect()
     }
 
     #[test]

@@ -9,7 +9,7 @@ pub const LOCAL_HEADER: &[u8; 16] = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
 
 /// Whether every TCP connection to the backends of a group starts with a PROXY header. If a listener without
 /// `proxy-v2` shares the group, its servers accept connections without the header, so checks need none.
-pub fn fronts_group(cluster: &ClusterState, group: &str) -> bool {
+pub fn group_expects_header(cluster: &ClusterState, group: &str) -> bool {
     let specs = cluster.listeners.values().map(|listener| &listener.spec);
     let mut tcp = specs.filter(|s| s.group == group && s.protocol == Protocol::Tcp).peekable();
     tcp.peek().is_some() && tcp.all(|s| s.options.client_address == ClientAddress::ProxyV2)
@@ -67,13 +67,13 @@ impl ProxyHeader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::announce::wish::tests::cluster;
+    use crate::announce::desired::tests::cluster;
 
     #[test]
     fn header_is_expected_only_if_all_tcp_listeners_send_it() {
         use ClientAddress::{None, ProxyV2, Toa};
         use Protocol::{Tcp, Udp};
-        let fronted = |listeners: &[(&str, Protocol, ClientAddress)]| {
+        let expects_header = |listeners: &[(&str, Protocol, ClientAddress)]| {
             let mut cluster = cluster();
             let template = cluster.listeners.values().next().unwrap().clone();
             cluster.listeners.clear();
@@ -84,12 +84,12 @@ mod tests {
                 listener.spec.options.client_address = *client_address;
                 cluster.listeners.insert(number.to_string(), listener);
             }
-            fronts_group(&cluster, "web")
+            group_expects_header(&cluster, "web")
         };
-        assert!(fronted(&[("web", Tcp, ProxyV2), ("web", Udp, None), ("other", Tcp, None)]));
-        assert!(!fronted(&[("web", Tcp, ProxyV2), ("web", Tcp, None)]));
-        assert!(!fronted(&[("web", Tcp, Toa)]));
-        assert!(!fronted(&[("web", Udp, None), ("other", Tcp, ProxyV2)]));
+        assert!(expects_header(&[("web", Tcp, ProxyV2), ("web", Udp, None), ("other", Tcp, None)]));
+        assert!(!expects_header(&[("web", Tcp, ProxyV2), ("web", Tcp, None)]));
+        assert!(!expects_header(&[("web", Tcp, Toa)]));
+        assert!(!expects_header(&[("web", Udp, None), ("other", Tcp, ProxyV2)]));
     }
 
     #[test]

@@ -7,7 +7,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use holdfast_director::reach::{ReachCheck, Reached};
+use holdfast_director::reach::{ReachCheck, ReachResult};
 use holdfast_director::session::SessionTable;
 use holdfast_schema::cluster::{BackendId, ClusterState};
 use holdfast_schema::flow::Protocol;
@@ -18,7 +18,7 @@ use crate::forward::Forwarder;
 use crate::node::Node;
 
 /// Polling interval while waiting for the reply.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The VIP and port of a listener whose packets reach the backend unmodified.
 pub type Service = (IpAddr, u16);
@@ -38,44 +38,46 @@ pub fn services(cluster: &ClusterState, group: &str) -> Vec<Service> {
 
 /// The conclusion from a backend's replies at its VIPs.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Judgement {
+pub enum Reachability {
     /// The backend accepts connections. If it fails at some of the VIPs, this holds the reason.
-    Well(Option<String>),
+    Reachable(Option<String>),
     /// The backend accepts no connections.
-    Useless(Failure),
+    Unreachable(Failure),
 }
 
 /// Classifies a backend by its replies, or returns `None` if there are no results. Answering at one VIP is enough to
 /// be healthy: backends pick up a new VIP one after another, and must not lose the other VIPs' connections meanwhile.
-pub fn judge(answers: Vec<Result<(), Failure>>) -> Option<Judgement> {
-    let many = answers.len();
+pub fn classify(answers: Vec<Result<(), Failure>>) -> Option<Reachability> {
+    let total = answers.len();
     let mut failures: Vec<Failure> = answers.into_iter().filter_map(Result::err).collect();
     if failures.is_empty() {
-        return (many > 0).then_some(Judgement::Well(None));
+        return (total > 0).then_some(Reachability::Reachable(None));
     }
     let first = failures.swap_remove(0);
     Some(match first {
-        Failure::Backend(reason) if failures.len() + 1 < many => Judgement::Well(Some(reason)),
-        failure => Judgement::Useless(failure),
+        Failure::Backend(reason) if failures.len() + 1 < total => {
+            Reachability::Reachable(Some(reason))
+        }
+        failure => Reachability::Unreachable(failure),
     })
 }
 
 /// A check in progress. Dropping it frees its slot.
-struct UnderWay<'t> {
+struct PendingCheck<'t> {
     table: &'t SessionTable,
     check: ReachCheck,
 }
 
-impl Drop for UnderWay<'_> {
+impl Drop for PendingCheck<'_> {
     fn drop(&mut self) {
         self.table.reach().end(&self.check);
     }
 }
 
 /// The forwarder, if replies to checks currently reach this director.
-fn hears(node: &Node) -> Option<&Forwarder> {
+fn receiving_forwarder(node: &Node) -> Option<&Forwarder> {
     let announced = node.announced.lock().announcement.as_deref() == Some("announced");
-    node.forwarder.get().filter(|_| announced && node.denial_counts())
+    node.forwarder.get().filter(|_| announced && node.denial_is_authoritative())
 }
 
 /// Checks a backend at a VIP. Returns `None` if the result would currently be meaningless.
@@ -85,28 +87,28 @@ pub async fn check(
     backend: BackendId,
     timeout: Duration,
 ) -> Option<Result<(), Failure>> {
-    let forwarder = hears(node)?;
+    let forwarder = receiving_forwarder(node)?;
     let table = forwarder.sessions();
     let check = table.reach().begin((vip.into(), port), backend, rand::random())?;
-    let under_way = UnderWay { table, check };
-    let begun = Instant::now();
+    let pending = PendingCheck { table, check };
+    let started = Instant::now();
     // Send a second time in case the first packet is lost.
     for until in [timeout / 2, timeout] {
         forwarder.check_reach(check);
-        while begun.elapsed() < until {
-            match under_way.table.reach().answer(&check) {
-                Some(Reached::Accepts) => return Some(Ok(())),
+        while started.elapsed() < until {
+            match pending.table.reach().result(&check) {
+                Some(ReachResult::Accepted) => return Some(Ok(())),
                 // A local problem, not the backend's.
-                Some(Reached::Unsent) => return None,
-                Some(Reached::Refuses) => {
+                Some(ReachResult::Unsent) => return None,
+                Some(ReachResult::Refused) => {
                     let reason = format!("the backend refuses connections to {vip} port {port}");
                     return Some(Err(Failure::Backend(reason)));
                 }
-                None => tokio::time::sleep(LOOK).await,
+                None => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }
-    hears(node)?;
+    receiving_forwarder(node)?;
     let reason = format!(
         "the backend does not answer for {vip} port {port} along the clients' path: check that holdfast-backend \
          runs there and has that VIP, and that the backend has a route to the LIPs"
@@ -119,7 +121,7 @@ mod tests {
     use holdfast_schema::session::ForwardingMode;
 
     use super::*;
-    use crate::announce::wish::tests::cluster;
+    use crate::announce::desired::tests::cluster;
 
     #[test]
     fn only_direct_return_tcp_listeners_are_checked() {
@@ -146,11 +148,11 @@ mod tests {
     #[test]
     fn backend_reachable_at_one_vip_is_healthy() {
         let silent = |at: &str| Err(Failure::Backend(format!("silent at {at}")));
-        assert_eq!(judge(Vec::new()), None);
-        assert_eq!(judge(vec![Ok(()), Ok(())]), Some(Judgement::Well(None)));
-        let lacks = Judgement::Well(Some("silent at b".to_owned()));
-        assert_eq!(judge(vec![Ok(()), silent("b"), silent("c")]), Some(lacks));
-        let useless = Judgement::Useless(Failure::Backend("silent at a".to_owned()));
-        assert_eq!(judge(vec![silent("a"), silent("b")]), Some(useless));
+        assert_eq!(classify(Vec::new()), None);
+        assert_eq!(classify(vec![Ok(()), Ok(())]), Some(Reachability::Reachable(None)));
+        let partial = Reachability::Reachable(Some("silent at b".to_owned()));
+        assert_eq!(classify(vec![Ok(()), silent("b"), silent("c")]), Some(partial));
+        let unreachable = Reachability::Unreachable(Failure::Backend("silent at a".to_owned()));
+        assert_eq!(classify(vec![silent("a"), silent("b")]), Some(unreachable));
     }
 }

@@ -16,10 +16,10 @@ use tokio::time::Instant;
 
 use super::aggregate::HealthReport;
 use super::check::{Failure, check, close};
-use super::judge::Judge;
 use super::pace;
 use super::proxy::{self, ProxyHeader};
-use super::reach::{self, Judgement, Service};
+use super::reach::{self, Reachability, Service};
+use super::tracker::HealthTracker;
 use crate::clock::mono_ms;
 use crate::node::Node;
 
@@ -34,7 +34,7 @@ pub struct LocalHealth {
     /// Why the last check failed.
     pub reason: Option<String>,
     /// A problem of a backend that still counts as healthy, such as not answering at one of its VIPs.
-    pub lacks: Option<String>,
+    pub warning: Option<String>,
 }
 
 #[derive(Clone, PartialEq)]
@@ -47,14 +47,14 @@ struct Target {
     proxied: bool,
 }
 
-struct Checked {
+struct BackendState {
     target: Target,
     task: AbortHandle,
-    judge: Judge,
+    tracker: HealthTracker,
     reason: Option<String>,
-    lacks: Option<String>,
+    warning: Option<String>,
     /// Whether the backend failed its latest check along the clients' path.
-    unreached: bool,
+    unreachable: bool,
 }
 
 /// What the checks of one group share.
@@ -67,10 +67,10 @@ struct GroupPace {
 
 /// The checks of this director.
 pub struct Runner {
-    backends: Mutex<BTreeMap<BackendId, Checked>>,
+    backends: Mutex<BTreeMap<BackendId, BackendState>>,
     groups: Mutex<BTreeMap<String, Arc<GroupPace>>>,
     /// Limits all concurrent checks, because each needs a descriptor.
-    places: Semaphore,
+    permits: Semaphore,
     /// The counter behind [`Runner::generation`].
     generation: AtomicU64,
     /// A generation and its number of unchecked backends. Cached because readiness reads it twenty times a second.
@@ -88,7 +88,7 @@ impl Runner {
         Arc::new(Runner {
             backends: Mutex::default(),
             groups: Mutex::default(),
-            places: Semaphore::new(descriptors.clamp(1, Semaphore::MAX_PERMITS)),
+            permits: Semaphore::new(descriptors.clamp(1, Semaphore::MAX_PERMITS)),
             generation: AtomicU64::new(0),
             unchecked: Mutex::new((0, 0)),
             warned_ms: AtomicU64::new(0),
@@ -98,64 +98,68 @@ impl Runner {
     }
 
     /// Enables the additional checks of direct-return backends through this node's forwarder.
-    pub fn forward_by(&self, node: &Arc<Node>) {
+    pub fn attach_node(&self, node: &Arc<Node>) {
         let _ = self.node.set(Arc::downgrade(node));
     }
 
     /// Checks exactly the backends of this configuration. Must be called within a tokio runtime.
     pub fn configure(self: &Arc<Self>, cluster: &ClusterState) {
         let checked = cluster.groups.values().filter(|g| g.spec.health.check != HealthCheck::None);
-        let checks = checked.map(|g| pace::wanted(g.backends.len(), g.spec.health.interval_ms));
-        let most = pace::most_of_a_group(checks.collect());
+        let checks =
+            checked.map(|g| pace::required_rate(g.backends.len(), g.spec.health.interval_ms));
+        let rate_limit = pace::group_rate_limit(checks.collect());
         let mut groups = self.groups.lock();
         groups.retain(|name, _| cluster.groups.contains_key(name));
-        let mut wanted = BTreeMap::new();
+        let mut targets = BTreeMap::new();
         for (name, group) in &cluster.groups {
             let pace = groups.entry(name.clone()).or_insert_with(|| {
-                let unhealthy = Semaphore::new(pace::UNHEALTHY_PLACES);
+                let unhealthy = Semaphore::new(pace::MAX_UNHEALTHY_CHECKS);
                 Arc::new(GroupPace { unhealthy, shortest_interval_ms: AtomicU32::new(0) })
             });
-            let shortest_ms = pace::shortest_interval_ms(group.backends.len(), most);
+            let shortest_ms = pace::shortest_interval_ms(group.backends.len(), rate_limit);
             pace.shortest_interval_ms.store(shortest_ms, Ordering::Relaxed);
             let services = reach::services(cluster, name);
-            let fronted = proxy::fronts_group(cluster, name);
+            let expects_header = proxy::group_expects_header(cluster, name);
             for backend in group.backends.values() {
                 let (health, services) = (group.spec.health.clone(), services.clone());
                 let address = backend.spec.address;
-                let proxied = fronted && proxy::checks_service_port(&health.check, address.port());
+                let proxied =
+                    expects_header && proxy::checks_service_port(&health.check, address.port());
                 let target = Target { address, health, services, proxied };
-                wanted.insert(backend.id, (target, pace.clone()));
+                targets.insert(backend.id, (target, pace.clone()));
             }
         }
         let mut backends = self.backends.lock();
         backends.retain(|id, checked| {
-            let stays = wanted.contains_key(id);
+            let stays = targets.contains_key(id);
             if !stays {
                 checked.task.abort();
             }
             stays
         });
-        wanted.retain(|id, (target, _)| backends.get(id).is_none_or(|c| c.target != *target));
-        let spread_ms = pace::first_checks_ms(wanted.len());
-        for (id, (target, pace)) in wanted {
+        targets.retain(|id, (target, _)| backends.get(id).is_none_or(|c| c.target != *target));
+        let spread_ms = pace::first_checks_ms(targets.len());
+        for (id, (target, pace)) in targets {
             // Changed parameters restart the check but keep the backend's health state.
-            let (judge, unreached) = match backends.get(&id) {
+            let (tracker, unreachable) = match backends.get(&id) {
                 Some(checked) => {
                     checked.task.abort();
-                    (checked.judge.clone(), checked.unreached && !target.services.is_empty())
+                    (checked.tracker.clone(), checked.unreachable && !target.services.is_empty())
                 }
-                None => (Judge::default(), false),
+                None => (HealthTracker::default(), false),
             };
             let first = Duration::from_millis(rand::rng().random_range(0..spread_ms));
-            let follow = self.clone().follow(id, target.clone(), pace, first);
-            let task = tokio::spawn(follow).abort_handle();
-            backends
-                .insert(id, Checked { target, task, judge, reason: None, lacks: None, unreached });
+            let run_checks = self.clone().run_checks(id, target.clone(), pace, first);
+            let task = tokio::spawn(run_checks).abort_handle();
+            backends.insert(
+                id,
+                BackendState { target, task, tracker, reason: None, warning: None, unreachable },
+            );
         }
         self.generation.fetch_add(1, Ordering::Release);
     }
 
-    async fn follow(
+    async fn run_checks(
         self: Arc<Self>,
         id: BackendId,
         target: Target,
@@ -169,16 +173,16 @@ impl Runner {
         let mut header = ProxyHeader::new(target.proxied);
         loop {
             tokio::time::sleep_until(next).await;
-            let Some(healthy) = self.judgement(id) else { return };
+            let Some(healthy) = self.health_state(id) else { return };
             if health.check == HealthCheck::None && healthy == Some(true) {
                 return;
             }
             // A backend that passed its last check skips the queue, so unresponsive ones do not delay its recovery.
-            let _turn = match healthy {
+            let _group_permit = match healthy {
                 Some(false) if failed => pace.unhealthy.acquire().await.ok(),
                 _ => None,
             };
-            let Ok(_place) = self.places.acquire().await else { return };
+            let Ok(_permit) = self.permits.acquire().await else { return };
             if healthy == Some(false) {
                 header.unconfirm();
             }
@@ -208,33 +212,34 @@ impl Runner {
     ) -> Result<(), Failure> {
         let mut answers = Vec::new();
         if let Some(node) = self.node.get().and_then(Weak::upgrade) {
-            let asks = target.services.iter().map(|at| reach::check(&node, *at, id, timeout));
-            answers = futures_util::future::join_all(asks).await.into_iter().flatten().collect();
+            let checks = target.services.iter().map(|at| reach::check(&node, *at, id, timeout));
+            answers = futures_util::future::join_all(checks).await.into_iter().flatten().collect();
         }
-        let all_asked = answers.len() == target.services.len();
+        let all_checked = answers.len() == target.services.len();
         // A failure counts only if every VIP was checked, because the backend may answer at an unchecked one.
-        let judged = reach::judge(answers)
-            .filter(|judged| all_asked || matches!(judged, Judgement::Well(_)));
+        let reachability = reach::classify(answers).filter(|reachability| {
+            all_checked || matches!(reachability, Reachability::Reachable(_))
+        });
         let mut backends = self.backends.lock();
         let Some(checked) = backends.get_mut(&id) else { return Ok(()) };
-        match judged {
-            Some(Judgement::Well(lacks)) => {
-                (checked.unreached, checked.lacks) = (false, lacks);
+        match reachability {
+            Some(Reachability::Reachable(warning)) => {
+                (checked.unreachable, checked.warning) = (false, warning);
                 Ok(())
             }
-            Some(Judgement::Useless(failure)) => {
-                (checked.unreached, checked.lacks) = (true, None);
+            Some(Reachability::Unreachable(failure)) => {
+                (checked.unreachable, checked.warning) = (true, None);
                 Err(failure)
             }
             // An earlier failure stands until a check succeeds.
-            None if checked.unreached => Err(Failure::Unseen),
+            None if checked.unreachable => Err(Failure::Unverifiable),
             None => Ok(()),
         }
     }
 
     /// A backend's health state, or `None` if the backend is no longer checked.
-    fn judgement(&self, id: BackendId) -> Option<Option<bool>> {
-        self.backends.lock().get(&id).map(|c| c.judge.healthy())
+    fn health_state(&self, id: BackendId) -> Option<Option<bool>> {
+        self.backends.lock().get(&id).map(|c| c.tracker.healthy())
     }
 
     fn record(&self, id: BackendId, target: &Target, result: Result<(), Failure>) {
@@ -244,15 +249,15 @@ impl Runner {
         checked.reason = match result {
             Ok(()) => None,
             Err(Failure::Backend(reason)) => Some(reason),
-            Err(Failure::Unseen) => return,
-            Err(Failure::Here(reason)) => {
+            Err(Failure::Unverifiable) => return,
+            Err(Failure::Local(reason)) => {
                 // A local error is no evidence about the backend, so its state stays.
                 self.warn(&reason);
                 checked.reason = Some(reason);
                 return;
             }
         };
-        if checked.judge.record(success, target.health.rise, target.health.fall) {
+        if checked.tracker.record(success, target.health.rise, target.health.fall) {
             tracing::info!(
                 backend = %target.address,
                 healthy = success,
@@ -281,10 +286,10 @@ impl Runner {
     /// This director's own result for every backend that it checks.
     pub fn local(&self) -> BTreeMap<BackendId, LocalHealth> {
         let backends = self.backends.lock();
-        let local = |c: &Checked| LocalHealth {
-            healthy: c.judge.healthy(),
+        let local = |c: &BackendState| LocalHealth {
+            healthy: c.tracker.healthy(),
             reason: c.reason.clone(),
-            lacks: c.lacks.clone(),
+            warning: c.warning.clone(),
         };
         backends.iter().map(|(id, c)| (*id, local(c))).collect()
     }
@@ -292,8 +297,8 @@ impl Runner {
     /// The health report for the other directors.
     pub fn report(&self) -> HealthReport {
         let backends = self.backends.lock();
-        let judged = backends.iter().filter_map(|(id, c)| Some((*id, c.judge.healthy()?)));
-        HealthReport { healthy: judged.collect() }
+        let results = backends.iter().filter_map(|(id, c)| Some((*id, c.tracker.healthy()?)));
+        HealthReport { healthy: results.collect() }
     }
 
     /// The number of backends that have no check result yet.
@@ -302,7 +307,7 @@ impl Runner {
         let mut known = self.unchecked.lock();
         if known.0 != generation {
             let backends = self.backends.lock();
-            let unchecked = backends.values().filter(|c| c.judge.healthy().is_none());
+            let unchecked = backends.values().filter(|c| c.tracker.healthy().is_none());
             *known = (generation, unchecked.count());
         }
         known.1
@@ -319,27 +324,27 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::announce::wish::tests::cluster;
+    use crate::announce::desired::tests::cluster;
 
     const WEB: BackendId = BackendId(1);
 
-    /// A group of `many` backends at one address, with an HTTP check every `interval_ms`.
-    fn group(first: BackendId, many: usize, address: SocketAddr, interval_ms: u32) -> Group {
+    /// A group of `count` backends at one address, with an HTTP check every `interval_ms`.
+    fn group(first: BackendId, count: usize, address: SocketAddr, interval_ms: u32) -> Group {
         let check =
             HealthCheck::Http { port: None, path: "/".to_owned(), host: None, status: None };
         let health = HealthSpec { check, interval_ms, timeout_ms: interval_ms, rise: 2, fall: 2 };
         let spec = GroupSpec { name: "any".to_owned(), health, backends: Vec::new() };
-        let backends = (0..many as u32).map(|n| {
+        let backends = (0..count as u32).map(|n| {
             let spec = BackendSpec { name: format!("b{n}"), address, weight: 100, draining: false };
             (spec.name.clone(), Backend { id: BackendId(first.0 + n), spec })
         });
         Group { id: GroupId(first.0), spec, backends: backends.collect() }
     }
 
-    async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
+    async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
         let end = Instant::now() + Duration::from_secs(30);
         while !condition() {
-            assert!(Instant::now() < end, "not within 30 s: {what}");
+            assert!(Instant::now() < end, "not within 30 s: {description}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -372,12 +377,12 @@ mod tests {
 
     #[tokio::test]
     async fn unresponsive_backends_do_not_delay_others() {
-        let many = pace::UNHEALTHY_PLACES + 100;
+        let count = pace::MAX_UNHEALTHY_CHECKS + 100;
         crate::os::raise_file_limit().unwrap();
-        let well = Arc::new(AtomicBool::new(true));
+        let healthy = Arc::new(AtomicBool::new(true));
         let web = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let web_address = web.local_addr().unwrap();
-        let answers = well.clone();
+        let answers = healthy.clone();
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = web.accept().await {
                 let _ = stream.read(&mut [0u8; 512]).await;
@@ -386,38 +391,40 @@ mod tests {
             }
         });
         let runner = Runner::new(limits::BACKENDS);
-        let judged = |id: BackendId| runner.local()[&id].healthy;
-        let under_way = || limits::BACKENDS - runner.places.available_permits();
+        let health_of = |id: BackendId| runner.local()[&id].healthy;
+        let in_progress = || limits::BACKENDS - runner.permits.available_permits();
 
         // At first all other backends refuse connections and become unhealthy.
         let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         let mut cluster = cluster();
         cluster.groups = [
             ("web".to_owned(), group(WEB, 1, web_address, 50)),
-            ("silent".to_owned(), group(BackendId(2), many, closed, 60_000)),
+            ("silent".to_owned(), group(BackendId(2), count, closed, 60_000)),
         ]
         .into();
         runner.configure(&cluster);
         eventually("all backends are checked", || runner.unchecked() == 0).await;
-        assert_eq!((judged(WEB), judged(BackendId(2))), (Some(true), Some(false)));
+        assert_eq!((health_of(WEB), health_of(BackendId(2))), (Some(true), Some(false)));
 
         // Now each of their checks takes a minute to fail, twice as long as any wait in this test.
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = silent.local_addr().unwrap();
-        cluster.groups.insert("silent".to_owned(), group(BackendId(2), many, address, 60_000));
+        cluster.groups.insert("silent".to_owned(), group(BackendId(2), count, address, 60_000));
         runner.configure(&cluster);
         eventually("all check slots of the group are in use", || {
-            under_way() >= pace::UNHEALTHY_PLACES
+            in_progress() >= pace::MAX_UNHEALTHY_CHECKS
         })
         .await;
-        well.store(false, Ordering::Relaxed);
-        eventually("a failure in another group is detected", || judged(WEB) == Some(false)).await;
-        well.store(true, Ordering::Relaxed);
-        eventually("a recovery in another group is detected", || judged(WEB) == Some(true)).await;
+        healthy.store(false, Ordering::Relaxed);
+        eventually("a failure in another group is detected", || health_of(WEB) == Some(false))
+            .await;
+        healthy.store(true, Ordering::Relaxed);
+        eventually("a recovery in another group is detected", || health_of(WEB) == Some(true))
+            .await;
         assert!(
-            under_way() <= pace::UNHEALTHY_PLACES + 1,
+            in_progress() <= pace::MAX_UNHEALTHY_CHECKS + 1,
             "{} checks are in progress",
-            under_way()
+            in_progress()
         );
 
         // New backends have no health state yet, so their checks are not queued either.
@@ -425,16 +432,16 @@ mod tests {
         cluster.groups.insert("new".to_owned(), new);
         runner.configure(&cluster);
         eventually("checks of the new backends start", || {
-            under_way() >= pace::UNHEALTHY_PLACES + 300
+            in_progress() >= pace::MAX_UNHEALTHY_CHECKS + 300
         })
         .await;
-        well.store(false, Ordering::Relaxed);
-        eventually("a failure is detected during those checks", || judged(WEB) == Some(false))
+        healthy.store(false, Ordering::Relaxed);
+        eventually("a failure is detected during those checks", || health_of(WEB) == Some(false))
             .await;
         runner.configure(&{
             cluster.groups.clear();
             cluster
         });
-        eventually("checks of removed backends end", || under_way() == 0).await;
+        eventually("checks of removed backends end", || in_progress() == 0).await;
     }
 }

@@ -18,13 +18,13 @@ use crate::os;
 use crate::peers::Message;
 
 /// How often reports and versions are repeated although nothing changed: messages can be lost.
-const REPEAT: Duration = Duration::from_secs(1);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often the leader checks whether a new version is due.
 const TICK: Duration = Duration::from_millis(100);
 
 /// How long changes are batched before they are reported, because a failing rack causes thousands of them.
-const GATHER: Duration = Duration::from_millis(20);
+const BATCH_DELAY: Duration = Duration::from_millis(20);
 
 /// A VIP is withdrawn once this director's own checks have found no healthy backend for it for this long (ms).
 const UNSERVED_MS: u64 = 3_000;
@@ -36,11 +36,11 @@ pub struct Health {
     aggregator: Mutex<Aggregator>,
     version: watch::Sender<Arc<HealthVersion>>,
     unserved: Mutex<BTreeMap<IpAddr, u64>>,
-    served: Mutex<Option<Served>>,
+    served: Mutex<Option<ServedVips>>,
 }
 
 /// The VIPs with a healthy backend, and the inputs of that result. Cached because it is read thirty times a second.
-struct Served {
+struct ServedVips {
     cluster: Arc<ClusterState>,
     generation: u64,
     vips: Arc<BTreeSet<IpAddr>>,
@@ -60,7 +60,7 @@ impl Health {
     }
 
     /// Records another director's report.
-    pub fn received(&self, from: DirectorId, report: HealthReport) {
+    pub fn record_report(&self, from: DirectorId, report: HealthReport) {
         self.aggregator.lock().report(from, report, mono_ms());
     }
 
@@ -92,8 +92,8 @@ impl Health {
         let mut healthy = version.healthy.clone();
         if leaderless || version.version == 0 {
             for (id, local) in self.runner.local() {
-                if let Some(judged) = local.healthy {
-                    healthy.entry(id).or_insert(judged);
+                if let Some(is_healthy) = local.healthy {
+                    healthy.entry(id).or_insert(is_healthy);
                 }
             }
         }
@@ -119,7 +119,7 @@ impl Health {
         let vips: BTreeSet<IpAddr> =
             listeners.filter(|l| up(&l.spec.group)).map(|l| l.spec.vip).collect();
         let vips = Arc::new(vips);
-        *served = Some(Served { cluster: cluster.clone(), generation, vips: vips.clone() });
+        *served = Some(ServedVips { cluster: cluster.clone(), generation, vips: vips.clone() });
         vips
     }
 
@@ -136,8 +136,8 @@ impl Health {
                 unserved.entry(vip).or_insert(now_ms);
             }
         }
-        let long = unserved.iter().filter(|(_, since)| now_ms >= **since + UNSERVED_MS);
-        long.map(|(vip, _)| *vip).filter(|vip| node.summaries.somebody_serves(*vip)).collect()
+        let overdue = unserved.iter().filter(|(_, since)| now_ms >= **since + UNSERVED_MS);
+        overdue.map(|(vip, _)| *vip).filter(|vip| node.summaries.any_serves(*vip)).collect()
     }
 }
 
@@ -151,7 +151,7 @@ impl Default for Health {
 pub async fn run(node: Arc<Node>) {
     let mut cluster = node.store.cluster();
     let health = &node.health;
-    health.runner.forward_by(&node);
+    health.runner.attach_node(&node);
     let mut next_repeat = Instant::now();
     let mut configured: Option<Arc<ClusterState>> = None;
     loop {
@@ -161,29 +161,29 @@ pub async fn run(node: Arc<Node>) {
             () = tokio::time::sleep(TICK) => false,
         };
         if changed {
-            tokio::time::sleep(GATHER).await;
+            tokio::time::sleep(BATCH_DELAY).await;
         }
         let Some(state) = node.cluster() else { continue };
-        let other = configured.as_ref().is_none_or(|c| !Arc::ptr_eq(c, &state));
-        if other {
+        let cluster_changed = configured.as_ref().is_none_or(|c| !Arc::ptr_eq(c, &state));
+        if cluster_changed {
             health.runner.configure(&state);
             configured = Some(state.clone());
         }
         let Some(me) = node.me() else { continue };
         let repeat = Instant::now() >= next_repeat;
         if repeat {
-            next_repeat = Instant::now() + REPEAT;
+            next_repeat = Instant::now() + REPEAT_INTERVAL;
         }
         if changed || repeat {
             let report = health.runner.report();
-            health.received(me, report.clone());
-            say(&node, &Message::HealthReport(report));
+            health.record_report(me, report.clone());
+            broadcast(&node, &Message::HealthReport(report));
         }
         if let Some(term) = node.control_term() {
             let current = health.current();
             let new_leader = current.version >> 32 < term;
             // With thousands of backends, aggregation takes milliseconds, so skip it unless needed.
-            if !(other || repeat || new_leader || health.aggregator.lock().due()) {
+            if !(cluster_changed || repeat || new_leader || health.aggregator.lock().due()) {
                 continue;
             }
             let backends: BTreeSet<BackendId> =
@@ -193,16 +193,16 @@ pub async fn run(node: Arc<Node>) {
             if let Some(next) = next {
                 tracing::info!(version = next.version, "new health version");
                 health.apply(next.clone());
-                say(&node, &Message::HealthVersion(next));
+                broadcast(&node, &Message::HealthVersion(next));
             } else if repeat {
-                say(&node, &Message::HealthVersion((*current).clone()));
+                broadcast(&node, &Message::HealthVersion((*current).clone()));
             }
         }
     }
 }
 
 /// Broadcasts a message to all live directors.
-pub fn say(node: &Node, message: &Message) {
+pub fn broadcast(node: &Node, message: &Message) {
     match serde_json::to_vec(message) {
         Ok(bytes) => node.store.broadcast(bytes),
         Err(error) => tracing::error!(%error, "cannot serialize a peer message"),

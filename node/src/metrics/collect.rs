@@ -11,8 +11,8 @@ use holdfast_schema::cluster::{ClusterState, MemberState};
 use holdfast_state_store::metrics::LATENCY_BOUNDS_US;
 use holdfast_state_store::peer::{HandshakeFailure, NetMetrics};
 
-use super::accounts;
 use super::names;
+use super::per_service;
 use super::scrape::Scrape;
 use crate::admin::server;
 use crate::certificates;
@@ -23,103 +23,103 @@ use crate::sessions::misses;
 
 /// A scrape of this node.
 pub fn scrape(node: &Node) -> Scrape {
-    let mut to = Scrape::new(names::all());
-    to.flag("holdfast_build_info", &[env!("CARGO_PKG_VERSION")], true);
-    announcements(node, &mut to);
-    outages(node, &mut to);
-    own_counters(node, &mut to);
-    limits(node, &mut to);
+    let mut out = Scrape::new(names::all());
+    out.flag("holdfast_build_info", &[env!("CARGO_PKG_VERSION")], true);
+    announcements(node, &mut out);
+    outages(node, &mut out);
+    own_counters(node, &mut out);
+    limits(node, &mut out);
     if let Some(forwarder) = node.forwarder.get() {
-        packets(forwarder, &mut to);
-        sessions(forwarder, &mut to);
-        tables(forwarder, &mut to);
+        packets(forwarder, &mut out);
+        sessions(forwarder, &mut out);
+        tables(forwarder, &mut out);
     }
-    cluster(node, &mut to);
+    cluster(node, &mut out);
     if let (Some(forwarder), Some(cluster)) = (node.forwarder.get(), node.cluster()) {
-        accounts::put(&cluster, &forwarder.sessions().counted(), &mut to);
+        per_service::collect(&cluster, &forwarder.sessions().counter_values(), &mut out);
     }
-    store(node, &mut to);
-    to
+    store(node, &mut out);
+    out
 }
 
-fn announcements(node: &Node, to: &mut Scrape) {
+fn announcements(node: &Node, out: &mut Scrape) {
     let announced = node.announced.lock().clone();
-    to.flag("holdfast_ready", &[], announced.ready);
-    to.count("holdfast_local_problems", &[], announced.local.len() as u64);
+    out.flag("holdfast_ready", &[], announced.ready);
+    out.count("holdfast_local_problems", &[], announced.local_problems.len() as u64);
     for state in ["announced", "worse", "withdrawn"] {
         let now = announced.announcement.as_deref() == Some(state);
-        to.flag("holdfast_announcement", &[state], now);
+        out.flag("holdfast_announcement", &[state], now);
     }
-    to.count("holdfast_announced_routes", &[], announced.routes as u64);
+    out.count("holdfast_announced_routes", &[], announced.routes as u64);
     if let Some(bird) = &node.bird
         && let Ok(exported) = &*bird.latest()
     {
         let up = exported.established.len();
-        to.count("holdfast_bgp_sessions", &["established"], up as u64);
-        to.count("holdfast_bgp_sessions", &["down"], exported.sessions.saturating_sub(up) as u64);
+        out.count("holdfast_bgp_sessions", &["established"], up as u64);
+        out.count("holdfast_bgp_sessions", &["down"], exported.sessions.saturating_sub(up) as u64);
         let up = exported.bfd.iter().filter(|session| session.is_up()).count();
-        to.count("holdfast_bfd_sessions", &["up"], up as u64);
-        to.count("holdfast_bfd_sessions", &["down"], (exported.bfd.len() - up) as u64);
+        out.count("holdfast_bfd_sessions", &["up"], up as u64);
+        out.count("holdfast_bfd_sessions", &["down"], (exported.bfd.len() - up) as u64);
     }
     if let Some(guard) = &node.guard {
-        to.flag("holdfast_guard_holding", &[], guard.holding());
+        out.flag("holdfast_guard_holding", &[], guard.is_holding());
         for (reason, n) in guard.releases() {
-            to.count("holdfast_guard_releases_total", &[reason.label()], n);
+            out.count("holdfast_guard_releases_total", &[reason.label()], n);
         }
     }
 }
 
-fn outages(node: &Node, to: &mut Scrape) {
+fn outages(node: &Node, out: &mut Scrape) {
     for (name, link) in &node.network.borrow().links {
-        to.count("holdfast_interface_mtu_bytes", &[name], u64::from(link.mtu));
+        out.count("holdfast_interface_mtu_bytes", &[name], u64::from(link.mtu));
     }
     let Some(cluster) = node.cluster() else { return };
     let found = node.outages.merged(&cluster);
     for kind in OutageKind::ALL.map(OutageKind::label) {
         let own =
             |outage: &&Outage| outage.kind == kind && outage.directors.contains(&node.spec.id);
-        to.count("holdfast_outages", &[kind], found.outages.iter().filter(own).count() as u64);
+        out.count("holdfast_outages", &[kind], found.outages.iter().filter(own).count() as u64);
     }
     for (name, listener) in &cluster.listeners {
-        to.flag("holdfast_listener_unanswered", &[name], found.unanswered.contains(&listener.id));
+        out.flag("holdfast_listener_unanswered", &[name], found.unanswered.contains(&listener.id));
     }
 }
 
-fn own_counters(node: &Node, to: &mut Scrape) {
+fn own_counters(node: &Node, out: &mut Scrape) {
     let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     let counters = &node.counters;
-    to.count("holdfast_stalls_total", &[], get(&counters.stalls));
-    to.count("holdfast_route_changes_total", &[], get(&counters.route_changes));
-    to.count("holdfast_tables_installed_total", &[], get(&counters.tables_installed));
-    to.count("holdfast_misses_pending", &[], get(&counters.misses_pending));
-    to.count("holdfast_misses_total", &["overflow"], get(&counters.misses_overflow));
-    to.count("holdfast_proposals_refused_total", &[], get(&counters.proposals_refused));
-    to.count("holdfast_admin_requests_total", &[], get(&counters.admin_requests));
-    to.count("holdfast_admin_under_way", &[], get(&counters.admin_under_way));
-    to.count("holdfast_admin_busy_total", &[], get(&counters.admin_busy));
+    out.count("holdfast_stalls_total", &[], get(&counters.stalls));
+    out.count("holdfast_route_changes_total", &[], get(&counters.route_changes));
+    out.count("holdfast_tables_installed_total", &[], get(&counters.tables_installed));
+    out.count("holdfast_misses_pending", &[], get(&counters.misses_pending));
+    out.count("holdfast_misses_total", &["overflow"], get(&counters.misses_overflow));
+    out.count("holdfast_proposals_refused_total", &[], get(&counters.proposals_refused));
+    out.count("holdfast_admin_requests_total", &[], get(&counters.admin_requests));
+    out.count("holdfast_admin_under_way", &[], get(&counters.admin_in_progress));
+    out.count("holdfast_admin_busy_total", &[], get(&counters.admin_busy));
 }
 
-fn limits(node: &Node, to: &mut Scrape) {
+fn limits(node: &Node, out: &mut Scrape) {
     let workers = u64::from(node.spec.workers);
     let core = CoreConfig::for_workers(node.spec.max_sessions, node.spec.workers);
     let queued = holdfast_state_store::Limits::default();
-    for (of, limit) in [
+    for (subject, limit) in [
         ("parked_packets", u64::from(core.waiting_packets) * workers),
         ("misses_asked_per_second", u64::from(node.spec.asks_per_second)),
         ("misses_asked_per_second_and_prefix", u64::from(node.spec.asks_per_second_and_prefix)),
-        ("misses_pending", misses::CONCURRENT as u64),
+        ("misses_pending", misses::MAX_CONCURRENT_QUERIES as u64),
         ("probes_per_second", PROBES_PER_SECOND),
-        ("admin_under_way", server::CONCURRENT as u64),
+        ("admin_under_way", server::MAX_CONCURRENT_REQUESTS as u64),
         ("changes_queued_per_shard", queued.proposals_per_shard as u64),
         ("young_sessions", u64::from(node.spec.max_young_sessions)),
-        ("registrations_queued_per_home", queued.registrations_per_home as u64),
+        ("registrations_queued_per_home", queued.registrations_per_witness as u64),
     ] {
-        to.count("holdfast_limit", &[of], limit);
+        out.count("holdfast_limit", &[subject], limit);
     }
 }
 
 /// The metric and label of a counter that has its own metric. All others go to `holdfast_core_events_total`.
-fn named(count: Count) -> Option<(&'static str, &'static str)> {
+fn dedicated_metric(count: Count) -> Option<(&'static str, &'static str)> {
     Some(match count {
         Count::ReceivedPackets => ("holdfast_packets_total", "received"),
         Count::ReceivedBytes => ("holdfast_bytes_total", "received"),
@@ -148,8 +148,8 @@ fn named(count: Count) -> Option<(&'static str, &'static str)> {
     })
 }
 
-fn packets(forwarder: &Forwarder, to: &mut Scrape) {
-    to.flag("holdfast_xdp_native", &[], forwarder.mode().0 == "native");
+fn packets(forwarder: &Forwarder, out: &mut Scrape) {
+    out.flag("holdfast_xdp_native", &[], forwarder.mode().0 == "native");
     let counted = match forwarder.counters() {
         Ok(counted) => counted,
         Err(error) => {
@@ -159,25 +159,25 @@ fn packets(forwarder: &Forwarder, to: &mut Scrape) {
     };
     for count in Count::ALL {
         let value = counted.packets.count(*count);
-        match named(*count) {
-            Some((name, label)) => to.count(name, &[label], value),
-            None => to.count("holdfast_core_events_total", &[count.label()], value),
+        match dedicated_metric(*count) {
+            Some((name, label)) => out.count(name, &[label], value),
+            None => out.count("holdfast_core_events_total", &[count.label()], value),
         }
     }
     for reason in DropReason::ALL {
         let value = counted.packets.dropped(*reason);
-        to.count("holdfast_dropped_packets_total", &[reason.label()], value);
+        out.count("holdfast_dropped_packets_total", &[reason.label()], value);
     }
-    to.count("holdfast_parked_packets", &[], counted.packets.parked());
-    to.count("holdfast_answers_refused_total", &[], counted.answers_refused);
-    to.count("holdfast_probes_total", &["refused"], counted.probes_refused);
+    out.count("holdfast_parked_packets", &[], counted.packets.parked());
+    out.count("holdfast_answers_refused_total", &[], counted.answers_refused);
+    out.count("holdfast_probes_total", &["refused"], counted.probes_refused);
 
     let steer = &counted.steer;
-    to.count("holdfast_xdp_frames_total", &["passed"], steer.passed);
-    to.count("holdfast_xdp_frames_total", &["redirected"], steer.redirected);
-    let lane = &counted.fast_lane;
-    let forwarded = lane.to_backend_packets + lane.to_client_packets;
-    to.count("holdfast_xdp_frames_total", &["forwarded"], forwarded);
+    out.count("holdfast_xdp_frames_total", &["passed"], steer.passed);
+    out.count("holdfast_xdp_frames_total", &["redirected"], steer.redirected);
+    let fast_lane = &counted.fast_lane;
+    let forwarded = fast_lane.to_backend_packets + fast_lane.to_client_packets;
+    out.count("holdfast_xdp_frames_total", &["forwarded"], forwarded);
     for (queue, counters) in counted.queues.iter().enumerate() {
         let queue = queue.to_string();
         let (io, kernel) = (&counters.io, &counters.kernel);
@@ -196,7 +196,7 @@ fn packets(forwarder: &Forwarder, to: &mut Scrape) {
             ("rounds", io.rounds),
             ("waits", io.waits),
         ] {
-            to.count("holdfast_worker_events_total", &[&queue, event], value);
+            out.count("holdfast_worker_events_total", &[&queue, event], value);
         }
         for (event, value) in [
             ("rx_dropped", kernel.rx_dropped),
@@ -206,11 +206,11 @@ fn packets(forwarder: &Forwarder, to: &mut Scrape) {
             ("fill_ring_empty", kernel.fill_ring_empty),
             ("tx_ring_empty", kernel.tx_ring_empty),
         ] {
-            to.count("holdfast_socket_events_total", &[&queue, event], value);
+            out.count("holdfast_socket_events_total", &[&queue, event], value);
         }
     }
     for (reason, value) in dropped_outside_the_core(&counted) {
-        to.count("holdfast_dropped_packets_total", &[reason], value);
+        out.count("holdfast_dropped_packets_total", &[reason], value);
     }
 }
 
@@ -228,7 +228,7 @@ pub fn dropped_outside_the_core(counted: &CounterSnapshot) -> Vec<(&'static str,
     ]
 }
 
-fn sessions(forwarder: &Forwarder, to: &mut Scrape) {
+fn sessions(forwarder: &Forwarder, out: &mut Scrape) {
     let stats = forwarder.sessions().stats();
     let pass = &stats.pass;
     for (state, value) in [
@@ -237,15 +237,15 @@ fn sessions(forwarder: &Forwarder, to: &mut Scrape) {
         ("closing", pass.closing),
         ("expiring", pass.expiring),
     ] {
-        to.count("holdfast_sessions", &[state], value);
+        out.count("holdfast_sessions", &[state], value);
     }
-    to.count("holdfast_sessions_capacity", &[], u64::from(stats.capacity));
-    to.count("holdfast_sessions_used", &[], u64::from(stats.sessions));
-    to.count("holdfast_sessions_owned", &[], pass.owned);
-    to.count("holdfast_sessions_replicated", &[], pass.replicated);
-    to.count("holdfast_sessions_unreplicated", &[], stats.unreplicated);
-    to.count("holdfast_half_open_sessions", &[], u64::from(stats.half_open));
-    to.count("holdfast_half_open_capacity", &[], u64::from(stats.max_half_open));
+    out.count("holdfast_sessions_capacity", &[], u64::from(stats.capacity));
+    out.count("holdfast_sessions_used", &[], u64::from(stats.sessions));
+    out.count("holdfast_sessions_owned", &[], pass.owned);
+    out.count("holdfast_sessions_replicated", &[], pass.replicated);
+    out.count("holdfast_sessions_unreplicated", &[], stats.unreplicated);
+    out.count("holdfast_half_open_sessions", &[], u64::from(stats.half_open));
+    out.count("holdfast_half_open_capacity", &[], u64::from(stats.max_half_open));
     for (event, value) in [
         ("received", stats.received),
         ("freed", stats.freed),
@@ -256,42 +256,42 @@ fn sessions(forwarder: &Forwarder, to: &mut Scrape) {
         ("refused", stats.refused),
         ("removed", stats.removed),
         ("superseded", stats.superseded),
-        ("vetoed", stats.vetoed),
-        ("taken_over", stats.taken_over),
-        ("gave_way", stats.gave_way),
+        ("vetoed", stats.expiries_cancelled),
+        ("taken_over", stats.recovered),
+        ("gave_way", stats.half_open_evicted),
         ("expired", stats.expired),
-        ("ends_given_up", stats.ends_given_up),
+        ("ends_given_up", stats.ends_unanswered),
         ("ends_unprobed", stats.ends_unprobed),
         ("adopted", stats.adopted),
-        ("twins_adopted", stats.twins_adopted),
-        ("twins_kept", stats.twins_kept),
+        ("twins_adopted", stats.duplicates_adopted),
+        ("twins_kept", stats.duplicates_rejected),
         ("passes", stats.passes),
     ] {
-        to.count("holdfast_session_events_total", &[event], value);
+        out.count("holdfast_session_events_total", &[event], value);
     }
 }
 
-fn tables(forwarder: &Forwarder, to: &mut Scrape) {
+fn tables(forwarder: &Forwarder, out: &mut Scrape) {
     let tables = forwarder.tables();
-    to.count("holdfast_table_hash", &[], tables.hash & 0xffff_ffff_ffff);
-    to.count("holdfast_config_revision", &[], tables.revision);
-    to.count("holdfast_health_version", &[], tables.health_version);
+    out.count("holdfast_table_hash", &[], tables.hash & 0xffff_ffff_ffff);
+    out.count("holdfast_config_revision", &[], tables.revision);
+    out.count("holdfast_health_version", &[], tables.health_version);
     let ports = tables.ports_free(forwarder.sessions());
-    to.count("holdfast_local_ports", &["total"], ports.total);
-    to.count("holdfast_local_ports", &["free"], ports.free);
-    to.count("holdfast_local_ports", &["least_free_in_a_class"], ports.least);
+    out.count("holdfast_local_ports", &["total"], ports.total);
+    out.count("holdfast_local_ports", &["free"], ports.free);
+    out.count("holdfast_local_ports", &["least_free_in_a_class"], ports.min_per_class);
 }
 
-fn cluster(node: &Node, to: &mut Scrape) {
+fn cluster(node: &Node, out: &mut Scrape) {
     let Some(cluster) = node.cluster() else { return };
-    to.flag("holdfast_cluster_info", &[&cluster.cluster_id], true);
-    to.count("holdfast_planned_changes", &[], cluster.planned.len() as u64);
+    out.flag("holdfast_cluster_info", &[&cluster.cluster_id], true);
+    out.count("holdfast_planned_changes", &[], cluster.planned.len() as u64);
     for member in cluster.members.values() {
         let drained = matches!(member.state, MemberState::Draining | MemberState::Drained);
         if Some(member.id) == node.me() {
-            to.flag("holdfast_drained", &[], drained);
+            out.flag("holdfast_drained", &[], drained);
         } else {
-            to.flag("holdfast_peer_drained", &[&member.name], drained);
+            out.flag("holdfast_peer_drained", &[&member.name], drained);
         }
     }
     if let Some(member) = node.me().and_then(|me| cluster.members.get(&me)) {
@@ -301,110 +301,110 @@ fn cluster(node: &Node, to: &mut Scrape) {
             ("draining", MemberState::Draining),
             ("drained", MemberState::Drained),
         ] {
-            to.flag("holdfast_member_state", &[&member.name, name], member.state == state);
+            out.flag("holdfast_member_state", &[&member.name, name], member.state == state);
         }
     }
-    backends_of(&cluster, &node.health.current(), to);
+    backends_of(&cluster, &node.health.current(), out);
 }
 
-fn backends_of(cluster: &ClusterState, judged: &HealthVersion, to: &mut Scrape) {
+fn backends_of(cluster: &ClusterState, health: &HealthVersion, out: &mut Scrape) {
     let mut available = BTreeMap::new();
     for (group, g) in &cluster.groups {
-        let mut takes_new = 0u64;
+        let mut eligible = 0u64;
         for (name, backend) in &g.backends {
-            let healthy = judged.healthy.get(&backend.id) == Some(&true);
-            to.flag("holdfast_backend_healthy", &[group, name], healthy);
-            takes_new += u64::from(healthy && backend.spec.weight > 0 && !backend.spec.draining);
+            let healthy = health.healthy.get(&backend.id) == Some(&true);
+            out.flag("holdfast_backend_healthy", &[group, name], healthy);
+            eligible += u64::from(healthy && backend.spec.weight > 0 && !backend.spec.draining);
         }
-        available.insert(group, takes_new);
+        available.insert(group, eligible);
     }
     for (name, listener) in &cluster.listeners {
         let backends = available.get(&listener.spec.group).copied().unwrap_or(0);
-        to.count("holdfast_listener_backends", &[name], backends);
+        out.count("holdfast_listener_backends", &[name], backends);
     }
 }
 
-fn store(node: &Node, to: &mut Scrape) {
-    for (of, left_s) in certificates::own(node) {
-        to.put("holdfast_certificate_expires_seconds", &[of], left_s as f64);
+fn store(node: &Node, out: &mut Scrape) {
+    for (subject, left_s) in certificates::own(node) {
+        out.put("holdfast_certificate_expires_seconds", &[subject], left_s as f64);
     }
-    to.flag("holdfast_has_quorum", &[], node.store.has_quorum());
-    to.flag("holdfast_member_up", &[&node.spec.id], true);
+    out.flag("holdfast_has_quorum", &[], node.store.has_quorum());
+    out.flag("holdfast_member_up", &[&node.spec.id], true);
     for peer in node.store.peers() {
-        to.flag("holdfast_member_up", &[&peer.name], peer.up);
-        to.flag("holdfast_peer_up", &[&peer.name], peer.up);
+        out.flag("holdfast_member_up", &[&peer.name], peer.up);
+        out.flag("holdfast_peer_up", &[&peer.name], peer.up);
         if let Some(rtt_us) = peer.rtt_us {
-            to.put("holdfast_peer_rtt_seconds", &[&peer.name], rtt_us as f64 / 1e6);
+            out.put("holdfast_peer_rtt_seconds", &[&peer.name], rtt_us as f64 / 1e6);
         }
     }
     for group in node.store.groups() {
         let name = [group.name.as_str()];
         let leads = group.leader.is_some() && group.leader == node.me();
-        to.flag("holdfast_raft_leader", &name, leads);
-        to.count("holdfast_raft_term", &name, group.term);
-        to.count("holdfast_raft_committed", &name, group.committed);
-        to.count("holdfast_raft_applied", &name, group.applied);
-        to.count("holdfast_raft_voters", &name, group.voters.len() as u64);
-        to.count("holdfast_raft_learners", &name, group.learners.len() as u64);
-        to.count("holdfast_raft_sessions", &name, group.sessions);
+        out.flag("holdfast_raft_leader", &name, leads);
+        out.count("holdfast_raft_term", &name, group.term);
+        out.count("holdfast_raft_committed", &name, group.committed);
+        out.count("holdfast_raft_applied", &name, group.applied);
+        out.count("holdfast_raft_voters", &name, group.voters.len() as u64);
+        out.count("holdfast_raft_learners", &name, group.learners.len() as u64);
+        out.count("holdfast_raft_sessions", &name, group.sessions);
     }
     let metrics = node.store.metrics();
-    metrics.each(|name, value| to.count(&names::store_counter(name).name, &[], value));
+    metrics.each(|name, value| out.count(&names::store_counter(name).name, &[], value));
     if let Some(net) = node.store.net_metrics() {
-        peer_network(&net, to);
+        peer_network(&net, out);
     }
-    if let Some((saying, keeping)) = node.store.young_stats() {
+    if let Some((registrar, witness)) = node.store.young_stats() {
         for (event, value) in [
-            ("sent", saying.sent),
-            ("dropped", saying.dropped),
-            ("held", saying.held),
-            ("tellings", saying.tellings),
-            ("received", keeping.received),
-            ("turned_away", keeping.turned_away),
-            ("evicted", keeping.evicted),
-            ("handed_over", keeping.handed_over),
-            ("twins", keeping.twins),
+            ("sent", registrar.sent),
+            ("dropped", registrar.dropped),
+            ("held", registrar.pauses),
+            ("tellings", registrar.resyncs),
+            ("received", witness.received),
+            ("turned_away", witness.rejected),
+            ("evicted", witness.evicted),
+            ("handed_over", witness.handed_over),
+            ("twins", witness.duplicates),
         ] {
-            to.count("holdfast_young_registrations_total", &[event], value);
+            out.count("holdfast_young_registrations_total", &[event], value);
         }
-        to.count("holdfast_young_registrations_queued", &[], saying.queued);
-        to.count("holdfast_young_sessions", &[], keeping.kept);
-        to.count("holdfast_young_half_open_sessions", &[], keeping.half_open);
-        to.count("holdfast_young_half_open_capacity", &[], keeping.half_open_capacity);
-        to.count("holdfast_young_orphans", &[], keeping.orphans);
-        to.count("holdfast_young_unsure_buckets", &[], keeping.unsure_buckets);
-        to.flag("holdfast_young_authority", &[], keeping.authority);
+        out.count("holdfast_young_registrations_queued", &[], registrar.queued);
+        out.count("holdfast_young_sessions", &[], witness.records);
+        out.count("holdfast_young_half_open_sessions", &[], witness.half_open);
+        out.count("holdfast_young_half_open_capacity", &[], witness.half_open_capacity);
+        out.count("holdfast_young_orphans", &[], witness.orphans);
+        out.count("holdfast_young_unsure_buckets", &[], witness.incomplete_buckets);
+        out.flag("holdfast_young_authority", &[], witness.authority);
     }
     let (buckets, sum_us) = metrics.commit_latency.read();
     let bounds: Vec<f64> = LATENCY_BOUNDS_US.iter().map(|us| *us as f64 / 1e6).collect();
-    to.histogram("holdfast_store_commit_seconds", &bounds, &buckets, sum_us as f64 / 1e6);
+    out.histogram("holdfast_store_commit_seconds", &bounds, &buckets, sum_us as f64 / 1e6);
 }
 
 /// Adds the counters of the connections to other directors. Every reason is included even at zero, so that rates
 /// have a baseline.
-fn peer_network(net: &NetMetrics, to: &mut Scrape) {
+fn peer_network(net: &NetMetrics, out: &mut Scrape) {
     let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-    for (lane, counted) in net.lanes() {
+    for (class, counted) in net.classes() {
         for (direction, messages, bytes) in [
             ("out", &counted.messages_out, &counted.bytes_out),
             ("in", &counted.messages_in, &counted.bytes_in),
         ] {
-            to.count("holdfast_peer_messages_total", &[lane, direction], get(messages));
-            to.count("holdfast_peer_bytes_total", &[lane, direction], get(bytes));
+            out.count("holdfast_peer_messages_total", &[class, direction], get(messages));
+            out.count("holdfast_peer_bytes_total", &[class, direction], get(bytes));
         }
         for (reason, dropped) in [
             ("full", &counted.dropped_full),
             ("stale", &counted.dropped_stale),
             ("unsendable", &counted.dropped_unsendable),
         ] {
-            to.count("holdfast_peer_dropped_messages_total", &[lane, reason], get(dropped));
+            out.count("holdfast_peer_dropped_messages_total", &[class, reason], get(dropped));
         }
     }
     for reason in HandshakeFailure::ALL {
         let failed = net.handshake_failures(reason);
-        to.count("holdfast_peer_handshakes_failed_total", &[reason.label()], failed);
+        out.count("holdfast_peer_handshakes_failed_total", &[reason.label()], failed);
     }
-    net.each(|name, value| to.count(&names::peer_counter(name).name, &[], value));
+    net.each(|name, value| out.count(&names::peer_counter(name).name, &[], value));
 }
 
 #[cfg(test)]
@@ -413,7 +413,7 @@ mod tests {
     use holdfast_schema::config::{BackendSpec, GroupSpec};
 
     use super::*;
-    use crate::announce::wish::tests::cluster;
+    use crate::announce::desired::tests::cluster;
 
     #[test]
     fn listener_backends_counts_only_eligible_backends() {

@@ -12,22 +12,22 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
 /// Beyond this many connections the oldest is closed, so that idle connections cannot block a scrape.
-const MOST: usize = 128;
+const MAX_CONNECTIONS: usize = 128;
 
-/// Answers one request on each connection, which may last for `patience`.
-pub(super) async fn serve(mut listener: TcpListener, router: Router, patience: Duration) {
+/// Answers one request on each connection, which may last for `timeout`.
+pub(super) async fn serve(mut listener: TcpListener, router: Router, timeout: Duration) {
     let mut open = VecDeque::<JoinHandle<_>>::new();
     loop {
         let (stream, _) = Listener::accept(&mut listener).await;
         open.retain(|connection| !connection.is_finished());
-        if open.len() >= MOST
+        if open.len() >= MAX_CONNECTIONS
             && let Some(oldest) = open.pop_front()
         {
             oldest.abort();
         }
         let (stream, service) = (TokioIo::new(stream), TowerToHyperService::new(router.clone()));
         let connection = http1::Builder::new().keep_alive(false).serve_connection(stream, service);
-        open.push_back(tokio::spawn(tokio::time::timeout(patience, connection)));
+        open.push_back(tokio::spawn(tokio::time::timeout(timeout, connection)));
     }
 }
 
@@ -40,10 +40,10 @@ mod tests {
 
     use super::*;
 
-    async fn server(patience: Duration) -> SocketAddr {
+    async fn server(timeout: Duration) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        tokio::spawn(serve(listener, Router::new().fallback(|| async { "here" }), patience));
+        tokio::spawn(serve(listener, Router::new().fallback(|| async { "here" }), timeout));
         address
     }
 
@@ -64,7 +64,7 @@ mod tests {
     async fn scrape_evicts_oldest_idle_connection() {
         let address = server(Duration::from_secs(3_600)).await;
         let mut silent = Vec::new();
-        for _ in 0..MOST {
+        for _ in 0..MAX_CONNECTIONS {
             silent.push(TcpStream::connect(address).await.unwrap());
         }
         let mut scrape = TcpStream::connect(address).await.unwrap();

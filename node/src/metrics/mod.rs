@@ -4,10 +4,10 @@
 //! [`collect`] reads them from the running parts, [`server`] serves them, and [`mod@reference`] writes
 //! docs/metrics.md from the definitions.
 
-mod accounts;
 pub mod collect;
 mod connections;
 pub mod names;
+mod per_service;
 pub mod reference;
 pub mod scrape;
 pub mod server;

@@ -17,7 +17,7 @@ use super::collect;
 use crate::node::Node;
 
 /// Maximum number of concurrent scrapes. Further scrapes are refused.
-const CONCURRENT: usize = 4;
+const MAX_CONCURRENT_SCRAPES: usize = 4;
 
 struct Exporter {
     node: Arc<Node>,
@@ -33,8 +33,11 @@ pub async fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
 /// Serves the endpoint indefinitely.
 pub async fn run(listener: TcpListener, node: Arc<Node>) {
     let process = ProcessCollector::new(std::process::id() as i32, "holdfast");
-    let exporter =
-        Arc::new(Exporter { node, process, permits: Arc::new(Semaphore::new(CONCURRENT)) });
+    let exporter = Arc::new(Exporter {
+        node,
+        process,
+        permits: Arc::new(Semaphore::new(MAX_CONCURRENT_SCRAPES)),
+    });
     let router = Router::new().route("/metrics", get(metrics)).with_state(exporter);
     super::connections::serve(listener, router, std::time::Duration::from_secs(60)).await;
 }

@@ -11,9 +11,9 @@ pub fn cover(addresses: &BTreeSet<IpAddr>) -> BTreeSet<Prefix> {
     // The addresses are sorted, so the other half of a prefix is always the most recently found prefix.
     for address in addresses {
         let mut next = Prefix::host(*address);
-        while let Some(whole) = found.last().and_then(|before| whole(before, &next)) {
+        while let Some(merged) = found.last().and_then(|before| parent(before, &next)) {
             found.pop();
-            next = whole;
+            next = merged;
         }
         found.push(next);
     }
@@ -21,16 +21,17 @@ pub fn cover(addresses: &BTreeSet<IpAddr>) -> BTreeSet<Prefix> {
 }
 
 /// The parent prefix, if `lower` and `upper` are its two halves.
-fn whole(lower: &Prefix, upper: &Prefix) -> Option<Prefix> {
+fn parent(lower: &Prefix, upper: &Prefix) -> Option<Prefix> {
     let length = lower.length().checked_sub(1)?;
-    let both = Prefix::holding(lower.address(), length);
+    let both = Prefix::containing(lower.address(), length);
     (lower != upper && lower.length() == upper.length() && both.contains(upper.address()))
         .then_some(both)
 }
 
-/// Whether one of the prefixes in `by` contains all of `prefix`.
-pub fn covered(by: &BTreeSet<Prefix>, prefix: &Prefix) -> bool {
-    (0..=prefix.length()).any(|length| by.contains(&Prefix::holding(prefix.address(), length)))
+/// Whether one of the prefixes in `covering` contains all of `prefix`.
+pub fn is_covered(covering: &BTreeSet<Prefix>, prefix: &Prefix) -> bool {
+    (0..=prefix.length())
+        .any(|length| covering.contains(&Prefix::containing(prefix.address(), length)))
 }
 
 #[cfg(test)]
@@ -63,10 +64,10 @@ mod tests {
 
     #[test]
     fn prefix_is_covered_by_equal_or_wider_prefix() {
-        let by = prefixes(&["10.0.0.0/24", "2001:db8::/64"]);
-        let is = |text: &str| covered(&by, &text.parse().unwrap());
-        assert!(is("10.0.0.0/24") && is("10.0.0.7/32") && is("2001:db8::/127"));
-        assert!(!is("10.0.0.0/23") && !is("10.0.1.0/32") && !is("2001:db8:1::/64"));
+        let covering = prefixes(&["10.0.0.0/24", "2001:db8::/64"]);
+        let check = |text: &str| is_covered(&covering, &text.parse().unwrap());
+        assert!(check("10.0.0.0/24") && check("10.0.0.7/32") && check("2001:db8::/127"));
+        assert!(!check("10.0.0.0/23") && !check("10.0.1.0/32") && !check("2001:db8:1::/64"));
     }
 
     proptest! {
@@ -81,7 +82,7 @@ mod tests {
             prop_assert_eq!(held.len(), addresses.len());
             prop_assert_eq!(held.into_iter().collect::<BTreeSet<_>>(), addresses);
             for (a, b) in found.iter().flat_map(|a| found.iter().map(move |b| (a, b))) {
-                prop_assert!(whole(a, b).is_none(), "{} and {}", a, b);
+                prop_assert!(parent(a, b).is_none(), "{} and {}", a, b);
             }
         }
     }

@@ -28,7 +28,7 @@ pub struct Neighbour {
     /// Whether the kernel has confirmed it lately.
     pub confirmed: bool,
     /// Whether the entry is static, so that the kernel does not resolve it.
-    pub fixed: bool,
+    pub is_static: bool,
 }
 
 /// One next hop of a route.
@@ -57,7 +57,7 @@ pub struct RouteEntry {
 
 /// A neighbour's interface index and address. The index is needed because link-local addresses can repeat on
 /// different interfaces.
-pub type On = (u32, IpAddr);
+pub type NeighbourKey = (u32, IpAddr);
 
 pub use holdfast_director::tables::NextHop as Hop;
 
@@ -67,7 +67,7 @@ pub struct Hops {
     /// Prefixes and how to reach them, longest first.
     pub table: Vec<(Prefix, Route)>,
     /// Gateways on the data interfaces, and whether they are resolved now.
-    pub gateways: BTreeMap<On, Gateway>,
+    pub gateways: BTreeMap<NeighbourKey, Gateway>,
 }
 
 impl Hops {
@@ -86,7 +86,7 @@ pub struct Gateway {
     /// Whether the kernel has confirmed it recently.
     pub confirmed: bool,
     /// Whether it belongs to a route that has no resolved gateway.
-    pub missed: bool,
+    pub blocks_route: bool,
 }
 
 /// The best unicast route to each prefix, and this machine's own addresses.
@@ -123,7 +123,8 @@ impl Routes {
     /// The routes that contain a prefix, longest first.
     fn covering(&self, prefix: Prefix) -> impl Iterator<Item = &RouteEntry> {
         let lengths = self.lengths.range(..=prefix.length()).rev();
-        lengths.filter_map(move |length| self.best.get(&Prefix::holding(prefix.address(), *length)))
+        lengths
+            .filter_map(move |length| self.best.get(&Prefix::containing(prefix.address(), *length)))
     }
 
     /// The data interfaces on which the longest matching route makes a remote address on-link, with that route's MTU.
@@ -140,7 +141,7 @@ impl Routes {
     }
 
     /// Where to resolve an address; none if it is not a neighbour on a data interface.
-    pub fn locate(&self, links: &[Link], ip: IpAddr) -> Option<On> {
+    pub fn locate(&self, links: &[Link], ip: IpAddr) -> Option<NeighbourKey> {
         self.on_link(links, ip).next().map(|(link, _)| (link.index, ip))
     }
 }
@@ -164,16 +165,16 @@ fn hop(link: &Link, mac: [u8; 6], mtu: Option<u32>) -> Hop {
 /// `neighbours` is the kernel's cache. `tracked` holds the neighbours that the
 /// [`Resolver`](super::resolver::Resolver) keeps current; an entry without a MAC address is an unresponsive backend.
 ///
-/// `remembered` holds the last MAC address of each gateway, which stays in use if the kernel fails to resolve the
+/// `last_macs` holds the last MAC address of each gateway, which stays in use if the kernel fails to resolve the
 /// gateway. While the router is down its BGP session is down too, and when it returns no packet has to wait.
 pub fn compute(
     links: &[Link],
     routes: &Routes,
-    neighbours: &BTreeMap<On, Neighbour>,
-    tracked: &BTreeMap<On, Option<[u8; 6]>>,
-    remembered: &mut BTreeMap<On, [u8; 6]>,
+    neighbours: &BTreeMap<NeighbourKey, Neighbour>,
+    tracked: &BTreeMap<NeighbourKey, Option<[u8; 6]>>,
+    last_macs: &mut BTreeMap<NeighbourKey, [u8; 6]>,
 ) -> Hops {
-    let (routed, gateways) = through_gateways(links, routes, neighbours, remembered);
+    let (routed, gateways) = through_gateways(links, routes, neighbours, last_macs);
     let gateways_towards =
         |prefix| routes.covering(prefix).filter_map(|route| routed.get(&route.prefix).copied());
     let mut table = BTreeMap::new();
@@ -181,18 +182,20 @@ pub fn compute(
     for own in routes.own.iter().copied().map(Prefix::host) {
         table.insert(own, gateways_towards(own).next().map_or(Route::Unusable, Route::Gateway));
     }
-    let mut add_neighbour = |(index, ip): On, mac: Option<[u8; 6]>, kind: fn(Hop) -> Route| {
+    let mut add_neighbour = |(index, ip): NeighbourKey,
+                             mac: Option<[u8; 6]>,
+                             kind: fn(Hop) -> Route| {
         if let Some((link, mtu)) = routes.on_link(links, ip).find(|(link, _)| link.index == index) {
             let route = mac.map_or(Route::Unusable, |mac| kind(hop(link, mac, mtu)));
             table.entry(Prefix::host(ip)).or_insert(route);
         }
     };
-    for (on, mac) in tracked {
-        add_neighbour(*on, *mac, Route::Neighbour);
+    for (key, mac) in tracked {
+        add_neighbour(*key, *mac, Route::Neighbour);
     }
-    for (on, neighbour) in neighbours.iter().filter(|(_, neighbour)| neighbour.mac.is_some()) {
-        let current = neighbour.fixed || gateways.contains_key(on);
-        add_neighbour(*on, neighbour.mac, if current { Route::Neighbour } else { Route::Cached });
+    for (key, neighbour) in neighbours.iter().filter(|(_, neighbour)| neighbour.mac.is_some()) {
+        let current = neighbour.is_static || gateways.contains_key(key);
+        add_neighbour(*key, neighbour.mac, if current { Route::Neighbour } else { Route::Cached });
     }
     for (prefix, route) in &routes.best {
         let direct = exits(links, route).find(|(_, gateway)| gateway.is_none());
@@ -213,34 +216,37 @@ pub fn compute(
 fn through_gateways(
     links: &[Link],
     routes: &Routes,
-    neighbours: &BTreeMap<On, Neighbour>,
-    remembered: &mut BTreeMap<On, [u8; 6]>,
-) -> (BTreeMap<Prefix, Hop>, BTreeMap<On, Gateway>) {
-    let (mut routed, mut gateways) = (BTreeMap::new(), BTreeMap::<On, Gateway>::new());
+    neighbours: &BTreeMap<NeighbourKey, Neighbour>,
+    last_macs: &mut BTreeMap<NeighbourKey, [u8; 6]>,
+) -> (BTreeMap<Prefix, Hop>, BTreeMap<NeighbourKey, Gateway>) {
+    let (mut routed, mut gateways) = (BTreeMap::new(), BTreeMap::<NeighbourKey, Gateway>::new());
     for (prefix, route) in &routes.best {
-        let ours = || exits(links, route).filter_map(|(link, ip)| Some((link, (link.index, ip?))));
+        let data_gateways =
+            || exits(links, route).filter_map(|(link, ip)| Some((link, (link.index, ip?))));
         // Prefer a resolved gateway, and fall back to the remembered MAC address of an unresponsive one.
-        let (mut found, mut silent) = (None, None);
-        let missed = !ours().any(|(_, on)| neighbours.get(&on).is_some_and(|n| n.mac.is_some()));
-        for (link, gateway) in ours() {
+        let (mut found, mut fallback) = (None, None);
+        let blocks_route =
+            !data_gateways().any(|(_, key)| neighbours.get(&key).is_some_and(|n| n.mac.is_some()));
+        for (link, gateway) in data_gateways() {
             let neighbour = neighbours.get(&gateway);
             let mac = neighbour.and_then(|n| n.mac);
             if let Some(mac) = mac {
-                remembered.insert(gateway, mac);
+                last_macs.insert(gateway, mac);
             }
             let state = Gateway {
                 resolved: mac.is_some(),
                 confirmed: neighbour.is_some_and(|n| n.confirmed),
-                missed: missed || gateways.get(&gateway).is_some_and(|known| known.missed),
+                blocks_route: blocks_route
+                    || gateways.get(&gateway).is_some_and(|known| known.blocks_route),
             };
             gateways.insert(gateway, state);
-            let by = |mac| hop(link, mac, route.mtu);
-            found = found.or(mac.map(by));
-            silent = silent.or(remembered.get(&gateway).copied().map(by));
+            let hop_via = |mac| hop(link, mac, route.mtu);
+            found = found.or(mac.map(hop_via));
+            fallback = fallback.or(last_macs.get(&gateway).copied().map(hop_via));
         }
-        routed.extend(found.or(silent).map(|hop| (*prefix, hop)));
+        routed.extend(found.or(fallback).map(|hop| (*prefix, hop)));
     }
-    remembered.retain(|on, _| gateways.contains_key(on));
+    last_macs.retain(|key, _| gateways.contains_key(key));
     (routed, gateways)
 }
 
@@ -260,10 +266,10 @@ mod tests {
         vec![Via { ifindex, gateway: gateway.map(|g| g.parse().unwrap()) }]
     }
 
-    fn neighbours(mac: Option<[u8; 6]>) -> BTreeMap<On, Neighbour> {
+    fn neighbours(mac: Option<[u8; 6]>) -> BTreeMap<NeighbourKey, Neighbour> {
         [(
             (7, "10.0.0.1".parse().unwrap()),
-            Neighbour { mac, confirmed: mac.is_some(), fixed: false },
+            Neighbour { mac, confirmed: mac.is_some(), is_static: false },
         )]
         .into()
     }
@@ -276,32 +282,32 @@ mod tests {
     fn compute(
         links: &[Link],
         routes: &[RouteEntry],
-        neighbours: &BTreeMap<On, Neighbour>,
-        remembered: &mut BTreeMap<On, [u8; 6]>,
+        neighbours: &BTreeMap<NeighbourKey, Neighbour>,
+        last_macs: &mut BTreeMap<NeighbourKey, [u8; 6]>,
     ) -> Hops {
         let routes = Routes::new(routes, BTreeSet::new());
-        super::compute(links, &routes, neighbours, &BTreeMap::new(), remembered)
+        super::compute(links, &routes, neighbours, &BTreeMap::new(), last_macs)
     }
 
     #[test]
     fn on_link_addresses_are_routed_by_their_state() {
-        let on = |host: u8| (7, IpAddr::from([10, 0, 0, host]));
+        let key = |host: u8| (7, IpAddr::from([10, 0, 0, host]));
         let entries = [
             route("0.0.0.0/0", 0, via(7, Some("10.0.0.1"))),
             route("10.0.0.0/24", 0, via(7, None)),
             route("10.0.0.8/32", 0, via(7, Some("10.0.0.1"))),
             route("10.0.0.16/28", 0, via(7, Some("10.0.0.1"))),
         ];
-        let routes = Routes::new(&entries, [on(2).1].into());
+        let routes = Routes::new(&entries, [key(2).1].into());
         let mut kernel = neighbours(Some(ROUTER));
         for host in [3, 5, 6, 8, 17] {
-            let entry = Neighbour { mac: Some([host; 6]), confirmed: false, fixed: host == 6 };
-            kernel.insert(on(host), entry);
+            let entry = Neighbour { mac: Some([host; 6]), confirmed: false, is_static: host == 6 };
+            kernel.insert(key(host), entry);
         }
-        let tracked = [(on(3), Some([3; 6])), (on(4), None), (on(9), Some([9; 6]))].into();
+        let tracked = [(key(3), Some([3; 6])), (key(4), None), (key(9), Some([9; 6]))].into();
         let hops = super::compute(&[LINK], &routes, &kernel, &tracked, &mut BTreeMap::new());
         let to = |mac| hop(&LINK, mac, None);
-        for (host, expected, why) in [
+        for (host, expected, case) in [
             (1, Route::Neighbour(to(ROUTER)), "the gateway"),
             (2, Route::Gateway(to(ROUTER)), "this machine"),
             (3, Route::Neighbour(to([3; 6])), "tracked"),
@@ -313,10 +319,10 @@ mod tests {
             (9, Route::Neighbour(to([9; 6])), "evicted from the kernel's cache"),
             (17, Route::Gateway(to(ROUTER)), "a longer route beats a cached neighbour"),
         ] {
-            assert_eq!(hops.route(on(host).1), expected, "{why}");
+            assert_eq!(hops.route(key(host).1), expected, "{case}");
         }
-        let located = [2, 7, 8].map(|host| routes.locate(&[LINK], on(host).1));
-        assert_eq!(located, [None, Some(on(7)), None]);
+        let located = [2, 7, 8].map(|host| routes.locate(&[LINK], key(host).1));
+        assert_eq!(located, [None, Some(key(7)), None]);
     }
 
     #[test]
@@ -338,9 +344,9 @@ mod tests {
     #[test]
     fn unresponsive_gateway_keeps_mac_but_is_unresolved() {
         let routes = [route("0.0.0.0/0", 0, via(7, Some("10.0.0.1")))];
-        let mut remembered = BTreeMap::new();
-        compute(&[LINK], &routes, &neighbours(Some(ROUTER)), &mut remembered);
-        let hops = compute(&[LINK], &routes, &neighbours(None), &mut remembered);
+        let mut last_macs = BTreeMap::new();
+        compute(&[LINK], &routes, &neighbours(Some(ROUTER)), &mut last_macs);
+        let hops = compute(&[LINK], &routes, &neighbours(None), &mut last_macs);
         assert_eq!(lookup(&hops, "192.0.2.1").unwrap().dst_mac, ROUTER);
         assert!(hops.gateways.values().all(|g| !g.resolved && !g.confirmed));
         let never = compute(&[LINK], &routes, &neighbours(None), &mut BTreeMap::new());
@@ -353,12 +359,15 @@ mod tests {
         let routes = [route("0.0.0.0/0", 0, two)];
         let (first, second) = ("10.0.0.1".parse().unwrap(), "10.0.0.2".parse().unwrap());
         let other = [2, 0, 0, 0, 0, 8];
-        let mut remembered = BTreeMap::new();
+        let mut last_macs = BTreeMap::new();
         let mut leads_to = |macs: [Option<[u8; 6]>; 2]| {
-            let state =
-                |mac: Option<[u8; 6]>| Neighbour { mac, confirmed: mac.is_some(), fixed: false };
+            let state = |mac: Option<[u8; 6]>| Neighbour {
+                mac,
+                confirmed: mac.is_some(),
+                is_static: false,
+            };
             let now = [((7, first), state(macs[0])), ((7, second), state(macs[1]))].into();
-            let hops = compute(&[LINK], &routes, &now, &mut remembered);
+            let hops = compute(&[LINK], &routes, &now, &mut last_macs);
             lookup(&hops, "192.0.2.1").unwrap().dst_mac
         };
         assert_eq!(leads_to([Some(ROUTER), Some(other)]), ROUTER);
@@ -393,7 +402,7 @@ mod tests {
             route("::/0", 1024, via(3, Some("fe80::3"))),
             route("::/0", 1024, via(7, Some("fe80::1"))),
         ];
-        let router = Neighbour { mac: Some(ROUTER), confirmed: true, fixed: false };
+        let router = Neighbour { mac: Some(ROUTER), confirmed: true, is_static: false };
         let neighbours = [((7, "fe80::1".parse().unwrap()), router)].into();
         let hops = compute(&[LINK], &routes, &neighbours, &mut BTreeMap::new());
         assert_eq!(lookup(&hops, "2001:db8::1").map(|hop| hop.dst_mac), Some(ROUTER));
@@ -414,7 +423,7 @@ mod tests {
         ];
         let at = |index, ip: &str, last| {
             let mac = Some([2, 0, 0, 0, 1, last]);
-            ((index, ip.parse().unwrap()), Neighbour { mac, confirmed: true, fixed: false })
+            ((index, ip.parse().unwrap()), Neighbour { mac, confirmed: true, is_static: false })
         };
         let neighbours =
             [at(7, "fe80::1", 1), at(9, "fe80::1", 2), at(9, "10.1.0.5", 3), at(7, "10.1.0.6", 4)];

@@ -121,7 +121,7 @@ impl Netlink {
             Err(e) if errno(&e) == Some(libc::ENODEV) => {
                 return Err(NetlinkError::NoInterface(name.to_owned()));
             }
-            Err(source) => return Err(request(format!("interface `{name}`"))(source)),
+            Err(source) => return Err(request_error(format!("interface `{name}`"))(source)),
         };
         let mut link = Link {
             index: message.header.index,
@@ -145,13 +145,13 @@ impl Netlink {
 
     /// All routes of both families, of one table or of all.
     pub async fn routes(&self, table: Option<u32>) -> Result<Vec<KernelRoute>, NetlinkError> {
-        let _turn = self.dumping.lock().await;
+        let _dump_lock = self.dumping.lock().await;
         let mut routes = Vec::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-            let mut ask = RouteMessage::default();
-            ask.header.address_family = family;
-            let mut dump = self.handle.route().get(ask).execute();
-            while let Some(message) = dump.try_next().await.map_err(request("list routes"))? {
+            let mut query = RouteMessage::default();
+            query.header.address_family = family;
+            let mut dump = self.handle.route().get(query).execute();
+            while let Some(message) = dump.try_next().await.map_err(request_error("list routes"))? {
                 if let Some(route) = kernel_route(message)
                     && table.is_none_or(|t| t == route.table)
                 {
@@ -164,10 +164,10 @@ impl Netlink {
 
     /// The neighbours on an interface.
     pub async fn neighbours(&self, ifindex: u32) -> Result<Vec<(IpAddr, Neighbour)>, NetlinkError> {
-        let _turn = self.dumping.lock().await;
+        let _dump_lock = self.dumping.lock().await;
         let mut found = Vec::new();
         let mut dump = self.handle.neighbours().get().execute();
-        while let Some(message) = dump.try_next().await.map_err(request("list neighbours"))? {
+        while let Some(message) = dump.try_next().await.map_err(request_error("list neighbours"))? {
             if message.header.ifindex != ifindex {
                 continue;
             }
@@ -194,42 +194,46 @@ impl Netlink {
                 S::Reachable | S::Stale | S::Delay | S::Probe | S::Permanent | S::Noarp
             );
             let confirmed = matches!(state, S::Reachable | S::Permanent | S::Noarp);
-            let fixed = matches!(state, S::Permanent | S::Noarp)
+            let is_static = matches!(state, S::Permanent | S::Noarp)
                 || message.header.flags.contains(NeighbourFlags::ExtLearned);
             // A forged source may be the subnet's broadcast address, which resolves to a group address.
             let mac = mac.filter(|mac| usable && (mac[0] & 1 == 0 || state == S::Permanent));
-            found.push((address, Neighbour { mac, confirmed, fixed }));
+            found.push((address, Neighbour { mac, confirmed, is_static }));
         }
         Ok(found)
     }
 
     /// Asks the kernel to resolve a neighbour, as if there were a packet for it.
     pub async fn resolve(&self, ifindex: u32, neighbour: IpAddr) -> Result<(), NetlinkError> {
-        let ask = self.handle.neighbours().add(ifindex, neighbour);
-        let ask = ask.state(NeighbourState::None).flags(NeighbourFlags::Use).replace();
-        ask.execute().await.map_err(request(format!("resolve {neighbour}")))
+        let query = self.handle.neighbours().add(ifindex, neighbour);
+        let query = query.state(NeighbourState::None).flags(NeighbourFlags::Use).replace();
+        query.execute().await.map_err(request_error(format!("resolve {neighbour}")))
     }
 
     /// Makes the kernel verify a neighbour's MAC address by unicast now, however recently it was confirmed.
     pub async fn probe(&self, ifindex: u32, neighbour: IpAddr) -> Result<(), NetlinkError> {
         let probe = self.handle.neighbours().add(ifindex, neighbour).state(NeighbourState::Probe);
-        probe.replace().execute().await.map_err(request(format!("probe {neighbour}")))
+        probe.replace().execute().await.map_err(request_error(format!("probe {neighbour}")))
     }
 
     /// Removes a neighbour from the kernel's cache.
-    pub async fn forget(&self, ifindex: u32, neighbour: IpAddr) -> Result<(), NetlinkError> {
+    pub async fn remove_neighbour(
+        &self,
+        ifindex: u32,
+        neighbour: IpAddr,
+    ) -> Result<(), NetlinkError> {
         let message = self.handle.neighbours().add(ifindex, neighbour).message_mut().clone();
         let removal = self.handle.neighbours().del(message);
-        removal.execute().await.map_err(request(format!("remove neighbour {neighbour}")))
+        removal.execute().await.map_err(request_error(format!("remove neighbour {neighbour}")))
     }
 
     /// Prefixes directly connected to this machine, loopback and link-local ones left out. Each of its addresses
     /// is listed as a host prefix too, by which the cluster recognizes a backend on a director.
     pub async fn connected(&self, except: &[u32]) -> Result<Vec<Prefix>, NetlinkError> {
-        let _turn = self.dumping.lock().await;
+        let _dump_lock = self.dumping.lock().await;
         let mut found = Vec::new();
         let mut dump = self.handle.address().get().execute();
-        while let Some(message) = dump.try_next().await.map_err(request("list addresses"))? {
+        while let Some(message) = dump.try_next().await.map_err(request_error("list addresses"))? {
             if except.contains(&message.header.index) {
                 continue;
             }
@@ -237,7 +241,7 @@ impl Netlink {
                 let AddressAttribute::Address(ip) = attribute else { continue };
                 let link_local = matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
                 if !ip.is_loopback() && !link_local {
-                    found.push(Prefix::holding(*ip, message.header.prefix_len));
+                    found.push(Prefix::containing(*ip, message.header.prefix_len));
                     found.push(Prefix::host(*ip));
                 }
             }
@@ -251,7 +255,7 @@ impl Netlink {
         let what = format!("add route {}", describe(&route));
         match self.handle.route().add(route).execute().await {
             Err(e) if errno(&e) == Some(libc::EEXIST) => Ok(()),
-            result => result.map_err(request(what)),
+            result => result.map_err(request_error(what)),
         }
     }
 
@@ -260,12 +264,12 @@ impl Netlink {
         match self.handle.route().del(route).execute().await {
             // The route is already gone: its device was removed, or another process deleted it first.
             Err(e) if matches!(errno(&e), Some(libc::ESRCH | libc::ENODEV)) => Ok(()),
-            result => result.map_err(request(what)),
+            result => result.map_err(request_error(what)),
         }
     }
 }
 
-fn request(what: impl Into<String>) -> impl FnOnce(rtnetlink::Error) -> NetlinkError {
+fn request_error(what: impl Into<String>) -> impl FnOnce(rtnetlink::Error) -> NetlinkError {
     move |source| NetlinkError::Request { what: what.into(), source }
 }
 
@@ -278,16 +282,16 @@ fn describe(route: &RouteMessage) -> String {
 /// A host route in a table, on a device with a metric.
 fn host_route(address: IpAddr, table: u32, (ifindex, metric): (u32, u32)) -> RouteMessage {
     let build = RouteMessageBuilder::<IpAddr>::new().table_id(table);
-    to(Prefix::host(address), build.output_interface(ifindex).priority(metric))
+    with_destination(Prefix::host(address), build.output_interface(ifindex).priority(metric))
 }
 
 /// A blackhole route in a table, tagged with the routing protocol `writer`.
 fn blackhole(prefix: Prefix, table: u32, writer: RouteProtocol) -> RouteMessage {
     let build = RouteMessageBuilder::<IpAddr>::new().table_id(table);
-    to(prefix, build.kind(RouteType::BlackHole).protocol(writer))
+    with_destination(prefix, build.kind(RouteType::BlackHole).protocol(writer))
 }
 
-fn to(prefix: Prefix, build: RouteMessageBuilder<IpAddr>) -> RouteMessage {
+fn with_destination(prefix: Prefix, build: RouteMessageBuilder<IpAddr>) -> RouteMessage {
     // The length always fits the family, so the builder cannot refuse it.
     let addressed = build.clone().destination_prefix(prefix.address(), prefix.length());
     addressed.unwrap_or(build).build()
@@ -339,7 +343,7 @@ fn kernel_route(message: RouteMessage) -> Option<KernelRoute> {
     if let Some(ifindex) = oif {
         via.push(Via { ifindex, gateway });
     }
-    let prefix = Prefix::holding(destination, header.destination_prefix_length);
+    let prefix = Prefix::containing(destination, header.destination_prefix_length);
     let unicast = header.kind == RouteType::Unicast;
     let blackhole = header.kind == RouteType::BlackHole;
     let entry = RouteEntry { prefix, unicast, metric, mtu, via };

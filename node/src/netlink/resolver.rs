@@ -6,13 +6,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::hops::{Neighbour, On};
+use super::hops::{Neighbour, NeighbourKey};
 
 /// How often each neighbour is probed. All are probed together, so that one dump reads all results.
 const PROBE_MS: u64 = 5_000;
 
 /// How long a neighbour has to answer. By default the kernel sends three requests, one second apart.
-const ANSWER_MS: u64 = 4_000;
+const ANSWER_TIMEOUT_MS: u64 = 4_000;
 
 /// Minimum interval between removals of clients. Each removal makes all sessions re-enter the fast lane.
 const CLEANUP_MS: u64 = 60_000;
@@ -45,7 +45,7 @@ pub enum Action {
     /// Verify the known MAC address by unicast.
     Probe,
     /// Remove the entry of a client that never answered.
-    Forget,
+    Remove,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -70,7 +70,7 @@ impl Entry {
     }
 
     fn is_unreachable(&self, now_ms: u64) -> bool {
-        self.missing_ms.is_some_and(|since| now_ms >= since + ANSWER_MS)
+        self.missing_ms.is_some_and(|since| now_ms >= since + ANSWER_TIMEOUT_MS)
     }
 }
 
@@ -87,7 +87,7 @@ struct Usage {
 #[derive(Debug)]
 pub struct Resolver {
     limits: Limits,
-    entries: BTreeMap<On, Entry>,
+    entries: BTreeMap<NeighbourKey, Entry>,
     /// IPv4, then IPv6.
     usage: [Usage; 2],
     allowance: u64,
@@ -97,7 +97,7 @@ pub struct Resolver {
     due_ms: u64,
 }
 
-fn family((_, ip): &On) -> usize {
+fn family((_, ip): &NeighbourKey) -> usize {
     usize::from(ip.is_ipv6())
 }
 
@@ -117,33 +117,33 @@ impl Resolver {
 
     /// Sets the on-link backends. A former backend stays as a client if there is room, which spares the fast lane a
     /// new generation of next hops.
-    pub fn set_backends(&mut self, backends: &BTreeSet<On>, now_ms: u64) {
-        self.entries.retain(|on, entry| {
-            if !entry.backend || backends.contains(on) {
+    pub fn set_backends(&mut self, backends: &BTreeSet<NeighbourKey>, now_ms: u64) {
+        self.entries.retain(|key, entry| {
+            if !entry.backend || backends.contains(key) {
                 return true;
             }
-            let usage = &mut self.usage[family(on)];
+            let usage = &mut self.usage[family(key)];
             let stays = entry.mac.is_some() && usage.clients < self.limits.clients;
             usage.clients += usize::from(stays);
             entry.backend = false;
             stays
         });
-        for on in backends {
-            self.entries.entry(*on).or_insert(Entry::new(true, now_ms)).backend = true;
+        for key in backends {
+            self.entries.entry(*key).or_insert(Entry::new(true, now_ms)).backend = true;
         }
         self.recount();
     }
 
     /// Drops the neighbours that are no longer on their link.
-    pub fn retain(&mut self, on_link: impl Fn(On) -> bool) {
-        self.entries.retain(|on, _| on_link(*on));
+    pub fn retain(&mut self, on_link: impl Fn(NeighbourKey) -> bool) {
+        self.entries.retain(|key, _| on_link(*key));
         self.recount();
     }
 
     /// Starts to track a client if there is room. Otherwise its next packet repeats the request.
-    pub fn request(&mut self, on: On, now_ms: u64) {
-        let usage = &mut self.usage[family(&on)];
-        if self.entries.contains_key(&on) || usage.pending >= self.limits.pending {
+    pub fn request(&mut self, key: NeighbourKey, now_ms: u64) {
+        let usage = &mut self.usage[family(&key)];
+        if self.entries.contains_key(&key) || usage.pending >= self.limits.pending {
             return;
         }
         if usage.clients >= self.limits.clients {
@@ -153,7 +153,7 @@ impl Resolver {
         }
         usage.clients += 1;
         usage.pending += 1;
-        self.entries.insert(on, Entry::new(false, now_ms));
+        self.entries.insert(key, Entry::new(false, now_ms));
         self.due_ms = self.due_ms.min(now_ms);
     }
 
@@ -163,7 +163,11 @@ impl Resolver {
     }
 
     /// Takes MAC addresses from the kernel's cache, and returns the actions that are due.
-    pub fn step(&mut self, kernel: &BTreeMap<On, Neighbour>, now_ms: u64) -> Vec<(On, Action)> {
+    pub fn step(
+        &mut self,
+        kernel: &BTreeMap<NeighbourKey, Neighbour>,
+        now_ms: u64,
+    ) -> Vec<(NeighbourKey, Action)> {
         let mut actions = self.observe(kernel, now_ms);
         if now_ms >= self.cleanup_ms {
             self.cleanup_ms = now_ms + CLEANUP_MS;
@@ -173,16 +177,16 @@ impl Resolver {
         self.stepped_ms = now_ms;
         let mut due: Vec<_> = self.entries.iter_mut().filter(|(_, e)| now_ms >= e.due_ms).collect();
         due.sort_by_key(|(_, entry)| (entry.due_ms, !entry.backend));
-        for (on, entry) in due.into_iter().take(self.allowance as usize) {
+        for (key, entry) in due.into_iter().take(self.allowance as usize) {
             let (action, due_ms) = match entry.missing_ms {
                 None => (Action::Probe, next_probe(now_ms)),
-                Some(_) => (Action::Resolve, now_ms + ANSWER_MS),
+                Some(_) => (Action::Resolve, now_ms + ANSWER_TIMEOUT_MS),
             };
             entry.due_ms = due_ms;
             // Either action would turn a static entry into a dynamic one.
-            if !kernel.get(on).is_some_and(|neighbour| neighbour.fixed) {
+            if !kernel.get(key).is_some_and(|neighbour| neighbour.is_static) {
                 self.allowance -= 1;
-                actions.push((*on, action));
+                actions.push((*key, action));
             }
         }
         self.recount();
@@ -190,15 +194,19 @@ impl Resolver {
     }
 
     /// The MAC address of each backend and each resolved client.
-    pub fn tracked(&self) -> BTreeMap<On, Option<[u8; 6]>> {
+    pub fn tracked(&self) -> BTreeMap<NeighbourKey, Option<[u8; 6]>> {
         let known = self.entries.iter().filter(|(_, entry)| !entry.is_pending());
-        known.map(|(on, entry)| (*on, entry.mac)).collect()
+        known.map(|(key, entry)| (*key, entry.mac)).collect()
     }
 
-    fn observe(&mut self, kernel: &BTreeMap<On, Neighbour>, now_ms: u64) -> Vec<(On, Action)> {
+    fn observe(
+        &mut self,
+        kernel: &BTreeMap<NeighbourKey, Neighbour>,
+        now_ms: u64,
+    ) -> Vec<(NeighbourKey, Action)> {
         let mut actions = Vec::new();
-        self.entries.retain(|on, entry| {
-            let cached = kernel.get(on);
+        self.entries.retain(|key, entry| {
+            let cached = kernel.get(key);
             match (cached.and_then(|neighbour| neighbour.mac), entry.missing_ms) {
                 (Some(mac), _) => (entry.mac, entry.missing_ms) = (Some(mac), None),
                 // A probe failed, or the kernel evicted the entry.
@@ -207,8 +215,8 @@ impl Resolver {
                 // Without a next hop, new sessions go to another backend.
                 (None, Some(_)) if entry.backend => entry.mac = None,
                 (None, Some(_)) if entry.is_pending() => {
-                    let dynamic = cached.filter(|neighbour| !neighbour.fixed);
-                    actions.extend(dynamic.map(|_| (*on, Action::Forget)));
+                    let dynamic = cached.filter(|neighbour| !neighbour.is_static);
+                    actions.extend(dynamic.map(|_| (*key, Action::Remove)));
                     return false;
                 }
                 (None, Some(_)) => {}
@@ -226,20 +234,21 @@ impl Resolver {
             if !std::mem::take(&mut usage.overflowed) {
                 continue;
             }
-            let clients = self.entries.iter().filter(|(on, e)| family(on) == index && !e.backend);
-            let mut clients: Vec<(u64, On)> = clients.map(|(on, e)| (e.added_ms, *on)).collect();
+            let clients = self.entries.iter().filter(|(key, e)| family(key) == index && !e.backend);
+            let mut clients: Vec<(u64, NeighbourKey)> =
+                clients.map(|(key, e)| (e.added_ms, *key)).collect();
             clients.sort();
             let kept = self.limits.clients - self.limits.clients.div_ceil(8);
-            for (_, on) in &clients[..clients.len().saturating_sub(kept)] {
-                self.entries.remove(on);
+            for (_, key) in &clients[..clients.len().saturating_sub(kept)] {
+                self.entries.remove(key);
             }
         }
     }
 
     fn recount(&mut self) {
         self.usage = self.usage.map(|usage| Usage { clients: 0, pending: 0, ..usage });
-        for (on, entry) in self.entries.iter().filter(|(_, entry)| !entry.backend) {
-            let usage = &mut self.usage[family(on)];
+        for (key, entry) in self.entries.iter().filter(|(_, entry)| !entry.backend) {
+            let usage = &mut self.usage[family(key)];
             usage.clients += 1;
             usage.pending += usize::from(entry.is_pending());
         }
@@ -260,22 +269,22 @@ mod tests {
     const LIMITS: Limits = Limits { clients: 16, pending: 4 };
     const TICK_MS: u64 = 20;
 
-    fn on(host: u64) -> On {
+    fn key(host: u64) -> NeighbourKey {
         (7, Ipv6Addr::from(0xfd00 << 112 | u128::from(host)).into())
     }
 
     /// A resolver with a model of the kernel's cache and of the machines on the link.
     struct Link {
         resolver: Resolver,
-        kernel: BTreeMap<On, Neighbour>,
-        machines: BTreeMap<On, [u8; 6]>,
+        kernel: BTreeMap<NeighbourKey, Neighbour>,
+        machines: BTreeMap<NeighbourKey, [u8; 6]>,
         now_ms: u64,
         sent: usize,
     }
 
     impl Link {
         fn with(hosts: impl IntoIterator<Item = u64>) -> Link {
-            let machines = hosts.into_iter().map(|host| (on(host), [host as u8; 6])).collect();
+            let machines = hosts.into_iter().map(|host| (key(host), [host as u8; 6])).collect();
             let resolver = Resolver::new(LIMITS);
             Link { resolver, kernel: BTreeMap::new(), machines, now_ms: 1, sent: 0 }
         }
@@ -285,38 +294,38 @@ mod tests {
             for _ in 0..ms / TICK_MS {
                 self.now_ms += TICK_MS;
                 traffic(self);
-                for (on, action) in self.resolver.step(&self.kernel, self.now_ms) {
-                    let actual = self.machines.get(&on).copied();
+                for (key, action) in self.resolver.step(&self.kernel, self.now_ms) {
+                    let actual = self.machines.get(&key).copied();
                     let mac = match action {
                         Action::Resolve => actual,
-                        Action::Probe => actual.filter(|_| self.kernel[&on].mac == actual),
-                        Action::Forget => {
-                            self.kernel.remove(&on);
+                        Action::Probe => actual.filter(|_| self.kernel[&key].mac == actual),
+                        Action::Remove => {
+                            self.kernel.remove(&key);
                             continue;
                         }
                     };
                     self.sent += 1;
-                    self.kernel.insert(on, Neighbour { mac, confirmed: true, fixed: false });
+                    self.kernel.insert(key, Neighbour { mac, confirmed: true, is_static: false });
                 }
             }
         }
 
         fn request(&mut self, host: u64) {
-            self.resolver.request(on(host), self.now_ms);
+            self.resolver.request(key(host), self.now_ms);
         }
 
         fn mac(&self, host: u64) -> Option<[u8; 6]> {
-            self.resolver.tracked().get(&on(host)).copied().flatten()
+            self.resolver.tracked().get(&key(host)).copied().flatten()
         }
     }
 
     #[test]
     fn changed_mac_is_followed_without_a_gap() {
         let mut link = Link::with([1, 2]);
-        link.resolver.set_backends(&[on(1)].into(), 0);
+        link.resolver.set_backends(&[key(1)].into(), 0);
         link.run(100, |link| link.request(2));
         assert_eq!([link.mac(1), link.mac(2)], [Some([1; 6]), Some([2; 6])]);
-        link.machines = [(on(1), [11; 6]), (on(2), [12; 6])].into();
+        link.machines = [(key(1), [11; 6]), (key(2), [12; 6])].into();
         link.run(PROBE_MS + 100, |link| assert!(link.mac(1).and(link.mac(2)).is_some()));
         assert_eq!([link.mac(1), link.mac(2)], [Some([11; 6]), Some([12; 6])]);
     }
@@ -324,20 +333,20 @@ mod tests {
     #[test]
     fn silent_backend_is_retried_and_silent_client_removed() {
         let mut link = Link::with([1, 2]);
-        link.resolver.set_backends(&[on(1)].into(), 0);
+        link.resolver.set_backends(&[key(1)].into(), 0);
         link.run(100, |link| link.request(2));
         let machines = std::mem::take(&mut link.machines);
         link.run(CLEANUP_MS + PROBE_MS, |_| ());
-        assert_eq!(link.resolver.tracked(), [(on(1), None)].into());
+        assert_eq!(link.resolver.tracked(), [(key(1), None)].into());
         link.machines = machines;
-        link.run(ANSWER_MS + 100, |_| ());
-        assert_eq!(link.resolver.tracked(), [(on(1), Some([1; 6]))].into());
+        link.run(ANSWER_TIMEOUT_MS + 100, |_| ());
+        assert_eq!(link.resolver.tracked(), [(key(1), Some([1; 6]))].into());
     }
 
     #[test]
     fn forged_sources_evict_nothing_and_stay_bounded() {
         let mut link = Link::with(1..=15);
-        link.resolver.set_backends(&[on(1)].into(), 0);
+        link.resolver.set_backends(&[key(1)].into(), 0);
         link.run(500, |link| (2..=15).for_each(|host| link.request(host)));
         let (before, mut forged) = (link.resolver.tracked(), 1_000..);
         assert_eq!(before.len(), 15);
@@ -347,14 +356,14 @@ mod tests {
             assert!(link.kernel.len() <= 1 + LIMITS.clients, "{}", link.kernel.len());
             assert_eq!(link.resolver.tracked(), before);
         });
-        let most = (15 + LIMITS.pending) * (3 * CLEANUP_MS / ANSWER_MS) as usize;
-        assert!(link.sent <= most, "{} requests", link.sent);
+        let max_requests = (15 + LIMITS.pending) * (3 * CLEANUP_MS / ANSWER_TIMEOUT_MS) as usize;
+        assert!(link.sent <= max_requests, "{} requests", link.sent);
     }
 
     #[test]
     fn full_cache_makes_room_by_evicting_its_oldest_clients() {
         let mut link = Link::with(1..=18);
-        link.resolver.set_backends(&[on(1)].into(), 0);
+        link.resolver.set_backends(&[key(1)].into(), 0);
         link.run(500, |link| (2..=18).for_each(|host| link.request(host)));
         assert_eq!((link.resolver.tracked().len(), link.mac(18)), (1 + LIMITS.clients, None));
         link.run(CLEANUP_MS, |link| link.request(18));
@@ -364,7 +373,7 @@ mod tests {
     #[test]
     fn many_backends_are_resolved_at_a_bounded_rate() {
         let mut link = Link::with(0..2_000);
-        link.resolver.set_backends(&(0..2_000).map(on).collect(), 0);
+        link.resolver.set_backends(&(0..2_000).map(key).collect(), 0);
         link.run(1_000, |_| ());
         assert!(link.sent <= 1_000 + BURST as usize, "{} requests", link.sent);
         link.run(1_000, |_| ());
@@ -374,8 +383,9 @@ mod tests {
     #[test]
     fn static_entry_is_used_and_left_alone() {
         let mut link = Link::with([]);
-        link.kernel.insert(on(1), Neighbour { mac: Some([9; 6]), confirmed: true, fixed: true });
-        link.resolver.set_backends(&[on(1)].into(), 0);
+        link.kernel
+            .insert(key(1), Neighbour { mac: Some([9; 6]), confirmed: true, is_static: true });
+        link.resolver.set_backends(&[key(1)].into(), 0);
         link.run(3 * PROBE_MS, |_| ());
         assert_eq!((link.mac(1), link.sent), (Some([9; 6]), 0));
     }

@@ -14,7 +14,7 @@ const BATCH: usize = 100;
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// The desired routes, as a map from address to metric.
-pub type Wanted = BTreeMap<IpAddr, u32>;
+pub type DesiredRoutes = BTreeMap<IpAddr, u32>;
 
 /// Reconciles the routes on one device in one table with the desired routes.
 pub struct Announcements {
@@ -31,17 +31,17 @@ enum Step {
 
 /// The changes that turn the existing routes into the desired ones. When a metric changes, the new route is added
 /// before the old one is deleted, so the address always has a route.
-fn steps(there: &BTreeSet<(IpAddr, u32)>, wanted: &Wanted) -> Vec<Step> {
+fn steps(existing: &BTreeSet<(IpAddr, u32)>, desired: &DesiredRoutes) -> Vec<Step> {
     let mut steps = Vec::new();
-    for (address, metric) in wanted {
-        if !there.contains(&(*address, *metric)) {
+    for (address, metric) in desired {
+        if !existing.contains(&(*address, *metric)) {
             steps.push(Step::Add(*address, *metric));
         }
-        let old = there.range((*address, 0)..=(*address, u32::MAX));
+        let old = existing.range((*address, 0)..=(*address, u32::MAX));
         steps.extend(old.filter(|(_, m)| m != metric).map(|(a, m)| Step::Delete(*a, *m)));
     }
-    let gone = there.iter().filter(|(a, _)| !wanted.contains_key(a));
-    steps.extend(gone.map(|(a, m)| Step::Delete(*a, *m)));
+    let obsolete = existing.iter().filter(|(a, _)| !desired.contains_key(a));
+    steps.extend(obsolete.map(|(a, m)| Step::Delete(*a, *m)));
     steps
 }
 
@@ -51,12 +51,16 @@ impl Announcements {
         Announcements { netlink, table }
     }
 
-    /// Makes the routes on the device `ifindex` match `wanted`. Returns the number of changes.
+    /// Makes the routes on the device `ifindex` match `desired`. Returns the number of changes.
     ///
     /// The existing routes are read from the kernel each time, so it does not matter if the device or a route was
     /// removed in the meantime.
-    pub async fn apply(&self, ifindex: u32, wanted: &Wanted) -> Result<usize, NetlinkError> {
-        let there: BTreeSet<(IpAddr, u32)> = self
+    pub async fn apply(
+        &self,
+        ifindex: u32,
+        desired: &DesiredRoutes,
+    ) -> Result<usize, NetlinkError> {
+        let existing: BTreeSet<(IpAddr, u32)> = self
             .netlink
             .routes(Some(self.table))
             .await?
@@ -68,7 +72,7 @@ impl Announcements {
             })
             .map(|r| (r.entry.prefix.address(), r.entry.metric))
             .collect();
-        let steps = steps(&there, wanted);
+        let steps = steps(&existing, desired);
         for (n, step) in steps.iter().enumerate() {
             if n > 0 && n % BATCH == 0 {
                 tokio::time::sleep(PAUSE).await;
@@ -99,10 +103,10 @@ mod tests {
 
     #[test]
     fn a_change_of_metric_adds_before_it_deletes() {
-        let there = [(ip(1), 100), (ip(2), 100)].into();
-        let wanted = [(ip(1), 900)].into();
+        let existing = [(ip(1), 100), (ip(2), 100)].into();
+        let desired = [(ip(1), 900)].into();
         assert_eq!(
-            steps(&there, &wanted),
+            steps(&existing, &desired),
             [Step::Add(ip(1), 900), Step::Delete(ip(1), 100), Step::Delete(ip(2), 100)]
         );
     }
@@ -111,13 +115,13 @@ mod tests {
         /// The steps produce exactly the desired routes, and an address that stays always has a route.
         #[test]
         fn steps_reach_desired_routes_without_gap(
-            there in proptest::collection::btree_set((0u8..6, 0u32..4), 0..12),
-            wanted in proptest::collection::btree_map(0u8..6, 0u32..4, 0..6),
+            existing in proptest::collection::btree_set((0u8..6, 0u32..4), 0..12),
+            desired in proptest::collection::btree_map(0u8..6, 0u32..4, 0..6),
         ) {
-            let mut now: BTreeSet<(IpAddr, u32)> = there.iter().map(|(a, m)| (ip(*a), *m)).collect();
-            let wanted: Wanted = wanted.into_iter().map(|(a, m)| (ip(a), m)).collect();
-            let stays: Vec<IpAddr> = now.iter().map(|(a, _)| *a).filter(|a| wanted.contains_key(a)).collect();
-            for step in steps(&now.clone(), &wanted) {
+            let mut now: BTreeSet<(IpAddr, u32)> = existing.iter().map(|(a, m)| (ip(*a), *m)).collect();
+            let desired: DesiredRoutes = desired.into_iter().map(|(a, m)| (ip(a), m)).collect();
+            let stays: Vec<IpAddr> = now.iter().map(|(a, _)| *a).filter(|a| desired.contains_key(a)).collect();
+            for step in steps(&now.clone(), &desired) {
                 match step {
                     Step::Add(a, m) => prop_assert!(now.insert((a, m))),
                     Step::Delete(a, m) => prop_assert!(now.remove(&(a, m))),
@@ -126,7 +130,7 @@ mod tests {
                     prop_assert!(now.iter().any(|(b, _)| a == b));
                 }
             }
-            prop_assert_eq!(now, wanted.into_iter().collect::<BTreeSet<_>>());
+            prop_assert_eq!(now, desired.into_iter().collect::<BTreeSet<_>>());
         }
     }
 }

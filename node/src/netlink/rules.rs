@@ -15,15 +15,15 @@ use rtnetlink::IpVersion;
 use rtnetlink::packet_route::route::RouteProtocol;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
 
-use super::cover::{cover, covered};
-use super::{KernelRoute, Netlink, NetlinkError, blackhole, errno, request};
+use super::cover::{cover, is_covered};
+use super::{KernelRoute, Netlink, NetlinkError, blackhole, errno, request_error};
 
 /// Priority of the main table's rule. Our rule must come before it, because the main table has a route for every
 /// destination.
 const MAIN_TABLE_RULE: u32 = 32_766;
 
 /// Marks Holdfast's routes (`rtm_protocol`), so that an operator's routes are left alone.
-const OURS: RouteProtocol = RouteProtocol::Other(72);
+const HOLDFAST_PROTOCOL: RouteProtocol = RouteProtocol::Other(72);
 
 /// The location of the rule and the blackhole routes.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -35,7 +35,7 @@ pub struct Rules {
 }
 
 /// Whether a rule sends all packets from `interface` to `table`, ahead of the main table.
-fn is_ours(rule: &RuleMessage, interface: &str, table: u32) -> bool {
+fn is_required_rule(rule: &RuleMessage, interface: &str, table: u32) -> bool {
     let mut found_table = u32::from(rule.header.table);
     let mut found_interface = None;
     for attribute in &rule.attributes {
@@ -67,7 +67,7 @@ fn is_ours(rule: &RuleMessage, interface: &str, table: u32) -> bool {
 }
 
 /// The smallest set of blackhole prefixes that covers exactly these addresses.
-pub fn wanted(vips: &[IpAddr], lips: impl Iterator<Item = IpAddr>) -> BTreeSet<Prefix> {
+pub fn blackhole_prefixes(vips: &[IpAddr], lips: impl Iterator<Item = IpAddr>) -> BTreeSet<Prefix> {
     cover(&vips.iter().copied().chain(lips).collect())
 }
 
@@ -99,10 +99,11 @@ impl Rules {
                 }
             }
         }
-        let there = self.blackholes(netlink).await?.iter().map(|r| r.entry.prefix).collect();
-        let lacking: Vec<&Prefix> = blackholes.iter().filter(|p| !covered(&there, p)).collect();
-        if let Some(first) = lacking.first() {
-            let more = match lacking.len() - 1 {
+        let existing = self.blackholes(netlink).await?.iter().map(|r| r.entry.prefix).collect();
+        let uncovered: Vec<&Prefix> =
+            blackholes.iter().filter(|p| !is_covered(&existing, p)).collect();
+        if let Some(first) = uncovered.first() {
+            let more = match uncovered.len() - 1 {
                 0 => String::new(),
                 n => format!(" (and {n} more)"),
             };
@@ -119,11 +120,11 @@ impl Rules {
         interface: &str,
         version: IpVersion,
     ) -> Result<bool, NetlinkError> {
-        let _turn = netlink.dumping.lock().await;
+        let _dump_lock = netlink.dumping.lock().await;
         let mut dump = netlink.handle.rule().get(version).execute();
         let mut found = false;
-        while let Some(rule) = dump.try_next().await.map_err(request("list rules"))? {
-            found |= is_ours(&rule, interface, self.table);
+        while let Some(rule) = dump.try_next().await.map_err(request_error("list rules"))? {
+            found |= is_required_rule(&rule, interface, self.table);
         }
         Ok(found)
     }
@@ -162,7 +163,7 @@ impl Rules {
                 .input_interface(interface.to_owned())
                 .table_id(self.table)
                 .action(RuleAction::ToTable);
-            let what = request(format!("add rule iif {interface}"));
+            let to_error = request_error(format!("add rule iif {interface}"));
             let done = match v4 {
                 true => rule.v4().execute().await,
                 false => rule.v6().execute().await,
@@ -170,7 +171,7 @@ impl Rules {
             match done {
                 Err(e) if errno(&e) == Some(libc::EEXIST) => {}
                 Err(e) if !v4 && errno(&e) == Some(libc::EAFNOSUPPORT) => {}
-                result => result.map_err(what)?,
+                result => result.map_err(to_error)?,
             }
         }
         Ok(())
@@ -178,22 +179,22 @@ impl Rules {
 
     /// Adds missing blackhole routes, then removes unneeded ones that are either ours or host routes. Other, wider
     /// blackhole routes are left alone, because an operator added them on purpose.
-    pub async fn fill(
+    pub async fn sync_blackholes(
         &self,
         netlink: &Netlink,
         blackholes: &BTreeSet<Prefix>,
     ) -> Result<(), NetlinkError> {
-        let (gone, stay): (Vec<_>, Vec<_>) =
+        let (obsolete, retained): (Vec<_>, Vec<_>) =
             self.blackholes(netlink).await?.into_iter().partition(|route| {
                 let prefix = route.entry.prefix;
                 let host = prefix == Prefix::host(prefix.address());
-                (host || route.protocol() == OURS) && !blackholes.contains(&prefix)
+                (host || route.protocol() == HOLDFAST_PROTOCOL) && !blackholes.contains(&prefix)
             });
-        let stay = stay.iter().map(|r| r.entry.prefix).collect();
-        for prefix in blackholes.iter().filter(|p| !covered(&stay, p)) {
-            netlink.add_route(blackhole(*prefix, self.table, OURS)).await?;
+        let retained = retained.iter().map(|r| r.entry.prefix).collect();
+        for prefix in blackholes.iter().filter(|p| !is_covered(&retained, p)) {
+            netlink.add_route(blackhole(*prefix, self.table, HOLDFAST_PROTOCOL)).await?;
         }
-        for route in gone {
+        for route in obsolete {
             netlink.delete_route(route.message).await?;
         }
         Ok(())
@@ -215,14 +216,14 @@ mod tests {
     fn rule_must_match_all_packets_of_interface() {
         use RuleAttribute as A;
         let iif = || A::Iifname("eth0".to_owned());
-        assert!(is_ours(&rule(vec![iif(), A::Table(4243)]), "eth0", 4243));
-        assert!(!is_ours(&rule(vec![iif(), A::Table(4244)]), "eth0", 4243));
-        assert!(!is_ours(&rule(vec![A::Table(4243)]), "eth0", 4243));
-        assert!(!is_ours(&rule(vec![iif(), A::Table(4243), A::FwMark(1)]), "eth0", 4243));
+        assert!(is_required_rule(&rule(vec![iif(), A::Table(4243)]), "eth0", 4243));
+        assert!(!is_required_rule(&rule(vec![iif(), A::Table(4244)]), "eth0", 4243));
+        assert!(!is_required_rule(&rule(vec![A::Table(4243)]), "eth0", 4243));
+        assert!(!is_required_rule(&rule(vec![iif(), A::Table(4243), A::FwMark(1)]), "eth0", 4243));
         let limited = A::SuppressPrefixLen(0);
-        assert!(!is_ours(&rule(vec![iif(), A::Table(4243), limited]), "eth0", 4243));
+        assert!(!is_required_rule(&rule(vec![iif(), A::Table(4243), limited]), "eth0", 4243));
         let unlimited = A::SuppressPrefixLen(u32::MAX);
-        assert!(is_ours(&rule(vec![iif(), A::Table(4243), unlimited]), "eth0", 4243));
+        assert!(is_required_rule(&rule(vec![iif(), A::Table(4243), unlimited]), "eth0", 4243));
     }
 
     #[test]
@@ -231,11 +232,14 @@ mod tests {
             let iif = RuleAttribute::Iifname("eth0".to_owned());
             rule(vec![iif, RuleAttribute::Table(4243), RuleAttribute::Priority(priority)])
         };
-        assert!(is_ours(&at(32_765), "eth0", 4243));
-        assert!(!is_ours(&at(32_766), "eth0", 4243), "same priority as the main table's rule");
-        assert!(!is_ours(&at(40_000), "eth0", 4243), "after the main table's rule");
+        assert!(is_required_rule(&at(32_765), "eth0", 4243));
+        assert!(
+            !is_required_rule(&at(32_766), "eth0", 4243),
+            "same priority as the main table's rule"
+        );
+        assert!(!is_required_rule(&at(40_000), "eth0", 4243), "after the main table's rule");
         let mut inverted = at(100);
         inverted.header.flags |= RuleFlags::Invert;
-        assert!(!is_ours(&inverted, "eth0", 4243));
+        assert!(!is_required_rule(&inverted, "eth0", 4243));
     }
 }

@@ -13,7 +13,7 @@ use rtnetlink::packet_route::RouteNetlinkMessage;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::hops::{self, Hops, Link, On, RouteEntry, Routes};
+use super::hops::{self, Hops, Link, NeighbourKey, RouteEntry, Routes};
 use super::resolver::{Action, Limits, Resolver};
 use super::{KernelRoute, Netlink, NetlinkError};
 use crate::clock::mono_ms;
@@ -44,18 +44,18 @@ pub struct Network {
     /// The next hops.
     pub hops: Hops,
     /// The handle for requesting neighbour resolution.
-    pub demand: Demand,
+    pub demand: ResolutionRequests,
 }
 
 /// The addresses that the watcher resolves if they are on a link. Clones refer to the same watcher.
 #[derive(Clone, Debug, Default)]
-pub struct Demand {
+pub struct ResolutionRequests {
     /// Addresses that workers have sent packets to.
     pub requests: Arc<NeighbourRequests>,
     backends: watch::Sender<BTreeSet<IpAddr>>,
 }
 
-impl Demand {
+impl ResolutionRequests {
     /// Sets the backends, which are resolved whether or not they get packets.
     pub fn set_backends(&self, backends: BTreeSet<IpAddr>) {
         self.backends.send_if_modified(|now| {
@@ -66,13 +66,13 @@ impl Demand {
     }
 }
 
-impl PartialEq for Demand {
-    fn eq(&self, other: &Demand) -> bool {
+impl PartialEq for ResolutionRequests {
+    fn eq(&self, other: &ResolutionRequests) -> bool {
         Arc::ptr_eq(&self.requests, &other.requests)
     }
 }
 
-impl Eq for Demand {}
+impl Eq for ResolutionRequests {}
 
 impl Network {
     /// The problems that prevent packets from being sent, if any. The clients of these VIPs must be reachable, so
@@ -99,12 +99,13 @@ impl Network {
         let gateways = || self.hops.gateways.iter().filter(|((_, ip), _)| ip.is_ipv6() == v6);
         // Each interface needs a resolved gateway, unless its destinations are reachable through another interface.
         let answers = |on: u32| gateways().any(|((at, _), gateway)| *at == on && gateway.resolved);
-        let silent = || gateways().filter(|((on, _), gateway)| gateway.missed && !answers(*on));
+        let silent =
+            || gateways().filter(|((on, _), gateway)| gateway.blocks_route && !answers(*on));
         if gateways().next().is_some() && silent().next().is_none() {
             return None;
         }
         let names: Vec<String> = silent().map(|((_, ip), _)| ip.to_string()).collect();
-        let (route, question) =
+        let (route, protocol) =
             if v6 { ("IPv6 route", "neighbour solicitations") } else { ("route", "ARP") };
         Some(match names.is_empty() {
             true => {
@@ -114,7 +115,7 @@ impl Network {
                     "no {route} leads through a gateway on {interfaces}: the director needs one to its router"
                 )
             }
-            false => format!("the router ({}) does not answer {question}", names.join(", ")),
+            false => format!("the router ({}) does not answer {protocol}", names.join(", ")),
         })
     }
 }
@@ -124,14 +125,14 @@ pub async fn start(
     netlink: Netlink,
     interfaces: Vec<String>,
 ) -> Result<watch::Receiver<Arc<Network>>, NetlinkError> {
-    let demand = Demand::default();
+    let demand = ResolutionRequests::default();
     let mut watcher = Watcher {
         netlink,
         interfaces,
         links: Vec::new(),
         routes: Routes::default(),
         refresh: Instant::now(),
-        remembered: BTreeMap::new(),
+        last_macs: BTreeMap::new(),
         resolver: Resolver::new(Limits::for_table_size(neighbour_table_size())),
         backends: demand.backends.subscribe(),
         demand,
@@ -150,7 +151,8 @@ pub async fn start(
             match rtnetlink::new_multicast_connection(&groups) {
                 Ok((connection, _handle, events)) => {
                     let pump = tokio::spawn(connection);
-                    let mut changes = events.map(|(message, _)| Change::of(&message.payload));
+                    let mut changes =
+                        events.map(|(message, _)| Change::from_event(&message.payload));
                     while watcher.follow(&sender, &mut changes).await {}
                     pump.abort();
                 }
@@ -183,7 +185,7 @@ enum Change {
 }
 
 impl Change {
-    fn of(event: &NetlinkPayload<RouteNetlinkMessage>) -> Change {
+    fn from_event(event: &NetlinkPayload<RouteNetlinkMessage>) -> Change {
         use RouteNetlinkMessage::{DelNeighbour, NewNeighbour};
         match event {
             NetlinkPayload::InnerMessage(NewNeighbour(_) | DelNeighbour(_)) => Change::Neighbours,
@@ -200,10 +202,10 @@ struct Watcher {
     routes: Routes,
     /// When everything is read again.
     refresh: Instant,
-    remembered: BTreeMap<On, [u8; 6]>,
+    last_macs: BTreeMap<NeighbourKey, [u8; 6]>,
     resolver: Resolver,
     backends: watch::Receiver<BTreeSet<IpAddr>>,
-    demand: Demand,
+    demand: ResolutionRequests,
 }
 
 impl Watcher {
@@ -265,20 +267,20 @@ impl Watcher {
         }
         let mut neighbours = BTreeMap::new();
         for link in &self.links {
-            let there = self.netlink.neighbours(link.index).await?;
-            neighbours.extend(there.into_iter().map(|(ip, entry)| ((link.index, ip), entry)));
+            let entries = self.netlink.neighbours(link.index).await?;
+            neighbours.extend(entries.into_iter().map(|(ip, entry)| ((link.index, ip), entry)));
         }
         let actions = self.resolver.step(&neighbours, mono_ms());
         let tracked = self.resolver.tracked();
         let hops =
-            hops::compute(&self.links, &self.routes, &neighbours, &tracked, &mut self.remembered);
+            hops::compute(&self.links, &self.routes, &neighbours, &tracked, &mut self.last_macs);
         let unconfirmed = hops.gateways.iter().filter(|(_, gateway)| !gateway.confirmed);
         let gateways: Vec<_> = unconfirmed.map(|(on, _)| (*on, Action::Resolve)).collect();
         for ((interface, neighbour), action) in gateways.into_iter().chain(actions) {
             let done = match action {
                 Action::Resolve => self.netlink.resolve(interface, neighbour).await,
                 Action::Probe => self.netlink.probe(interface, neighbour).await,
-                Action::Forget => self.netlink.forget(interface, neighbour).await,
+                Action::Remove => self.netlink.remove_neighbour(interface, neighbour).await,
             };
             if let Err(error) = done {
                 tracing::debug!(%error, "the kernel refused a neighbour request");
@@ -343,15 +345,15 @@ mod tests {
                     .collect(),
             })
             .collect();
-        let there = |on: &u32| {
-            ((*on, router(*on)), Neighbour { mac: Some([3; 6]), confirmed: true, fixed: false })
+        let neighbour_entry = |on: &u32| {
+            ((*on, router(*on)), Neighbour { mac: Some([3; 6]), confirmed: true, is_static: false })
         };
-        let neighbours = answering.iter().map(there).collect();
+        let neighbours = answering.iter().map(neighbour_entry).collect();
         let links = [link(1), link(2)];
         let (routes, tracked) = (Routes::new(&entries, BTreeSet::new()), BTreeMap::new());
         let hops = hops::compute(&links, &routes, &neighbours, &tracked, &mut BTreeMap::new());
         let links = vec![("eth0".into(), links[0]), ("eth1".into(), links[1])];
-        Network { links, hops, demand: Demand::default() }
+        Network { links, hops, demand: ResolutionRequests::default() }
     }
 
     #[test]

@@ -151,7 +151,7 @@ pub struct Delivery {
     swept: Option<IpAddr>,
     addresses: BTreeMap<IpAddr, Address>,
     /// For each family, the consecutive rounds in which probes and their controls were lost.
-    blind: [u32; 2],
+    unverified_rounds: [u32; 2],
     /// Consecutive rounds in which a router dropped another director's LIP as a source.
     source_losses: BTreeMap<Router, u32>,
     /// Consecutive rounds in which a router's full-sized reply was lost.
@@ -164,8 +164,8 @@ pub fn family(address: IpAddr) -> usize {
 }
 
 /// The `turn`th address of a family, cyclically.
-fn pick(addresses: &[IpAddr], of: usize, turn: usize) -> Option<IpAddr> {
-    let all = || addresses.iter().copied().filter(|address| family(*address) == of);
+fn pick(addresses: &[IpAddr], family_index: usize, turn: usize) -> Option<IpAddr> {
+    let all = || addresses.iter().copied().filter(|address| family(*address) == family_index);
     all().nth(turn.checked_rem(all().count())?)
 }
 
@@ -173,7 +173,9 @@ impl Delivery {
     /// The probes of the next round.
     pub fn plan(&mut self, targets: &Targets) -> Vec<Probe> {
         self.round += 1;
-        let routers = |of| targets.routers.iter().filter(move |r| family(r.gateway) == of);
+        let routers = |family_index| {
+            targets.routers.iter().filter(move |r| family(r.gateway) == family_index)
+        };
         // A director without a router for a family reports that as a local problem.
         let all = targets.vips.iter().chain(&targets.lips);
         let all = all.filter(|address| routers(family(**address)).next().is_some());
@@ -183,9 +185,9 @@ impl Delivery {
         let lost = || self.addresses.iter().filter(|(_, state)| state.losses > 0);
         let mut retries: Vec<_> = lost().filter(|(_, state)| state.filtered.is_none()).collect();
         retries.sort_by_key(|(_, state)| std::cmp::Reverse(state.losses.min(LOSSES)));
-        let (before, behind): (Vec<_>, Vec<_>) =
+        let (before, after): (Vec<_>, Vec<_>) =
             self.addresses.iter().partition(|(address, _)| Some(**address) <= self.swept);
-        let sweep: Vec<_> = behind.into_iter().chain(before).take(SWEEP).collect();
+        let sweep: Vec<_> = after.into_iter().chain(before).take(SWEEP).collect();
         self.swept = sweep.last().map(|(address, _)| **address);
         let due: BTreeMap<_, _> = retries.into_iter().take(RETRIES).chain(sweep).collect();
         // Suspects go first and answered addresses last, so a rate limit affects other addresses in each round.
@@ -199,12 +201,13 @@ impl Delivery {
             probes.extend(router.map(|router| Probe { test: Test::Address(*address), router }));
         }
         for router in &targets.routers {
-            let (of, mut tests) = (family(router.gateway), Vec::new());
-            if lost().any(|(address, _)| family(*address) == of) {
+            let (family_index, mut tests) = (family(router.gateway), Vec::new());
+            if lost().any(|(address, _)| family(*address) == family_index) {
                 tests.push(Test::Control(router.source));
-                tests.extend(pick(&targets.backends, of, self.round).map(Test::Control));
+                tests.extend(pick(&targets.backends, family_index, self.round).map(Test::Control));
             }
-            let lips = [&targets.lips, &targets.other_lips].map(|lips| pick(lips, of, self.round));
+            let lips = [&targets.lips, &targets.other_lips]
+                .map(|lips| pick(lips, family_index, self.round));
             if let [Some(own), Some(other)] = lips {
                 tests.extend([other, own].map(Test::Source));
             }
@@ -218,9 +221,10 @@ impl Delivery {
 
     /// Takes the result of a round: each probe in the planned order, and whether it was answered.
     pub fn record(&mut self, targets: &Targets, results: &[(Probe, bool)], traffic: &Traffic) {
-        for of in 0..2 {
-            let results = results.iter().filter(|(probe, _)| family(probe.router.gateway) == of);
-            self.record_addresses(of, targets, &results.collect::<Vec<_>>(), traffic);
+        for family_index in 0..2 {
+            let results =
+                results.iter().filter(|(probe, _)| family(probe.router.gateway) == family_index);
+            self.record_addresses(family_index, targets, &results.collect::<Vec<_>>(), traffic);
         }
         // Both tests are pairs of the probe itself and a control.
         let losses = |before: &BTreeMap<Router, u32>, is_of_pair: fn(&Test) -> bool| {
@@ -235,7 +239,7 @@ impl Delivery {
 
     fn record_addresses(
         &mut self,
-        of: usize,
+        family_index: usize,
         targets: &Targets,
         results: &[&(Probe, bool)],
         traffic: &Traffic,
@@ -260,15 +264,18 @@ impl Delivery {
                 lost = true;
             }
         }
-        self.blind[of] =
-            if lost && last_control.is_none() { self.blind[of].saturating_add(1) } else { 0 };
+        self.unverified_rounds[family_index] = if lost && last_control.is_none() {
+            self.unverified_rounds[family_index].saturating_add(1)
+        } else {
+            0
+        };
         // Replies are not counted by LIP. They overrule the probes only if no LIP that could have received them answers.
-        let mut lips = targets.lips.iter().filter(|lip| family(**lip) == of);
-        let replies = traffic.replies[of]
+        let mut lips = targets.lips.iter().filter(|lip| family(**lip) == family_index);
+        let replies = traffic.replies[family_index]
             && lips.all(|lip| self.addresses.get(lip).is_some_and(|state| state.losses > 0));
         for (address, state) in &mut self.addresses {
             let suspect = state.losses >= LOSSES_BEFORE_TRAFFIC || state.filtered.is_some();
-            if family(*address) == of
+            if family(*address) == family_index
                 && suspect
                 && (traffic.vips.contains(address) || replies && targets.lips.contains(address))
             {
@@ -299,11 +306,11 @@ impl Delivery {
                 ));
             }
         }
-        let lasting = |losses: &BTreeMap<Router, u32>| -> BTreeSet<(String, u16)> {
+        let persistent = |losses: &BTreeMap<Router, u32>| -> BTreeSet<(String, u16)> {
             let routers = losses.iter().filter(|(_, losses)| **losses >= LOSSES);
             routers.map(|(router, _)| (router.interface.clone(), router.mtu)).collect()
         };
-        for (interface, mtu) in lasting(&self.length_losses) {
+        for (interface, mtu) in persistent(&self.length_losses) {
             findings.push(Finding::new(
                 OutageKind::Mtu,
                 format!(
@@ -315,7 +322,7 @@ impl Delivery {
                 ),
             ));
         }
-        for (interface, _) in lasting(&self.source_losses) {
+        for (interface, _) in persistent(&self.source_losses) {
             findings.push(Finding::new(
                 OutageKind::SourceFilter,
                 format!(
@@ -331,8 +338,9 @@ impl Delivery {
 
     /// What cannot be verified because ICMP is filtered.
     pub fn warnings(&self) -> Vec<String> {
-        let blind = ["IPv4", "IPv6"].into_iter().zip(self.blind).filter(|(_, n)| *n >= LOSSES);
-        let mut warnings: Vec<String> = blind
+        let unverified_rounds =
+            ["IPv4", "IPv6"].into_iter().zip(self.unverified_rounds).filter(|(_, n)| *n >= LOSSES);
+        let mut warnings: Vec<String> = unverified_rounds
             .map(|(family, _)| {
                 format!(
                     "delivery of {family} VIPs and LIPs is not verified: the routers forward no ICMP echo from the \

@@ -81,7 +81,7 @@ pub struct Sample {
 
 impl Sample {
     /// Reads the forwarder's counters.
-    pub fn of(counted: &CounterSnapshot) -> Sample {
+    pub fn from_counters(counted: &CounterSnapshot) -> Sample {
         let core = &counted.packets;
         // These two count replies that the director requested and consumed.
         let consumed = [DropReason::ReachAnswer, DropReason::EndAtRest];
@@ -218,9 +218,11 @@ mod tests {
 
     #[test]
     fn remedies_name_existing_reasons() {
-        let of_core = |reason| DropReason::ALL.iter().any(|known| known.label() == reason);
-        assert!(FAULTS.iter().all(|(reason, _)| reason.starts_with("xdp_") || of_core(*reason)));
+        let is_core_reason = |reason| DropReason::ALL.iter().any(|known| known.label() == reason);
+        assert!(
+            FAULTS.iter().all(|(reason, _)| reason.starts_with("xdp_") || is_core_reason(*reason))
+        );
         let mut harmful = HARMFUL.iter().flat_map(|(reasons, _)| *reasons);
-        assert!(harmful.all(|reason| reason.starts_with('x') || of_core(*reason)));
+        assert!(harmful.all(|reason| reason.starts_with('x') || is_core_reason(*reason)));
     }
 }

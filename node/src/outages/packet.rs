@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use holdfast_director::core::delivery::MARK;
+use holdfast_director::core::delivery_probe::MAGIC;
 use holdfast_director::wire::ip::{header_len_of, pseudo_header};
 use holdfast_director::wire::{checksum, emit, ethernet, icmp, ipv4, ipv6};
 use holdfast_schema::flow::Addr;
@@ -23,7 +23,7 @@ pub const ICMP_OFFSETS: [usize; 3] = [
     ethernet::HEADER_LEN + ipv6::HEADER_LEN + FRAGMENT_HEADER_LEN,
 ];
 
-/// An ICMP echo message whose data is [`MARK`] and a token.
+/// An ICMP echo message whose data is [`MAGIC`] and a token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Echo {
     /// Its source address.
@@ -59,8 +59,12 @@ impl Echo {
             let offset = (index * size) as u16;
             let more = u16::from((index + 1) * size < message.len());
             if !v4 {
-                let (place, id) = ((offset | more).to_be_bytes(), (token as u32).to_be_bytes());
-                return frame(FRAGMENT_V6, &[&[protocol, 0], &place[..], &id, data].concat());
+                let (offset_field, id) =
+                    ((offset | more).to_be_bytes(), (token as u32).to_be_bytes());
+                return frame(
+                    FRAGMENT_V6,
+                    &[&[protocol, 0], &offset_field[..], &id, data].concat(),
+                );
             }
             let mut frame = frame(protocol, data);
             let ip = &mut frame[ethernet::HEADER_LEN..][..ipv4::HEADER_LEN];
@@ -84,7 +88,7 @@ impl Echo {
         };
         let token = token.to_be_bytes();
         // Identifier and sequence number are the token's low half.
-        let mut message = [&[kind, 0, 0, 0], &token[4..], &MARK, &token].concat();
+        let mut message = [&[kind, 0, 0, 0], &token[4..], &MAGIC, &token].concat();
         // A stateful router must not match an unsolicited reply with a request of the same round.
         if self.is_reply {
             message[4] ^= 0x80;
@@ -116,15 +120,15 @@ pub struct Redirect {
 
 /// The redirect in a received frame, which may be truncated.
 pub fn redirect(frame: &[u8]) -> Option<Redirect> {
-    let of = usize::from(is_ipv6(frame));
-    let message = frame.get(ICMP_OFFSETS[of]..)?;
-    let found = (*frame.get(PROTOCOL_OFFSETS[of])?, *message.first()?);
-    if found != ([ipv4::PROTOCOL_ICMP, ICMP_V6][of], REDIRECT[of]) {
+    let family_index = usize::from(is_ipv6(frame));
+    let message = frame.get(ICMP_OFFSETS[family_index]..)?;
+    let found = (*frame.get(PROTOCOL_OFFSETS[family_index])?, *message.first()?);
+    if found != ([ipv4::PROTOCOL_ICMP, ICMP_V6][family_index], REDIRECT[family_index]) {
         return None;
     }
     // The destination follows 16 bytes of the quoted IPv4 header, or the IPv6 target address.
     let rest = message.get(icmp::HEADER_LEN + 16..)?;
-    let destination = match of {
+    let destination = match family_index {
         0 => IpAddr::from(*rest.first_chunk::<4>()?),
         _ => IpAddr::from(*rest.first_chunk::<16>()?),
     };
@@ -137,7 +141,7 @@ pub fn token(frame: &[u8]) -> Option<(u64, bool)> {
     let offsets = if is_ipv6(frame) { &ICMP_OFFSETS[1..] } else { &ICMP_OFFSETS[..1] };
     offsets.iter().find_map(|&offset| {
         let (header, data) = frame.get(offset..)?.split_at_checked(icmp::HEADER_LEN)?;
-        let token = u64::from_be_bytes(*data.strip_prefix(&MARK)?.first_chunk()?);
+        let token = u64::from_be_bytes(*data.strip_prefix(&MAGIC)?.first_chunk()?);
         Some((token, [icmp::ECHO_REPLY, icmp::ECHO_REPLY_V6].contains(&header[0])))
     })
 }
@@ -185,7 +189,7 @@ mod tests {
 
     #[test]
     fn redirect_is_recognized_and_answers_no_probe() {
-        for (of, src, dst) in
+        for (family_index, src, dst) in
             [(0, "192.0.2.2", "203.0.113.10"), (1, "2001:db8::2", "2001:db8:1::10")]
         {
             let (src, dst) = (src.parse().unwrap(), dst.parse().unwrap());
@@ -195,8 +199,8 @@ mod tests {
                 IpAddr::V4(_) => probe[ethernet::HEADER_LEN..].to_vec(),
                 IpAddr::V6(dst) => [[0xfe; 16], dst.octets()].concat(),
             };
-            let header = [REDIRECT[of], 0, 0, 0, 0, 0, 0, 0];
-            let frame = [&probe[..ICMP_OFFSETS[of]], &header, &body].concat();
+            let header = [REDIRECT[family_index], 0, 0, 0, 0, 0, 0, 0];
+            let frame = [&probe[..ICMP_OFFSETS[family_index]], &header, &body].concat();
             assert_eq!(redirect(&frame), Some(Redirect { to_mac: [2; 6], destination: dst }));
             assert_eq!((token(&frame), redirect(&probe)), (None, None));
             assert!((0..62).all(|length| redirect(&frame[..length]).is_none()));

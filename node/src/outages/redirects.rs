@@ -10,7 +10,7 @@ use super::packet::Redirect;
 
 /// The rounds for which a redirect is reported. Linux sends a host nine redirects and no more while that host ignores
 /// them, as probes do. So their absence does not prove a repair.
-const REMEMBERED: u32 = 3_600;
+const REPORT_ROUNDS: u32 = 3_600;
 
 /// For each data interface, the rounds since its last redirect.
 #[derive(Debug, Default)]
@@ -21,7 +21,7 @@ impl Redirects {
     pub fn record(&mut self, targets: &Targets, received: &[Redirect]) {
         self.0.retain(|_, rounds| {
             *rounds += 1;
-            *rounds < REMEMBERED
+            *rounds < REPORT_ROUNDS
         });
         let served = [&targets.vips, &targets.lips, &targets.other_lips];
         for redirect in received {
@@ -64,7 +64,7 @@ mod tests {
         assert_eq!(redirects.warnings().count(), 0);
         for destination in [targets.vips[1], targets.lips[0]] {
             redirects.record(&targets, &[Redirect { to_mac, destination }]);
-            for _ in 0..REMEMBERED {
+            for _ in 0..REPORT_ROUNDS {
                 assert_eq!(redirects.warnings().count(), 1);
                 redirects.record(&targets, &[]);
             }

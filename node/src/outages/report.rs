@@ -178,7 +178,7 @@ fn unanswered_finding(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::announce::wish::tests::cluster;
+    use crate::announce::desired::tests::cluster;
 
     #[test]
     fn equal_findings_merge_and_mtus_are_compared() {

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
-use holdfast_director::core::delivery::MARK;
+use holdfast_director::core::delivery_probe::MAGIC;
 use holdfast_director::tables::Route;
 use holdfast_director::wire::{ethernet, icmp, ipv4};
 use nix::ifaddrs::getifaddrs;
@@ -27,7 +27,7 @@ const BURST: usize = 25;
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Routers of one family that probes go through.
-const MOST_ROUTERS: usize = 4;
+const MAX_ROUTERS: usize = 4;
 
 /// Bytes of a frame that are received: enough for the token, and for a redirect's destination.
 const SNAP_LEN: usize = 128;
@@ -44,7 +44,7 @@ fn filter(ether_type: u16) -> Vec<SockFilter> {
     const LOAD: u16 = (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16;
     const EQUALS: u16 = (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16;
     const RETURN: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
-    let mark = u32::from_be_bytes([MARK[0], MARK[1], MARK[2], MARK[3]]);
+    let mark = u32::from_be_bytes([MAGIC[0], MAGIC[1], MAGIC[2], MAGIC[3]]);
     let accept_at = |offset: usize| {
         [
             SockFilter::new(LOAD, 0, 0, (offset + icmp::HEADER_LEN) as u32),
@@ -52,13 +52,13 @@ fn filter(ether_type: u16) -> Vec<SockFilter> {
             SockFilter::new(RETURN, 0, 0, SNAP_LEN as u32),
         ]
     };
-    let of = usize::from(ether_type == ethernet::TYPE_IPV6);
+    let family_index = usize::from(ether_type == ethernet::TYPE_IPV6);
     // This comes first, because a load beyond the end of a frame rejects the frame.
     let redirects = [
-        SockFilter::new(LOAD_BYTE, 0, 0, PROTOCOL_OFFSETS[of] as u32),
-        SockFilter::new(EQUALS, 0, 3, [ipv4::PROTOCOL_ICMP, ICMP_V6][of].into()),
-        SockFilter::new(LOAD_BYTE, 0, 0, ICMP_OFFSETS[of] as u32),
-        SockFilter::new(EQUALS, 0, 1, REDIRECT[of].into()),
+        SockFilter::new(LOAD_BYTE, 0, 0, PROTOCOL_OFFSETS[family_index] as u32),
+        SockFilter::new(EQUALS, 0, 3, [ipv4::PROTOCOL_ICMP, ICMP_V6][family_index].into()),
+        SockFilter::new(LOAD_BYTE, 0, 0, ICMP_OFFSETS[family_index] as u32),
+        SockFilter::new(EQUALS, 0, 1, REDIRECT[family_index].into()),
         SockFilter::new(RETURN, 0, 0, SNAP_LEN as u32),
     ];
     let marks = ICMP_OFFSETS.into_iter().flat_map(accept_at);
@@ -111,15 +111,17 @@ impl Prober {
             let Route::Gateway(hop) = route else { continue };
             let v6 = prefix.address().is_ipv6();
             let known = || routers.iter().filter(|router| router.gateway.is_ipv6() == v6);
-            if known().count() == MOST_ROUTERS || known().any(|router| router.mac == hop.dst_mac) {
+            if known().count() == MAX_ROUTERS || known().any(|router| router.mac == hop.dst_mac) {
                 continue;
             }
             let router = || {
                 let (name, link) = network.links.iter().find(|(_, l)| l.mac == hop.src_mac)?;
                 let mut gateways = network.hops.gateways.iter().filter(|(_, g)| g.resolved);
-                let ((_, gateway), _) =
-                    gateways.find(|((on, ip), _)| *on == link.index && ip.is_ipv6() == v6)?;
-                let own = addresses.iter().filter(|(on, ip)| on == name && ip.is_ipv6() == v6);
+                let ((_, gateway), _) = gateways
+                    .find(|((interface, ip), _)| *interface == link.index && ip.is_ipv6() == v6)?;
+                let own = addresses
+                    .iter()
+                    .filter(|(interface, ip)| interface == name && ip.is_ipv6() == v6);
                 let (_, source) = own.max_by_key(|(_, ip)| common_bits(*ip, *gateway))?;
                 Some(Router {
                     interface: name.clone(),

@@ -16,16 +16,16 @@ use serde::{Deserialize, Serialize};
 pub type Pair = (ListenerId, BackendId);
 
 /// The most suspects of one director.
-const MOST_SUSPECTS: usize = 256;
+const MAX_SUSPECTS: usize = 256;
 
 /// Rounds that a refutation may need.
-const REFUTATION: u32 = 3;
+const REFUTATION_ROUNDS: u32 = 3;
 
 /// Unanswered attempts through a listener, on all directors together, that make an outage.
-const ATTEMPTS: u64 = 3;
+const MIN_ATTEMPTS: u64 = 3;
 
 /// A suspect is forgotten after this many rounds without an attempt.
-const FORGET: u32 = 20;
+const EXPIRY_ROUNDS: u32 = 20;
 
 /// What this director has counted for a pair since its start.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -45,7 +45,7 @@ pub struct Rule {
     /// attempts too.
     pub shared: bool,
     /// Rounds to wait, so that the health check can find a dead backend first.
-    pub patience: u32,
+    pub grace_rounds: u32,
 }
 
 /// A pair whose new connections get no answer on one director.
@@ -74,17 +74,17 @@ pub struct Tracker {
 
 impl Tracker {
     /// Takes the counts of a round and returns what was added since the round before. `rule` gives none for pairs that
-    /// are not evaluated now. `elsewhere` has the rounds since the last answer on another director.
+    /// are not evaluated now. `remote_answer_ages` has the rounds since the last answer on another director.
     pub fn record(
         &mut self,
         counts: HashMap<Pair, Counts>,
         rule: impl Fn(&Pair) -> Option<Rule>,
-        elsewhere: &HashMap<Pair, u32>,
+        remote_answer_ages: &HashMap<Pair, u32>,
     ) -> Vec<(Pair, Counts)> {
         self.round += 1;
         self.answered.retain(|pair, _| counts.contains_key(pair));
         let (mut earlier, mut all) = (std::mem::take(&mut self.suspects), Vec::new());
-        let mut room = MOST_SUSPECTS - earlier.len();
+        let mut room = MAX_SUSPECTS - earlier.len();
         for (pair, now) in &counts {
             let before = self.counts.get(pair).copied().unwrap_or_default();
             let new = Counts {
@@ -107,15 +107,17 @@ impl Tracker {
                 None => continue,
             };
             // The rounds of two directors are not aligned.
-            if rule.shared && elsewhere.get(pair).is_some_and(|age| *age <= suspect.rounds + 1) {
+            if rule.shared
+                && remote_answer_ages.get(pair).is_some_and(|age| *age <= suspect.rounds + 1)
+            {
                 continue;
             }
             let attempts = if rule.shared { new.opened } else { new.requests.max(new.opened) };
             if attempts > 0 {
                 (suspect.attempts, last) = (suspect.attempts + attempts, self.round);
             }
-            suspect.overdue = suspect.rounds >= rule.patience;
-            if self.round - last < FORGET {
+            suspect.overdue = suspect.rounds >= rule.grace_rounds;
+            if self.round - last < EXPIRY_ROUNDS {
                 self.suspects.insert(*pair, (suspect, last));
             }
         }
@@ -136,9 +138,9 @@ impl Tracker {
 
 /// Of the suspects of one listener on all directors, those that make an outage.
 pub fn confirmed<T>(mut suspects: Vec<(T, &Suspect)>) -> Vec<(T, &Suspect)> {
-    suspects.retain(|(_, suspect)| suspect.rounds >= REFUTATION);
+    suspects.retain(|(_, suspect)| suspect.rounds >= REFUTATION_ROUNDS);
     let attempts = suspects.iter().fold(0u64, |sum, (_, s)| sum.saturating_add(s.attempts));
-    if attempts < ATTEMPTS || !suspects.iter().any(|(_, suspect)| suspect.overdue) {
+    if attempts < MIN_ATTEMPTS || !suspects.iter().any(|(_, suspect)| suspect.overdue) {
         suspects.clear();
     }
     suspects
@@ -149,8 +151,8 @@ mod tests {
     use super::*;
 
     const PAIR: Pair = (ListenerId(1), BackendId(2));
-    const FULL_NAT: Option<Rule> = Some(Rule { shared: false, patience: 5 });
-    const DNAT: Option<Rule> = Some(Rule { shared: true, patience: 5 });
+    const FULL_NAT: Option<Rule> = Some(Rule { shared: false, grace_rounds: 5 });
+    const DNAT: Option<Rule> = Some(Rule { shared: true, grace_rounds: 5 });
 
     /// One round with these new sessions, client packets and answers. Returns whether there is an outage.
     fn round(tracker: &mut Tracker, rule: Option<Rule>, new: [u64; 3], age: Option<u32>) -> bool {
@@ -182,8 +184,8 @@ mod tests {
         let mut tracker = Tracker::default();
         round(&mut tracker, FULL_NAT, [9, 9, 0], None);
         let found: Vec<_> =
-            (0..FORGET).map(|_| round(&mut tracker, FULL_NAT, [0; 3], None)).collect();
-        assert_eq!(found[FORGET as usize - 2..], [true, false]);
+            (0..EXPIRY_ROUNDS).map(|_| round(&mut tracker, FULL_NAT, [0; 3], None)).collect();
+        assert_eq!(found[EXPIRY_ROUNDS as usize - 2..], [true, false]);
     }
 
     #[test]
@@ -198,13 +200,13 @@ mod tests {
     #[test]
     fn dnat_answers_at_another_director_refute_the_suspect() {
         for (answers, expected) in [(0, true), (1, false)] {
-            let (mut here, mut there) = (Tracker::default(), Tracker::default());
+            let (mut local, mut remote) = (Tracker::default(), Tracker::default());
             let (mut age, mut found) = (None, false);
             for second in 0..10 {
-                let published = here.suspects();
-                found |= round(&mut here, DNAT, [if second == 0 { 5 } else { 0 }, 9, 0], age);
-                round(&mut there, DNAT, [0, 0, if second == 0 { answers } else { 0 }], None);
-                age = published.first().and_then(|suspect| there.last_answer(&suspect.pair));
+                let published = local.suspects();
+                found |= round(&mut local, DNAT, [if second == 0 { 5 } else { 0 }, 9, 0], age);
+                round(&mut remote, DNAT, [0, 0, if second == 0 { answers } else { 0 }], None);
+                age = published.first().and_then(|suspect| remote.last_answer(&suspect.pair));
             }
             assert_eq!(found, expected);
         }
@@ -217,7 +219,7 @@ mod tests {
             let counts = Counts { opened, ..Counts::default() };
             let all = (0..1_000).map(|n| ((PAIR.0, BackendId(n)), counts));
             tracker.record(all.collect(), |_| FULL_NAT, &HashMap::new());
-            assert_eq!(tracker.suspects().len(), MOST_SUSPECTS);
+            assert_eq!(tracker.suspects().len(), MAX_SUSPECTS);
         }
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use holdfast_director::accounts::Counted;
+use holdfast_director::counter_slots::PairTotals;
 use holdfast_schema::admin::{LeadingDrop, Outage};
 use holdfast_schema::cluster::{BackendId, ClusterState, DirectorId, ListenerId, MemberState};
 use holdfast_schema::config::{HealthSpec, ListenerSpec};
@@ -23,7 +23,7 @@ use super::socket::Prober;
 use super::unanswered::{Counts, Pair, Rule, Tracker};
 use crate::clock::mono_ms;
 use crate::forward::Forwarder;
-use crate::health::service::say;
+use crate::health::service::broadcast;
 use crate::node::Node;
 use crate::peers::{Message, SUMMARY_LIFETIME_MS};
 
@@ -76,7 +76,7 @@ pub fn run(node: &Node) {
         if let (Some(cluster), Some(me)) = (node.cluster(), node.me()) {
             let report = watch.round(node, &cluster, me);
             node.outages.put(me, report.clone());
-            say(node, &Message::Outages(Box::new(report)));
+            broadcast(node, &Message::Outages(Box::new(report)));
             watch.log(node.outages.merged(&cluster).outages);
             watch.probe(deadline);
         }
@@ -102,7 +102,7 @@ struct Watch {
 }
 
 /// This director's view of the cluster during one round.
-struct Situation<'a> {
+struct RoundContext<'a> {
     node: &'a Node,
     cluster: &'a ClusterState,
     me: DirectorId,
@@ -111,7 +111,7 @@ struct Situation<'a> {
     /// It is active and ready.
     serving: bool,
     /// A running director sends no reports: it has an older release, or has just started.
-    mixed: bool,
+    mixed_releases: bool,
 }
 
 impl Watch {
@@ -122,20 +122,20 @@ impl Watch {
         others.remove(&me);
         let silent =
             |id: &DirectorId| node.summaries.get(*id).is_some() && !others.contains_key(id);
-        let mixed = cluster.members.keys().any(silent);
+        let mixed_releases = cluster.members.keys().any(silent);
         let active = cluster.members.get(&me).is_some_and(|m| m.state == MemberState::Active);
         let serving = active && node.announced.lock().ready;
-        let now = Situation { node, cluster, me, others, serving, mixed };
+        let context = RoundContext { node, cluster, me, others, serving, mixed_releases };
 
-        let traffic = self.connections(&now, forwarder, &mut report);
-        self.deliveries(&now, &traffic, &mut report);
+        let traffic = self.check_connections(&context, forwarder, &mut report);
+        self.check_delivery(&context, &traffic, &mut report);
         if let Ok(counters) = forwarder.counters() {
-            self.drops.record(Sample::of(&counters));
+            self.drops.record(Sample::from_counters(&counters));
         }
         *node.outages.leading_drop.lock() = self.drops.leading();
         report.findings.extend(self.drops.finding().filter(|_| serving));
         if active {
-            self.routing(&now, &mut report);
+            self.check_routing(&context, &mut report);
             let network = node.network.borrow().clone();
             report.mtu = network.links.iter().filter(|(_, l)| l.up).map(|(_, l)| l.mtu).min();
         } else {
@@ -146,9 +146,9 @@ impl Watch {
     }
 
     /// Examines BGP and BFD.
-    fn routing(&mut self, now: &Situation<'_>, report: &mut Report) {
-        let Some(bird) = now.node.bird.as_ref().map(|bird| bird.latest()) else { return };
-        let peers = now.node.store.peers();
+    fn check_routing(&mut self, context: &RoundContext<'_>, report: &mut Report) {
+        let Some(bird) = context.node.bird.as_ref().map(|bird| bird.latest()) else { return };
+        let peers = context.node.store.peers();
         let alone = !peers.is_empty() && peers.iter().all(|peer| !peer.up);
         match &*bird {
             // It is cut off from the network. The others report it as down, and its sessions get their usual time to
@@ -168,13 +168,13 @@ impl Watch {
     }
 
     /// Looks for unanswered connections. Returns the traffic that has arrived.
-    fn connections(
+    fn check_connections(
         &mut self,
-        now: &Situation<'_>,
+        context: &RoundContext<'_>,
         forwarder: &Forwarder,
         report: &mut Report,
     ) -> Traffic {
-        let Situation { node, cluster, others, .. } = now;
+        let RoundContext { node, cluster, others, .. } = context;
         let listeners: HashMap<ListenerId, &ListenerSpec> =
             cluster.listeners.values().map(|listener| (listener.id, &listener.spec)).collect();
         let backends: HashMap<BackendId, (IpAddr, &HealthSpec)> = (cluster.groups.values())
@@ -185,26 +185,30 @@ impl Watch {
         // A director that stopped reporting may have forwarded answers that no other director saw.
         let reporters: Vec<DirectorId> = others.keys().copied().collect();
         let stable = std::mem::replace(&mut self.reporters, reporters) == self.reporters;
-        let (judged, checked) = (node.health.current(), node.health.runner.report());
+        let (cluster_health, local_health) = (node.health.current(), node.health.runner.report());
         let rule = |(listener, backend): &Pair| {
             let (listener, (_, health)) = (listeners.get(listener)?, backends.get(backend)?);
-            let healthy = [&judged.healthy, &checked.healthy].map(|all| all.get(backend).copied());
+            let healthy = [&cluster_health.healthy, &local_health.healthy]
+                .map(|all| all.get(backend).copied());
             // Without BGP the routers do not know which director owns a LIP.
             let shared = listener.mode == ForwardingMode::Dnat || node.spec.announce.is_none();
-            let applies = now.serving
+            let applies = context.serving
                 && listener.protocol == Protocol::Tcp
                 && !listener.mode.is_direct()
                 && !healthy.contains(&Some(false))
-                && (!shared || stable && !now.mixed);
-            applies.then(|| Rule { shared, patience: patience(health) })
+                && (!shared || stable && !context.mixed_releases);
+            applies.then(|| Rule { shared, grace_rounds: grace_rounds(health) })
         };
-        let mut elsewhere: HashMap<Pair, u32> = HashMap::new();
+        let mut remote_answer_ages: HashMap<Pair, u32> = HashMap::new();
         for (pair, age) in others.values().flat_map(|other| &other.answered) {
-            elsewhere.entry(*pair).and_modify(|least| *least = (*least).min(*age)).or_insert(*age);
+            remote_answer_ages
+                .entry(*pair)
+                .and_modify(|least| *least = (*least).min(*age))
+                .or_insert(*age);
         }
-        let counts = forwarder.sessions().counted().0.iter().filter_map(counts).collect();
+        let counts = forwarder.sessions().counter_values().0.iter().filter_map(counts).collect();
         let mut traffic = Traffic::default();
-        for ((listener, backend), new) in self.tracker.record(counts, rule, &elsewhere) {
+        for ((listener, backend), new) in self.tracker.record(counts, rule, &remote_answer_ages) {
             let Some(listener) = listeners.get(&listener) else { continue };
             if new.requests > 0 {
                 report.receiving.insert(listener.vip);
@@ -224,8 +228,13 @@ impl Watch {
     }
 
     /// Evaluates the last round's probes, and chooses the next targets.
-    fn deliveries(&mut self, now: &Situation<'_>, traffic: &Traffic, report: &mut Report) {
-        let next = self.next_targets(now);
+    fn check_delivery(
+        &mut self,
+        context: &RoundContext<'_>,
+        traffic: &Traffic,
+        report: &mut Report,
+    ) {
+        let next = self.next_targets(context);
         match (&self.targets, &next) {
             (Some(targets), Some(_)) => {
                 self.delivery.record(targets, &self.results, traffic);
@@ -243,29 +252,29 @@ impl Watch {
         }
     }
 
-    fn next_targets(&mut self, now: &Situation<'_>) -> Option<Targets> {
-        let Situation { node, cluster, me, .. } = now;
+    fn next_targets(&mut self, context: &RoundContext<'_>) -> Option<Targets> {
+        let RoundContext { node, cluster, me, .. } = context;
         let announces = |announcement: Option<&str>| announcement.is_some_and(|a| a != "withdrawn");
         let peer_announces = |id: &DirectorId| {
             node.summaries.get(*id).is_some_and(|s| announces(s.announcement.as_deref()))
         };
         let announced = node.spec.announce.is_none()
             || announces(node.announced.lock().announcement.as_deref())
-            || now.others.keys().any(peer_announces);
+            || context.others.keys().any(peer_announces);
         // Without announcements the cause is known already.
-        if !now.serving || !announced {
+        if !context.serving || !announced {
             return None;
         }
         let network = node.network.borrow().clone();
         let routers = self.prober.as_mut()?.routers(&network);
         let routers = routers.inspect_err(|error| tracing::warn!(%error, "cannot list addresses"));
-        let in_service = now.others.iter().filter(|(_, report)| report.mtu.is_some());
+        let in_service = context.others.iter().filter(|(_, report)| report.mtu.is_some());
         let health = node.health.current();
         let backends = cluster.groups.values().flat_map(|group| group.backends.values());
         let backends = backends.filter(|backend| health.healthy.get(&backend.id) == Some(&true));
         let mut targets = Targets { routers: routers.ok()?, ..Targets::default() };
         // A probe may reach any director, and older releases do not answer all of them.
-        if !now.mixed {
+        if !context.mixed_releases {
             targets.vips = cluster.vips();
             targets.lips = cluster.lips_of(*me).collect();
             targets.other_lips = in_service.flat_map(|(id, _)| cluster.lips_of(*id)).collect();
@@ -297,15 +306,15 @@ impl Watch {
     }
 }
 
-fn counts(counted: &Counted) -> Option<(Pair, Counts)> {
-    let sums = &counted.sums;
+fn counts(counted: &PairTotals) -> Option<(Pair, Counts)> {
+    let sums = &counted.totals;
     let (requests, answers) = (sums.forwarded(false).0, sums.forwarded(true).0);
     let counts = Counts { opened: sums.opened(), requests, answers };
     Some(((counted.listener?, counted.backend?), counts))
 }
 
 /// The rounds that a health check needs to find a dead backend, within what an operator can wait for.
-fn patience(health: &HealthSpec) -> u32 {
+fn grace_rounds(health: &HealthSpec) -> u32 {
     let ms = u32::from(health.fall) * health.interval_ms + health.timeout_ms;
     (ms.div_ceil(1_000) + 1).clamp(5, 9)
 }

@@ -10,7 +10,7 @@ use std::path::Path;
 use holdfast_schema::cluster::MemberState;
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::flow::Protocol::Tcp;
-use holdfast_schema::session::{ForwardingMode, HalfSeen, Incarnation, SessionFlags};
+use holdfast_schema::session::{DirectionState, ForwardingMode, Incarnation, SessionFlags};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -18,7 +18,7 @@ use super::*;
 
 fn record() -> SessionRecord {
     let (client, vip) = ("192.0.2.1:40000".parse().unwrap(), "203.0.113.10:80".parse().unwrap());
-    let half = |n| HalfSeen { age_ms: n, seq: n + 1, ack: n + 2 };
+    let half = |n| DirectionState { age_ms: n, seq: n + 1, ack: n + 2 };
     SessionRecord {
         key: FlowKey::new(Tcp, client, vip),
         reply: FlowKey::new(Tcp, vip, client),
@@ -71,7 +71,7 @@ fn requests() -> Vec<Request> {
         state: Some("established".to_owned()),
         limit: Some(9),
     };
-    let uses = Uses {
+    let uses = ResourceSet {
         listeners: [ListenerId(1)].into(),
         backends: [BackendId(2)].into(),
         lips: ["10.99.0.1".parse().unwrap()].into(),
@@ -110,23 +110,24 @@ fn responses() -> Vec<Response> {
 }
 
 /// Whether `new` contains every field of `old` with the same value.
-fn says_all(old: &Value, new: &Value) -> bool {
+fn contains_all_fields(old: &Value, new: &Value) -> bool {
     match (old, new) {
-        (Value::Object(old), Value::Object(new)) => {
-            old.iter().all(|(key, value)| new.get(key).is_some_and(|new| says_all(value, new)))
-        }
+        (Value::Object(old), Value::Object(new)) => old
+            .iter()
+            .all(|(key, value)| new.get(key).is_some_and(|new| contains_all_fields(value, new))),
         (Value::Array(old), Value::Array(new)) => {
-            old.len() == new.len() && old.iter().zip(new).all(|(old, new)| says_all(old, new))
+            old.len() == new.len()
+                && old.iter().zip(new).all(|(old, new)| contains_all_fields(old, new))
         }
         _ => old == new,
     }
 }
 
 /// Adds an unknown field, as a later release might, to every object that can be extended.
-fn grow(value: &mut Value, within: &str) {
+fn add_unknown_fields(value: &mut Value, within: &str) {
     match value {
         Value::Object(fields) => {
-            fields.iter_mut().for_each(|(key, value)| grow(value, key));
+            fields.iter_mut().for_each(|(key, value)| add_unknown_fields(value, key));
             // The keys of these objects are names or IDs rather than fields, or they are query filters, where an
             // unknown key must not be ignored.
             let fixed = ["", "healthy", "by_owner", "1", "sessions", "count"];
@@ -134,19 +135,25 @@ fn grow(value: &mut Value, within: &str) {
                 fields.insert("from-a-later-release".to_owned(), Value::Bool(true));
             }
         }
-        Value::Array(values) => values.iter_mut().for_each(|value| grow(value, "element")),
+        Value::Array(values) => {
+            values.iter_mut().for_each(|value| add_unknown_fields(value, "element"))
+        }
         _ => {}
     }
 }
 
 #[track_caller]
-fn both_understand<T: Serialize + DeserializeOwned + Debug>(said: &str, value: &T) {
+fn assert_compatible<T: Serialize + DeserializeOwned + Debug>(old_json: &str, value: &T) {
     let read = |text: &str| format!("{:?}", serde_json::from_str::<T>(text).expect(text));
-    assert_eq!(read(said), format!("{value:?}"), "a message from an older release");
-    let (old, new) = (serde_json::from_str(said).unwrap(), serde_json::to_value(value).unwrap());
-    assert!(says_all(&old, &new), "a field that an older release needs is missing:\n{old}\n{new}");
+    assert_eq!(read(old_json), format!("{value:?}"), "a message from an older release");
+    let (old, new) =
+        (serde_json::from_str(old_json).unwrap(), serde_json::to_value(value).unwrap());
+    assert!(
+        contains_all_fields(&old, &new),
+        "a field that an older release needs is missing:\n{old}\n{new}"
+    );
     let mut later = new;
-    grow(&mut later, "");
+    add_unknown_fields(&mut later, "");
     assert_eq!(
         read(&later.to_string()),
         format!("{value:?}"),
@@ -158,11 +165,11 @@ fn both_understand<T: Serialize + DeserializeOwned + Debug>(said: &str, value: &
 fn peers_of_other_releases_are_understood() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/messages/9c75bef.txt");
     let stored = std::fs::read_to_string(file).unwrap();
-    let mut said = stored.lines();
-    messages().iter().for_each(|value| both_understand(said.next().unwrap(), value));
-    requests().iter().for_each(|value| both_understand(said.next().unwrap(), value));
-    responses().iter().for_each(|value| both_understand(said.next().unwrap(), value));
-    assert_eq!(said.next(), None);
+    let mut lines = stored.lines();
+    messages().iter().for_each(|value| assert_compatible(lines.next().unwrap(), value));
+    requests().iter().for_each(|value| assert_compatible(lines.next().unwrap(), value));
+    responses().iter().for_each(|value| assert_compatible(lines.next().unwrap(), value));
+    assert_eq!(lines.next(), None);
     // A message type from a later release only causes a parse error, which is harmless.
     assert!(serde_json::from_str::<Message>(r#"{"from-a-later-release":{}}"#).is_err());
 }

@@ -6,7 +6,7 @@ use holdfast_schema::cluster::PlannedChange;
 
 /// The flush state of one planned change.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct FlushState {
     /// When it was first seen.
     since_ms: u64,
     /// The number of sweep passes completed since then.
@@ -17,7 +17,7 @@ struct Seen {
 
 /// The planned changes in progress, by ID.
 #[derive(Debug, Default)]
-pub struct Flushes(BTreeMap<u64, Seen>);
+pub struct Flushes(BTreeMap<u64, FlushState>);
 
 impl Flushes {
     /// Updates the set of planned changes.
@@ -27,7 +27,11 @@ impl Flushes {
         }
         self.0.retain(|id, _| planned.iter().any(|p| p.id == *id));
         for change in planned {
-            self.0.entry(change.id).or_insert(Seen { since_ms: now_ms, passes: 0, done: false });
+            self.0.entry(change.id).or_insert(FlushState {
+                since_ms: now_ms,
+                passes: 0,
+                done: false,
+            });
         }
     }
 
@@ -35,15 +39,15 @@ impl Flushes {
     /// the second has every session been visited under the flush policy. `unreplicated_before` counts the sessions
     /// that existed at a given time and are not replicated yet.
     pub fn pass_complete(&mut self, unreplicated_before: impl Fn(u64) -> u64) {
-        for seen in self.0.values_mut().filter(|seen| !seen.done) {
-            seen.passes += 1;
-            seen.done = seen.passes >= 2 && unreplicated_before(seen.since_ms) == 0;
+        for state in self.0.values_mut().filter(|state| !state.done) {
+            state.passes += 1;
+            state.done = state.passes >= 2 && unreplicated_before(state.since_ms) == 0;
         }
     }
 
     /// Whether all sessions that existed when this change began are replicated.
     pub fn done(&self, planned: u64) -> bool {
-        self.0.get(&planned).is_some_and(|seen| seen.done)
+        self.0.get(&planned).is_some_and(|state| state.done)
     }
 }
 

@@ -13,30 +13,30 @@ use tokio::task::JoinHandle;
 
 use super::query;
 use crate::node::Node;
-use crate::peers::{HeldCount, HeldSessions, Request, Response, Uses};
+use crate::peers::{HeldCount, HeldSessions, Request, ResourceSet, Response};
 
 /// How long a director may take to answer.
-const ANSWER: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The answers by director, and the directors that did not answer.
 type Answers<T> = (Vec<(DirectorId, T)>, Vec<DirectorId>);
 
-async fn ask_all<T>(
+async fn query_all<T>(
     node: &Arc<Node>,
     request: Request,
     take: impl Fn(Response) -> Option<T>,
 ) -> Answers<T> {
     let others = node.live_others();
-    let asks = others.iter().map(|id| node.ask(*id, &request, ANSWER));
-    let answers = futures_util::future::join_all(asks).await;
-    let (mut got, mut missing) = (Vec::new(), Vec::new());
+    let requests = others.iter().map(|id| node.request(*id, &request, RESPONSE_TIMEOUT));
+    let answers = futures_util::future::join_all(requests).await;
+    let (mut received, mut missing) = (Vec::new(), Vec::new());
     for (id, answer) in others.into_iter().zip(answers) {
         match answer.ok().and_then(&take) {
-            Some(answer) => got.push((id, answer)),
+            Some(answer) => received.push((id, answer)),
             None => missing.push(id),
         }
     }
-    (got, missing)
+    (received, missing)
 }
 
 /// Translates IDs into the configured names, for display.
@@ -57,8 +57,8 @@ impl Names<'_> {
     fn backend(&self, record: &SessionRecord) -> String {
         let groups = self.0.iter().flat_map(|c| &c.groups);
         let mut named = groups.flat_map(|(group, g)| {
-            let these = g.backends.iter().filter(|(_, b)| b.id == record.backend);
-            these.map(move |(name, _)| format!("{group}/{name}"))
+            let matching = g.backends.iter().filter(|(_, b)| b.id == record.backend);
+            matching.map(move |(name, _)| format!("{group}/{name}"))
         });
         named.next().unwrap_or_else(|| format!("backend {}", record.backend))
     }
@@ -66,15 +66,15 @@ impl Names<'_> {
 
 /// The sessions of all live directors.
 pub async fn list(node: &Arc<Node>, query: SessionQuery) -> SessionList {
-    let (own, asked) = (node.clone(), query.clone());
-    let mine = tokio::task::spawn_blocking(move || query::held(&own, &asked));
+    let (own, filter) = (node.clone(), query.clone());
+    let local = tokio::task::spawn_blocking(move || query::held(&own, &filter));
     let take = |response| match response {
         Response::Sessions(held) => Some(held),
         _ => None,
     };
-    let (mut answers, missing) = ask_all(node, Request::Sessions(query.clone()), take).await;
-    if let (Some(me), Ok(mine)) = (node.me(), mine.await) {
-        answers.push((me, mine));
+    let (mut answers, missing) = query_all(node, Request::Sessions(query.clone()), take).await;
+    if let (Some(me), Ok(local)) = (node.me(), local.await) {
+        answers.push((me, local));
     }
     let cluster = node.cluster();
     let names = Names(cluster.as_deref());
@@ -100,9 +100,9 @@ fn merge(names: &Names<'_>, answers: Vec<(DirectorId, HeldSessions)>, limit: usi
     for (from, held) in answers {
         truncated |= held.truncated;
         let seen = held.client_seen_ms;
-        for (at, (record, replicated)) in held.sessions.into_iter().enumerate() {
+        for (index, (record, replicated)) in held.sessions.into_iter().enumerate() {
             let seen_ms = match &seen {
-                Some(seen) => seen.get(at).copied().flatten(),
+                Some(seen) => seen.get(index).copied().flatten(),
                 // An older release does not send this field. Assume that the owner received the client's packets.
                 None => (record.owner == from).then_some(record.client.age_ms),
             };
@@ -112,7 +112,7 @@ fn merge(names: &Names<'_>, answers: Vec<(DirectorId, HeldSessions)>, limit: usi
             let fresh = Merged { holders: vec![from], forwarder, seen_ms, record, replicated };
             match sessions.get_mut(&fresh.record.key) {
                 Some(known) if known.record.incarnation == fresh.record.incarnation => {
-                    known.absorb(fresh);
+                    known.merge_from(fresh);
                 }
                 // Port reuse: the newer incarnation is the current session.
                 Some(known) if known.record.incarnation > fresh.record.incarnation => {}
@@ -143,7 +143,7 @@ impl Merged {
         (self.seen_ms.unwrap_or(u32::MAX), Reverse(*generation), client.age_ms)
     }
 
-    fn absorb(&mut self, other: Merged) {
+    fn merge_from(&mut self, other: Merged) {
         let nearer = other.distance() < self.distance();
         self.holders.extend(other.holders);
         self.holders.sort();
@@ -165,45 +165,45 @@ impl Merged {
 
 /// Counts the matching sessions across all live directors.
 pub async fn count(node: &Arc<Node>, query: SessionQuery) -> SessionCount {
-    let (own, asked) = (node.clone(), query.clone());
-    let mine = tokio::task::spawn_blocking(move || query::count(&own, &asked));
-    total(node, mine, Request::Count(query)).await
+    let (own, filter) = (node.clone(), query.clone());
+    let local = tokio::task::spawn_blocking(move || query::count(&own, &filter));
+    total(node, local, Request::Count(query)).await
 }
 
 /// Counts the open sessions that use any of these resources, across all live directors.
-pub async fn live(node: &Arc<Node>, uses: Uses) -> SessionCount {
-    let (own, asked) = (node.clone(), uses.clone());
-    let mine = tokio::task::spawn_blocking(move || query::live(&own, &asked));
-    total(node, mine, Request::Live(uses)).await
+pub async fn live(node: &Arc<Node>, uses: ResourceSet) -> SessionCount {
+    let (own, filter) = (node.clone(), uses.clone());
+    let local = tokio::task::spawn_blocking(move || query::live(&own, &filter));
+    total(node, local, Request::Live(uses)).await
 }
 
-async fn total(node: &Arc<Node>, mine: JoinHandle<HeldCount>, request: Request) -> SessionCount {
+async fn total(node: &Arc<Node>, local: JoinHandle<HeldCount>, request: Request) -> SessionCount {
     let take = |response| match response {
         Response::Count(held) => Some(held),
         _ => None,
     };
-    let (mut answers, missing) = ask_all(node, request, take).await;
-    if let (Some(me), Ok(mine)) = (node.me(), mine.await) {
-        answers.push((me, mine));
+    let (mut answers, missing) = query_all(node, request, take).await;
+    if let (Some(me), Ok(local)) = (node.me(), local.await) {
+        answers.push((me, local));
     }
     let cluster = node.cluster();
     let names = Names(cluster.as_deref());
-    let mut total = add_up(&names, answers);
+    let mut total = sum_counts(&names, answers);
     total.missing = missing.into_iter().map(|id| names.director(id)).collect();
     total
 }
 
 /// Sums the counts per owner. An owner's own count takes precedence. For an owner that did not respond, the highest
 /// count among its replicas is used.
-fn add_up(names: &Names<'_>, answers: Vec<(DirectorId, HeldCount)>) -> SessionCount {
+fn sum_counts(names: &Names<'_>, answers: Vec<(DirectorId, HeldCount)>) -> SessionCount {
     let mut owned: BTreeMap<DirectorId, (bool, u64, BTreeMap<String, u64>)> = BTreeMap::new();
     for (from, held) in answers {
         for (owner, states) in held.by_owner {
             let sum = states.values().sum();
-            let first_hand = owner == from;
+            let from_owner = owner == from;
             let known = owned.entry(owner).or_default();
-            if first_hand || (!known.0 && sum > known.1) {
-                *known = (first_hand, sum, states);
+            if from_owner || (!known.0 && sum > known.1) {
+                *known = (from_owner, sum, states);
             }
         }
     }

@@ -1,10 +1,10 @@
 use super::*;
 use holdfast_schema::cluster::{BackendId, ListenerId};
 use holdfast_schema::flow::Protocol;
-use holdfast_schema::session::{ForwardingMode, HalfSeen, Incarnation, SessionFlags};
+use holdfast_schema::session::{DirectionState, ForwardingMode, Incarnation, SessionFlags};
 
 pub fn record(client_port: u16, owner: u32, client_age_ms: u32) -> SessionRecord {
-    let seen = |age_ms| HalfSeen { age_ms, seq: 0, ack: 0 };
+    let seen = |age_ms| DirectionState { age_ms, seq: 0, ack: 0 };
     let client = format!("192.0.2.1:{client_port}").parse().unwrap();
     SessionRecord {
         key: FlowKey::new(Protocol::Tcp, client, "203.0.113.10:80".parse().unwrap()),
@@ -35,7 +35,7 @@ fn held(sessions: Vec<(SessionRecord, bool)>) -> HeldSessions {
 }
 
 /// A response with one session, whose client's last packet reached the sender `seen_ms` ago (`None`: never).
-fn witnessed(record: SessionRecord, seen_ms: Option<u32>) -> HeldSessions {
+fn held_with_age(record: SessionRecord, seen_ms: Option<u32>) -> HeldSessions {
     let sessions = vec![(record, true)];
     HeldSessions { sessions, client_seen_ms: Some(vec![seen_ms]), truncated: false }
 }
@@ -44,19 +44,19 @@ fn witnessed(record: SessionRecord, seen_ms: Option<u32>) -> HeldSessions {
 fn idle_session_is_listed_at_its_owner() {
     // Replicas learn of a packet slightly later and respond at different times, so their ages differ.
     let (owner, replicas) = (record(1, 3, 5_010), [record(1, 3, 5_002), record(1, 3, 4_998)]);
-    let told = |seen: [Option<u32>; 3]| {
+    let listed_at = |seen: [Option<u32>; 3]| {
         let [a, b] = replicas.clone();
         let answers = vec![
-            (DirectorId(1), witnessed(a, seen[0])),
-            (DirectorId(3), witnessed(owner.clone(), seen[2])),
-            (DirectorId(2), witnessed(b, seen[1])),
+            (DirectorId(1), held_with_age(a, seen[0])),
+            (DirectorId(3), held_with_age(owner.clone(), seen[2])),
+            (DirectorId(2), held_with_age(b, seen[1])),
         ];
         merge(&Names(None), answers, 10).sessions.remove(0).director
     };
-    assert_eq!(told([None, None, Some(5_010)]), "director 3");
-    assert_eq!(told([None, None, None]), "director 3", "it was restarted");
+    assert_eq!(listed_at([None, None, Some(5_010)]), "director 3");
+    assert_eq!(listed_at([None, None, None]), "director 3", "it was restarted");
     // The client's packets arrive at another director, which has not adopted the session yet.
-    assert_eq!(told([None, Some(40), Some(5_010)]), "director 2");
+    assert_eq!(listed_at([None, Some(40), Some(5_010)]), "director 2");
     // The same with releases that do not report which packets they received themselves.
     let [a, b] = replicas.clone();
     let answers = vec![
@@ -72,8 +72,8 @@ fn latest_adoption_wins_without_client_packets() {
     let mut adopted = record(1, 2, 900);
     adopted.generation = 1;
     let answers = vec![
-        (DirectorId(3), witnessed(record(1, 1, 800), None)),
-        (DirectorId(4), witnessed(adopted, None)),
+        (DirectorId(3), held_with_age(record(1, 1, 800), None)),
+        (DirectorId(4), held_with_age(adopted, None)),
     ];
     assert_eq!(merge(&Names(None), answers, 10).sessions[0].director, "director 2");
 }
@@ -130,7 +130,7 @@ fn replicas_are_not_counted_twice() {
         (DirectorId(1), count(&[(1, 10), (2, 4), (3, 7)])),
         (DirectorId(2), count(&[(1, 8), (2, 5), (3, 6)])),
     ];
-    let total = add_up(&Names(None), answers);
+    let total = sum_counts(&Names(None), answers);
     assert_eq!(total.total, 10 + 5 + 7);
     assert_eq!(total.by_state, [("established".to_owned(), 22)]);
 }

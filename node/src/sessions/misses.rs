@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use holdfast_director::core::{MissAnswer, MissKind, MissQuestion};
+use holdfast_director::core::{MissAnswer, MissKind, MissQuery};
 use holdfast_director::director::WorkerId;
 use holdfast_state_store::MissVerdict;
 use parking_lot::Mutex;
@@ -15,63 +15,63 @@ use tokio::sync::Semaphore;
 use crate::node::Node;
 
 /// Maximum number of concurrent queries.
-pub const CONCURRENT: usize = 1_024;
+pub const MAX_CONCURRENT_QUERIES: usize = 1_024;
 
 /// How long the other directors may take to answer. A packet waits for 20 ms and a later answer is useless, so this
 /// deadline is slightly shorter.
 const DEADLINE: Duration = Duration::from_millis(18);
 
 /// Sends queries to the other directors and passes their answers to the workers.
-pub struct Misses {
+pub struct MissHandler {
     node: Arc<Node>,
     runtime: Handle,
     permits: Arc<Semaphore>,
     /// The queries in progress, for dropping duplicates. The packet core repeats a query after 5 ms, but the store
     /// already retries it at the same interval.
-    under_way: Arc<Mutex<HashSet<(WorkerId, u64)>>>,
+    in_progress: Arc<Mutex<HashSet<(WorkerId, u64)>>>,
 }
 
-impl Misses {
+impl MissHandler {
     /// Creates a handler that runs its queries on the current runtime.
-    pub fn new(node: Arc<Node>) -> Misses {
-        Misses {
+    pub fn new(node: Arc<Node>) -> MissHandler {
+        MissHandler {
             node,
             runtime: Handle::current(),
-            permits: Arc::new(Semaphore::new(CONCURRENT)),
-            under_way: Arc::default(),
+            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_QUERIES)),
+            in_progress: Arc::default(),
         }
     }
 
     /// Queries the other directors, unless the same query is in progress, and answers the worker.
-    pub fn ask(&self, worker: WorkerId, question: MissQuestion) {
+    pub fn handle(&self, worker: WorkerId, query: MissQuery) {
         // Fragments are easy to forge, so their queries must leave capacity for queries about sessions. A refused
         // fragment query is repeated later.
-        let crowded = self.permits.available_permits() < CONCURRENT / 2;
-        if crowded && question.kind == MissKind::Fragment {
-            return reply(&self.node, worker, MissAnswer::DontKnow { id: question.id });
+        let crowded = self.permits.available_permits() < MAX_CONCURRENT_QUERIES / 2;
+        if crowded && query.kind == MissKind::Fragment {
+            return reply(&self.node, worker, MissAnswer::Unknown { id: query.id });
         }
-        let asked = (worker, question.id);
-        if !self.under_way.lock().insert(asked) {
+        let query_id = (worker, query.id);
+        if !self.in_progress.lock().insert(query_id) {
             return;
         }
         let Ok(permit) = self.permits.clone().try_acquire_owned() else {
-            self.under_way.lock().remove(&asked);
+            self.in_progress.lock().remove(&query_id);
             self.node.counters.misses_overflow.fetch_add(1, Ordering::Relaxed);
-            reply(&self.node, worker, MissAnswer::DontKnow { id: question.id });
+            reply(&self.node, worker, MissAnswer::Unknown { id: query.id });
             return;
         };
         self.node.counters.misses_pending.fetch_add(1, Ordering::Relaxed);
-        let (node, under_way) = (self.node.clone(), self.under_way.clone());
+        let (node, in_progress) = (self.node.clone(), self.in_progress.clone());
         self.runtime.spawn(async move {
-            let verdict = match question.ack {
-                Some(ack) => node.store.ask_by_ack(question.key, ack, DEADLINE).await,
-                None => node.store.ask(question.key, question.known, DEADLINE).await,
+            let verdict = match query.ack {
+                Some(ack) => node.store.query_by_ack(query.key, ack, DEADLINE).await,
+                None => node.store.query(query.key, query.known, DEADLINE).await,
             };
             if !matches!(verdict, MissVerdict::Found(_)) {
-                tracing::debug!(key = %question.key, kind = ?question.kind, ?verdict, "not found");
+                tracing::debug!(key = %query.key, kind = ?query.kind, ?verdict, "not found");
             }
-            let answer = answer(&question, verdict, node.denial_counts());
-            under_way.lock().remove(&asked);
+            let answer = answer(&query, verdict, node.denial_is_authoritative());
+            in_progress.lock().remove(&query_id);
             reply(&node, worker, answer);
             node.counters.misses_pending.fetch_sub(1, Ordering::Relaxed);
             drop(permit);
@@ -80,18 +80,22 @@ impl Misses {
 }
 
 /// Converts the store's verdict into the answer for a worker.
-pub fn answer(question: &MissQuestion, verdict: MissVerdict, denial_counts: bool) -> MissAnswer {
-    let id = question.id;
+pub fn answer(
+    query: &MissQuery,
+    verdict: MissVerdict,
+    denial_is_authoritative: bool,
+) -> MissAnswer {
+    let id = query.id;
     match verdict {
         MissVerdict::Found(record) => MissAnswer::Found { id, record: *record },
-        MissVerdict::NoWithAuthority if denial_counts => MissAnswer::NoWithAuthority { id },
+        MissVerdict::Denied if denial_is_authoritative => MissAnswer::Denied { id },
         // For a datagram, a denial means that it is scheduled locally. That is harmless, whereas waiting for an
         // authoritative answer would block new flows for seconds.
-        MissVerdict::NoWithAuthority | MissVerdict::Nobody if question.kind == MissKind::Udp => {
-            MissAnswer::NoWithAuthority { id }
+        MissVerdict::Denied | MissVerdict::NotFound if query.kind == MissKind::Udp => {
+            MissAnswer::Denied { id }
         }
-        MissVerdict::NoWithAuthority | MissVerdict::Nobody | MissVerdict::DontKnow => {
-            MissAnswer::DontKnow { id }
+        MissVerdict::Denied | MissVerdict::NotFound | MissVerdict::Unknown => {
+            MissAnswer::Unknown { id }
         }
     }
 }
@@ -110,9 +114,9 @@ mod tests {
 
     #[test]
     fn uncertain_denial_applies_only_to_udp() {
-        let question = |kind| {
+        let query = |kind| {
             let key = ([192, 0, 2, 1], 1).into();
-            MissQuestion {
+            MissQuery {
                 id: 7,
                 key: FlowKey::new(Protocol::Tcp, key, key),
                 kind,
@@ -120,18 +124,18 @@ mod tests {
                 ack: None,
             }
         };
-        let (no, unsure) = (MissAnswer::NoWithAuthority { id: 7 }, MissAnswer::DontKnow { id: 7 });
-        for (kind, verdict, calm, expected) in [
-            (MissKind::Tcp, MissVerdict::NoWithAuthority, true, &no),
-            (MissKind::Tcp, MissVerdict::NoWithAuthority, false, &unsure),
-            (MissKind::Tcp, MissVerdict::Nobody, true, &unsure),
-            (MissKind::LipReply, MissVerdict::Nobody, true, &unsure),
-            (MissKind::Udp, MissVerdict::NoWithAuthority, false, &no),
-            (MissKind::Udp, MissVerdict::Nobody, false, &no),
-            (MissKind::Udp, MissVerdict::DontKnow, true, &unsure),
+        let (denied, unsure) = (MissAnswer::Denied { id: 7 }, MissAnswer::Unknown { id: 7 });
+        for (kind, verdict, stable, expected) in [
+            (MissKind::Tcp, MissVerdict::Denied, true, &denied),
+            (MissKind::Tcp, MissVerdict::Denied, false, &unsure),
+            (MissKind::Tcp, MissVerdict::NotFound, true, &unsure),
+            (MissKind::LipReply, MissVerdict::NotFound, true, &unsure),
+            (MissKind::Udp, MissVerdict::Denied, false, &denied),
+            (MissKind::Udp, MissVerdict::NotFound, false, &denied),
+            (MissKind::Udp, MissVerdict::Unknown, true, &unsure),
         ] {
-            let got = answer(&question(kind), verdict.clone(), calm);
-            assert_eq!(&got, expected, "{kind:?} {verdict:?} {calm}");
+            let got = answer(&query(kind), verdict.clone(), stable);
+            assert_eq!(&got, expected, "{kind:?} {verdict:?} {stable}");
         }
     }
 }

@@ -17,7 +17,7 @@ use super::flushes::Flushes;
 const FLUSH_BUDGET: usize = 65_536;
 
 /// Minimum number of records visited per step, however many changes are pending.
-const LEAST_BUDGET: usize = 64;
+const MIN_BUDGET: usize = 64;
 
 /// The number of changes that the store accepts or refuses as one batch.
 const CHUNK: usize = 512;
@@ -27,10 +27,10 @@ const GIVE_UP_MS: u64 = 1_000;
 
 /// Minimum interval (ms) between full resyncs from the store. A resync is needed when more sessions failed to fit
 /// into the table than could be remembered individually.
-const TELL_AGAIN_MS: u64 = 10_000;
+const RESYNC_INTERVAL_MS: u64 = 10_000;
 
 /// The inputs of one step.
-pub struct Around<'a> {
+pub struct StepInputs<'a> {
     /// The current time.
     pub now_ms: u64,
     /// Time since the previous step.
@@ -51,20 +51,20 @@ pub struct Around<'a> {
 
 /// The actions that a step requests from its caller.
 #[derive(Debug, Default)]
-pub struct Wanted {
+pub struct StepActions {
     /// Sessions whose endpoints must be probed.
     pub probes: Vec<Probe>,
     /// Whether a full resync from the store is needed.
-    pub all: bool,
+    pub resync: bool,
 }
 
 /// The state of one director's sweep.
 pub struct Pass {
     sweeper: Sweeper,
     departed: Departed,
-    unsaid: Unsaid,
+    pending: PendingChanges,
     behind: bool,
-    told_ms: u64,
+    last_resync_ms: u64,
 }
 
 impl Pass {
@@ -73,9 +73,9 @@ impl Pass {
         Pass {
             sweeper: Sweeper::new(table),
             departed: Departed::default(),
-            unsaid: Unsaid::default(),
+            pending: PendingChanges::default(),
             behind: false,
-            told_ms: 0,
+            last_resync_ms: 0,
         }
     }
 
@@ -88,33 +88,34 @@ impl Pass {
     pub fn step(
         &mut self,
         table: &Arc<SessionTable>,
-        around: &Around<'_>,
+        inputs: &StepInputs<'_>,
         mut propose: impl FnMut(ShardId, &[SessionChange]) -> bool,
-    ) -> Wanted {
-        let Around { now_ms, cluster, flush, .. } = *around;
-        let full = self.unsaid.say(now_ms, &mut propose);
-        around.flushes.lock().begin(&cluster.planned, now_ms);
-        let departed = self.departed.of(cluster);
+    ) -> StepActions {
+        let StepInputs { now_ms, cluster, flush, .. } = *inputs;
+        let full = self.pending.propose(now_ms, &mut propose);
+        inputs.flushes.lock().begin(&cluster.planned, now_ms);
+        let departed = self.departed.get(cluster);
         let policy =
-            SweepPolicy { flush, quorum: around.quorum, full, departed, leads: around.leads };
-        let usual = Sweeper::budget(table, around.interval_ms);
+            SweepPolicy { flush, quorum: inputs.quorum, full, departed, led_shards: inputs.leads };
+        let usual = Sweeper::budget(table, inputs.interval_ms);
         let budget = if flush { usual.max(FLUSH_BUDGET) } else { usual };
         // Subtract the pending changes, so that pending and new changes together stay near one step's budget. The
         // minimum keeps the sweep moving.
-        let budget = budget.saturating_sub(self.unsaid.waiting()).max(LEAST_BUDGET);
+        let budget = budget.saturating_sub(self.pending.count()).max(MIN_BUDGET);
         let mut out = Vec::new();
-        let progress = self.sweeper.step(table, around.tables, now_ms, &policy, budget, &mut out);
-        self.unsaid.add(out);
-        self.behind = self.unsaid.say(now_ms, &mut propose) != ShardSet::NONE;
-        let all =
-            progress.pass_complete && now_ms >= self.told_ms + TELL_AGAIN_MS && table.wants_all();
-        if all {
-            self.told_ms = now_ms;
+        let progress = self.sweeper.step(table, inputs.tables, now_ms, &policy, budget, &mut out);
+        self.pending.add(out);
+        self.behind = self.pending.propose(now_ms, &mut propose) != ShardSet::NONE;
+        let resync = progress.pass_complete
+            && now_ms >= self.last_resync_ms + RESYNC_INTERVAL_MS
+            && table.needs_resync();
+        if resync {
+            self.last_resync_ms = now_ms;
         }
         if progress.pass_complete && flush {
-            around.flushes.lock().pass_complete(|since_ms| table.unreplicated_before(since_ms));
+            inputs.flushes.lock().pass_complete(|since_ms| table.unreplicated_before(since_ms));
         }
-        Wanted { probes: self.sweeper.take_probes().collect(), all }
+        StepActions { probes: self.sweeper.take_probes().collect(), resync }
     }
 }
 
@@ -122,14 +123,14 @@ impl Pass {
 /// director drains it is in the list itself, and then it adopts nothing.
 #[derive(Default)]
 pub struct Departed {
-    of: Option<Arc<ClusterState>>,
+    computed_for: Option<Arc<ClusterState>>,
     list: Vec<DirectorId>,
 }
 
 impl Departed {
     /// All director IDs ever allocated whose directors are not serving.
-    pub fn of(&mut self, cluster: &Arc<ClusterState>) -> &[DirectorId] {
-        if !self.of.as_ref().is_some_and(|c| Arc::ptr_eq(c, cluster)) {
+    pub fn get(&mut self, cluster: &Arc<ClusterState>) -> &[DirectorId] {
+        if !self.computed_for.as_ref().is_some_and(|c| Arc::ptr_eq(c, cluster)) {
             let serves = |id: &DirectorId| {
                 cluster.members.get(id).is_some_and(|m| {
                     !m.down && matches!(m.state, MemberState::Active | MemberState::Joining)
@@ -138,7 +139,7 @@ impl Departed {
             // IDs start at 1. The list is ascending because the sweep uses binary search on it.
             let all = (1..cluster.next.director).map(DirectorId);
             self.list = all.filter(|id| !serves(id)).collect();
-            self.of = Some(cluster.clone());
+            self.computed_for = Some(cluster.clone());
         }
         &self.list
     }
@@ -147,17 +148,17 @@ impl Departed {
 /// Pending changes that the store had no room for. One step can find more changes than a shard's queue holds. Their
 /// records already count as proposed, so the remainder must be proposed before the sweep collects more for that shard.
 #[derive(Default)]
-pub struct Unsaid(BTreeMap<ShardId, Waiting>);
+pub struct PendingChanges(BTreeMap<ShardId, ShardQueue>);
 
 /// Changes of one shard.
 #[derive(Default)]
-struct Waiting {
+struct ShardQueue {
     changes: Vec<SessionChange>,
     /// Since when the store has accepted none of them.
     since_ms: Option<u64>,
 }
 
-impl Unsaid {
+impl PendingChanges {
     /// Queues the changes that a sweep step has found.
     pub fn add(&mut self, changes: Vec<(ShardId, SessionChange)>) {
         for (shard, change) in changes {
@@ -166,22 +167,22 @@ impl Unsaid {
     }
 
     /// The number of pending changes.
-    pub fn waiting(&self) -> usize {
-        self.0.values().map(|waiting| waiting.changes.len()).sum()
+    pub fn count(&self) -> usize {
+        self.0.values().map(|queue| queue.changes.len()).sum()
     }
 
     /// Proposes as many changes as fit, and returns the shards that still have pending changes. Changes that have
     /// waited too long are stale and are dropped; a later pass proposes them again.
-    pub fn say(
+    pub fn propose(
         &mut self,
         now_ms: u64,
         mut push: impl FnMut(ShardId, &[SessionChange]) -> bool,
     ) -> ShardSet {
-        self.0.retain(|shard, Waiting { changes, since_ms }| {
+        self.0.retain(|shard, ShardQueue { changes, since_ms }| {
             let full = changes.chunks(CHUNK).position(|chunk| !push(*shard, chunk));
-            let said = full.map_or(changes.len(), |chunks| chunks * CHUNK);
-            changes.drain(..said);
-            if said > 0 {
+            let proposed = full.map_or(changes.len(), |chunks| chunks * CHUNK);
+            changes.drain(..proposed);
+            if proposed > 0 {
                 *since_ms = None;
             }
             !changes.is_empty() && now_ms < *since_ms.get_or_insert(now_ms) + GIVE_UP_MS
@@ -196,7 +197,7 @@ mod tests {
     use holdfast_schema::session::Incarnation;
 
     use super::*;
-    use crate::announce::wish::tests::cluster;
+    use crate::announce::desired::tests::cluster;
     use crate::planned::tests::member;
 
     fn changes(n: u16) -> Vec<(ShardId, SessionChange)> {
@@ -218,7 +219,7 @@ mod tests {
         cluster.next.director = 4;
         cluster.members = (1..4).map(|id| (DirectorId(id), member(id, false))).collect();
         let departed =
-            |cluster: &ClusterState| Departed::default().of(&Arc::new(cluster.clone())).to_vec();
+            |cluster: &ClusterState| Departed::default().get(&Arc::new(cluster.clone())).to_vec();
         assert_eq!(departed(&cluster), []);
         cluster.members.insert(DirectorId(2), member(2, true));
         cluster.members.remove(&DirectorId(3));
@@ -227,19 +228,19 @@ mod tests {
 
     #[test]
     fn pending_changes_are_proposed_later_exactly_once() {
-        let mut unsaid = Unsaid::default();
-        unsaid.add(changes(4_000));
-        let mut said = Vec::new();
+        let mut pending = PendingChanges::default();
+        pending.add(changes(4_000));
+        let mut proposed = Vec::new();
         let mut steps = 0u64;
         loop {
             steps += 1;
             let mut room = BTreeMap::from([(ShardId(0), 600usize), (ShardId(1), 1_100)]);
-            let full = unsaid.say(steps, |shard, chunk| {
+            let full = pending.propose(steps, |shard, chunk| {
                 let left = room.get_mut(&shard).unwrap();
                 let fits = *left >= chunk.len();
                 if fits {
                     *left -= chunk.len();
-                    said.extend(chunk.to_vec());
+                    proposed.extend(chunk.to_vec());
                 }
                 fits
             });
@@ -249,23 +250,24 @@ mod tests {
         }
         assert_eq!(steps, 4, "2,000 changes of a shard, 512 a step");
         let expected: Vec<_> = changes(4_000).into_iter().map(|(_, change)| change).collect();
-        assert_eq!(said.len(), expected.len());
-        assert!(expected.iter().all(|change| said.contains(change)));
+        assert_eq!(proposed.len(), expected.len());
+        assert!(expected.iter().all(|change| proposed.contains(change)));
     }
 
     #[test]
     fn stuck_shard_times_out_without_blocking_others() {
-        let mut unsaid = Unsaid::default();
-        unsaid.add(changes(10));
+        let mut pending = PendingChanges::default();
+        pending.add(changes(10));
         let stuck = ShardSet::NONE.with(ShardId(0));
         let other = |shard: ShardId, _: &[SessionChange]| shard == ShardId(1);
-        assert_eq!((unsaid.say(5, other), unsaid.waiting()), (stuck, 5));
+        assert_eq!((pending.propose(5, other), pending.count()), (stuck, 5));
         // The other shard makes progress in the meantime.
-        let of_other = || changes(10).into_iter().filter(|(shard, _)| *shard == ShardId(1));
-        unsaid.add(of_other().collect());
-        assert_eq!((unsaid.say(5 + GIVE_UP_MS - 1, other), unsaid.waiting()), (stuck, 5));
-        unsaid.add(of_other().collect());
-        let late = unsaid.say(5 + GIVE_UP_MS, |_, _| false);
-        assert_eq!((late, unsaid.waiting()), (ShardSet::NONE.with(ShardId(1)), 5));
+        let other_shard_changes =
+            || changes(10).into_iter().filter(|(shard, _)| *shard == ShardId(1));
+        pending.add(other_shard_changes().collect());
+        assert_eq!((pending.propose(5 + GIVE_UP_MS - 1, other), pending.count()), (stuck, 5));
+        pending.add(other_shard_changes().collect());
+        let late = pending.propose(5 + GIVE_UP_MS, |_, _| false);
+        assert_eq!((late, pending.count()), (ShardSet::NONE.with(ShardId(1)), 5));
     }
 }

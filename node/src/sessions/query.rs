@@ -9,7 +9,7 @@ use holdfast_schema::session::SessionRecord;
 
 use crate::clock::mono_ms;
 use crate::node::Node;
-use crate::peers::{HeldCount, HeldSessions, Uses};
+use crate::peers::{HeldCount, HeldSessions, ResourceSet};
 
 /// A query with its names resolved to IDs.
 pub struct Filter {
@@ -31,15 +31,15 @@ impl Filter {
     /// Resolves the query's names. An unknown name matches no session and is not an error: the requesting director
     /// has already checked it, and the backend may have been removed since.
     pub fn new(query: &SessionQuery, cluster: Option<&ClusterState>) -> Filter {
-        let backends = query.backend.as_ref().map(|wanted| {
+        let backends = query.backend.as_ref().map(|requested| {
             let all = cluster.into_iter().flat_map(backends);
-            all.filter(|(_, name, _)| name == wanted).map(|(.., id)| id).collect()
+            all.filter(|(_, name, _)| name == requested).map(|(.., id)| id).collect()
         });
         Filter { query: query.clone(), backends }
     }
 
     /// Whether a session matches.
-    pub fn fits(&self, record: &SessionRecord) -> bool {
+    pub fn matches(&self, record: &SessionRecord) -> bool {
         let query = &self.query;
         query.client.is_none_or(|c| c.matches(record.key.source()))
             && query.vip.is_none_or(|v| v.matches(record.key.destination()))
@@ -50,29 +50,29 @@ impl Filter {
 
 /// The local sessions that match, up to the query's limit.
 pub fn held(node: &Node, query: &SessionQuery) -> HeldSessions {
-    let mut first = First::new(query.effective_limit());
+    let mut lowest = LowestKeys::new(query.effective_limit());
     if let Some(forwarder) = node.forwarder.get() {
         let filter = Filter::new(query, node.cluster().as_deref());
         forwarder.sessions().for_each_seen(mono_ms(), |record, replicated, seen_ms| {
-            if filter.fits(record) {
-                first.offer(record, replicated, seen_ms);
+            if filter.matches(record) {
+                lowest.offer(record, replicated, seen_ms);
             }
         });
     }
-    first.into()
+    lowest.into()
 }
 
 /// The sessions with the lowest keys. All directors select the same way, so every holder of one of the cluster's
 /// first sessions includes it in its response, however low the limit is.
-struct First {
+struct LowestKeys {
     limit: usize,
     kept: BTreeMap<FlowKey, (SessionRecord, bool, Option<u32>)>,
     truncated: bool,
 }
 
-impl First {
-    fn new(limit: usize) -> First {
-        First { limit, kept: BTreeMap::new(), truncated: false }
+impl LowestKeys {
+    fn new(limit: usize) -> LowestKeys {
+        LowestKeys { limit, kept: BTreeMap::new(), truncated: false }
     }
 
     fn offer(&mut self, record: &SessionRecord, replicated: bool, seen_ms: Option<u32>) {
@@ -87,11 +87,11 @@ impl First {
     }
 }
 
-impl From<First> for HeldSessions {
-    fn from(first: First) -> HeldSessions {
-        let mut held = HeldSessions { truncated: first.truncated, ..HeldSessions::default() };
-        let mut seen = Vec::with_capacity(first.kept.len());
-        for (record, replicated, seen_ms) in first.kept.into_values() {
+impl From<LowestKeys> for HeldSessions {
+    fn from(lowest: LowestKeys) -> HeldSessions {
+        let mut held = HeldSessions { truncated: lowest.truncated, ..HeldSessions::default() };
+        let mut seen = Vec::with_capacity(lowest.kept.len());
+        for (record, replicated, seen_ms) in lowest.kept.into_values() {
             held.sessions.push((record, replicated));
             seen.push(seen_ms);
         }
@@ -103,19 +103,19 @@ impl From<First> for HeldSessions {
 /// Counts the local sessions that match.
 pub fn count(node: &Node, query: &SessionQuery) -> HeldCount {
     let filter = Filter::new(query, node.cluster().as_deref());
-    tally(node, |record| filter.fits(record))
+    tally(node, |record| filter.matches(record))
 }
 
 /// Counts the local open sessions that use any of these resources.
-pub fn live(node: &Node, uses: &Uses) -> HeldCount {
-    tally(node, |record| uses.concerns(record) && !record.flags.closing())
+pub fn live(node: &Node, uses: &ResourceSet) -> HeldCount {
+    tally(node, |record| uses.is_used_by(record) && !record.flags.closing())
 }
 
-fn tally(node: &Node, fits: impl Fn(&SessionRecord) -> bool) -> HeldCount {
+fn tally(node: &Node, matches: impl Fn(&SessionRecord) -> bool) -> HeldCount {
     let mut counted = HeldCount::default();
     let Some(forwarder) = node.forwarder.get() else { return counted };
     forwarder.sessions().for_each(mono_ms(), |record, _| {
-        if fits(record) {
+        if matches(record) {
             let states = counted.by_owner.entry(record.owner).or_default();
             *states.entry(record.flags.state_name().to_owned()).or_default() += 1;
         }
@@ -131,18 +131,18 @@ mod tests {
     #[test]
     fn lowest_keys_are_kept_in_any_order() {
         let listed = |ports: &[u16]| {
-            let mut first = First::new(3);
+            let mut lowest = LowestKeys::new(3);
             ports
                 .iter()
-                .for_each(|port| first.offer(&record(*port, 1, 0), true, Some(u32::from(*port))));
-            let held = HeldSessions::from(first);
+                .for_each(|port| lowest.offer(&record(*port, 1, 0), true, Some(u32::from(*port))));
+            let held = HeldSessions::from(lowest);
             let ports: Vec<u16> =
                 held.sessions.iter().map(|(r, _)| r.key.source().port()).collect();
             (ports, held.client_seen_ms.unwrap(), held.truncated)
         };
-        let wanted = (vec![1, 2, 3], vec![Some(1), Some(2), Some(3)], true);
-        assert_eq!(listed(&[5, 3, 1, 4, 2]), wanted);
-        assert_eq!(listed(&[1, 2, 3, 4, 5]), wanted);
-        assert_eq!(listed(&[3, 1, 2]), (wanted.0, wanted.1, false));
+        let expected = (vec![1, 2, 3], vec![Some(1), Some(2), Some(3)], true);
+        assert_eq!(listed(&[5, 3, 1, 4, 2]), expected);
+        assert_eq!(listed(&[1, 2, 3, 4, 5]), expected);
+        assert_eq!(listed(&[3, 1, 2]), (expected.0, expected.1, false));
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::session::SessionChange;
 
-use super::pass::{Around, Pass};
+use super::pass::{Pass, StepInputs};
 use crate::clock::mono_ms;
 use crate::node::Node;
 
@@ -22,7 +22,7 @@ pub fn run(node: &Arc<Node>) {
     while !node.stopping.load(Ordering::Relaxed) {
         std::thread::sleep(STEP);
         let Some(cluster) = node.cluster() else { continue };
-        let around = Around {
+        let inputs = StepInputs {
             now_ms: mono_ms(),
             interval_ms: STEP.as_millis() as u64,
             cluster: &cluster,
@@ -32,18 +32,18 @@ pub fn run(node: &Arc<Node>) {
             leads: &node.store.shards_led(),
             flushes: &node.flushes,
         };
-        let wanted = pass.step(&table, &around, |shard, changes| propose(node, shard, changes));
-        wanted.probes.into_iter().for_each(|probe| forwarder.probe(probe));
-        if wanted.all {
+        let actions = pass.step(&table, &inputs, |shard, changes| propose(node, shard, changes));
+        actions.probes.into_iter().for_each(|probe| forwarder.probe(probe));
+        if actions.resync {
             node.store.attach_sink(table.clone());
         }
     }
 }
 
 fn propose(node: &Node, shard: ShardId, changes: &[SessionChange]) -> bool {
-    let taken = node.store.propose(shard, changes.to_vec()).is_ok();
-    if !taken {
+    let accepted = node.store.propose(shard, changes.to_vec()).is_ok();
+    if !accepted {
         node.counters.proposals_refused.fetch_add(changes.len() as u64, Ordering::Relaxed);
     }
-    taken
+    accepted
 }

@@ -22,8 +22,8 @@ fn text(path: &str) -> String {
 fn promtool(arguments: &[&str], path: &str) {
     let out = Command::new("promtool").args(arguments).arg(file(path)).output();
     let out = out.expect("promtool is installed (deploy/packages.sh)");
-    let said = [out.stdout, out.stderr].concat();
-    assert!(out.status.success(), "{arguments:?} {path}:\n{}", String::from_utf8_lossy(&said));
+    let output = [out.stdout, out.stderr].concat();
+    assert!(out.status.success(), "{arguments:?} {path}:\n{}", String::from_utf8_lossy(&output));
 }
 
 #[test]
@@ -129,9 +129,9 @@ fn every_alert_has_severity_documentation_and_test() {
         let test = tests.split("- name: ").find(|t| t.lines().next() == Some(name));
         let test = test.unwrap_or_else(|| panic!("{name} has no test"));
         assert!(test.contains(&format!("alertname=\"{name}\"")), "no test expects {name} to fire");
-        let asked = test.matches("eval_time:").count();
+        let evaluations = test.matches("eval_time:").count();
         assert!(
-            asked > test.matches("exp_samples:").count(),
+            evaluations > test.matches("exp_samples:").count(),
             "no test expects {name} to stay inactive"
         );
     }
@@ -143,7 +143,7 @@ fn every_alert_has_severity_documentation_and_test() {
 fn alerts_keep_their_names() {
     // Operators route and silence by them.
     let rules = text("deploy/prometheus/holdfast-rules.yml");
-    let there: BTreeSet<&str> = alerts(&rules).into_iter().map(|(name, _)| name).collect();
+    let defined: BTreeSet<&str> = alerts(&rules).into_iter().map(|(name, _)| name).collect();
     for name in [
         "HoldfastDirectorDown",
         "HoldfastNotAnnounced",
@@ -157,6 +157,6 @@ fn alerts_keep_their_names() {
         "HoldfastSessionsNearLimit",
         "HoldfastNoLocalPorts",
     ] {
-        assert!(there.contains(name), "{name} is gone");
+        assert!(defined.contains(name), "{name} is gone");
     }
 }

@@ -89,7 +89,7 @@ impl Machine {
         let log = std::fs::File::create(self.path("log")).unwrap();
         let child = self.command(&[]).stderr(log).spawn().unwrap();
         let daemon = Daemon { machine: self, child };
-        daemon.until("the admin socket", |d| d.try_get("/v1/status").is_some());
+        daemon.wait_until("the admin socket", |d| d.try_get("/v1/status").is_some());
         daemon
     }
 }
@@ -131,17 +131,17 @@ impl Daemon<'_> {
         self.try_request("GET", path, "").filter(|(status, _)| *status == 200).map(|(_, v)| v)
     }
 
-    fn until(&self, what: &str, condition: impl Fn(&Self) -> bool) {
+    fn wait_until(&self, description: &str, condition: impl Fn(&Self) -> bool) {
         let deadline = Instant::now() + Duration::from_secs(40);
         while !condition(self) {
             let log = || std::fs::read_to_string(self.machine.path("log")).unwrap_or_default();
-            assert!(Instant::now() < deadline, "waited too long for {what}\n{}", log());
+            assert!(Instant::now() < deadline, "waited too long for {description}\n{}", log());
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 
-    fn settled(&self) {
-        self.until("the cluster to settle", |d| {
+    fn wait_until_settled(&self) {
+        self.wait_until("the cluster to settle", |d| {
             d.try_get("/v1/status").is_some_and(|s| s["cluster"]["settled"] == json!(true))
         });
     }
@@ -200,8 +200,8 @@ fn single_director_initialises_configures_and_restarts() {
     let server = machine.listen(&machine.router(), "0.0.0.0:80");
     let revision = daemon.try_get("/v1/config").unwrap()["revision"].clone();
     let change = json!({"expected_revision": revision, "spec": spec("10.78.0.1:80")});
-    let (code, judged) = daemon.request("POST", "/v1/config/check", &change);
-    assert_eq!(code, 200, "{judged}");
+    let (code, checked) = daemon.request("POST", "/v1/config/check", &change);
+    assert_eq!(code, 200, "{checked}");
     assert_eq!(
         daemon.try_get("/v1/config").unwrap()["revision"],
         revision,
@@ -220,13 +220,13 @@ fn single_director_initialises_configures_and_restarts() {
         assert_eq!((code, &refused["code"]), (status, &json!(class)), "{refused}");
         assert_eq!(daemon.request("POST", "/v1/config/check", change), (code, refused));
     }
-    daemon.until("a healthy backend", |d| {
+    daemon.wait_until("a healthy backend", |d| {
         let status = d.try_get("/v1/status").unwrap();
         status["cluster"]["backends"][0]["healthy"] == json!(true)
     });
-    daemon.settled();
+    daemon.wait_until_settled();
     drop(server);
-    daemon.until("an unhealthy backend with a reason", |d| {
+    daemon.wait_until("an unhealthy backend with a reason", |d| {
         let backend = &d.try_get("/v1/status").unwrap()["cluster"]["backends"][0];
         backend["healthy"] == json!(false)
             && backend["reason"].as_str().unwrap().contains("refused")
@@ -239,14 +239,14 @@ fn single_director_initialises_configures_and_restarts() {
     // A second daemon on the same data directory is refused and does not affect the first.
     let second = machine.run(&[]);
     assert_eq!(second.status.code(), Some(1));
-    let said = String::from_utf8_lossy(&second.stderr);
-    assert!(said.contains("in use by another holdfastd"), "{said}");
+    let stderr = String::from_utf8_lossy(&second.stderr);
+    assert!(stderr.contains("in use by another holdfastd"), "{stderr}");
     assert!(daemon.try_get("/v1/status").is_some());
 
     assert_eq!(daemon.stop(), Some(0));
     assert!(!machine.path("admin.sock").exists());
     let daemon = machine.start();
-    daemon.settled();
+    daemon.wait_until_settled();
     let config = daemon.try_get("/v1/config").unwrap();
     assert_eq!(config["spec"]["listeners"][0]["name"], json!("web"));
     assert_eq!(daemon.stop(), Some(0));
@@ -295,11 +295,11 @@ fn failed_startup_shuts_down_cleanly() {
     let machine = Machine::new("half");
     let taken = machine.listen(&machine.name, "10.78.0.2:9600");
     let out = machine.run(&[]);
-    let said = String::from_utf8_lossy(&out.stderr);
-    assert_eq!(out.status.code(), Some(1), "{said}");
-    assert!(said.contains("metrics address 10.78.0.2:9600"), "{said}");
-    assert!(said.contains("stopped"), "{said}");
-    assert!(!machine.path("admin.sock").exists(), "{said}");
+    let stderr = String::from_utf8_lossy(&out.stderr);
+    assert_eq!(out.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("metrics address 10.78.0.2:9600"), "{stderr}");
+    assert!(stderr.contains("stopped"), "{stderr}");
+    assert!(!machine.path("admin.sock").exists(), "{stderr}");
     drop(taken);
     assert_eq!(machine.start().stop(), Some(0));
 }
@@ -313,7 +313,7 @@ fn sighup_is_ignored() {
     let daemon = machine.start();
     for nth in 1..=2 {
         daemon.signal(Signal::SIGHUP);
-        daemon.until("a log line about the signal", |_| {
+        daemon.wait_until("a log line about the signal", |_| {
             let log = std::fs::read_to_string(machine.path("log")).unwrap();
             log.matches("SIGHUP is ignored").count() == nth
         });
@@ -331,7 +331,7 @@ fn joining_daemon_stops_on_sigterm() {
     let daemon = machine.start();
     let (code, done) = daemon.request("POST", "/v1/cluster/init", &json!({"shards": 2}));
     assert_eq!(code, 200, "{done}");
-    daemon.settled();
+    daemon.wait_until_settled();
     let slot = json!({"name": "d2", "expires_in_s": 600});
     let (code, added) = daemon.request("POST", "/v1/nodes", &slot);
     assert_eq!(code, 200, "{added}");
@@ -353,7 +353,7 @@ fn joining_daemon_stops_on_sigterm() {
         .spawn()
         .unwrap();
     let joining = Daemon { machine: &machine, child };
-    joining.until("an attempt to join", |_| {
+    joining.wait_until("an attempt to join", |_| {
         std::fs::read_to_string(machine.path("log")).unwrap().contains("not joined yet")
     });
     let from = Instant::now();
@@ -370,9 +370,9 @@ fn startup_errors_exit_with_a_message() {
     let machine = Machine::new("bad");
     let refused = |args: &[&str], code: i32, word: &str| {
         let out = machine.run(args);
-        let said = String::from_utf8_lossy(&out.stderr).into_owned();
-        assert_eq!(out.status.code(), Some(code), "{args:?}: {said}");
-        assert!(said.contains(word), "{args:?}: {said}");
+        let stderr = String::from_utf8_lossy(&out.stderr).into_owned();
+        assert_eq!(out.status.code(), Some(code), "{args:?}: {stderr}");
+        assert!(stderr.contains(word), "{args:?}: {stderr}");
     };
     refused(&["--join", "nonsense"], 1, "token");
     refused(&["--colour"], 2, "--colour");
@@ -387,7 +387,10 @@ fn startup_errors_exit_with_a_message() {
         .arg(&file)
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&out.stderr);
+    let stderr = String::from_utf8_lossy(&out.stderr);
     assert_eq!(out.status.code(), Some(1));
-    assert!(said.contains("colour") && said.contains(":2:") && said.contains(":3:"), "{said}");
+    assert!(
+        stderr.contains("colour") && stderr.contains(":2:") && stderr.contains(":3:"),
+        "{stderr}"
+    );
 }

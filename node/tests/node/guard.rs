@@ -14,7 +14,7 @@ use crate::privileges;
 const TIMEOUT_MS: u64 = 60;
 
 /// How long a release may take on a busy machine.
-const SOON: Duration = Duration::from_millis(600);
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(600);
 
 fn root() -> bool {
     let root = privileges::root();
@@ -31,14 +31,14 @@ impl Namespace {
         Namespace(name)
     }
 
-    fn device_there(&self) -> bool {
+    fn device_exists(&self) -> bool {
         let out = Command::new("ip").args(["-n", &self.0, "-o", "link"]).output().unwrap();
         String::from_utf8_lossy(&out.stdout).contains("hf0")
     }
 
     fn gone_within(&self, limit: Duration) -> Duration {
         let from = Instant::now();
-        while self.device_there() {
+        while self.device_exists() {
             assert!(from.elapsed() < limit, "the device is still there after {limit:?}");
         }
         from.elapsed()
@@ -59,7 +59,7 @@ fn run(command: &mut Command) {
 /// A stand-in for the daemon that starts a guard and writes heartbeats. It is another instance of this test binary.
 struct Daemon {
     child: Child,
-    said: Lines<BufReader<ChildStdout>>,
+    output: Lines<BufReader<ChildStdout>>,
     guard_pid: u32,
 }
 
@@ -79,15 +79,15 @@ impl Daemon {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let mut said = BufReader::new(child.stdout.take().unwrap()).lines();
-        let guard_pid = value(&mut said, "guard=").parse().unwrap();
-        assert!(ns.device_there());
-        Daemon { child, said, guard_pid }
+        let mut output = BufReader::new(child.stdout.take().unwrap()).lines();
+        let guard_pid = value(&mut output, "guard=").parse().unwrap();
+        assert!(ns.device_exists());
+        Daemon { child, output, guard_pid }
     }
 
     /// The reason of the release that the helper notices next.
-    fn noticed(&mut self) -> String {
-        value(&mut self.said, "released=")
+    fn next_release_reason(&mut self) -> String {
+        value(&mut self.output, "released=")
     }
 
     fn signal(&self, signal: nix::sys::signal::Signal) {
@@ -95,14 +95,15 @@ impl Daemon {
         nix::sys::signal::kill(pid, signal).unwrap();
     }
 
-    fn tell(&mut self, line: &str) {
+    fn send_command(&mut self, line: &str) {
         writeln!(self.child.stdin.as_mut().unwrap(), "{line}").unwrap();
     }
 }
 
 /// The text after `name` in the first line that contains it.
-fn value(said: &mut Lines<BufReader<ChildStdout>>, name: &str) -> String {
-    said.map(Result::unwrap)
+fn value(output: &mut Lines<BufReader<ChildStdout>>, name: &str) -> String {
+    output
+        .map(Result::unwrap)
         .find_map(|line| line.split_once(name).map(|(_, value)| value.trim().to_owned()))
         .expect("the helper prints the value")
 }
@@ -122,18 +123,18 @@ fn helper_daemon() {
     let guard = Guard::new(Path::new(&program), "hf0", TIMEOUT_MS).unwrap();
     let page = guard.page();
     let beating = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(true));
-    let beats = beating.clone();
+    let keep_beating = beating.clone();
     std::thread::spawn(move || {
         // Use the same priority as the daemon's heartbeat, so that a busy machine does not look like a hung daemon.
         let _ = holdfast_node::os::realtime_priority(2);
-        while beats.load(Ordering::Relaxed) {
+        while keep_beating.load(Ordering::Relaxed) {
             for slot in [0, 1] {
-                page.beat(slot).store(mono_ns(), Ordering::Relaxed);
+                page.heartbeat(slot).store(mono_ns(), Ordering::Relaxed);
             }
             std::thread::sleep(Duration::from_millis(2));
         }
         loop {
-            page.beat(0).store(mono_ns(), Ordering::Relaxed);
+            page.heartbeat(0).store(mono_ns(), Ordering::Relaxed);
             std::thread::sleep(Duration::from_millis(2));
         }
     });
@@ -141,10 +142,10 @@ fn helper_daemon() {
     guard.start().unwrap();
     println!("\nguard={}", guard.pid().unwrap());
     let guard = std::sync::Arc::new(guard);
-    let noticing = guard.clone();
+    let polled_guard = guard.clone();
     std::thread::spawn(move || {
         loop {
-            if let Some(reason) = noticing.poll() {
+            if let Some(reason) = polled_guard.poll() {
                 println!("\nreleased={}", reason.label());
             }
             std::thread::sleep(Duration::from_millis(2));
@@ -155,7 +156,7 @@ fn helper_daemon() {
             "release" => guard.command_release(),
             "release-stalled" => guard.release_stalled(),
             "end-if-frozen" => {
-                guard.end_if_frozen(Duration::from_millis(300));
+                guard.kill_if_frozen(Duration::from_millis(300));
             }
             "start" => {
                 guard.start().unwrap();
@@ -176,7 +177,7 @@ fn guard_releases_when_daemon_is_killed() {
     let ns = Namespace::new("kill");
     let daemon = Daemon::start(&ns);
     daemon.signal(nix::sys::signal::Signal::SIGKILL);
-    let took = ns.gone_within(SOON);
+    let took = ns.gone_within(RELEASE_TIMEOUT);
     eprintln!("gone {took:?} after kill -9");
 }
 
@@ -188,7 +189,7 @@ fn guard_releases_when_daemon_hangs() {
     let ns = Namespace::new("hang");
     let daemon = Daemon::start(&ns);
     daemon.signal(nix::sys::signal::Signal::SIGSTOP);
-    let took = ns.gone_within(SOON + Duration::from_millis(TIMEOUT_MS));
+    let took = ns.gone_within(RELEASE_TIMEOUT + Duration::from_millis(TIMEOUT_MS));
     eprintln!("gone {took:?} after SIGSTOP");
 }
 
@@ -199,9 +200,9 @@ fn guard_releases_when_one_worker_hangs() {
     }
     let ns = Namespace::new("worker");
     let mut daemon = Daemon::start(&ns);
-    daemon.tell("silence-worker");
-    ns.gone_within(SOON + Duration::from_millis(TIMEOUT_MS));
-    assert_eq!(daemon.noticed(), "worker-silent");
+    daemon.send_command("silence-worker");
+    ns.gone_within(RELEASE_TIMEOUT + Duration::from_millis(TIMEOUT_MS));
+    assert_eq!(daemon.next_release_reason(), "worker-silent");
 }
 
 #[test]
@@ -211,15 +212,15 @@ fn guard_releases_on_command_or_when_killed() {
     }
     let ns = Namespace::new("command");
     let mut daemon = Daemon::start(&ns);
-    daemon.tell("release");
-    ns.gone_within(SOON);
-    assert_eq!(daemon.noticed(), "command");
+    daemon.send_command("release");
+    ns.gone_within(RELEASE_TIMEOUT);
+    assert_eq!(daemon.next_release_reason(), "command");
     drop(daemon);
     let mut daemon = Daemon::start(&ns);
     let guard = nix::unistd::Pid::from_raw(daemon.guard_pid as i32);
     nix::sys::signal::kill(guard, nix::sys::signal::Signal::SIGKILL).unwrap();
-    ns.gone_within(SOON);
-    assert_eq!(daemon.noticed(), "guard-failed");
+    ns.gone_within(RELEASE_TIMEOUT);
+    assert_eq!(daemon.next_release_reason(), "guard-failed");
 }
 
 /// No director could take over from a sole member, so its routes stay even if a worker hangs or the guard dies.
@@ -230,20 +231,20 @@ fn sole_director_keeps_its_routes() {
     }
     let ns = Namespace::new("only");
     let mut daemon = Daemon::start_as(&ns, "only");
-    daemon.tell("silence-worker");
-    let long = Instant::now() + Duration::from_millis(4 * TIMEOUT_MS);
-    while Instant::now() < long {
-        assert!(ns.device_there());
+    daemon.send_command("silence-worker");
+    let deadline = Instant::now() + Duration::from_millis(4 * TIMEOUT_MS);
+    while Instant::now() < deadline {
+        assert!(ns.device_exists());
     }
     let guard = nix::unistd::Pid::from_raw(daemon.guard_pid as i32);
     nix::sys::signal::kill(guard, nix::sys::signal::Signal::SIGKILL).unwrap();
-    assert_eq!(daemon.noticed(), "guard-failed");
-    assert!(ns.device_there());
-    daemon.tell("start");
-    value(&mut daemon.said, "guard=");
-    daemon.tell("others-joined");
-    assert_eq!(daemon.noticed(), "worker-silent");
-    ns.gone_within(SOON);
+    assert_eq!(daemon.next_release_reason(), "guard-failed");
+    assert!(ns.device_exists());
+    daemon.send_command("start");
+    value(&mut daemon.output, "guard=");
+    daemon.send_command("others-joined");
+    assert_eq!(daemon.next_release_reason(), "worker-silent");
+    ns.gone_within(RELEASE_TIMEOUT);
 }
 
 /// A stall is not an orderly stop, although the daemon requests the release in both cases.
@@ -254,9 +255,9 @@ fn stall_release_has_its_own_reason() {
     }
     let ns = Namespace::new("stalled");
     let mut daemon = Daemon::start(&ns);
-    daemon.tell("release-stalled");
-    ns.gone_within(SOON);
-    assert_eq!(daemon.noticed(), "stalled");
+    daemon.send_command("release-stalled");
+    ns.gone_within(RELEASE_TIMEOUT);
+    assert_eq!(daemon.next_release_reason(), "stalled");
 }
 
 #[test]
@@ -266,14 +267,14 @@ fn daemon_kills_frozen_guard() {
     }
     let ns = Namespace::new("frozen");
     let mut daemon = Daemon::start(&ns);
-    daemon.tell("end-if-frozen");
+    daemon.send_command("end-if-frozen");
     let guard = nix::unistd::Pid::from_raw(daemon.guard_pid as i32);
     nix::sys::signal::kill(guard, nix::sys::signal::Signal::SIGSTOP).unwrap();
-    assert!(ns.device_there(), "a running guard is not killed");
+    assert!(ns.device_exists(), "a running guard is not killed");
     let deadline = Instant::now() + Duration::from_secs(5);
-    while ns.device_there() {
+    while ns.device_exists() {
         assert!(Instant::now() < deadline, "the frozen guard was not killed");
-        daemon.tell("end-if-frozen");
+        daemon.send_command("end-if-frozen");
     }
     assert!(daemon.child.try_wait().unwrap().is_none(), "the daemon keeps running");
 }
@@ -291,6 +292,6 @@ fn guard_ignores_signals_while_heartbeats_continue() {
     }
     let until = Instant::now() + Duration::from_secs(2);
     while Instant::now() < until {
-        assert!(ns.device_there(), "the guard released the routes unnecessarily");
+        assert!(ns.device_exists(), "the guard released the routes unnecessarily");
     }
 }

@@ -3,8 +3,8 @@
 use holdfast_director::core::CoreConfig;
 use holdfast_director::session::CLASS_PORTS;
 use holdfast_director::xdp::MAX_ADDRESSES;
-use holdfast_node::admin::MOST_TOKEN_LIFE_S;
-use holdfast_node::admin::server::{CONCURRENT, DEADLINE};
+use holdfast_node::admin::MAX_TOKEN_LIFETIME_S;
+use holdfast_node::admin::server::{DEADLINE, MAX_CONCURRENT_REQUESTS};
 use holdfast_schema::bucket::BUCKETS;
 use holdfast_schema::config::{limits, parse_node};
 use holdfast_state_store::control::{MAX_MEMBERS, MAX_SLOTS, MAX_VOTERS};
@@ -46,7 +46,7 @@ fn documented_limits_match_the_code() {
             "packets that wait for an answer",
             vec![
                 core.waiting_packets.into(),
-                core.waiting_packets_a_flow.into(),
+                core.waiting_packets_per_flow.into(),
                 core.wait_ns / 1_000_000,
             ],
         ),
@@ -57,10 +57,10 @@ fn documented_limits_match_the_code() {
         ("young sessions kept for other directors", vec![]),
         (
             "new sessions that wait to be registered with another director",
-            vec![Limits::default().registrations_per_home as u64],
+            vec![Limits::default().registrations_per_witness as u64],
         ),
-        ("requests to the admin API", vec![CONCURRENT as u64, DEADLINE.as_secs()]),
-        ("join tokens", vec![MAX_SLOTS as u64, MOST_TOKEN_LIFE_S / 86_400]),
+        ("requests to the admin API", vec![MAX_CONCURRENT_REQUESTS as u64, DEADLINE.as_secs()]),
+        ("join tokens", vec![MAX_SLOTS as u64, MAX_TOKEN_LIFETIME_S / 86_400]),
     ];
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/limits.md");
@@ -69,7 +69,7 @@ fn documented_limits_match_the_code() {
     let documented: Vec<(&str, Vec<u64>)> = table
         .lines()
         .map_while(|line| line.strip_prefix("| ")?.strip_suffix(" |")?.split_once(" | "))
-        .map(|(what, limit)| (what, numbers(limit)))
+        .map(|(name, limit)| (name, numbers(limit)))
         .collect();
     assert_eq!(documented, rows, "docs/limits.md (left) and the code (right) differ");
 }

@@ -10,8 +10,8 @@ use std::time::Duration;
 use holdfast_director::tables::Route;
 use holdfast_node::guard::tun::Tun;
 use holdfast_node::netlink::resolver::Limits;
-use holdfast_node::netlink::routes::{Announcements, Wanted};
-use holdfast_node::netlink::rules::{Rules, wanted};
+use holdfast_node::netlink::routes::{Announcements, DesiredRoutes};
+use holdfast_node::netlink::rules::{Rules, blackhole_prefixes};
 use holdfast_node::netlink::{Netlink, NetlinkError, watch};
 
 use crate::privileges;
@@ -48,21 +48,24 @@ fn kernel_routes_match_desired_routes() {
     in_namespace(|| async {
         let tun = Tun::create("hf0").unwrap();
         let routes = Announcements::new(Netlink::open().unwrap(), 4242);
-        let mut wanted: Wanted =
+        let mut desired: DesiredRoutes =
             [(address("203.0.113.10"), 100), (address("198.51.100.1"), 200)].into();
-        assert_eq!(routes.apply(tun.ifindex(), &wanted).await.unwrap(), 2);
-        assert_eq!(routes.apply(tun.ifindex(), &wanted).await.unwrap(), 0);
-        wanted.insert(address("203.0.113.10"), 900);
-        wanted.remove(&address("198.51.100.1"));
-        wanted.insert(address("2001:db8::1"), 100);
-        routes.apply(tun.ifindex(), &wanted).await.unwrap();
-        let four = ip("-4 route show table 4242");
-        assert_eq!(four.lines().count(), 1, "{four}");
-        assert!(four.contains("203.0.113.10") && four.contains("metric 900"), "{four}");
+        assert_eq!(routes.apply(tun.ifindex(), &desired).await.unwrap(), 2);
+        assert_eq!(routes.apply(tun.ifindex(), &desired).await.unwrap(), 0);
+        desired.insert(address("203.0.113.10"), 900);
+        desired.remove(&address("198.51.100.1"));
+        desired.insert(address("2001:db8::1"), 100);
+        routes.apply(tun.ifindex(), &desired).await.unwrap();
+        let ipv4_routes = ip("-4 route show table 4242");
+        assert_eq!(ipv4_routes.lines().count(), 1, "{ipv4_routes}");
+        assert!(
+            ipv4_routes.contains("203.0.113.10") && ipv4_routes.contains("metric 900"),
+            "{ipv4_routes}"
+        );
         assert!(ip("-6 route show table 4242").contains("2001:db8::1"));
         // A route that is deleted externally is restored by the next reconciliation.
         ip("route del 203.0.113.10 table 4242");
-        assert_eq!(routes.apply(tun.ifindex(), &wanted).await.unwrap(), 1);
+        assert_eq!(routes.apply(tun.ifindex(), &desired).await.unwrap(), 1);
         drop(tun);
         assert_eq!(ip("-4 route show table all 203.0.113.10"), "", "gone with the device");
     });
@@ -74,8 +77,8 @@ fn disabled_ipv6_error_includes_remedy() {
         std::fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1").unwrap();
         let tun = Tun::create("hf0").unwrap();
         let routes = Announcements::new(Netlink::open().unwrap(), 4242);
-        let wanted: Wanted = [(address("2001:db8::1"), 100)].into();
-        let error = routes.apply(tun.ifindex(), &wanted).await.unwrap_err().to_string();
+        let desired: DesiredRoutes = [(address("2001:db8::1"), 100)].into();
+        let error = routes.apply(tun.ifindex(), &desired).await.unwrap_err().to_string();
         assert!(error.contains("2001:db8::1") && error.contains("disable_ipv6"), "{error}");
     });
 }
@@ -85,10 +88,10 @@ fn thousand_routes_are_installed_in_paced_batches() {
     in_namespace(|| async {
         let tun = Tun::create("hf0").unwrap();
         let routes = Announcements::new(Netlink::open().unwrap(), 4242);
-        let wanted: Wanted =
+        let desired: DesiredRoutes =
             (0..1000u32).map(|n| (IpAddr::from((0x0a00_0000 + n).to_be_bytes()), 100)).collect();
         let from = std::time::Instant::now();
-        assert_eq!(routes.apply(tun.ifindex(), &wanted).await.unwrap(), 1000);
+        assert_eq!(routes.apply(tun.ifindex(), &desired).await.unwrap(), 1000);
         assert!(from.elapsed() >= Duration::from_millis(90), "nine pauses");
         assert_eq!(ip("route show table 4242").lines().count(), 1000);
         routes.apply(tun.ifindex(), &BTreeMap::new()).await.unwrap();
@@ -119,8 +122,8 @@ fn missing_rules_are_reported_with_working_commands() {
         assert_eq!(ip("-4 rule show table 4243").lines().count(), 2);
         // An address that is gone loses its blackhole; an operator's prefix stays.
         ip("route add blackhole 198.51.100.0/24 table 4243");
-        let vip = wanted(&[address("203.0.113.10")], std::iter::empty());
-        rules.fill(&netlink, &vip).await.unwrap();
+        let vip = blackhole_prefixes(&[address("203.0.113.10")], std::iter::empty());
+        rules.sync_blackholes(&netlink, &vip).await.unwrap();
         let routes = ip("route show table 4243");
         assert!(routes.contains("203.0.113.10") && routes.contains("198.51.100.0/24"), "{routes}");
         assert!(!routes.contains("198.51.100.1 "), "{routes}");
@@ -129,7 +132,7 @@ fn missing_rules_are_reported_with_working_commands() {
 }
 
 async fn missing_rules(netlink: &Netlink, rules: &Rules, vip: IpAddr, lip: IpAddr) {
-    let needed = wanted(&[vip], [lip].into_iter());
+    let needed = blackhole_prefixes(&[vip], [lip].into_iter());
     let missing = rules.missing(netlink, &needed).await.unwrap();
     assert_eq!(missing.len(), 2, "{missing:?}");
     // Each message contains a command in backticks that repairs the problem.
@@ -139,7 +142,7 @@ async fn missing_rules(netlink: &Netlink, rules: &Rules, vip: IpAddr, lip: IpAdd
     }
     let left = rules.missing(netlink, &needed).await.unwrap();
     assert_eq!(left.len(), 1, "the other blackhole: {left:?}");
-    rules.fill(netlink, &needed).await.unwrap();
+    rules.sync_blackholes(netlink, &needed).await.unwrap();
     assert_eq!(rules.missing(netlink, &needed).await.unwrap(), Vec::<String>::new());
 }
 
@@ -151,9 +154,9 @@ fn large_pool_is_covered_by_few_blackholes() {
         rules.install(&netlink).await.unwrap();
         let pool = |n: u32| {
             let lips = (0..n).map(|i| IpAddr::from((0xc612_0000 + i).to_be_bytes()));
-            wanted(&[address("203.0.113.10")], lips)
+            blackhole_prefixes(&[address("203.0.113.10")], lips)
         };
-        rules.fill(&netlink, &pool(6_000)).await.unwrap();
+        rules.sync_blackholes(&netlink, &pool(6_000)).await.unwrap();
         let lines = ip("-4 route show table 4243").lines().count();
         assert!(lines < 20, "{lines} routes");
         assert_eq!(rules.missing(&netlink, &pool(6_000)).await.unwrap(), Vec::<String>::new());
@@ -165,10 +168,10 @@ fn large_pool_is_covered_by_few_blackholes() {
         assert!(missing.len() == 1 && missing[0].contains("198.18.0.0/20"), "{missing:?}");
         // As the pool shrinks and grows, exactly the needed routes exist.
         for n in [3, 4_096, 5_000] {
-            rules.fill(&netlink, &pool(n)).await.unwrap();
+            rules.sync_blackholes(&netlink, &pool(n)).await.unwrap();
             assert_eq!(rules.missing(&netlink, &pool(n)).await.unwrap(), Vec::<String>::new());
-            let there = ip("-4 route show table 4243");
-            assert_eq!(there.lines().count(), pool(n).len(), "{there}");
+            let installed = ip("-4 route show table 4243");
+            assert_eq!(installed.lines().count(), pool(n).len(), "{installed}");
         }
     });
 }
@@ -179,13 +182,13 @@ fn rule_after_main_table_counts_as_missing() {
         let netlink = Netlink::open().unwrap();
         let rules = Rules { interfaces: vec!["lo".to_owned()], table: 4243 };
         let nothing = Default::default();
-        let lacks = || async { rules.missing(&netlink, &nothing).await.unwrap().len() };
+        let missing_count = || async { rules.missing(&netlink, &nothing).await.unwrap().len() };
         for useless in ["iif lo lookup 4243 pref 40000", "not iif lo lookup 4243 pref 100"] {
             ip(&format!("rule add {useless}"));
-            assert_eq!(lacks().await, 1, "{useless}");
+            assert_eq!(missing_count().await, 1, "{useless}");
         }
         rules.install(&netlink).await.unwrap();
-        assert_eq!(lacks().await, 0);
+        assert_eq!(missing_count().await, 0);
     });
 }
 

@@ -40,7 +40,7 @@ id!(
 );
 id!(
     /// The ID of a director's replica in all session groups. A director that has lost its session data gets a new ID.
-    /// The control group identifies replicas by [`ControlForm::replica`] instead.
+    /// The control group identifies replicas by [`ControlFormation::replica`] instead.
     ReplicaId, u64
 );
 id!(
@@ -100,12 +100,12 @@ pub struct ClusterState {
     pub format: Format,
     /// The control group's own replicas.
     #[serde(default)]
-    pub control: ControlForm,
+    pub control: ControlFormation,
 }
 
 /// How the control group was last formed, and which of its replicas have been replaced.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
-pub struct ControlForm {
+pub struct ControlFormation {
     /// The group's generation. A group that permanently loses its majority is re-created as the next generation.
     pub generation: u32,
     /// The replica that began this generation.
@@ -115,23 +115,23 @@ pub struct ControlForm {
     pub seats: BTreeMap<DirectorId, u32>,
 }
 
-impl Default for ControlForm {
+impl Default for ControlFormation {
     fn default() -> Self {
-        ControlForm { generation: 1, first: 1, seats: BTreeMap::new() }
+        ControlFormation { generation: 1, first: 1, seats: BTreeMap::new() }
     }
 }
 
-impl ControlForm {
+impl ControlFormation {
     /// The ID of a director's replica in the control group. The lower 32 bits are the director ID, and the upper 32
     /// bits are its seat. A replacement thus has a new ID, so the votes and acknowledgements of the lost replica are
     /// not attributed to it.
     pub fn replica(&self, director: DirectorId) -> u64 {
         let seat = self.seats.get(&director).copied().unwrap_or_default();
-        ControlForm::seated(director, seat)
+        ControlFormation::replica_with_seat(director, seat)
     }
 
     /// The ID of a director's replica with this seat.
-    pub fn seated(director: DirectorId, seat: u32) -> u64 {
+    pub fn replica_with_seat(director: DirectorId, seat: u32) -> u64 {
         u64::from(seat) << 32 | u64::from(director.0)
     }
 
@@ -172,7 +172,7 @@ pub struct Member {
     pub name: String,
     /// Where peers reach it (QUIC over UDP).
     pub address: SocketAddr,
-    /// Its replica ID in the session groups. For the control group, see [`ControlForm::replica`].
+    /// Its replica ID in the session groups. For the control group, see [`ControlFormation::replica`].
     pub replica: ReplicaId,
     /// Its boot count.
     pub incarnation: u64,
@@ -402,7 +402,7 @@ pub enum ControlCommand {
 
 impl ControlCommand {
     /// The oldest format that can encode this command.
-    pub fn since(&self) -> Format {
+    pub fn min_encoding_format(&self) -> Format {
         match self {
             ControlCommand::RaiseFormat { .. }
             | ControlCommand::TakeSeat { .. }
@@ -413,10 +413,10 @@ impl ControlCommand {
     }
 
     /// The oldest format whose members can carry out this command.
-    pub fn needs(&self) -> Format {
+    pub fn required_format(&self) -> Format {
         match self {
-            ControlCommand::Configure { spec, .. } => spec.needs(),
-            _ => self.since(),
+            ControlCommand::Configure { spec, .. } => spec.required_format(),
+            _ => self.min_encoding_format(),
         }
     }
 }

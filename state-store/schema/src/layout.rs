@@ -13,45 +13,45 @@ use bincode::{Decode, Encode};
 use crate::format::Format;
 
 /// Takes the place of the first layout's string length. The lowest 16 bits hold the layout version.
-const MARK: u64 = 0xffff_ffff_ffff_0000;
+const MARKER: u64 = 0xffff_ffff_ffff_0000;
 
 /// Writes the layout marker, unless the layout is the first one.
-pub(crate) fn mark<E: Encoder>(layout: Format, to: &mut E) -> Result<(), EncodeError> {
+pub(crate) fn write_marker<E: Encoder>(layout: Format, to: &mut E) -> Result<(), EncodeError> {
     match layout > Format::FIRST {
-        true => (MARK | u64::from(layout.0)).encode(to),
+        true => (MARKER | u64::from(layout.0)).encode(to),
         false => Ok(()),
     }
 }
 
 /// Reads the layout version (at most `newest`) and the leading string.
-pub(crate) fn begin<D: Decoder>(
+pub(crate) fn read_header<D: Decoder>(
     newest: Format,
-    what: &str,
+    type_name: &str,
     from: &mut D,
 ) -> Result<(Format, String), DecodeError> {
     let first = u64::decode(from)?;
-    if first & MARK != MARK {
-        return Ok((Format::FIRST, text(first, from)?));
+    if first & MARKER != MARKER {
+        return Ok((Format::FIRST, read_string(first, from)?));
     }
     let layout = Format(first as u16);
     if layout > newest {
-        let text = format!("{what} has layout {layout}, this release reads up to {newest}");
+        let text = format!("{type_name} has layout {layout}, this release reads up to {newest}");
         return Err(DecodeError::OtherString(text));
     }
     Ok((layout, String::decode(from)?))
 }
 
 /// Reads a string whose length has already been read.
-fn text<D: Decoder>(length: u64, from: &mut D) -> Result<String, DecodeError> {
+fn read_string<D: Decoder>(length: u64, from: &mut D) -> Result<String, DecodeError> {
     let length = usize::try_from(length).map_err(|_| DecodeError::LimitExceeded)?;
     from.claim_bytes_read(length)?;
     // The length is untrusted, so allocate only as the bytes are actually read.
     let mut bytes = Vec::new();
     while bytes.len() < length {
-        let mut piece = [0; 1_024];
-        let piece = &mut piece[..(length - bytes.len()).min(1_024)];
-        from.reader().read(piece)?;
-        bytes.extend_from_slice(piece);
+        let mut chunk = [0; 1_024];
+        let chunk = &mut chunk[..(length - bytes.len()).min(1_024)];
+        from.reader().read(chunk)?;
+        bytes.extend_from_slice(chunk);
     }
     String::from_utf8(bytes).map_err(|e| DecodeError::Utf8 { inner: e.utf8_error() })
 }

@@ -12,7 +12,7 @@ pub mod config;
 pub mod facts;
 pub mod flow;
 pub mod format;
-pub mod homes;
 mod layout;
 pub mod prefix;
 pub mod session;
+pub mod witness;

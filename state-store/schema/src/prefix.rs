@@ -25,37 +25,37 @@ pub enum PrefixError {
     #[error("`{0}` is not ADDRESS/LENGTH")]
     Syntax(String),
     /// The length does not fit the address family.
-    #[error("prefix length {length} is larger than {most}")]
+    #[error("prefix length {length} is larger than {max}")]
     Length {
         /// The length that was given.
         length: u8,
         /// The maximum length for the address family.
-        most: u8,
+        max: u8,
     },
     /// Host bits are set.
-    #[error("`{given}` has host bits set; did you mean `{meant}`?")]
+    #[error("`{given}` has host bits set; did you mean `{suggestion}`?")]
     HostBits {
         /// The prefix as given.
         given: String,
         /// The prefix with the bits cleared.
-        meant: String,
+        suggestion: String,
     },
 }
 
 impl Prefix {
     /// A prefix; host bits must be zero.
     pub fn new(address: IpAddr, length: u8) -> Result<Prefix, PrefixError> {
-        let most = Prefix::host(address).length;
-        let net = IpNet::new(address, length).map_err(|_| PrefixError::Length { length, most })?;
+        let max = Prefix::host(address).length;
+        let net = IpNet::new(address, length).map_err(|_| PrefixError::Length { length, max })?;
         if net.network() != address {
-            let (given, meant) = (net.to_string(), net.trunc().to_string());
-            return Err(PrefixError::HostBits { given, meant });
+            let (given, suggestion) = (net.to_string(), net.trunc().to_string());
+            return Err(PrefixError::HostBits { given, suggestion });
         }
         Ok(Prefix { address, length })
     }
 
     /// The prefix of this length that holds `address`.
-    pub fn holding(address: IpAddr, length: u8) -> Prefix {
+    pub fn containing(address: IpAddr, length: u8) -> Prefix {
         let length = length.min(Prefix::host(address).length);
         Prefix { address: IpNet::new_assert(address, length).network(), length }
     }

@@ -46,7 +46,7 @@ impl Incarnation {
     /// Whether two different directors created these incarnations from the same TCP SYN. UDP has no sequence number, so
     /// UDP duplicates cannot be detected.
     #[inline]
-    pub fn is_twin_of(&self, other: &Incarnation) -> bool {
+    pub fn is_duplicate_of(&self, other: &Incarnation) -> bool {
         self.isn == other.isn && self.isn != 0 && self.creator != other.creator
     }
 }
@@ -73,9 +73,9 @@ impl SessionFlags {
     /// The backend has rejected the client's handshake for this connection. Ignored once the session is established.
     pub const DENIED: SessionFlags = SessionFlags(1 << 7);
     /// A PROXY header precedes the client's data, so sequence numbers differ between the two ends. (Since format 3.)
-    pub const PREFACED: SessionFlags = SessionFlags(1 << 8);
+    pub const PROXY_HEADER: SessionFlags = SessionFlags(1 << 8);
     /// The backend has acknowledged that header. (Since format 3.)
-    pub const PREFACE_HEARD: SessionFlags = SessionFlags(1 << 9);
+    pub const PROXY_HEADER_ACKED: SessionFlags = SessionFlags(1 << 9);
 
     /// Whether every flag of `other` is set.
     #[inline]
@@ -151,7 +151,7 @@ impl SessionFlags {
 /// The last packet seen in one direction. The three fields are merged as a unit, keeping the more recent observation
 /// according to `age_ms`. Taking the maximum would be wrong, because sequence numbers wrap.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
-pub struct HalfSeen {
+pub struct DirectionState {
     /// Milliseconds since the last packet of this direction.
     pub age_ms: u32,
     /// Sequence number that follows that packet (TCP).
@@ -214,9 +214,9 @@ pub struct SessionRecord {
     /// Added to the client's TCP timestamps towards the backend (0: no rewriting).
     pub timestamp_delta: u32,
     /// The client's side.
-    pub client: HalfSeen,
+    pub client: DirectionState,
     /// The backend's side.
-    pub backend_seen: HalfSeen,
+    pub backend_seen: DirectionState,
 }
 
 impl SessionRecord {
@@ -230,20 +230,21 @@ impl SessionRecord {
     /// A retransmitted SYN can open duplicate sessions on two directors. The established duplicate wins, because the
     /// client and a backend have agreed on it. If neither is established, the older duplicate wins, so that only one
     /// director yields when both learn of the conflict at the same time.
-    pub fn prevails_over(&self, kept: &SessionRecord) -> bool {
-        prevails((&self.incarnation, self.flags), (&kept.incarnation, kept.flags))
+    pub fn supersedes(&self, existing: &SessionRecord) -> bool {
+        supersedes((&self.incarnation, self.flags), (&existing.incarnation, existing.flags))
     }
 
     /// Merges another director's more recent observations of the same incarnation. The ages in both records must be
     /// relative to the same moment. The owner is taken from the record that saw the client last. A side that has never
     /// been seen has zero sequence and acknowledgement numbers.
     pub fn merge(&mut self, other: &SessionRecord) {
-        let seen = |half: &HalfSeen| (half.seq, half.ack) != (0, 0);
-        let later = |new: &HalfSeen, kept: &HalfSeen| match (seen(new), seen(kept)) {
-            (true, false) => true,
-            (false, true) => false,
-            _ => new.age_ms < kept.age_ms,
-        };
+        let seen = |half: &DirectionState| (half.seq, half.ack) != (0, 0);
+        let later =
+            |new: &DirectionState, existing: &DirectionState| match (seen(new), seen(existing)) {
+                (true, false) => true,
+                (false, true) => false,
+                _ => new.age_ms < existing.age_ms,
+            };
         self.flags = self.flags.with(other.flags);
         if later(&other.client, &self.client) {
             (self.client, self.owner) = (other.client, other.owner);
@@ -264,23 +265,26 @@ impl SessionRecord {
     }
 }
 
-/// [`SessionRecord::prevails_over`] for callers that store sessions in another form.
-pub fn prevails(new: (&Incarnation, SessionFlags), kept: (&Incarnation, SessionFlags)) -> bool {
-    if new.0.is_twin_of(kept.0) {
-        let (said, here) = (standing_of_twin(new.1), standing_of_twin(kept.1));
-        return said > here || said == here && new.0 < kept.0;
+/// [`SessionRecord::supersedes`] for callers that store sessions in another form.
+pub fn supersedes(
+    new: (&Incarnation, SessionFlags),
+    existing: (&Incarnation, SessionFlags),
+) -> bool {
+    if new.0.is_duplicate_of(existing.0) {
+        let (new_rank, existing_rank) = (duplicate_rank(new.1), duplicate_rank(existing.1));
+        return new_rank > existing_rank || new_rank == existing_rank && new.0 < existing.0;
     }
     let open = |flags: SessionFlags| flags.established() && !flags.closing();
-    match (open(new.1), open(kept.1)) {
-        (true, false) if new.0.isn == kept.0.isn => true,
-        (false, true) if new.0.isn == kept.0.isn => false,
-        _ => new.0 > kept.0,
+    match (open(new.1), open(existing.1)) {
+        (true, false) if new.0.isn == existing.0.isn => true,
+        (false, true) if new.0.isn == existing.0.isn => false,
+        _ => new.0 > existing.0,
     }
 }
 
 /// Ranks a duplicate session by its progress. A session that was established still outranks a half-open duplicate
 /// after it has closed, because the client will never complete the other handshake.
-fn standing_of_twin(flags: SessionFlags) -> u8 {
+fn duplicate_rank(flags: SessionFlags) -> u8 {
     match (flags.established(), flags.closing()) {
         (true, false) => 3,
         (true, true) => 2,
@@ -304,9 +308,9 @@ pub struct SessionUpdate {
     /// Flags to be merged by OR.
     pub flags: SessionFlags,
     /// The client's side, if `from` saw packets of it.
-    pub client: Option<HalfSeen>,
+    pub client: Option<DirectionState>,
     /// The backend's side, if `from` saw packets of it.
-    pub backend_seen: Option<HalfSeen>,
+    pub backend_seen: Option<DirectionState>,
 }
 
 impl SessionUpdate {
@@ -320,7 +324,7 @@ impl SessionUpdate {
 /// One change to a shard's sessions, as directors propose them.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum SessionChange {
-    /// Stores a session. Idempotent. If the key exists, [`SessionRecord::prevails_over`] selects the record to keep.
+    /// Stores a session. Idempotent. If the key exists, [`SessionRecord::supersedes`] selects the record to keep.
     Create(SessionRecord),
     /// Updates a stored session. Ignored if that incarnation is not stored.
     Update(SessionUpdate),
@@ -337,21 +341,21 @@ pub enum SessionChange {
 
 /// The result of looking up a key in a director's session table.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Known {
+pub enum SessionLookup {
     /// The session was found.
     Session(Box<SessionRecord>),
     /// There is no session with that key.
-    Nobody,
+    NotFound,
     /// The director has a session that it does not report, or may have lacked room for it, so it must not deny it.
-    Unsure,
+    Inconclusive,
 }
 
-impl Known {
+impl SessionLookup {
     /// The session, if one was found.
     pub fn session(self) -> Option<SessionRecord> {
         match self {
-            Known::Session(record) => Some(*record),
-            Known::Nobody | Known::Unsure => None,
+            SessionLookup::Session(record) => Some(*record),
+            SessionLookup::NotFound | SessionLookup::Inconclusive => None,
         }
     }
 }
@@ -376,13 +380,13 @@ pub trait SessionSink: Send + Sync {
     /// Another director has registered `first`, a duplicate of a session that this director opened from the same SYN.
     /// `first` was registered earlier, or has the better claim because its handshake is complete. One of the two
     /// sessions has to yield.
-    fn twin(&self, first: &SessionRecord);
+    fn duplicate_found(&self, first: &SessionRecord);
     /// These sessions were registered with this director as a witness. The sink may discard earlier denials of them.
     fn registered(&self, _records: &[SessionRecord]) {}
-    /// Finds the session for a packet with this key, in either direction. `Nobody` guarantees that the key matches no
+    /// Finds the session for a packet with this key, in either direction. `NotFound` guarantees that the key matches no
     /// session that was delivered to the sink and not yet reported as ended. Sessions whose listener or backend was
     /// removed from the configuration always count as ended.
-    fn find(&self, key: &FlowKey) -> Known;
+    fn find(&self, key: &FlowKey) -> SessionLookup;
 }
 
 /// The default idle timeout of an established session of this protocol.
@@ -425,7 +429,7 @@ mod tests {
     #[test]
     fn same_duplicate_wins_in_either_order() {
         type F = SessionFlags;
-        let made = |stamp, creator, isn| Incarnation {
+        let incarnation = |stamp, creator, isn| Incarnation {
             stamp,
             creator: DirectorId(creator),
             counter: stamp,
@@ -434,30 +438,30 @@ mod tests {
         let half = F::CLIENT_OPENED;
         let answered = half.with(F::BACKEND_ANSWERED);
         let open = answered.with(F::ESTABLISHED);
-        let (over, refused) = (open.with(F::RESET), half.with(F::RESET));
-        let (older, newer) = (made(5, 2, 7), made(6, 1, 7));
+        let (closed, refused) = (open.with(F::RESET), half.with(F::RESET));
+        let (older, newer) = (incarnation(5, 2, 7), incarnation(6, 1, 7));
         for (old, new, old_stays) in [
             (half, half, true),
             (half, answered, true),
             (half, open, false),
             (open, half, true),
             (open, open, true),
-            (half, over, false),
-            (over, half, true),
-            (over, open, false),
+            (half, closed, false),
+            (closed, half, true),
+            (closed, open, false),
             (refused, half, false),
         ] {
-            assert_eq!(prevails((&older, old), (&newer, new)), old_stays, "{old:?} {new:?}");
-            assert_eq!(prevails((&newer, new), (&older, old)), !old_stays, "{new:?} {old:?}");
+            assert_eq!(supersedes((&older, old), (&newer, new)), old_stays, "{old:?} {new:?}");
+            assert_eq!(supersedes((&newer, new), (&older, old)), !old_stays, "{new:?} {old:?}");
         }
         // The newer session wins if the SYN differs, if the same director created both, or for UDP.
-        for newer in [made(6, 1, 8), made(6, 2, 7)] {
-            assert!(prevails((&newer, half), (&older, half)));
-            assert!(!prevails((&older, half), (&newer, half)));
+        for newer in [incarnation(6, 1, 8), incarnation(6, 2, 7)] {
+            assert!(supersedes((&newer, half), (&older, half)));
+            assert!(!supersedes((&older, half), (&newer, half)));
         }
-        assert!(prevails((&made(6, 1, 0), half), (&made(5, 2, 0), half)));
+        assert!(supersedes((&incarnation(6, 1, 0), half), (&incarnation(5, 2, 0), half)));
         assert!(
-            !prevails((&made(6, 1, 0), half), (&made(5, 2, 0), open)),
+            !supersedes((&incarnation(6, 1, 0), half), (&incarnation(5, 2, 0), open)),
             "an established session wins"
         );
     }

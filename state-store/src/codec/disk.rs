@@ -52,7 +52,7 @@ pub struct ShardMeta {
 
 /// A tombstone for a closed session that has expired. It rejects late creates that predate the session's end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
-pub struct Tomb {
+pub struct Tombstone {
     /// The session.
     pub incarnation: Incarnation,
     /// The session's final flags.
@@ -63,7 +63,7 @@ pub struct Tomb {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct Tombs {
     /// The tombstones, in order of expiry.
-    pub tombs: Vec<Tomb>,
+    pub tombstones: Vec<Tombstone>,
 }
 
 /// The control group's whole state.
@@ -72,31 +72,31 @@ pub struct ControlRecord {
     /// The cluster.
     pub cluster: ClusterState,
     /// Generation and first voter of each shard's group.
-    pub shards: Vec<ShardForm>,
+    pub shards: Vec<ShardGeneration>,
     /// Forced operations, newest last. The oldest entries are discarded.
-    pub forced: Vec<ForcedAct>,
+    pub forced: Vec<ForcedOperation>,
 }
 
 /// An operation that an operator forced despite a failed precondition.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub struct ForcedAct {
+pub struct ForcedOperation {
     /// Configuration revision when it was done.
     pub revision: u64,
     /// Membership epoch when it was done.
     pub membership_epoch: u64,
     /// What was done.
-    pub act: String,
+    pub operation: String,
     /// The operator's reason.
     pub reason: String,
 }
 
 /// How a shard's group was last formed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
-pub struct ShardForm {
+pub struct ShardGeneration {
     /// The generation.
     pub generation: u32,
     /// The replica that began it.
-    pub first: ReplicaId,
+    pub first_voter: ReplicaId,
 }
 
 /// The metadata that a replica needs before it can read its log.

@@ -23,8 +23,8 @@ use bincode::config::{Configuration, Fixint, Limit, LittleEndian};
 /// The largest frame body that is read or written.
 pub const MAX_BODY: usize = 512 << 20;
 
-/// The largest body accepted in a frame from an unauthenticated peer ([`Framed::STRANGERS`]).
-pub const MAX_STRANGERS_BODY: usize = 64 << 10;
+/// The largest body accepted in a frame from an unauthenticated peer ([`Framed::UNAUTHENTICATED`]).
+pub const MAX_UNAUTHENTICATED_BODY: usize = 64 << 10;
 
 const HEADER: usize = 8;
 
@@ -33,8 +33,8 @@ const CONFIG: Config = bincode::config::legacy().with_limit::<MAX_BODY>();
 
 /// bincode allocates as much as a length field claims, up to the limit. The limit must therefore be small for peers
 /// without a certificate.
-const STRANGERS_CONFIG: Configuration<LittleEndian, Fixint, Limit<MAX_STRANGERS_BODY>> =
-    bincode::config::legacy().with_limit::<MAX_STRANGERS_BODY>();
+const UNAUTHENTICATED_CONFIG: Configuration<LittleEndian, Fixint, Limit<MAX_UNAUTHENTICATED_BODY>> =
+    bincode::config::legacy().with_limit::<MAX_UNAUTHENTICATED_BODY>();
 
 /// The types of frame. Numbers are never reused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -86,12 +86,12 @@ pub enum Kind {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     /// Fewer bytes than the header announces.
-    #[error("frame is truncated: {have} bytes of {want}")]
-    Short {
+    #[error("frame is truncated: {actual} bytes of {expected}")]
+    Truncated {
         /// Bytes present.
-        have: usize,
+        actual: usize,
         /// Bytes announced.
-        want: usize,
+        expected: usize,
     },
     /// Extra bytes after the frame.
     #[error("{0} trailing bytes after the frame")]
@@ -131,7 +131,7 @@ pub trait Framed: bincode::Encode + bincode::Decode<()> {
     /// The newest layout that this release reads.
     const NEWEST: u16 = 1;
     /// Whether peers without a certificate can send it.
-    const STRANGERS: bool = false;
+    const UNAUTHENTICATED: bool = false;
 
     /// The layout in which this value is written: the oldest layout that can represent it.
     fn layout(&self) -> u16 {
@@ -162,8 +162,8 @@ pub fn decode<T: Framed>(bytes: &[u8]) -> Result<T, CodecError> {
     if !(1..=T::NEWEST).contains(&layout) {
         return Err(CodecError::Layout { kind: T::KIND, found: layout, known: T::NEWEST });
     }
-    let decoded = match T::STRANGERS {
-        true => bincode::decode_from_slice(body, STRANGERS_CONFIG),
+    let decoded = match T::UNAUTHENTICATED {
+        true => bincode::decode_from_slice(body, UNAUTHENTICATED_CONFIG),
         false => bincode::decode_from_slice(body, CONFIG),
     };
     let (value, used) =
@@ -185,13 +185,14 @@ pub fn is<T: Framed>(bytes: &[u8]) -> bool {
 }
 
 fn split(bytes: &[u8]) -> Result<(u16, u16, &[u8]), CodecError> {
-    let header: &[u8; HEADER] =
-        bytes.first_chunk().ok_or(CodecError::Short { have: bytes.len(), want: HEADER })?;
+    let header: &[u8; HEADER] = bytes
+        .first_chunk()
+        .ok_or(CodecError::Truncated { actual: bytes.len(), expected: HEADER })?;
     let [k0, k1, v0, v1, l0, l1, l2, l3] = *header;
     let length = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
     let body = &bytes[HEADER..];
     if body.len() < length {
-        return Err(CodecError::Short { have: bytes.len(), want: HEADER + length });
+        return Err(CodecError::Truncated { actual: bytes.len(), expected: HEADER + length });
     }
     if body.len() > length {
         return Err(CodecError::Trailing(body.len() - length));
@@ -235,14 +236,14 @@ mod tests {
         long.push(0);
         assert_eq!(decode::<NodeMessage>(&long).unwrap_err(), CodecError::Trailing(1));
         // A vector that claims more elements than bytes exist must fail without allocating them.
-        let mut liar = encode(&ChangeBatch { changes: vec![] });
-        liar[8..16].copy_from_slice(&u64::MAX.to_le_bytes());
-        assert!(matches!(decode::<ChangeBatch>(&liar), Err(CodecError::Body { .. })));
+        let mut forged = encode(&ChangeBatch { changes: vec![] });
+        forged[8..16].copy_from_slice(&u64::MAX.to_le_bytes());
+        assert!(matches!(decode::<ChangeBatch>(&forged), Err(CodecError::Body { .. })));
     }
 
     #[test]
     fn unauthenticated_frame_cannot_force_large_allocation() {
-        let ask = |signing_request| JoinAsk {
+        let request = |signing_request| JoinAsk {
             request: RequestId(1),
             name: "d2".to_owned(),
             secret: [7; 32],
@@ -251,13 +252,13 @@ mod tests {
             connected: Vec::new(),
             hops: 0,
         };
-        let frame = encode(&ask(vec![5; 1_000]));
+        let frame = encode(&request(vec![5; 1_000]));
         assert_eq!(decode::<JoinAsk>(&frame).unwrap().signing_request.len(), 1_000);
         // A frame of one kilobyte whose signing request claims to be 100 MB long.
-        let mut liar = frame;
-        let at = liar.windows(8).position(|w| w == 1_000u64.to_le_bytes()).unwrap();
-        liar[at..at + 8].copy_from_slice(&(100u64 << 20).to_le_bytes());
-        let error = decode::<JoinAsk>(&liar).unwrap_err().to_string();
+        let mut forged = frame;
+        let at = forged.windows(8).position(|w| w == 1_000u64.to_le_bytes()).unwrap();
+        forged[at..at + 8].copy_from_slice(&(100u64 << 20).to_le_bytes());
+        let error = decode::<JoinAsk>(&forged).unwrap_err().to_string();
         assert!(error.contains("LimitExceeded"), "must be rejected before allocation: {error}");
     }
 }

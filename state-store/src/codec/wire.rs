@@ -24,7 +24,7 @@ impl Framed for ControlEntry {
 
     fn layout(&self) -> u16 {
         match self {
-            ControlEntry::Command(proposal) => proposal.command.since().0,
+            ControlEntry::Command(proposal) => proposal.command.min_encoding_format().0,
             ControlEntry::Reform { .. } => 1,
         }
     }
@@ -36,7 +36,7 @@ impl Framed for Request {
 
     fn layout(&self) -> u16 {
         match self {
-            Request::Control(proposal) => proposal.command.since().0,
+            Request::Control(proposal) => proposal.command.min_encoding_format().0,
             _ => 1,
         }
     }
@@ -68,7 +68,7 @@ impl Framed for JoinAnswer {
 
 impl Framed for JoinAsk {
     const KIND: Kind = Kind::JoinAsk;
-    const STRANGERS: bool = true;
+    const UNAUTHENTICATED: bool = true;
 }
 
 /// Raft messages of many groups to one peer.
@@ -121,7 +121,7 @@ pub struct NodeMessage {
     pub body: Vec<u8>,
 }
 
-/// Registers young sessions of the sender with one of their witnesses ([`crate::homes`]).
+/// Registers young sessions of the sender with one of their witnesses ([`crate::witness`]).
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Register {
     /// The sender's membership epoch.
@@ -129,9 +129,9 @@ pub struct Register {
     /// The sender's boot count.
     pub incarnation: u64,
     /// Sequence number among the sender's messages to this witness, from 0.
-    pub number: u64,
+    pub sequence: u64,
     /// A witness that has received every message from this sequence number on is fully in sync with the sender.
-    pub told: Option<u64>,
+    pub synced_from: Option<u64>,
     /// The sessions.
     pub records: Vec<SessionRecord>,
 }
@@ -140,7 +140,7 @@ pub struct Register {
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Registration {
     /// Duplicate sessions from the same SYN that another director had registered earlier.
-    pub twins: Vec<SessionRecord>,
+    pub duplicates: Vec<SessionRecord>,
     /// Messages before this sequence number were missed, so the witness needs a full resync.
     pub resync: Option<u64>,
 }
@@ -164,7 +164,7 @@ pub enum Request {
         /// The key of either direction of the session.
         key: FlowKey,
         /// The session's shard. If the receiver leads it, it answers as the leader. With the top bit set, this is an
-        /// [`AckTag`](crate::homes::AckTag) instead.
+        /// [`AckTag`](crate::witness::AckTag) instead.
         shard: u16,
     },
     /// Propose this command. Sent to the control leader.
@@ -197,7 +197,7 @@ pub enum Response {
         /// The responder leads the session's shard, as confirmed by a quorum after the query arrived.
         as_leader: bool,
         /// As a witness, the responder has received all relevant young sessions from every live director.
-        as_home: bool,
+        as_witness: bool,
     },
     /// The responder cannot be sure.
     DontKnow,
@@ -210,7 +210,7 @@ pub enum Response {
     /// Index applied per shard.
     Applied(Vec<u64>),
     /// The replica configuration of each shard.
-    Forms(Vec<Form>),
+    Forms(Vec<ReplicaConfig>),
     /// The answer for the joining director.
     Join(Box<JoinAnswer>),
     /// The node layer's answer.
@@ -224,7 +224,7 @@ pub enum Response {
 
 /// How a replica's group is configured, as far as the replica knows.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
-pub struct Form {
+pub struct ReplicaConfig {
     /// The generation of the group that this replica is in.
     pub generation: u32,
     /// Index applied by this replica.
@@ -235,9 +235,9 @@ pub struct Form {
     pub outgoing: Vec<u64>,
 }
 
-impl Form {
+impl ReplicaConfig {
     /// The voter sets: two in a joint configuration, otherwise one. Each set needs its own majority.
-    pub fn halves(&self) -> impl Iterator<Item = &[u64]> {
+    pub fn voter_sets(&self) -> impl Iterator<Item = &[u64]> {
         [&self.voters[..], &self.outgoing].into_iter().filter(|half| !half.is_empty())
     }
 }
@@ -318,7 +318,7 @@ pub enum ControlEntry {
         /// The shard.
         shard: u16,
         /// The generation that ends. The entry has no effect if the shard is in another generation.
-        ends: u32,
+        old_generation: u32,
         /// The director whose replica is the first voter of the new generation.
         voter: DirectorId,
     },

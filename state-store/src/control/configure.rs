@@ -8,10 +8,14 @@ use holdfast_schema::cluster::{
 use holdfast_schema::config::{ClusterSpec, GroupSpec};
 use holdfast_schema::format::Format;
 
-use super::{Verdict, lips, refuse, validate};
+use super::{CommandResult, lips, refuse, validate};
 
 /// Applies a new configuration if the current revision is still `expected`.
-pub(super) fn configure(cluster: &mut ClusterState, expected: u64, spec: &ClusterSpec) -> Verdict {
+pub(super) fn configure(
+    cluster: &mut ClusterState,
+    expected: u64,
+    spec: &ClusterSpec,
+) -> CommandResult {
     if expected != cluster.revision {
         return refuse(
             RefusalCode::RevisionConflict,
@@ -26,8 +30,9 @@ pub(super) fn configure(cluster: &mut ClusterState, expected: u64, spec: &Cluste
         // In the first format, replicas validate the configuration themselves.
         validate::check(cluster, spec)?;
     }
-    let groups = spec.groups.iter().map(|g| (g.name.clone(), number_group(cluster, g))).collect();
-    let listeners = number_listeners(cluster, spec);
+    let groups =
+        spec.groups.iter().map(|g| (g.name.clone(), assign_group_ids(cluster, g))).collect();
+    let listeners = assign_listener_ids(cluster, spec);
     cluster.groups = groups;
     cluster.listeners = listeners;
     cluster.spec = spec.clone();
@@ -37,13 +42,16 @@ pub(super) fn configure(cluster: &mut ClusterState, expected: u64, spec: &Cluste
 }
 
 /// A listener keeps its ID as long as its name, VIP, port and protocol are unchanged.
-fn number_listeners(cluster: &mut ClusterState, spec: &ClusterSpec) -> BTreeMap<String, Listener> {
+fn assign_listener_ids(
+    cluster: &mut ClusterState,
+    spec: &ClusterSpec,
+) -> BTreeMap<String, Listener> {
     let mut listeners = BTreeMap::new();
     for new in &spec.listeners {
-        let kept = cluster.listeners.get(&new.name).filter(|old| {
+        let existing = cluster.listeners.get(&new.name).filter(|old| {
             (old.spec.vip, old.spec.port, old.spec.protocol) == (new.vip, new.port, new.protocol)
         });
-        let id = kept.map(|old| old.id).unwrap_or_else(|| {
+        let id = existing.map(|old| old.id).unwrap_or_else(|| {
             let id = ListenerId(cluster.next.listener);
             cluster.next.listener += 1;
             id
@@ -54,7 +62,7 @@ fn number_listeners(cluster: &mut ClusterState, spec: &ClusterSpec) -> BTreeMap<
 }
 
 /// A group keeps its ID as long as its name is unchanged. A backend also needs an unchanged address.
-fn number_group(cluster: &mut ClusterState, spec: &GroupSpec) -> Group {
+fn assign_group_ids(cluster: &mut ClusterState, spec: &GroupSpec) -> Group {
     let old = cluster.groups.get(&spec.name);
     let next = &mut cluster.next;
     let id = old.map(|g| g.id).unwrap_or_else(|| {
@@ -64,11 +72,11 @@ fn number_group(cluster: &mut ClusterState, spec: &GroupSpec) -> Group {
     });
     let mut backends = BTreeMap::new();
     for new in &spec.backends {
-        let kept = old
+        let existing = old
             .and_then(|g| g.backends.get(&new.name))
             .filter(|b| b.spec.address == new.address)
             .map(|b| b.id);
-        let id = kept.unwrap_or_else(|| {
+        let id = existing.unwrap_or_else(|| {
             let id = BackendId(next.backend);
             next.backend += 1;
             id

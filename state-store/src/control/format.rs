@@ -7,44 +7,44 @@ use holdfast_schema::format::Format;
 
 /// How long (ms) all members must have been able to read a newer format. To roll a director back to the previous
 /// release, the operator has to stop it first, and a stopped director announces no format.
-const RIPENS_MS: u64 = 60_000;
+const SWITCH_DELAY_MS: u64 = 60_000;
 
 /// The newest format that each member announces it can read, and since when.
-pub struct Ripening {
-    heard: BTreeMap<DirectorId, (Format, u64)>,
-    ripens_ms: u64,
+pub struct FormatSwitch {
+    announced: BTreeMap<DirectorId, (Format, u64)>,
+    delay_ms: u64,
 }
 
-impl Default for Ripening {
+impl Default for FormatSwitch {
     fn default() -> Self {
-        Ripening::within(RIPENS_MS)
+        FormatSwitch::with_delay(SWITCH_DELAY_MS)
     }
 }
 
-impl Ripening {
+impl FormatSwitch {
     /// Uses a custom waiting time instead of the default minute.
-    pub fn within(ripens_ms: u64) -> Ripening {
-        Ripening { heard: BTreeMap::new(), ripens_ms }
+    pub fn with_delay(delay_ms: u64) -> FormatSwitch {
+        FormatSwitch { announced: BTreeMap::new(), delay_ms }
     }
 
     /// Records the format that each member announces now (`None` if it is silent). `now_ms` is from a monotonic clock.
-    pub fn hear(
+    pub fn observe(
         &mut self,
         cluster: &ClusterState,
         now_ms: u64,
         reads: impl Fn(DirectorId) -> Option<Format>,
     ) {
-        self.heard.retain(|id, _| cluster.members.contains_key(id));
+        self.announced.retain(|id, _| cluster.members.contains_key(id));
         for id in cluster.members.keys() {
             match reads(*id) {
                 Some(format) => {
-                    let known = self.heard.entry(*id).or_insert((format, now_ms));
+                    let known = self.announced.entry(*id).or_insert((format, now_ms));
                     if known.0 != format {
                         *known = (format, now_ms);
                     }
                 }
                 None => {
-                    self.heard.remove(id);
+                    self.announced.remove(id);
                 }
             }
         }
@@ -54,8 +54,8 @@ impl Ripening {
     pub fn due(&self, cluster: &ClusterState, now_ms: u64) -> Option<Format> {
         let mut oldest = Format::NEWEST;
         for id in cluster.members.keys() {
-            let (format, since_ms) = self.heard.get(id)?;
-            if now_ms < since_ms + self.ripens_ms {
+            let (format, since_ms) = self.announced.get(id)?;
+            if now_ms < since_ms + self.delay_ms {
                 return None;
             }
             oldest = oldest.min(*format);
@@ -74,33 +74,34 @@ mod tests {
         let mut cluster = Cluster::of(3).record.cluster;
         cluster.format = Format::FIRST;
         let all = |_| Some(Format::SECOND);
-        let mut ripening = Ripening::default();
-        ripening
-            .hear(&cluster, 0, |id| Some(if id.0 == 3 { Format::FIRST } else { Format::SECOND }));
-        assert_eq!(ripening.due(&cluster, 70_000), None, "d3 runs the previous release");
-        ripening.hear(&cluster, 100_000, all);
-        assert_eq!(ripening.due(&cluster, 159_999), None);
-        assert_eq!(ripening.due(&cluster, 160_000), Some(Format::SECOND));
+        let mut switch = FormatSwitch::default();
+        switch.observe(&cluster, 0, |id| {
+            Some(if id.0 == 3 { Format::FIRST } else { Format::SECOND })
+        });
+        assert_eq!(switch.due(&cluster, 70_000), None, "d3 runs the previous release");
+        switch.observe(&cluster, 100_000, all);
+        assert_eq!(switch.due(&cluster, 159_999), None);
+        assert_eq!(switch.due(&cluster, 160_000), Some(Format::SECOND));
 
-        ripening.hear(&cluster, 160_000, |id| (id.0 != 2).then_some(Format::SECOND));
-        assert_eq!(ripening.due(&cluster, 300_000), None, "d2 is silent");
-        ripening.hear(&cluster, 300_000, all);
+        switch.observe(&cluster, 160_000, |id| (id.0 != 2).then_some(Format::SECOND));
+        assert_eq!(switch.due(&cluster, 300_000), None, "d2 is silent");
+        switch.observe(&cluster, 300_000, all);
         assert_eq!(
-            ripening.due(&cluster, 359_999),
+            switch.due(&cluster, 359_999),
             None,
             "d2 may have restarted with another release"
         );
-        assert_eq!(ripening.due(&cluster, 360_000), Some(Format::SECOND));
+        assert_eq!(switch.due(&cluster, 360_000), Some(Format::SECOND));
         cluster.format = Format::SECOND;
-        assert_eq!(ripening.due(&cluster, 360_000), None);
+        assert_eq!(switch.due(&cluster, 360_000), None);
     }
 
     #[test]
     fn switch_is_capped_at_this_releases_newest_format() {
         let mut cluster = Cluster::of(2).record.cluster;
         cluster.format = Format::FIRST;
-        let mut ripening = Ripening::default();
-        ripening.hear(&cluster, 0, |_| Some(Format(9)));
-        assert_eq!(ripening.due(&cluster, 60_000), Some(Format::NEWEST));
+        let mut switch = FormatSwitch::default();
+        switch.observe(&cluster, 0, |_| Some(Format(9)));
+        assert_eq!(switch.due(&cluster, 60_000), Some(Format::NEWEST));
     }
 }

@@ -8,7 +8,7 @@ use holdfast_schema::cluster::{ClusterState, DirectorId, LipAssignment, RefusalC
 use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::format::Format;
 
-use super::{Verdict, refuse};
+use super::{CommandResult, refuse};
 
 /// Only this many addresses of the pool are ever considered.
 pub(super) const MAX_POOL: u64 = 65_536;
@@ -36,15 +36,15 @@ pub(super) fn shortage(
     if spec.lip_pool.is_empty() {
         return None;
     }
-    let wanted = directors * usize::from(spec.lips_per_director);
+    let needed = directors * usize::from(spec.lips_per_director);
     families(format).iter().find_map(|family| {
         let size = pool(spec).filter(family).count();
         let taken = |ip: &IpAddr| lips.get(ip).is_some_and(|a| a.quarantined);
         let quarantined = pool(spec).filter(family).filter(taken).count();
         let has_any = size > 0 || format < Format::THIRD;
-        (has_any && wanted > size - quarantined).then(|| {
+        (has_any && needed > size - quarantined).then(|| {
             format!(
-                "the LIP pool is too small: {directors} directors x {} LIPs = {wanted}, but it has {size} \
+                "the LIP pool is too small: {directors} directors x {} LIPs = {needed}, but it has {size} \
                  addresses, {quarantined} of them in quarantine",
                 spec.lips_per_director
             )
@@ -98,7 +98,7 @@ pub(super) fn quarantine(cluster: &mut ClusterState, director: DirectorId) {
 }
 
 /// Returns a quarantined LIP to the pool.
-pub(super) fn release(cluster: &mut ClusterState, lip: IpAddr) -> Verdict {
+pub(super) fn release(cluster: &mut ClusterState, lip: IpAddr) -> CommandResult {
     match cluster.lips.get(&lip) {
         None => refuse(RefusalCode::NotFound, format!("{lip} is not a LIP"), ""),
         Some(a) if !a.quarantined => {

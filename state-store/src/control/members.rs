@@ -8,13 +8,13 @@ use holdfast_schema::cluster::{
 use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 
-use super::{Verdict, lips, refuse, validate};
+use super::{CommandResult, lips, refuse, validate};
 
 /// Maximum number of members in a cluster.
 pub const MAX_MEMBERS: usize = 256;
 
 /// A director that joins.
-pub(super) struct Newcomer<'a> {
+pub(super) struct NewMember<'a> {
     pub name: &'a str,
     pub address: SocketAddr,
     pub key_fingerprint: [u8; 32],
@@ -26,7 +26,7 @@ pub(super) struct Start<'a> {
     pub incarnation: u64,
     pub address: SocketAddr,
     pub unclean: bool,
-    pub amnesiac: bool,
+    pub sessions_lost: bool,
     pub connected: &'a [Prefix],
 }
 
@@ -52,9 +52,9 @@ pub(super) fn name(cluster: &ClusterState, director: DirectorId) -> String {
 fn address_free(
     cluster: &ClusterState,
     address: SocketAddr,
-    but: Option<DirectorId>,
+    except: Option<DirectorId>,
 ) -> Result<(), Refusal> {
-    match cluster.members.values().find(|m| m.address == address && Some(m.id) != but) {
+    match cluster.members.values().find(|m| m.address == address && Some(m.id) != except) {
         None => Ok(()),
         Some(other) => refuse(
             RefusalCode::Exists,
@@ -71,7 +71,7 @@ fn new_replica(cluster: &mut ClusterState) -> ReplicaId {
 }
 
 /// Adds a new member. Its join slot has been validated already and is consumed here.
-pub(super) fn join(cluster: &mut ClusterState, new: Newcomer<'_>) -> Verdict {
+pub(super) fn join(cluster: &mut ClusterState, new: NewMember<'_>) -> CommandResult {
     if cluster.member_named(new.name).is_some() {
         return refuse(
             RefusalCode::NotAllowed,
@@ -134,7 +134,7 @@ pub(super) fn started(
     cluster: &mut ClusterState,
     director: DirectorId,
     start: Start<'_>,
-) -> Verdict {
+) -> CommandResult {
     address_free(cluster, start.address, Some(director))?;
     let known = find(cluster, director)?;
     if start.incarnation <= known.incarnation {
@@ -149,7 +149,7 @@ pub(super) fn started(
              it again with an empty data directory",
         );
     }
-    let replica = if start.amnesiac { new_replica(cluster) } else { known.replica };
+    let replica = if start.sessions_lost { new_replica(cluster) } else { known.replica };
     let member = find_mut(cluster, director)?;
     member.replica = replica;
     member.incarnation = start.incarnation;
@@ -163,7 +163,11 @@ pub(super) fn started(
 
 /// Gives a member a new replica (seat) in the control group, because its old one has lost its data. Seat numbers grow
 /// with the member's starts, so a late command from an earlier start changes nothing.
-pub(super) fn take_seat(cluster: &mut ClusterState, director: DirectorId, seat: u32) -> Verdict {
+pub(super) fn take_seat(
+    cluster: &mut ClusterState,
+    director: DirectorId,
+    seat: u32,
+) -> CommandResult {
     find(cluster, director)?;
     let known = cluster.control.seats.entry(director).or_default();
     if seat > *known {
@@ -180,7 +184,7 @@ pub(super) fn set_down(
     director: DirectorId,
     incarnation: u64,
     down: bool,
-) -> Verdict {
+) -> CommandResult {
     let member = find_mut(cluster, director)?;
     if member.incarnation != incarnation || member.down == down {
         return Ok(None);
@@ -212,12 +216,16 @@ pub(super) fn set_state(
     );
     let mut objection = (!usual).then(|| Refusal {
         code: RefusalCode::Precondition,
-        message: format!("director {name} cannot go from {} to {}", word(from), word(to)),
+        message: format!(
+            "director {name} cannot go from {} to {}",
+            state_name(from),
+            state_name(to)
+        ),
         hint: "use `holdfast node drain` and `holdfast node undrain` to change its state"
             .to_owned(),
     });
     if matches!(to, Draining | Drained) && matches!(from, Active | Draining) {
-        objection = objection.or(last_holder(cluster, director));
+        objection = objection.or(check_last_serving(cluster, director));
     }
     match objection {
         Some(refusal) if !force => Err(refusal),
@@ -235,7 +243,7 @@ pub(super) fn proceed(
     director: DirectorId,
     from: MemberState,
     to: MemberState,
-) -> Verdict {
+) -> CommandResult {
     let member = find(cluster, director)?;
     if member.state != from && member.state != to {
         return refuse(
@@ -243,9 +251,9 @@ pub(super) fn proceed(
             format!(
                 "director {} is now {}, so it cannot go from {} to {}",
                 member.name,
-                word(member.state),
-                word(from),
-                word(to)
+                state_name(member.state),
+                state_name(from),
+                state_name(to)
             ),
             "nothing needs to be done",
         );
@@ -255,7 +263,7 @@ pub(super) fn proceed(
 }
 
 /// Refuses a drain if no other director would be left to take the traffic.
-fn last_holder(cluster: &ClusterState, director: DirectorId) -> Option<Refusal> {
+fn check_last_serving(cluster: &ClusterState, director: DirectorId) -> Option<Refusal> {
     let serving = |m: &&Member| m.state == MemberState::Active && !m.down;
     let others: Vec<&str> = cluster
         .members
@@ -266,12 +274,12 @@ fn last_holder(cluster: &ClusterState, director: DirectorId) -> Option<Refusal> 
         .collect();
     others.is_empty().then(|| {
         let vips: Vec<String> = cluster.vips().iter().map(|v| v.to_string()).collect();
-        let what = if vips.is_empty() { "any VIP".to_owned() } else { vips.join(", ") };
+        let vip_list = if vips.is_empty() { "any VIP".to_owned() } else { vips.join(", ") };
         Refusal {
             code: RefusalCode::Precondition,
             message: format!(
                 "director {} is the last serving director: none of the {} members would be left to \
-                 announce {what}",
+                 announce {vip_list}",
                 name(cluster, director),
                 cluster.members.len()
             ),
@@ -300,7 +308,7 @@ pub(super) fn remove(
     }
     let objection = (member.state != MemberState::Drained).then(|| Refusal {
         code: RefusalCode::Precondition,
-        message: format!("director {} is {}, not drained", member.name, word(member.state)),
+        message: format!("director {} is {}, not drained", member.name, state_name(member.state)),
         hint: format!(
             "run `holdfast node drain {}` first, or force it with a reason if the machine is lost",
             member.name
@@ -319,7 +327,7 @@ pub(super) fn remove(
     }
 }
 
-fn word(state: MemberState) -> &'static str {
+fn state_name(state: MemberState) -> &'static str {
     match state {
         MemberState::Joining => "joining",
         MemberState::Active => "active",

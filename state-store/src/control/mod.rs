@@ -22,13 +22,13 @@ pub(crate) mod tests;
 
 use holdfast_schema::bucket::{BucketKey, ShardTable};
 use holdfast_schema::cluster::{
-    ClusterState, ControlCommand, ControlForm, ControlOutcome, DirectorId, Member, MemberState,
-    NextIds, PlannedChange, PlannedKind, Refusal, RefusalCode, ReplicaId, RequestId,
+    ClusterState, ControlCommand, ControlFormation, ControlOutcome, DirectorId, Member,
+    MemberState, NextIds, PlannedChange, PlannedKind, Refusal, RefusalCode, ReplicaId, RequestId,
 };
 use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 
-use crate::codec::disk::{ControlRecord, ForcedAct, ShardForm};
+use crate::codec::disk::{ControlRecord, ForcedOperation, ShardGeneration};
 use crate::codec::wire::{ControlEntry, Proposal};
 
 pub use members::MAX_MEMBERS;
@@ -36,17 +36,17 @@ pub use tokens::{Admission, MAX_SLOTS, admit};
 pub use validate::{check as check_spec, objection};
 
 /// How many requests are remembered to recognise repetitions.
-const REQUESTS_KEPT: usize = 512;
+const MAX_REQUESTS: usize = 512;
 /// How many forced changes are recorded.
-const FORCED_KEPT: usize = 256;
+const MAX_FORCED_ACTS: usize = 256;
 /// Maximum number of voters in a group.
 pub const MAX_VOTERS: usize = 5;
 
 /// The result of a command: the ID that it allocated, if any, or the refusal.
-type Verdict = Result<Option<u64>, Refusal>;
+type CommandResult = Result<Option<u64>, Refusal>;
 
 /// The parameters of a new cluster.
-pub struct Founding {
+pub struct InitParams {
     /// The cluster's id.
     pub cluster_id: String,
     /// Key of the bucket hash.
@@ -71,7 +71,7 @@ pub struct Founding {
 pub const FOUNDER: u32 = 1;
 
 /// The state of a new cluster: one director that serves.
-pub fn found(f: Founding) -> ControlRecord {
+pub fn init_cluster(f: InitParams) -> ControlRecord {
     let id = DirectorId(FOUNDER);
     let replica = ReplicaId(u64::from(FOUNDER));
     let founder = founder(id, f.name, f.address, f.key_fingerprint, f.connected);
@@ -102,9 +102,9 @@ pub fn found(f: Founding) -> ControlRecord {
         ca_key: f.ca_key,
         requests: Vec::new(),
         format: Format::NEWEST,
-        control: ControlForm::default(),
+        control: ControlFormation::default(),
     };
-    let form = ShardForm { generation: 1, first: replica };
+    let form = ShardGeneration { generation: 1, first_voter: replica };
     ControlRecord { cluster, shards: vec![form; usize::from(f.shards)], forced: Vec::new() }
 }
 
@@ -150,20 +150,20 @@ pub fn apply(record: &mut ControlRecord, entry: &ControlEntry) -> Applied {
                 let outcome = outcome.clone();
                 return Applied { request: Some(proposal.request), outcome, repeated: true };
             }
-            let verdict = command(record, proposal);
-            let outcome = outcome(&record.cluster, verdict);
+            let result = command(record, proposal);
+            let outcome = outcome(&record.cluster, result);
             remember(&mut record.cluster, proposal.request, outcome.clone());
             Applied { request: Some(proposal.request), outcome, repeated: false }
         }
-        ControlEntry::Reform { shard, ends, voter } => {
-            let verdict = reform(record, *shard, *ends, *voter);
-            Applied { request: None, outcome: outcome(&record.cluster, verdict), repeated: false }
+        ControlEntry::Reform { shard, old_generation, voter } => {
+            let result = recreate_shard(record, *shard, *old_generation, *voter);
+            Applied { request: None, outcome: outcome(&record.cluster, result), repeated: false }
         }
     }
 }
 
-fn outcome(cluster: &ClusterState, verdict: Verdict) -> ControlOutcome {
-    match verdict {
+fn outcome(cluster: &ClusterState, result: CommandResult) -> ControlOutcome {
+    match result {
         Ok(number) => ControlOutcome::Done {
             revision: cluster.revision,
             membership_epoch: cluster.membership_epoch,
@@ -174,19 +174,19 @@ fn outcome(cluster: &ClusterState, verdict: Verdict) -> ControlOutcome {
 }
 
 fn remember(cluster: &mut ClusterState, request: RequestId, outcome: ControlOutcome) {
-    if cluster.requests.len() >= REQUESTS_KEPT {
-        cluster.requests.drain(..=cluster.requests.len() - REQUESTS_KEPT);
+    if cluster.requests.len() >= MAX_REQUESTS {
+        cluster.requests.drain(..=cluster.requests.len() - MAX_REQUESTS);
     }
     cluster.requests.push((request, outcome));
 }
 
-fn command(record: &mut ControlRecord, proposal: &Proposal) -> Verdict {
+fn command(record: &mut ControlRecord, proposal: &Proposal) -> CommandResult {
     let cluster = &mut record.cluster;
     match &proposal.command {
         ControlCommand::Configure { expected, spec, force } => {
             configure::configure(cluster, *expected, spec)?;
             if let Some(reason) = force {
-                note(record, "configure", reason);
+                record_forced(record, "configure", reason);
             }
             Ok(None)
         }
@@ -194,21 +194,27 @@ fn command(record: &mut ControlRecord, proposal: &Proposal) -> Verdict {
             tokens::issue(cluster, name, slot, *now_s)
         }
         ControlCommand::Join { name, secret_hash, address, key_fingerprint, connected } => {
-            let newcomer = members::Newcomer {
+            let newcomer = members::NewMember {
                 name,
                 address: *address,
                 key_fingerprint: *key_fingerprint,
                 connected,
             };
-            tokens::judge(cluster, name, secret_hash)?;
+            tokens::check_secret(cluster, name, secret_hash)?;
             members::join(cluster, newcomer)
         }
-        ControlCommand::Started { director, address, unclean, amnesiac, connected } => {
+        ControlCommand::Started {
+            director,
+            address,
+            unclean,
+            amnesiac: sessions_lost,
+            connected,
+        } => {
             let start = members::Start {
                 incarnation: proposal.incarnation,
                 address: *address,
                 unclean: *unclean,
-                amnesiac: *amnesiac,
+                sessions_lost: *sessions_lost,
                 connected,
             };
             members::started(cluster, *director, start)
@@ -219,7 +225,7 @@ fn command(record: &mut ControlRecord, proposal: &Proposal) -> Verdict {
         ControlCommand::SetState { director, state, force } => {
             let forced = members::set_state(cluster, *director, *state, force.is_some())?;
             if let (true, Some(reason)) = (forced, force) {
-                note(record, &format!("director {director} to {state:?}"), reason);
+                record_forced(record, &format!("director {director} to {state:?}"), reason);
             }
             Ok(None)
         }
@@ -240,7 +246,7 @@ fn command(record: &mut ControlRecord, proposal: &Proposal) -> Verdict {
             let name = members::name(cluster, *director);
             let forced = members::remove(cluster, *director, force.is_some())?;
             if let (true, Some(reason)) = (forced, force) {
-                note(record, &format!("remove {name}"), reason);
+                record_forced(record, &format!("remove {name}"), reason);
             }
             Ok(None)
         }
@@ -262,19 +268,23 @@ fn command(record: &mut ControlRecord, proposal: &Proposal) -> Verdict {
 }
 
 /// Records a forced change. The texts are replicated state, so they must be the same in every release.
-fn note(record: &mut ControlRecord, act: &str, reason: &str) {
-    if record.forced.len() >= FORCED_KEPT {
+fn record_forced(record: &mut ControlRecord, act: &str, reason: &str) {
+    if record.forced.len() >= MAX_FORCED_ACTS {
         record.forced.remove(0);
     }
-    record.forced.push(ForcedAct {
+    record.forced.push(ForcedOperation {
         revision: record.cluster.revision,
         membership_epoch: record.cluster.membership_epoch,
-        act: act.to_owned(),
+        operation: act.to_owned(),
         reason: reason.to_owned(),
     });
 }
 
-fn begin_planned(cluster: &mut ClusterState, director: DirectorId, kind: PlannedKind) -> Verdict {
+fn begin_planned(
+    cluster: &mut ClusterState,
+    director: DirectorId,
+    kind: PlannedKind,
+) -> CommandResult {
     members::find(cluster, director)?;
     let same = cluster.planned.iter().find(|p| p.director == director && p.kind == kind);
     if let Some(planned) = same {
@@ -286,19 +296,24 @@ fn begin_planned(cluster: &mut ClusterState, director: DirectorId, kind: Planned
     Ok(Some(id))
 }
 
-fn reform(record: &mut ControlRecord, shard: u16, ends: u32, voter: DirectorId) -> Verdict {
-    let first = members::find(&record.cluster, voter)?.replica;
+fn recreate_shard(
+    record: &mut ControlRecord,
+    shard: u16,
+    old_generation: u32,
+    voter: DirectorId,
+) -> CommandResult {
+    let first_voter = members::find(&record.cluster, voter)?.replica;
     let Some(form) = record.shards.get_mut(usize::from(shard)) else {
         return refuse(RefusalCode::NotFound, format!("there is no shard {shard}"), "");
     };
-    if form.generation != ends {
+    if form.generation != old_generation {
         let message = format!("shard {shard} is in generation {} already", form.generation);
         return refuse(RefusalCode::Precondition, message, "nothing needs to be done");
     }
-    *form = ShardForm { generation: ends + 1, first };
-    note(
+    *form = ShardGeneration { generation: old_generation + 1, first_voter };
+    record_forced(
         record,
-        &format!("shard {shard} formed anew as generation {}", ends + 1),
+        &format!("shard {shard} formed anew as generation {}", old_generation + 1),
         "a majority of its voters is gone or lost its memory",
     );
     Ok(None)
@@ -314,13 +329,13 @@ fn refuse<T>(
 
 /// How many voters a group should have: the largest odd number up to the number of live members. However, failures
 /// alone never reduce three voters to one, because an entry that a single voter acknowledged might exist nowhere else.
-pub fn voters_of(live: usize, members: usize) -> usize {
-    voters_wanted(live).max(voters_wanted(members).min(3))
+pub fn target_voter_count(live: usize, members: usize) -> usize {
+    odd_voter_count(live).max(odd_voter_count(members).min(3))
 }
 
 /// The largest odd number that exceeds neither `replicas` nor
 /// [`MAX_VOTERS`].
-pub fn voters_wanted(replicas: usize) -> usize {
+pub fn odd_voter_count(replicas: usize) -> usize {
     match replicas.min(MAX_VOTERS) {
         0 => 0,
         n => n - (n + 1) % 2,

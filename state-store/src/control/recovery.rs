@@ -10,47 +10,47 @@ use holdfast_schema::cluster::{
 use holdfast_schema::format::Format;
 use serde::{Deserialize, Serialize};
 
-use super::{lips, members, note, refuse};
-use crate::codec::disk::{ControlRecord, ShardForm};
+use super::{lips, members, record_forced, refuse};
+use crate::codec::disk::{ControlRecord, ShardGeneration};
 use crate::codec::wire::ControlEntry;
 
 /// Lost log entries may have allocated IDs. Skip this many to avoid reusing one.
-const FORGOTTEN_NUMBERS: u32 = 1_000;
+const SKIPPED_IDS: u32 = 1_000;
 
 /// How long a director holds the exclusive right to recover the group.
-const TURN: Duration = Duration::from_secs(30);
+const LEASE_DURATION: Duration = Duration::from_secs(30);
 
 /// A director's report of its state when the control group has lost its majority.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Standing {
+pub struct RecoveryReport {
     /// Generation of its control replica, term and index of the last entry there: compared in this order.
     pub log: (u32, u64, u64),
     /// The leader it follows.
     pub leader: Option<DirectorId>,
     /// The directors whose heartbeats it receives.
     #[serde(rename = "hears")]
-    pub hears: BTreeSet<DirectorId>,
+    pub live_peers: BTreeSet<DirectorId>,
     /// Its replica in the control group.
     pub replica: u64,
     /// The control group's voters as far as it knows: one half, or both of a joint configuration.
     pub voters: Vec<Vec<u64>>,
     /// The director that holds the right to recover the group.
     #[serde(rename = "turn")]
-    pub turn: Option<DirectorId>,
+    pub lease_holder: Option<DirectorId>,
 }
 
 /// Lets one director at a time recover the group, because two recoveries would create two groups.
 #[derive(Debug, Default)]
-pub struct Turn(Option<(DirectorId, Instant)>);
+pub struct RecoveryLease(Option<(DirectorId, Instant)>);
 
-impl Turn {
-    /// Requests the right to recover for `who`. Returns the director that holds it now.
-    pub fn ask(&mut self, who: DirectorId, now: Instant) -> DirectorId {
+impl RecoveryLease {
+    /// Requests the right to recover for `director`. Returns the director that holds it now.
+    pub fn acquire(&mut self, director: DirectorId, now: Instant) -> DirectorId {
         match self.0 {
-            Some((other, until)) if other != who && now < until => other,
+            Some((other, until)) if other != director && now < until => other,
             _ => {
-                self.0 = Some((who, now + TURN));
-                who
+                self.0 = Some((director, now + LEASE_DURATION));
+                director
             }
         }
     }
@@ -63,9 +63,9 @@ pub struct Survey<'a> {
     /// This director.
     pub me: DirectorId,
     /// This director's own report.
-    pub own: &'a Standing,
+    pub own: &'a RecoveryReport,
     /// The reports of the other directors that responded.
-    pub others: &'a BTreeMap<DirectorId, Standing>,
+    pub others: &'a BTreeMap<DirectorId, RecoveryReport>,
 }
 
 impl Survey<'_> {
@@ -73,26 +73,26 @@ impl Survey<'_> {
         members::name(self.cluster, director)
     }
 
-    fn all(&self) -> impl Iterator<Item = (DirectorId, &Standing)> {
+    fn all(&self) -> impl Iterator<Item = (DirectorId, &RecoveryReport)> {
         std::iter::once((self.me, self.own)).chain(self.others.iter().map(|(id, s)| (*id, s)))
     }
 
     /// A director that has evidence that `director` is alive: `director` itself if it responded, or else one that
     /// receives its heartbeats.
-    pub fn heard_by(&self, director: DirectorId) -> Option<DirectorId> {
+    pub fn seen_alive_by(&self, director: DirectorId) -> Option<DirectorId> {
         if self.all().any(|(id, _)| id == director) {
             return Some(director);
         }
-        self.all().find(|(_, s)| s.hears.contains(&director)).map(|(id, _)| id)
+        self.all().find(|(_, s)| s.live_peers.contains(&director)).map(|(id, _)| id)
     }
 
     /// The names of the responding directors that have lost their control log.
-    pub fn empty_handed(&self) -> Vec<String> {
+    pub fn directors_without_log(&self) -> Vec<String> {
         self.all().filter(|(_, s)| s.voters.is_empty()).map(|(id, _)| self.name(id)).collect()
     }
 
     /// Why there is nothing to recover, or `None` if the group has lost its majority.
-    pub fn works(&self) -> Option<Refusal> {
+    pub fn reason_not_to_recover(&self) -> Option<Refusal> {
         if let Some((by, leader)) = self.all().find_map(|(id, s)| Some((id, s.leader?))) {
             return Some(Refusal {
                 code: RefusalCode::Precondition,
@@ -105,13 +105,14 @@ impl Survey<'_> {
                     .to_owned(),
             });
         }
-        let answers = |half: &[u64]| {
-            let there = half.iter().filter(|r| self.all().any(|(_, s)| s.replica == **r)).count();
-            there > half.len() / 2
+        let has_majority = |half: &[u64]| {
+            let responding =
+                half.iter().filter(|r| self.all().any(|(_, s)| s.replica == **r)).count();
+            responding > half.len() / 2
         };
         let known = self.all().max_by_key(|(_, s)| s.log).map(|(_, s)| &s.voters);
         let voters =
-            known.filter(|halves| !halves.is_empty() && halves.iter().all(|h| answers(h)))?;
+            known.filter(|halves| !halves.is_empty() && halves.iter().all(|h| has_majority(h)))?;
         Some(Refusal {
             code: RefusalCode::Precondition,
             message: format!(
@@ -123,20 +124,20 @@ impl Survey<'_> {
     }
 
     /// Checks that this director may re-create the group without the directors named in `lost`. Returns their IDs.
-    pub fn judge(&self, lost: &[String]) -> Result<Vec<DirectorId>, Refusal> {
-        let ids = self.numbers(lost)?;
-        if let Some(refusal) = self.works() {
+    pub fn validate(&self, lost: &[String]) -> Result<Vec<DirectorId>, Refusal> {
+        let ids = self.resolve_names(lost)?;
+        if let Some(refusal) = self.reason_not_to_recover() {
             return Err(refusal);
         }
         for id in &ids {
-            if let Some(by) = self.heard_by(*id) {
-                let how = match by == *id {
+            if let Some(by) = self.seen_alive_by(*id) {
+                let evidence = match by == *id {
                     true => "it is responding".to_owned(),
                     false => format!("director {} receives its heartbeats", self.name(by)),
                 };
                 return refuse(
                     RefusalCode::Precondition,
-                    format!("director {} is not lost: {how}", self.name(*id)),
+                    format!("director {} is not lost: {evidence}", self.name(*id)),
                     "leave it out of --lost; to remove it, stop its daemon first",
                 );
             }
@@ -177,7 +178,7 @@ impl Survey<'_> {
                 "start a director that has it; if there is none, run `holdfast cluster init --from BACKUP`",
             );
         }
-        let busy = self.all().find_map(|(_, s)| s.turn.filter(|turn| *turn != self.me));
+        let busy = self.all().find_map(|(_, s)| s.lease_holder.filter(|holder| *holder != self.me));
         if let Some(other) = busy {
             return refuse(
                 RefusalCode::Precondition,
@@ -188,7 +189,7 @@ impl Survey<'_> {
         Ok(ids)
     }
 
-    fn numbers(&self, lost: &[String]) -> Result<Vec<DirectorId>, Refusal> {
+    fn resolve_names(&self, lost: &[String]) -> Result<Vec<DirectorId>, Refusal> {
         let mut ids = Vec::new();
         for name in lost {
             let Some(member) = self.cluster.member_named(name) else {
@@ -240,29 +241,29 @@ pub fn recover(
     cluster.control.generation += 1;
     cluster.control.first = cluster.control.replica(me);
     cluster.membership_epoch += 1;
-    skip_numbers(&mut cluster.next);
+    skip_ids(&mut cluster.next);
     let generation = cluster.control.generation;
     let act = format!(
         "the control group formed anew as generation {generation} without {}",
         names.join(", ")
     );
-    note(record, &act, reason);
+    record_forced(record, &act, reason);
     Ok(())
 }
 
 /// Advances the ID counters past any IDs that lost entries may have allocated.
-pub(super) fn skip_numbers(next: &mut NextIds) {
-    next.director += FORGOTTEN_NUMBERS;
-    next.replica += u64::from(FORGOTTEN_NUMBERS);
-    next.listener += FORGOTTEN_NUMBERS;
-    next.group += FORGOTTEN_NUMBERS;
-    next.backend += FORGOTTEN_NUMBERS;
-    next.planned += u64::from(FORGOTTEN_NUMBERS);
+pub(super) fn skip_ids(next: &mut NextIds) {
+    next.director += SKIPPED_IDS;
+    next.replica += u64::from(SKIPPED_IDS);
+    next.listener += SKIPPED_IDS;
+    next.group += SKIPPED_IDS;
+    next.backend += SKIPPED_IDS;
+    next.planned += u64::from(SKIPPED_IDS);
 }
 
 /// Removes a backup's directors and the state that depended on them, and returns their names. No sessions exist any
 /// more, so all LIPs are free.
-pub fn vacate(record: &mut ControlRecord) -> Vec<String> {
+pub fn remove_all_members(record: &mut ControlRecord) -> Vec<String> {
     let cluster = &mut record.cluster;
     let removed = cluster.members.values().map(|m| m.name.clone()).collect();
     cluster.members.clear();
@@ -272,18 +273,18 @@ pub fn vacate(record: &mut ControlRecord) -> Vec<String> {
     cluster.requests.clear();
     cluster.control.seats.clear();
     // Directors may have joined after the backup was made.
-    skip_numbers(&mut cluster.next);
+    skip_ids(&mut cluster.next);
     removed
 }
 
 /// The ID that the next director gets.
-pub fn next_number(record: &ControlRecord) -> DirectorId {
+pub fn next_director_id(record: &ControlRecord) -> DirectorId {
     DirectorId(record.cluster.next.director)
 }
 
-/// Restarts a backup's cluster with this director, whose ID is [`next_number`]. The director's other fields are as
-/// [`super::found`] sets them.
-pub fn begin_again(record: &mut ControlRecord, founder: Member) {
+/// Restarts a backup's cluster with this director, whose ID is [`next_director_id`]. The director's other fields are as
+/// [`super::init`] sets them.
+pub fn restore_with_founder(record: &mut ControlRecord, founder: Member) {
     let cluster = &mut record.cluster;
     let replica = ReplicaId(cluster.next.replica);
     let founder = Member { replica, ..founder };
@@ -297,7 +298,7 @@ pub fn begin_again(record: &mut ControlRecord, founder: Member) {
     cluster.members.insert(founder.id, founder);
     lips::assign(cluster);
     for form in &mut record.shards {
-        *form = ShardForm { generation: form.generation + 1, first: replica };
+        *form = ShardGeneration { generation: form.generation + 1, first_voter: replica };
     }
-    note(record, &act, "all directors were lost; a backup was there");
+    record_forced(record, &act, "all directors were lost; a backup was there");
 }

@@ -30,37 +30,37 @@ pub struct Objection {
 /// A majority of the old voters must commit the change of voters, and the removed director does not take part. A
 /// session group that has lost its majority already is no worse off without one of its dead voters. That removal can be
 /// forced, and the group is then re-created.
-pub fn judge(
+pub fn check_removal(
     cluster: &ClusterState,
     groups: &[GroupVoters],
     director: DirectorId,
     reachable: &dyn Fn(DirectorId) -> bool,
 ) -> Option<Objection> {
-    let lives = |d: DirectorId| cluster.members.contains_key(&d) && reachable(d);
+    let is_alive = |d: DirectorId| cluster.members.contains_key(&d) && reachable(d);
     let lacking = |half: &&Vec<Option<DirectorId>>| {
-        let left = half.iter().flatten().filter(|d| **d != director && lives(**d)).count();
+        let left = half.iter().flatten().filter(|d| **d != director && is_alive(**d)).count();
         half.contains(&Some(director)) && left < majority(half.len())
     };
-    let hit: Vec<(&GroupVoters, &Vec<Option<DirectorId>>)> =
+    let affected: Vec<(&GroupVoters, &Vec<Option<DirectorId>>)> =
         groups.iter().filter_map(|g| Some((g, g.halves.iter().find(lacking)?))).collect();
-    let (group, half) = *hit.first()?;
+    let (group, half) = *affected.first()?;
     let name = |d: &Option<DirectorId>| {
         let member = d.and_then(|d| cluster.members.get(&d));
         member.map_or_else(|| "a removed director".to_owned(), |m| m.name.clone())
     };
-    let me = name(&Some(director));
+    let director_name = name(&Some(director));
     let names = |list: Vec<&Option<DirectorId>>| -> String {
         list.into_iter().map(name).collect::<Vec<_>>().join(", ")
     };
     let (alive, dead): (Vec<&Option<DirectorId>>, Vec<&Option<DirectorId>>) =
-        half.iter().partition(|d| d.is_some_and(lives));
+        half.iter().partition(|d| d.is_some_and(is_alive));
     let left = alive.iter().filter(|d| ***d != Some(director)).count();
-    let more = match hit.len() - 1 {
+    let more = match affected.len() - 1 {
         0 => String::new(),
         n => format!(" and {n} more groups"),
     };
     let message = format!(
-        "without director {me} there is no quorum in {}{more}: of its {} voters ({}) {} must be \
+        "without director {director_name} there is no quorum in {}{more}: of its {} voters ({}) {} must be \
          reachable; reachable now: {}{}, after the removal: {left}",
         group.name,
         half.len(),
@@ -69,11 +69,11 @@ pub fn judge(
         alive.len(),
         if dead.is_empty() { String::new() } else { format!(" (down: {})", names(dead)) },
     );
-    let forcible = !lives(director) && hit.iter().all(|(g, _)| !g.control);
+    let forcible = !is_alive(director) && affected.iter().all(|(g, _)| !g.control);
     let refusal = Refusal {
         code: RefusalCode::Precondition,
         message,
-        hint: remedy(cluster, half, director, forcible, &lives),
+        hint: remedy(cluster, half, director, forcible, &is_alive),
     };
     Some(Objection { refusal, forcible })
 }
@@ -87,25 +87,27 @@ fn remedy(
     half: &[Option<DirectorId>],
     director: DirectorId,
     forcible: bool,
-    lives: &dyn Fn(DirectorId) -> bool,
+    is_alive: &dyn Fn(DirectorId) -> bool,
 ) -> String {
     if forcible {
         return "bring its voters back; if their machines are lost, force it with a reason: the group \
                 is then re-created from the remaining replicas"
             .to_owned();
     }
-    let me = cluster.members.get(&director).map_or("it", |m| m.name.as_str());
+    let director_name = cluster.members.get(&director).map_or("it", |m| m.name.as_str());
     let others = || cluster.members.values().filter(|m| m.id != director);
     let dead: Vec<&str> = others()
-        .filter(|m| half.contains(&Some(m.id)) && !lives(m.id))
+        .filter(|m| half.contains(&Some(m.id)) && !is_alive(m.id))
         .map(|m| m.name.as_str())
         .collect();
     if !dead.is_empty() {
         let dead = dead.join(", ");
         return format!("bring {dead} back first, or remove {dead} with --force if it is lost");
     }
-    if others().any(|m| lives(m.id)) {
-        return format!("run `holdfast node drain {me}` first: it moves the votes to the others");
+    if others().any(|m| is_alive(m.id)) {
+        return format!(
+            "run `holdfast node drain {director_name}` first: it moves the votes to the others"
+        );
     }
     "first bring another director back, or add one, to take over the vote".to_owned()
 }
@@ -128,14 +130,19 @@ mod tests {
         group("the control group", voters)
     }
 
-    fn ask(members: u8, groups: &[GroupVoters], who: u32, dead: &[u32]) -> Option<Objection> {
+    fn check(
+        members: u8,
+        groups: &[GroupVoters],
+        director: u32,
+        dead: &[u32],
+    ) -> Option<Objection> {
         let cluster = Cluster::of(members).record.cluster;
-        judge(&cluster, groups, DirectorId(who), &|d| !dead.contains(&d.0))
+        check_removal(&cluster, groups, DirectorId(director), &|d| !dead.contains(&d.0))
     }
 
     #[test]
     fn removing_sole_voter_is_refused_with_drain_hint() {
-        let objection = ask(2, &[control(&[1])], 1, &[]).unwrap();
+        let objection = check(2, &[control(&[1])], 1, &[]).unwrap();
         assert_eq!(
             objection.refusal.message,
             "without director d1 there is no quorum in the control group: of its 1 voters (d1) 1 must be \
@@ -143,18 +150,18 @@ mod tests {
         );
         assert!(objection.refusal.hint.contains("holdfast node drain d1"), "{objection:?}");
         assert!(!objection.forcible);
-        let alone = ask(2, &[control(&[1])], 1, &[2]).unwrap();
+        let alone = check(2, &[control(&[1])], 1, &[2]).unwrap();
         assert!(alone.refusal.hint.contains("bring another director back"), "{alone:?}");
-        assert_eq!(ask(2, &[control(&[1])], 2, &[]), None, "the learner can be removed");
-        assert_eq!(ask(2, &[control(&[1])], 2, &[2]), None, "a dead learner can be removed");
+        assert_eq!(check(2, &[control(&[1])], 2, &[]), None, "the learner can be removed");
+        assert_eq!(check(2, &[control(&[1])], 2, &[2]), None, "a dead learner can be removed");
     }
 
     #[test]
     fn removal_needs_a_live_majority_of_old_voters() {
         let three = [control(&[1, 2, 3]), group("shard 0", &[1, 2, 3])];
-        assert_eq!(ask(3, &three, 2, &[]), None);
-        assert_eq!(ask(3, &three, 3, &[3]), None, "the dead voter can be removed");
-        let objection = ask(3, &three, 2, &[3]).unwrap();
+        assert_eq!(check(3, &three, 2, &[]), None);
+        assert_eq!(check(3, &three, 3, &[3]), None, "the dead voter can be removed");
+        let objection = check(3, &three, 2, &[3]).unwrap();
         assert_eq!(
             objection.refusal.message,
             "without director d2 there is no quorum in the control group and 1 more groups: of its 3 \
@@ -163,21 +170,21 @@ mod tests {
         assert!(objection.refusal.hint.contains("remove d3 with --force"), "{objection:?}");
         assert!(!objection.forcible);
         // A director that was just removed but is still a voter does not count as live.
-        assert!(ask(3, &[control(&[1, 0, 3])], 3, &[]).is_some());
+        assert!(check(3, &[control(&[1, 0, 3])], 3, &[]).is_some());
         // Both halves of a joint configuration count.
         let halves = [vec![Some(DirectorId(1))], vec![Some(DirectorId(2))]];
         let joint = GroupVoters { halves: halves.to_vec(), ..control(&[]) };
-        assert!(ask(3, std::slice::from_ref(&joint), 1, &[]).is_some());
-        assert!(ask(3, std::slice::from_ref(&joint), 2, &[]).is_some());
-        assert_eq!(ask(3, &[joint], 3, &[]), None);
+        assert!(check(3, std::slice::from_ref(&joint), 1, &[]).is_some());
+        assert!(check(3, std::slice::from_ref(&joint), 2, &[]).is_some());
+        assert_eq!(check(3, &[joint], 3, &[]), None);
     }
 
     #[test]
     fn dead_voter_of_lost_shard_is_removable_by_force() {
         let groups = [control(&[1, 4, 5]), group("shard 0", &[1, 2, 3])];
-        let objection = ask(5, &groups, 2, &[2, 3]).unwrap();
+        let objection = check(5, &groups, 2, &[2, 3]).unwrap();
         assert!(objection.forcible && objection.refusal.hint.contains("re-created"));
         // Removing a live voter, which still has the group's data, cannot be forced.
-        assert!(!ask(5, &groups, 1, &[2, 3]).unwrap().forcible);
+        assert!(!check(5, &groups, 1, &[2, 3]).unwrap().forcible);
     }
 }

@@ -2,7 +2,7 @@
 
 use holdfast_schema::cluster::{ClusterState, DirectorId, JoinSlot, Refusal, RefusalCode};
 
-use super::{Verdict, refuse};
+use super::{CommandResult, refuse};
 
 /// Maximum number of open slots.
 pub const MAX_SLOTS: usize = 256;
@@ -13,11 +13,11 @@ pub(super) fn issue(
     name: &str,
     slot: &JoinSlot,
     now_s: u64,
-) -> Verdict {
-    let fits = !name.is_empty()
+) -> CommandResult {
+    let valid = !name.is_empty()
         && name.len() <= 63
         && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
-    if !fits {
+    if !valid {
         return refuse(
             RefusalCode::Invalid,
             format!("`{name}` cannot be a director's name"),
@@ -45,7 +45,11 @@ pub(super) fn issue(
 }
 
 /// Whether this secret opens this slot. The slot is consumed when the join is applied.
-pub(super) fn judge(cluster: &ClusterState, name: &str, secret_hash: &[u8; 32]) -> Verdict {
+pub(super) fn check_secret(
+    cluster: &ClusterState,
+    name: &str,
+    secret_hash: &[u8; 32],
+) -> CommandResult {
     let hint = "issue a new token with `holdfast node add`";
     match cluster.tokens.get(name) {
         Some(slot) if slot.secret_hash == *secret_hash => Ok(None),
@@ -68,7 +72,7 @@ pub enum Admission {
     /// The request has the secret of an open slot, so the join is to be proposed.
     Open,
     /// The requester is this member already and has not started since. The reply to its first request was lost.
-    Again(DirectorId),
+    Retry(DirectorId),
 }
 
 /// Validates a join request before anything is proposed, so that a requester without an open slot cannot write to the
@@ -82,16 +86,16 @@ pub fn admit(
     key: impl FnOnce() -> Option<[u8; 32]>,
 ) -> Result<Admission, Refusal> {
     let Some(slot) = cluster.tokens.get(name) else {
-        let again = cluster
+        let retrying = cluster
             .member_named(name)
             .filter(|m| m.incarnation == 1)
             .filter(|m| key() == Some(m.key_fingerprint));
-        return match again {
-            Some(member) => Ok(Admission::Again(member.id)),
-            None => judge(cluster, name, secret_hash).map(|_| Admission::Open),
+        return match retrying {
+            Some(member) => Ok(Admission::Retry(member.id)),
+            None => check_secret(cluster, name, secret_hash).map(|_| Admission::Open),
         };
     };
-    judge(cluster, name, secret_hash)?;
+    check_secret(cluster, name, secret_hash)?;
     if now_s >= slot.expires_at_s {
         let message =
             format!("the join token for {name} expired {} s ago", now_s - slot.expires_at_s);

@@ -29,13 +29,13 @@ pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> 
             }
         }
     }
-    verdict(invalid, unsupported)
+    to_result(invalid, unsupported)
 }
 
 /// Why the leader refuses to propose this command. These are rules of this release, which replicas do not check. A
 /// command that is outdated is left for the replicas to refuse.
 pub fn objection(cluster: &ClusterState, command: &ControlCommand) -> Option<Refusal> {
-    let needs = command.needs();
+    let needs = command.required_format();
     if needs > cluster.format && !matches!(command, ControlCommand::RaiseFormat { .. }) {
         let has = cluster.format;
         return Some(Refusal {
@@ -61,14 +61,14 @@ pub fn objection(cluster: &ClusterState, command: &ControlCommand) -> Option<Ref
             for member in cluster.members.values() {
                 check_local_backends(spec, &member.name, &member.connected, &mut local);
             }
-            verdict(local, Vec::new()).and_then(|()| check(cluster, spec)).err()
+            to_result(local, Vec::new()).and_then(|()| check(cluster, spec)).err()
         }
         ControlCommand::Join { name, connected, .. } if cluster.member_named(name).is_none() => {
             let mut foreign = Vec::new();
             check_neighbours(&cluster.spec, name, connected, &mut foreign);
             check_local_backends(&cluster.spec, name, connected, &mut foreign);
             let serves = check_director(&cluster.spec, name, connected);
-            serves.and_then(|()| verdict(foreign, Vec::new())).err()
+            serves.and_then(|()| to_result(foreign, Vec::new())).err()
         }
         _ => None,
     }
@@ -82,10 +82,10 @@ pub(super) fn check_director(
 ) -> Result<(), Refusal> {
     let mut invalid = Vec::new();
     check_connected(spec, name, connected, &mut invalid);
-    verdict(invalid, Vec::new())
+    to_result(invalid, Vec::new())
 }
 
-fn verdict(mut invalid: Vec<String>, unsupported: Vec<String>) -> Result<(), Refusal> {
+fn to_result(mut invalid: Vec<String>, unsupported: Vec<String>) -> Result<(), Refusal> {
     let (code, list, hint) = if !invalid.is_empty() {
         invalid.extend(unsupported);
         (RefusalCode::Invalid, invalid, "nothing was changed; correct the configuration")

@@ -3,8 +3,8 @@
 //! A pure core: no clock, no sockets. Time comes in as `now_ms` of one monotonic clock per director.
 //!
 //! Every director observes every other through its heartbeats, and every heartbeat carries the sender's observations of
-//! the others ([`View`]). Each director therefore has a matrix, *observer × subject*, of [`Seen`]. The control leader
-//! evaluates it ([`Liveness::judge`]):
+//! the others ([`View`]). Each director therefore has a matrix, *observer × subject*, of [`Observation`]. The control leader
+//! evaluates it ([`Liveness::evaluate`]):
 //!
 //! - *down*: more than half of the live observers have received no heartbeat from the member for
 //!   [`Timing::down_after_ms`]. A one-way failure between two directors takes neither down while a third receives
@@ -12,7 +12,7 @@
 //! - *up* again: more than half of them have received a heartbeat within [`Timing::up_within_ms`].
 //!
 //! An observer is live if it is not declared down and the leader receives its heartbeats. The leader itself is always
-//! live. An observer that has no observation yet reports [`Seen::Blind`] and is not counted.
+//! live. An observer that has no observation yet reports [`Observation::Unknown`] and is not counted.
 //!
 //! A director that was stalled (SIGSTOP, a paused machine) must not mistake its own stall for the silence of others.
 //! When more than [`Timing::stall_ms`] pass between two calls, the stall is subtracted from every age. The director is
@@ -61,13 +61,13 @@ impl Default for Timing {
 
 /// An observer's observation of a subject.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Seen {
+pub enum Observation {
     /// Its last heartbeat is this old (ms).
-    Heard(u32),
+    Received(u32),
     /// It was silent for too long.
     Missed,
     /// Unknown, because the subject was just added or the observer was stalled.
-    Blind,
+    Unknown,
 }
 
 /// A heartbeat's report about one other member.
@@ -78,12 +78,12 @@ pub struct View {
     /// The subject's incarnation in its last heartbeat (0 if none has arrived).
     pub incarnation: u64,
     /// The observation.
-    pub seen: Seen,
+    pub observation: Observation,
 }
 
 /// What the control group has committed about a member, as far as liveness is concerned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Committed {
+pub struct CommittedMember {
     /// The member.
     pub director: DirectorId,
     /// Its incarnation.
@@ -94,7 +94,7 @@ pub struct Committed {
 
 /// What should be committed about a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Judgement {
+pub struct Decision {
     /// The member.
     pub director: DirectorId,
     /// The committed incarnation that the verdict applies to.
@@ -128,16 +128,16 @@ struct Member {
     down: bool,
     /// Since when this incarnation's heartbeats have been expected.
     since_ms: u64,
-    own: Option<Sight>,
+    last_heartbeat: Option<LastHeartbeat>,
     /// The member's reported observations of the others.
-    row: Option<Row>,
+    reported: Option<ReportedViews>,
     /// The last verdict returned for the member, with its incarnation and time.
-    said: Option<(Verdict, u64, u64)>,
+    last_verdict: Option<(Verdict, u64, u64)>,
 }
 
 /// The last heartbeat that this director received from a member.
 #[derive(Debug)]
-struct Sight {
+struct LastHeartbeat {
     incarnation: u64,
     at_ms: u64,
     /// A heartbeat has arrived since this director's last stall.
@@ -145,7 +145,7 @@ struct Sight {
 }
 
 #[derive(Debug)]
-struct Row {
+struct ReportedViews {
     sequence: u64,
     at_ms: u64,
     views: BTreeMap<DirectorId, View>,
@@ -159,7 +159,7 @@ impl Liveness {
 
     /// Applies the committed membership, and forgets directors that are not in it. A new member, or a new incarnation
     /// of one, has [`Timing::first_contact_ms`] to send its first heartbeat.
-    pub fn set_members(&mut self, now_ms: u64, members: impl IntoIterator<Item = Committed>) {
+    pub fn set_members(&mut self, now_ms: u64, members: impl IntoIterator<Item = CommittedMember>) {
         self.advance(now_ms);
         let mut old = std::mem::take(&mut self.members);
         for new in members {
@@ -167,9 +167,9 @@ impl Liveness {
                 incarnation: new.incarnation,
                 down: new.down,
                 since_ms: now_ms,
-                own: None,
-                row: None,
-                said: None,
+                last_heartbeat: None,
+                reported: None,
+                last_verdict: None,
             };
             let mut member = old.remove(&new.director).unwrap_or_else(fresh);
             if member.incarnation != new.incarnation {
@@ -183,7 +183,7 @@ impl Liveness {
 
     /// Records a heartbeat. `sequence` orders a sender's heartbeats, and the views in an older one are ignored. Returns
     /// false if `from` is not a member.
-    pub fn heard(
+    pub fn on_heartbeat(
         &mut self,
         now_ms: u64,
         from: DirectorId,
@@ -193,26 +193,26 @@ impl Liveness {
     ) -> bool {
         self.advance(now_ms);
         let Some(member) = self.members.get_mut(&from) else { return false };
-        let newest = member.own.as_ref().map_or(0, |sight| sight.incarnation);
+        let newest = member.last_heartbeat.as_ref().map_or(0, |last| last.incarnation);
         if incarnation < newest {
             return true;
         }
         if incarnation > newest {
             // A restarted director numbers its heartbeats from the start.
-            member.row = None;
+            member.reported = None;
         }
-        member.own = Some(Sight { incarnation, at_ms: now_ms, fresh: true });
-        if member.row.as_ref().is_none_or(|row| sequence > row.sequence) {
+        member.last_heartbeat = Some(LastHeartbeat { incarnation, at_ms: now_ms, fresh: true });
+        if member.reported.as_ref().is_none_or(|reported| sequence > reported.sequence) {
             let views = views.iter().map(|view| (view.subject, *view)).collect();
-            member.row = Some(Row { sequence, at_ms: now_ms, views });
+            member.reported = Some(ReportedViews { sequence, at_ms: now_ms, views });
         }
         true
     }
 
     /// Resets the expected heartbeat sequence, because the sender has a new connection and may have restarted.
     pub fn reconnected(&mut self, from: DirectorId) {
-        if let Some(row) = self.members.get_mut(&from).and_then(|m| m.row.as_mut()) {
-            row.sequence = 0;
+        if let Some(reported) = self.members.get_mut(&from).and_then(|m| m.reported.as_mut()) {
+            reported.sequence = 0;
         }
     }
 
@@ -226,40 +226,40 @@ impl Liveness {
         let down_after_ms = self.timing.down_after_ms;
         for member in self.members.values_mut() {
             member.since_ms += gap;
-            if let Some(sight) = &mut member.own {
-                sight.at_ms += gap;
-                sight.fresh = false;
+            if let Some(last) = &mut member.last_heartbeat {
+                last.at_ms += gap;
+                last.fresh = false;
                 // A member that was close to the timeout before the stall gets time for a few heartbeats. A member that
                 // was already missed stays missed.
-                let age = now_ms.saturating_sub(sight.at_ms);
+                let age = now_ms.saturating_sub(last.at_ms);
                 if age < down_after_ms {
-                    sight.at_ms = now_ms - age.min(down_after_ms / 2);
+                    last.at_ms = now_ms - age.min(down_after_ms / 2);
                 }
             }
             // Reports from before the stall are older than they look, so wait for new ones.
-            member.row = None;
+            member.reported = None;
         }
         Some(gap)
     }
 
     /// This director's observation of a member.
-    fn own_view(&self, now_ms: u64, subject: &Member) -> Seen {
-        match &subject.own {
+    fn local_observation(&self, now_ms: u64, subject: &Member) -> Observation {
+        match &subject.last_heartbeat {
             // An observation of an earlier incarnation does not apply to this one.
-            Some(sight) if sight.incarnation >= subject.incarnation => {
-                let age = now_ms.saturating_sub(sight.at_ms);
+            Some(last) if last.incarnation >= subject.incarnation => {
+                let age = now_ms.saturating_sub(last.at_ms);
                 if age >= self.timing.down_after_ms {
-                    Seen::Missed
-                } else if sight.fresh {
-                    Seen::Heard(age as u32)
+                    Observation::Missed
+                } else if last.fresh {
+                    Observation::Received(age as u32)
                 } else {
-                    Seen::Blind
+                    Observation::Unknown
                 }
             }
             _ if now_ms.saturating_sub(subject.since_ms) >= self.timing.first_contact_ms => {
-                Seen::Missed
+                Observation::Missed
             }
-            _ => Seen::Blind,
+            _ => Observation::Unknown,
         }
     }
 
@@ -268,29 +268,39 @@ impl Liveness {
         let others = self.members.iter().filter(|(id, _)| **id != self.me);
         let view = |(id, member): (&DirectorId, &Member)| View {
             subject: *id,
-            incarnation: member.own.as_ref().map_or(0, |sight| sight.incarnation),
-            seen: self.own_view(now_ms, member),
+            incarnation: member.last_heartbeat.as_ref().map_or(0, |last| last.incarnation),
+            observation: self.local_observation(now_ms, member),
         };
         others.map(view).collect()
     }
 
     /// The last observation of `subject` that `observer` reported, aged to `now_ms`.
-    fn seen(&self, now_ms: u64, observer: DirectorId, id: DirectorId, subject: &Member) -> Seen {
+    fn observation(
+        &self,
+        now_ms: u64,
+        observer: DirectorId,
+        id: DirectorId,
+        subject: &Member,
+    ) -> Observation {
         if observer == self.me {
-            return self.own_view(now_ms, subject);
+            return self.local_observation(now_ms, subject);
         }
-        let row = self.members.get(&observer).and_then(|member| member.row.as_ref());
-        let Some((row, view)) = row.and_then(|row| Some((row, row.views.get(&id)?))) else {
-            return Seen::Blind;
+        let reported = self.members.get(&observer).and_then(|member| member.reported.as_ref());
+        let Some((reported, view)) =
+            reported.and_then(|reported| Some((reported, reported.views.get(&id)?)))
+        else {
+            return Observation::Unknown;
         };
-        match view.seen {
-            Seen::Heard(_) if view.incarnation < subject.incarnation => Seen::Blind,
-            Seen::Heard(age) => {
-                let age = u64::from(age) + now_ms.saturating_sub(row.at_ms);
+        match view.observation {
+            Observation::Received(_) if view.incarnation < subject.incarnation => {
+                Observation::Unknown
+            }
+            Observation::Received(age) => {
+                let age = u64::from(age) + now_ms.saturating_sub(reported.at_ms);
                 if age >= self.timing.down_after_ms {
-                    Seen::Missed
+                    Observation::Missed
                 } else {
-                    Seen::Heard(age as u32)
+                    Observation::Received(age as u32)
                 }
             }
             other => other,
@@ -300,53 +310,56 @@ impl Liveness {
     /// The live observers: this director, and the members that are not declared down and whose heartbeats arrive.
     fn observers(&self, now_ms: u64) -> Vec<DirectorId> {
         let alive = |(id, member): (&DirectorId, &Member)| {
-            let heard = || matches!(self.own_view(now_ms, member), Seen::Heard(_));
-            (*id == self.me || (!member.down && heard())).then_some(*id)
+            let receiving =
+                || matches!(self.local_observation(now_ms, member), Observation::Received(_));
+            (*id == self.me || (!member.down && receiving())).then_some(*id)
         };
         self.members.iter().filter_map(alive).collect()
     }
 
     /// Returns the verdicts that the control leader should commit. Each is returned once, and again after
     /// [`Timing::repeat_ms`] if it still has not been committed.
-    pub fn judge(&mut self, now_ms: u64) -> Vec<Judgement> {
+    pub fn evaluate(&mut self, now_ms: u64) -> Vec<Decision> {
         self.advance(now_ms);
         let observers = self.observers(now_ms);
-        let mut judgements = Vec::new();
+        let mut decisions = Vec::new();
         for (&id, subject) in &self.members {
-            let (mut asked, mut missed, mut heard) = (0usize, 0usize, 0usize);
+            let (mut counted, mut missed, mut received) = (0usize, 0usize, 0usize);
             for &observer in observers.iter().filter(|&&o| o != id) {
-                match self.seen(now_ms, observer, id, subject) {
-                    Seen::Blind => continue,
-                    Seen::Missed => missed += 1,
-                    Seen::Heard(age) if u64::from(age) <= self.timing.up_within_ms => heard += 1,
-                    Seen::Heard(_) => {}
+                match self.observation(now_ms, observer, id, subject) {
+                    Observation::Unknown => continue,
+                    Observation::Missed => missed += 1,
+                    Observation::Received(age) if u64::from(age) <= self.timing.up_within_ms => {
+                        received += 1
+                    }
+                    Observation::Received(_) => {}
                 }
-                asked += 1;
+                counted += 1;
             }
             // The leader does not observe itself. It declares itself up only if there is no other observer.
-            let alone = id == self.me && asked == 0;
+            let alone = id == self.me && counted == 0;
             let verdict = match subject.down {
-                false if id != self.me && missed * 2 > asked => Verdict::Down,
-                true if heard * 2 > asked || alone => Verdict::Up,
+                false if id != self.me && missed * 2 > counted => Verdict::Down,
+                true if received * 2 > counted || alone => Verdict::Up,
                 _ => continue,
             };
-            judgements.push(Judgement { director: id, incarnation: subject.incarnation, verdict });
+            decisions.push(Decision { director: id, incarnation: subject.incarnation, verdict });
         }
-        judgements.retain(|j| self.say(now_ms, j));
-        judgements
+        decisions.retain(|j| self.claim_if_due(now_ms, j));
+        decisions
     }
 
     /// Whether this verdict is due, because it was not returned recently. If so, records it as returned.
-    fn say(&mut self, now_ms: u64, judgement: &Judgement) -> bool {
-        let Some(member) = self.members.get_mut(&judgement.director) else { return false };
-        let key = (judgement.verdict, judgement.incarnation);
-        if let Some((verdict, incarnation, at_ms)) = member.said
+    fn claim_if_due(&mut self, now_ms: u64, decision: &Decision) -> bool {
+        let Some(member) = self.members.get_mut(&decision.director) else { return false };
+        let key = (decision.verdict, decision.incarnation);
+        if let Some((verdict, incarnation, at_ms)) = member.last_verdict
             && (verdict, incarnation) == key
             && now_ms.saturating_sub(at_ms) < self.timing.repeat_ms
         {
             return false;
         }
-        member.said = Some((key.0, key.1, now_ms));
+        member.last_verdict = Some((key.0, key.1, now_ms));
         true
     }
 
@@ -357,14 +370,14 @@ impl Liveness {
             return Vec::new();
         }
         let is_silent = |id: &DirectorId| {
-            self.last_heard(now_ms, *id).is_some_and(|(age_ms, _)| age_ms > SILENT_MS)
+            self.last_heartbeat(now_ms, *id).is_some_and(|(age_ms, _)| age_ms > SILENT_MS)
         };
         self.members.keys().copied().filter(is_silent).collect()
     }
 
     /// The age (ms) and incarnation of a member's last heartbeat, or `None` if none has arrived.
-    pub fn last_heard(&self, now_ms: u64, director: DirectorId) -> Option<(u64, u64)> {
-        let sight = self.members.get(&director)?.own.as_ref()?;
-        Some((now_ms.saturating_sub(sight.at_ms), sight.incarnation))
+    pub fn last_heartbeat(&self, now_ms: u64, director: DirectorId) -> Option<(u64, u64)> {
+        let last = self.members.get(&director)?.last_heartbeat.as_ref()?;
+        Some((now_ms.saturating_sub(last.at_ms), last.incarnation))
     }
 }

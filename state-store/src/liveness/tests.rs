@@ -5,14 +5,14 @@ use proptest::prelude::*;
 
 use super::*;
 
-const BEAT_MS: u64 = 100;
+const HEARTBEAT_MS: u64 = 100;
 
 struct Cluster {
     now_ms: u64,
     sequence: u64,
     cores: Vec<Liveness>,
     incarnations: Vec<u64>,
-    committed: Vec<Committed>,
+    committed: Vec<CommittedMember>,
     frozen: Vec<bool>,
 }
 
@@ -22,8 +22,8 @@ fn id(index: usize) -> DirectorId {
 
 impl Cluster {
     fn new(count: usize) -> Cluster {
-        let committed: Vec<Committed> = (0..count)
-            .map(|i| Committed { director: id(i), incarnation: 1, down: false })
+        let committed: Vec<CommittedMember> = (0..count)
+            .map(|i| CommittedMember { director: id(i), incarnation: 1, down: false })
             .collect();
         let cores = (0..count)
             .map(|i| {
@@ -37,8 +37,8 @@ impl Cluster {
     }
 
     /// Runs one round of heartbeats. `passes(from, to)` decides which of them arrive.
-    fn beat(&mut self, passes: &dyn Fn(usize, usize) -> bool) {
-        self.now_ms += BEAT_MS;
+    fn send_heartbeats(&mut self, passes: &dyn Fn(usize, usize) -> bool) {
+        self.now_ms += HEARTBEAT_MS;
         self.sequence += 1;
         for from in (0..self.cores.len()).filter(|&i| !self.frozen[i]).collect::<Vec<_>>() {
             self.cores[from].advance(self.now_ms);
@@ -47,7 +47,13 @@ impl Cluster {
                 if !self.frozen[to] && passes(from, to) {
                     let incarnation = self.incarnations[from];
                     let sender = id(from);
-                    self.cores[to].heard(self.now_ms, sender, incarnation, self.sequence, &views);
+                    self.cores[to].on_heartbeat(
+                        self.now_ms,
+                        sender,
+                        incarnation,
+                        self.sequence,
+                        &views,
+                    );
                 }
             }
         }
@@ -60,26 +66,26 @@ impl Cluster {
         leader: usize,
         commit: bool,
         passes: &dyn Fn(usize, usize) -> bool,
-    ) -> Vec<(u64, Judgement)> {
-        let (start, mut said) = (self.now_ms, Vec::new());
+    ) -> Vec<(u64, Decision)> {
+        let (start, mut decisions) = (self.now_ms, Vec::new());
         while self.now_ms < start + for_ms {
-            self.beat(passes);
+            self.send_heartbeats(passes);
             if self.frozen[leader] {
                 continue;
             }
-            for judgement in self.cores[leader].judge(self.now_ms) {
-                said.push((self.now_ms - start, judgement));
+            for decision in self.cores[leader].evaluate(self.now_ms) {
+                decisions.push((self.now_ms - start, decision));
                 if commit {
-                    self.commit(&judgement);
+                    self.commit(&decision);
                 }
             }
         }
-        said
+        decisions
     }
 
-    fn commit(&mut self, judgement: &Judgement) {
-        for member in self.committed.iter_mut().filter(|m| m.director == judgement.director) {
-            member.down = judgement.verdict == Verdict::Down;
+    fn commit(&mut self, decision: &Decision) {
+        for member in self.committed.iter_mut().filter(|m| m.director == decision.director) {
+            member.down = decision.verdict == Verdict::Down;
         }
         for (core, _) in self.cores.iter_mut().zip(&self.frozen).filter(|(_, frozen)| !**frozen) {
             core.set_members(self.now_ms, self.committed.iter().copied());
@@ -87,8 +93,8 @@ impl Cluster {
     }
 }
 
-fn verdicts(said: &[(u64, Judgement)]) -> Vec<(u32, Verdict)> {
-    said.iter().map(|(_, j)| (j.director.0, j.verdict)).collect()
+fn verdicts(decisions: &[(u64, Decision)]) -> Vec<(u32, Verdict)> {
+    decisions.iter().map(|(_, j)| (j.director.0, j.verdict)).collect()
 }
 
 const ALL: &dyn Fn(usize, usize) -> bool = &|_, _| true;
@@ -104,13 +110,13 @@ fn a_silent_member_is_down_after_a_second_and_up_when_it_is_back() {
     let mut cluster = Cluster::new(3);
     cluster.run(2_000, 0, true, ALL);
     cluster.frozen[2] = true;
-    let said = cluster.run(2_000, 0, true, ALL);
-    assert_eq!(verdicts(&said), [(3, Verdict::Down)]);
-    assert!((1_000..=1_200).contains(&said[0].0), "{said:?}");
+    let decisions = cluster.run(2_000, 0, true, ALL);
+    assert_eq!(verdicts(&decisions), [(3, Verdict::Down)]);
+    assert!((1_000..=1_200).contains(&decisions[0].0), "{decisions:?}");
     cluster.frozen[2] = false;
-    let said = cluster.run(2_000, 0, true, ALL);
-    assert_eq!(verdicts(&said), [(3, Verdict::Up)]);
-    assert!(said[0].0 <= 300, "{said:?}");
+    let decisions = cluster.run(2_000, 0, true, ALL);
+    assert_eq!(verdicts(&decisions), [(3, Verdict::Up)]);
+    assert!(decisions[0].0 <= 300, "{decisions:?}");
 }
 
 /// A member is reported as silent long before it is down, but never because the observer itself was stalled.
@@ -118,14 +124,14 @@ fn a_silent_member_is_down_after_a_second_and_up_when_it_is_back() {
 fn member_with_overdue_heartbeats_is_silent() {
     let mut cluster = Cluster::new(3);
     for _ in 0..5 {
-        cluster.beat(&|_, _| true);
+        cluster.send_heartbeats(&|_, _| true);
     }
     let silent = |cluster: &Cluster, later_ms| cluster.cores[0].silent(cluster.now_ms + later_ms);
     assert_eq!(silent(&cluster, 100), []);
     assert_eq!(silent(&cluster, 250), [], "the observer itself was stalled");
     cluster.frozen[2] = true;
     for _ in 0..2 {
-        cluster.beat(&|_, _| true);
+        cluster.send_heartbeats(&|_, _| true);
     }
     assert_eq!(silent(&cluster, 0), [id(2)]);
 }
@@ -137,8 +143,8 @@ fn one_way_silence_takes_no_member_down() {
     // The leader receives nothing from the third director. The second receives both.
     assert_eq!(cluster.run(10_000, 0, true, &|from, to| (from, to) != (2, 0)), []);
     // The third director receives all heartbeats but none of its own arrive, so it is declared down.
-    let said = cluster.run(2_000, 0, true, &|from, _| from != 2);
-    assert_eq!(verdicts(&said), [(3, Verdict::Down)]);
+    let decisions = cluster.run(2_000, 0, true, &|from, _| from != 2);
+    assert_eq!(verdicts(&decisions), [(3, Verdict::Down)]);
     // Only one of two observers receives it again, which is not a majority.
     assert_eq!(cluster.run(3_000, 0, true, &|from, to| (from, to) != (2, 0)), []);
     assert_eq!(verdicts(&cluster.run(3_000, 0, true, ALL)), [(3, Verdict::Up)]);
@@ -146,19 +152,19 @@ fn one_way_silence_takes_no_member_down() {
 
 #[test]
 fn stalled_observer_declares_no_member_down() {
-    for sleeper in [0, 1] {
+    for stalled in [0, 1] {
         let mut cluster = Cluster::new(3);
         cluster.run(2_000, 0, false, ALL);
-        cluster.frozen[sleeper] = true;
+        cluster.frozen[stalled] = true;
         cluster.run(10_000, 0, false, ALL);
-        cluster.frozen[sleeper] = false;
+        cluster.frozen[stalled] = false;
         // The first evaluation right after the stall, before any heartbeat has arrived.
         let now_ms = cluster.now_ms + 50;
-        let said = cluster.cores[sleeper].judge(now_ms);
-        assert_eq!(said, [], "sleeper {sleeper}");
+        let decisions = cluster.cores[stalled].evaluate(now_ms);
+        assert_eq!(decisions, [], "sleeper {stalled}");
         cluster.now_ms = now_ms;
-        let said = cluster.run(3_000, sleeper, false, ALL);
-        assert_eq!(said, [], "sleeper {sleeper}");
+        let decisions = cluster.run(3_000, stalled, false, ALL);
+        assert_eq!(decisions, [], "sleeper {stalled}");
     }
 }
 
@@ -169,9 +175,9 @@ fn death_during_stall_is_detected_after_resuming() {
     cluster.frozen = vec![true, true];
     cluster.run(5_000, 0, true, ALL);
     cluster.frozen[0] = false;
-    let said = cluster.run(3_000, 0, true, ALL);
-    assert_eq!(verdicts(&said), [(2, Verdict::Down)]);
-    assert!((500..=1_300).contains(&said[0].0), "{said:?}");
+    let decisions = cluster.run(3_000, 0, true, ALL);
+    assert_eq!(verdicts(&decisions), [(2, Verdict::Down)]);
+    assert!((500..=1_300).contains(&decisions[0].0), "{decisions:?}");
 }
 
 #[test]
@@ -191,17 +197,17 @@ fn two_of_three_die_at_once() {
     let mut cluster = Cluster::new(3);
     cluster.run(2_000, 0, true, ALL);
     cluster.frozen = vec![false, true, true];
-    let mut said = verdicts(&cluster.run(3_000, 0, true, ALL));
-    said.sort_by_key(|(director, _)| *director);
-    assert_eq!(said, [(2, Verdict::Down), (3, Verdict::Down)]);
+    let mut decisions = verdicts(&cluster.run(3_000, 0, true, ALL));
+    decisions.sort_by_key(|(director, _)| *director);
+    assert_eq!(decisions, [(2, Verdict::Down), (3, Verdict::Down)]);
 }
 
 #[test]
 fn single_observer_decides_in_cluster_of_two() {
     let mut cluster = Cluster::new(2);
     cluster.run(2_000, 0, true, ALL);
-    let said = cluster.run(3_000, 0, true, &|from, to| (from, to) != (1, 0));
-    assert_eq!(verdicts(&said), [(2, Verdict::Down)]);
+    let decisions = cluster.run(3_000, 0, true, &|from, to| (from, to) != (1, 0));
+    assert_eq!(verdicts(&decisions), [(2, Verdict::Down)]);
     assert_eq!(verdicts(&cluster.run(2_000, 0, true, ALL)), [(2, Verdict::Up)]);
 }
 
@@ -225,9 +231,9 @@ fn down_leader_is_declared_up_by_other_observers() {
 fn new_member_gets_time_for_first_heartbeat() {
     let mut cluster = Cluster::new(3);
     cluster.frozen[2] = true;
-    let said = cluster.run(4_000, 0, true, ALL);
-    assert_eq!(verdicts(&said), [(3, Verdict::Down)]);
-    assert!((3_000..=3_200).contains(&said[0].0), "{said:?}");
+    let decisions = cluster.run(4_000, 0, true, ALL);
+    assert_eq!(verdicts(&decisions), [(3, Verdict::Down)]);
+    assert!((3_000..=3_200).contains(&decisions[0].0), "{decisions:?}");
 }
 
 #[test]
@@ -243,13 +249,13 @@ fn heartbeats_from_earlier_boot_are_ignored() {
     }
     assert_eq!(cluster.run(2_000, 0, true, ALL), []);
     cluster.incarnations[2] = 2;
-    let said = cluster.run(1_000, 0, true, ALL);
-    assert_eq!(verdicts(&said), [(3, Verdict::Up)]);
-    assert_eq!(said[0].1.incarnation, 2);
+    let decisions = cluster.run(1_000, 0, true, ALL);
+    assert_eq!(verdicts(&decisions), [(3, Verdict::Up)]);
+    assert_eq!(decisions[0].1.incarnation, 2);
     // A late heartbeat of the first incarnation does not undo that.
     let now_ms = cluster.now_ms;
-    cluster.cores[0].heard(now_ms, id(2), 1, 1 << 40, &[]);
-    assert_eq!(cluster.cores[0].last_heard(now_ms, id(2)), Some((0, 2)));
+    cluster.cores[0].on_heartbeat(now_ms, id(2), 1, 1 << 40, &[]);
+    assert_eq!(cluster.cores[0].last_heartbeat(now_ms, id(2)), Some((0, 2)));
 }
 
 #[test]
@@ -257,31 +263,31 @@ fn uncommitted_verdict_is_repeated_at_intervals() {
     let mut cluster = Cluster::new(2);
     cluster.run(1_000, 0, false, ALL);
     cluster.frozen[1] = true;
-    let said = cluster.run(3_000, 0, false, ALL);
-    assert!((3..=5).contains(&said.len()), "{said:?}");
+    let decisions = cluster.run(3_000, 0, false, ALL);
+    assert!((3..=5).contains(&decisions.len()), "{decisions:?}");
 }
 
 #[test]
 fn heartbeats_from_non_members_are_ignored() {
     let mut core = Liveness::new(id(0), Timing::default(), 0);
-    assert!(!core.heard(10, id(1), 1, 1, &[]));
-    assert_eq!(core.last_heard(10, id(1)), None);
+    assert!(!core.on_heartbeat(10, id(1), 1, 1, &[]));
+    assert_eq!(core.last_heartbeat(10, id(1)), None);
 }
 
 #[test]
 fn older_heartbeat_does_not_replace_newer_views() {
     let mut core = Liveness::new(id(0), Timing::default(), 0);
-    let committed = |i| Committed { director: id(i), incarnation: 1, down: false };
+    let committed = |i| CommittedMember { director: id(i), incarnation: 1, down: false };
     core.set_members(0, (0..3).map(committed));
-    let view = |seen| [View { subject: id(2), incarnation: 1, seen }];
-    core.heard(100, id(1), 1, 2, &view(Seen::Missed));
-    core.heard(110, id(1), 1, 1, &view(Seen::Heard(0)));
+    let view = |observation| [View { subject: id(2), incarnation: 1, observation }];
+    core.on_heartbeat(100, id(1), 1, 2, &view(Observation::Missed));
+    core.on_heartbeat(110, id(1), 1, 1, &view(Observation::Received(0)));
     let subject = &core.members[&id(2)];
-    assert_eq!(core.seen(110, id(1), id(2), subject), Seen::Missed);
+    assert_eq!(core.observation(110, id(1), id(2), subject), Observation::Missed);
     core.reconnected(id(1));
-    core.heard(120, id(1), 1, 1, &view(Seen::Heard(0)));
+    core.on_heartbeat(120, id(1), 1, 1, &view(Observation::Received(0)));
     let subject = &core.members[&id(2)];
-    assert_eq!(core.seen(130, id(1), id(2), subject), Seen::Heard(10));
+    assert_eq!(core.observation(130, id(1), id(2), subject), Observation::Received(10));
 }
 
 proptest! {
@@ -289,19 +295,19 @@ proptest! {
     #[test]
     fn stalls_never_take_running_members_down(
         count in 2usize..6,
-        naps in proptest::collection::vec((0usize..6, 1u64..40, 1u64..40), 1..6),
+        stalls in proptest::collection::vec((0usize..6, 1u64..40, 1u64..40), 1..6),
     ) {
         let mut cluster = Cluster::new(count);
         cluster.run(2_000, 0, false, ALL);
-        for (who, asleep, awake) in naps {
-            let who = who % count;
-            let judge = (who + 1) % count;
-            cluster.frozen[who] = true;
-            let said = cluster.run(asleep * BEAT_MS, judge, false, ALL);
-            prop_assert!(said.iter().all(|(_, j)| j.director == id(who)), "{said:?}");
-            cluster.frozen[who] = false;
-            let said = cluster.run(awake * BEAT_MS, who, false, ALL);
-            prop_assert!(said.is_empty(), "{said:?}");
+        for (stalled, asleep, awake) in stalls {
+            let stalled = stalled % count;
+            let leader = (stalled + 1) % count;
+            cluster.frozen[stalled] = true;
+            let decisions = cluster.run(asleep * HEARTBEAT_MS, leader, false, ALL);
+            prop_assert!(decisions.iter().all(|(_, j)| j.director == id(stalled)), "{decisions:?}");
+            cluster.frozen[stalled] = false;
+            let decisions = cluster.run(awake * HEARTBEAT_MS, stalled, false, ALL);
+            prop_assert!(decisions.is_empty(), "{decisions:?}");
         }
     }
 
@@ -317,10 +323,10 @@ proptest! {
         // With three directors, a cut towards the leader causes a tie, which is not a majority.
         prop_assert!(early.is_empty(), "{early:?}");
         cluster.frozen[silent] = true;
-        let said = cluster.run(1_500, 0, true, &passes);
-        let of_silent: Vec<_> = said.iter().filter(|(_, j)| j.director == id(silent)).collect();
-        prop_assert_eq!(of_silent.len(), 1, "{:?}", said);
+        let decisions = cluster.run(1_500, 0, true, &passes);
+        let of_silent: Vec<_> = decisions.iter().filter(|(_, j)| j.director == id(silent)).collect();
+        prop_assert_eq!(of_silent.len(), 1, "{:?}", decisions);
         prop_assert_eq!(of_silent[0].1.verdict, Verdict::Down);
-        prop_assert!(of_silent[0].0 <= 1_300, "{said:?}");
+        prop_assert!(of_silent[0].0 <= 1_300, "{decisions:?}");
     }
 }

@@ -1,13 +1,13 @@
 //! Chooses a group's voters: a pure function from members, configuration and progress to the next step.
 //!
-//! Each group's leader calls it a few times a second and carries out the step. The goal is [`wanted`] voters, taken
+//! Each group's leader calls it a few times a second and carries out the step. The goal is [`desired_voter_count`] voters, taken
 //! from live serving members first, with all other members as learners. It takes one step at a time, and never one that
 //! could not be committed.
 
 #[cfg(test)]
 mod tests;
 
-use crate::control::voters_of;
+use crate::control::target_voter_count;
 
 /// A member as the control group knows it, named by its replica in this group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,7 +39,7 @@ pub enum Role {
     /// It follows without a vote.
     Learner,
     /// It is removed from the group.
-    Gone,
+    Removed,
 }
 
 /// The next step.
@@ -54,8 +54,8 @@ pub enum Step {
 }
 
 /// How many voters a group with these members should have.
-pub fn wanted(members: &[MemberView]) -> usize {
-    voters_of(members.iter().filter(|m| m.live).count(), members.len())
+pub fn desired_voter_count(members: &[MemberView]) -> usize {
+    target_voter_count(members.iter().filter(|m| m.live).count(), members.len())
 }
 
 /// The next step for the leader `me`, if there is anything to do. `caught_up` returns whether a replica is active and
@@ -74,7 +74,7 @@ pub fn plan(
         members.iter().map(|m| MemberView { live: m.live || m.replica == me, ..*m }).collect();
     let target = target_voters(me, &members, conf, caught_up);
     let voters = target.as_deref().unwrap_or(&conf.voters);
-    if let Some(step) = hand_over(me, &members, conf, voters, caught_up) {
+    if let Some(step) = transfer_leadership(me, &members, conf, voters, caught_up) {
         return Some(step);
     }
     let changes = changes(&members, conf, voters);
@@ -95,13 +95,13 @@ fn target_voters(
     let mut candidates: Vec<&MemberView> =
         members.iter().filter(|m| votes(m) || (m.live && caught_up(m.replica))).collect();
     candidates.sort_by_key(|m| (!m.live, !m.serving, m.replica != me, !votes(m), m.replica));
-    let count = wanted(members);
+    let count = desired_voter_count(members);
     (count > 0 && candidates.len() >= count)
         .then(|| candidates[..count].iter().map(|m| m.replica).collect())
 }
 
 /// Transfers leadership away from a leader that is about to lose its vote, or that is draining or drained.
-fn hand_over(
+fn transfer_leadership(
     me: u64,
     members: &[MemberView],
     conf: &Conf,
@@ -114,13 +114,13 @@ fn hand_over(
     if serving && stays {
         return None;
     }
-    let heir = target
+    let successor = target
         .iter()
         .copied()
         .filter(|r| *r != me && conf.voters.contains(r) && caught_up(*r))
         .find(|r| view(*r).is_some_and(|m| m.live && (m.serving || !stays)));
-    match heir {
-        Some(heir) => Some(Step::Transfer(heir)),
+    match successor {
+        Some(successor) => Some(Step::Transfer(successor)),
         // None of the desired voters has a vote yet. One of them needs a vote before it can lead.
         None if !stays && !target.iter().any(|r| conf.voters.contains(r)) => {
             target.first().map(|first| Step::Change(vec![(*first, Role::Voter)]))
@@ -136,10 +136,10 @@ fn changes(members: &[MemberView], conf: &Conf, target: &[u64]) -> Vec<(u64, Rol
         changes.push((*replica, Role::Voter));
     }
     for replica in conf.voters.iter().filter(|r| !target.contains(r)) {
-        changes.push((*replica, if is_member(*replica) { Role::Learner } else { Role::Gone }));
+        changes.push((*replica, if is_member(*replica) { Role::Learner } else { Role::Removed }));
     }
     for replica in conf.learners.iter().filter(|r| !is_member(**r)) {
-        changes.push((*replica, Role::Gone));
+        changes.push((*replica, Role::Removed));
     }
     for member in members.iter().filter(|m| m.live) {
         let known = conf.voters.contains(&member.replica)

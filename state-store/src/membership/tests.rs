@@ -24,7 +24,7 @@ fn all(_: u64) -> bool {
     true
 }
 
-use Role::{Gone, Learner, Voter};
+use Role::{Learner, Removed, Voter};
 use Step::{Change, Leave, Transfer};
 
 #[test]
@@ -119,13 +119,13 @@ fn wiped_replica_is_replaced_by_its_new_id() {
     let step = plan(1, &now, &conf(&[1, 2, 3], &[]), &|r| r < 3);
     assert_eq!(step, Some(Change(vec![(7, Learner)])));
     let step = plan(1, &now, &conf(&[1, 2, 3], &[7]), &|r| r != 3);
-    assert_eq!(step, Some(Change(vec![(7, Voter), (3, Gone)])));
+    assert_eq!(step, Some(Change(vec![(7, Voter), (3, Removed)])));
 }
 
 #[test]
 fn removed_members_leave_the_group() {
     let step = plan(1, &members(&[1, 2]), &conf(&[1, 2, 3], &[4]), &|r| r < 3);
-    assert_eq!(step, Some(Change(vec![(2, Learner), (3, Gone), (4, Gone)])));
+    assert_eq!(step, Some(Change(vec![(2, Learner), (3, Removed), (4, Removed)])));
     let removed_leader = plan(3, &members(&[1, 2]), &conf(&[1, 2, 3], &[]), &all);
     assert_eq!(removed_leader, Some(Transfer(1)));
 }
@@ -169,7 +169,7 @@ fn planning_converges() {
                         match role {
                             Voter => conf.voters.push(replica),
                             Learner => conf.learners.push(replica),
-                            Gone => {}
+                            Removed => {}
                         }
                     }
                     let votes = conf.voters.iter().filter(|r| live(**r)).count();

@@ -10,42 +10,42 @@ use quinn::{Connection, Endpoint, Incoming, RecvStream, SendStream};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::error::{close, describe, says_gone};
+use super::error::{close, describe, reports_removal};
 use super::link::Failure;
 use super::metrics::{HandshakeFailure, add};
 use super::network::Shared;
 use super::registry::Entry;
 use super::wire::{ALPN_JOIN, ALPN_PEER, HELLO_LEN, Hello, Purpose, kind, take_frame};
-use super::{Lane, heartbeat, join, request, snapshot, tls};
+use super::{TrafficClass, heartbeat, join, request, snapshot, tls};
 use crate::pki::{Fingerprint, inspect};
 
 /// Maximum number of concurrent handshakes. Above half of it, dialers must first validate their address.
-const HANDSHAKES: usize = 64;
+const MAX_HANDSHAKES: usize = 64;
 
 /// How long a handshake, and then the hello, may take.
-const HANDSHAKE: Duration = Duration::from_secs(3);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How much is read from a stream at once (bytes).
-const READ: usize = 256 << 10;
+const READ_BYTES: usize = 256 << 10;
 
 /// Accepts connections until the endpoint closes.
 pub(super) async fn run(shared: Arc<Shared>, endpoint: Endpoint) {
-    let handshakes = Arc::new(Semaphore::new(HANDSHAKES));
-    let complaints = Arc::new(Throttle::default());
+    let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
+    let log_throttle = Arc::new(Throttle::default());
     while let Some(incoming) = endpoint.accept().await {
         let Ok(permit) = handshakes.clone().try_acquire_owned() else {
             shared.metrics.failed(HandshakeFailure::Busy);
             incoming.refuse();
             continue;
         };
-        let busy = handshakes.available_permits() < HANDSHAKES / 2;
+        let busy = handshakes.available_permits() < MAX_HANDSHAKES / 2;
         if busy && !incoming.remote_address_validated() && incoming.may_retry() {
             // Cannot fail: the address is not validated yet.
             let _ = incoming.retry();
             continue;
         }
         let task = {
-            let (shared, complaints) = (shared.clone(), complaints.clone());
+            let (shared, log_throttle) = (shared.clone(), log_throttle.clone());
             async move {
                 let from = incoming.remote_address();
                 let result = admit(&shared, incoming).await;
@@ -55,14 +55,14 @@ pub(super) async fn run(shared: Arc<Shared>, endpoint: Endpoint) {
                     Ok(Admitted::Joiner(connection)) => join::serve(shared, connection).await,
                     Err(failure) => {
                         shared.metrics.failed(failure.reason);
-                        if complaints.may_speak(shared.now_ms()) {
+                        if log_throttle.may_log(shared.now_ms()) {
                             tracing::warn!(%from, reason = failure.text, "refused a connection");
                         }
                     }
                 }
             }
         };
-        shared.spawn(&shared.own, task);
+        shared.spawn(&shared.peer_runtime, task);
     }
 }
 
@@ -73,7 +73,7 @@ struct Throttle {
 }
 
 impl Throttle {
-    fn may_speak(&self, now_ms: u64) -> bool {
+    fn may_log(&self, now_ms: u64) -> bool {
         let next_ms = self.next_ms.load(Ordering::Relaxed);
         now_ms >= next_ms
             && self
@@ -113,13 +113,15 @@ fn refuse(connection: &Connection, reason: HandshakeFailure, text: &str) -> Fail
 }
 
 async fn admit(shared: &Shared, incoming: Incoming) -> Result<Admitted, Failure> {
-    let late = || Failure {
+    let timed_out = || Failure {
         reason: HandshakeFailure::Timeout,
         text: "the handshake timed out".to_owned(),
     };
     let connecting = incoming.accept().map_err(|e| Failure::of(&e))?;
-    let connection =
-        timeout(HANDSHAKE, connecting).await.map_err(|_| late())?.map_err(|e| Failure::of(&e))?;
+    let connection = timeout(HANDSHAKE_TIMEOUT, connecting)
+        .await
+        .map_err(|_| timed_out())?
+        .map_err(|e| Failure::of(&e))?;
     match tls::alpn(&connection).as_deref() {
         Some(ALPN_JOIN) => return Ok(Admitted::Joiner(connection)),
         Some(ALPN_PEER) => {}
@@ -130,10 +132,10 @@ async fn admit(shared: &Shared, incoming: Incoming) -> Result<Admitted, Failure>
         }
     }
     let (peer, key) = identify(shared, &connection)?;
-    let hello = timeout(HANDSHAKE, greet(shared, &connection, peer));
+    let hello = timeout(HANDSHAKE_TIMEOUT, exchange_hello(shared, &connection, peer));
     let purpose = hello.await.map_err(|_| {
         connection.close(close::PROTOCOL, b"timed out waiting for the hello");
-        late()
+        timed_out()
     })??;
     let entry = Entry { peer, key, purpose, accepted: true, connection };
     // The member list may have changed since `identify` looked at it.
@@ -176,7 +178,7 @@ fn identify(
 }
 
 /// Reads the hello and answers it.
-async fn greet(
+async fn exchange_hello(
     shared: &Shared,
     connection: &Connection,
     peer: DirectorId,
@@ -199,9 +201,9 @@ async fn greet(
             return Err(refuse(connection, HandshakeFailure::Protocol, &text));
         }
     };
-    let welcome = Hello { director: shared.me, purpose }.encode();
+    let reply = Hello { director: shared.me, purpose }.encode();
     // A failed write means that the connection has ended, which the next read will report.
-    let _ = send.write_all(&welcome).await;
+    let _ = send.write_all(&reply).await;
     let _ = send.finish();
     Ok(purpose)
 }
@@ -214,99 +216,119 @@ async fn serve(shared: Arc<Shared>, entry: Entry) {
     if purpose == Purpose::Control {
         shared.liveness.lock().reconnected(peer);
         if let Ok(peer) = shared.peer(peer) {
-            peer.sign_of_life();
+            peer.redial_now();
         }
     }
-    let ended = loop {
+    let close_reason = loop {
         tokio::select! {
             stream = connection.accept_uni() => match stream {
                 Ok(stream) => {
-                    let task = one_way(shared.clone(), entry.clone(), stream);
-                    shared.spawn(&shared.own, task);
+                    let task = serve_uni_stream(shared.clone(), entry.clone(), stream);
+                    shared.spawn(&shared.peer_runtime, task);
                 }
-                Err(ended) => break ended,
+                Err(close_reason) => break close_reason,
             },
             stream = connection.accept_bi() => match stream {
                 Ok((send, recv)) => {
-                    let task = both_ways(shared.clone(), entry.clone(), send, recv);
-                    shared.spawn(&shared.main, task);
+                    let task = serve_bi_stream(shared.clone(), entry.clone(), send, recv);
+                    shared.spawn(&shared.handler_runtime, task);
                 }
-                Err(ended) => break ended,
+                Err(close_reason) => break close_reason,
             },
         }
     };
     shared.registry.remove(connection);
-    if says_gone(&ended) {
-        shared.told_gone(peer);
+    if reports_removal(&close_reason) {
+        shared.report_removal(peer);
     }
-    tracing::debug!(%peer, class = purpose.name(), reason = describe(&ended), "a peer's connection ended");
+    tracing::debug!(%peer, class = purpose.name(), reason = describe(&close_reason), "a peer's connection ended");
 }
 
 /// Closes a connection after a protocol violation.
-fn nonsense(shared: &Shared, entry: &Entry, what: &str) {
+fn protocol_violation(shared: &Shared, entry: &Entry, reason: &str) {
     add(&shared.metrics.protocol_violations, 1);
-    tracing::warn!(peer = %entry.peer, class = entry.purpose.name(), what, "a peer violated the protocol");
-    entry.connection.close(close::PROTOCOL, what.as_bytes());
+    tracing::warn!(peer = %entry.peer, class = entry.purpose.name(), reason, "a peer violated the protocol");
+    entry.connection.close(close::PROTOCOL, reason.as_bytes());
 }
 
-async fn one_way(shared: Arc<Shared>, entry: Entry, mut stream: RecvStream) {
+async fn serve_uni_stream(shared: Arc<Shared>, entry: Entry, mut stream: RecvStream) {
     let mut first = [0];
     if stream.read_exact(&mut first).await.is_err() {
         return;
     }
-    let lane = match entry.purpose {
-        Purpose::Control => Some(Lane::Control),
-        Purpose::Log => Some(Lane::Log),
+    let class = match entry.purpose {
+        Purpose::Control => Some(TrafficClass::Control),
+        Purpose::Log => Some(TrafficClass::Log),
         Purpose::Snapshot => None,
     };
-    match (first[0], lane) {
-        (kind::HEARTBEAT, Some(Lane::Control)) => heartbeat::receive(&shared, &entry, stream).await,
-        (kind::MESSAGES, Some(lane)) => {
+    match (first[0], class) {
+        (kind::HEARTBEAT, Some(TrafficClass::Control)) => {
+            heartbeat::receive(&shared, &entry, stream).await
+        }
+        (kind::MESSAGES, Some(class)) => {
             // This task calls the handler, so it must run on the handler's runtime.
-            let task = messages(shared.clone(), entry, lane, stream);
-            shared.spawn(&shared.main, task);
+            let task = receive_messages(shared.clone(), entry, class, stream);
+            shared.spawn(&shared.handler_runtime, task);
         }
-        (other, _) => {
-            nonsense(&shared, &entry, &format!("unexpected unidirectional stream of kind {other}"))
-        }
+        (other, _) => protocol_violation(
+            &shared,
+            &entry,
+            &format!("unexpected unidirectional stream of kind {other}"),
+        ),
     }
 }
 
-async fn both_ways(shared: Arc<Shared>, entry: Entry, send: SendStream, mut recv: RecvStream) {
+async fn serve_bi_stream(
+    shared: Arc<Shared>,
+    entry: Entry,
+    send: SendStream,
+    mut recv: RecvStream,
+) {
     let mut first = [0];
     if recv.read_exact(&mut first).await.is_err() {
         return;
     }
     match (first[0], entry.purpose) {
         (kind::REQUEST, Purpose::Control | Purpose::Log) => {
-            request::answer(&shared, &entry, send, recv).await;
+            request::serve(&shared, &entry, send, recv).await;
         }
         (kind::SNAPSHOT, Purpose::Snapshot) => {
             snapshot::receive(&shared, &entry, send, recv).await;
         }
-        (other, _) => {
-            nonsense(&shared, &entry, &format!("unexpected bidirectional stream of kind {other}"))
-        }
+        (other, _) => protocol_violation(
+            &shared,
+            &entry,
+            &format!("unexpected bidirectional stream of kind {other}"),
+        ),
     }
 }
 
 /// Hands messages to the handler, in order.
-async fn messages(shared: Arc<Shared>, entry: Entry, lane: Lane, mut stream: RecvStream) {
-    let counters = shared.metrics.lane(entry.purpose);
+async fn receive_messages(
+    shared: Arc<Shared>,
+    entry: Entry,
+    class: TrafficClass,
+    mut stream: RecvStream,
+) {
+    let counters = shared.metrics.class(entry.purpose);
     let mut buffer = BytesMut::new();
     // An error is the end of the connection, which its own task reports.
-    while let Ok(Some(chunk)) = stream.read_chunk(READ, true).await {
+    while let Ok(Some(chunk)) = stream.read_chunk(READ_BYTES, true).await {
         buffer.extend_from_slice(&chunk.bytes);
         loop {
             match take_frame(&mut buffer, shared.limits.max_message) {
                 Ok(Some(message)) => {
                     add(&counters.messages_in, 1);
                     add(&counters.bytes_in, message.len() as u64);
-                    shared.handler.message(entry.peer, lane, message);
+                    shared.handler.message(entry.peer, class, message);
                 }
                 Ok(None) => break,
                 Err(malformed) => {
-                    return nonsense(&shared, &entry, &format!("malformed message: {malformed}"));
+                    return protocol_violation(
+                        &shared,
+                        &entry,
+                        &format!("malformed message: {malformed}"),
+                    );
                 }
             }
         }

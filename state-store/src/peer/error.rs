@@ -42,20 +42,20 @@ pub enum NetError {
         cause: String,
     },
     /// The operation timed out.
-    #[error("director {peer} did not finish {what} within {after:.0?}")]
+    #[error("director {peer} did not finish {operation} within {after:.0?}")]
     Timeout {
         /// The peer.
         peer: DirectorId,
         /// The operation.
-        what: &'static str,
+        operation: &'static str,
         /// The timeout.
         after: Duration,
     },
     /// A size limit was exceeded.
-    #[error("{what} of {bytes} bytes exceeds the limit of {limit}")]
+    #[error("{item} of {bytes} bytes exceeds the limit of {limit}")]
     TooLarge {
         /// The kind of data.
-        what: &'static str,
+        item: &'static str,
         /// Its size.
         bytes: usize,
         /// The limit.
@@ -92,7 +92,7 @@ impl From<PkiError> for NetError {
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum JoinError {
     /// Every address failed.
-    #[error("the join request failed at every cluster member: {}", each(.0))]
+    #[error("the join request failed at every cluster member: {}", join_failures(.0))]
     Unreachable(Vec<(SocketAddr, String)>),
     /// The request cannot be sent.
     #[error("the join request of {bytes} bytes exceeds the limit of {limit}")]
@@ -104,8 +104,9 @@ pub enum JoinError {
     },
 }
 
-fn each(failures: &[(SocketAddr, String)]) -> String {
-    let lines: Vec<String> = failures.iter().map(|(at, why)| format!("{at}: {why}")).collect();
+fn join_failures(failures: &[(SocketAddr, String)]) -> String {
+    let lines: Vec<String> =
+        failures.iter().map(|(at, reason)| format!("{at}: {reason}")).collect();
     lines.join("; ")
 }
 
@@ -196,12 +197,12 @@ pub(super) fn failed_in_tls(error: &ConnectionError) -> bool {
 }
 
 /// Whether the peer closed the connection because we were removed from the cluster.
-pub(super) fn says_gone(error: &ConnectionError) -> bool {
-    closed_with(error) == Some(close::GONE)
+pub(super) fn reports_removal(error: &ConnectionError) -> bool {
+    close_code(error) == Some(close::GONE)
 }
 
 /// The code the peer closed the connection with, if it did.
-pub(super) fn closed_with(error: &ConnectionError) -> Option<VarInt> {
+pub(super) fn close_code(error: &ConnectionError) -> Option<VarInt> {
     match error {
         ConnectionError::ApplicationClosed(closed) => Some(closed.error_code),
         _ => None,

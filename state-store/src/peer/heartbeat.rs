@@ -9,7 +9,7 @@ use futures_util::FutureExt;
 use quinn::{Connection, RecvStream, VarInt};
 use tokio::time::MissedTickBehavior;
 
-use super::Lane;
+use super::TrafficClass;
 use super::metrics::add;
 use super::network::Shared;
 use super::registry::Entry;
@@ -25,15 +25,15 @@ pub(super) async fn run(shared: Arc<Shared>) {
     let mut sequence = 0;
     loop {
         ticks.tick().await;
-        let (slept, views) = {
+        let (stall, views) = {
             let mut liveness = shared.liveness.lock();
             let now_ms = shared.now_ms();
             (liveness.advance(now_ms), liveness.views(now_ms))
         };
-        if let Some(slept_ms) = slept {
+        if let Some(stalled_ms) = stall {
             add(&shared.metrics.stalls, 1);
             tracing::warn!(
-                slept_ms,
+                stalled_ms,
                 "this director was stalled; failure detection ignores that period"
             );
         }
@@ -43,13 +43,16 @@ pub(super) async fn run(shared: Arc<Shared>) {
         }
         sequence += 1;
         let payload = shared.payload.lock().clone();
-        let beat = Heartbeat { incarnation, sequence, views, payload }.encode();
+        let heartbeat = Heartbeat { incarnation, sequence, views, payload }.encode();
         let connections: Vec<Connection> = {
             let peers = shared.peers.read();
-            peers.values().filter_map(|peer| peer.link(Lane::Control).connection()).collect()
+            peers
+                .values()
+                .filter_map(|peer| peer.link(TrafficClass::Control).connection())
+                .collect()
         };
         for connection in connections {
-            let sent = send(&connection, beat.clone());
+            let sent = send(&connection, heartbeat.clone());
             let metrics = &shared.metrics;
             add(if sent { &metrics.heartbeats_out } else { &metrics.heartbeats_skipped }, 1);
         }
@@ -57,11 +60,11 @@ pub(super) async fn run(shared: Arc<Shared>) {
 }
 
 /// Sends a heartbeat if that is possible without waiting. Returns whether it was sent.
-fn send(connection: &Connection, beat: Bytes) -> bool {
+fn send(connection: &Connection, heartbeat: Bytes) -> bool {
     let Some(Ok(mut stream)) = connection.open_uni().now_or_never() else { return false };
     // Send it ahead of the messages that are queued on the same connection.
     let _ = stream.set_priority(1);
-    match stream.write_chunk(beat).now_or_never() {
+    match stream.write_chunk(heartbeat).now_or_never() {
         Some(Ok(())) => stream.finish().is_ok(),
         _ => {
             // Reset the stream so that a partial heartbeat is not mistaken for a complete one.
@@ -74,8 +77,8 @@ fn send(connection: &Connection, beat: Bytes) -> bool {
 /// Receives a heartbeat whose kind byte has already been read.
 pub(super) async fn receive(shared: &Shared, entry: &Entry, mut stream: RecvStream) {
     let Ok(bytes) = stream.read_to_end(MAX_HEARTBEAT).await else { return };
-    let beat = match Heartbeat::decode(bytes.into()) {
-        Ok(beat) => beat,
+    let heartbeat = match Heartbeat::decode(bytes.into()) {
+        Ok(heartbeat) => heartbeat,
         Err(malformed) => {
             add(&shared.metrics.heartbeats_malformed, 1);
             tracing::debug!(from = %entry.peer, reason = %malformed, "malformed heartbeat");
@@ -85,12 +88,22 @@ pub(super) async fn receive(shared: &Shared, entry: &Entry, mut stream: RecvStre
     let known = {
         let mut liveness = shared.liveness.lock();
         let now_ms = shared.now_ms();
-        liveness.heard(now_ms, entry.peer, beat.incarnation, beat.sequence, &beat.views)
+        liveness.on_heartbeat(
+            now_ms,
+            entry.peer,
+            heartbeat.incarnation,
+            heartbeat.sequence,
+            &heartbeat.views,
+        )
     };
     if known {
         add(&shared.metrics.heartbeats_in, 1);
         // If the handler is lagging, skip this heartbeat: the next arrives in 100 ms.
-        if shared.heard.try_send((entry.peer, beat.incarnation, beat.payload)).is_err() {
+        if shared
+            .heartbeats
+            .try_send((entry.peer, heartbeat.incarnation, heartbeat.payload))
+            .is_err()
+        {
             add(&shared.metrics.heartbeats_unhandled, 1);
         }
     }

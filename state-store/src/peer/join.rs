@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::error::{JoinError, close, describe};
 use super::metrics::{HandshakeFailure, add};
 use super::network::Shared;
-use super::verify::{OfToken, Pinned};
+use super::verify::{ClusterVerifier, PinnedKeyVerifier};
 use super::{PeerInfo, tls};
 use crate::pki::{JoinToken, director_name};
 
@@ -22,32 +22,32 @@ use crate::pki::{JoinToken, director_name};
 pub const MAX_REQUEST: usize = 64 << 10;
 
 /// The largest answer (bytes).
-const MAX_ANSWER: usize = 16 << 20;
+const MAX_RESPONSE: usize = 16 << 20;
 
 /// How long a joiner may take for its request.
-const REQUEST: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the cluster may take for its answer.
-const ANSWER: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout for connecting to one address.
-const CONNECT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long to wait for the close frame to be sent before dropping the socket.
-const FAREWELL: Duration = Duration::from_millis(200);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Serves one joiner.
 pub(super) async fn serve(shared: Arc<Shared>, connection: Connection) {
     let from = connection.remote_address();
     connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(1));
-    let in_rate = shared.join_pacer.lock().try_take(shared.now(), 1);
-    let (true, Ok(_turn)) = (in_rate, shared.joins.try_acquire()) else {
+    let within_rate = shared.join_pacer.lock().try_take(shared.now(), 1);
+    let (true, Ok(_permit)) = (within_rate, shared.joins.try_acquire()) else {
         shared.metrics.failed(HandshakeFailure::Busy);
         connection.close(close::BUSY, b"too many join requests; try again in a moment");
         return;
     };
-    let request = timeout(REQUEST, async {
+    let request = timeout(REQUEST_TIMEOUT, async {
         let (send, mut recv) = connection.accept_bi().await.ok()?;
         let request = recv.read_to_end(MAX_REQUEST).await.ok()?;
         Some((send, request))
@@ -60,15 +60,16 @@ pub(super) async fn serve(shared: Arc<Shared>, connection: Connection) {
     tracing::info!(%from, "received a join request");
     // The handler may take locks and wait for the cluster, so it must not run on this thread.
     let handler = shared.handler.clone();
-    let answer = shared.main.spawn(async move { handler.join(from, request.into()).await });
-    let Ok(Ok(answer)) = timeout(ANSWER, answer).await else {
+    let answer =
+        shared.handler_runtime.spawn(async move { handler.join(from, request.into()).await });
+    let Ok(Ok(answer)) = timeout(RESPONSE_TIMEOUT, answer).await else {
         connection.close(close::BUSY, b"the cluster did not answer in time; try again");
         return;
     };
     add(&shared.metrics.joins, 1);
     if send.write_all(&answer).await.is_ok() && send.finish().is_ok() {
         // The joiner closes when it has read everything.
-        let _ = timeout(REQUEST, connection.closed()).await;
+        let _ = timeout(REQUEST_TIMEOUT, connection.closed()).await;
     }
     connection.close(close::DONE, b"");
 }
@@ -86,8 +87,8 @@ pub async fn join(
     let until = Instant::now() + deadline;
     let mut failures = Vec::new();
     for &address in &token.addresses {
-        let one = timeout_at(until, ask(token, address, &request)).await;
-        match one.unwrap_or_else(|_| Err("timed out".to_owned())) {
+        let attempt = timeout_at(until, send_request(token, address, &request)).await;
+        match attempt.unwrap_or_else(|_| Err("timed out".to_owned())) {
             Ok(answer) => return Ok(answer),
             Err(cause) => {
                 tracing::warn!(%address, cause, "the join request to a member failed");
@@ -99,18 +100,19 @@ pub async fn join(
 }
 
 /// Whether a server with the member's key is running at the member's address.
-pub async fn lives(member: &PeerInfo) -> bool {
+pub async fn is_running(member: &PeerInfo) -> bool {
     let dial = async {
         let endpoint = socket(member.address).ok()?;
-        let config = tls::stranger(Arc::new(Pinned::new(member.key_fingerprint))).ok()?;
+        let config =
+            tls::anonymous_client(Arc::new(PinnedKeyVerifier::new(member.key_fingerprint))).ok()?;
         // The server name is irrelevant, because the pinned key identifies the member.
         let connection =
             endpoint.connect_with(config, member.address, "director").ok()?.await.ok()?;
         connection.close(close::DONE, b"");
-        let _ = timeout(FAREWELL, endpoint.wait_idle()).await;
+        let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
         Some(())
     };
-    matches!(timeout(CONNECT, dial).await, Ok(Some(())))
+    matches!(timeout(CONNECT_TIMEOUT, dial).await, Ok(Some(())))
 }
 
 /// A socket from which this address can be reached.
@@ -122,28 +124,32 @@ fn socket(to: SocketAddr) -> std::io::Result<Endpoint> {
     Endpoint::client(any)
 }
 
-async fn ask(token: &JoinToken, address: SocketAddr, request: &[u8]) -> Result<Bytes, String> {
+async fn send_request(
+    token: &JoinToken,
+    address: SocketAddr,
+    request: &[u8],
+) -> Result<Bytes, String> {
     let endpoint = socket(address).map_err(|e| format!("cannot create a socket: {e}"))?;
-    let verifier = OfToken { cluster: token.cluster, authority: token.authority };
-    let config = tls::stranger(Arc::new(verifier)).map_err(|e| e.to_string())?;
+    let verifier = ClusterVerifier { cluster: token.cluster, authority: token.authority };
+    let config = tls::anonymous_client(Arc::new(verifier)).map_err(|e| e.to_string())?;
     // The ID of the director at this address is unknown, so the verifier accepts any director of the cluster.
     let name = director_name(Default::default(), token.cluster);
     let connecting = endpoint.connect_with(config, address, &name).map_err(|e| e.to_string())?;
-    let connection = timeout(CONNECT, connecting)
+    let connection = timeout(CONNECT_TIMEOUT, connecting)
         .await
         .map_err(|_| "no response from this address".to_owned())?
         .map_err(|e| describe(&e))?;
-    let ended = |e: &dyn std::fmt::Display| {
+    let describe_error = |e: &dyn std::fmt::Display| {
         connection.close_reason().map_or_else(|| e.to_string(), |reason| describe(&reason))
     };
     let answer = async {
-        let (mut send, mut recv) = connection.open_bi().await.map_err(|e| ended(&e))?;
-        send.write_all(request).await.map_err(|e| ended(&e))?;
-        send.finish().map_err(|e| ended(&e))?;
-        recv.read_to_end(MAX_ANSWER).await.map_err(|e| ended(&e))
+        let (mut send, mut recv) = connection.open_bi().await.map_err(|e| describe_error(&e))?;
+        send.write_all(request).await.map_err(|e| describe_error(&e))?;
+        send.finish().map_err(|e| describe_error(&e))?;
+        recv.read_to_end(MAX_RESPONSE).await.map_err(|e| describe_error(&e))
     };
     let answer = answer.await;
     connection.close(close::DONE, b"");
-    let _ = timeout(FAREWELL, endpoint.wait_idle()).await;
+    let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
     answer.map(Bytes::from)
 }

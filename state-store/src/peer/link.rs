@@ -12,36 +12,36 @@ use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-use super::error::{NetError, close, closed_with, describe, failed_in_tls, says_gone};
+use super::error::{NetError, close, close_code, describe, failed_in_tls, reports_removal};
 use super::metrics::{HandshakeFailure, add};
 use super::network::Shared;
 use super::queue::SendQueue;
 use super::registry::Entry;
-use super::verify::Pinned;
+use super::verify::PinnedKeyVerifier;
 use super::wire::{HELLO_LEN, Hello, Purpose, kind};
-use super::{Lane, PeerInfo, successor};
+use super::{PeerInfo, TrafficClass, successor};
 use crate::pki::director_name;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// How long one attempt to connect may take.
-const ATTEMPT: Duration = Duration::from_millis(1_500);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// An attempt younger than this is not restarted when the peer connects to us.
 const ATTEMPT_MIN: Duration = Duration::from_millis(200);
 /// A connection that lasted this long resets the backoff.
-const GOOD: Duration = Duration::from_secs(1);
+const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// Messages that have waited longer than this for a connection are dropped.
-const STALE: Duration = Duration::from_secs(2);
+const STALE_AFTER: Duration = Duration::from_secs(2);
 /// How much is handed to a stream at once (bytes).
-const BATCH: usize = 256 << 10;
+const BATCH_BYTES: usize = 256 << 10;
 /// Messages up to this size are copied into one buffer instead of being written one by one (bytes).
-const SMALL: usize = 8 << 10;
+const SMALL_MESSAGE_BYTES: usize = 8 << 10;
 
-impl From<Lane> for Purpose {
-    fn from(lane: Lane) -> Purpose {
-        match lane {
-            Lane::Control => Purpose::Control,
-            Lane::Log => Purpose::Log,
+impl From<TrafficClass> for Purpose {
+    fn from(class: TrafficClass) -> Purpose {
+        match class {
+            TrafficClass::Control => Purpose::Control,
+            TrafficClass::Log => Purpose::Log,
         }
     }
 }
@@ -56,33 +56,34 @@ pub(super) struct Peer {
 impl Peer {
     /// Starts dialling the peer.
     pub(super) fn start(shared: &Arc<Shared>, info: PeerInfo) -> Arc<Peer> {
-        let start = |lane: Lane| {
-            let (limits, on) = match lane {
-                Lane::Control => (shared.limits.control_queue, &shared.own),
-                Lane::Log => (shared.limits.log_queue, &shared.main),
+        let start = |class: TrafficClass| {
+            let (limits, runtime) = match class {
+                TrafficClass::Control => (shared.limits.control_queue, &shared.peer_runtime),
+                TrafficClass::Log => (shared.limits.log_queue, &shared.handler_runtime),
             };
             let link = Arc::new(Link {
-                lane,
+                class,
                 queue: SendQueue::new(limits),
                 connection: watch::Sender::new(None),
                 error: Mutex::new(Some("not dialled yet".to_owned())),
-                sign_of_life: Notify::new(),
+                redial: Notify::new(),
                 stopped: AtomicBool::new(false),
             });
-            let task = shared.spawn(on, run(shared.clone(), link.clone(), info.clone()));
+            let task = shared.spawn(runtime, run(shared.clone(), link.clone(), info.clone()));
             (link, task)
         };
-        let ((control, control_task), (log, log_task)) = (start(Lane::Control), start(Lane::Log));
+        let ((control, control_task), (log, log_task)) =
+            (start(TrafficClass::Control), start(TrafficClass::Log));
         Arc::new(Peer { info, links: [control, log], tasks: [control_task, log_task] })
     }
 
-    pub(super) fn link(&self, lane: Lane) -> &Arc<Link> {
-        &self.links[lane as usize]
+    pub(super) fn link(&self, class: TrafficClass) -> &Arc<Link> {
+        &self.links[class as usize]
     }
 
     /// Dials at once. Called when the peer has connected to us, which shows that it is reachable.
-    pub(super) fn sign_of_life(&self) {
-        self.links.iter().for_each(|link| link.sign_of_life.notify_one());
+    pub(super) fn redial_now(&self) {
+        self.links.iter().for_each(|link| link.redial.notify_one());
     }
 
     /// Closes both connections and stops dialling.
@@ -99,11 +100,11 @@ impl Peer {
 
 /// One persistent connection to a peer, and the messages queued for it.
 pub(super) struct Link {
-    pub(super) lane: Lane,
+    pub(super) class: TrafficClass,
     pub(super) queue: SendQueue,
     connection: watch::Sender<Option<Connection>>,
     error: Mutex<Option<String>>,
-    sign_of_life: Notify,
+    redial: Notify,
     stopped: AtomicBool,
 }
 
@@ -135,7 +136,7 @@ impl Link {
         }
     }
 
-    fn retract(&self, error: String) {
+    fn set_disconnected(&self, error: String) {
         self.connection.send_replace(None);
         *self.error.lock() = Some(error);
     }
@@ -162,7 +163,7 @@ impl Failure {
             ConnectionError::ConnectionClosed(_) if failed_in_tls(error) => {
                 HandshakeFailure::Refused
             }
-            _ => match closed_with(error) {
+            _ => match close_code(error) {
                 Some(close::SHUTDOWN) | None => HandshakeFailure::Other,
                 Some(close::BUSY) => HandshakeFailure::Busy,
                 Some(close::GONE) => HandshakeFailure::Removed,
@@ -182,7 +183,7 @@ pub(super) async fn dial(
     let attempt = async {
         let other =
             |e: &dyn std::fmt::Display| Failure::new(HandshakeFailure::Other, e.to_string());
-        let pinned = Arc::new(Pinned::new(info.key_fingerprint));
+        let pinned = Arc::new(PinnedKeyVerifier::new(info.key_fingerprint));
         let config = shared.tls.read().client(purpose, pinned.clone()).map_err(|e| other(&e))?;
         let name = director_name(info.id, shared.cluster);
         let endpoint = shared.endpoint().ok_or_else(|| other(&"this director is shutting down"))?;
@@ -207,7 +208,7 @@ pub(super) async fn dial(
         };
         let Some(answer) = exchange.await else { return Err(ended().await) };
         match Hello::decode(&answer) {
-            Ok(welcome) if welcome == (Hello { director: info.id, purpose }) => Ok(connection),
+            Ok(reply) if reply == (Hello { director: info.id, purpose }) => Ok(connection),
             Ok(_) => {
                 connection.close(close::PROTOCOL, b"the hello reply does not match the request");
                 let text = "the hello reply does not match the request";
@@ -221,14 +222,14 @@ pub(super) async fn dial(
             }
         }
     };
-    timeout(ATTEMPT, attempt).await.unwrap_or_else(|_| {
+    timeout(ATTEMPT_TIMEOUT, attempt).await.unwrap_or_else(|_| {
         Err(Failure::new(HandshakeFailure::Timeout, "the connection attempt timed out"))
     })
 }
 
 /// Keeps one link up until its task is aborted.
 async fn run(shared: Arc<Shared>, link: Arc<Link>, info: PeerInfo) {
-    let (peer, lane) = (info.name.as_str(), Purpose::from(link.lane).name());
+    let (peer, class) = (info.name.as_str(), Purpose::from(link.class).name());
     let (mut backoff, mut connected_before) = (BACKOFF_MIN, false);
     loop {
         match attempt(&shared, &link, &info).await {
@@ -236,41 +237,41 @@ async fn run(shared: Arc<Shared>, link: Arc<Link>, info: PeerInfo) {
             Some(Err(failure)) => {
                 shared.metrics.failed(failure.reason);
                 if failure.reason == HandshakeFailure::Removed {
-                    shared.told_gone(info.id);
+                    shared.report_removal(info.id);
                 } else if failure.reason == HandshakeFailure::KeyNotPinned
-                    && let Some(successor) = successor::says_gone(&shared, &info).await
+                    && let Some(successor) = successor::query_removal(&shared, &info).await
                 {
-                    shared.told_gone(successor);
+                    shared.report_removal(successor);
                 }
                 // Log each new failure once, not on every attempt.
                 if link.error().as_ref() != Some(&failure.text) {
-                    tracing::warn!(peer, lane, address = %info.address, reason = failure.text,
+                    tracing::warn!(peer, class, address = %info.address, reason = failure.text,
                         "cannot connect to peer");
                 }
-                link.retract(failure.text);
+                link.set_disconnected(failure.text);
             }
             Some(Ok(connection)) => {
                 add(&shared.metrics.connects, 1);
                 add(&shared.metrics.reconnects, u64::from(connected_before));
                 connected_before = true;
-                let stale = link.queue.drop_stale(STALE);
-                add(&shared.metrics.lane(link.lane.into()).dropped_stale, stale);
-                tracing::info!(peer, lane, address = %info.address, "connected to peer");
+                let stale = link.queue.drop_stale(STALE_AFTER);
+                add(&shared.metrics.class(link.class.into()).dropped_stale, stale);
+                tracing::info!(peer, class, address = %info.address, "connected to peer");
                 let since = Instant::now();
                 link.publish(connection.clone());
                 let error = serve(&shared, &link, &connection).await;
-                if connection.close_reason().is_some_and(|reason| says_gone(&reason)) {
-                    shared.told_gone(info.id);
+                if connection.close_reason().is_some_and(|reason| reports_removal(&reason)) {
+                    shared.report_removal(info.id);
                 }
-                tracing::info!(peer, lane, reason = error, "connection to peer ended");
-                link.retract(error);
-                if since.elapsed() > GOOD {
+                tracing::info!(peer, class, reason = error, "connection to peer ended");
+                link.set_disconnected(error);
+                if since.elapsed() > STABLE_AFTER {
                     backoff = BACKOFF_MIN;
                 }
             }
         }
         let jittered = backoff.mul_f64(rand::rng().random_range(0.5..1.0));
-        let _ = timeout(jittered, link.sign_of_life.notified()).await;
+        let _ = timeout(jittered, link.redial.notified()).await;
         backoff = (backoff * 2).min(BACKOFF_MAX);
     }
 }
@@ -284,22 +285,22 @@ async fn attempt(
 ) -> Option<Result<Connection, Failure>> {
     let interrupted = async {
         tokio::time::sleep(ATTEMPT_MIN).await;
-        link.sign_of_life.notified().await;
+        link.redial.notified().await;
     };
     tokio::select! {
-        result = dial(shared, info, link.lane.into()) => Some(result),
+        result = dial(shared, info, link.class.into()) => Some(result),
         () = interrupted => None,
     }
 }
 
 /// Writes messages until the connection ends, and returns the reason.
 async fn serve(shared: &Shared, link: &Link, connection: &Connection) -> String {
-    let counters = shared.metrics.lane(link.lane.into());
+    let counters = shared.metrics.class(link.class.into());
     let write = async {
         let mut stream = connection.open_uni().await.ok()?;
         stream.write_all(&[kind::MESSAGES]).await.ok()?;
         loop {
-            let messages = link.queue.take(BATCH).await;
+            let messages = link.queue.take(BATCH_BYTES).await;
             let (count, mut bytes) = (messages.len() as u64, 0);
             let mut chunks = frames(messages, &mut bytes);
             stream.write_all_chunks(&mut chunks).await.ok()?;
@@ -329,7 +330,7 @@ fn frames(messages: Vec<Bytes>, bytes: &mut u64) -> Vec<Bytes> {
     for message in messages {
         *bytes += message.len() as u64;
         small.put_u32(message.len() as u32);
-        if message.len() <= SMALL {
+        if message.len() <= SMALL_MESSAGE_BYTES {
             small.put_slice(&message);
         } else {
             chunks.push(small.split().freeze());
@@ -374,7 +375,7 @@ mod tests {
 
     #[test]
     fn frames_of_all_sizes_round_trip_in_order() {
-        let sizes = [0, 1, SMALL, SMALL + 1, 5, 100_000, 2];
+        let sizes = [0, 1, SMALL_MESSAGE_BYTES, SMALL_MESSAGE_BYTES + 1, 5, 100_000, 2];
         let messages: Vec<Bytes> =
             sizes.iter().enumerate().map(|(i, &n)| vec![i as u8; n].into()).collect();
         let mut bytes = 0;

@@ -84,7 +84,7 @@ macro_rules! counters {
 
 counters! {
     /// Counters of one kind of connection.
-    LaneMetrics {
+    ClassMetrics {
         /// Messages, requests or chunks sent.
         messages_out,
         /// Their bytes.
@@ -104,7 +104,7 @@ counters! {
 
 counters! {
     /// Counters that are not specific to a kind of connection.
-    PlainMetrics {
+    GeneralMetrics {
         /// Heartbeats sent.
         heartbeats_out,
         /// Heartbeats received.
@@ -143,27 +143,27 @@ counters! {
 /// All counters of one director's transport.
 #[derive(Debug, Default)]
 pub struct NetMetrics {
-    lanes: [LaneMetrics; 3],
-    plain: PlainMetrics,
+    classes: [ClassMetrics; 3],
+    general: GeneralMetrics,
     failures: [AtomicU64; HandshakeFailure::ALL.len()],
 }
 
 impl std::ops::Deref for NetMetrics {
-    type Target = PlainMetrics;
-    fn deref(&self) -> &PlainMetrics {
-        &self.plain
+    type Target = GeneralMetrics;
+    fn deref(&self) -> &GeneralMetrics {
+        &self.general
     }
 }
 
 impl NetMetrics {
-    /// The counters of each kind of connection, with the value of its `lane` label.
-    pub fn lanes(&self) -> impl Iterator<Item = (&'static str, &LaneMetrics)> {
-        ["control", "log", "snapshot"].into_iter().zip(&self.lanes)
+    /// The counters of each kind of connection, with the value of its `class` label.
+    pub fn classes(&self) -> impl Iterator<Item = (&'static str, &ClassMetrics)> {
+        ["control", "log", "snapshot"].into_iter().zip(&self.classes)
     }
 
     /// Every counter without labels with its name (without prefix), for export.
-    pub fn each(&self, see: impl FnMut(&'static str, u64)) {
-        self.plain.each(see);
+    pub fn each(&self, visit: impl FnMut(&'static str, u64)) {
+        self.general.each(visit);
     }
 
     /// Failed handshakes for this reason.
@@ -175,8 +175,8 @@ impl NetMetrics {
         add(&self.failures[reason as usize], 1);
     }
 
-    pub(super) fn lane(&self, purpose: Purpose) -> &LaneMetrics {
-        &self.lanes[purpose as usize]
+    pub(super) fn class(&self, purpose: Purpose) -> &ClassMetrics {
+        &self.classes[purpose as usize]
     }
 }
 

@@ -69,12 +69,12 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use holdfast_schema::cluster::{DirectorId, Member};
 
-use crate::liveness::{Committed, Timing};
+use crate::liveness::{CommittedMember, Timing};
 use crate::pki::{Fingerprint, Identity};
 
 pub use error::{JoinError, NetError};
-pub use join::{join, lives};
-pub use metrics::{HandshakeFailure, LaneMetrics, NetMetrics};
+pub use join::{is_running, join};
+pub use metrics::{ClassMetrics, HandshakeFailure, NetMetrics};
 pub use network::Network;
 pub use queue::QueueLimits;
 pub use snapshot::SnapshotReader;
@@ -109,15 +109,15 @@ impl From<&Member> for PeerInfo {
     }
 }
 
-impl From<&PeerInfo> for Committed {
-    fn from(info: &PeerInfo) -> Committed {
-        Committed { director: info.id, incarnation: info.incarnation, down: info.down }
+impl From<&PeerInfo> for CommittedMember {
+    fn from(info: &PeerInfo) -> CommittedMember {
+        CommittedMember { director: info.id, incarnation: info.incarnation, down: info.down }
     }
 }
 
 /// Selects one of the persistent connections to a peer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Lane {
+pub enum TrafficClass {
     /// Small and urgent: misses, calls.
     Control,
     /// Raft messages and proposals.
@@ -138,14 +138,14 @@ pub struct NetworkConfig {
     /// The timing parameters of failure detection.
     pub timing: Timing,
     /// Runs first on the thread `hf-peers`.
-    pub on_thread: fn(),
+    pub on_thread_start: fn(),
 }
 
 impl NetworkConfig {
     /// With default limits and times.
     pub fn new(listen: SocketAddr, identity: Identity) -> NetworkConfig {
         let (limits, timing) = (Limits::default(), Timing::default());
-        NetworkConfig { listen, identity, incarnation: 0, limits, timing, on_thread: || {} }
+        NetworkConfig { listen, identity, incarnation: 0, limits, timing, on_thread_start: || {} }
     }
 }
 
@@ -167,7 +167,7 @@ pub struct Limits {
     /// Maximum join requests per second, over all sources.
     pub joins_per_s: u32,
     /// Maximum number of concurrent join requests.
-    pub joins_at_once: usize,
+    pub max_concurrent_joins: usize,
 }
 
 impl Default for Limits {
@@ -180,7 +180,7 @@ impl Default for Limits {
             snapshots_out: 4,
             snapshots_in: 4,
             joins_per_s: 20,
-            joins_at_once: 8,
+            max_concurrent_joins: 8,
         }
     }
 }
@@ -195,7 +195,7 @@ pub struct PeerLiveness {
     /// The incarnation in its last heartbeat; 0 if none has arrived yet.
     pub incarnation: u64,
     /// Time since its last heartbeat (ms), excluding local stalls; `None` if none has arrived yet.
-    pub heard_ms_ago: Option<u64>,
+    pub heartbeat_age_ms: Option<u64>,
     /// Round-trip time (us) of the control connection.
     pub rtt_us: Option<u64>,
     /// Whether our control connection to it is established.
@@ -207,7 +207,7 @@ pub struct PeerLiveness {
 /// The handler for incoming traffic. All methods are called on the runtime of [`Network::bind`].
 pub trait Inbound: Send + Sync + 'static {
     /// Handles a message. Must not block, because that would delay the following messages.
-    fn message(&self, from: DirectorId, lane: Lane, message: Bytes);
+    fn message(&self, from: DirectorId, class: TrafficClass, message: Bytes);
     /// Handles a request and returns the response. The future is dropped at the requester's deadline.
     fn request(&self, from: DirectorId, request: Bytes) -> BoxFuture<'static, Bytes>;
     /// Receives a snapshot. The result is returned to the sender's caller.

@@ -23,10 +23,10 @@ use super::registry::Registry;
 use super::tls::Tls;
 use super::wire::MAX_HEARTBEAT_PAYLOAD;
 use super::{
-    Inbound, Lane, Limits, NetworkConfig, PeerInfo, PeerLiveness, accept, heartbeat, request,
-    snapshot, tls,
+    Inbound, Limits, NetworkConfig, PeerInfo, PeerLiveness, TrafficClass, accept, heartbeat,
+    request, snapshot, tls,
 };
-use crate::liveness::{Committed, Judgement, Liveness};
+use crate::liveness::{CommittedMember, Decision, Liveness};
 use crate::pki::{ClusterId, Fingerprint, Identity};
 
 /// How long a stop waits for the last packets to leave.
@@ -36,7 +36,7 @@ const LINGER: Duration = Duration::from_millis(300);
 const SOCKET_BUFFER: usize = 4 << 20;
 
 /// How long a shutdown waits for the socket to be closed.
-const CLOSED: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of heartbeats queued for the handler.
 const HEARTBEAT_BACKLOG: usize = 1_024;
@@ -57,21 +57,21 @@ pub(super) struct Shared {
     pub(super) liveness: Mutex<Liveness>,
     pub(super) incarnation: AtomicU64,
     /// Director IDs below this value have been allocated.
-    numbers_given: AtomicU32,
+    next_director_id: AtomicU32,
     /// A peer has reported that we were removed.
-    gone: AtomicBool,
+    removal_reported: AtomicBool,
     pub(super) payload: Mutex<Bytes>,
     /// Heartbeats on their way to the handler.
-    pub(super) heard: mpsc::Sender<(DirectorId, u64, Bytes)>,
+    pub(super) heartbeats: mpsc::Sender<(DirectorId, u64, Bytes)>,
     pub(super) snapshots_out: Semaphore,
     pub(super) snapshots_in: Semaphore,
     pub(super) snapshot_pacer: Mutex<Pacer>,
     pub(super) join_pacer: Mutex<Pacer>,
     pub(super) joins: Semaphore,
     /// The runtime that the handler is called on.
-    pub(super) main: Handle,
+    pub(super) handler_runtime: Handle,
     /// The runtime of the thread `hf-peers`.
-    pub(super) own: Handle,
+    pub(super) peer_runtime: Handle,
     pub(super) stopping: watch::Sender<bool>,
     started: Instant,
 }
@@ -100,44 +100,45 @@ impl Shared {
         self.peers.read().get(&id).map(|peer| peer.info.key_fingerprint)
     }
 
-    fn given(&self, id: DirectorId) -> bool {
-        id.0 < self.numbers_given.load(Ordering::Acquire)
+    fn is_allocated(&self, id: DirectorId) -> bool {
+        id.0 < self.next_director_id.load(Ordering::Acquire)
     }
 
     /// Whether this ID was allocated after the last cluster state that we know.
-    pub(super) fn given_later(&self, id: DirectorId) -> bool {
-        let below = self.numbers_given.load(Ordering::Acquire);
+    pub(super) fn is_allocated_later(&self, id: DirectorId) -> bool {
+        let below = self.next_director_id.load(Ordering::Acquire);
         below > 0 && id.0 >= below
     }
 
     /// Whether this director was once a member and has been removed.
     pub(super) fn was_removed(&self, id: DirectorId) -> bool {
-        self.given(id) && self.pinned(id).is_none()
+        self.is_allocated(id) && self.pinned(id).is_none()
     }
 
     /// Handles a peer's report that we were removed from the cluster. The handler is notified only once.
-    pub(super) fn told_gone(&self, by: DirectorId) {
-        if !self.gone.swap(true, Ordering::Relaxed) {
+    pub(super) fn report_removal(&self, by: DirectorId) {
+        if !self.removal_reported.swap(true, Ordering::Relaxed) {
             let handler = self.handler.clone();
-            self.main.spawn(async move { handler.removed(by) });
+            self.handler_runtime.spawn(async move { handler.removed(by) });
         }
     }
 
-    /// Runs `task` on `on` until it ends or the transport stops.
+    /// Runs `task` on `runtime` until it ends or the transport stops.
     pub(super) fn spawn(
         self: &Arc<Self>,
-        on: &Handle,
+        runtime: &Handle,
         task: impl Future<Output = ()> + Send + 'static,
     ) -> tokio::task::AbortHandle {
         let mut stopping = self.stopping.subscribe();
-        on.spawn(async move {
-            tokio::select! {
-                () = task => {}
-                // An error means that the transport is gone, which is a stop as well.
-                _ = stopping.wait_for(|stop| *stop) => {}
-            }
-        })
-        .abort_handle()
+        runtime
+            .spawn(async move {
+                tokio::select! {
+                    () = task => {}
+                    // An error means that the transport is gone, which is a stop as well.
+                    _ = stopping.wait_for(|stop| *stop) => {}
+                }
+            })
+            .abort_handle()
     }
 }
 
@@ -188,7 +189,7 @@ impl Network {
         let listen = config.listen;
         let failed =
             |cause: &dyn std::fmt::Display| NetError::Bind { listen, cause: cause.to_string() };
-        let main = Handle::try_current().map_err(|e| failed(&e))?;
+        let handler_runtime = Handle::try_current().map_err(|e| failed(&e))?;
         let tls = Tls::new(&config.identity)?;
         let socket = UdpSocket::bind(listen).map_err(|e| failed(&e))?;
         // Larger buffers help while a snapshot arrives. The kernel caps their size (net.core.rmem_max), which is not a
@@ -201,18 +202,18 @@ impl Network {
             .enable_all()
             .build()
             .map_err(|e| failed(&e))?;
-        let watched;
+        let weak_socket;
         let endpoint = {
             // The socket is read on the runtime in which the endpoint is created.
-            let _inside = runtime.enter();
+            let _guard = runtime.enter();
             let server = Some(tls.server.clone());
             let settings = tls::endpoint(&config.identity);
             let socket = TokioRuntime.wrap_udp_socket(socket).map_err(|e| failed(&e))?;
-            watched = Arc::downgrade(&socket);
+            weak_socket = Arc::downgrade(&socket);
             Endpoint::new_with_abstract_socket(settings, server, socket, Arc::new(TokioRuntime))
                 .map_err(|e| failed(&e))?
         };
-        let (heard, mut hear) = mpsc::channel(HEARTBEAT_BACKLOG);
+        let (heartbeats, mut heartbeat_receiver) = mpsc::channel(HEARTBEAT_BACKLOG);
         let limits = config.limits;
         let me = config.identity.director();
         let (stopping, mut stop) = watch::channel(false);
@@ -228,10 +229,10 @@ impl Network {
             registry: Registry::default(),
             liveness: Mutex::new(Liveness::new(me, config.timing, 0)),
             incarnation: AtomicU64::new(config.incarnation),
-            numbers_given: AtomicU32::new(0),
-            gone: AtomicBool::new(false),
+            next_director_id: AtomicU32::new(0),
+            removal_reported: AtomicBool::new(false),
             payload: Mutex::default(),
-            heard,
+            heartbeats,
             snapshots_out: Semaphore::new(limits.snapshots_out),
             snapshots_in: Semaphore::new(limits.snapshots_in),
             snapshot_pacer: Mutex::new(Pacer::new(
@@ -243,18 +244,18 @@ impl Network {
                 limits.joins_per_s.into(),
                 limits.joins_per_s.into(),
             )),
-            joins: Semaphore::new(limits.joins_at_once),
-            main: main.clone(),
-            own: runtime.handle().clone(),
+            joins: Semaphore::new(limits.max_concurrent_joins),
+            handler_runtime: handler_runtime.clone(),
+            peer_runtime: runtime.handle().clone(),
             stopping,
             started: Instant::now(),
         });
-        shared.spawn(&shared.own, accept::run(shared.clone(), endpoint.clone()));
-        shared.spawn(&shared.own, heartbeat::run(shared.clone()));
-        shared.spawn(&main, {
+        shared.spawn(&shared.peer_runtime, accept::run(shared.clone(), endpoint.clone()));
+        shared.spawn(&shared.peer_runtime, heartbeat::run(shared.clone()));
+        shared.spawn(&handler_runtime, {
             let handler = shared.handler.clone();
             async move {
-                while let Some((from, incarnation, payload)) = hear.recv().await {
+                while let Some((from, incarnation, payload)) = heartbeat_receiver.recv().await {
                     handler.heartbeat(from, incarnation, payload);
                 }
             }
@@ -263,7 +264,7 @@ impl Network {
         std::thread::Builder::new()
             .name("hf-peers".to_owned())
             .spawn(move || {
-                (config.on_thread)();
+                (config.on_thread_start)();
                 runtime.block_on(async {
                     let _ = stop.wait_for(|stop| *stop).await;
                     // Allow time for each connection's close frame to be sent.
@@ -271,7 +272,7 @@ impl Network {
                 });
             })
             .map_err(|e| failed(&e))?;
-        let stop = Arc::new(StopOnDrop { shared: shared.clone(), address, socket: watched });
+        let stop = Arc::new(StopOnDrop { shared: shared.clone(), address, socket: weak_socket });
         Ok(Network { shared, stop })
     }
 
@@ -285,34 +286,34 @@ impl Network {
     pub fn set_members(&self, members: &[PeerInfo]) {
         let shared = &self.shared;
         let now_ms = shared.now_ms();
-        shared.liveness.lock().set_members(now_ms, members.iter().map(Committed::from));
-        let wanted: HashMap<DirectorId, &PeerInfo> =
+        shared.liveness.lock().set_members(now_ms, members.iter().map(CommittedMember::from));
+        let desired: HashMap<DirectorId, &PeerInfo> =
             members.iter().filter(|m| m.id != shared.me).map(|m| (m.id, m)).collect();
         let mut peers = shared.peers.write();
         peers.retain(|id, peer| {
-            let stays = wanted.get(id).is_some_and(|new| {
+            let is_unchanged = desired.get(id).is_some_and(|new| {
                 new.address == peer.info.address && new.key_fingerprint == peer.info.key_fingerprint
             });
-            if !stays {
-                match wanted.contains_key(id) || !shared.given(*id) {
+            if !is_unchanged {
+                match desired.contains_key(id) || !shared.is_allocated(*id) {
                     true => peer.stop(close::REMOVED, "the member's address or key changed"),
                     false => peer.stop(close::GONE, "removed from the cluster"),
                 }
             }
-            stays
+            is_unchanged
         });
         // After a stop began, nothing new is dialled.
         if !*shared.stopping.borrow() {
-            for (id, info) in wanted {
+            for (id, info) in desired {
                 peers.entry(id).or_insert_with(|| Peer::start(shared, info.clone()));
             }
         }
         let pins: HashMap<DirectorId, Fingerprint> =
             peers.iter().map(|(id, peer)| (*id, peer.info.key_fingerprint)).collect();
         drop(peers);
-        let gone = |peer| !pins.contains_key(&peer) && shared.given(peer);
+        let is_removed = |peer| !pins.contains_key(&peer) && shared.is_allocated(peer);
         let removed = shared.registry.close_where(
-            |entry| gone(entry.peer),
+            |entry| is_removed(entry.peer),
             close::GONE,
             "removed from the cluster",
         );
@@ -327,9 +328,9 @@ impl Network {
     /// Declares that director IDs below `below` have been allocated. A peer that has such an ID but is not in the
     /// member list was removed, and is notified of that. With 0, no peer is notified. Call this after setting the
     /// member list of the same view; otherwise a new member would be notified that it was removed.
-    pub fn set_numbers_given(&self, below: DirectorId) {
+    pub fn set_next_director_id(&self, below: DirectorId) {
         // Release: a thread that sees this value also sees the member list that was set before it.
-        self.shared.numbers_given.store(below.0, Ordering::Release);
+        self.shared.next_director_id.store(below.0, Ordering::Release);
     }
 
     /// Sets our incarnation once it is committed. Heartbeats start with the first value above 0.
@@ -341,7 +342,7 @@ impl Network {
     pub fn set_heartbeat_payload(&self, payload: Bytes) -> Result<(), NetError> {
         let (bytes, limit) = (payload.len(), MAX_HEARTBEAT_PAYLOAD);
         if bytes > limit {
-            return Err(NetError::TooLarge { what: "a heartbeat's payload", bytes, limit });
+            return Err(NetError::TooLarge { item: "a heartbeat's payload", bytes, limit });
         }
         *self.shared.payload.lock() = payload;
         Ok(())
@@ -365,31 +366,31 @@ impl Network {
 
     /// Queues a message for a peer. Never blocks. A full queue drops its oldest message. A message that exceeds
     /// [`Limits::max_message`] or is for an unknown peer is itself dropped. All drops are counted.
-    pub fn send(&self, to: DirectorId, lane: Lane, message: Bytes) {
-        let counters = self.shared.metrics.lane(lane.into());
+    pub fn send(&self, to: DirectorId, class: TrafficClass, message: Bytes) {
+        let counters = self.shared.metrics.class(class.into());
         let peer = self.shared.peers.read().get(&to).cloned();
         let Some(peer) = peer.filter(|_| message.len() <= self.shared.limits.max_message) else {
-            tracing::debug!(%to, ?lane, bytes = message.len(), "message cannot be sent");
+            tracing::debug!(%to, ?class, bytes = message.len(), "message cannot be sent");
             add(&counters.dropped_unsendable, 1);
             return;
         };
-        add(&counters.dropped_full, peer.link(lane).queue.push(message));
+        add(&counters.dropped_full, peer.link(class).queue.push(message));
     }
 
     /// Whether a peer's queue is so long that non-urgent messages should be held back.
-    pub fn crowded(&self, to: DirectorId, lane: Lane) -> bool {
-        self.shared.peers.read().get(&to).is_some_and(|peer| peer.link(lane).queue.crowded())
+    pub fn is_congested(&self, to: DirectorId, class: TrafficClass) -> bool {
+        self.shared.peers.read().get(&to).is_some_and(|peer| peer.link(class).queue.is_congested())
     }
 
     /// Sends a request to a peer and returns the response. Waits briefly for a connection if there is none.
     pub async fn request(
         &self,
         to: DirectorId,
-        lane: Lane,
+        class: TrafficClass,
         body: Bytes,
         deadline: Duration,
     ) -> Result<Bytes, NetError> {
-        request::ask(&self.shared, to, lane, body, deadline).await
+        request::send(&self.shared, to, class, body, deadline).await
     }
 
     /// Sends a snapshot on a dedicated connection and returns the receiver's result. Chunks
@@ -411,7 +412,7 @@ impl Network {
     }
 
     /// The peers from which no heartbeat has arrived recently.
-    pub fn silent(&self) -> Vec<DirectorId> {
+    pub fn silent_peers(&self) -> Vec<DirectorId> {
         let liveness = self.shared.liveness.lock();
         liveness.silent(self.shared.now_ms())
     }
@@ -422,20 +423,20 @@ impl Network {
             let peers = self.shared.peers.read();
             let liveness = self.shared.liveness.lock();
             let now_ms = self.shared.now_ms();
-            let one = |(id, peer): (&DirectorId, &Arc<Peer>)| {
-                let connection = peer.link(Lane::Control).connection();
-                let heard = liveness.last_heard(now_ms, *id);
+            let peer_liveness = |(id, peer): (&DirectorId, &Arc<Peer>)| {
+                let connection = peer.link(TrafficClass::Control).connection();
+                let last_heartbeat = liveness.last_heartbeat(now_ms, *id);
                 PeerLiveness {
                     id: *id,
                     name: peer.info.name.clone(),
-                    incarnation: heard.map_or(0, |(_, incarnation)| incarnation),
-                    heard_ms_ago: heard.map(|(age_ms, _)| age_ms),
+                    incarnation: last_heartbeat.map_or(0, |(_, incarnation)| incarnation),
+                    heartbeat_age_ms: last_heartbeat.map(|(age_ms, _)| age_ms),
                     rtt_us: connection.as_ref().map(|c| c.rtt().as_micros() as u64),
                     connected: connection.is_some(),
-                    error: peer.link(Lane::Control).error(),
+                    error: peer.link(TrafficClass::Control).error(),
                 }
             };
-            peers.iter().map(one).collect()
+            peers.iter().map(peer_liveness).collect()
         };
         all.sort_by_key(|peer| peer.id);
         all
@@ -443,10 +444,10 @@ impl Network {
 
     /// The members that should be declared down or up, according to the live observers. The control leader calls this
     /// about every 100 ms. A decision is repeated until it is committed (see [`Network::set_members`]).
-    pub fn judge(&self) -> Vec<Judgement> {
+    pub fn evaluate_liveness(&self) -> Vec<Decision> {
         // Time is read under the lock: it must not run backwards between two callers.
         let mut liveness = self.shared.liveness.lock();
-        liveness.judge(self.shared.now_ms())
+        liveness.evaluate(self.shared.now_ms())
     }
 
     /// The counters.
@@ -463,7 +464,7 @@ impl Network {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         };
-        if tokio::time::timeout(CLOSED, closed).await.is_err() {
+        if tokio::time::timeout(CLOSE_TIMEOUT, closed).await.is_err() {
             tracing::warn!(address = ?self.stop.address, "the peer socket is still in use");
         }
     }

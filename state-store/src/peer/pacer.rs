@@ -8,35 +8,35 @@ pub(super) struct Pacer {
     per_s: f64,
     burst: f64,
     /// Available tokens. A negative value means that tokens were booked in advance, so later callers have to wait.
-    room: f64,
-    at: Duration,
+    tokens: f64,
+    refilled_at: Duration,
 }
 
 impl Pacer {
     pub(super) fn new(per_s: u64, burst: u64) -> Pacer {
         let (per_s, burst) = (per_s.max(1) as f64, burst.max(1) as f64);
-        Pacer { per_s, burst, room: burst, at: Duration::ZERO }
+        Pacer { per_s, burst, tokens: burst, refilled_at: Duration::ZERO }
     }
 
     fn refill(&mut self, now: Duration) {
-        let passed = now.saturating_sub(self.at).as_secs_f64();
-        self.at = self.at.max(now);
-        self.room = (self.room + passed * self.per_s).min(self.burst);
+        let elapsed = now.saturating_sub(self.refilled_at).as_secs_f64();
+        self.refilled_at = self.refilled_at.max(now);
+        self.tokens = (self.tokens + elapsed * self.per_s).min(self.burst);
     }
 
     /// Reserves `amount` and returns how long to wait before using it. `now` is any monotonic time.
-    pub(super) fn book(&mut self, now: Duration, amount: u64) -> Duration {
+    pub(super) fn reserve(&mut self, now: Duration, amount: u64) -> Duration {
         self.refill(now);
-        self.room -= amount as f64;
-        Duration::from_secs_f64((-self.room / self.per_s).max(0.0))
+        self.tokens -= amount as f64;
+        Duration::from_secs_f64((-self.tokens / self.per_s).max(0.0))
     }
 
     /// Takes `amount` if it is available now.
     pub(super) fn try_take(&mut self, now: Duration, amount: u64) -> bool {
         self.refill(now);
-        let fits = self.room >= amount as f64;
+        let fits = self.tokens >= amount as f64;
         if fits {
-            self.room -= amount as f64;
+            self.tokens -= amount as f64;
         }
         fits
     }
@@ -51,7 +51,7 @@ mod tests {
         let mut pacer = Pacer::new(1_000_000, 100_000);
         let mut now = Duration::ZERO;
         for _ in 0..1_000 {
-            now += pacer.book(now, 10_000);
+            now += pacer.reserve(now, 10_000);
         }
         // 10 MB at 1 MB/s, less the burst of 0.1 MB.
         assert!((9.8..=10.0).contains(&now.as_secs_f64()), "{now:?}");

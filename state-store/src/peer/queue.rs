@@ -17,13 +17,13 @@ pub struct QueueLimits {
 }
 
 /// A queue is crowded when it holds more than its limit divided by this value.
-const CROWDED: usize = 8;
+const CONGESTION_DIVISOR: usize = 8;
 
 #[derive(Debug)]
 pub(super) struct SendQueue {
     limits: QueueLimits,
     state: Mutex<State>,
-    filled: Notify,
+    not_empty: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -42,7 +42,7 @@ impl State {
 
 impl SendQueue {
     pub(super) fn new(limits: QueueLimits) -> SendQueue {
-        SendQueue { limits, state: Mutex::default(), filled: Notify::new() }
+        SendQueue { limits, state: Mutex::default(), not_empty: Notify::new() }
     }
 
     /// Appends a message. Returns the number of older messages dropped to make room.
@@ -59,16 +59,16 @@ impl SendQueue {
         state.bytes += message.len();
         state.messages.push_back((Instant::now(), message));
         drop(state);
-        self.filled.notify_one();
+        self.not_empty.notify_one();
         dropped
     }
 
     /// Whether a backlog is building up. Senders of non-urgent messages should then wait, because a full queue drops
     /// its oldest message regardless of importance.
-    pub(super) fn crowded(&self) -> bool {
+    pub(super) fn is_congested(&self) -> bool {
         let state = self.state.lock();
-        state.messages.len() > self.limits.messages / CROWDED
-            || state.bytes > self.limits.bytes / CROWDED
+        state.messages.len() > self.limits.messages / CONGESTION_DIVISOR
+            || state.bytes > self.limits.bytes / CONGESTION_DIVISOR
     }
 
     /// Waits until the queue is not empty, then takes about `bytes` of messages from the front. Cancellation safe.
@@ -79,7 +79,7 @@ impl SendQueue {
                 return taken;
             }
             // Only one task takes, so a permit left by `push` before this line is not lost.
-            self.filled.notified().await;
+            self.not_empty.notified().await;
         }
     }
 
@@ -115,7 +115,7 @@ mod tests {
         vec![n; length].into()
     }
 
-    fn firsts(messages: &[Bytes]) -> Vec<u8> {
+    fn first_bytes(messages: &[Bytes]) -> Vec<u8> {
         messages.iter().map(|m| m[0]).collect()
     }
 
@@ -125,11 +125,11 @@ mod tests {
         assert_eq!((1..=3).map(|n| queue.push(message(n, 1))).sum::<u64>(), 0);
         assert_eq!(queue.push(message(4, 1)), 1);
         assert_eq!(queue.push(message(5, 99)), 2);
-        assert_eq!(firsts(&queue.take_now(1_000)), [4, 5]);
+        assert_eq!(first_bytes(&queue.take_now(1_000)), [4, 5]);
         // A message that exceeds the limit by itself is still accepted, and is alone in the queue.
         assert_eq!(queue.push(message(6, 500)), 0);
         assert_eq!(queue.push(message(7, 1)), 1);
-        assert_eq!(firsts(&queue.take_now(1_000)), [7]);
+        assert_eq!(first_bytes(&queue.take_now(1_000)), [7]);
         assert_eq!(queue.state.lock().bytes, 0);
     }
 
@@ -139,7 +139,7 @@ mod tests {
         // The peer reads nothing for six seconds: batches of registrations each 2 ms, some heartbeats.
         let (mut dropped, mut batches) = (0, 0);
         for _ in 0..3_000 {
-            if !queue.crowded() {
+            if !queue.is_congested() {
                 dropped += queue.push(message(1, 100_000));
                 batches += 1;
             }
@@ -148,17 +148,17 @@ mod tests {
         assert_eq!(dropped, 0);
         assert!(batches > 5, "some batches must be queued: {batches}");
         while !queue.take_now(1 << 20).is_empty() {}
-        assert!(!queue.crowded());
+        assert!(!queue.is_congested());
         (0..600).for_each(|_| assert_eq!(queue.push(message(3, 1)), 0));
-        assert!(queue.crowded(), "many small messages also count as a backlog");
+        assert!(queue.is_congested(), "many small messages also count as a backlog");
     }
 
     #[test]
     fn take_respects_limit_but_returns_at_least_one() {
         let queue = SendQueue::new(QueueLimits { messages: 10, bytes: 1_000 });
         (1..=4).for_each(|n| assert_eq!(queue.push(message(n, 10)), 0));
-        assert_eq!(firsts(&queue.take_now(15)), [1, 2]);
-        assert_eq!(firsts(&queue.take_now(1)), [3]);
+        assert_eq!(first_bytes(&queue.take_now(15)), [1, 2]);
+        assert_eq!(first_bytes(&queue.take_now(1)), [3]);
     }
 
     #[test]
@@ -179,6 +179,6 @@ mod tests {
         });
         tokio::task::yield_now().await;
         queue.push(message(1, 1));
-        assert_eq!(firsts(&taker.await.unwrap()), [1]);
+        assert_eq!(first_bytes(&taker.await.unwrap()), [1]);
     }
 }

@@ -48,15 +48,15 @@ impl Registry {
         self.entries.lock().retain(|e| e.connection.stable_id() != connection.stable_id());
     }
 
-    /// Closes the connections for which `which` returns true, and returns their number.
+    /// Closes the connections for which `predicate` returns true, and returns their number.
     pub(super) fn close_where(
         &self,
-        which: impl Fn(&Entry) -> bool,
+        predicate: impl Fn(&Entry) -> bool,
         code: VarInt,
         reason: &str,
     ) -> u64 {
         let mut closed = 0;
-        for entry in self.entries.lock().extract_if(.., |e| which(e)) {
+        for entry in self.entries.lock().extract_if(.., |e| predicate(e)) {
             entry.connection.close(code, reason.as_bytes());
             closed += 1;
         }

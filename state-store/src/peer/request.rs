@@ -7,7 +7,7 @@ use holdfast_schema::cluster::DirectorId;
 use quinn::{RecvStream, SendStream};
 use tokio::time::timeout;
 
-use super::Lane;
+use super::TrafficClass;
 use super::error::{NetError, describe};
 use super::metrics::add;
 use super::network::Shared;
@@ -15,26 +15,26 @@ use super::registry::Entry;
 use super::wire::{REQUEST_HEADER_LEN, request_header, status};
 
 /// How long a request waits for the connection to be established.
-const GRACE: Duration = Duration::from_millis(250);
+const CONNECT_GRACE: Duration = Duration::from_millis(250);
 
 /// Maximum time for handling one request, regardless of the requester's deadline.
-const LONGEST: Duration = Duration::from_secs(120);
+const MAX_DEADLINE: Duration = Duration::from_secs(120);
 
-pub(super) async fn ask(
+pub(super) async fn send(
     shared: &Shared,
     to: DirectorId,
-    lane: Lane,
+    class: TrafficClass,
     body: Bytes,
     deadline: Duration,
 ) -> Result<Bytes, NetError> {
     let limit = shared.limits.max_message;
     if body.len() > limit {
-        return Err(NetError::TooLarge { what: "a request", bytes: body.len(), limit });
+        return Err(NetError::TooLarge { item: "a request", bytes: body.len(), limit });
     }
     let peer = shared.peer(to)?;
-    let link = peer.link(lane);
+    let link = peer.link(class);
     let answer = timeout(deadline, async {
-        let Some(connection) = link.connected(GRACE).await else {
+        let Some(connection) = link.connected(CONNECT_GRACE).await else {
             let cause = link.error().unwrap_or_else(|| "no connection".to_owned());
             return Err(NetError::NotConnected { peer: to, cause });
         };
@@ -43,7 +43,7 @@ pub(super) async fn ask(
             cause: connection.close_reason().map_or_else(|| e.to_string(), |r| describe(&r)),
         };
         let (mut send, mut recv) = connection.open_bi().await.map_err(|e| broken(&e))?;
-        let counters = shared.metrics.lane(lane.into());
+        let counters = shared.metrics.class(class.into());
         add(&counters.messages_out, 1);
         add(&counters.bytes_out, body.len() as u64);
         let deadline_ms = deadline.as_millis().try_into().unwrap_or(u32::MAX);
@@ -54,7 +54,7 @@ pub(super) async fn ask(
     });
     let Ok(answer) = answer.await else {
         add(&shared.metrics.request_timeouts, 1);
-        return Err(NetError::Timeout { peer: to, what: "its response", after: deadline });
+        return Err(NetError::Timeout { peer: to, operation: "its response", after: deadline });
     };
     let answer = Bytes::from(answer?);
     match answer.first() {
@@ -70,7 +70,7 @@ pub(super) async fn ask(
     }
 }
 
-pub(super) async fn answer(
+pub(super) async fn serve(
     shared: &Shared,
     entry: &Entry,
     mut send: SendStream,
@@ -82,7 +82,7 @@ pub(super) async fn answer(
         return;
     }
     let [a, b, c, d, e, f, g, h] = header;
-    let deadline = Duration::from_millis(u32::from_be_bytes([a, b, c, d]).into()).min(LONGEST);
+    let deadline = Duration::from_millis(u32::from_be_bytes([a, b, c, d]).into()).min(MAX_DEADLINE);
     let length = u32::from_be_bytes([e, f, g, h]) as usize;
     let reply = async {
         if length > limit {
@@ -93,7 +93,7 @@ pub(super) async fn answer(
         if body.len() != length {
             return Err("the request is truncated".to_owned());
         }
-        let counters = shared.metrics.lane(entry.purpose);
+        let counters = shared.metrics.class(entry.purpose);
         add(&counters.messages_in, 1);
         add(&counters.bytes_in, length as u64);
         let answer = shared.handler.request(entry.peer, body.into()).await;

@@ -24,13 +24,13 @@ use super::wire::{Purpose, SNAPSHOT_END, kind, status};
 const MAX_CHUNK: usize = 1 << 20;
 
 /// A transfer fails when it makes no progress for this long.
-const PROGRESS: Duration = Duration::from_secs(30);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long the receiver may take to answer after the last chunk.
-const ANSWER: Duration = Duration::from_secs(120);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The maximum size of the response (bytes).
-const MAX_ANSWER: usize = 4 << 10;
+const MAX_RESPONSE: usize = 4 << 10;
 
 pub(super) async fn send<S>(
     shared: &Shared,
@@ -44,11 +44,11 @@ where
     let limit = shared.limits.max_message;
     if header.len() > limit {
         let bytes = header.len();
-        return Err(NetError::TooLarge { what: "a snapshot's header", bytes, limit });
+        return Err(NetError::TooLarge { item: "a snapshot's header", bytes, limit });
     }
     let info = shared.peer(to)?.info.clone();
     // The semaphore is never closed, so this cannot fail.
-    let _turn = shared.snapshots_out.acquire().await;
+    let _permit = shared.snapshots_out.acquire().await;
     let connection = dial_once(shared, &info, Purpose::Snapshot).await?;
     let result = transfer(shared, to, &connection, header, chunks).await;
     shared.registry.remove(&connection);
@@ -75,16 +75,20 @@ where
     match written {
         Ok(()) => {}
         // The receiver stopped the stream. Its response gives the reason.
-        Err(Stopped::ByReceiver) => {}
-        Err(Stopped::By(error)) => {
+        Err(WriteFailure::StoppedByReceiver) => {}
+        Err(WriteFailure::Other(error)) => {
             // Reset the stream so that a partial snapshot is not mistaken for a complete one.
             let _ = send.reset(VarInt::from_u32(0));
             return Err(error);
         }
     }
-    let answer = timeout(ANSWER, recv.read_to_end(MAX_ANSWER + 1));
-    let late = |_| NetError::Timeout { peer: to, what: "installing a snapshot", after: ANSWER };
-    let answer = answer.await.map_err(late)?.map_err(|e| broken(&e))?;
+    let answer = timeout(RESPONSE_TIMEOUT, recv.read_to_end(MAX_RESPONSE + 1));
+    let timed_out = |_| NetError::Timeout {
+        peer: to,
+        operation: "installing a snapshot",
+        after: RESPONSE_TIMEOUT,
+    };
+    let answer = answer.await.map_err(timed_out)?.map_err(|e| broken(&e))?;
     match answer.split_first() {
         Some((&status::OK, [])) => Ok(()),
         Some((&status::ERROR, cause)) => {
@@ -98,9 +102,9 @@ where
     }
 }
 
-enum Stopped {
-    ByReceiver,
-    By(NetError),
+enum WriteFailure {
+    StoppedByReceiver,
+    Other(NetError),
 }
 
 async fn write<S>(
@@ -109,47 +113,56 @@ async fn write<S>(
     send: &mut SendStream,
     header: Bytes,
     chunks: S,
-) -> Result<(), Stopped>
+) -> Result<(), WriteFailure>
 where
     S: Stream<Item = Result<Bytes, String>> + Send,
 {
-    let counters = shared.metrics.lane(Purpose::Snapshot);
+    let counters = shared.metrics.class(Purpose::Snapshot);
     let mut first = BytesMut::with_capacity(5);
     first.put_u8(kind::SNAPSHOT);
     first.put_u32(header.len() as u32);
-    put(to, send, &mut [first.freeze(), header]).await?;
+    write_chunks(to, send, &mut [first.freeze(), header]).await?;
     let mut chunks = pin!(chunks);
     while let Some(chunk) = chunks.next().await {
-        let mut chunk = chunk.map_err(|cause| Stopped::By(NetError::Source(cause)))?;
+        let mut chunk = chunk.map_err(|cause| WriteFailure::Other(NetError::Source(cause)))?;
         while !chunk.is_empty() {
-            let piece = chunk.split_to(chunk.len().min(MAX_CHUNK));
-            let length = piece.len();
-            let wait = shared.snapshot_pacer.lock().book(shared.now(), length as u64);
+            let fragment = chunk.split_to(chunk.len().min(MAX_CHUNK));
+            let length = fragment.len();
+            let wait = shared.snapshot_pacer.lock().reserve(shared.now(), length as u64);
             tokio::time::sleep(wait).await;
-            let before = Bytes::copy_from_slice(&(length as u32).to_be_bytes());
-            put(to, send, &mut [before, piece]).await?;
+            let length_prefix = Bytes::copy_from_slice(&(length as u32).to_be_bytes());
+            write_chunks(to, send, &mut [length_prefix, fragment]).await?;
             add(&counters.messages_out, 1);
             add(&counters.bytes_out, length as u64);
         }
     }
     let end = Bytes::copy_from_slice(&SNAPSHOT_END.to_be_bytes());
-    put(to, send, &mut [end]).await?;
+    write_chunks(to, send, &mut [end]).await?;
     // This fails only if the stream was stopped, in which case the response gives the reason.
     let _ = send.finish();
     Ok(())
 }
 
-async fn put(to: DirectorId, send: &mut SendStream, chunks: &mut [Bytes]) -> Result<(), Stopped> {
-    let late =
-        || NetError::Timeout { peer: to, what: "receiving a snapshot chunk", after: PROGRESS };
-    match timeout(PROGRESS, send.write_all_chunks(chunks)).await {
+async fn write_chunks(
+    to: DirectorId,
+    send: &mut SendStream,
+    chunks: &mut [Bytes],
+) -> Result<(), WriteFailure> {
+    let timed_out = || NetError::Timeout {
+        peer: to,
+        operation: "receiving a snapshot chunk",
+        after: PROGRESS_TIMEOUT,
+    };
+    match timeout(PROGRESS_TIMEOUT, send.write_all_chunks(chunks)).await {
         Ok(Ok(())) => Ok(()),
-        Ok(Err(quinn::WriteError::Stopped(_))) => Err(Stopped::ByReceiver),
+        Ok(Err(quinn::WriteError::Stopped(_))) => Err(WriteFailure::StoppedByReceiver),
         Ok(Err(quinn::WriteError::ConnectionLost(lost))) => {
-            Err(Stopped::By(NetError::Broken { peer: to, cause: describe(&lost) }))
+            Err(WriteFailure::Other(NetError::Broken { peer: to, cause: describe(&lost) }))
         }
-        Ok(Err(other)) => Err(Stopped::By(NetError::Broken { peer: to, cause: other.to_string() })),
-        Err(_) => Err(Stopped::By(late())),
+        Ok(Err(other)) => {
+            Err(WriteFailure::Other(NetError::Broken { peer: to, cause: other.to_string() }))
+        }
+        Err(_) => Err(WriteFailure::Other(timed_out())),
     }
 }
 
@@ -170,16 +183,16 @@ impl SnapshotReader {
             return Ok(None);
         }
         let from = self.from;
-        let late = NetError::Timeout {
+        let timed_out = NetError::Timeout {
             peer: from,
-            what: "sending the next snapshot chunk",
-            after: PROGRESS,
+            operation: "sending the next snapshot chunk",
+            after: PROGRESS_TIMEOUT,
         };
-        let chunk = timeout(PROGRESS, self.chunk()).await.map_err(|_| late)??;
+        let chunk = timeout(PROGRESS_TIMEOUT, self.chunk()).await.map_err(|_| timed_out)??;
         match &chunk {
             None => self.complete = true,
             Some(chunk) => {
-                let counters = self.metrics.lane(Purpose::Snapshot);
+                let counters = self.metrics.class(Purpose::Snapshot);
                 add(&counters.messages_in, 1);
                 add(&counters.bytes_in, chunk.len() as u64);
             }
@@ -201,7 +214,7 @@ impl SnapshotReader {
     }
 }
 
-fn broke_off(peer: DirectorId, error: &quinn::ReadExactError) -> NetError {
+fn read_error(peer: DirectorId, error: &quinn::ReadExactError) -> NetError {
     let cause = match error {
         quinn::ReadExactError::FinishedEarly(_) => "the snapshot is truncated".to_owned(),
         quinn::ReadExactError::ReadError(quinn::ReadError::ConnectionLost(lost)) => describe(lost),
@@ -212,7 +225,7 @@ fn broke_off(peer: DirectorId, error: &quinn::ReadExactError) -> NetError {
 
 async fn read_u32(stream: &mut RecvStream, peer: DirectorId) -> Result<u32, NetError> {
     let mut bytes = [0; 4];
-    stream.read_exact(&mut bytes).await.map_err(|e| broke_off(peer, &e))?;
+    stream.read_exact(&mut bytes).await.map_err(|e| read_error(peer, &e))?;
     Ok(u32::from_be_bytes(bytes))
 }
 
@@ -222,7 +235,7 @@ async fn read_bytes(
     peer: DirectorId,
 ) -> Result<Bytes, NetError> {
     let mut bytes = vec![0; length];
-    stream.read_exact(&mut bytes).await.map_err(|e| broke_off(peer, &e))?;
+    stream.read_exact(&mut bytes).await.map_err(|e| read_error(peer, &e))?;
     Ok(bytes.into())
 }
 
@@ -234,16 +247,16 @@ pub(super) async fn receive(
 ) {
     let (from, limit) = (entry.peer, shared.limits.max_message);
     let result = async {
-        let _turn = shared.snapshots_in.acquire().await;
+        let _permit = shared.snapshots_in.acquire().await;
         let header = async {
             let length = read_u32(&mut recv, from).await? as usize;
             if length > limit {
-                let what = "a snapshot's header";
-                return Err(NetError::TooLarge { what, bytes: length, limit });
+                let item = "a snapshot's header";
+                return Err(NetError::TooLarge { item, bytes: length, limit });
             }
             read_bytes(&mut recv, length, from).await
         };
-        let header = timeout(PROGRESS, header).await;
+        let header = timeout(PROGRESS_TIMEOUT, header).await;
         let header = header
             .map_err(|_| "timed out waiting for the header".to_owned())?
             .map_err(|e| e.to_string())?;
@@ -260,7 +273,7 @@ pub(super) async fn receive(
         Err(cause) => {
             tracing::warn!(%from, reason = cause, "a snapshot was not installed");
             let mut answer = vec![status::ERROR];
-            answer.extend_from_slice(&cause.as_bytes()[..cause.len().min(MAX_ANSWER)]);
+            answer.extend_from_slice(&cause.as_bytes()[..cause.len().min(MAX_RESPONSE)]);
             answer
         }
     };

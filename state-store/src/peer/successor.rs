@@ -13,25 +13,25 @@ use super::tls;
 use crate::pki::{director_name, inspect};
 
 /// Timeout of the query.
-const ASK: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the director at the peer's address if it reports that we were removed. Only a director whose ID is newer
 /// than our view of the cluster is trusted, because the directors that we know do not belong at this address.
-pub(super) async fn says_gone(shared: &Shared, info: &PeerInfo) -> Option<DirectorId> {
-    let asked = async {
-        let config = shared.tls.read().anybody.clone();
+pub(super) async fn query_removal(shared: &Shared, info: &PeerInfo) -> Option<DirectorId> {
+    let query = async {
+        let config = shared.tls.read().any_director.clone();
         // The ID of the director at this address is unknown, so the verifier accepts any director of the cluster.
         let name = director_name(DirectorId::default(), shared.cluster);
         let connecting = shared.endpoint()?.connect_with(config, info.address, &name).ok()?;
         let connection = connecting.await.ok()?;
         let facts = tls::certificate(&connection).and_then(|c| inspect(&c).ok())?;
         let (director, _) = facts.director?;
-        if !shared.given_later(director) {
+        if !shared.is_allocated_later(director) {
             connection.close(error::close::DONE, b"");
             return None;
         }
         // The director closes a non-member's connection with a code that gives the reason.
-        error::says_gone(&connection.closed().await).then_some(director)
+        error::reports_removal(&connection.closed().await).then_some(director)
     };
-    timeout(ASK, asked).await.ok().flatten()
+    timeout(QUERY_TIMEOUT, query).await.ok().flatten()
 }

@@ -15,7 +15,7 @@ use rustls::crypto::tls13::OkmBlock;
 use rustls_pki_types::CertificateDer;
 
 use super::error::NetError;
-use super::verify::{Anybody, OfToken, Pinned};
+use super::verify::{AnyClientVerifier, ClusterVerifier, PinnedKeyVerifier};
 use super::wire::{ALPN_JOIN, ALPN_PEER, Purpose};
 use crate::pki::Identity;
 
@@ -38,7 +38,7 @@ pub(super) struct Tls {
     client: rustls::ClientConfig,
     dialers: [Arc<TransportConfig>; 3],
     /// Client settings that accept any director of the cluster ([`super::successor`]).
-    pub(super) anybody: ClientConfig,
+    pub(super) any_director: ClientConfig,
 }
 
 impl Tls {
@@ -46,11 +46,11 @@ impl Tls {
     pub(super) fn client(
         &self,
         purpose: Purpose,
-        pinned: Arc<Pinned>,
+        pinned: Arc<PinnedKeyVerifier>,
     ) -> Result<ClientConfig, NetError> {
         let mut client = self.client.clone();
         client.dangerous().set_certificate_verifier(pinned);
-        let client = QuicClientConfig::try_from(client).map_err(|e| unusable(&e))?;
+        let client = QuicClientConfig::try_from(client).map_err(|e| identity_error(&e))?;
         let mut config = ClientConfig::new(Arc::new(client));
         config.transport_config(self.dialers[purpose as usize].clone());
         Ok(config)
@@ -59,45 +59,46 @@ impl Tls {
     pub(super) fn new(identity: &Identity) -> Result<Tls, NetError> {
         let mut server = rustls::ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(|e| unusable(&e))?
-            .with_client_cert_verifier(Arc::new(Anybody))
+            .map_err(|e| identity_error(&e))?
+            .with_client_cert_verifier(Arc::new(AnyClientVerifier))
             .with_single_cert(identity.chain(), identity.key())
-            .map_err(|e| unusable(&e))?;
+            .map_err(|e| identity_error(&e))?;
         server.alpn_protocols = vec![ALPN_PEER.to_vec(), ALPN_JOIN.to_vec()];
         // Disable resumption, so that every connection authenticates with its certificate.
         server.send_tls13_tickets = 0;
 
         // A placeholder that accepts only our own key. `Tls::client` replaces it for each peer.
-        let nobody = Arc::new(Pinned::new(identity.fingerprint()));
+        let placeholder = Arc::new(PinnedKeyVerifier::new(identity.fingerprint()));
         let mut client = rustls::ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(|e| unusable(&e))?
+            .map_err(|e| identity_error(&e))?
             .dangerous()
-            .with_custom_certificate_verifier(nobody)
+            .with_custom_certificate_verifier(placeholder)
             .with_client_auth_cert(identity.chain(), identity.key())
-            .map_err(|e| unusable(&e))?;
+            .map_err(|e| identity_error(&e))?;
         client.alpn_protocols = vec![ALPN_PEER.to_vec()];
         client.resumption = rustls::client::Resumption::disabled();
 
-        let mut anybody = client.clone();
-        anybody.dangerous().set_certificate_verifier(Arc::new(OfToken {
+        let mut any_director = client.clone();
+        any_director.dangerous().set_certificate_verifier(Arc::new(ClusterVerifier {
             cluster: identity.cluster(),
             authority: identity.authority_fingerprint(),
         }));
-        let anybody = QuicClientConfig::try_from(anybody).map_err(|e| unusable(&e))?;
-        let mut anybody = ClientConfig::new(Arc::new(anybody));
-        anybody.transport_config(Arc::new(dialer(Purpose::Control)));
+        let any_director =
+            QuicClientConfig::try_from(any_director).map_err(|e| identity_error(&e))?;
+        let mut any_director = ClientConfig::new(Arc::new(any_director));
+        any_director.transport_config(Arc::new(dialer(Purpose::Control)));
 
-        let server = QuicServerConfig::try_from(server).map_err(|e| unusable(&e))?;
+        let server = QuicServerConfig::try_from(server).map_err(|e| identity_error(&e))?;
         let mut server = ServerConfig::with_crypto(Arc::new(server));
         server.transport_config(Arc::new(acceptor())).migration(false).max_incoming(256);
         let dialers = [Purpose::Control, Purpose::Log, Purpose::Snapshot];
         let dialers = dialers.map(|purpose| Arc::new(dialer(purpose)));
-        Ok(Tls { server, client, dialers, anybody })
+        Ok(Tls { server, client, dialers, any_director })
     }
 }
 
-fn unusable(cause: &dyn std::fmt::Display) -> NetError {
+fn identity_error(cause: &dyn std::fmt::Display) -> NetError {
     NetError::Identity(cause.to_string())
 }
 
@@ -213,7 +214,9 @@ pub(super) fn certificate(connection: &Connection) -> Option<CertificateDer<'sta
 }
 
 /// Client settings for a dialer without a certificate. `verifier` decides which servers it accepts.
-pub(super) fn stranger(verifier: Arc<dyn ServerCertVerifier>) -> Result<ClientConfig, TlsError> {
+pub(super) fn anonymous_client(
+    verifier: Arc<dyn ServerCertVerifier>,
+) -> Result<ClientConfig, TlsError> {
     let mut client = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()

@@ -47,14 +47,14 @@ macro_rules! proof_of_possession {
 /// Accepts the member that has this key. The key is pinned in the member list, so the certificate's dates and issuer
 /// are ignored: a director whose certificate expired while it was offline is still accepted.
 #[derive(Debug)]
-pub(super) struct Pinned {
+pub(super) struct PinnedKeyVerifier {
     key: Fingerprint,
     refused: AtomicBool,
 }
 
-impl Pinned {
-    pub(super) fn new(key: Fingerprint) -> Pinned {
-        Pinned { key, refused: AtomicBool::new(false) }
+impl PinnedKeyVerifier {
+    pub(super) fn new(key: Fingerprint) -> PinnedKeyVerifier {
+        PinnedKeyVerifier { key, refused: AtomicBool::new(false) }
     }
 
     /// Whether the server presented a different key.
@@ -63,7 +63,7 @@ impl Pinned {
     }
 }
 
-impl ServerCertVerifier for Pinned {
+impl ServerCertVerifier for PinnedKeyVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -85,9 +85,9 @@ impl ServerCertVerifier for Pinned {
 /// Accepts any client certificate, or none. The pinned keys are checked after the handshake, when the reason for a
 /// refusal can be sent to the client.
 #[derive(Debug)]
-pub(super) struct Anybody;
+pub(super) struct AnyClientVerifier;
 
-impl ClientCertVerifier for Anybody {
+impl ClientCertVerifier for AnyClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
         // Joiners have none.
         false
@@ -112,12 +112,12 @@ impl ClientCertVerifier for Anybody {
 /// Accepts any director of one cluster. The chain must contain the CA whose key the token names, and that CA must have
 /// signed the certificate.
 #[derive(Debug)]
-pub(super) struct OfToken {
+pub(super) struct ClusterVerifier {
     pub(super) cluster: ClusterId,
     pub(super) authority: Fingerprint,
 }
 
-impl ServerCertVerifier for OfToken {
+impl ServerCertVerifier for ClusterVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -126,11 +126,11 @@ impl ServerCertVerifier for OfToken {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, TlsError> {
-        let is_ours = |certificate: &&CertificateDer<'_>| {
+        let is_cluster_ca = |certificate: &&CertificateDer<'_>| {
             inspect(certificate)
                 .is_ok_and(|facts| facts.authority && facts.key_fingerprint == self.authority)
         };
-        let authority = intermediates.iter().find(is_ours).ok_or_else(|| {
+        let authority = intermediates.iter().find(is_cluster_ca).ok_or_else(|| {
             TlsError::General("the token names a different CA than this member uses".to_owned())
         })?;
         let mut roots = RootCertStore::empty();

@@ -3,7 +3,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use holdfast_schema::cluster::DirectorId;
 
-use crate::liveness::{Seen, View};
+use crate::liveness::{Observation, View};
 
 /// ALPN of connections between members.
 pub const ALPN_PEER: &[u8] = b"hf-peer/1";
@@ -64,10 +64,10 @@ impl Purpose {
 pub enum Malformed {
     /// The input is truncated.
     #[error("the data is truncated")]
-    Short,
+    Truncated,
     /// The input has trailing bytes.
     #[error("the data has trailing bytes")]
-    Long,
+    TrailingBytes,
     /// Another version.
     #[error("unsupported protocol version {0}, expected {VERSION}")]
     Version(u16),
@@ -81,12 +81,12 @@ pub enum Malformed {
 
 impl From<bytes::TryGetError> for Malformed {
     fn from(_: bytes::TryGetError) -> Malformed {
-        Malformed::Short
+        Malformed::Truncated
     }
 }
 
 fn expect_end(rest: &[u8]) -> Result<(), Malformed> {
-    if rest.is_empty() { Ok(()) } else { Err(Malformed::Long) }
+    if rest.is_empty() { Ok(()) } else { Err(Malformed::TrailingBytes) }
 }
 
 /// The first message of each side. The dialer's hello is preceded by [`kind::HELLO`].
@@ -153,10 +153,10 @@ impl Heartbeat {
         for view in views {
             to.put_u32(view.subject.0);
             to.put_u64(view.incarnation);
-            let (seen, age) = match view.seen {
-                Seen::Heard(age) => (0, age),
-                Seen::Missed => (1, 0),
-                Seen::Blind => (2, 0),
+            let (seen, age) = match view.observation {
+                Observation::Received(age) => (0, age),
+                Observation::Missed => (1, 0),
+                Observation::Unknown => (2, 0),
             };
             to.put_u8(seen);
             to.put_u32(age);
@@ -182,13 +182,13 @@ impl Heartbeat {
             let subject = DirectorId(bytes.try_get_u32()?);
             let incarnation = bytes.try_get_u64()?;
             let (seen, age) = (bytes.try_get_u8()?, bytes.try_get_u32()?);
-            let seen = match seen {
-                0 => Seen::Heard(age),
-                1 => Seen::Missed,
-                2 => Seen::Blind,
+            let observation = match seen {
+                0 => Observation::Received(age),
+                1 => Observation::Missed,
+                2 => Observation::Unknown,
                 _ => return Err(Malformed::Value("view")),
             };
-            views.push(View { subject, incarnation, seen });
+            views.push(View { subject, incarnation, observation });
         }
         Ok(Heartbeat { incarnation, sequence, views, payload: bytes })
     }
@@ -231,14 +231,17 @@ mod tests {
     use super::*;
 
     fn views() -> impl Strategy<Value = Vec<View>> {
-        let seen =
-            prop_oneof![any::<u32>().prop_map(Seen::Heard), Just(Seen::Missed), Just(Seen::Blind)];
+        let seen = prop_oneof![
+            any::<u32>().prop_map(Observation::Received),
+            Just(Observation::Missed),
+            Just(Observation::Unknown)
+        ];
         let view = (any::<u32>(), any::<u64>(), seen);
         proptest::collection::vec(
-            view.prop_map(|(id, incarnation, seen)| View {
+            view.prop_map(|(id, incarnation, observation)| View {
                 subject: DirectorId(id),
                 incarnation,
-                seen,
+                observation,
             }),
             0..20,
         )
@@ -249,10 +252,10 @@ mod tests {
         fn heartbeats_round_trip(
             incarnation: u64, sequence: u64, views in views(), payload: Vec<u8>,
         ) {
-            let beat = Heartbeat { incarnation, sequence, views, payload: payload.into() };
-            let bytes = beat.encode();
+            let heartbeat = Heartbeat { incarnation, sequence, views, payload: payload.into() };
+            let bytes = heartbeat.encode();
             prop_assert_eq!(bytes[0], kind::HEARTBEAT);
-            prop_assert_eq!(Heartbeat::decode(bytes.slice(1..)), Ok(beat));
+            prop_assert_eq!(Heartbeat::decode(bytes.slice(1..)), Ok(heartbeat));
         }
 
         #[test]
@@ -266,8 +269,8 @@ mod tests {
                 stream.put_slice(frame);
             }
             let (mut buffer, mut got) = (BytesMut::new(), Vec::new());
-            for piece in stream.chunks(cut) {
-                buffer.extend_from_slice(piece);
+            for chunk in stream.chunks(cut) {
+                buffer.extend_from_slice(chunk);
                 while let Some(frame) = take_frame(&mut buffer, 50).unwrap() {
                     got.push(frame.to_vec());
                 }
@@ -289,7 +292,7 @@ mod tests {
         let hello = Hello { director: DirectorId(9), purpose: Purpose::Snapshot };
         let mut bytes = hello.encode();
         assert_eq!(Hello::decode(&bytes), Ok(hello));
-        assert_eq!(Hello::decode(&bytes[..6]), Err(Malformed::Short));
+        assert_eq!(Hello::decode(&bytes[..6]), Err(Malformed::Truncated));
         bytes[1] = 2;
         assert_eq!(Hello::decode(&bytes), Err(Malformed::Version(2)));
     }
@@ -310,10 +313,18 @@ mod tests {
             let hello = Hello { director: DirectorId(0x0a0b_0c0d), purpose };
             assert_eq!(hello.encode(), [0, 1, 0x0a, 0x0b, 0x0c, 0x0d, byte]);
         }
-        let view = |subject, seen| View { subject: DirectorId(subject), incarnation: 4, seen };
-        let views = vec![view(5, Seen::Heard(6)), view(7, Seen::Missed), view(8, Seen::Blind)];
+        let view = |subject, observation| View {
+            subject: DirectorId(subject),
+            incarnation: 4,
+            observation,
+        };
+        let views = vec![
+            view(5, Observation::Received(6)),
+            view(7, Observation::Missed),
+            view(8, Observation::Unknown),
+        ];
         let payload = Bytes::from_static(b"hi");
-        let beat = Heartbeat { incarnation: 2, sequence: 3, views, payload };
+        let heartbeat = Heartbeat { incarnation: 2, sequence: 3, views, payload };
         let bytes = [
             &[3, 0, 1][..],
             &[0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3, 0, 3],
@@ -322,20 +333,21 @@ mod tests {
             &[0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0, 4, 2, 0, 0, 0, 0],
             b"hi",
         ];
-        assert_eq!(beat.encode(), bytes.concat());
-        assert_eq!(Heartbeat::decode(beat.encode().slice(1..)), Ok(beat));
+        assert_eq!(heartbeat.encode(), bytes.concat());
+        assert_eq!(Heartbeat::decode(heartbeat.encode().slice(1..)), Ok(heartbeat));
     }
 
     #[test]
     fn the_largest_heartbeat_fits() {
-        let view = View { subject: DirectorId(1), incarnation: 1, seen: Seen::Missed };
-        let beat = Heartbeat {
+        let view =
+            View { subject: DirectorId(1), incarnation: 1, observation: Observation::Missed };
+        let heartbeat = Heartbeat {
             incarnation: 1,
             sequence: 1,
             views: vec![view; MAX_VIEWS + 5],
             payload: vec![0; MAX_HEARTBEAT_PAYLOAD].into(),
         };
-        assert!(beat.encode().len() <= MAX_HEARTBEAT);
+        assert!(heartbeat.encode().len() <= MAX_HEARTBEAT);
     }
 
     #[test]

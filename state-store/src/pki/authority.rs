@@ -11,9 +11,9 @@ use rcgen::{
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer};
 
-use super::backends::{Issue, Purpose};
+use super::backends::{Credentials, Purpose};
 use super::{
-    ClusterId, Fingerprint, PkiError, director_name, inspect, make_error, parse_error, sha256,
+    ClusterId, Fingerprint, PkiError, create_error, director_name, inspect, parse_error, sha256,
 };
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -22,10 +22,10 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const BACKDATED: Duration = DAY;
 
 /// How long a director's certificate is valid. It is renewed after a third of this time.
-pub(super) const VALID: Duration = Duration::from_secs(90 * DAY.as_secs());
+pub(super) const VALIDITY: Duration = Duration::from_secs(90 * DAY.as_secs());
 
 /// How long the authority itself is valid.
-const AUTHORITY_VALID: Duration = Duration::from_secs(20 * 365 * DAY.as_secs());
+const AUTHORITY_VALIDITY: Duration = Duration::from_secs(20 * 365 * DAY.as_secs());
 
 /// The CA that signs the directors' certificates. Only the control group stores its key.
 pub struct Authority {
@@ -44,7 +44,7 @@ impl std::fmt::Debug for Authority {
 
 /// A certificate that was signed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Issued {
+pub struct IssuedChain {
     /// The director's certificate and the authority's, PEM, in this order.
     pub chain_pem: String,
     /// The key that was certified: to be pinned in the member list.
@@ -58,7 +58,7 @@ fn serial() -> SerialNumber {
     SerialNumber::from_slice(&bytes)
 }
 
-fn named(name: String) -> DistinguishedName {
+fn distinguished_name(name: String) -> DistinguishedName {
     let mut distinguished = DistinguishedName::new();
     distinguished.push(DnType::CommonName, name);
     distinguished
@@ -74,16 +74,16 @@ impl Authority {
     /// Makes the authority of a new cluster.
     pub fn create(cluster: ClusterId, now: SystemTime) -> Result<Authority, PkiError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
-            .map_err(|e| make_error("the CA key", e))?;
+            .map_err(|e| create_error("the CA key", e))?;
         let mut params = CertificateParams::default();
-        params.distinguished_name = named(format!("ca.{cluster}.holdfast"));
+        params.distinguished_name = distinguished_name(format!("ca.{cluster}.holdfast"));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.not_before = (now - BACKDATED).into();
-        params.not_after = (now + AUTHORITY_VALID).into();
+        params.not_after = (now + AUTHORITY_VALIDITY).into();
         params.serial_number = Some(serial());
         let certificate =
-            params.self_signed(&key).map_err(|e| make_error("the CA certificate", e))?;
+            params.self_signed(&key).map_err(|e| create_error("the CA certificate", e))?;
         let fingerprint = sha256(&key.subject_public_key_info());
         let certificate_pem = certificate.pem();
         Ok(Authority { issuer: Issuer::new(params, key), certificate_pem, fingerprint, cluster })
@@ -95,19 +95,19 @@ impl Authority {
         key_pem: &str,
         cluster: ClusterId,
     ) -> Result<Authority, PkiError> {
-        let what = "the CA certificate";
+        let item = "the CA certificate";
         let key = KeyPair::from_pem(key_pem).map_err(|e| parse_error("the CA key", e))?;
         let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
-            .map_err(|e| parse_error(what, e))?;
+            .map_err(|e| parse_error(item, e))?;
         let facts = inspect(&certificate)?;
         if !facts.authority {
-            return Err(parse_error(what, "it is not a CA certificate"));
+            return Err(parse_error(item, "it is not a CA certificate"));
         }
         if facts.key_fingerprint != sha256(&key.subject_public_key_info()) {
             return Err(PkiError::KeyMismatch);
         }
         let issuer =
-            Issuer::from_ca_cert_der(&certificate, key).map_err(|e| parse_error(what, e))?;
+            Issuer::from_ca_cert_der(&certificate, key).map_err(|e| parse_error(item, e))?;
         Ok(Authority {
             issuer,
             certificate_pem: certificate_pem.to_owned(),
@@ -150,24 +150,25 @@ impl Authority {
         request: &[u8],
         director: DirectorId,
         now: SystemTime,
-    ) -> Result<Issued, PkiError> {
-        let what = "the director's certificate";
+    ) -> Result<IssuedChain, PkiError> {
+        let item = "the director's certificate";
         let request = parse_request(request)?;
         let name = director_name(director, self.cluster);
         let mut params =
-            CertificateParams::new(vec![name.clone()]).map_err(|e| make_error(what, e))?;
-        params.distinguished_name = named(name);
+            CertificateParams::new(vec![name.clone()]).map_err(|e| create_error(item, e))?;
+        params.distinguished_name = distinguished_name(name);
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
         params.not_before = (now - BACKDATED).into();
-        params.not_after = (now + VALID).into();
+        params.not_after = (now + VALIDITY).into();
         params.serial_number = Some(serial());
-        let certificate =
-            params.signed_by(&request.public_key, &self.issuer).map_err(|e| make_error(what, e))?;
-        Ok(Issued {
+        let certificate = params
+            .signed_by(&request.public_key, &self.issuer)
+            .map_err(|e| create_error(item, e))?;
+        Ok(IssuedChain {
             chain_pem: format!("{}{}", certificate.pem(), self.certificate_pem),
             key_fingerprint: sha256(&request.public_key.subject_public_key_info()),
         })
@@ -180,16 +181,16 @@ impl Authority {
         &self,
         name: &str,
         purpose: Purpose,
-        valid: Duration,
+        validity: Duration,
         now: SystemTime,
-    ) -> Result<Issue, PkiError> {
-        let what = "a certificate";
+    ) -> Result<Credentials, PkiError> {
+        let item = "a certificate";
         let key =
-            KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|e| make_error(what, e))?;
+            KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|e| create_error(item, e))?;
         let name = format!("{name}.{}.holdfast", self.cluster);
         let mut params =
-            CertificateParams::new(vec![name.clone()]).map_err(|e| make_error(what, e))?;
-        params.distinguished_name = named(name);
+            CertificateParams::new(vec![name.clone()]).map_err(|e| create_error(item, e))?;
+        params.distinguished_name = distinguished_name(name);
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![match purpose {
@@ -198,10 +199,11 @@ impl Authority {
         }];
         params.use_authority_key_identifier_extension = true;
         params.not_before = (now - BACKDATED).into();
-        params.not_after = (now + valid).into();
+        params.not_after = (now + validity).into();
         params.serial_number = Some(serial());
-        let certificate = params.signed_by(&key, &self.issuer).map_err(|e| make_error(what, e))?;
-        Ok(Issue {
+        let certificate =
+            params.signed_by(&key, &self.issuer).map_err(|e| create_error(item, e))?;
+        Ok(Credentials {
             certificate: certificate.pem(),
             key: key.serialize_pem(),
             authority: self.certificate_pem.clone(),

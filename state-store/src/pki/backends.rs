@@ -11,17 +11,17 @@ use rustls::server::WebPkiClientVerifier;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::{Authority, PkiError, make_error, parse_error};
+use super::{Authority, PkiError, create_error, parse_error};
 
 /// How long a backend's certificate is valid. It is not renewed automatically.
-const BACKENDS_VALID: Duration = Duration::from_secs(2 * 365 * 24 * 60 * 60);
+const BACKEND_VALIDITY: Duration = Duration::from_secs(2 * 365 * 24 * 60 * 60);
 
 /// How long the endpoint's certificate is valid. It is reissued at every start and once a month.
-const SERVERS_VALID: Duration = Duration::from_secs(90 * 24 * 60 * 60);
+const SERVER_VALIDITY: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 
 /// A certificate with its key.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Issue {
+pub struct Credentials {
     /// PEM of the certificate.
     pub certificate: String,
     /// PEM of its private key.
@@ -40,8 +40,12 @@ pub enum Purpose {
 }
 
 /// Issues a certificate that only allows this backend to fetch the cluster's facts from directors.
-pub fn for_backend(authority: &Authority, name: &str, now: SystemTime) -> Result<Issue, PkiError> {
-    authority.issue(&format!("{name}.backend"), Purpose::Client, BACKENDS_VALID, now)
+pub fn for_backend(
+    authority: &Authority,
+    name: &str,
+    now: SystemTime,
+) -> Result<Credentials, PkiError> {
+    authority.issue(&format!("{name}.backend"), Purpose::Client, BACKEND_VALIDITY, now)
 }
 
 /// The TLS configuration of the endpoint for backends. It accepts only clients certified by the cluster's CA.
@@ -49,27 +53,27 @@ pub fn server(
     authority: &Authority,
     now: SystemTime,
 ) -> Result<Arc<rustls::ServerConfig>, PkiError> {
-    let what = "the endpoint for backends";
-    let issue = authority.issue("facts", Purpose::Server, SERVERS_VALID, now)?;
+    let item = "the endpoint for backends";
+    let credentials = authority.issue("facts", Purpose::Server, SERVER_VALIDITY, now)?;
     let certificate = |pem: &str| {
         CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|e| parse_error("certificate", e))
     };
     let mut roots = RootCertStore::empty();
-    roots.add(certificate(&issue.authority)?).map_err(|e| make_error(what, e))?;
+    roots.add(certificate(&credentials.authority)?).map_err(|e| create_error(item, e))?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let clients = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone())
         .build()
-        .map_err(|e| make_error(what, e))?;
-    let key = PrivateKeyDer::from_pem_slice(issue.key.as_bytes());
+        .map_err(|e| create_error(item, e))?;
+    let key = PrivateKeyDer::from_pem_slice(credentials.key.as_bytes());
     let mut config = rustls::ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|e| make_error(what, e))?
+        .map_err(|e| create_error(item, e))?
         .with_client_cert_verifier(clients)
         .with_single_cert(
-            vec![certificate(&issue.certificate)?],
+            vec![certificate(&credentials.certificate)?],
             key.map_err(|e| parse_error("key", e))?,
         )
-        .map_err(|e| make_error(what, e))?;
+        .map_err(|e| create_error(item, e))?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }

@@ -7,29 +7,29 @@ use std::path::Path;
 
 use super::PkiError;
 
-fn failed(path: &Path) -> impl FnOnce(io::Error) -> PkiError + '_ {
+fn file_error(path: &Path) -> impl FnOnce(io::Error) -> PkiError + '_ {
     move |cause| PkiError::File { path: path.display().to_string(), cause }
 }
 
 /// Replaces a file atomically: after a crash it has either the old or the new contents.
 pub(crate) fn write(path: &Path, contents: &[u8], private: bool) -> Result<(), PkiError> {
-    let fresh = path.with_extension("new");
+    let temporary = path.with_extension("new");
     let mode = if private { 0o600 } else { 0o644 };
     // Remove any leftover from an earlier crash: it may have another mode, and `mode` applies only at creation.
-    match fs::remove_file(&fresh) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(failed(&fresh)(e)),
+    match fs::remove_file(&temporary) {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(file_error(&temporary)(e)),
         _ => {}
     }
     let mut file = OpenOptions::new()
         .write(true)
         .create_new(true)
         .mode(mode)
-        .open(&fresh)
-        .map_err(failed(&fresh))?;
-    file.write_all(contents).and_then(|()| file.sync_all()).map_err(failed(&fresh))?;
-    fs::rename(&fresh, path).map_err(failed(path))?;
+        .open(&temporary)
+        .map_err(file_error(&temporary))?;
+    file.write_all(contents).and_then(|()| file.sync_all()).map_err(file_error(&temporary))?;
+    fs::rename(&temporary, path).map_err(file_error(path))?;
     let folder = path.parent().unwrap_or(Path::new("."));
-    File::open(folder).and_then(|f| f.sync_all()).map_err(failed(folder))
+    File::open(folder).and_then(|f| f.sync_all()).map_err(file_error(folder))
 }
 
 /// The contents of a file; `None` if it does not exist.
@@ -37,14 +37,14 @@ pub(super) fn read(path: &Path) -> Result<Option<String>, PkiError> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(failed(path)(e)),
+        Err(e) => Err(file_error(path)(e)),
     }
 }
 
 /// The contents of a file that only its owner may read.
 pub(super) fn read_private(path: &Path) -> Result<Option<String>, PkiError> {
     let Some(text) = read(path)? else { return Ok(None) };
-    let mode = fs::metadata(path).map_err(failed(path))?.permissions().mode() & 0o777;
+    let mode = fs::metadata(path).map_err(file_error(path))?.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
         return Err(PkiError::Permissions { path: path.display().to_string(), mode });
     }
@@ -54,5 +54,5 @@ pub(super) fn read_private(path: &Path) -> Result<Option<String>, PkiError> {
 /// Creates a directory for private files, if it does not exist.
 pub(super) fn make_folder(path: &Path) -> Result<(), PkiError> {
     use std::os::unix::fs::DirBuilderExt;
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed(path))
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(file_error(path))
 }

@@ -11,8 +11,8 @@ use rustls::server::ParsedCertificate;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 
-use super::authority::VALID;
-use super::{ClusterId, Fingerprint, PkiError, files, inspect, make_error, parse_error, sha256};
+use super::authority::VALIDITY;
+use super::{ClusterId, Fingerprint, PkiError, create_error, files, inspect, parse_error, sha256};
 
 const KEY_FILE: &str = "director.key";
 const CHAIN_FILE: &str = "director.crt";
@@ -32,7 +32,7 @@ impl DirectorKey {
     /// Generates a key pair.
     pub fn generate() -> Result<DirectorKey, PkiError> {
         let pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
-            .map_err(|e| make_error("a key pair", e))?;
+            .map_err(|e| create_error("a key pair", e))?;
         Ok(DirectorKey { pair })
     }
 
@@ -55,8 +55,9 @@ impl DirectorKey {
     /// A signing request (DER, RFC 2986): the public key and proof of possession of the private key.
     pub fn request(&self) -> Result<Vec<u8>, PkiError> {
         let params = CertificateParams::default();
-        let request =
-            params.serialize_request(&self.pair).map_err(|e| make_error("a signing request", e))?;
+        let request = params
+            .serialize_request(&self.pair)
+            .map_err(|e| create_error("a signing request", e))?;
         Ok(request.der().to_vec())
     }
 
@@ -102,24 +103,24 @@ impl Identity {
     /// Combines a key with the chain that was issued for it (PEM: the director's certificate, then the CA's). The
     /// chain's signatures and dates are not checked here, but by [`Identity::verify`].
     pub fn new(key: &DirectorKey, chain_pem: &str) -> Result<Identity, PkiError> {
-        let what = "the certificate chain";
+        let item = "the certificate chain";
         let chain: Vec<CertificateDer<'static>> =
             CertificateDer::pem_slice_iter(chain_pem.as_bytes())
                 .collect::<Result<_, _>>()
-                .map_err(|e| parse_error(what, e))?;
+                .map_err(|e| parse_error(item, e))?;
         let [leaf, authority] = chain.as_slice() else {
             let count = chain.len();
-            return Err(parse_error(what, format!("{count} certificates instead of two")));
+            return Err(parse_error(item, format!("{count} certificates instead of two")));
         };
         let facts = inspect(leaf)?;
         let (director, cluster) =
-            facts.director.ok_or_else(|| parse_error(what, "it does not name a director"))?;
+            facts.director.ok_or_else(|| parse_error(item, "it does not name a director"))?;
         if facts.key_fingerprint != key.fingerprint() {
             return Err(PkiError::KeyMismatch);
         }
         let authority = inspect(authority)?;
         if !authority.authority {
-            return Err(parse_error(what, "the second certificate is not a CA certificate"));
+            return Err(parse_error(item, "the second certificate is not a CA certificate"));
         }
         Ok(Identity {
             director,
@@ -168,7 +169,7 @@ impl Identity {
     /// the clock was ahead when it was signed.
     pub fn renewal_due(&self, now: SystemTime) -> bool {
         let at = |s: i64| UNIX_EPOCH + Duration::from_secs(s.try_into().unwrap_or(0));
-        now + VALID * 2 / 3 > at(self.not_after_s) || now < at(self.not_before_s)
+        now + VALIDITY * 2 / 3 > at(self.not_after_s) || now < at(self.not_before_s)
     }
 
     /// Verifies the chain's signature and its validity at `now`.
@@ -252,11 +253,11 @@ mod tests {
         identity.save(&path).unwrap();
         let mode = std::fs::metadata(path.join(KEY_FILE)).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
-        let back = Identity::load(&path).unwrap().unwrap();
-        assert_eq!(back.director(), identity.director());
-        assert_eq!(back.fingerprint(), identity.fingerprint());
-        assert_eq!(back.derived_secret("a"), identity.derived_secret("a"));
-        assert_ne!(back.derived_secret("a"), identity.derived_secret("b"));
+        let loaded = Identity::load(&path).unwrap().unwrap();
+        assert_eq!(loaded.director(), identity.director());
+        assert_eq!(loaded.fingerprint(), identity.fingerprint());
+        assert_eq!(loaded.derived_secret("a"), identity.derived_secret("a"));
+        assert_ne!(loaded.derived_secret("a"), identity.derived_secret("b"));
 
         let open = std::fs::Permissions::from_mode(0o640);
         std::fs::set_permissions(path.join(KEY_FILE), open).unwrap();

@@ -23,7 +23,7 @@ use rustls_pki_types::pem::PemObject;
 use sha2::{Digest, Sha256};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-pub use authority::{Authority, Issued};
+pub use authority::{Authority, IssuedChain};
 pub use identity::{DirectorKey, Identity};
 pub use name::{ClusterId, director_name, parse_director_name};
 pub use token::{JoinToken, TokenError};
@@ -37,18 +37,18 @@ pub type Fingerprint = [u8; 32];
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
     /// A key pair or certificate could not be made.
-    #[error("cannot create {what}: {cause}")]
-    Make {
+    #[error("cannot create {item}: {cause}")]
+    Create {
         /// The object being created.
-        what: &'static str,
+        item: &'static str,
         /// The underlying error.
         cause: String,
     },
     /// The input is malformed.
-    #[error("{what} cannot be read: {cause}")]
+    #[error("{item} cannot be read: {cause}")]
     Parse {
         /// The object being parsed.
-        what: &'static str,
+        item: &'static str,
         /// The underlying error.
         cause: String,
     },
@@ -78,12 +78,12 @@ pub enum PkiError {
     },
 }
 
-pub(crate) fn parse_error(what: &'static str, cause: impl std::fmt::Display) -> PkiError {
-    PkiError::Parse { what, cause: cause.to_string() }
+pub(crate) fn parse_error(item: &'static str, cause: impl std::fmt::Display) -> PkiError {
+    PkiError::Parse { item, cause: cause.to_string() }
 }
 
-pub(crate) fn make_error(what: &'static str, cause: impl std::fmt::Display) -> PkiError {
-    PkiError::Make { what, cause: cause.to_string() }
+pub(crate) fn create_error(item: &'static str, cause: impl std::fmt::Display) -> PkiError {
+    PkiError::Create { item, cause: cause.to_string() }
 }
 
 /// Computes the SHA-256 hash of `bytes`.

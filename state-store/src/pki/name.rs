@@ -34,13 +34,13 @@ impl FromStr for ClusterId {
     type Err = PkiError;
 
     fn from_str(text: &str) -> Result<ClusterId, PkiError> {
-        let wrong =
+        let invalid =
             || parse_error("cluster id", format!("`{text}` is not 32 lower-case hex digits"));
         let digits = text.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b));
         if text.len() != 32 || !digits {
-            return Err(wrong());
+            return Err(invalid());
         }
-        u128::from_str_radix(text, 16).map(|n| ClusterId(n.to_be_bytes())).map_err(|_| wrong())
+        u128::from_str_radix(text, 16).map(|n| ClusterId(n.to_be_bytes())).map_err(|_| invalid())
     }
 }
 
@@ -67,7 +67,7 @@ mod tests {
         let name = director_name(DirectorId(7), cluster);
         assert_eq!(name, format!("d7.{}.holdfast", "ab".repeat(16)));
         assert_eq!(parse_director_name(&name), Some((DirectorId(7), cluster)));
-        for wrong in [
+        for invalid in [
             name.to_uppercase(),
             name.replace("d7", "d07"),
             name.replace("d7", "d+7"),
@@ -76,7 +76,7 @@ mod tests {
             format!("{name}.example"),
             String::new(),
         ] {
-            assert_eq!(parse_director_name(&wrong), None, "{wrong}");
+            assert_eq!(parse_director_name(&invalid), None, "{invalid}");
         }
     }
 }

@@ -160,7 +160,7 @@ fn byte(from: &mut &[u8]) -> Result<u8, TokenError> {
     octets::<1>(from).map(|[b]| b)
 }
 
-fn is_whole(bytes: &[u8]) -> bool {
+fn has_valid_checksum(bytes: &[u8]) -> bool {
     let covered = bytes.len().saturating_sub(CHECKSUM);
     bytes[covered..] == sha256(&bytes[..covered])[..bytes.len() - covered]
 }
@@ -185,7 +185,7 @@ impl FromStr for JoinToken {
         match byte(&mut rest)? {
             VERSION => {}
             // Every version ends with a checksum, which distinguishes a later version from garbage.
-            other if is_whole(&bytes) => return Err(TokenError::Version(other)),
+            other if has_valid_checksum(&bytes) => return Err(TokenError::Version(other)),
             _ => return Err(TokenError::Damaged("its checksum is wrong")),
         }
         let cluster = ClusterId(octets(&mut rest)?);

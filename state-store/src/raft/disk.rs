@@ -8,13 +8,13 @@ use std::collections::VecDeque;
 use crate::storage::Batch;
 
 /// Maximum number of outstanding jobs before new work has to wait.
-pub const JOBS: usize = 1024;
+pub const MAX_JOBS: usize = 1024;
 /// Maximum number of outstanding bytes before new work has to wait.
-const BYTES: usize = 64 << 20;
+const MAX_BYTES: usize = 64 << 20;
 
 /// Identifies an item that a job writes. It is returned in the job's report.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Part {
+pub enum WriteItem {
     /// A raft-rs `Ready` of a group.
     Ready {
         /// The group.
@@ -43,13 +43,13 @@ pub struct Job {
     /// Whether the write must be synced to disk before it is reported.
     pub sync: bool,
     /// The items in the batch.
-    pub parts: Vec<Part>,
+    pub items: Vec<WriteItem>,
 }
 
 /// The outcome of a job.
 pub struct Report {
     /// The items that the job contained.
-    pub parts: Vec<Part>,
+    pub items: Vec<WriteItem>,
     /// The size of the job.
     pub bytes: usize,
     /// The result of the write. After one error, all later reports are errors too.
@@ -58,23 +58,23 @@ pub struct Report {
 
 /// The writer has terminated unexpectedly.
 #[derive(Debug)]
-pub struct Ended;
+pub struct WriterStopped;
 
 /// Writes a driver's jobs and reports on each of them, both in submission order.
 pub trait Writer: Send {
     /// Takes a job.
-    fn submit(&mut self, job: Job) -> Result<(), Ended>;
+    fn submit(&mut self, job: Job) -> Result<(), WriterStopped>;
     /// Returns the next report, if one is available.
-    fn report(&mut self) -> Result<Option<Report>, Ended>;
+    fn report(&mut self) -> Result<Option<Report>, WriterStopped>;
     /// Waits for the next report. Call it only while a job is outstanding.
-    fn wait(&mut self) -> Result<Report, Ended>;
+    fn wait(&mut self) -> Result<Report, WriterStopped>;
 }
 
 /// A driver's handle to its writer.
 pub struct Disk {
     writer: Box<dyn Writer>,
     /// Items that have been written and that the driver has not collected yet.
-    written: VecDeque<Part>,
+    written: VecDeque<WriteItem>,
     outstanding: usize,
     /// Jobs reported so far.
     done: u64,
@@ -93,30 +93,30 @@ impl Disk {
     pub fn submit(&mut self, job: Job) -> Result<(), String> {
         self.outstanding += 1;
         self.bytes += job.batch.bytes();
-        self.writer.submit(job).map_err(|e| self.ended(e))
+        self.writer.submit(job).map_err(|e| self.stop_reason(e))
     }
 
     /// Whether the queue is full, so that new work has to wait.
-    pub fn full(&self) -> bool {
-        self.outstanding >= JOBS || self.bytes >= BYTES
+    pub fn is_full(&self) -> bool {
+        self.outstanding >= MAX_JOBS || self.bytes >= MAX_BYTES
     }
 
     /// The number of the job whose report comes next, if there is one.
-    pub fn awaited(&self) -> Option<u64> {
+    pub fn awaited_job(&self) -> Option<u64> {
         (self.outstanding > 0).then_some(self.done)
     }
 
     /// Returns the next item that has been written, if there is one.
-    pub fn next_written(&mut self) -> Result<Option<Part>, String> {
+    pub fn next_written(&mut self) -> Result<Option<WriteItem>, String> {
         while self.written.is_empty() {
             match self.writer.report() {
-                Ok(Some(report)) => self.note(report),
+                Ok(Some(report)) => self.record_report(report),
                 Ok(None) => break,
-                Err(e) => return Err(self.ended(e)),
+                Err(e) => return Err(self.stop_reason(e)),
             }
         }
         match &self.failed {
-            Some(why) => Err(why.clone()),
+            Some(reason) => Err(reason.clone()),
             None => Ok(self.written.pop_front()),
         }
     }
@@ -125,8 +125,8 @@ impl Disk {
     pub fn wait_idle(&mut self) -> Result<(), String> {
         while self.outstanding > 0 {
             match self.writer.wait() {
-                Ok(report) => self.note(report),
-                Err(e) => return Err(self.ended(e)),
+                Ok(report) => self.record_report(report),
+                Err(e) => return Err(self.stop_reason(e)),
             }
         }
         self.failed.clone().map_or(Ok(()), Err)
@@ -134,23 +134,23 @@ impl Disk {
 
     /// Queues a synced write after all other jobs, and waits for it to complete.
     pub fn write_through(&mut self, batch: Batch) -> Result<(), String> {
-        self.submit(Job { batch, sync: true, parts: Vec::new() })?;
+        self.submit(Job { batch, sync: true, items: Vec::new() })?;
         self.wait_idle()
     }
 
-    fn note(&mut self, report: Report) {
+    fn record_report(&mut self, report: Report) {
         self.outstanding -= 1;
         self.done += 1;
         self.bytes -= report.bytes;
         match report.result {
-            Ok(()) => self.written.extend(report.parts),
-            Err(why) => {
-                self.failed.get_or_insert(why);
+            Ok(()) => self.written.extend(report.items),
+            Err(reason) => {
+                self.failed.get_or_insert(reason);
             }
         }
     }
 
-    fn ended(&self, _: Ended) -> String {
+    fn stop_reason(&self, _: WriterStopped) -> String {
         self.failed.clone().unwrap_or_else(|| "the storage thread has exited".to_owned())
     }
 }

@@ -20,22 +20,22 @@ use super::feed::Feed;
 use super::group::Group;
 use super::machine::Machine;
 use super::outbox::Outbox;
-use super::recover::{Last, Rebuild};
+use super::recover::{LogEnd, Rebuild};
 use super::status::GroupState;
 use crate::codec::wire::{Address, RaftEnvelope};
 use crate::metrics::{Metrics, count};
-use crate::peer::Lane;
+use crate::peer::TrafficClass;
 use crate::store::types::Limits;
 
 /// How long changes are collected before they are sent as a batch.
-const GATHER: Duration = Duration::from_millis(2);
+const BATCH_DELAY: Duration = Duration::from_millis(2);
 
 /// Where a driver's messages go.
 pub trait Peers: Send + Sync {
-    /// Sends a message, best effort. Messages on the same `Lane` stay in order.
-    fn send(&self, to: DirectorId, lane: Lane, message: Bytes);
+    /// Sends a message, best effort. Messages on the same `TrafficClass` stay in order.
+    fn send(&self, to: DirectorId, class: TrafficClass, message: Bytes);
     /// Whether the send queue to a peer is congested, so that the driver should hold back messages that can wait.
-    fn crowded(&self, _to: DirectorId, _lane: Lane) -> bool {
+    fn is_congested(&self, _to: DirectorId, _class: TrafficClass) -> bool {
         false
     }
     /// Sends a snapshot (header and image) from the replica in `address`. The outcome must always be reported with
@@ -56,7 +56,7 @@ pub enum Input {
     /// A batch of changes that another director has forwarded.
     Forwarded(u16, Vec<u8>),
     /// Changes wait in the feed.
-    Fed,
+    FeedReady,
     /// Confirm with a quorum that this replica is the leader. On failure the sender is dropped.
     Confirm(u16, oneshot::Sender<()>),
     /// Commit a no-op and reply with its index. On failure the sender is dropped.
@@ -66,11 +66,11 @@ pub enum Input {
     /// The members have changed.
     Members(Arc<Routes>),
     /// A sink has been attached.
-    Attached,
+    SinkAttached,
     /// Transfer leadership in every group where another voter can take it.
     Resign,
     /// Report the end of this replica's log in the given group.
-    Last(u16, oneshot::Sender<Last>),
+    LogEnd(u16, oneshot::Sender<LogEnd>),
     /// Re-create a group that has permanently lost its majority from this replica's state, with this replica as its
     /// only voter.
     Recover(u16, Rebuild, oneshot::Sender<Result<(), String>>),
@@ -104,19 +104,19 @@ pub struct Driver<M: Machine> {
     pub(super) peers: Arc<dyn Peers>,
     pub(super) routes: Arc<Routes>,
     /// Routes to replicas that are not in the member list yet, learned from the senders of their messages.
-    pub(super) learned: Routes,
+    pub(super) learned_routes: Routes,
     pub(super) feed: Option<Arc<Feed>>,
     /// When the feed is drained next.
     pub(super) feed_at: Option<Duration>,
     next_tick: Duration,
     pub(super) ticks: u64,
     /// Position of the round-robin search for a group that needs a snapshot image.
-    pub(super) image_at: usize,
+    pub(super) image_cursor: usize,
     /// Groups from this index on have not yet sent their state to the most recently attached sink.
-    pub(super) untold: usize,
+    pub(super) next_unsynced: usize,
     pub(super) disk: Disk,
     /// The job that was awaited at the last disk check, and for how many checks it has stayed the same.
-    pub(super) disk_looks: (Option<u64>, u32),
+    pub(super) disk_checks: (Option<u64>, u32),
 }
 
 impl<M: Machine> Driver<M> {
@@ -132,19 +132,19 @@ impl<M: Machine> Driver<M> {
     ) -> Driver<M> {
         Driver {
             config,
-            image_at: 0,
-            untold: groups.len(),
+            image_cursor: 0,
+            next_unsynced: groups.len(),
             groups,
             outbox: Outbox::new(peers.clone()),
             peers,
             routes: Arc::new(routes),
-            learned: Routes::new(),
+            learned_routes: Routes::new(),
             feed,
             feed_at: None,
             next_tick: now + TICK,
             ticks: 0,
             disk,
-            disk_looks: (None, 0),
+            disk_checks: (None, 0),
         }
     }
 
@@ -154,14 +154,14 @@ impl<M: Machine> Driver<M> {
     }
 
     /// The deadline for the next poll.
-    pub fn next(&self) -> Duration {
-        if self.waits() {
+    pub fn next_deadline(&self) -> Duration {
+        if self.has_slow_work() {
             return Duration::ZERO;
         }
         self.feed_at.map_or(self.next_tick, |at| at.min(self.next_tick))
     }
 
-    /// Processes inputs and timers. Call it after inputs and at [`Driver::next`]. That time may be in the past, when
+    /// Processes inputs and timers. Call it after inputs and at [`Driver::next_deadline`]. That time may be in the past, when
     /// long work is split across several polls. An error is fatal, and the caller must halt the driver's replicas.
     pub fn poll(&mut self, now: Duration) -> Result<(), String> {
         if now >= self.next_tick {
@@ -171,52 +171,52 @@ impl<M: Machine> Driver<M> {
             self.tick(now)?;
             if late {
                 // Leaders must still send a heartbeat now, not several ticks later.
-                self.groups.iter_mut().filter(|g| !g.halted()).for_each(|g| g.raw.ping());
+                self.groups.iter_mut().filter(|g| !g.is_halted()).for_each(|g| g.raw.ping());
             }
         }
         if self.feed_at.is_some_and(|at| at <= now) {
             self.feed_at = None;
-            self.take_feed();
+            self.drain_feed();
         }
         self.propose_pending(now);
         self.begin_reads(now);
-        self.work(now)?;
-        self.take_turns(now)
+        self.process_ready(now)?;
+        self.run_slow_work(now)
     }
 
     /// Handles one input. Returns false when the caller should call [`Driver::finish`].
-    pub fn take(&mut self, input: Input, now: Duration) -> Result<bool, String> {
+    pub fn handle_input(&mut self, input: Input, now: Duration) -> Result<bool, String> {
         match input {
             Input::Raft(from, messages) => {
                 for message in messages {
                     self.follow_recovery(from, message.address)?;
-                    self.take_message(from, message);
+                    self.handle_message(from, message);
                 }
             }
             Input::Snapshot(from, address, message, image) => {
-                self.take_snapshot(from, address, *message, image);
+                self.handle_snapshot(from, address, *message, image);
             }
             Input::SnapshotSent(address, ok) => self.snapshot_sent(address, ok),
             Input::Propose(group, data, reply) => {
                 let answer = match self.group(group) {
                     None => Err(0),
-                    Some(g) if !g.leads() => Err(g.leader()),
+                    Some(g) if !g.is_leader() => Err(g.leader()),
                     Some(g) => match g.propose(data, now) {
                         true => Ok(()),
-                        false => Err(g.place.replica),
+                        false => Err(g.replica_key.replica),
                     },
                 };
                 // The caller may have stopped waiting.
                 let _ = reply.send(answer);
             }
-            Input::Forwarded(shard, batch) => self.take_forwarded(shard, batch),
-            Input::Fed => {
-                let at = now + GATHER;
+            Input::Forwarded(shard, batch) => self.handle_forwarded(shard, batch),
+            Input::FeedReady => {
+                let at = now + BATCH_DELAY;
                 self.feed_at = Some(self.feed_at.map_or(at, |old| old.min(at)));
             }
             Input::Confirm(group, reply) => {
-                if let Some(g) = self.group(group).filter(|g| g.leads()) {
-                    g.reads.ask(reply);
+                if let Some(g) = self.group(group).filter(|g| g.is_leader()) {
+                    g.reads.request(reply);
                 }
             }
             Input::Barrier(group, reply) => self.barrier(group, reply, now),
@@ -224,11 +224,11 @@ impl<M: Machine> Driver<M> {
             Input::Written => {}
             Input::Members(routes) => {
                 self.routes = routes;
-                self.follow_forms()?;
+                self.follow_generations()?;
             }
-            Input::Attached => self.untold = 0,
+            Input::SinkAttached => self.next_unsynced = 0,
             Input::Resign => self.resign(),
-            Input::Last(group, reply) => self.tell_last(group, reply),
+            Input::LogEnd(group, reply) => self.report_log_end(group, reply),
             Input::Recover(group, rebuild, reply) => {
                 let done = self.recover(group, rebuild)?;
                 // The caller may have stopped waiting. The result stands regardless.
@@ -240,47 +240,53 @@ impl<M: Machine> Driver<M> {
     }
 
     pub(super) fn group(&mut self, group: u16) -> Option<&mut Group<M>> {
-        self.groups.iter_mut().find(|g| g.place.group == group && !g.halted())
+        self.groups.iter_mut().find(|g| g.replica_key.group == group && !g.is_halted())
     }
 
     /// The group that `address` refers to, if the generation and replica match.
-    pub(super) fn addressed(&mut self, address: Address) -> Option<&mut Group<M>> {
+    pub(super) fn group_for_address(&mut self, address: Address) -> Option<&mut Group<M>> {
         self.groups.iter_mut().find(|g| {
-            let p = g.place;
+            let p = g.replica_key;
             (p.group, p.generation, p.replica) == (address.group, address.generation, address.to)
-                && !g.halted()
+                && !g.is_halted()
         })
     }
 
     /// The director that hosts a replica.
     pub(super) fn director_of(&self, _group: usize, replica: u64) -> Option<DirectorId> {
-        self.routes.get(&replica).or_else(|| self.learned.get(&replica)).copied()
+        self.routes.get(&replica).or_else(|| self.learned_routes.get(&replica)).copied()
     }
 
-    fn learn(&mut self, from: DirectorId, replica: u64) {
-        if !self.routes.contains_key(&replica) && self.learned.len() < 1024 {
-            self.learned.insert(replica, from);
+    fn learn_route(&mut self, from: DirectorId, replica: u64) {
+        if !self.routes.contains_key(&replica) && self.learned_routes.len() < 1024 {
+            self.learned_routes.insert(replica, from);
         }
     }
 
-    fn take_message(&mut self, from: DirectorId, envelope: RaftEnvelope) {
-        self.learn(from, envelope.address.from);
+    fn handle_message(&mut self, from: DirectorId, envelope: RaftEnvelope) {
+        self.learn_route(from, envelope.address.from);
         let mut message = Message::default();
         if message.merge_from_bytes(&envelope.message).is_err() {
             count(&self.config.metrics.messages_malformed);
             return;
         }
         let address = envelope.address;
-        let honest = message.from == address.from && message.to == address.to;
-        match self.addressed(address).filter(|_| honest) {
+        let is_consistent = message.from == address.from && message.to == address.to;
+        match self.group_for_address(address).filter(|_| is_consistent) {
             Some(group) => group.step(message),
             None => count(&self.config.metrics.messages_mismatched),
         }
     }
 
-    fn take_snapshot(&mut self, from: DirectorId, address: Address, mut m: Message, image: Bytes) {
-        self.learn(from, address.from);
-        match self.addressed(address) {
+    fn handle_snapshot(
+        &mut self,
+        from: DirectorId,
+        address: Address,
+        mut m: Message,
+        image: Bytes,
+    ) {
+        self.learn_route(from, address.from);
+        match self.group_for_address(address) {
             Some(group) => {
                 m.mut_snapshot().data = image;
                 group.step(m);
@@ -295,7 +301,7 @@ impl<M: Machine> Driver<M> {
         let to = address.to;
         let group = self.groups.iter_mut().find(|g| g.address(to) == address);
         if let Some(group) = group {
-            group.sending.remove(&to);
+            group.transfers.remove(&to);
             let status = if ok { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
             group.raw.report_snapshot(to, status);
         }
@@ -303,13 +309,13 @@ impl<M: Machine> Driver<M> {
 
     fn tick(&mut self, now: Duration) -> Result<(), String> {
         self.ticks += 1;
-        for group in self.groups.iter_mut().filter(|g| !g.halted()) {
+        for group in self.groups.iter_mut().filter(|g| !g.is_halted()) {
             group.tick();
-            group.machine.go_on();
+            group.machine.tick();
             group.reads.expire(now);
         }
         if self.ticks.is_multiple_of(2) {
-            self.lead(now)?;
+            self.run_leader_tasks(now)?;
         }
         self.catch_up(now);
         if let Some(feed) = &self.feed {
@@ -322,6 +328,6 @@ impl<M: Machine> Driver<M> {
             return Ok(());
         }
         self.watch_disk();
-        self.follow_forms()
+        self.follow_generations()
     }
 }

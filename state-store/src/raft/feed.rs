@@ -13,14 +13,14 @@ use crate::store::types::Limits;
 pub struct Feed {
     shards: Vec<Mutex<VecDeque<SessionChange>>>,
     limit: usize,
-    told: AtomicBool,
+    notified: AtomicBool,
 }
 
 impl Feed {
     /// Empty queues.
     pub fn new(shards: u16, limits: &Limits) -> Feed {
         let shards = (0..shards).map(|_| Mutex::default()).collect();
-        Feed { shards, limit: limits.proposals_per_shard, told: AtomicBool::new(false) }
+        Feed { shards, limit: limits.proposals_per_shard, notified: AtomicBool::new(false) }
     }
 
     /// Queues all of the changes or none. `Ok(true)` means that the caller must wake the driver.
@@ -31,7 +31,7 @@ impl Feed {
             return Err(Busy);
         }
         queue.extend(changes);
-        Ok(!self.told.swap(true, Ordering::AcqRel))
+        Ok(!self.notified.swap(true, Ordering::AcqRel))
     }
 
     /// The number of queued changes.
@@ -39,14 +39,14 @@ impl Feed {
         self.shards.iter().map(|q| q.lock().len()).sum()
     }
 
-    pub(super) fn heard(&self) {
-        self.told.store(false, Ordering::Release);
+    pub(super) fn clear_notified(&self) {
+        self.notified.store(false, Ordering::Release);
     }
 
-    pub(crate) fn take(&self, shard: u16, most: usize) -> Vec<SessionChange> {
+    pub(crate) fn take(&self, shard: u16, max: usize) -> Vec<SessionChange> {
         let Some(queue) = self.shards.get(usize::from(shard)) else { return Vec::new() };
         let mut queue = queue.lock();
-        let n = queue.len().min(most);
+        let n = queue.len().min(max);
         queue.drain(..n).collect()
     }
 }

@@ -28,14 +28,14 @@ use crate::store::error::StoreError;
 
 /// Ticks without a message from the leader after which a learner reports no leader. This equals a voter's longest
 /// election timeout.
-const DEAF_TICKS: usize = 2 * ELECTION_TICKS;
+const LEADER_TIMEOUT_TICKS: usize = 2 * ELECTION_TICKS;
 
 /// Bytes of entries that may wait until the storage thread can take them.
 const UNSTABLE_BYTES: usize = 32 << 20;
 
 /// Identifies a replica by its group, the group's generation and its replica ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Place {
+pub struct ReplicaKey {
     /// The group.
     pub group: u16,
     /// Its generation.
@@ -44,7 +44,7 @@ pub struct Place {
     pub replica: u64,
 }
 
-impl Place {
+impl ReplicaKey {
     /// The group's human-readable name.
     pub fn name(&self) -> String {
         match self.group {
@@ -63,70 +63,74 @@ fn mix(seed: u64, salt: u64) -> u64 {
 }
 
 /// Which replica the disk holds for this group, if any.
-pub fn stored_place(db: &Database, group: u16) -> Result<Option<Place>, StoreError> {
+pub fn stored_replica(db: &Database, group: u16) -> Result<Option<ReplicaKey>, StoreError> {
     let meta = read_meta(db, group)?;
-    Ok(meta.map(|m| Place { group, generation: m.generation, replica: m.replica }))
+    Ok(meta.map(|m| ReplicaKey { group, generation: m.generation, replica: m.replica }))
 }
 
 /// Creates a group with these records and this replica as its first voter, and syncs it to disk.
 ///
 /// Its log starts after entry 1 of term 1, so that every other replica starts from a snapshot and receives the records
 /// and the configuration together.
-pub fn bootstrap(db: &Database, place: Place, records: &Records) -> Result<(), StoreError> {
-    bootstrap_in_term(db, place, 1, records)
+pub fn bootstrap(
+    db: &Database,
+    replica_key: ReplicaKey,
+    records: &Records,
+) -> Result<(), StoreError> {
+    bootstrap_in_term(db, replica_key, 1, records)
 }
 
 /// [`bootstrap`] for a group whose terms must keep increasing.
 pub(super) fn bootstrap_in_term(
     db: &Database,
-    place: Place,
+    replica_key: ReplicaKey,
     term: u64,
     records: &Records,
 ) -> Result<(), StoreError> {
-    let conf = ConfState::from((vec![place.replica], vec![]));
-    write_start(db, place, (1, term), &conf, records)
+    let conf = ConfState::from((vec![replica_key.replica], vec![]));
+    write_start(db, replica_key, (1, term), &conf, records)
 }
 
 /// Makes an empty replica that waits for its leader.
-pub fn found_empty(db: &Database, place: Place) -> Result<(), StoreError> {
-    write_start(db, place, (0, 0), &ConfState::default(), &Vec::new())
+pub fn create_empty(db: &Database, replica_key: ReplicaKey) -> Result<(), StoreError> {
+    write_start(db, replica_key, (0, 0), &ConfState::default(), &Vec::new())
 }
 
 fn write_start(
     db: &Database,
-    place: Place,
+    replica_key: ReplicaKey,
     (index, term): (u64, u64),
     conf: &ConfState,
     records: &Records,
 ) -> Result<(), StoreError> {
     let mut batch = Batch::default();
-    storage::wipe_group(&mut batch, place.group);
+    storage::wipe_group(&mut batch, replica_key.group);
     let meta = GroupMeta {
-        generation: place.generation,
-        replica: place.replica,
+        generation: replica_key.generation,
+        replica: replica_key.replica,
         applied: index,
         applied_term: term,
         conf_state: conf.write_to_bytes().map_err(|e| db.corrupt(e))?,
     };
-    batch.put(storage::key(place.group, Tag::Meta, &[]), codec::encode(&meta));
+    batch.put(storage::key(replica_key.group, Tag::Meta, &[]), codec::encode(&meta));
     let hard = HardState { term, commit: index, ..HardState::default() };
     let hard = hard.write_to_bytes().map_err(|e| db.corrupt(e))?;
-    batch.put(storage::key(place.group, Tag::HardState, &[]), hard);
+    batch.put(storage::key(replica_key.group, Tag::HardState, &[]), hard);
     for (key, value) in records {
-        batch.put(storage::key(place.group, Tag::Record, key), value.as_slice());
+        batch.put(storage::key(replica_key.group, Tag::Record, key), value.as_slice());
     }
     db.write(&batch, true)
 }
 
 /// A snapshot that is being sent to a peer.
-pub(super) struct Sending {
+pub(super) struct SnapshotTransfer {
     pub index: u64,
     pub since: Duration,
 }
 
 /// A replica and its state machine. Lives on its driver's thread.
 pub struct Group<M> {
-    pub(super) place: Place,
+    pub(super) replica_key: ReplicaKey,
     pub(super) raw: RawNode<Log>,
     pub(super) machine: M,
     pub(super) state: Arc<GroupState>,
@@ -141,14 +145,14 @@ pub struct Group<M> {
     pub(super) barriers: BTreeMap<u64, (u64, oneshot::Sender<u64>)>,
     /// When entries were proposed here, by last index.
     pub(super) proposed: VecDeque<(u64, Duration)>,
-    pub(super) sending: BTreeMap<u64, Sending>,
+    pub(super) transfers: BTreeMap<u64, SnapshotTransfer>,
     pub(super) checkpointing: bool,
     /// The last entries of the latest checkpoints.
     pub(super) checkpoints: VecDeque<u64>,
     pub(super) leader: u64,
     pub(super) joint_since: Option<Duration>,
     /// Set until a leader's heartbeat shows how much of the log this replica had acknowledged before it started.
-    unproven: bool,
+    log_unverified: bool,
     halted: bool,
 }
 
@@ -156,39 +160,42 @@ impl<M: Machine> Group<M> {
     /// Opens a replica from disk. `load` builds the state machine from the stored records.
     pub fn open(
         db: &Database,
-        place: Place,
+        replica_key: ReplicaKey,
         config: &DriverConfig,
         load: impl FnOnce(Records) -> Result<M, String>,
     ) -> Result<Group<M>, StoreError> {
-        let prefix = storage::key(place.group, Tag::Record, &[]);
+        let prefix = storage::key(replica_key.group, Tag::Record, &[]);
         let records: Records = db
-            .range(&prefix, &storage::end(place.group, Tag::Record))
+            .range(&prefix, &storage::end(replica_key.group, Tag::Record))
             .map(|row| row.map(|(k, v)| (k[prefix.len()..].to_vec(), v)))
             .collect::<Result<_, _>>()?;
-        let machine = load(records).map_err(|e| db.corrupt(format!("{}: {e}", place.name())))?;
-        Self::open_with(db, place, config, Arc::default(), machine)
+        let machine =
+            load(records).map_err(|e| db.corrupt(format!("{}: {e}", replica_key.name())))?;
+        Self::open_with(db, replica_key, config, Arc::default(), machine)
     }
 
     /// Opens a replica with an existing state machine.
     pub(super) fn open_with(
         db: &Database,
-        place: Place,
+        replica_key: ReplicaKey,
         driver: &DriverConfig,
         state: Arc<GroupState>,
         machine: M,
     ) -> Result<Group<M>, StoreError> {
-        let meta = read_meta(db, place.group)?
-            .ok_or_else(|| db.corrupt(format!("{} is missing", place.name())))?;
-        let log = Log::open(db, place.group, &meta)?;
-        let config = config(place.replica, meta.applied);
-        let raw = RawNode::new(&config, log, &logger::logger(&place.name()))
-            .map_err(|e| db.corrupt(format!("{}: {e}", place.name())))?;
+        let meta = read_meta(db, replica_key.group)?
+            .ok_or_else(|| db.corrupt(format!("{} is missing", replica_key.name())))?;
+        let log = Log::open(db, replica_key.group, &meta)?;
+        let config = config(replica_key.replica, meta.applied);
+        let raw = RawNode::new(&config, log, &logger::logger(&replica_key.name()))
+            .map_err(|e| db.corrupt(format!("{}: {e}", replica_key.name())))?;
         state.set_conf(raw.store().conf().clone());
-        state.set_replica(place.replica);
-        let seed =
-            mix(mix(mix(driver.seed, place.group.into()), place.replica), place.generation.into());
+        state.set_replica(replica_key.replica);
+        let seed = mix(
+            mix(mix(driver.seed, replica_key.group.into()), replica_key.replica),
+            replica_key.generation.into(),
+        );
         let group = Group {
-            place,
+            replica_key,
             raw,
             machine,
             state,
@@ -196,20 +203,20 @@ impl<M: Machine> Group<M> {
             seed,
             db: db.clone(),
             pending: VecDeque::new(),
-            reads: Reads::after(seed),
+            reads: Reads::starting_after(seed),
             inflight: Inflight::default(),
             barriers: BTreeMap::new(),
             proposed: VecDeque::new(),
-            sending: BTreeMap::new(),
+            transfers: BTreeMap::new(),
             checkpointing: false,
             checkpoints: VecDeque::new(),
             leader: 0,
             joint_since: None,
-            unproven: place.group == Address::CONTROL && meta.applied > 0,
+            log_unverified: replica_key.group == Address::CONTROL && meta.applied > 0,
             halted: false,
         };
         group.publish();
-        group.state.set_generation(place.generation);
+        group.state.set_generation(replica_key.generation);
         Ok(group)
     }
 
@@ -222,22 +229,22 @@ impl<M: Machine> Group<M> {
         &self.state
     }
 
-    pub(super) fn halted(&self) -> bool {
+    pub(super) fn is_halted(&self) -> bool {
         self.halted
     }
 
     /// Stops this replica permanently and records the reason.
-    pub(super) fn halt(&mut self, why: &str) {
+    pub(super) fn halt(&mut self, reason: &str) {
         if !self.halted {
-            tracing::error!(group = self.place.name(), why, "halting this replica");
+            tracing::error!(group = self.replica_key.name(), reason, "halting this replica");
         }
         self.halted = true;
-        self.state.halt(why);
+        self.state.halt(reason);
         self.reads.fail_all();
         self.barriers.clear();
     }
 
-    pub(super) fn leads(&self) -> bool {
+    pub(super) fn is_leader(&self) -> bool {
         self.raw.raft.state == StateRole::Leader
     }
 
@@ -245,18 +252,20 @@ impl<M: Machine> Group<M> {
     /// elections, so raft-rs never clears its last leader.
     pub(super) fn leader(&self) -> u64 {
         let raft = &self.raw.raft;
-        let deaf = !self.leads() && !raft.promotable() && raft.election_elapsed >= DEAF_TICKS;
-        if deaf { 0 } else { raft.leader_id }
+        let timed_out = !self.is_leader()
+            && !raft.promotable()
+            && raft.election_elapsed >= LEADER_TIMEOUT_TICKS;
+        if timed_out { 0 } else { raft.leader_id }
     }
 
     pub(super) fn address(&self, to: u64) -> Address {
-        let Place { group, generation, replica } = self.place;
+        let ReplicaKey { group, generation, replica } = self.replica_key;
         Address { group, generation, from: replica, to }
     }
 
     /// Whether this replica is the only voter.
-    pub(super) fn alone(&self) -> bool {
-        let (conf, me) = (self.raw.store().conf(), self.place.replica);
+    pub(super) fn is_sole_voter(&self) -> bool {
+        let (conf, me) = (self.raw.store().conf(), self.replica_key.replica);
         conf.voters == [me] && conf.voters_outgoing.iter().all(|voter| *voter == me)
     }
 
@@ -264,12 +273,12 @@ impl<M: Machine> Group<M> {
     /// A sole voter sends none and raft-rs elects it at once, so it must wait for its writes before it campaigns.
     pub(super) fn may_campaign(&self) -> bool {
         let log = &self.raw.raft.raft_log;
-        !self.alone() || (self.inflight.is_empty() && log.persisted == log.last_index())
+        !self.is_sole_voter() || (self.inflight.is_empty() && log.persisted == log.last_index())
     }
 
     /// Advances the replica's clock by one tick.
     pub(super) fn tick(&mut self) {
-        if self.leads() || self.may_campaign() {
+        if self.is_leader() || self.may_campaign() {
             // raft-rs draws its election timeout from the thread's generator; this one overrides it.
             let spread = mix(self.seed, self.raw.raft.term) as usize % ELECTION_TICKS;
             self.raw.raft.set_randomized_election_timeout(ELECTION_TICKS + spread);
@@ -277,52 +286,52 @@ impl<M: Machine> Group<M> {
         }
         // A learner that loses or regains contact with its leader produces no `Ready`, so publish the change here.
         if self.leader() != self.leader {
-            self.show();
+            self.update_status();
         }
     }
 
     /// Takes the messages that need not wait for pending writes, provided that term and vote are on disk: all of a
     /// leader's messages, and other replicas' messages that depend only on the term.
     pub(super) fn take_urgent(&mut self) -> Vec<Message> {
-        let (leads, hard) = (self.leads(), self.raw.store().hard());
-        let decided = (hard.term, hard.vote);
+        let (is_leader, hard) = (self.is_leader(), self.raw.store().hard());
+        let persisted = (hard.term, hard.vote);
         let raft = &mut self.raw.raft;
         if raft.msgs.is_empty()
-            || !self.inflight.vote_is_safe()
-            || (raft.term, raft.vote) != decided
+            || !self.inflight.is_vote_persisted()
+            || (raft.term, raft.vote) != persisted
         {
             return Vec::new();
         }
         let all = std::mem::take(&mut raft.msgs);
-        if leads {
+        if is_leader {
             return all;
         }
-        let (urgent, bound) = all.into_iter().partition(|m| {
+        let (urgent, deferred) = all.into_iter().partition(|m| {
             use MessageType::{MsgHeartbeatResponse, MsgReadIndex};
             matches!(m.get_msg_type(), MsgHeartbeatResponse | MsgReadIndex)
         });
-        raft.msgs = bound;
+        raft.msgs = deferred;
         urgent
     }
 
     /// Whether a message can be processed now. The sender retransmits messages that are dropped here.
-    fn takes(&self, message: &Message) -> bool {
+    fn accepts(&self, message: &Message) -> bool {
         use MessageType::{
             MsgAppend, MsgRequestPreVoteResponse, MsgRequestVoteResponse, MsgTimeoutNow,
         };
         match message.get_msg_type() {
             MsgTimeoutNow | MsgRequestVoteResponse | MsgRequestPreVoteResponse => {
-                self.leads() || self.may_campaign()
+                self.is_leader() || self.may_campaign()
             }
             // Appends would fill a gap left by lost entries before a heartbeat could reveal it.
-            MsgAppend if self.unproven => false,
+            MsgAppend if self.log_unverified => false,
             // While the disk lags, entries accumulate in memory.
             MsgAppend if !message.entries.is_empty() => {
-                let room = self.raw.raft.raft_log.unstable.entries_size < UNSTABLE_BYTES;
-                if !room {
+                let has_room = self.raw.raft.raft_log.unstable.entries_size < UNSTABLE_BYTES;
+                if !has_room {
                     count(&self.metrics.messages_dropped);
                 }
-                room
+                has_room
             }
             _ => true,
         }
@@ -330,12 +339,12 @@ impl<M: Machine> Group<M> {
 
     /// Returns an error message if a leader's heartbeat shows that this replica has lost entries that it acknowledged.
     /// A heartbeat's commit index never exceeds the recipient's acknowledged index. raft-rs would panic in this case.
-    fn forgotten(&self, message: &Message) -> Option<String> {
+    fn detect_lost_entries(&self, message: &Message) -> Option<String> {
         let (raft, last) = (&self.raw.raft, self.raw.raft.raft_log.last_index());
-        let lacks = message.get_msg_type() == MessageType::MsgHeartbeat
+        let is_missing = message.get_msg_type() == MessageType::MsgHeartbeat
             && message.term >= raft.term
             && message.commit > last;
-        lacks.then(|| {
+        is_missing.then(|| {
             format!(
                 "the disk has lost synced writes: this replica has acknowledged entry {}, but its log ends at {last}",
                 message.commit
@@ -345,31 +354,31 @@ impl<M: Machine> Group<M> {
 
     /// Processes a message from another replica.
     pub(super) fn step(&mut self, message: Message) {
-        if self.halted || !self.takes(&message) {
+        if self.halted || !self.accepts(&message) {
             return;
         }
-        if let Some(why) = self.forgotten(&message) {
-            self.state.set_forgetful();
-            self.halt(&why);
+        if let Some(reason) = self.detect_lost_entries(&message) {
+            self.state.set_lost_entries();
+            self.halt(&reason);
             return;
         }
         let heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
-        self.unproven &= !(heartbeat && message.term >= self.raw.raft.term);
+        self.log_unverified &= !(heartbeat && message.term >= self.raw.raft.term);
         if let Err(e) = self.raw.step(message) {
-            tracing::trace!(group = self.place.name(), %e, "message rejected");
+            tracing::trace!(group = self.replica_key.name(), %e, "message rejected");
         }
     }
 
     /// Proposes an entry. Returns false if this replica is not the leader or is full.
     pub(super) fn propose(&mut self, data: Vec<u8>, now: Duration) -> bool {
-        if self.halted || !self.leads() {
+        if self.halted || !self.is_leader() {
             return false;
         }
-        let taken = self.raw.propose(Vec::new(), data).is_ok();
-        if taken && self.proposed.len() < 4096 {
+        let accepted = self.raw.propose(Vec::new(), data).is_ok();
+        if accepted && self.proposed.len() < 4096 {
             self.proposed.push_back((self.raw.raft.raft_log.last_index(), now));
         }
-        taken
+        accepted
     }
 
     /// Applies committed entries.
@@ -395,8 +404,8 @@ impl<M: Machine> Group<M> {
                     }
                 }
             };
-            if let Err(why) = result {
-                self.halt(&format!("entry {index} cannot be applied: {why}"));
+            if let Err(reason) = result {
+                self.halt(&format!("entry {index} cannot be applied: {reason}"));
                 return;
             }
             self.raw.mut_store().set_applied(index);
@@ -431,7 +440,7 @@ impl<M: Machine> Group<M> {
         disk.write_through(batch)?;
         let conf = self.raw.apply_conf_change(change).map_err(|e| e.to_string())?;
         tracing::info!(
-            group = self.place.name(),
+            group = self.replica_key.name(),
             voters = ?conf.voters,
             learners = ?conf.learners,
             outgoing = ?conf.voters_outgoing,
@@ -456,13 +465,13 @@ impl<M: Machine> Group<M> {
         self.state.set_conf(meta.get_conf_state().clone());
         self.put_checkpoint(batch)?;
         count(&self.metrics.snapshots_installed);
-        tracing::info!(group = self.place.name(), index = meta.index, "snapshot installed");
+        tracing::info!(group = self.replica_key.name(), index = meta.index, "snapshot installed");
         Ok(())
     }
 
     /// Adds the state machine's changed records and its applied position to a batch.
     pub(super) fn put_checkpoint(&mut self, batch: &mut Batch) -> Result<(), String> {
-        let group = self.place.group;
+        let group = self.replica_key.group;
         let dirty = self.machine.take_dirty();
         if dirty.replaced {
             let from = storage::key(group, Tag::Record, &[]);
@@ -475,7 +484,7 @@ impl<M: Machine> Group<M> {
                 None => batch.delete(key),
             }
         }
-        let meta = self.raw.store().meta(self.place.generation, self.place.replica);
+        let meta = self.raw.store().meta(self.replica_key.generation, self.replica_key.replica);
         let meta = meta.map_err(|e| e.to_string())?;
         batch.put(storage::key(group, Tag::Meta, &[]), codec::encode(&meta));
         self.raw.mut_store().checkpoint_begun();
@@ -485,15 +494,15 @@ impl<M: Machine> Group<M> {
     /// Whether a replica is active and lacks few entries. Valid only on the leader.
     pub(super) fn replica_caught_up(&self, replica: u64) -> bool {
         let last = self.raw.raft.raft_log.last_index();
-        replica == self.place.replica
+        replica == self.replica_key.replica
             || self.raw.raft.prs().get(replica).is_some_and(|p| {
                 p.recent_active && p.matched > 0 && p.matched + CAUGHT_UP_ENTRIES >= last
             })
     }
 
     /// Handles a change of leader, and publishes the replica's progress.
-    pub(super) fn show(&mut self) {
-        self.notice_leader();
+    pub(super) fn update_status(&mut self) {
+        self.handle_leader_change();
         self.publish();
     }
 
@@ -505,19 +514,19 @@ impl<M: Machine> Group<M> {
             committed: raft.raft_log.committed,
             applied: self.raw.store().applied(),
             sessions: self.machine.sessions(),
-            leads: self.leads() && !self.halted,
+            is_leader: self.is_leader() && !self.halted,
         });
     }
 
-    fn notice_leader(&mut self) {
-        let now = self.leader();
-        if now != self.leader {
-            self.leader = now;
+    fn handle_leader_change(&mut self) {
+        let leader = self.leader();
+        if leader != self.leader {
+            self.leader = leader;
             count(&self.metrics.leader_changes);
             self.machine.role_changed();
             self.proposed.clear();
             self.reads.fail_all();
-            if now != self.place.replica {
+            if leader != self.replica_key.replica {
                 self.barriers.clear();
             }
         }

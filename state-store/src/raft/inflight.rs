@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use raft::eraftpb::Message;
 
-struct Decision {
+struct PendingReady {
     /// The number of the raft-rs `Ready`.
     number: u64,
     /// Whether it still has to be written.
@@ -15,50 +15,56 @@ struct Decision {
 /// Pending `Ready`s, in order.
 #[derive(Default)]
 pub struct Inflight {
-    decisions: VecDeque<Decision>,
+    pending: VecDeque<PendingReady>,
     /// The last pending `Ready` that changes the term or vote, or 0 if both are on disk.
-    vital: u64,
+    last_vote_change: u64,
 }
 
 impl Inflight {
-    /// Adds a `Ready`. `unwritten` means that it must be written, and `vital` that it changes the term or vote.
+    /// Adds a `Ready`. `unwritten` means that it must be written, and `last_vote_change` that it changes the term or vote.
     /// `messages` may be sent only after it is on disk.
-    pub fn add(&mut self, number: u64, unwritten: bool, vital: bool, messages: Vec<Message>) {
-        if vital {
-            self.vital = number;
+    pub fn add(
+        &mut self,
+        number: u64,
+        unwritten: bool,
+        changes_vote: bool,
+        messages: Vec<Message>,
+    ) {
+        if changes_vote {
+            self.last_vote_change = number;
         }
-        self.decisions.push_back(Decision { number, unwritten, messages });
+        self.pending.push_back(PendingReady { number, unwritten, messages });
     }
 
     /// Marks the `Ready`s up to this number as written.
-    pub fn written(&mut self, number: u64) {
-        for decision in self.decisions.iter_mut().take_while(|d| d.number <= number) {
-            decision.unwritten = false;
+    pub fn mark_written(&mut self, number: u64) {
+        for ready in self.pending.iter_mut().take_while(|d| d.number <= number) {
+            ready.unwritten = false;
         }
     }
 
     /// Removes the written `Ready`s from the front. Returns the number of the last one, and their messages.
     pub fn take_done(&mut self) -> Option<(u64, Vec<Message>)> {
         let (mut last, mut messages) = (None, Vec::new());
-        while self.decisions.front().is_some_and(|d| !d.unwritten) {
-            let Some(decision) = self.decisions.pop_front() else { break };
-            last = Some(decision.number);
-            messages.extend(decision.messages);
-            if self.vital <= decision.number {
-                self.vital = 0;
+        while self.pending.front().is_some_and(|d| !d.unwritten) {
+            let Some(ready) = self.pending.pop_front() else { break };
+            last = Some(ready.number);
+            messages.extend(ready.messages);
+            if self.last_vote_change <= ready.number {
+                self.last_vote_change = 0;
             }
         }
         last.map(|number| (number, messages))
     }
 
     /// Whether the current term and vote are on disk.
-    pub fn vote_is_safe(&self) -> bool {
-        self.vital == 0
+    pub fn is_vote_persisted(&self) -> bool {
+        self.last_vote_change == 0
     }
 
     /// Whether no `Ready` is pending.
     pub fn is_empty(&self) -> bool {
-        self.decisions.is_empty()
+        self.pending.is_empty()
     }
 }
 
@@ -83,9 +89,9 @@ mod tests {
         inflight.add(3, false, false, to(3));
         inflight.add(4, true, false, to(4));
         assert_eq!(done(&mut inflight), None);
-        inflight.written(2);
+        inflight.mark_written(2);
         assert_eq!(done(&mut inflight), Some((3, vec![2, 3])));
-        inflight.written(4);
+        inflight.mark_written(4);
         assert_eq!(done(&mut inflight), Some((4, vec![4])));
         assert!(inflight.is_empty());
         assert_eq!(done(&mut inflight), None);
@@ -97,11 +103,11 @@ mod tests {
         inflight.add(1, true, true, Vec::new());
         inflight.add(2, true, true, Vec::new());
         inflight.add(3, true, false, Vec::new());
-        inflight.written(1);
+        inflight.mark_written(1);
         done(&mut inflight);
-        assert!(!inflight.vote_is_safe());
-        inflight.written(2);
+        assert!(!inflight.is_vote_persisted());
+        inflight.mark_written(2);
         done(&mut inflight);
-        assert!(inflight.vote_is_safe() && !inflight.is_empty());
+        assert!(inflight.is_vote_persisted() && !inflight.is_empty());
     }
 }

@@ -15,7 +15,7 @@ use crate::store::error::StoreError;
 
 /// A snapshot that is ready to be sent.
 #[derive(Clone)]
-pub struct Prepared {
+pub struct PreparedSnapshot {
     /// The last entry in it.
     pub index: u64,
     /// Its term.
@@ -25,7 +25,7 @@ pub struct Prepared {
     /// A [`crate::codec::disk::MachineImage`] frame.
     pub image: Bytes,
     /// When it was made.
-    pub made: std::time::Duration,
+    pub created_at: std::time::Duration,
 }
 
 /// The log of one replica.
@@ -42,9 +42,9 @@ pub struct Log {
     tail: Tail,
     /// Bytes of entries after the last checkpoint.
     bytes_since_checkpoint: u64,
-    pub(super) prepared: Option<Prepared>,
+    pub(super) prepared: Option<PreparedSnapshot>,
     /// A replica that needs a snapshot while no suitable one is prepared.
-    wanted: Cell<Option<u64>>,
+    snapshot_requester: Cell<Option<u64>>,
 }
 
 fn raft_error(e: StoreError) -> RaftError {
@@ -80,10 +80,10 @@ impl Log {
             applied: meta.applied,
             truncated,
             last: truncated,
-            tail: Tail::behind(truncated.0),
+            tail: Tail::starting_after(truncated.0),
             bytes_since_checkpoint: 0,
             prepared: None,
-            wanted: Cell::new(None),
+            snapshot_requester: Cell::new(None),
         };
         let from = storage::key(group, Tag::Entry, &(truncated.0 + 1).to_be_bytes());
         for row in db.range(&from, &storage::end(group, Tag::Entry)) {
@@ -95,7 +95,7 @@ impl Log {
                 )));
             }
             log.push(entry);
-            log.tail.stored(log.last.0);
+            log.tail.mark_stored(log.last.0);
         }
         if log.last.0 < meta.applied {
             return Err(db.corrupt(format!(
@@ -117,7 +117,7 @@ impl Log {
     }
 
     /// Appends entries, replacing conflicting ones. They can be read at once; `number` names the
-    /// write for [`Log::written`].
+    /// write for [`Log::mark_written`].
     pub fn append(
         &mut self,
         batch: &mut Batch,
@@ -126,7 +126,7 @@ impl Log {
     ) -> Result<(), StoreError> {
         let Some(first) = entries.first() else { return Ok(()) };
         if first.index <= self.last.0 {
-            self.cut_from(batch, first.index);
+            self.truncate_from(batch, first.index);
         }
         for entry in entries {
             let bytes = entry.write_to_bytes().map_err(|e| self.db.corrupt(e))?;
@@ -138,24 +138,24 @@ impl Log {
     }
 
     /// All writes up to this number are done.
-    pub fn written(&mut self, number: u64) {
-        self.tail.written(number);
+    pub fn mark_written(&mut self, number: u64) {
+        self.tail.mark_written(number);
     }
 
-    fn cut_from(&mut self, batch: &mut Batch, index: u64) {
-        for gone in index..=self.last.0 {
-            batch.delete(storage::key(self.group, Tag::Entry, &gone.to_be_bytes()));
+    fn truncate_from(&mut self, batch: &mut Batch, index: u64) {
+        for removed in index..=self.last.0 {
+            batch.delete(storage::key(self.group, Tag::Entry, &removed.to_be_bytes()));
         }
-        self.tail.cut_from(index);
+        self.tail.truncate_from(index);
         // The term of the new last entry is not needed: entries follow in the same batch.
         self.last = (index - 1, 0);
     }
 
     /// Sets term, vote and commit index. Returns whether the term or vote changed.
     pub fn set_hard(&mut self, hard: &HardState) -> bool {
-        let vital = hard.term != self.hard.term || hard.vote != self.hard.vote;
+        let changes_vote = hard.term != self.hard.term || hard.vote != self.hard.vote;
         self.hard = HardState { commit: self.hard.commit.max(hard.commit), ..hard.clone() };
-        vital
+        changes_vote
     }
 
     /// The latest term, vote and commit index, which may not be on disk yet.
@@ -183,7 +183,7 @@ impl Log {
         );
         self.truncated = (meta.index, meta.term);
         self.last = self.truncated;
-        self.tail = Tail::behind(meta.index);
+        self.tail = Tail::starting_after(meta.index);
         self.bytes_since_checkpoint = 0;
         self.applied = meta.index;
         self.conf = meta.get_conf_state().clone();
@@ -210,7 +210,7 @@ impl Log {
             storage::key(self.group, Tag::Entry, &(index + 1).to_be_bytes()),
         );
         self.truncated = (index, term);
-        self.tail.forget_to(index);
+        self.tail.discard_through(index);
         if self.prepared.as_ref().is_some_and(|p| p.index < index) {
             self.prepared = None;
         }
@@ -250,13 +250,13 @@ impl Log {
     }
 
     /// Whether a replica needs a snapshot.
-    pub fn wants(&self) -> bool {
-        self.wanted.get().is_some()
+    pub fn needs_snapshot(&self) -> bool {
+        self.snapshot_requester.get().is_some()
     }
 
     /// Returns and clears the replica that needs a snapshot, if there is one.
-    pub fn take_wanted(&self) -> Option<u64> {
-        self.wanted.take()
+    pub fn take_snapshot_requester(&self) -> Option<u64> {
+        self.snapshot_requester.take()
     }
 
     /// The metadata for a checkpoint of the current state.
@@ -363,15 +363,15 @@ impl Storage for Log {
     }
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        let serves = |p: &&Prepared| {
+        let is_suitable = |p: &&PreparedSnapshot| {
             p.index >= request_index
                 && p.index >= self.truncated.0
                 && (p.conf.voters.contains(&to)
                     || p.conf.learners.contains(&to)
                     || p.conf.voters_outgoing.contains(&to))
         };
-        let Some(prepared) = self.prepared.as_ref().filter(serves) else {
-            self.wanted.set(Some(to));
+        let Some(prepared) = self.prepared.as_ref().filter(is_suitable) else {
+            self.snapshot_requester.set(Some(to));
             return Err(RaftError::Store(StorageError::SnapshotTemporarilyUnavailable));
         };
         let mut snapshot = Snapshot::default();
@@ -410,7 +410,7 @@ mod tests {
         let mut batch = Batch::default();
         log.append(&mut batch, entries, 1).unwrap();
         db.write(&batch, false).unwrap();
-        log.written(1);
+        log.mark_written(1);
     }
 
     fn indexes(log: &Log, low: u64, high: u64) -> Vec<(u64, u64)> {
@@ -425,15 +425,15 @@ mod tests {
         append(&db, &mut log, &[entry(3, 2, 1)]);
         assert_eq!(indexes(&log, 2, 4), [(2, 1), (3, 2)]);
         let meta = GroupMeta { applied: 1, applied_term: 1, ..GroupMeta::default() };
-        let again = Log::open(&db, 3, &meta).unwrap();
-        assert_eq!(again.last.0, 3);
-        assert_eq!(indexes(&again, 2, 4), [(2, 1), (3, 2)]);
+        let reopened = Log::open(&db, 3, &meta).unwrap();
+        assert_eq!(reopened.last.0, 3);
+        assert_eq!(indexes(&reopened, 2, 4), [(2, 1), (3, 2)]);
     }
 
     #[test]
     fn old_entries_are_read_from_disk_and_truncation_forgets_them() {
         let (_dir, db, mut log) = open();
-        let entries: Vec<Entry> = (2..12).map(|i| entry(i, 1, tail::BYTES / 4)).collect();
+        let entries: Vec<Entry> = (2..12).map(|i| entry(i, 1, tail::MAX_BYTES / 4)).collect();
         append(&db, &mut log, &entries);
         assert!(log.tail.first() > Some(6), "the tail is bounded");
         assert_eq!(indexes(&log, 2, 12).len(), 10);
@@ -446,22 +446,22 @@ mod tests {
         assert!(matches!(log.term(7), Err(RaftError::Store(StorageError::Compacted))));
         assert_eq!(log.term(8).unwrap(), 1);
         let meta = GroupMeta { applied: 9, applied_term: 1, ..GroupMeta::default() };
-        let again = Log::open(&db, 3, &meta).unwrap();
-        assert_eq!((again.truncated.0, again.last.0), (8, 11));
+        let reopened = Log::open(&db, 3, &meta).unwrap();
+        assert_eq!((reopened.truncated.0, reopened.last.0), (8, 11));
     }
 
     #[test]
     fn missing_snapshot_is_requested_once() {
         let (_dir, _db, mut log) = open();
         assert!(log.snapshot(0, 9).is_err());
-        assert_eq!((log.take_wanted(), log.take_wanted()), (Some(9), None));
+        assert_eq!((log.take_snapshot_requester(), log.take_snapshot_requester()), (Some(9), None));
         let conf = ConfState::from((vec![1], vec![9]));
-        log.prepared = Some(Prepared {
+        log.prepared = Some(PreparedSnapshot {
             index: 5,
             term: 1,
             conf,
             image: Bytes::new(),
-            made: std::time::Duration::ZERO,
+            created_at: std::time::Duration::ZERO,
         });
         assert_eq!(log.snapshot(0, 9).unwrap().get_metadata().index, 5);
         assert!(

@@ -23,7 +23,7 @@ pub trait Machine: Send + 'static {
 
     /// Called when a sink for applied changes may have been attached. Sends it the whole state, or returns false if
     /// there is no sink.
-    fn attached(&mut self) -> bool {
+    fn sync_sink(&mut self) -> bool {
         false
     }
 
@@ -33,27 +33,27 @@ pub trait Machine: Send + 'static {
     }
 
     /// Called on the leader a few times a second. Returns entries that the state machine itself wants to propose.
-    fn as_leader(&mut self, now_ms: u64) -> Vec<Vec<u8>>;
+    fn leader_proposals(&mut self, now_ms: u64) -> Vec<Vec<u8>>;
 
     /// Leader only: an entry that carries these batches of changes (perhaps none).
-    fn wrap(&mut self, now_ms: u64, batches: Vec<Vec<u8>>) -> Vec<u8>;
+    fn build_entry(&mut self, now_ms: u64, batches: Vec<Vec<u8>>) -> Vec<u8>;
 
     /// Whether a batch that a peer or this director proposes can be applied.
-    fn acceptable(&self, batch: &[u8]) -> bool;
+    fn is_valid_batch(&self, batch: &[u8]) -> bool;
 
     /// Called when the group's leader changes.
     fn role_changed(&mut self);
 
     /// The generation that the control group has set for this group, and the replica that bootstraps it. `None` if the
     /// group only ever has one generation.
-    fn form(&self) -> Option<(u32, u64)>;
+    fn target_generation(&self) -> Option<(u32, u64)>;
 
     /// Called when another replica re-creates the group, so that the new generation lacks this machine's contents.
-    /// Proposes them again and clears the machine. [`Machine::go_on`] later proposes those that do not fit now.
+    /// Proposes them again and clears the machine. [`Machine::tick`] later proposes those that do not fit now.
     fn carry_over(&mut self);
 
     /// Called with every tick.
-    fn go_on(&mut self) {}
+    fn tick(&mut self) {}
 
     /// The members, named by their replicas in this group.
     fn members(&self) -> Vec<MemberView>;

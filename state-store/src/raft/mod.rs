@@ -1,7 +1,7 @@
 //! Groups of replicas on raft-rs, and the threads that drive them.
 //!
 //! One driver serves all session groups, and another serves the control group. A driver is a core that is stepped
-//! ([`Driver::take`], [`Driver::poll`]). Its shell ([`start`]) is a plain thread, so that a busy tokio runtime does not
+//! ([`Driver::handle_input`], [`Driver::poll`]). Its shell ([`start`]) is a plain thread, so that a busy tokio runtime does not
 //! delay it. Each driver also has a storage thread for its writes. A stalled disk therefore delays the work that
 //! depends on those writes, but never a tick or a heartbeat.
 //!
@@ -10,9 +10,10 @@
 mod disk;
 mod driver;
 mod feed;
+mod generation;
 mod group;
 mod inflight;
-mod lead;
+mod leader;
 mod log;
 mod logger;
 pub mod machine;
@@ -20,21 +21,20 @@ mod outbox;
 mod reads;
 mod ready;
 mod recover;
-mod reform;
 mod shell;
+mod slow_work;
 mod status;
 mod tail;
 #[cfg(test)]
 pub(crate) mod tests;
-mod turns;
 mod writer;
 
-pub use disk::{Disk, Ended, Job, Part, Report, Writer};
+pub use disk::{Disk, Job, Report, WriteItem, Writer, WriterStopped};
 pub use driver::{Driver, DriverConfig, Input, Peers, Routes};
 pub use feed::Feed;
-pub use group::{Group, Place, bootstrap, found_empty, stored_place};
-pub use recover::{Last, Rebuild};
-pub use shell::{Handle, Running, Surroundings, inputs, start};
+pub use group::{Group, ReplicaKey, bootstrap, create_empty, stored_replica};
+pub use recover::{LogEnd, Rebuild};
+pub use shell::{DriverThread, Environment, Handle, inputs, start};
 pub use status::{GroupState, Progress};
 
 use std::time::Duration;

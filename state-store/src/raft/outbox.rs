@@ -11,13 +11,13 @@ use raft::eraftpb::{Message, MessageType};
 use super::driver::Peers;
 use crate::codec;
 use crate::codec::wire::{Address, RaftBatch, RaftEnvelope};
-use crate::peer::Lane;
+use crate::peer::TrafficClass;
 
 /// Bytes of messages after which a batch is sent without waiting for more.
 const BATCH_BYTES: usize = 1 << 20;
 
 #[derive(Default)]
-struct Waiting {
+struct PendingBatch {
     batch: RaftBatch,
     bytes: usize,
 }
@@ -25,37 +25,37 @@ struct Waiting {
 /// Collects messages until they are flushed.
 pub struct Outbox {
     peers: Arc<dyn Peers>,
-    waiting: BTreeMap<(DirectorId, Lane), Waiting>,
+    pending: BTreeMap<(DirectorId, TrafficClass), PendingBatch>,
 }
 
 impl Outbox {
     /// An empty outbox.
     pub fn new(peers: Arc<dyn Peers>) -> Outbox {
-        Outbox { peers, waiting: BTreeMap::new() }
+        Outbox { peers, pending: BTreeMap::new() }
     }
 
     /// Adds a message. Snapshots are sent separately.
     pub fn add(&mut self, to: DirectorId, address: Address, message: &Message) {
         let Ok(bytes) = message.write_to_bytes() else { return };
         // Messages that maintain leadership must not queue behind a megabyte of entries.
-        let lane = match message.get_msg_type() {
-            MessageType::MsgAppend | MessageType::MsgAppendResponse => Lane::Log,
-            _ => Lane::Control,
+        let class = match message.get_msg_type() {
+            MessageType::MsgAppend | MessageType::MsgAppendResponse => TrafficClass::Log,
+            _ => TrafficClass::Control,
         };
-        let waiting = self.waiting.entry((to, lane)).or_default();
-        waiting.bytes += bytes.len();
-        waiting.batch.messages.push(RaftEnvelope { address, message: bytes });
-        if waiting.bytes > BATCH_BYTES {
-            let full = std::mem::take(waiting);
-            self.peers.send(to, lane, Bytes::from(codec::encode(&full.batch)));
+        let pending = self.pending.entry((to, class)).or_default();
+        pending.bytes += bytes.len();
+        pending.batch.messages.push(RaftEnvelope { address, message: bytes });
+        if pending.bytes > BATCH_BYTES {
+            let full = std::mem::take(pending);
+            self.peers.send(to, class, Bytes::from(codec::encode(&full.batch)));
         }
     }
 
     /// Sends all collected messages.
     pub fn flush(&mut self) {
-        for ((to, lane), waiting) in std::mem::take(&mut self.waiting) {
-            if !waiting.batch.messages.is_empty() {
-                self.peers.send(to, lane, Bytes::from(codec::encode(&waiting.batch)));
+        for ((to, class), pending) in std::mem::take(&mut self.pending) {
+            if !pending.batch.messages.is_empty() {
+                self.peers.send(to, class, Bytes::from(codec::encode(&pending.batch)));
             }
         }
     }

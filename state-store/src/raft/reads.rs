@@ -7,14 +7,14 @@ use tokio::sync::oneshot;
 use super::status::GroupState;
 
 /// An unanswered round is given up after this.
-const PATIENCE: Duration = Duration::from_secs(1);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The rounds of one replica.
 pub struct Reads {
     /// The last round's number.
     last: u64,
     /// Requests received since the last round began.
-    gathering: Vec<oneshot::Sender<()>>,
+    waiting: Vec<oneshot::Sender<()>>,
     rounds: Vec<Round>,
 }
 
@@ -24,45 +24,45 @@ struct Round {
     /// The index it was confirmed at.
     index: Option<u64>,
     waiters: Vec<oneshot::Sender<()>>,
-    catches_up: bool,
+    is_catch_up: bool,
 }
 
 impl Reads {
     /// Numbers the rounds from `last + 1`. `last` should be random, so that a reply from before a restart cannot
     /// confirm a new round.
-    pub fn after(last: u64) -> Reads {
-        Reads { last, gathering: Vec::new(), rounds: Vec::new() }
+    pub fn starting_after(last: u64) -> Reads {
+        Reads { last, waiting: Vec::new(), rounds: Vec::new() }
     }
 
     /// Requests confirmation of this replica's leadership. On failure the sender is dropped.
-    pub fn ask(&mut self, waiter: oneshot::Sender<()>) {
-        self.gathering.push(waiter);
+    pub fn request(&mut self, waiter: oneshot::Sender<()>) {
+        self.waiting.push(waiter);
     }
 
     /// Whether a request is waiting for a round to begin.
-    pub fn gathering(&self) -> bool {
-        !self.gathering.is_empty()
+    pub fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
     }
 
     /// Whether a round to see if this replica has caught up is under way.
-    pub fn catching_up(&self) -> bool {
-        self.rounds.iter().any(|r| r.catches_up)
+    pub fn is_catching_up(&self) -> bool {
+        self.rounds.iter().any(|r| r.is_catch_up)
     }
 
     /// Begins a round for all waiting requests. Returns an ID for the round that is unique within the group.
-    pub fn begin(&mut self, replica: u64, catches_up: bool, now: Duration) -> Vec<u8> {
+    pub fn begin(&mut self, replica: u64, is_catch_up: bool, now: Duration) -> Vec<u8> {
         self.last = self.last.wrapping_add(1);
-        let waiters = std::mem::take(&mut self.gathering);
+        let waiters = std::mem::take(&mut self.waiting);
         let number = self.last;
-        self.rounds.push(Round { number, since: now, index: None, waiters, catches_up });
-        let mut name = replica.to_be_bytes().to_vec();
-        name.extend_from_slice(&number.to_be_bytes());
-        name
+        self.rounds.push(Round { number, since: now, index: None, waiters, is_catch_up });
+        let mut round_id = replica.to_be_bytes().to_vec();
+        round_id.extend_from_slice(&number.to_be_bytes());
+        round_id
     }
 
     /// A round was confirmed at `index`.
-    pub fn confirmed(&mut self, name: &[u8], index: u64) {
-        let number = name.get(8..16).and_then(|b| b.try_into().ok()).map(u64::from_be_bytes);
+    pub fn confirmed(&mut self, round_id: &[u8], index: u64) {
+        let number = round_id.get(8..16).and_then(|b| b.try_into().ok()).map(u64::from_be_bytes);
         if let Some(round) = self.rounds.iter_mut().find(|r| Some(r.number) == number) {
             round.index = Some(index);
         }
@@ -74,7 +74,7 @@ impl Reads {
         while at < self.rounds.len() {
             if self.rounds[at].index.is_some_and(|index| index <= applied) {
                 let round = self.rounds.swap_remove(at);
-                if round.catches_up {
+                if round.is_catch_up {
                     state.set_caught_up(true);
                 }
                 for waiter in round.waiters {
@@ -89,12 +89,12 @@ impl Reads {
 
     /// Abandons rounds that have timed out.
     pub fn expire(&mut self, now: Duration) {
-        self.rounds.retain(|r| now.saturating_sub(r.since) < PATIENCE);
+        self.rounds.retain(|r| now.saturating_sub(r.since) < ROUND_TIMEOUT);
     }
 
     /// Fails all pending requests.
     pub fn fail_all(&mut self) {
-        self.gathering.clear();
+        self.waiting.clear();
         self.rounds.clear();
     }
 }
@@ -106,22 +106,22 @@ mod tests {
     #[test]
     fn reply_from_before_restart_confirms_nothing() {
         let (state, now) = (GroupState::default(), Duration::ZERO);
-        let mut before = Reads::after(1 << 40);
+        let mut before = Reads::starting_after(1 << 40);
         let late = before.begin(1, true, now);
-        let mut reads = Reads::after(2 << 40);
+        let mut reads = Reads::starting_after(2 << 40);
         let own = reads.begin(1, true, now);
         assert_ne!(late, own);
         reads.confirmed(&late, 5);
         reads.applied(5, &state);
-        assert!(reads.catching_up() && !state.caught_up());
+        assert!(reads.is_catching_up() && !state.caught_up());
         reads.confirmed(&own, 5);
         reads.applied(5, &state);
-        assert!(!reads.catching_up() && state.caught_up());
+        assert!(!reads.is_catching_up() && state.caught_up());
     }
 
     #[test]
     fn round_numbers_wrap_around() {
-        let mut reads = Reads::after(u64::MAX);
+        let mut reads = Reads::starting_after(u64::MAX);
         assert_eq!(reads.begin(1, false, Duration::ZERO)[8..], [0; 8]);
     }
 }

@@ -9,31 +9,31 @@ use std::time::Duration;
 use raft::Ready;
 use raft::eraftpb::{Message, MessageType};
 
-use super::disk::{Job, Part};
+use super::disk::{Job, WriteItem};
 use super::driver::Driver;
 use super::machine::Machine;
 use crate::metrics::count;
 use crate::storage::Batch;
 
 /// A group's `Ready` while it is being processed.
-struct News {
+struct GroupReady {
     at: usize,
     ready: Ready,
     /// Whether it has to be written.
     unwritten: bool,
     /// Whether term or vote changed.
-    vital: bool,
+    changes_vote: bool,
 }
 
 impl<M: Machine> Driver<M> {
     /// Works until every group is idle or waiting for the disk. A disk error is fatal for the driver.
-    pub(super) fn work(&mut self, now: Duration) -> Result<(), String> {
+    pub(super) fn process_ready(&mut self, now: Duration) -> Result<(), String> {
         // Bounded, so that ticks and inputs get their turn under a flood of entries.
         for _ in 0..16 {
-            self.take_reports(now)?;
+            self.handle_reports(now)?;
             let mut busy = Vec::new();
             for at in 0..self.groups.len() {
-                if self.groups[at].halted() {
+                if self.groups[at].is_halted() {
                     continue;
                 }
                 let urgent = self.groups[at].take_urgent();
@@ -45,32 +45,33 @@ impl<M: Machine> Driver<M> {
             if busy.is_empty() {
                 break;
             }
-            if self.disk.full() {
+            if self.disk.is_full() {
                 count(&self.config.metrics.write_queue_full);
-                busy.iter().for_each(|at| self.groups[*at].show());
+                busy.iter().for_each(|at| self.groups[*at].update_status());
                 break;
             }
-            self.round(&busy, now)?;
+            self.process_round(&busy, now)?;
         }
         self.outbox.flush();
         Ok(())
     }
 
     /// Processes the storage thread's reports.
-    fn take_reports(&mut self, now: Duration) -> Result<(), String> {
-        while let Some(part) = self.disk.next_written()? {
-            match part {
-                Part::Ready { group, generation, number } => {
+    fn handle_reports(&mut self, now: Duration) -> Result<(), String> {
+        while let Some(item) = self.disk.next_written()? {
+            match item {
+                WriteItem::Ready { group, generation, number } => {
                     let at = self.groups.iter().position(|g| {
-                        (g.place.group, g.place.generation) == (group, generation) && !g.halted()
+                        (g.replica_key.group, g.replica_key.generation) == (group, generation)
+                            && !g.is_halted()
                     });
                     if let Some(at) = at {
-                        self.groups[at].inflight.written(number);
-                        self.settle(at, now);
+                        self.groups[at].inflight.mark_written(number);
+                        self.complete_writes(at, now);
                     }
                 }
-                Part::Checkpoint { group, generation, index } => {
-                    self.checkpointed(group, generation, index)?;
+                WriteItem::Checkpoint { group, generation, index } => {
+                    self.finish_checkpoint(group, generation, index)?;
                 }
             }
         }
@@ -78,71 +79,72 @@ impl<M: Machine> Driver<M> {
     }
 
     /// Notifies raft-rs of completed writes, and sends the messages that waited for them.
-    fn settle(&mut self, at: usize, now: Duration) {
+    fn complete_writes(&mut self, at: usize, now: Duration) {
         let group = &mut self.groups[at];
         if let Some((number, messages)) = group.inflight.take_done() {
-            group.raw.mut_store().written(number);
+            group.raw.mut_store().mark_written(number);
             group.raw.on_persist_ready(number);
             self.send(at, messages, now);
         }
     }
 
-    fn round(&mut self, busy: &[usize], now: Duration) -> Result<(), String> {
+    fn process_round(&mut self, busy: &[usize], now: Duration) -> Result<(), String> {
         let mut job = Job::default();
-        let mut all: Vec<News> = Vec::with_capacity(busy.len());
+        let mut all: Vec<GroupReady> = Vec::with_capacity(busy.len());
         for &at in busy {
             let ready = self.groups[at].raw.ready();
-            let mut news = News { at, ready, unwritten: false, vital: false };
-            let taken = match news.ready.snapshot().is_empty() {
-                true => self.write(&mut news, &mut job),
-                false => self.install(&mut news),
+            let mut group_ready = GroupReady { at, ready, unwritten: false, changes_vote: false };
+            let result = match group_ready.ready.snapshot().is_empty() {
+                true => self.write(&mut group_ready, &mut job),
+                false => self.install(&mut group_ready),
             };
-            match taken {
-                Ok(()) => all.push(news),
-                Err(why) => self.groups[at].halt(&why),
+            match result {
+                Ok(()) => all.push(group_ready),
+                Err(reason) => self.groups[at].halt(&reason),
             }
         }
         if !job.batch.is_empty() {
             self.disk.submit(job)?;
         }
-        all.into_iter().for_each(|news| self.take_news(news, now));
+        all.into_iter().for_each(|group_ready| self.advance_ready(group_ready, now));
         Ok(())
     }
 
     /// Adds a group's `Ready` to the job.
-    fn write(&mut self, news: &mut News, job: &mut Job) -> Result<(), String> {
-        let group = &mut self.groups[news.at];
-        let (ready, place) = (&news.ready, group.place);
+    fn write(&mut self, group_ready: &mut GroupReady, job: &mut Job) -> Result<(), String> {
+        let group = &mut self.groups[group_ready.at];
+        let (ready, replica_key) = (&group_ready.ready, group.replica_key);
         let log = group.raw.mut_store();
         let entries = ready.entries();
         log.append(&mut job.batch, entries, ready.number()).map_err(|e| e.to_string())?;
-        news.unwritten = !entries.is_empty();
+        group_ready.unwritten = !entries.is_empty();
         job.sync |= self.config.sync_entries && ready.must_sync();
         if let Some(hard) = ready.hs() {
-            news.vital = log.set_hard(hard);
+            group_ready.changes_vote = log.set_hard(hard);
             // Votes and terms are always synced, because a replica that lost its vote could vote twice.
-            job.sync |= news.vital;
-            news.unwritten |= news.vital;
+            job.sync |= group_ready.changes_vote;
+            group_ready.unwritten |= group_ready.changes_vote;
         }
         // A commit index alone is not worth a write, because the replica can learn it again. But every entry is written
         // together with the current commit index. A leader proposes to leave a joint configuration only after the entry
         // that entered it is committed. A replica that has the leaving entry must know of that commit after a crash, or
         // it might campaign among the old voters alone.
-        if news.unwritten {
+        if group_ready.unwritten {
             log.put_hard(&mut job.batch);
-            let (group, generation, number) = (place.group, place.generation, ready.number());
-            job.parts.push(Part::Ready { group, generation, number });
+            let (group, generation, number) =
+                (replica_key.group, replica_key.generation, ready.number());
+            job.items.push(WriteItem::Ready { group, generation, number });
         }
         Ok(())
     }
 
     /// Installs a snapshot and waits until it is on disk, because the raft-rs log has a gap until then.
-    fn install(&mut self, news: &mut News) -> Result<(), String> {
-        let (group, ready) = (&mut self.groups[news.at], &news.ready);
+    fn install(&mut self, group_ready: &mut GroupReady) -> Result<(), String> {
+        let (group, ready) = (&mut self.groups[group_ready.at], &group_ready.ready);
         let mut batch = Batch::default();
         group
             .install(&mut batch, ready.snapshot())
-            .map_err(|why| format!("a snapshot cannot be installed: {why}"))?;
+            .map_err(|reason| format!("a snapshot cannot be installed: {reason}"))?;
         let log = group.raw.mut_store();
         log.append(&mut batch, ready.entries(), ready.number()).map_err(|e| e.to_string())?;
         if let Some(hard) = ready.hs() {
@@ -150,35 +152,36 @@ impl<M: Machine> Driver<M> {
         }
         log.put_hard(&mut batch);
         self.disk.write_through(batch)?;
-        group.inflight.written(ready.number());
+        group.inflight.mark_written(ready.number());
         Ok(())
     }
 
-    fn take_news(&mut self, news: News, now: Duration) {
-        let News { at, mut ready, unwritten, vital } = news;
+    fn advance_ready(&mut self, group_ready: GroupReady, now: Duration) {
+        let GroupReady { at, mut ready, unwritten, changes_vote } = group_ready;
         let group = &mut self.groups[at];
         let reads = ready.take_read_states();
         let committed = ready.take_committed_entries();
         // One of the two is empty.
-        let (mut free, mut bound) = (ready.take_messages(), ready.take_persisted_messages());
+        let (mut immediate, mut deferred) =
+            (ready.take_messages(), ready.take_persisted_messages());
         let number = ready.number();
         group.raw.advance_append_async(ready);
         // A sole voter becomes leader before its vote is on disk. Hold back its messages until then.
-        if vital || !group.inflight.vote_is_safe() {
-            bound.append(&mut free);
+        if changes_vote || !group.inflight.is_vote_persisted() {
+            deferred.append(&mut immediate);
         }
-        group.inflight.add(number, unwritten, vital, bound);
-        self.send(at, free, now);
-        self.settle(at, now);
+        group.inflight.add(number, unwritten, changes_vote, deferred);
+        self.send(at, immediate, now);
+        self.complete_writes(at, now);
         let group = &mut self.groups[at];
         for read in reads {
             group.reads.confirmed(&read.request_ctx, read.index);
         }
         group.apply(committed, now, &mut self.disk);
-        if !group.halted() {
+        if !group.is_halted() {
             group.raw.advance_apply_to(group.raw.store().applied());
         }
-        group.show();
+        group.update_status();
     }
 
     fn send(&mut self, at: usize, messages: Vec<Message>, now: Duration) {

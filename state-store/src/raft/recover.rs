@@ -1,6 +1,6 @@
 //! Recovery of the control group after it has permanently lost its majority. The group is re-created from one replica's
 //! state, and the replicas of the other survivors follow. Session groups are instead re-created as the control group
-//! directs ([`super::reform`]).
+//! directs ([`super::generation`]).
 
 use holdfast_schema::cluster::DirectorId;
 use raft::GetEntriesContext;
@@ -8,14 +8,14 @@ use raft::eraftpb::EntryType;
 use tokio::sync::oneshot;
 
 use super::driver::Driver;
-use super::group::{Group, Place, bootstrap_in_term};
+use super::generation::recreate;
+use super::group::{Group, ReplicaKey, bootstrap_in_term};
 use super::machine::{Machine, Records};
-use super::reform::renew;
 use crate::codec::wire::Address;
 
 /// Where a replica's log ends.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Last {
+pub struct LogEnd {
     /// The generation of its group.
     pub generation: u32,
     /// Term of the last entry.
@@ -29,12 +29,12 @@ pub struct Last {
 pub type Rebuild = Box<dyn FnOnce(Records, Vec<Vec<u8>>) -> Result<(u32, Records), String> + Send>;
 
 impl<M: Machine> Driver<M> {
-    pub(super) fn tell_last(&mut self, number: u16, reply: oneshot::Sender<Last>) {
+    pub(super) fn report_log_end(&mut self, number: u16, reply: oneshot::Sender<LogEnd>) {
         if let Some(group) = self.group(number) {
             let log = &group.raw.raft.raft_log;
-            let (generation, index) = (group.place.generation, log.last_index());
+            let (generation, index) = (group.replica_key.generation, log.last_index());
             // The caller may have stopped waiting.
-            let _ = reply.send(Last { generation, term: log.last_term(), index });
+            let _ = reply.send(LogEnd { generation, term: log.last_term(), index });
         }
     }
 
@@ -45,26 +45,31 @@ impl<M: Machine> Driver<M> {
         number: u16,
         rebuild: Rebuild,
     ) -> Result<Result<(), String>, String> {
-        let Some(at) = self.groups.iter().position(|g| g.place.group == number && !g.halted())
+        let Some(at) =
+            self.groups.iter().position(|g| g.replica_key.group == number && !g.is_halted())
         else {
             return Ok(Err("the local replica has halted".to_owned()));
         };
         // Pending writes of the old generation must not overwrite the new one.
         self.disk.wait_idle()?;
-        let (generation, records) = match self.groups[at].rebuilt(rebuild) {
+        let (generation, records) = match self.groups[at].rebuild_state(rebuild) {
             Ok(rebuilt) => rebuilt,
-            Err(why) => return Ok(Err(why)),
+            Err(reason) => return Ok(Err(reason)),
         };
         let group = self.groups.remove(at);
-        let place = Place { generation, ..group.place };
+        let replica_key = ReplicaKey { generation, ..group.replica_key };
         let (db, state, term) = (group.db.clone(), group.state.clone(), group.raw.raft.term + 1);
         let mut machine = group.into_machine();
-        tracing::warn!(group = place.name(), generation, "re-creating the group from this replica");
-        bootstrap_in_term(&db, place, term, &records).map_err(|e| e.to_string())?;
+        tracing::warn!(
+            group = replica_key.name(),
+            generation,
+            "re-creating the group from this replica"
+        );
+        bootstrap_in_term(&db, replica_key, term, &records).map_err(|e| e.to_string())?;
         machine.install(records)?;
         // Everything has just been written.
         machine.take_dirty();
-        let group = Group::open_with(&db, place, &self.config, state, machine);
+        let group = Group::open_with(&db, replica_key, &self.config, state, machine);
         self.groups.insert(at, group.map_err(|e| e.to_string())?);
         Ok(Ok(()))
     }
@@ -81,15 +86,16 @@ impl<M: Machine> Driver<M> {
             return Ok(());
         }
         let old = |g: &Group<M>| {
-            g.place.group == group
-                && g.place.replica == to
-                && g.place.generation < generation
-                && !g.halted()
+            g.replica_key.group == group
+                && g.replica_key.replica == to
+                && g.replica_key.generation < generation
+                && !g.is_halted()
         };
         let Some(at) = self.groups.iter().position(old) else { return Ok(()) };
         self.disk.wait_idle()?;
         let group = self.groups.remove(at);
-        let renewed = renew(group, generation, first, &self.config).map_err(|e| e.to_string())?;
+        let renewed =
+            recreate(group, generation, first, &self.config).map_err(|e| e.to_string())?;
         self.groups.insert(at, renewed);
         Ok(())
     }
@@ -98,7 +104,7 @@ impl<M: Machine> Driver<M> {
 impl<M: Machine> Group<M> {
     /// The initial state of the next generation. It includes the unapplied entries at the end of the log, because they
     /// may have been committed without this replica learning of it.
-    fn rebuilt(&self, rebuild: Rebuild) -> Result<(u32, Records), String> {
+    fn rebuild_state(&self, rebuild: Rebuild) -> Result<(u32, Records), String> {
         if self.leader() != 0 {
             return Err("the group has a leader again".to_owned());
         }
@@ -118,9 +124,11 @@ impl<M: Machine> Group<M> {
         };
         let entries = entries.into_iter().filter(normal).map(|e| e.data.to_vec()).collect();
         let (generation, records) = rebuild(self.machine.image(), entries)?;
-        match generation > self.place.generation {
+        match generation > self.replica_key.generation {
             true => Ok((generation, records)),
-            false => Err(format!("the group is already in generation {}", self.place.generation)),
+            false => {
+                Err(format!("the group is already in generation {}", self.replica_key.generation))
+            }
         }
     }
 }

@@ -19,21 +19,21 @@ use super::status::GroupState;
 use super::writer;
 use crate::codec::wire::Address;
 use crate::metrics::{Metrics, count};
-use crate::peer::Lane;
+use crate::peer::TrafficClass;
 use crate::storage::Database;
 use crate::transport::Transport;
 
 /// Inputs that may wait for a driver.
-const INPUTS: usize = 16_384;
+const MAX_INPUTS: usize = 16_384;
 /// Bytes of peers' messages that may wait for a driver.
 const INPUT_BYTES: usize = 256 << 20;
 /// Maximum number of inputs that are handled between two polls.
 const INPUTS_PER_ROUND: usize = 256;
 /// Retry interval for reporting a snapshot's outcome while the driver's queue is full.
-const AGAIN: Duration = Duration::from_millis(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The resources that a driver's thread uses.
-pub struct Surroundings {
+pub struct Environment {
     /// Its database.
     pub db: Database,
     /// The network.
@@ -44,7 +44,7 @@ pub struct Surroundings {
 
 impl Input {
     /// The size in bytes of an input from a peer, or 0 for other inputs.
-    fn weight(&self) -> usize {
+    fn size(&self) -> usize {
         match self {
             Input::Raft(_, messages) => messages.iter().map(|m| m.message.len()).sum(),
             Input::Snapshot(_, _, _, image) => image.len(),
@@ -56,15 +56,15 @@ impl Input {
 
 /// Updates that bypass the driver's queue, because they must not be lost when it is full. Only the latest is kept.
 #[derive(Default)]
-struct News {
+struct Updates {
     members: Mutex<Option<Arc<Routes>>>,
     attached: AtomicBool,
 }
 
-impl News {
+impl Updates {
     fn take(&self) -> impl Iterator<Item = Input> {
         let members = self.members.lock().take().map(Input::Members);
-        let attached = self.attached.swap(false, Ordering::AcqRel).then_some(Input::Attached);
+        let attached = self.attached.swap(false, Ordering::AcqRel).then_some(Input::SinkAttached);
         members.into_iter().chain(attached)
     }
 }
@@ -73,29 +73,29 @@ impl News {
 #[derive(Clone)]
 pub struct Handle {
     inputs: SyncSender<Input>,
-    news: Arc<News>,
+    updates: Arc<Updates>,
     metrics: Arc<Metrics>,
-    gone: Arc<AtomicBool>,
+    stopped: Arc<AtomicBool>,
     bytes: Arc<AtomicUsize>,
 }
 
 impl Handle {
     /// Queues an input. Returns false if the driver has stopped, or if its queue is full, which counts as a drop.
-    pub fn say(&self, input: Input) -> bool {
-        let weight = input.weight();
-        if weight > 0 && self.bytes.fetch_add(weight, Ordering::Relaxed) > INPUT_BYTES {
-            self.bytes.fetch_sub(weight, Ordering::Relaxed);
+    pub fn send(&self, input: Input) -> bool {
+        let size = input.size();
+        if size > 0 && self.bytes.fetch_add(size, Ordering::Relaxed) > INPUT_BYTES {
+            self.bytes.fetch_sub(size, Ordering::Relaxed);
             count(&self.metrics.messages_dropped);
             return false;
         }
-        let said = self.try_say(input);
-        if !said {
-            self.bytes.fetch_sub(weight, Ordering::Relaxed);
+        let sent = self.try_send(input);
+        if !sent {
+            self.bytes.fetch_sub(size, Ordering::Relaxed);
         }
-        said
+        sent
     }
 
-    fn try_say(&self, input: Input) -> bool {
+    fn try_send(&self, input: Input) -> bool {
         match self.inputs.try_send(input) {
             Ok(()) => true,
             Err(TrySendError::Full(_)) => {
@@ -103,7 +103,7 @@ impl Handle {
                 false
             }
             Err(TrySendError::Disconnected(_)) => {
-                self.gone.store(true, Ordering::Relaxed);
+                self.stopped.store(true, Ordering::Relaxed);
                 false
             }
         }
@@ -111,16 +111,16 @@ impl Handle {
 
     /// Reports a membership change. The update is never lost. `routes` is called under a lock, so of two concurrent
     /// callers the one that read the membership later wins.
-    pub fn members(&self, routes: impl FnOnce() -> Routes) {
-        let mut members = self.news.members.lock();
+    pub fn set_members(&self, routes: impl FnOnce() -> Routes) {
+        let mut members = self.updates.members.lock();
         *members = Some(Arc::new(routes()));
         drop(members);
         self.wake();
     }
 
     /// Reports that a sink has been attached. The update is never lost.
-    pub fn attached(&self) {
-        self.news.attached.store(true, Ordering::Release);
+    pub fn notify_attached(&self) {
+        self.updates.attached.store(true, Ordering::Release);
         self.wake();
     }
 
@@ -130,26 +130,26 @@ impl Handle {
     }
 
     /// Whether the driver has ended.
-    pub fn gone(&self) -> bool {
-        self.gone.load(Ordering::Relaxed)
+    pub fn is_stopped(&self) -> bool {
+        self.stopped.load(Ordering::Relaxed)
     }
 }
 
 /// Creates a driver's input queue ahead of the driver, so that its state machines can hold the handle.
 pub fn inputs(metrics: &Arc<Metrics>) -> (Handle, Receiver<Input>) {
-    let (inputs, queue) = sync_channel(INPUTS);
+    let (inputs, queue) = sync_channel(MAX_INPUTS);
     let handle = Handle {
         inputs,
-        news: Arc::default(),
+        updates: Arc::default(),
         metrics: metrics.clone(),
-        gone: Arc::default(),
+        stopped: Arc::default(),
         bytes: Arc::default(),
     };
     (handle, queue)
 }
 
 /// A running driver.
-pub struct Running {
+pub struct DriverThread {
     /// Its inputs.
     pub handle: Handle,
     /// The published states of the groups, in order.
@@ -157,7 +157,7 @@ pub struct Running {
     thread: Option<JoinHandle<()>>,
 }
 
-impl Running {
+impl DriverThread {
     /// Ends the driver and waits for it.
     pub fn stop(&mut self) {
         if let Some(thread) = self.thread.take() {
@@ -168,7 +168,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for DriverThread {
     fn drop(&mut self) {
         self.stop();
     }
@@ -182,26 +182,26 @@ struct Network {
 }
 
 impl Peers for Network {
-    fn send(&self, to: DirectorId, lane: Lane, message: Bytes) {
-        self.transport.send(to, lane, message);
+    fn send(&self, to: DirectorId, class: TrafficClass, message: Bytes) {
+        self.transport.send(to, class, message);
     }
 
-    fn crowded(&self, to: DirectorId, lane: Lane) -> bool {
-        self.transport.crowded(to, lane)
+    fn is_congested(&self, to: DirectorId, class: TrafficClass) -> bool {
+        self.transport.is_congested(to, class)
     }
 
     fn send_snapshot(&self, to: DirectorId, address: Address, header: Bytes, image: Bytes) {
         let (driver, sent) = (self.driver.clone(), self.transport.send_snapshot(to, header, image));
         self.runtime.spawn(async move {
             let result = sent.await;
-            if let Err(why) = &result {
-                tracing::warn!(director = %to, why, "snapshot not sent");
+            if let Err(reason) = &result {
+                tracing::warn!(director = %to, reason, "snapshot not sent");
             }
-            while !driver.say(Input::SnapshotSent(address, result.is_ok())) {
-                if driver.gone() {
+            while !driver.send(Input::SnapshotSent(address, result.is_ok())) {
+                if driver.is_stopped() {
                     break;
                 }
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         });
     }
@@ -211,52 +211,53 @@ impl Peers for Network {
 pub fn start<M: Machine>(
     config: DriverConfig,
     groups: Vec<Group<M>>,
-    around: Surroundings,
+    environment: Environment,
     routes: Routes,
     feed: Option<Arc<Feed>>,
     (handle, inputs): (Handle, Receiver<Input>),
-) -> std::io::Result<Running> {
+) -> std::io::Result<DriverThread> {
     let (name, metrics) = (config.name, config.metrics.clone());
-    let Surroundings { db, transport, runtime } = around;
+    let Environment { db, transport, runtime } = environment;
     let disk = writer::start(name, db, metrics, handle.inputs.clone())?;
     let peers = Arc::new(Network { transport, runtime, driver: handle.clone() });
     let driver = Driver::new(config, groups, disk, peers, routes, feed, Duration::ZERO);
     let states = driver.states();
-    let shown = states.clone();
-    let mut turning = Loop { driver, inputs, handle: handle.clone(), started: Instant::now() };
+    let published = states.clone();
+    let mut driver_loop =
+        DriverLoop { driver, inputs, handle: handle.clone(), started: Instant::now() };
     let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
         // raft-rs panics on violated invariants. Catch the panic and mark the replicas as halted.
-        let end = catch_unwind(AssertUnwindSafe(|| turning.run()));
-        let why = match end {
+        let result = catch_unwind(AssertUnwindSafe(|| driver_loop.run()));
+        let reason = match result {
             Ok(Ok(())) => return,
-            Ok(Err(why)) => why,
+            Ok(Err(reason)) => reason,
             Err(panic) => panic_text(panic.as_ref()),
         };
-        tracing::error!(driver = name, why, "the Raft driver failed");
-        shown.iter().for_each(|s| s.halt(&why));
+        tracing::error!(driver = name, reason, "the Raft driver failed");
+        published.iter().for_each(|s| s.halt(&reason));
     })?;
-    Ok(Running { handle, states, thread: Some(thread) })
+    Ok(DriverThread { handle, states, thread: Some(thread) })
 }
 
-struct Loop<M: Machine> {
+struct DriverLoop<M: Machine> {
     driver: Driver<M>,
     inputs: Receiver<Input>,
     handle: Handle,
     started: Instant,
 }
 
-impl<M: Machine> Loop<M> {
+impl<M: Machine> DriverLoop<M> {
     fn run(&mut self) -> Result<(), String> {
         loop {
-            let wait = self.driver.next().saturating_sub(self.started.elapsed());
+            let wait = self.driver.next_deadline().saturating_sub(self.started.elapsed());
             let first = self.inputs.recv_timeout(wait);
             let now = self.started.elapsed();
             match first {
                 Ok(input) => {
                     let more = std::iter::from_fn(|| self.inputs.try_recv().ok());
                     for input in std::iter::once(input).chain(more.take(INPUTS_PER_ROUND)) {
-                        self.handle.bytes.fetch_sub(input.weight(), Ordering::Relaxed);
-                        if !self.driver.take(input, now)? {
+                        self.handle.bytes.fetch_sub(input.size(), Ordering::Relaxed);
+                        if !self.driver.handle_input(input, now)? {
                             return self.driver.finish(now);
                         }
                     }
@@ -264,8 +265,8 @@ impl<M: Machine> Loop<M> {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return self.driver.finish(now),
             }
-            for news in self.handle.news.take() {
-                self.driver.take(news, now)?;
+            for update in self.handle.updates.take() {
+                self.driver.handle_input(update, now)?;
             }
             self.driver.poll(self.started.elapsed())?;
         }

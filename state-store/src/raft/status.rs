@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use parking_lot::Mutex;
 use raft::eraftpb::ConfState;
 
-use crate::codec::wire::Form;
+use crate::codec::wire::ReplicaConfig;
 
 /// The state of one group's replica. Written by its driver thread only.
 #[derive(Default, Debug)]
@@ -15,14 +15,14 @@ pub struct GroupState {
     committed: AtomicU64,
     applied: AtomicU64,
     sessions: AtomicU64,
-    leads: AtomicBool,
+    is_leader: AtomicBool,
     caught_up: AtomicBool,
-    told: AtomicBool,
+    sink_synced: AtomicBool,
     replica: AtomicU64,
     generation: AtomicU32,
     conf: Mutex<ConfState>,
     halted: Mutex<Option<String>>,
-    forgetful: AtomicBool,
+    lost_entries: AtomicBool,
 }
 
 /// The part of a replica's state that changes with every entry.
@@ -39,7 +39,7 @@ pub struct Progress {
     /// Sessions in the machine.
     pub sessions: u64,
     /// Whether this replica leads.
-    pub leads: bool,
+    pub is_leader: bool,
 }
 
 impl GroupState {
@@ -48,7 +48,7 @@ impl GroupState {
         self.term.store(p.term, Ordering::Relaxed);
         self.committed.store(p.committed, Ordering::Relaxed);
         self.sessions.store(p.sessions, Ordering::Relaxed);
-        self.leads.store(p.leads, Ordering::Relaxed);
+        self.is_leader.store(p.is_leader, Ordering::Relaxed);
         // Release ordering: a thread that reads this index also sees all updates of a fully synced sink up to it.
         self.applied.store(p.applied, Ordering::Release);
     }
@@ -70,17 +70,17 @@ impl GroupState {
         self.caught_up.store(caught_up, Ordering::Relaxed);
     }
 
-    pub(super) fn halt(&self, why: &str) {
-        self.halted.lock().get_or_insert_with(|| why.to_owned());
+    pub(super) fn halt(&self, reason: &str) {
+        self.halted.lock().get_or_insert_with(|| reason.to_owned());
     }
 
-    pub(super) fn set_forgetful(&self) {
-        self.forgetful.store(true, Ordering::Release);
+    pub(super) fn set_lost_entries(&self) {
+        self.lost_entries.store(true, Ordering::Release);
     }
 
     /// Whether the replica stopped because its disk lacks entries that it had acknowledged.
-    pub fn forgetful(&self) -> bool {
-        self.forgetful.load(Ordering::Acquire)
+    pub fn has_lost_entries(&self) -> bool {
+        self.lost_entries.load(Ordering::Acquire)
     }
 
     /// The replica's current progress.
@@ -91,7 +91,7 @@ impl GroupState {
             committed: self.committed.load(Ordering::Relaxed),
             applied: self.applied.load(Ordering::Acquire),
             sessions: self.sessions.load(Ordering::Relaxed),
-            leads: self.leads.load(Ordering::Relaxed),
+            is_leader: self.is_leader.load(Ordering::Relaxed),
         }
     }
 
@@ -101,14 +101,14 @@ impl GroupState {
     }
 
     /// How the group is configured, as far as this replica knows.
-    pub fn form(&self) -> Form {
+    pub fn replica_config(&self) -> ReplicaConfig {
         let (generation, conf) = (self.generation(), self.conf());
         let (voters, outgoing) = (conf.voters, conf.voters_outgoing);
-        Form { generation, applied: self.progress().applied, voters, outgoing }
+        ReplicaConfig { generation, applied: self.progress().applied, voters, outgoing }
     }
 
     /// Whether this replica is in contact with a leader and has not halted.
-    pub fn led(&self) -> bool {
+    pub fn has_leader(&self) -> bool {
         self.progress().leader != 0 && self.halted.lock().is_none()
     }
 
@@ -127,19 +127,19 @@ impl GroupState {
         self.caught_up.load(Ordering::Relaxed)
     }
 
-    pub(super) fn set_told(&self, told: bool) {
-        self.told.store(told, Ordering::Release);
+    pub(super) fn set_sink_synced(&self, sink_synced: bool) {
+        self.sink_synced.store(sink_synced, Ordering::Release);
     }
 
     /// Whether the sink has received this group's whole state once. Groups send their state to a new sink one at a
     /// time, and the other groups keep running meanwhile.
-    pub fn told(&self) -> bool {
-        self.told.load(Ordering::Acquire)
+    pub fn is_sink_synced(&self) -> bool {
+        self.sink_synced.load(Ordering::Acquire)
     }
 
     /// Whether the sink is complete enough for denials: a session that the sink lacks is not in the group either.
-    pub fn sink_knows_all(&self) -> bool {
-        self.caught_up() && self.told() && self.halted().is_none()
+    pub fn is_sink_complete(&self) -> bool {
+        self.caught_up() && self.is_sink_synced() && self.halted().is_none()
     }
 
     /// Why this replica stopped working, if it did.

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use raft::eraftpb::Entry;
 
 /// Bytes that are kept in memory; older entries are read from the disk.
-pub const BYTES: usize = 2 << 20;
+pub const MAX_BYTES: usize = 2 << 20;
 
 /// Bytes that an entry takes.
 pub fn size(entry: &Entry) -> usize {
@@ -24,7 +24,7 @@ pub struct Tail {
 
 impl Tail {
     /// No entries; the disk holds the log up to `index`.
-    pub fn behind(index: u64) -> Tail {
+    pub fn starting_after(index: u64) -> Tail {
         Tail { entries: VecDeque::new(), bytes: 0, written: index, appends: VecDeque::new() }
     }
 
@@ -42,7 +42,7 @@ impl Tail {
     }
 
     /// All writes up to this number are done.
-    pub fn written(&mut self, number: u64) {
+    pub fn mark_written(&mut self, number: u64) {
         while let Some((_, last)) = self.appends.front().filter(|(n, _)| *n <= number) {
             self.written = self.written.max(*last);
             self.appends.pop_front();
@@ -51,16 +51,16 @@ impl Tail {
     }
 
     /// Marks the entries up to `index` as read from disk.
-    pub fn stored(&mut self, index: u64) {
+    pub fn mark_stored(&mut self, index: u64) {
         self.written = self.written.max(index);
         self.trim();
     }
 
     /// Entries from `index` on are no longer in the log.
-    pub fn cut_from(&mut self, index: u64) {
+    pub fn truncate_from(&mut self, index: u64) {
         while self.entries.back().is_some_and(|e| e.index >= index) {
-            if let Some(gone) = self.entries.pop_back() {
-                self.bytes -= size(&gone);
+            if let Some(removed) = self.entries.pop_back() {
+                self.bytes -= size(&removed);
             }
         }
         // A write that is still pending may contain entries that have now been replaced.
@@ -69,10 +69,10 @@ impl Tail {
     }
 
     /// Entries up to `index` are not needed any more.
-    pub fn forget_to(&mut self, index: u64) {
+    pub fn discard_through(&mut self, index: u64) {
         while self.entries.front().is_some_and(|e| e.index <= index) {
-            if let Some(gone) = self.entries.pop_front() {
-                self.bytes -= size(&gone);
+            if let Some(removed) = self.entries.pop_front() {
+                self.bytes -= size(&removed);
             }
         }
     }
@@ -90,7 +90,7 @@ impl Tail {
 
     fn trim(&mut self) {
         let on_disk = |entry: &Entry| entry.index <= self.written;
-        while self.bytes > BYTES
+        while self.bytes > MAX_BYTES
             && self.entries.len() > 1
             && self.entries.front().is_some_and(on_disk)
         {
@@ -105,46 +105,46 @@ mod tests {
     use super::*;
 
     fn push(tail: &mut Tail, index: u64, term: u64) {
-        let data = vec![7; BYTES / 2].into();
+        let data = vec![7; MAX_BYTES / 2].into();
         tail.push(Entry { index, term, data, ..Entry::default() });
     }
 
     #[test]
     fn unwritten_entries_stay_in_memory() {
-        let mut tail = Tail::behind(1);
+        let mut tail = Tail::starting_after(1);
         for index in 2..=9 {
             push(&mut tail, index, 1);
             tail.appended(index);
         }
         assert_eq!(tail.first(), Some(2), "nothing is written");
-        tail.written(5);
+        tail.mark_written(5);
         assert_eq!(tail.first(), Some(6));
-        tail.written(9);
+        tail.mark_written(9);
         assert_eq!((tail.first(), tail.get(9).map(|e| e.index)), (Some(9), Some(9)));
         assert!(tail.get(8).is_none() && tail.get(10).is_none());
     }
 
     #[test]
     fn late_write_does_not_cover_replacement_entries() {
-        let mut tail = Tail::behind(1);
+        let mut tail = Tail::starting_after(1);
         (2..=5).for_each(|index| push(&mut tail, index, 1));
         tail.appended(1);
-        tail.cut_from(3);
+        tail.truncate_from(3);
         (3..=8).for_each(|index| push(&mut tail, index, 2));
         tail.appended(2);
-        tail.written(1);
+        tail.mark_written(1);
         assert_eq!(tail.first(), Some(3), "only entry 2 is on disk in its current form");
-        tail.written(2);
+        tail.mark_written(2);
         assert_eq!(tail.get(8).map(|e| e.term), Some(2));
         assert_eq!(tail.first(), Some(8));
     }
 
     #[test]
     fn replacements_of_stored_entries_count_as_unwritten() {
-        let mut tail = Tail::behind(1);
+        let mut tail = Tail::starting_after(1);
         (2..=6).for_each(|index| push(&mut tail, index, 1));
-        tail.stored(6);
-        tail.cut_from(4);
+        tail.mark_stored(6);
+        tail.truncate_from(4);
         assert!(tail.get(4).is_none());
         (4..=8).for_each(|index| push(&mut tail, index, 2));
         assert_eq!(tail.first(), Some(4));

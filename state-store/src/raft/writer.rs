@@ -8,7 +8,7 @@ use std::sync::mpsc::{Receiver, Sender, SyncSender, TryRecvError, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use super::disk::{Disk, Ended, Job, Report, Writer};
+use super::disk::{Disk, Job, Report, Writer, WriterStopped};
 use super::driver::Input;
 use crate::metrics::{Metrics, count};
 use crate::storage::{Batch, Database};
@@ -16,7 +16,7 @@ use crate::storage::{Batch, Database};
 /// Maximum number of jobs that share one fsync.
 const JOBS_PER_SYNC: usize = 64;
 /// A write that takes longer is worth a warning.
-const SLOW: Duration = Duration::from_millis(200);
+const SLOW_WRITE: Duration = Duration::from_millis(200);
 
 /// Starts a storage thread; `driver` is woken when there are reports.
 pub fn start(
@@ -27,40 +27,41 @@ pub fn start(
 ) -> std::io::Result<Disk> {
     let (jobs, queue) = channel();
     let (to_driver, reports) = channel();
-    let told = Arc::new(AtomicBool::new(false));
-    let end = ThreadEnd { name, db, metrics, driver, reports: to_driver, told: told.clone() };
+    let notified = Arc::new(AtomicBool::new(false));
+    let end =
+        ThreadEnd { name, db, metrics, driver, reports: to_driver, notified: notified.clone() };
     let thread = std::thread::Builder::new()
         .name(format!("{name}-disk"))
         .spawn(move || end.write_all(&queue))?;
-    Ok(Disk::new(Box::new(DriverEnd { jobs: Some(jobs), reports, told, thread: Some(thread) })))
+    Ok(Disk::new(Box::new(DriverEnd { jobs: Some(jobs), reports, notified, thread: Some(thread) })))
 }
 
 struct DriverEnd {
     jobs: Option<Sender<Job>>,
     reports: Receiver<Report>,
-    told: Arc<AtomicBool>,
+    notified: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Writer for DriverEnd {
-    fn submit(&mut self, job: Job) -> Result<(), Ended> {
+    fn submit(&mut self, job: Job) -> Result<(), WriterStopped> {
         let sent = self.jobs.as_ref().is_some_and(|jobs| jobs.send(job).is_ok());
-        if sent { Ok(()) } else { Err(Ended) }
+        if sent { Ok(()) } else { Err(WriterStopped) }
     }
 
-    fn report(&mut self) -> Result<Option<Report>, Ended> {
+    fn report(&mut self) -> Result<Option<Report>, WriterStopped> {
         // Clear the flag so that later reports wake the driver again. A plain store could be reordered after the check
         // for reports, and a report in between would not wake the driver.
-        self.told.swap(false, Ordering::AcqRel);
+        self.notified.swap(false, Ordering::AcqRel);
         match self.reports.try_recv() {
             Ok(report) => Ok(Some(report)),
             Err(TryRecvError::Empty) => Ok(None),
-            Err(TryRecvError::Disconnected) => Err(Ended),
+            Err(TryRecvError::Disconnected) => Err(WriterStopped),
         }
     }
 
-    fn wait(&mut self) -> Result<Report, Ended> {
-        self.reports.recv().map_err(|_| Ended)
+    fn wait(&mut self) -> Result<Report, WriterStopped> {
+        self.reports.recv().map_err(|_| WriterStopped)
     }
 }
 
@@ -80,7 +81,7 @@ struct ThreadEnd {
     metrics: Arc<Metrics>,
     driver: SyncSender<Input>,
     reports: Sender<Report>,
-    told: Arc<AtomicBool>,
+    notified: Arc<AtomicBool>,
 }
 
 impl ThreadEnd {
@@ -109,7 +110,7 @@ impl ThreadEnd {
             if failed.is_none() {
                 *failed = self.write(&job.batch, sync && at == last).err();
             }
-            done.push(Report { parts: job.parts, bytes, result: Ok(()) });
+            done.push(Report { items: job.items, bytes, result: Ok(()) });
             if !sync || at == last {
                 for mut report in done.drain(..) {
                     report.result = failed.clone().map_or(Ok(()), Err);
@@ -122,13 +123,13 @@ impl ThreadEnd {
     }
 
     fn write(&self, batch: &Batch, sync: bool) -> Result<(), String> {
-        let begun = Instant::now();
+        let started = Instant::now();
         self.db.write(batch, sync).map_err(|e| e.to_string())?;
-        let took = begun.elapsed();
+        let took = started.elapsed();
         if sync {
             count(&self.metrics.synced_writes);
         }
-        if took > SLOW {
+        if took > SLOW_WRITE {
             count(&self.metrics.slow_writes);
             let took_ms = took.as_millis() as u64;
             tracing::warn!(driver = self.name, took_ms, sync, "the disk is slow");
@@ -137,7 +138,7 @@ impl ThreadEnd {
     }
 
     fn wake(&self) {
-        if !self.told.swap(true, Ordering::AcqRel) {
+        if !self.notified.swap(true, Ordering::AcqRel) {
             // A driver whose queue is full is awake, and looks for reports in every round.
             let _ = self.driver.try_send(Input::Written);
         }
@@ -149,13 +150,13 @@ mod tests {
     use std::sync::mpsc::sync_channel;
 
     use super::*;
-    use crate::raft::disk::{JOBS, Part};
+    use crate::raft::disk::{MAX_JOBS, WriteItem};
     use crate::storage::gate::Gate;
 
     fn job(key: &[u8], sync: bool, number: u64) -> Job {
         let mut batch = Batch::default();
         batch.put(key, b"value");
-        Job { batch, sync, parts: vec![Part::Ready { group: 1, generation: 1, number }] }
+        Job { batch, sync, items: vec![WriteItem::Ready { group: 1, generation: 1, number }] }
     }
 
     fn start(driver: SyncSender<Input>) -> (tempfile::TempDir, Database, Arc<Metrics>, Disk) {
@@ -169,15 +170,15 @@ mod tests {
     #[test]
     fn full_driver_queue_does_not_block_reports() {
         let (driver, _queue) = sync_channel(1);
-        driver.send(Input::Attached).unwrap();
+        driver.send(Input::SinkAttached).unwrap();
         let (_dir, _db, _metrics, mut disk) = start(driver);
         for number in 1..100 {
             disk.submit(job(b"k", false, number)).unwrap();
         }
         disk.wait_idle().unwrap();
-        for want in 1..100 {
-            let part = disk.next_written().unwrap().unwrap();
-            assert!(matches!(part, Part::Ready { number, .. } if number == want));
+        for expected in 1..100 {
+            let item = disk.next_written().unwrap().unwrap();
+            assert!(matches!(item, WriteItem::Ready { number, .. } if number == expected));
         }
         assert_eq!(disk.next_written().unwrap(), None);
     }
@@ -219,14 +220,14 @@ mod tests {
         let (_dir, db, _metrics, mut disk) = start(driver);
         db.gate.set(Gate::Stalled);
         let mut number = 0;
-        while !disk.full() {
+        while !disk.is_full() {
             number += 1;
             disk.submit(job(b"k", false, number)).unwrap();
         }
-        assert_eq!(number as usize, JOBS);
-        assert_eq!(disk.awaited(), Some(0));
+        assert_eq!(number as usize, MAX_JOBS);
+        assert_eq!(disk.awaited_job(), Some(0));
         db.gate.set(Gate::Open);
         disk.wait_idle().unwrap();
-        assert!(!disk.full() && disk.awaited().is_none());
+        assert!(!disk.is_full() && disk.awaited_job().is_none());
     }
 }

@@ -30,23 +30,24 @@ const CLOCK_PERIOD_MS: u64 = 1_000;
 const SCAN_BUDGET: usize = 4_096;
 
 /// How long (ms) it takes to detect an owner's death: until it is declared down or has restarted.
-const NOTICED_MS: u64 = 2_000;
+const DETECTION_MS: u64 = 2_000;
 
 /// The status of a session owner, as committed by the control group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Standing {
+pub struct OwnerStatus {
     /// The director's boot count.
     pub incarnation: u64,
     /// The director is down, or no longer a member.
     pub down: bool,
 }
 
-impl Standing {
+impl OwnerStatus {
     /// Whether the owner created this session and has not restarted since.
-    fn carried_on(self, record: &SessionRecord) -> bool {
-        let of = &record.incarnation;
+    fn created_in_this_boot(self, record: &SessionRecord) -> bool {
+        let incarnation = &record.incarnation;
         // The upper 32 bits of the counter hold the creator's boot count.
-        of.creator == record.owner && of.counter >> 32 == self.incarnation & 0xffff_ffff
+        incarnation.creator == record.owner
+            && incarnation.counter >> 32 == self.incarnation & 0xffff_ffff
     }
 }
 
@@ -55,7 +56,7 @@ impl Standing {
 pub struct Expiry {
     /// Each director's status, and since when it has held on the shard's clock. A new leader has no earlier history,
     /// so these times are never before its own leadership.
-    owners: BTreeMap<DirectorId, (Standing, u64)>,
+    owners: BTreeMap<DirectorId, (OwnerStatus, u64)>,
     cursor: usize,
     /// The leader's monotonic time (ms) up to which the shard's clock has been advanced.
     advanced_ms: Option<u64>,
@@ -77,22 +78,22 @@ impl Expiry {
     }
 
     /// Records a director's current status. Returns since when it has held, on the shard's clock.
-    fn meet(&mut self, director: DirectorId, now: Standing, clock_ms: u64) -> u64 {
-        let known = self.owners.entry(director).or_insert((now, clock_ms));
-        if known.0 != now {
-            *known = (now, clock_ms);
+    fn observe(&mut self, director: DirectorId, status: OwnerStatus, clock_ms: u64) -> u64 {
+        let known = self.owners.entry(director).or_insert((status, clock_ms));
+        if known.0 != status {
+            *known = (status, clock_ms);
         }
         known.1
     }
 
     /// Records the status of all members, including those that own no session.
-    pub fn look_at(
+    pub fn observe_members(
         &mut self,
         shard: &Shard,
-        members: impl Iterator<Item = (DirectorId, Standing)>,
+        members: impl Iterator<Item = (DirectorId, OwnerStatus)>,
     ) {
-        for (director, now) in members {
-            self.meet(director, now, shard.clock_ms);
+        for (director, status) in members {
+            self.observe(director, status, shard.clock_ms);
         }
     }
 
@@ -102,7 +103,7 @@ impl Expiry {
         &mut self,
         shard: &Shard,
         now_ms: u64,
-        standing: &dyn Fn(DirectorId) -> Standing,
+        owner_status: &dyn Fn(DirectorId) -> OwnerStatus,
     ) -> Vec<SessionChange> {
         if self.cursor == 0 {
             if now_ms.saturating_sub(self.walk_began_ms) < CLOCK_PERIOD_MS {
@@ -120,9 +121,9 @@ impl Expiry {
             let seen = last_seen(session);
             let mut idle_since = seen;
             if !record.flags.closing() {
-                let now = standing(record.owner);
-                let since = self.meet(record.owner, now, shard.clock_ms);
-                if now.down || !now.carried_on(record) {
+                let status = owner_status(record.owner);
+                let since = self.observe(record.owner, status, shard.clock_ms);
+                if status.down || !status.created_in_this_boot(record) {
                     idle_since = seen.max(since);
                 }
                 if record.mode.is_direct() && record.flags.established() {
@@ -130,7 +131,7 @@ impl Expiry {
                 }
                 // Allow for a pending report of a packet, from the owner or from a director that took over. A half-open
                 // session that becomes established is reported at once.
-                limit += limit / 4 + NOTICED_MS;
+                limit += limit / 4 + DETECTION_MS;
             }
             if shard.clock_ms.saturating_sub(idle_since) > limit {
                 due.push(SessionChange::Expire {

@@ -12,16 +12,16 @@ use crate::codec::{self, CodecError};
 const META: &[u8] = b"m";
 
 /// First byte of the keys of [`disk::Tombs`]. It is followed by the time in seconds, big endian.
-const TOMBS: u8 = b't';
+const TOMBSTONES: u8 = b't';
 
-fn tombs_key(second: u64) -> Vec<u8> {
-    let mut out = vec![TOMBS];
+fn tombstones_key(second: u64) -> Vec<u8> {
+    let mut out = vec![TOMBSTONES];
     out.extend_from_slice(&second.to_be_bytes());
     out
 }
 
-fn tombs_record(tombs: &[disk::Tomb]) -> Vec<u8> {
-    codec::encode(&disk::Tombs { tombs: tombs.to_vec() })
+fn tombstones_record(tombstones: &[disk::Tombstone]) -> Vec<u8> {
+    codec::encode(&disk::Tombs { tombstones: tombstones.to_vec() })
 }
 
 /// What changed since the last checkpoint.
@@ -58,9 +58,12 @@ impl Shard {
             .collect();
         // The order of a hash map differs from run to run.
         records.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-        let seconds = std::mem::take(&mut self.dirty_tombs).into_iter();
-        records
-            .extend(seconds.map(|s| (tombs_key(s), self.tombs.second(s).map(|t| tombs_record(t)))));
+        let seconds = std::mem::take(&mut self.dirty_tombstones).into_iter();
+        records.extend(
+            seconds.map(|s| {
+                (tombstones_key(s), self.tombstones.second(s).map(|t| tombstones_record(t)))
+            }),
+        );
         records.push((META.to_vec(), Some(self.meta())));
         Dirty { replaced, records }
     }
@@ -68,8 +71,9 @@ impl Shard {
     /// The whole shard as records.
     pub fn image(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
         let sessions = self.table.iter().map(|s| (session_key(&s.record.key), codec::encode(s)));
-        let tombs = self.tombs.iter().map(|(s, t)| (tombs_key(s), tombs_record(t)));
-        sessions.chain(tombs).chain(std::iter::once((META.to_vec(), self.meta()))).collect()
+        let tombstones =
+            self.tombstones.iter().map(|(s, t)| (tombstones_key(s), tombstones_record(t)));
+        sessions.chain(tombstones).chain(std::iter::once((META.to_vec(), self.meta()))).collect()
     }
 
     /// A shard from its records.
@@ -77,20 +81,22 @@ impl Shard {
         records: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>,
     ) -> Result<Shard, CodecError> {
         let mut shard = Shard::new();
-        let mut tombs = BTreeMap::new();
+        let mut tombstones = BTreeMap::new();
         for (key, value) in records {
             if key == META {
                 shard.clock_ms = codec::decode::<ShardMeta>(&value)?.clock_ms;
-            } else if let Some((&TOMBS, second)) = key.split_first()
+            } else if let Some((&TOMBSTONES, second)) = key.split_first()
                 && let Ok(second) = second.try_into()
             {
                 let record = codec::decode::<disk::Tombs>(&value)?;
-                tombs.insert(u64::from_be_bytes(second), record.tombs);
+                tombstones.insert(u64::from_be_bytes(second), record.tombstones);
             } else {
                 shard.table.insert(codec::decode::<StoredSession>(&value)?);
             }
         }
-        tombs.into_iter().for_each(|(second, tombs)| shard.tombs.load(second, tombs));
+        tombstones
+            .into_iter()
+            .for_each(|(second, tombstones)| shard.tombstones.load(second, tombstones));
         Ok(shard)
     }
 
@@ -105,6 +111,6 @@ impl Shard {
         };
         let keys: Vec<FlowKey> = self.table.iter().map(|s| s.record.key).collect();
         self.dirty.extend(keys);
-        self.dirty_tombs.extend(self.tombs.iter().map(|(second, _)| second));
+        self.dirty_tombstones.extend(self.tombstones.iter().map(|(second, _)| second));
     }
 }

@@ -6,7 +6,7 @@
 mod expiry;
 mod image;
 mod table;
-mod tombs;
+mod tombstones;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -15,17 +15,18 @@ use std::collections::{BTreeSet, HashSet};
 
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{
-    HalfSeen, Incarnation, SessionChange, SessionFlags, SessionRecord, SessionSink, SessionUpdate,
+    DirectionState, Incarnation, SessionChange, SessionFlags, SessionRecord, SessionSink,
+    SessionUpdate,
 };
 
 use crate::codec::disk::StoredSession;
 use crate::codec::wire::{ChangeBatch, ShardEntry};
 use crate::codec::{self, CodecError};
 
-pub use expiry::{Expiry, MAX_CLOCK_STEP_MS, Standing};
+pub use expiry::{Expiry, MAX_CLOCK_STEP_MS, OwnerStatus};
 pub use image::Dirty;
 use table::Table;
-use tombs::Tombs;
+use tombstones::Tombstones;
 
 /// Maximum number of sessions in a shard. It must be the same on every replica, because it affects the result of a
 /// create. The largest `max-sessions` of a director, spread over 16 shards, is half of it, so a director's own limit is
@@ -36,9 +37,9 @@ pub const MAX_SESSIONS: usize = 1 << 23;
 pub struct Shard {
     clock_ms: u64,
     table: Table,
-    tombs: Tombs,
-    /// Seconds of `tombs` that changed since the last checkpoint.
-    dirty_tombs: BTreeSet<u64>,
+    tombstones: Tombstones,
+    /// Seconds of `tombstones` that changed since the last checkpoint.
+    dirty_tombstones: BTreeSet<u64>,
     dirty: HashSet<FlowKey, ahash::RandomState>,
     replaced: bool,
     max_sessions: usize,
@@ -67,8 +68,8 @@ impl Shard {
         Shard {
             clock_ms: 0,
             table: Table::default(),
-            tombs: Tombs::default(),
-            dirty_tombs: BTreeSet::new(),
+            tombstones: Tombstones::default(),
+            dirty_tombstones: BTreeSet::new(),
             dirty: HashSet::default(),
             replaced: false,
             max_sessions: MAX_SESSIONS,
@@ -84,13 +85,13 @@ impl Shard {
         self.without_incarnations = true;
     }
 
-    /// Whether a change for the incarnation `said` applies to the stored incarnation `kept`.
-    fn concerns(&self, said: &Incarnation, kept: &Incarnation) -> bool {
+    /// Whether a change for the incarnation `requested` applies to the stored incarnation `existing`.
+    fn matches_incarnation(&self, requested: &Incarnation, existing: &Incarnation) -> bool {
         #[cfg(any(test, feature = "simulation"))]
         if self.without_incarnations {
             return true;
         }
-        said == kept
+        requested == existing
     }
 
     /// How many sessions it keeps.
@@ -110,12 +111,12 @@ impl Shard {
 
     /// The session with this client key.
     pub fn find(&self, key: &FlowKey) -> Option<SessionRecord> {
-        self.table.get(key).map(|s| told(s, self.clock_ms))
+        self.table.get(key).map(|s| to_record(s, self.clock_ms))
     }
 
     /// All sessions, with ages counting from now.
     pub fn records(&self) -> Vec<SessionRecord> {
-        self.table.iter().map(|s| told(s, self.clock_ms)).collect()
+        self.table.iter().map(|s| to_record(s, self.clock_ms)).collect()
     }
 
     /// Applies one log entry and notifies the sink. An entry that does not decode changes nothing. The replica must
@@ -129,7 +130,7 @@ impl Shard {
         let batches: Vec<ChangeBatch> =
             entry.batches.iter().map(|b| codec::decode(b)).collect::<Result<_, _>>()?;
         self.clock_ms += u64::from(entry.elapsed_ms);
-        self.dirty_tombs.extend(self.tombs.forget(self.clock_ms));
+        self.dirty_tombstones.extend(self.tombstones.expire(self.clock_ms));
         let mut done = ShardApplied::default();
         for change in batches.into_iter().flat_map(|b| b.changes) {
             done.changes += 1;
@@ -153,57 +154,60 @@ impl Shard {
     fn create(&mut self, record: SessionRecord, sink: Option<&dyn SessionSink>) -> bool {
         let (key, clock) = (record.key, self.clock_ms);
         let full = self.table.len() >= self.max_sessions;
-        let kept = self.table.get(&key);
-        let same = kept.is_some_and(|k| self.concerns(&record.incarnation, &k.record.incarnation));
+        let existing = self.table.get(&key);
+        let same = existing
+            .is_some_and(|k| self.matches_incarnation(&record.incarnation, &k.record.incarnation));
         match self.table.get_mut(&key) {
-            Some(kept) if same => {
-                merge_record(kept, &record, clock);
+            Some(existing) if same => {
+                merge_record(existing, &record, clock);
             }
-            Some(kept) if !record.prevails_over(&kept.record) => {}
-            Some(kept) => *kept = stored(record, clock),
-            None if self.tombs.forbid(&record.incarnation, record.flags) => {
+            Some(existing) if !record.supersedes(&existing.record) => {}
+            Some(existing) => *existing = to_stored(record, clock),
+            None if self.tombstones.blocks_create(&record.incarnation, record.flags) => {
                 if let Some(sink) = sink {
                     sink.refused(&key, &record.incarnation);
                 }
                 return true;
             }
             None if full => return false,
-            None => self.table.insert(stored(record, clock)),
+            None => self.table.insert(to_stored(record, clock)),
         }
         self.dirty.insert(key);
-        if let (Some(sink), Some(kept)) = (sink, self.table.get(&key)) {
-            sink.created(&told(kept, clock));
+        if let (Some(sink), Some(existing)) = (sink, self.table.get(&key)) {
+            sink.created(&to_record(existing, clock));
         }
         true
     }
 
     fn update(&mut self, update: &SessionUpdate, sink: Option<&dyn SessionSink>) {
         let clock = self.clock_ms;
-        let kept = self.table.get(&update.key);
-        if !kept.is_some_and(|k| self.concerns(&update.incarnation, &k.record.incarnation)) {
+        let existing = self.table.get(&update.key);
+        if !existing
+            .is_some_and(|k| self.matches_incarnation(&update.incarnation, &k.record.incarnation))
+        {
             return;
         }
-        let Some(kept) = self.table.get_mut(&update.key) else { return };
-        let was_established = kept.record.flags.established();
-        merge_flags(kept, update.flags, clock);
-        kept.record.generation = kept.record.generation.wrapping_add(1);
+        let Some(existing) = self.table.get_mut(&update.key) else { return };
+        let was_established = existing.record.flags.established();
+        merge_flags(existing, update.flags, clock);
+        existing.record.generation = existing.record.generation.wrapping_add(1);
         if let Some(owner) = update.new_owner() {
-            kept.record.owner = owner;
+            existing.record.owner = owner;
         }
         if let Some(seen) = update.client {
-            merge_half(&mut kept.record.client, &mut kept.client_ms, seen, clock);
+            merge_half(&mut existing.record.client, &mut existing.client_ms, seen, clock);
         }
         if let Some(seen) = update.backend_seen {
-            merge_half(&mut kept.record.backend_seen, &mut kept.backend_ms, seen, clock);
+            merge_half(&mut existing.record.backend_seen, &mut existing.backend_ms, seen, clock);
         }
         self.dirty.insert(update.key);
         let Some(sink) = sink else { return };
         sink.updated(update);
         // A director that had no quorum and was short of room may have freed its half-open record. It needs a record
         // from now on, so send the whole session.
-        let flags = kept.record.flags;
+        let flags = existing.record.flags;
         if !was_established && flags.established() && !flags.closing() {
-            sink.created(&told(kept, clock));
+            sink.created(&to_record(existing, clock));
         }
     }
 
@@ -214,13 +218,18 @@ impl Shard {
         last_seen_ms: u64,
         sink: Option<&dyn SessionSink>,
     ) {
-        let due = self.table.get(key).is_some_and(|kept| {
-            self.concerns(incarnation, &kept.record.incarnation) && last_seen(kept) <= last_seen_ms
+        let due = self.table.get(key).is_some_and(|existing| {
+            self.matches_incarnation(incarnation, &existing.record.incarnation)
+                && last_seen(existing) <= last_seen_ms
         });
         if due {
-            if let Some(gone) = self.table.remove(key) {
-                let flags = gone.record.flags;
-                self.dirty_tombs.extend(self.tombs.bury(incarnation, flags, self.clock_ms));
+            if let Some(removed) = self.table.remove(key) {
+                let flags = removed.record.flags;
+                self.dirty_tombstones.extend(self.tombstones.add(
+                    incarnation,
+                    flags,
+                    self.clock_ms,
+                ));
             }
             self.dirty.insert(*key);
             if let Some(sink) = sink {
@@ -235,7 +244,7 @@ fn last_seen(session: &StoredSession) -> u64 {
     session.client_ms.max(session.backend_ms).max(0) as u64
 }
 
-fn stored(record: SessionRecord, clock_ms: u64) -> StoredSession {
+fn to_stored(record: SessionRecord, clock_ms: u64) -> StoredSession {
     let at = |age_ms: u32| clock_ms as i64 - i64::from(age_ms);
     StoredSession {
         created_ms: at(record.created_age_ms),
@@ -246,7 +255,7 @@ fn stored(record: SessionRecord, clock_ms: u64) -> StoredSession {
 }
 
 /// Converts a stored session to a record whose ages are relative to `clock_ms`.
-fn told(session: &StoredSession, clock_ms: u64) -> SessionRecord {
+fn to_record(session: &StoredSession, clock_ms: u64) -> SessionRecord {
     let age = |at: i64| (clock_ms as i64 - at).clamp(0, i64::from(u32::MAX)) as u32;
     let mut record = session.record.clone();
     record.created_age_ms = age(session.created_ms);
@@ -255,33 +264,43 @@ fn told(session: &StoredSession, clock_ms: u64) -> SessionRecord {
     record
 }
 
-fn merge_record(kept: &mut StoredSession, new: &SessionRecord, clock_ms: u64) {
-    merge_flags(kept, new.flags, clock_ms);
-    kept.record.generation = kept.record.generation.max(new.generation);
-    if merge_half(&mut kept.record.client, &mut kept.client_ms, new.client, clock_ms) {
-        kept.record.owner = new.owner;
+fn merge_record(existing: &mut StoredSession, new: &SessionRecord, clock_ms: u64) {
+    merge_flags(existing, new.flags, clock_ms);
+    existing.record.generation = existing.record.generation.max(new.generation);
+    if merge_half(&mut existing.record.client, &mut existing.client_ms, new.client, clock_ms) {
+        existing.record.owner = new.owner;
     }
-    merge_half(&mut kept.record.backend_seen, &mut kept.backend_ms, new.backend_seen, clock_ms);
+    merge_half(
+        &mut existing.record.backend_seen,
+        &mut existing.backend_ms,
+        new.backend_seen,
+        clock_ms,
+    );
 }
 
 /// Merges flags by OR. A session's linger begins when the shard knows that it is fully closed: two directors may each
 /// have seen one FIN, and one of them may have reported it late.
-fn merge_flags(kept: &mut StoredSession, new: SessionFlags, clock_ms: u64) {
-    let was_closing = kept.record.flags.closing();
-    kept.record.flags = kept.record.flags.with(new);
-    if !was_closing && kept.record.flags.closing() {
-        kept.client_ms = kept.client_ms.max(clock_ms as i64);
+fn merge_flags(existing: &mut StoredSession, new: SessionFlags, clock_ms: u64) {
+    let was_closing = existing.record.flags.closing();
+    existing.record.flags = existing.record.flags.with(new);
+    if !was_closing && existing.record.flags.closing() {
+        existing.client_ms = existing.client_ms.max(clock_ms as i64);
     }
 }
 
 /// Keeps the later of two (last seen, sequence, ack) tuples. They are merged as a unit, because sequence numbers wrap.
 /// The clock advances in steps, so on a tie the tuple that was reported later wins.
-fn merge_half(kept: &mut HalfSeen, kept_ms: &mut i64, new: HalfSeen, clock_ms: u64) -> bool {
+fn merge_half(
+    existing: &mut DirectionState,
+    existing_ms: &mut i64,
+    new: DirectionState,
+    clock_ms: u64,
+) -> bool {
     let new_ms = clock_ms as i64 - i64::from(new.age_ms);
-    let later = new_ms >= *kept_ms;
+    let later = new_ms >= *existing_ms;
     if later {
-        *kept = new;
-        *kept_ms = new_ms;
+        *existing = new;
+        *existing_ms = new_ms;
     }
     later
 }

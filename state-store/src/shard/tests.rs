@@ -6,7 +6,7 @@ use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::{
-    CLOSE_LINGER_MS, ForwardingMode, HALF_OPEN_LINGER_MS, Known, SessionFlags,
+    CLOSE_LINGER_MS, ForwardingMode, HALF_OPEN_LINGER_MS, SessionFlags, SessionLookup,
 };
 use proptest::prelude::*;
 
@@ -21,7 +21,7 @@ pub(crate) fn record(n: u16, stamp: u64, age_ms: u32) -> SessionRecord {
     let established = SessionFlags::CLIENT_OPENED
         .with(SessionFlags::BACKEND_ANSWERED)
         .with(SessionFlags::ESTABLISHED);
-    let half = HalfSeen { age_ms, seq: 1, ack: 1 };
+    let half = DirectionState { age_ms, seq: 1, ack: 1 };
     SessionRecord {
         key: key(n),
         reply: key(n).reversed(),
@@ -48,7 +48,7 @@ fn update(n: u16, stamp: u64, from: u32, age_ms: u32, flags: SessionFlags) -> Se
         from: DirectorId(from),
         owner: DirectorId(from),
         flags,
-        client: Some(HalfSeen { age_ms, seq: 100 + age_ms, ack: 2 }),
+        client: Some(DirectionState { age_ms, seq: 100 + age_ms, ack: 2 }),
         backend_seen: None,
     }
 }
@@ -63,9 +63,9 @@ fn shard() -> Shard {
 }
 
 #[derive(Default)]
-struct Seen(Mutex<Vec<String>>);
+struct RecordingSink(Mutex<Vec<String>>);
 
-impl SessionSink for Seen {
+impl SessionSink for RecordingSink {
     fn created(&self, r: &SessionRecord) {
         self.0.lock().unwrap().push(format!("created {}", r.incarnation.stamp));
     }
@@ -76,15 +76,15 @@ impl SessionSink for Seen {
         self.0.lock().unwrap().push(format!("expired {}", i.stamp));
     }
     fn installed(&self, _: ShardId, _: &[SessionRecord]) {}
-    fn twin(&self, _first: &SessionRecord) {}
-    fn find(&self, _: &FlowKey) -> Known {
-        Known::Nobody
+    fn duplicate_found(&self, _first: &SessionRecord) {}
+    fn find(&self, _: &FlowKey) -> SessionLookup {
+        SessionLookup::NotFound
     }
 }
 
 #[test]
 fn late_changes_to_older_incarnation_are_ignored() {
-    let (mut shard, seen) = (shard(), Seen::default());
+    let (mut shard, sink) = (shard(), RecordingSink::default());
     let changes = vec![
         SessionChange::Create(record(1, 5, 0)),
         SessionChange::Create(record(1, 9, 0)),
@@ -96,38 +96,42 @@ fn late_changes_to_older_incarnation_are_ignored() {
             last_seen_ms: 1 << 40,
         },
     ];
-    shard.apply(&entry(0, changes), Some(&seen)).unwrap();
+    shard.apply(&entry(0, changes), Some(&sink)).unwrap();
     let kept = shard.find(&key(1)).unwrap();
     assert_eq!((kept.incarnation.stamp, kept.flags.closing()), (9, false));
     // A late create reports the stored session to the sink, so its sender learns of the newer one.
-    assert_eq!(*seen.0.lock().unwrap(), ["created 5", "created 9", "created 9"]);
+    assert_eq!(*sink.0.lock().unwrap(), ["created 5", "created 9", "created 9"]);
 }
 
 /// A director that has no quorum and is short of room frees half-open records, even those that are in the store.
 #[test]
 fn newly_established_session_is_sent_to_sink_in_full() {
-    let (mut shard, seen) = (shard(), Seen::default());
+    let (mut shard, sink) = (shard(), RecordingSink::default());
     let half_open = |n| {
         let mut record = record(n, 5, 0);
         record.flags = SessionFlags::CLIENT_OPENED;
         SessionChange::Create(record)
     };
-    let told = |shard: &mut Shard, n, flags| {
+    let notifications = |shard: &mut Shard, n, flags| {
         let established = SessionChange::Update(update(n, 5, 2, 0, flags));
-        shard.apply(&entry(0, vec![established]), Some(&seen)).unwrap();
-        std::mem::take(&mut *seen.0.lock().unwrap())
+        shard.apply(&entry(0, vec![established]), Some(&sink)).unwrap();
+        std::mem::take(&mut *sink.0.lock().unwrap())
     };
     shard.apply(&entry(0, vec![half_open(1), half_open(2)]), None).unwrap();
     let established = SessionFlags::ESTABLISHED;
-    assert_eq!(told(&mut shard, 1, SessionFlags::BACKEND_ANSWERED), ["updated 5"]);
-    assert_eq!(told(&mut shard, 1, established), ["updated 5", "created 5"]);
+    assert_eq!(notifications(&mut shard, 1, SessionFlags::BACKEND_ANSWERED), ["updated 5"]);
+    assert_eq!(notifications(&mut shard, 1, established), ["updated 5", "created 5"]);
     assert_eq!(
-        told(&mut shard, 1, established),
+        notifications(&mut shard, 1, established),
         ["updated 5"],
         "the full session is sent only once"
     );
-    let over = established.with(SessionFlags::RESET);
-    assert_eq!(told(&mut shard, 2, over), ["updated 5"], "a closed session is not sent in full");
+    let closed = established.with(SessionFlags::RESET);
+    assert_eq!(
+        notifications(&mut shard, 2, closed),
+        ["updated 5"],
+        "a closed session is not sent in full"
+    );
 }
 
 #[test]
@@ -146,26 +150,26 @@ fn negative_control_ignores_incarnations() {
 #[test]
 fn half_open_duplicate_does_not_replace_established_session() {
     // A SYN is repeated across a rehash: director 2 opens a session of its own, with a newer stamp.
-    let mut twin = record(1, 9, 0);
-    twin.incarnation.creator = DirectorId(2);
-    twin.flags = SessionFlags::CLIENT_OPENED;
+    let mut duplicate = record(1, 9, 0);
+    duplicate.incarnation.creator = DirectorId(2);
+    duplicate.flags = SessionFlags::CLIENT_OPENED;
     let established = || SessionChange::Create(record(1, 5, 0));
-    let half_open = || SessionChange::Create(twin.clone());
+    let half_open = || SessionChange::Create(duplicate.clone());
     for changes in [vec![established(), half_open()], vec![half_open(), established()]] {
         let mut shard = shard();
         shard.apply(&entry(0, changes), None).unwrap();
         assert_eq!(shard.find(&key(1)).unwrap().incarnation.stamp, 5);
         // A new connection of the client has another initial sequence number.
-        let mut next = twin.clone();
+        let mut next = duplicate.clone();
         next.incarnation.isn = 8;
         shard.apply(&entry(0, vec![SessionChange::Create(next)]), None).unwrap();
         assert_eq!(shard.find(&key(1)).unwrap().incarnation.isn, 8);
     }
     // The same holds after the established session has closed: the client will not complete another handshake.
-    let mut over = record(1, 5, 0);
-    over.flags = over.flags.with(SessionFlags::RESET);
+    let mut closed = record(1, 5, 0);
+    closed.flags = closed.flags.with(SessionFlags::RESET);
     let mut shard = shard();
-    shard.apply(&entry(0, vec![SessionChange::Create(over), half_open()]), None).unwrap();
+    shard.apply(&entry(0, vec![SessionChange::Create(closed), half_open()]), None).unwrap();
     assert_eq!(shard.find(&key(1)).unwrap().incarnation.stamp, 5);
 }
 
@@ -199,9 +203,9 @@ fn a_late_create_does_not_bring_a_closed_session_back() {
     other.apply(&entry(CLOSE_LINGER_MS, vec![late()]), None).unwrap();
     assert!(other.is_empty());
     // A director that still sees packets has the closing flags, and may cancel the expiry.
-    let mut veto = record(1, 5, 0);
-    veto.flags = veto.flags.with(SessionFlags::RESET);
-    shard.apply(&entry(0, vec![SessionChange::Create(veto)]), None).unwrap();
+    let mut cancel = record(1, 5, 0);
+    cancel.flags = cancel.flags.with(SessionFlags::RESET);
+    shard.apply(&entry(0, vec![SessionChange::Create(cancel)]), None).unwrap();
     assert_eq!(shard.len(), 1);
     // The client's next connection from the same port is another session.
     let next = SessionChange::Create(record(1, 9, 0));
@@ -224,12 +228,12 @@ fn tombstones_expire() {
         last_seen_ms: 1 << 40,
     };
     shard.apply(&entry(0, vec![SessionChange::Create(closed), expire]), None).unwrap();
-    let tombs = |dirty: &Dirty, there: bool| {
-        dirty.records.iter().any(|(k, v)| k.first() == Some(&b't') && v.is_some() == there)
+    let has_tombstones = |dirty: &Dirty, present: bool| {
+        dirty.records.iter().any(|(k, v)| k.first() == Some(&b't') && v.is_some() == present)
     };
-    assert!(tombs(&shard.take_dirty(), true));
+    assert!(has_tombstones(&shard.take_dirty(), true));
     shard.apply(&entry(32_000, vec![]), None).unwrap();
-    assert!(tombs(&shard.take_dirty(), false));
+    assert!(has_tombstones(&shard.take_dirty(), false));
     assert_eq!(shard.image().len(), 1, "only the clock record remains");
 }
 
@@ -256,34 +260,34 @@ fn later_report_of_a_direction_wins_as_a_unit() {
 
 #[test]
 fn refresh_cancels_a_proposed_expiry() {
-    let (mut shard, seen) = (shard(), Seen::default());
-    shard.apply(&entry(0, vec![SessionChange::Create(record(1, 5, 0))]), Some(&seen)).unwrap();
+    let (mut shard, sink) = (shard(), RecordingSink::default());
+    shard.apply(&entry(0, vec![SessionChange::Create(record(1, 5, 0))]), Some(&sink)).unwrap();
     let expire = SessionChange::Expire {
         key: key(1),
         incarnation: record(1, 5, 0).incarnation,
         last_seen_ms: 0,
     };
     let refresh = SessionChange::Update(update(1, 5, 1, 0, SessionFlags::default()));
-    shard.apply(&entry(10, vec![refresh, expire.clone()]), Some(&seen)).unwrap();
+    shard.apply(&entry(10, vec![refresh, expire.clone()]), Some(&sink)).unwrap();
     assert_eq!(shard.len(), 1);
     let late = SessionChange::Expire {
         key: key(1),
         incarnation: record(1, 5, 0).incarnation,
         last_seen_ms: 10,
     };
-    shard.apply(&entry(0, vec![late]), Some(&seen)).unwrap();
+    shard.apply(&entry(0, vec![late]), Some(&sink)).unwrap();
     assert!(shard.is_empty());
-    assert_eq!(seen.0.lock().unwrap().last().unwrap(), "expired 5");
+    assert_eq!(sink.0.lock().unwrap().last().unwrap(), "expired 5");
 }
 
 /// How long an open session from [`record`] may go without a report: its idle timeout, the quarter of it within which
 /// an owner reports a packet, and the time to detect an owner's death.
-const UNTOLD_MS: u32 = 60_000 + 15_000 + 2_000;
+const MAX_UNREPORTED_MS: u32 = 60_000 + 15_000 + 2_000;
 
-const LIVES: Standing = Standing { incarnation: 0, down: false };
+const ALIVE: OwnerStatus = OwnerStatus { incarnation: 0, down: false };
 
 /// The number of expiries that the leader finds in one step.
-fn due(expiry: &mut Expiry, shard: &Shard, now_ms: u64, owner: Standing) -> usize {
+fn due(expiry: &mut Expiry, shard: &Shard, now_ms: u64, owner: OwnerStatus) -> usize {
     expiry.step(shard, now_ms, &|_| owner).len()
 }
 
@@ -294,11 +298,11 @@ fn idle_sessions_are_found() {
     closed.flags = closed.flags.with(SessionFlags::RESET);
     let changes = vec![SessionChange::Create(record(1, 5, 0)), SessionChange::Create(closed)];
     shard.apply(&entry(0, changes), None).unwrap();
-    let due = |shard: &Shard| due(&mut Expiry::default(), shard, 10_000, LIVES);
+    let due = |shard: &Shard| due(&mut Expiry::default(), shard, 10_000, ALIVE);
     assert_eq!(due(&shard), 0);
     shard.apply(&entry(CLOSE_LINGER_MS + 1, vec![]), None).unwrap();
     assert_eq!(due(&shard), 1, "only the closed session");
-    shard.apply(&entry(UNTOLD_MS - CLOSE_LINGER_MS - 1, vec![]), None).unwrap();
+    shard.apply(&entry(MAX_UNREPORTED_MS - CLOSE_LINGER_MS - 1, vec![]), None).unwrap();
     assert_eq!(due(&shard), 1, "the owner may not have reported the last packet yet");
     shard.apply(&entry(1, vec![]), None).unwrap();
     assert_eq!(due(&shard), 2);
@@ -313,20 +317,20 @@ fn half_open_grace_is_a_quarter_of_its_linger() {
     let limit = HALF_OPEN_LINGER_MS + HALF_OPEN_LINGER_MS / 4 + 2_000;
     shard.apply(&entry(0, vec![SessionChange::Create(half_open)]), None).unwrap();
     shard.apply(&entry(limit, vec![]), None).unwrap();
-    assert_eq!(due(&mut Expiry::default(), &shard, 10_000, LIVES), 0);
+    assert_eq!(due(&mut Expiry::default(), &shard, 10_000, ALIVE), 0);
     shard.apply(&entry(1, vec![]), None).unwrap();
-    assert_eq!(due(&mut Expiry::default(), &shard, 10_000, LIVES), 1);
+    assert_eq!(due(&mut Expiry::default(), &shard, 10_000, ALIVE), 1);
 }
 
 /// The owner saw a packet just before the idle timeout ended, and died before reporting it. Its death is detected two
 /// seconds later.
 #[test]
 fn session_does_not_expire_before_owner_death_is_detected() {
-    for end in [Standing { down: true, ..LIVES }, Standing { incarnation: 1, ..LIVES }] {
+    for end in [OwnerStatus { down: true, ..ALIVE }, OwnerStatus { incarnation: 1, ..ALIVE }] {
         let (mut shard, mut expiry) = (shard(), Expiry::default());
         shard.apply(&entry(0, vec![SessionChange::Create(record(1, 5, 0))]), None).unwrap();
         shard.apply(&entry(60_000 + 15_000 - 1, vec![]), None).unwrap();
-        assert_eq!(due(&mut expiry, &shard, 10_000, LIVES), 0);
+        assert_eq!(due(&mut expiry, &shard, 10_000, ALIVE), 0);
         shard.apply(&entry(2_000, vec![]), None).unwrap();
         assert_eq!(due(&mut expiry, &shard, 20_000, end), 0);
         shard.apply(&entry(60_000, vec![]), None).unwrap();
@@ -345,11 +349,11 @@ fn dead_owners_sessions_are_idle_from_its_death() {
     shard.apply(&entry(0, vec![SessionChange::Create(record(1, 5, 0))]), None).unwrap();
     let mut expiry = Expiry::default();
     shard.apply(&entry(59_000, vec![]), None).unwrap();
-    assert_eq!(due(&mut expiry, &shard, 10_000, LIVES), 0);
-    let dead = Standing { down: true, ..LIVES };
+    assert_eq!(due(&mut expiry, &shard, 10_000, ALIVE), 0);
+    let dead = OwnerStatus { down: true, ..ALIVE };
     assert_eq!(due(&mut expiry, &shard, 20_000, dead), 0);
     // Allow one more refresh period: another director may have taken over, and reports that with its next refresh.
-    shard.apply(&entry(UNTOLD_MS, vec![]), None).unwrap();
+    shard.apply(&entry(MAX_UNREPORTED_MS, vec![]), None).unwrap();
     assert_eq!(due(&mut expiry, &shard, 30_000, dead), 0);
     shard.apply(&entry(1, vec![]), None).unwrap();
     assert_eq!(due(&mut expiry, &shard, 40_000, dead), 1);
@@ -369,14 +373,14 @@ fn dsr_sessions_are_idle_from_any_directors_death() {
         let session = SessionRecord { mode, ..record(1, 5, 0) };
         shard.apply(&entry(0, vec![SessionChange::Create(session)]), None).unwrap();
         let mut due = |shard: &Shard, now_ms: u64, incarnation: u64| {
-            let other = (DirectorId(2), Standing { incarnation, ..LIVES });
-            expiry.look_at(shard, [(DirectorId(1), LIVES), other].into_iter());
-            due(&mut expiry, shard, now_ms, LIVES)
+            let other = (DirectorId(2), OwnerStatus { incarnation, ..ALIVE });
+            expiry.observe_members(shard, [(DirectorId(1), ALIVE), other].into_iter());
+            due(&mut expiry, shard, now_ms, ALIVE)
         };
         assert_eq!(due(&shard, 10_000, 0), 0);
-        shard.apply(&entry(UNTOLD_MS - 1, vec![]), None).unwrap();
+        shard.apply(&entry(MAX_UNREPORTED_MS - 1, vec![]), None).unwrap();
         assert_eq!(due(&shard, 20_000, 1), 0);
-        shard.apply(&entry(UNTOLD_MS, vec![]), None).unwrap();
+        shard.apply(&entry(MAX_UNREPORTED_MS, vec![]), None).unwrap();
         assert_eq!(due(&shard, 30_000, 1), 1 - kept, "{mode:?}");
         shard.apply(&entry(1, vec![]), None).unwrap();
         assert_eq!(due(&shard, 40_000, 1), 1, "{mode:?}");
@@ -390,17 +394,25 @@ fn restarted_owners_sessions_are_idle_from_the_restart() {
     shard.apply(&entry(0, vec![SessionChange::Create(record(1, 5, 0))]), None).unwrap();
     let mut expiry = Expiry::default();
     shard.apply(&entry(59_000, vec![]), None).unwrap();
-    assert_eq!(due(&mut expiry, &shard, 10_000, LIVES), 0);
-    let again = Standing { incarnation: 1, ..LIVES };
-    assert_eq!(due(&mut expiry, &shard, 20_000, again), 0);
-    shard.apply(&entry(UNTOLD_MS, vec![]), None).unwrap();
-    assert_eq!(due(&mut expiry, &shard, 30_000, again), 0);
-    let mut later = record(2, 5, UNTOLD_MS + 1);
+    assert_eq!(due(&mut expiry, &shard, 10_000, ALIVE), 0);
+    let restarted = OwnerStatus { incarnation: 1, ..ALIVE };
+    assert_eq!(due(&mut expiry, &shard, 20_000, restarted), 0);
+    shard.apply(&entry(MAX_UNREPORTED_MS, vec![]), None).unwrap();
+    assert_eq!(due(&mut expiry, &shard, 30_000, restarted), 0);
+    let mut later = record(2, 5, MAX_UNREPORTED_MS + 1);
     later.incarnation.counter |= 1 << 32;
     shard.apply(&entry(1, vec![SessionChange::Create(later)]), None).unwrap();
-    assert_eq!(due(&mut expiry, &shard, 40_000, again), 2, "a session of the new boot expires too");
-    let anew = &mut Expiry::default();
-    assert_eq!(due(anew, &shard, 40_000, again), 1, "only the new boot's reports are exact");
+    assert_eq!(
+        due(&mut expiry, &shard, 40_000, restarted),
+        2,
+        "a session of the new boot expires too"
+    );
+    let new_leader = &mut Expiry::default();
+    assert_eq!(
+        due(new_leader, &shard, 40_000, restarted),
+        1,
+        "only the new boot's reports are exact"
+    );
 }
 
 /// Two directors each saw one FIN. The second reports it after the linger would have ended.
@@ -413,7 +425,7 @@ fn linger_begins_when_both_fins_are_applied() {
     let late = 2 * CLOSE_LINGER_MS;
     let second = || fin(2, late - 1, SessionFlags::BACKEND_FIN);
     shard.apply(&entry(late, vec![second()]), None).unwrap();
-    let due = |shard: &Shard| due(&mut Expiry::default(), shard, 10_000, LIVES);
+    let due = |shard: &Shard| due(&mut Expiry::default(), shard, 10_000, ALIVE);
     shard.apply(&entry(CLOSE_LINGER_MS, vec![second()]), None).unwrap();
     assert_eq!(due(&shard), 0);
     shard.apply(&entry(1, vec![]), None).unwrap();
@@ -452,7 +464,7 @@ fn an_entry_that_does_not_decode_changes_nothing() {
 fn any_change() -> impl Strategy<Value = SessionChange> {
     let create = (0..4u16, 1..4u64, 0..500u32)
         .prop_map(|(n, stamp, age)| SessionChange::Create(record(n, stamp, age)));
-    let news =
+    let updates =
         (0..4u16, 1..4u64, 1..4u32, 0..500u32, 0..128u16).prop_map(|(n, s, from, age, f)| {
             SessionChange::Update(update(n, s, from, age, SessionFlags(f)))
         });
@@ -460,7 +472,7 @@ fn any_change() -> impl Strategy<Value = SessionChange> {
         let incarnation = record(n, stamp, 0).incarnation;
         SessionChange::Expire { key: key(n), incarnation, last_seen_ms }
     });
-    prop_oneof![create, news, expire]
+    prop_oneof![create, updates, expire]
 }
 
 type Records = Vec<(Vec<u8>, Vec<u8>)>;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::raft::{Disk, Ended, Job, Report, Writer};
+use crate::raft::{Disk, Job, Report, Writer, WriterStopped};
 use crate::storage::{Backend, Batch, Database, Rows, Step};
 use crate::store::error::StoreError;
 
@@ -28,7 +28,7 @@ struct Inner {
     /// Why writes fail, if they do.
     fault: Option<String>,
     /// Identifies the current process. Drivers of earlier processes are rejected.
-    life: u64,
+    boot_count: u64,
     queue: VecDeque<Job>,
     reports: VecDeque<Report>,
     /// The error of an earlier job of this process. Nothing is written after it.
@@ -46,9 +46,9 @@ fn apply(content: &mut Content, batch: &Batch) {
                 content.remove(key);
             }
             Step::DeleteRange(from, to) if from < to => {
-                let gone: Vec<Vec<u8>> =
+                let removed: Vec<Vec<u8>> =
                     content.range(from.clone()..to.clone()).map(|(key, _)| key.clone()).collect();
-                gone.iter().for_each(|key| {
+                removed.iter().for_each(|key| {
                     content.remove(key);
                 });
             }
@@ -59,8 +59,8 @@ fn apply(content: &mut Content, batch: &Batch) {
 
 impl Inner {
     fn write(&mut self, batch: Batch, sync: bool) -> Result<(), String> {
-        if let Some(why) = &self.fault {
-            return Err(why.clone());
+        if let Some(reason) = &self.fault {
+            return Err(reason.clone());
         }
         apply(&mut self.written, &batch);
         self.unsynced.push_back(batch);
@@ -79,19 +79,19 @@ impl Inner {
     }
 
     fn write_next(&mut self) -> bool {
-        let Some(Job { batch, sync, parts }) = self.queue.pop_front() else { return false };
+        let Some(Job { batch, sync, items }) = self.queue.pop_front() else { return false };
         let bytes = batch.bytes();
         let result = match self.failed.clone() {
-            Some(why) => Err(why),
+            Some(reason) => Err(reason),
             None => self.write(batch, sync),
         };
         self.failed = result.clone().err();
-        self.reports.push_back(Report { parts, bytes, result });
+        self.reports.push_back(Report { items, bytes, result });
         true
     }
 
-    fn begin_life(&mut self) {
-        self.life += 1;
+    fn restart(&mut self) {
+        self.boot_count += 1;
         self.queue.clear();
         self.reports.clear();
         self.failed = None;
@@ -106,17 +106,17 @@ impl SimulatedDisk {
 
     /// The database on this disk, for [`super::Group::open`] and the functions that create a group.
     pub fn database(&self) -> Database {
-        Database::over(Arc::new(self.clone()))
+        Database::with_backend(Arc::new(self.clone()))
     }
 
     /// Starts a new process, and returns the disk queue for its driver.
-    pub fn begin(&self) -> Disk {
-        let life = {
+    pub fn start_process(&self) -> Disk {
+        let boot_count = {
             let mut inner = self.inner.lock();
-            inner.begin_life();
-            inner.life
+            inner.restart();
+            inner.boot_count
         };
-        Disk::new(Box::new(Queue { disk: self.clone(), life }))
+        Disk::new(Box::new(Queue { disk: self.clone(), boot_count }))
     }
 
     /// Jobs of the driver that are not written yet.
@@ -136,13 +136,13 @@ impl SimulatedDisk {
 
     /// Makes writes fail from now on, as on a full or broken disk. `None` clears the fault, but a driver that has seen
     /// an error has stopped already.
-    pub fn fail(&self, why: Option<&str>) {
-        self.inner.lock().fault = why.map(str::to_owned);
+    pub fn fail(&self, reason: Option<&str>) {
+        self.inner.lock().fault = reason.map(str::to_owned);
     }
 
     /// Simulates a process crash. Jobs that were not written are lost.
-    pub fn lose_process(&self) {
-        self.inner.lock().begin_life();
+    pub fn crash_process(&self) {
+        self.inner.lock().restart();
     }
 
     /// The number of batches that are written but not synced.
@@ -150,11 +150,11 @@ impl SimulatedDisk {
         self.inner.lock().unsynced.len()
     }
 
-    /// Simulates a machine crash. Of the unsynced batches, only the oldest `left` survive.
-    pub fn lose_machine(&self, left: usize) {
+    /// Simulates a machine crash. Of the unsynced batches, only the oldest `surviving` survive.
+    pub fn crash_machine(&self, surviving: usize) {
         let mut inner = self.inner.lock();
-        inner.begin_life();
-        inner.sync(left);
+        inner.restart();
+        inner.sync(surviving);
         inner.unsynced.clear();
         inner.written = inner.synced.clone();
     }
@@ -162,7 +162,7 @@ impl SimulatedDisk {
     /// Replaces the disk with an empty one.
     pub fn replace(&self) {
         let mut inner = self.inner.lock();
-        inner.begin_life();
+        inner.restart();
         inner.unsynced.clear();
         inner.written.clear();
         inner.synced.clear();
@@ -177,7 +177,7 @@ impl SimulatedDisk {
 }
 
 impl Backend for SimulatedDisk {
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         "simulated disk".to_owned()
     }
 
@@ -187,7 +187,7 @@ impl Backend for SimulatedDisk {
 
     fn write(&self, batch: &Batch, sync: bool) -> Result<(), StoreError> {
         let written = self.inner.lock().write(batch.clone(), sync);
-        written.map_err(|cause| StoreError::Storage { place: self.place(), cause })
+        written.map_err(|cause| StoreError::Storage { location: self.location(), cause })
     }
 
     fn range(&self, from: &[u8], to: &[u8]) -> Rows<'_> {
@@ -204,35 +204,39 @@ impl Backend for SimulatedDisk {
 /// The driver's end.
 struct Queue {
     disk: SimulatedDisk,
-    life: u64,
+    boot_count: u64,
 }
 
 impl Queue {
     /// Calls `use_it` with the disk, unless this queue's process has crashed.
-    fn alive<T>(&self, use_it: impl FnOnce(&mut Inner) -> T) -> Result<T, Ended> {
+    fn with_disk<T>(&self, action: impl FnOnce(&mut Inner) -> T) -> Result<T, WriterStopped> {
         let mut inner = self.disk.inner.lock();
-        if inner.life == self.life { Ok(use_it(&mut inner)) } else { Err(Ended) }
+        if inner.boot_count == self.boot_count {
+            Ok(action(&mut inner))
+        } else {
+            Err(WriterStopped)
+        }
     }
 }
 
 impl Writer for Queue {
-    fn submit(&mut self, job: Job) -> Result<(), Ended> {
-        self.alive(|inner| inner.queue.push_back(job))
+    fn submit(&mut self, job: Job) -> Result<(), WriterStopped> {
+        self.with_disk(|inner| inner.queue.push_back(job))
     }
 
-    fn report(&mut self) -> Result<Option<Report>, Ended> {
-        self.alive(|inner| inner.reports.pop_front())
+    fn report(&mut self) -> Result<Option<Report>, WriterStopped> {
+        self.with_disk(|inner| inner.reports.pop_front())
     }
 
-    fn wait(&mut self) -> Result<Report, Ended> {
-        let report = self.alive(|inner| {
+    fn wait(&mut self) -> Result<Report, WriterStopped> {
+        let report = self.with_disk(|inner| {
             inner.waits += 1;
             if inner.reports.is_empty() {
                 inner.write_next();
             }
             inner.reports.pop_front()
         })?;
-        report.ok_or(Ended)
+        report.ok_or(WriterStopped)
     }
 }
 
@@ -243,7 +247,7 @@ mod tests {
     fn job(key: u8, sync: bool) -> Job {
         let mut batch = Batch::default();
         batch.put(vec![key], vec![key]);
-        Job { batch, sync, parts: Vec::new() }
+        Job { batch, sync, items: Vec::new() }
     }
 
     fn keys(disk: &SimulatedDisk) -> Vec<u8> {
@@ -253,16 +257,16 @@ mod tests {
     #[test]
     fn crashes_lose_outstanding_or_unsynced_writes() {
         let disk = SimulatedDisk::new();
-        let mut driver = disk.begin();
+        let mut driver = disk.start_process();
         for (key, sync) in [(1, false), (2, true), (3, false), (4, false), (5, false)] {
             driver.submit(job(key, sync)).unwrap();
         }
         (0..4).for_each(|_| assert!(disk.write_next()));
         assert_eq!((keys(&disk), disk.outstanding(), disk.unsynced()), (vec![1, 2, 3, 4], 1, 2));
-        disk.lose_process();
+        disk.crash_process();
         driver.submit(job(6, true)).unwrap_err();
         assert_eq!((keys(&disk), disk.outstanding()), (vec![1, 2, 3, 4], 0));
-        disk.lose_machine(1);
+        disk.crash_machine(1);
         assert_eq!(keys(&disk), [1, 2, 3]);
         disk.replace();
         assert_eq!(keys(&disk), []);
@@ -271,7 +275,7 @@ mod tests {
     #[test]
     fn synced_write_completes_earlier_jobs_in_order() {
         let disk = SimulatedDisk::new();
-        let mut driver = disk.begin();
+        let mut driver = disk.start_process();
         driver.submit(job(1, false)).unwrap();
         let mut batch = Batch::default();
         batch.delete_range(vec![0], vec![2]);
@@ -283,7 +287,7 @@ mod tests {
     #[test]
     fn nothing_is_written_after_an_error() {
         let disk = SimulatedDisk::new();
-        let mut driver = disk.begin();
+        let mut driver = disk.start_process();
         disk.fail(Some("no space left"));
         driver.submit(job(1, false)).unwrap();
         disk.write_next();

@@ -9,13 +9,13 @@ use crate::codec;
 use crate::codec::disk::MachineImage;
 use crate::codec::wire::{Forward, RaftBatch, ShardEntry};
 
-fn of(frame: &[u8]) -> Format {
+fn layout_of(frame: &[u8]) -> Format {
     codec::layout(frame).map_or(Format::FIRST, Format)
 }
 
 /// The newest layout in a frame for the groups: Raft messages with their entries, or changes forwarded to a leader.
 pub fn newest_in_message(frame: &[u8]) -> Format {
-    let mut newest = of(frame);
+    let mut newest = layout_of(frame);
     if let Ok(batch) = codec::decode::<RaftBatch>(frame) {
         for envelope in batch.messages {
             let mut message = Message::default();
@@ -24,7 +24,7 @@ pub fn newest_in_message(frame: &[u8]) -> Format {
             }
         }
     } else if let Ok(Forward { batch, .. }) = codec::decode(frame) {
-        newest = newest.max(of(&batch));
+        newest = newest.max(layout_of(&batch));
     }
     newest
 }
@@ -34,13 +34,13 @@ fn newest_in_entry(entry: &Entry) -> Format {
         return Format::FIRST;
     }
     let batches = codec::decode::<ShardEntry>(&entry.data).map(|e| e.batches).unwrap_or_default();
-    batches.iter().map(|batch| of(batch)).fold(of(&entry.data), Format::max)
+    batches.iter().map(|batch| layout_of(batch)).fold(layout_of(&entry.data), Format::max)
 }
 
 /// The newest layout in a snapshot's image, which holds all records of a state machine.
 pub fn newest_in_image(image: &[u8]) -> Format {
     let records = codec::decode::<MachineImage>(image).map(|i| i.records).unwrap_or_default();
-    records.iter().map(|(_, record)| of(record)).fold(of(image), Format::max)
+    records.iter().map(|(_, record)| layout_of(record)).fold(layout_of(image), Format::max)
 }
 
 #[cfg(test)]

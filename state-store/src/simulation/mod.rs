@@ -5,7 +5,7 @@
 //! randomness of its own: with the same seed in [`DriverConfig`], the same inputs at the same times
 //! give the same messages.
 //!
-//! - Pass each input to [`Driver::take`], then call [`Driver::poll`]. Poll again at [`Driver::next`].
+//! - Pass each input to [`Driver::handle_input`], then call [`Driver::poll`]. Poll again at [`Driver::next_deadline`].
 //! - The driver sends its messages to the given [`Peers`]. The receiving side decodes them with [`message`] and
 //!   [`snapshot`].
 //! - The driver's writes wait in the disk ([`SimulatedDisk::outstanding`]) until [`SimulatedDisk::write_next`]. Poll
@@ -18,16 +18,16 @@ mod tests;
 
 pub use crate::raft::machine::{Machine, Records};
 pub use crate::raft::{
-    Disk, Driver, DriverConfig, Feed, Group, GroupState, Input, Peers, Place, Progress, Routes,
-    TICK, bootstrap, found_empty, stored_place,
+    Disk, Driver, DriverConfig, Feed, Group, GroupState, Input, Peers, Progress, ReplicaKey,
+    Routes, TICK, bootstrap, create_empty, stored_replica,
 };
 pub use crate::storage::Database;
-pub use crate::store::arrived::{Arrived, message, snapshot};
+pub use crate::store::inputs::{DriverInputs, message, snapshot};
 pub use crate::store::machines::{
     ControlMachine, ShardContext, ShardMachine, SinkSlot, control_records,
 };
 pub use crate::store::member::{control_routes, session_routes};
 pub use crate::store::published::{Published, View};
-pub use crate::store::survey::{Lost, SURVEY, Survey};
+pub use crate::store::survey::{LostShard, SURVEY_INTERVAL, Survey};
 pub use disk::SimulatedDisk;
 pub use layouts::{newest_in_image, newest_in_message};

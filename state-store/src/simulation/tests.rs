@@ -18,36 +18,36 @@ use rand::{Rng, SeedableRng};
 use tokio::sync::oneshot;
 
 use super::{
-    Driver, DriverConfig, Group, Input, Peers, Place, Records, Routes, SimulatedDisk, bootstrap,
-    found_empty, message, snapshot, stored_place,
+    Driver, DriverConfig, Group, Input, Peers, Records, ReplicaKey, Routes, SimulatedDisk,
+    bootstrap, create_empty, message, snapshot, stored_replica,
 };
 use crate::codec;
 use crate::codec::wire::{Address, RaftBatch};
 use crate::membership::MemberView;
 use crate::metrics::Metrics;
-use crate::peer::Lane;
+use crate::peer::TrafficClass;
 use crate::raft::machine::Machine as _;
-use crate::raft::tests::lab::{Applied, GROUP, Memory};
+use crate::raft::tests::lab::{Applied, GROUP, MemoryMachine};
 use crate::storage::{self, Tag};
 use crate::store::types::Limits;
 
 const DIRECTORS: u32 = 3;
 
-enum Mail {
-    Message(DirectorId, Lane, Bytes),
+enum Outgoing {
+    Message(DirectorId, TrafficClass, Bytes),
     Snapshot(DirectorId, Address, Bytes, Bytes),
 }
 
 /// A director's outgoing messages, until the simulation collects them.
 #[derive(Default)]
-struct Out(Mutex<Vec<Mail>>);
+struct TestPeers(Mutex<Vec<Outgoing>>);
 
-impl Peers for Out {
-    fn send(&self, to: DirectorId, lane: Lane, message: Bytes) {
-        self.0.lock().push(Mail::Message(to, lane, message));
+impl Peers for TestPeers {
+    fn send(&self, to: DirectorId, class: TrafficClass, message: Bytes) {
+        self.0.lock().push(Outgoing::Message(to, class, message));
     }
     fn send_snapshot(&self, to: DirectorId, address: Address, header: Bytes, image: Bytes) {
-        self.0.lock().push(Mail::Snapshot(to, address, header, image));
+        self.0.lock().push(Outgoing::Snapshot(to, address, header, image));
     }
 }
 
@@ -63,14 +63,14 @@ enum Event {
 struct Director {
     id: DirectorId,
     replica: u64,
-    life: u64,
+    boot_count: u64,
     disk: SimulatedDisk,
-    driver: Option<Driver<Memory>>,
+    driver: Option<Driver<MemoryMachine>>,
     applied: Applied,
-    out: Arc<Out>,
+    peers: Arc<TestPeers>,
     stalled_until: Duration,
     /// The replica, term and vote that were last seen on its disk.
-    hard: Option<(Place, u64, u64)>,
+    hard: Option<(ReplicaKey, u64, u64)>,
 }
 
 struct World {
@@ -98,11 +98,11 @@ impl World {
         let director = |id: u32| Director {
             id: DirectorId(id),
             replica: u64::from(id),
-            life: 0,
+            boot_count: 0,
             disk: SimulatedDisk::new(),
             driver: None,
             applied: Applied::default(),
-            out: Arc::default(),
+            peers: Arc::default(),
             stalled_until: Duration::ZERO,
             hard: None,
         };
@@ -123,12 +123,12 @@ impl World {
             trace: DefaultHasher::new(),
             messages: 0,
         };
-        world.note_members();
+        world.update_members();
         (0..world.directors.len()).for_each(|at| world.start(at));
         world
     }
 
-    fn note_members(&self) {
+    fn update_members(&self) {
         let member = |d: &Director| MemberView { replica: d.replica, live: true, serving: true };
         *self.members.lock() = self.directors.iter().map(member).collect();
     }
@@ -137,23 +137,23 @@ impl World {
         self.directors.iter().map(|d| (d.replica, d.id)).collect()
     }
 
-    fn at(&mut self, delay_us: u64, at: usize, event: Event) {
+    fn schedule(&mut self, delay_us: u64, schedule: usize, event: Event) {
         self.number += 1;
         let when = self.now + Duration::from_micros(delay_us);
-        let life = self.directors[at].life;
-        self.events.insert((when, self.number), (at, life, event));
+        let boot_count = self.directors[schedule].boot_count;
+        self.events.insert((when, self.number), (schedule, boot_count, event));
     }
 
     fn start(&mut self, at: usize) {
         let (seed, now, routes) = (self.random.random(), self.now, self.routes());
-        let (members, form) = (self.members.clone(), self.form.clone());
+        let (members, target_generation) = (self.members.clone(), self.form.clone());
         let director = &mut self.directors[at];
         let db = director.disk.database();
-        let place = Place { group: GROUP, generation: 1, replica: director.replica };
-        if stored_place(&db, GROUP).unwrap() != Some(place) {
+        let replica_key = ReplicaKey { group: GROUP, generation: 1, replica: director.replica };
+        if stored_replica(&db, GROUP).unwrap() != Some(replica_key) {
             match director.replica {
-                1 => bootstrap(&db, place, &Records::new()).unwrap(),
-                _ => found_empty(&db, place).unwrap(),
+                1 => bootstrap(&db, replica_key, &Records::new()).unwrap(),
+                _ => create_empty(&db, replica_key).unwrap(),
             }
         }
         let config = DriverConfig {
@@ -166,13 +166,14 @@ impl World {
         director.applied = Applied::default();
         let applied = director.applied.clone();
         let load = |records| {
-            let mut machine = Memory { applied, members, form, ..Memory::default() };
+            let mut machine =
+                MemoryMachine { applied, members, target_generation, ..MemoryMachine::default() };
             machine.install(records).map(|()| machine)
         };
-        let group = Group::open(&db, place, &config, load).unwrap();
-        director.out = Arc::default();
-        let (disk, out) = (director.disk.begin(), director.out.clone());
-        director.driver = Some(Driver::new(config, vec![group], disk, out, routes, None, now));
+        let group = Group::open(&db, replica_key, &config, load).unwrap();
+        director.peers = Arc::default();
+        let (disk, peers) = (director.disk.start_process(), director.peers.clone());
+        director.driver = Some(Driver::new(config, vec![group], disk, peers, routes, None, now));
     }
 
     /// Crashes the process, or with `machine` the whole machine, and restarts it a second later.
@@ -180,25 +181,25 @@ impl World {
         let left = self.directors[at].disk.unsynced();
         let left = self.random.random_range(0..=left);
         let director = &mut self.directors[at];
-        director.life += 1;
+        director.boot_count += 1;
         director.driver = None;
         match machine {
-            true => director.disk.lose_machine(left),
-            false => director.disk.lose_process(),
+            true => director.disk.crash_machine(left),
+            false => director.disk.crash_process(),
         }
         if new_replica {
             director.replica = self.next_replica;
             self.next_replica += 1;
         }
-        self.at(1_000_000, at, Event::Start);
+        self.schedule(1_000_000, at, Event::Start);
     }
 
     /// Sends the current membership to every director.
-    fn tell_members(&mut self) {
-        self.note_members();
+    fn broadcast_members(&mut self) {
+        self.update_members();
         let routes = Arc::new(self.routes());
         for at in 0..self.directors.len() {
-            self.at(0, at, Event::Input(Input::Members(routes.clone())));
+            self.schedule(0, at, Event::Input(Input::Members(routes.clone())));
         }
     }
 
@@ -207,16 +208,16 @@ impl World {
         loop {
             let polls = self.directors.iter().enumerate();
             let poll = polls
-                .filter_map(|(at, d)| d.driver.as_ref().map(|driver| (driver.next(), at)))
+                .filter_map(|(at, d)| d.driver.as_ref().map(|driver| (driver.next_deadline(), at)))
                 .min();
             let event = self.events.first_key_value().map(|(key, _)| key.0);
             let when = poll.map(|(when, _)| when).into_iter().chain(event).min();
             let Some(when) = when.filter(|when| *when <= end) else { break };
             self.now = self.now.max(when);
             if event == Some(when) {
-                let (_, (at, life, event)) = self.events.pop_first().unwrap();
-                if self.directors[at].life == life {
-                    self.happen(at, event);
+                let (_, (at, boot_count, event)) = self.events.pop_first().unwrap();
+                if self.directors[at].boot_count == boot_count {
+                    self.handle_event(at, event);
                 }
             } else if let Some((_, at)) = poll {
                 self.poll(at);
@@ -225,21 +226,21 @@ impl World {
         self.now = end;
     }
 
-    fn happen(&mut self, at: usize, event: Event) {
+    fn handle_event(&mut self, at: usize, event: Event) {
         let input = match event {
             Event::Start => return self.start(at),
             Event::Input(input) => input,
             Event::Snapshot(from, address, header, image) => {
                 let taken = snapshot(from, &header, image).unwrap().1;
                 let sender = from.0 as usize - 1;
-                self.at(500, sender, Event::Input(Input::SnapshotSent(address, true)));
+                self.schedule(500, sender, Event::Input(Input::SnapshotSent(address, true)));
                 taken
             }
             Event::Written => {
                 let director = &mut self.directors[at];
                 if director.stalled_until > self.now {
                     let left = (director.stalled_until - self.now).as_micros() as u64;
-                    return self.at(left, at, Event::Written);
+                    return self.schedule(left, at, Event::Written);
                 }
                 director.disk.write_next();
                 director.check_vote();
@@ -248,7 +249,7 @@ impl World {
         };
         let now = self.now;
         if let Some(driver) = &mut self.directors[at].driver {
-            assert!(driver.take(input, now).unwrap());
+            assert!(driver.handle_input(input, now).unwrap());
             self.poll(at);
         }
     }
@@ -260,57 +261,57 @@ impl World {
         driver.poll(self.now).unwrap();
         let outstanding = director.disk.outstanding();
         director.check_vote();
-        let (from, mail) = (director.id, std::mem::take(&mut *director.out.0.lock()));
+        let (from, outgoing) = (director.id, std::mem::take(&mut *director.peers.0.lock()));
         for _ in before.min(outstanding)..outstanding {
             let delay = self.random.random_range(50..3_000);
-            self.at(delay, at, Event::Written);
+            self.schedule(delay, at, Event::Written);
         }
-        for mail in mail {
-            self.post(from, mail);
+        for outgoing in outgoing {
+            self.transmit(from, outgoing);
         }
-        self.note_applied(at);
+        self.record_applied(at);
     }
 
-    fn post(&mut self, from: DirectorId, mail: Mail) {
+    fn transmit(&mut self, from: DirectorId, outgoing: Outgoing) {
         let delay = self.random.random_range(200..5_000);
         let lost = self.random.random_range(0..1_000) < self.loss;
         let passes = |to: DirectorId| !lost && !self.cut.contains(&(from, to));
         self.messages += 1;
-        match mail {
-            Mail::Message(to, lane, bytes) => {
-                (self.now, from, to, lane, &bytes[..]).hash(&mut self.trace);
+        match outgoing {
+            Outgoing::Message(to, class, bytes) => {
+                (self.now, from, to, class, &bytes[..]).hash(&mut self.trace);
                 check_appends(&bytes);
                 if passes(to) {
                     let arrived = message(from, &bytes).unwrap().unwrap();
                     let input = arrived.sessions.unwrap();
-                    self.at(delay, to.0 as usize - 1, Event::Input(input));
+                    self.schedule(delay, to.0 as usize - 1, Event::Input(input));
                 }
             }
-            Mail::Snapshot(to, address, header, image) => {
+            Outgoing::Snapshot(to, address, header, image) => {
                 (self.now, from, to, &header[..], &image[..]).hash(&mut self.trace);
                 if passes(to) {
                     let event = Event::Snapshot(from, address, header, image);
-                    self.at(delay, to.0 as usize - 1, event);
+                    self.schedule(delay, to.0 as usize - 1, event);
                 } else {
                     let lost = Input::SnapshotSent(address, false);
-                    self.at(delay, from.0 as usize - 1, Event::Input(lost));
+                    self.schedule(delay, from.0 as usize - 1, Event::Input(lost));
                 }
             }
         }
     }
 
-    fn note_applied(&mut self, at: usize) {
+    fn record_applied(&mut self, at: usize) {
         if self.form.lock().is_some() {
             // A new generation restarts its entry indexes.
             return;
         }
         let director = &self.directors[at];
         let applied = director.applied.lock();
-        let news = match self.acknowledged.last_key_value() {
+        let recent = match self.acknowledged.last_key_value() {
             Some((last, _)) => applied.range(last.saturating_sub(64)..),
             None => applied.range(..),
         };
-        for (index, data) in news {
+        for (index, data) in recent {
             let first = self.acknowledged.entry(*index).or_insert_with(|| data.clone());
             assert_eq!(first, data, "replica {} differs at {index}", director.replica);
         }
@@ -318,7 +319,7 @@ impl World {
 
     fn leader(&self) -> Option<usize> {
         let leads = |d: &Director| {
-            d.driver.as_ref().is_some_and(|driver| driver.states()[0].progress().leads)
+            d.driver.as_ref().is_some_and(|driver| driver.states()[0].progress().is_leader)
         };
         self.directors.iter().position(leads)
     }
@@ -330,12 +331,12 @@ impl World {
             let mut data = self.proposed.to_be_bytes().to_vec();
             data.resize(100, 7);
             let (reply, _) = oneshot::channel();
-            self.at(0, at, Event::Input(Input::Propose(GROUP, data, reply)));
+            self.schedule(0, at, Event::Input(Input::Propose(GROUP, data, reply)));
         }
     }
 
     /// Heals all faults, and checks that every replica then has every entry that was ever applied.
-    fn converges(&mut self) {
+    fn assert_converges(&mut self) {
         self.loss = 0;
         self.cut.clear();
         self.directors.iter_mut().for_each(|d| d.stalled_until = Duration::ZERO);
@@ -364,7 +365,7 @@ impl World {
     }
 
     /// Injects random faults for some seconds.
-    fn faults(&mut self, rounds: u32) {
+    fn inject_faults(&mut self, rounds: u32) {
         self.loss = 30;
         for _ in 0..rounds {
             let at = self.random.random_range(0..self.directors.len());
@@ -379,7 +380,7 @@ impl World {
                 3 if running == self.directors.len() => {
                     self.crash(at, self.sync_entries, false);
                 }
-                4 => self.at(0, at, Event::Input(Input::Resign)),
+                4 => self.schedule(0, at, Event::Input(Input::Resign)),
                 _ => {}
             }
             let entries = self.random.random_range(0..10);
@@ -388,7 +389,7 @@ impl World {
         }
     }
 
-    fn end(&self) -> (u64, u64, u64) {
+    fn summary(&self) -> (u64, u64, u64) {
         (self.trace.finish(), self.messages, self.acknowledged.len() as u64)
     }
 }
@@ -397,18 +398,18 @@ impl Director {
     /// Asserts that the term and vote on disk never regress.
     fn check_vote(&mut self) {
         let db = self.disk.database();
-        let Some(place) = stored_place(&db, GROUP).unwrap() else { return };
+        let Some(replica_key) = stored_replica(&db, GROUP).unwrap() else { return };
         let Some(stored) = db.get(&storage::key(GROUP, Tag::HardState, &[])).unwrap() else {
             return;
         };
         let mut hard = HardState::default();
         hard.merge_from_bytes(&stored).unwrap();
-        if let Some((_, term, vote)) = self.hard.filter(|(same, ..)| *same == place) {
-            assert!(hard.term >= term, "{place:?}: {term} to {}", hard.term);
+        if let Some((_, term, vote)) = self.hard.filter(|(same, ..)| *same == replica_key) {
+            assert!(hard.term >= term, "{replica_key:?}: {term} to {}", hard.term);
             let same = hard.term > term || vote == 0 || hard.vote == vote;
-            assert!(same, "{place:?} voted for {vote}, then {}", hard.vote);
+            assert!(same, "{replica_key:?} voted for {vote}, then {}", hard.vote);
         }
-        self.hard = Some((place, hard.term, hard.vote));
+        self.hard = Some((replica_key, hard.term, hard.vote));
     }
 
     fn check_all(&self, acknowledged: &BTreeMap<u64, Vec<u8>>) {
@@ -430,10 +431,10 @@ fn check_appends(bytes: &[u8]) {
 
 fn history(seed: u64, sync_entries: bool) -> (u64, u64, u64) {
     let mut world = World::new(seed, sync_entries);
-    world.converges();
-    world.faults(50);
-    world.converges();
-    world.end()
+    world.assert_converges();
+    world.inject_faults(50);
+    world.assert_converges();
+    world.summary()
 }
 
 #[test]
@@ -454,9 +455,9 @@ fn same_seed_gives_same_messages() {
 }
 
 /// Repeatedly wipes one replica, leaving no trace of its data on its disk.
-fn amnesia(seed: u64, new_replica: bool) {
+fn wipe_repeatedly(seed: u64, new_replica: bool) {
     let mut world = World::new(seed, false);
-    world.converges();
+    world.assert_converges();
     for _ in 0..12 {
         let at = world.random.random_range(0..world.directors.len());
         let entries = world.random.random_range(1..10);
@@ -473,21 +474,22 @@ fn amnesia(seed: u64, new_replica: bool) {
         world.run_for(Duration::from_millis(1_100));
         world.cut.clear();
         if new_replica {
-            world.tell_members();
+            world.broadcast_members();
         }
-        world.converges();
+        world.assert_converges();
     }
 }
 
 #[test]
 fn wiped_replica_rejoins_with_new_id() {
-    (0..5).for_each(|seed| amnesia(seed, true));
+    (0..5).for_each(|seed| wipe_repeatedly(seed, true));
 }
 
 #[test]
 fn wiped_replica_reusing_its_id_is_detected() {
-    let noticed = |seed: &u64| std::panic::catch_unwind(|| amnesia(*seed, false)).is_err();
-    assert!((0..5).any(|seed| noticed(&seed)), "the reuse of a replica ID was not detected");
+    let is_detected =
+        |seed: &u64| std::panic::catch_unwind(|| wipe_repeatedly(*seed, false)).is_err();
+    assert!((0..5).any(|seed| is_detected(&seed)), "the reuse of a replica ID was not detected");
 }
 
 #[test]
@@ -514,7 +516,7 @@ fn partitioned_learner_reports_no_leader() {
 #[test]
 fn group_without_majority_is_recreated_from_survivor() {
     let mut world = World::new(3, true);
-    world.converges();
+    world.assert_converges();
     world.propose(5);
     world.run_for(Duration::from_secs(1));
     for at in [0, 1] {
@@ -524,8 +526,8 @@ fn group_without_majority_is_recreated_from_survivor() {
     world.run_for(Duration::from_millis(1_100));
     assert_eq!(world.leader(), None, "one of three voters cannot elect a leader");
     *world.form.lock() = Some((2, world.directors[2].replica));
-    world.tell_members();
-    let alike = |world: &World| {
+    world.broadcast_members();
+    let have_converged = |world: &World| {
         let new = |d: &Director| {
             let state = d.driver.as_ref().unwrap().states().remove(0);
             state.generation() == 2 && state.conf().voters.len() == 3
@@ -541,13 +543,13 @@ fn group_without_majority_is_recreated_from_survivor() {
         left.values().any(|d| d.starts_with(&n.to_be_bytes()))
     });
     let end = world.now + Duration::from_secs(30);
-    while !(alike(&world) && has(&world, old.unwrap())) {
+    while !(have_converged(&world) && has(&world, old.unwrap())) {
         world.run_for(Duration::from_millis(100));
         assert!(world.now < end, "the group was not re-created");
     }
     world.propose(5);
     let last = world.proposed;
-    while !(alike(&world) && has(&world, last)) {
+    while !(have_converged(&world) && has(&world, last)) {
         world.run_for(Duration::from_millis(100));
         assert!(world.now < end, "the group makes no progress");
     }

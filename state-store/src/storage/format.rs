@@ -19,12 +19,13 @@ pub fn check(data_dir: &Path) -> Result<(), StoreError> {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         Err(e) => return Err(storage_error(path.display(), e)),
     };
-    let (number, by) = text.trim().split_once(' ').unwrap_or((text.trim(), "by a newer release"));
+    let (number, writer) =
+        text.trim().split_once(' ').unwrap_or((text.trim(), "by a newer release"));
     match number.parse() {
         Ok(found) if Format(found) > Format::NEWEST => Err(storage_error(
             data_dir.display(),
             format!(
-                "the data has format {found}, written {by}; this release reads up to format {}: install \
+                "the data has format {found}, written {writer}; this release reads up to format {}: install \
                  that release, or a newer one",
                 Format::NEWEST
             ),
@@ -36,23 +37,23 @@ pub fn check(data_dir: &Path) -> Result<(), StoreError> {
 
 /// Records the cluster's format. The recorded format never decreases: if a director died during a format switch, some
 /// of its records may have the newer format already.
-pub fn note(data_dir: &Path, format: Format) -> Result<(), StoreError> {
-    let (path, fresh) = (data_dir.join(FILE), data_dir.join("format.new"));
-    let known = std::fs::read_to_string(&path).unwrap_or_default();
-    let noted = known.split(' ').next().and_then(|number| number.parse().ok()).map(Format);
-    let format = noted.map_or(format, |noted| noted.max(format));
+pub fn record(data_dir: &Path, format: Format) -> Result<(), StoreError> {
+    let (path, temporary) = (data_dir.join(FILE), data_dir.join("format.new"));
+    let existing = std::fs::read_to_string(&path).unwrap_or_default();
+    let recorded = existing.split(' ').next().and_then(|number| number.parse().ok()).map(Format);
+    let format = recorded.map_or(format, |recorded| recorded.max(format));
     let text = format!("{format} by holdfastd {}\n", env!("CARGO_PKG_VERSION"));
-    if known == text {
+    if existing == text {
         return Ok(());
     }
-    let written = || {
-        let mut file = std::fs::File::create(&fresh)?;
+    let write = || {
+        let mut file = std::fs::File::create(&temporary)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
-        std::fs::rename(&fresh, &path)?;
+        std::fs::rename(&temporary, &path)?;
         std::fs::File::open(data_dir)?.sync_all()
     };
-    written().map_err(|e| storage_error(path.display(), e))
+    write().map_err(|e| storage_error(path.display(), e))
 }
 
 #[cfg(test)]
@@ -62,20 +63,20 @@ mod tests {
     #[test]
     fn an_older_format_does_not_replace_a_newer_one() {
         let folder = tempfile::tempdir().unwrap();
-        let noted = |format| {
-            note(folder.path(), format).unwrap();
+        let recorded = |format| {
+            record(folder.path(), format).unwrap();
             std::fs::read_to_string(folder.path().join(FILE)).unwrap()
         };
-        assert!(noted(Format::FIRST).starts_with("1 by "));
-        assert!(noted(Format::SECOND).starts_with("2 by "));
-        assert!(noted(Format::FIRST).starts_with("2 by "));
+        assert!(recorded(Format::FIRST).starts_with("1 by "));
+        assert!(recorded(Format::SECOND).starts_with("2 by "));
+        assert!(recorded(Format::FIRST).starts_with("2 by "));
     }
 
     #[test]
     fn newer_format_is_rejected_naming_both_formats() {
         let folder = tempfile::tempdir().unwrap();
         check(folder.path()).unwrap();
-        note(folder.path(), Format::NEWEST).unwrap();
+        record(folder.path(), Format::NEWEST).unwrap();
         check(folder.path()).unwrap();
         std::fs::write(folder.path().join(FILE), "7 by holdfastd 3.1.0\r\n").unwrap();
         let text = check(folder.path()).unwrap_err().to_string();

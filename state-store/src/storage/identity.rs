@@ -14,7 +14,7 @@ const KEY: &[u8] = b"identity-of-this-director";
 
 /// How the daemon last stopped, and what that means for its data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum LastEnd {
+pub enum LastShutdown {
     /// The daemon shut down cleanly.
     Clean,
     /// The process died, the machine did not: nothing is lost.
@@ -45,28 +45,28 @@ pub fn write(db: &Database, identity: &Identity) -> Result<(), StoreError> {
 }
 
 /// Classifies the last shutdown, and records the new start in `identity`.
-pub fn begin_run(identity: &mut Identity, boot_id: &str, fsync_always: bool) -> LastEnd {
-    let end = if std::mem::take(&mut identity.damaged) {
-        LastEnd::Amnesia
+pub fn begin_run(identity: &mut Identity, boot_id: &str, fsync_always: bool) -> LastShutdown {
+    let shutdown = if std::mem::take(&mut identity.damaged) {
+        LastShutdown::Amnesia
     } else if identity.clean {
-        LastEnd::Clean
+        LastShutdown::Clean
     } else if identity.boot_id == boot_id || identity.durable {
-        LastEnd::Crash
+        LastShutdown::Crash
     } else {
-        LastEnd::Amnesia
+        LastShutdown::Amnesia
     };
     identity.incarnation += 1;
     identity.boot_id = boot_id.to_owned();
     identity.clean = false;
     identity.durable = fsync_always;
-    end
+    shutdown
 }
 
 /// The kernel's boot id.
 pub fn boot_id() -> Result<String, StoreError> {
     let path = "/proc/sys/kernel/random/boot_id";
     std::fs::read_to_string(path).map(|id| id.trim().to_owned()).map_err(|e| StoreError::Storage {
-        place: path.to_owned(),
+        location: path.to_owned(),
         cause: format!("{e}; is /proc mounted?"),
     })
 }
@@ -89,14 +89,14 @@ mod tests {
 
     #[test]
     fn only_unsynced_machine_crash_is_amnesia() {
-        for (clean, durable, boot, end) in [
-            (false, false, "boot-1", LastEnd::Crash),
-            (false, false, "boot-2", LastEnd::Amnesia),
-            (false, true, "boot-2", LastEnd::Crash),
-            (true, false, "boot-2", LastEnd::Clean),
+        for (clean, durable, boot, shutdown) in [
+            (false, false, "boot-1", LastShutdown::Crash),
+            (false, false, "boot-2", LastShutdown::Amnesia),
+            (false, true, "boot-2", LastShutdown::Crash),
+            (true, false, "boot-2", LastShutdown::Clean),
         ] {
             let mut identity = identity(clean, durable);
-            assert_eq!(begin_run(&mut identity, boot, false), end, "{clean} {durable} {boot}");
+            assert_eq!(begin_run(&mut identity, boot, false), shutdown, "{clean} {durable} {boot}");
             assert_eq!((identity.incarnation, identity.clean), (4, false));
             assert_eq!(identity.boot_id, boot);
         }
@@ -106,8 +106,8 @@ mod tests {
     fn damaged_flag_causes_amnesia_once() {
         let mut identity = identity(true, true);
         identity.damaged = true;
-        assert_eq!(begin_run(&mut identity, "boot-1", false), LastEnd::Amnesia);
-        assert_eq!(begin_run(&mut identity, "boot-1", false), LastEnd::Crash);
+        assert_eq!(begin_run(&mut identity, "boot-1", false), LastShutdown::Amnesia);
+        assert_eq!(begin_run(&mut identity, "boot-1", false), LastShutdown::Crash);
     }
 
     #[test]

@@ -53,7 +53,7 @@ pub type Rows<'a> = Box<dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>), StoreErro
 /// The storage engine behind a database.
 pub trait Backend: Send + Sync {
     /// The location of the records, for messages.
-    fn place(&self) -> String;
+    fn location(&self) -> String;
     /// Reads one record.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError>;
     /// Writes a batch atomically. With `sync`, the batch and all earlier writes are on disk when this returns.
@@ -76,11 +76,11 @@ pub struct Database {
 impl Database {
     /// Opens or creates a database on the disk. Only one process can have it open.
     pub fn open(path: &Path) -> Result<Database, StoreError> {
-        Ok(Database::over(Arc::new(rocks::Rocks::open(path)?)))
+        Ok(Database::with_backend(Arc::new(rocks::Rocks::open(path)?)))
     }
 
     /// Creates a database on top of `backend`.
-    pub fn over(backend: Arc<dyn Backend>) -> Database {
+    pub fn with_backend(backend: Arc<dyn Backend>) -> Database {
         Database {
             backend,
             spare: None,
@@ -112,7 +112,7 @@ impl Database {
     /// Writes a batch atomically. With `sync`, it is on disk when this returns.
     pub fn write(&self, batch: &Batch, sync: bool) -> Result<(), StoreError> {
         #[cfg(test)]
-        self.gate.pass().map_err(|e| storage_error(self.backend.place(), e))?;
+        self.gate.pass().map_err(|e| storage_error(self.backend.location(), e))?;
         self.backend.write(batch, sync)
     }
 
@@ -123,7 +123,7 @@ impl Database {
 
     /// Builds the error for corrupt records in this database.
     pub fn corrupt(&self, cause: impl std::fmt::Display) -> StoreError {
-        damaged(self.backend.place(), cause)
+        damaged(self.backend.location(), cause)
     }
 }
 
@@ -136,14 +136,17 @@ pub fn wipe_group(batch: &mut Batch, group: u16) {
 }
 
 pub(crate) fn storage_error(
-    place: impl std::fmt::Display,
+    location: impl std::fmt::Display,
     cause: impl std::fmt::Display,
 ) -> StoreError {
-    StoreError::Storage { place: place.to_string(), cause: cause.to_string() }
+    StoreError::Storage { location: location.to_string(), cause: cause.to_string() }
 }
 
-pub(crate) fn damaged(place: impl std::fmt::Display, cause: impl std::fmt::Display) -> StoreError {
-    StoreError::Damaged { place: place.to_string(), cause: cause.to_string() }
+pub(crate) fn damaged(
+    location: impl std::fmt::Display,
+    cause: impl std::fmt::Display,
+) -> StoreError {
+    StoreError::Damaged { location: location.to_string(), cause: cause.to_string() }
 }
 
 #[cfg(test)]

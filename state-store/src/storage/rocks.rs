@@ -49,18 +49,18 @@ impl Rocks {
 
 /// Distinguishes lost records from other failures, such as a full disk or a file that may not be opened.
 fn error(path: &Path, cause: rocksdb::Error) -> StoreError {
-    let lost = |text: &str| {
+    let is_data_loss = |text: &str| {
         text.contains("Input/output error") || text.contains("No such file or directory")
     };
     match cause.kind() {
         ErrorKind::Corruption => damaged(path.display(), cause),
-        ErrorKind::IOError if lost(cause.as_ref()) => damaged(path.display(), cause),
+        ErrorKind::IOError if is_data_loss(cause.as_ref()) => damaged(path.display(), cause),
         _ => storage_error(path.display(), cause),
     }
 }
 
 impl Backend for Rocks {
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         self.path.display().to_string()
     }
 

@@ -15,12 +15,12 @@ use crate::pki::{Authority, DirectorKey, PkiError};
 
 impl Store {
     /// The local copy of everything that a new director needs to restore this cluster.
-    pub fn to_back_up(&self) -> Result<ControlRecord, StoreError> {
+    pub fn backup_record(&self) -> Result<ControlRecord, StoreError> {
         self.member()?;
         let view = self.shared.published.view().ok_or(StoreError::NotMember)?;
         if view.ca_key.is_empty() {
             return Err(StoreError::Storage {
-                place: "the cluster's keys".to_owned(),
+                location: "the cluster's keys".to_owned(),
                 cause:
                     "this director has not caught up with the control group yet; try again, or use \
                      another director"
@@ -37,42 +37,43 @@ impl Store {
         &self,
         mut record: ControlRecord,
     ) -> Result<Vec<String>, StoreError> {
-        let _alone = self.shared.becoming.lock().await;
-        self.must_be_waiting()?;
+        let _guard = self.shared.init_lock.lock().await;
+        self.ensure_not_member()?;
         let config = &self.shared.config;
-        self.nobody_lives(&record).await?;
-        let removed = recovery::vacate(&mut record);
-        let me = recovery::next_number(&record);
-        let made = |e: PkiError| StoreError::Storage {
-            place: "the backup's keys".to_owned(),
+        self.ensure_members_stopped(&record).await?;
+        let removed = recovery::remove_all_members(&mut record);
+        let me = recovery::next_director_id(&record);
+        let key_error = |e: PkiError| StoreError::Storage {
+            location: "the backup's keys".to_owned(),
             cause: e.to_string(),
         };
         let cluster = &record.cluster;
         let id = cluster.cluster_id.parse();
         let id = id.map_err(|_| BackupError::Content("the cluster ID is invalid".to_owned()))?;
         let authority =
-            Authority::load(&cluster.ca_certificate, &cluster.ca_key, id).map_err(made)?;
-        let key = DirectorKey::generate().map_err(made)?;
+            Authority::load(&cluster.ca_certificate, &cluster.ca_key, id).map_err(key_error)?;
+        let key = DirectorKey::generate().map_err(key_error)?;
         let now = SystemTime::now();
-        let issued = authority.sign(&key.request().map_err(made)?, me, now).map_err(made)?;
+        let issued =
+            authority.sign(&key.request().map_err(key_error)?, me, now).map_err(key_error)?;
         let (name, connected) = (config.name.clone(), config.connected.clone());
         let founder = control::founder(me, name, config.listen, issued.key_fingerprint, connected);
-        recovery::begin_again(&mut record, founder);
+        recovery::restore_with_founder(&mut record, founder);
         control::check_spec(&record.cluster, &record.cluster.spec).map_err(StoreError::Refused)?;
-        let identity = self.write_first(&record, me, &key, issued.chain_pem)?;
-        let member = self.begin(identity).await?;
+        let identity = self.write_initial_state(&record, me, &key, issued.chain_pem)?;
+        let member = self.start_member(identity).await?;
         member.set_announced();
         tracing::warn!(cluster = record.cluster.cluster_id, %me, ?removed, "restored the cluster from a backup");
         Ok(removed)
     }
 
     /// Fails if a former member still runs: on contact with the restored cluster it would consider itself removed.
-    async fn nobody_lives(&self, record: &ControlRecord) -> Result<(), StoreError> {
-        let asks = record.cluster.members.values().map(async |member| {
-            let lives = self.shared.connector.lives(PeerInfo::from(member)).await;
-            lives.then(|| format!("{} ({})", member.name, member.address))
+    async fn ensure_members_stopped(&self, record: &ControlRecord) -> Result<(), StoreError> {
+        let probes = record.cluster.members.values().map(async |member| {
+            let is_alive = self.shared.connector.is_alive(PeerInfo::from(member)).await;
+            is_alive.then(|| format!("{} ({})", member.name, member.address))
         });
-        let alive: Vec<String> = join_all(asks).await.into_iter().flatten().collect();
+        let alive: Vec<String> = join_all(probes).await.into_iter().flatten().collect();
         if alive.is_empty() {
             return Ok(());
         }

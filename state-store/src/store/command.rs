@@ -10,9 +10,9 @@ use holdfast_schema::cluster::{
 };
 use tokio::sync::oneshot;
 
-use super::ask::confirm;
 use super::error::StoreError;
 use super::member::Member;
+use super::query::confirm_leadership;
 use super::{Store, unexpected};
 use crate::codec;
 use crate::codec::wire::{Address, ControlEntry, Proposal, Request, Response};
@@ -21,11 +21,11 @@ use crate::pki::{JoinToken, PkiError, inspect_pem};
 use crate::raft::Input;
 
 /// Timeout of one attempt to reach a leader.
-const ATTEMPT: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between attempts.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long `issue_token` waits for the new slot to be applied locally.
-const SLOT: Duration = Duration::from_secs(10);
+const SLOT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A director counts as running if its last heartbeat arrived within this time.
 const RUNNING_MS: u64 = 1_000;
 
@@ -39,21 +39,21 @@ fn unix_time() -> Duration {
 }
 
 /// Whether a heartbeat recently arrived from a director, optionally from one specific incarnation.
-pub(super) fn heard(member: &Member, director: DirectorId, incarnation: Option<u64>) -> bool {
+pub(super) fn is_running(member: &Member, director: DirectorId, incarnation: Option<u64>) -> bool {
     member.transport.liveness().into_iter().any(|p| {
         p.id == director
             && incarnation.is_none_or(|i| p.incarnation == i)
-            && p.heard_ms_ago.is_some_and(|ms| ms < RUNNING_MS)
+            && p.heartbeat_age_ms.is_some_and(|ms| ms < RUNNING_MS)
     })
 }
 
 /// The result of one attempt to propose a command.
 pub(super) enum Attempt {
-    Settled(ControlOutcome),
+    Decided(ControlOutcome),
     /// This director is not the leader. The value is the probable leader, if known.
     NotLeader(Option<DirectorId>),
     /// The outcome is unknown; the command may still be committed.
-    Unclear(String),
+    Unknown(String),
 }
 
 impl Store {
@@ -64,10 +64,10 @@ impl Store {
         command: ControlCommand,
         deadline: Duration,
     ) -> Result<ControlOutcome, StoreError> {
-        self.control_as(new_request(), command, 0, deadline).await
+        self.control_with_id(new_request(), command, 0, deadline).await
     }
 
-    pub(super) async fn control_as(
+    pub(super) async fn control_with_id(
         &self,
         request: RequestId,
         command: ControlCommand,
@@ -84,10 +84,10 @@ impl Store {
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 let deadline_ms = deadline.as_millis() as u64;
-                let what = "the control command".to_owned();
-                return Err(StoreError::Deadline { what, deadline_ms, cause });
+                let operation = "the control command".to_owned();
+                return Err(StoreError::Deadline { operation, deadline_ms, cause });
             }
-            let attempt = left.min(ATTEMPT);
+            let attempt = left.min(ATTEMPT_TIMEOUT);
             // Try the peers in turn if no leader is known: this director just started, or its address is still unknown.
             let leader = hint.take().or_else(|| member.control_leader()).or_else(|| {
                 let peers = self.live_peers(&member);
@@ -96,15 +96,15 @@ impl Store {
             });
             if member.leads_control() {
                 match self.propose_control(&member, &proposal, attempt).await {
-                    Attempt::Settled(outcome) => return Ok(outcome),
+                    Attempt::Decided(outcome) => return Ok(outcome),
                     Attempt::NotLeader(other) => hint = other.filter(|o| *o != member.me),
-                    Attempt::Unclear(why) => cause = why,
+                    Attempt::Unknown(reason) => cause = reason,
                 }
             } else if let Some(leader) = leader.filter(|l| *l != member.me) {
-                let ask = Request::Control(Box::new(proposal.clone()));
-                match self.request(&member, leader, &ask, attempt).await {
+                let forwarded = Request::Control(Box::new(proposal.clone()));
+                match self.request(&member, leader, &forwarded, attempt).await {
                     Ok(Response::Outcome(outcome)) => {
-                        self.see(&outcome).await;
+                        self.wait_until_applied(&outcome).await;
                         return Ok(outcome);
                     }
                     Ok(Response::NotLeader(other)) => hint = other.filter(|o| *o != member.me),
@@ -112,13 +112,13 @@ impl Store {
                     Err(e) => cause = e.to_string(),
                 }
             }
-            tokio::time::sleep(PAUSE.min(left)).await;
+            tokio::time::sleep(RETRY_DELAY.min(left)).await;
         }
     }
 
     /// Waits until the local replica has applied a command that was committed through another director, so that the
-    /// caller can read its own write. Gives up after `ATTEMPT` if the replica lags.
-    async fn see(&self, outcome: &ControlOutcome) {
+    /// caller can read its own write. Gives up after `ATTEMPT_TIMEOUT` if the replica lags.
+    async fn wait_until_applied(&self, outcome: &ControlOutcome) {
         let ControlOutcome::Done { revision, membership_epoch, .. } = outcome else { return };
         let empty = |member: Arc<Member>| member.control.states[0].progress().applied == 0;
         if self.shared.member().is_some_and(empty) {
@@ -131,7 +131,7 @@ impl Store {
                 state.revision >= *revision && state.membership_epoch >= *membership_epoch
             })
         });
-        tokio::time::timeout(ATTEMPT, applied).await.ok();
+        tokio::time::timeout(ATTEMPT_TIMEOUT, applied).await.ok();
     }
 
     /// Proposes as the leader and waits for the outcome.
@@ -139,35 +139,35 @@ impl Store {
         &self,
         member: &Member,
         proposal: &Proposal,
-        patience: Duration,
+        timeout: Duration,
     ) -> Attempt {
         // Serialise these commands. Otherwise each of two concurrent removals could count on a voter that the other
         // removes, and a configuration could be validated against a membership that is changing.
-        let alone = match &proposal.command {
+        let guard = match &proposal.command {
             ControlCommand::Remove { .. }
             | ControlCommand::Configure { .. }
             | ControlCommand::Join { .. }
             | ControlCommand::ReplaceAuthority { .. }
-            | ControlCommand::RaiseFormat { .. } => Some(self.shared.judging.lock().await),
+            | ControlCommand::RaiseFormat { .. } => Some(self.shared.validation_lock.lock().await),
             _ => None,
         };
         // A new leader may not yet have applied the entries committed before its election.
-        if alone.is_some() {
-            let confirmed = confirm(&member.control, Address::CONTROL);
-            if !tokio::time::timeout(patience, confirmed).await.unwrap_or_default() {
-                return Attempt::Unclear(
+        if guard.is_some() {
+            let confirmed = confirm_leadership(&member.control, Address::CONTROL);
+            if !tokio::time::timeout(timeout, confirmed).await.unwrap_or_default() {
+                return Attempt::Unknown(
                     "a majority of the control group is not responding".to_owned(),
                 );
             }
         }
-        if let Some(refusal) = self.leaders_objection(member, proposal).await {
-            return Attempt::Settled(ControlOutcome::Refused(refusal));
+        if let Some(refusal) = self.validate_as_leader(member, proposal).await {
+            return Attempt::Decided(ControlOutcome::Refused(refusal));
         }
         // A removed director must not receive the new CA key: its theft may be the reason for replacing the CA.
         if matches!(proposal.command, ControlCommand::ReplaceAuthority { .. })
-            && self.has_guests(member)
+            && self.has_removed_replicas(member)
         {
-            return Attempt::Unclear(
+            return Attempt::Unknown(
                 "a removed director still receives the control log".to_owned(),
             );
         }
@@ -179,25 +179,25 @@ impl Store {
         let entry = ControlEntry::Command(Box::new(proposal));
         let (reply, answer) = oneshot::channel();
         let input = Input::Propose(Address::CONTROL, codec::encode(&entry), reply);
-        if !member.control.handle.say(input) {
-            return Attempt::Unclear("the control group's driver is busy".to_owned());
+        if !member.control.handle.send(input) {
+            return Attempt::Unknown("the control group's driver is busy".to_owned());
         }
-        match tokio::time::timeout(patience, answer).await {
+        match tokio::time::timeout(timeout, answer).await {
             Ok(Ok(Ok(()))) => {}
             Ok(Ok(Err(0))) => return Attempt::NotLeader(None),
             Ok(Ok(Err(leader))) => return Attempt::NotLeader(Some(DirectorId(leader as u32))),
             _ => {
-                return Attempt::Unclear("the control group's driver is not responding".to_owned());
+                return Attempt::Unknown("the control group's driver is not responding".to_owned());
             }
         }
-        match tokio::time::timeout(patience, outcome).await {
-            Ok(Ok(outcome)) => Attempt::Settled(outcome),
-            _ => Attempt::Unclear("a majority of the control group is not responding".to_owned()),
+        match tokio::time::timeout(timeout, outcome).await {
+            Ok(Ok(outcome)) => Attempt::Decided(outcome),
+            _ => Attempt::Unknown("a majority of the control group is not responding".to_owned()),
         }
     }
 
     /// Whether the control log is still replicated to a director that is no longer a member.
-    fn has_guests(&self, member: &Member) -> bool {
+    fn has_removed_replicas(&self, member: &Member) -> bool {
         let Some(view) = self.shared.published.view() else { return true };
         let conf = member.control.states[0].conf();
         let mut replicas = [conf.voters, conf.voters_outgoing, conf.learners, conf.learners_next]
@@ -207,24 +207,24 @@ impl Store {
     }
 
     /// Checks made before proposing: those that need a clock or liveness data, and the rules specific to this release.
-    async fn leaders_objection(&self, member: &Member, proposal: &Proposal) -> Option<Refusal> {
+    async fn validate_as_leader(&self, member: &Member, proposal: &Proposal) -> Option<Refusal> {
         let view = self.shared.published.view()?;
         if let Some(refusal) = control::objection(&view.cluster, &proposal.command) {
             return Some(refusal);
         }
         match &proposal.command {
             ControlCommand::Started { director, address, .. } => {
-                self.runs_elsewhere(member, *director, *address)
+                self.check_duplicate_identity(member, *director, *address)
             }
             ControlCommand::Remove { director, force } => {
-                let objection = self.quorum_needs(member, *director).await?;
+                let objection = self.check_quorum(member, *director).await?;
                 (!objection.forcible || force.is_none()).then_some(objection.refusal)
             }
             _ => None,
         }
     }
 
-    fn runs_elsewhere(
+    fn check_duplicate_identity(
         &self,
         member: &Member,
         director: DirectorId,
@@ -235,7 +235,7 @@ impl Store {
         if known.address == address || director == member.me {
             return None;
         }
-        heard(member, director, Some(known.incarnation)).then(|| Refusal {
+        is_running(member, director, Some(known.incarnation)).then(|| Refusal {
             code: RefusalCode::NotAllowed,
             message: format!(
                 "director {} is running at {}; a second director with the same identity tried to start \
@@ -269,12 +269,12 @@ impl Store {
             ControlOutcome::Refused(refusal) => return Err(StoreError::Refused(refusal)),
         }
         // The CA may just have been replaced. Wait until the slot is applied locally, so that the CA is up to date.
-        let mut news = self.cluster();
+        let mut updates = self.cluster();
         let open = |cluster: &Option<Arc<ClusterState>>| {
             let slot = cluster.as_ref().and_then(|cluster| cluster.tokens.get(name));
             slot.is_some_and(|slot| slot.secret_hash == token.secret_hash())
         };
-        match tokio::time::timeout(SLOT, news.wait_for(open)).await {
+        match tokio::time::timeout(SLOT_TIMEOUT, updates.wait_for(open)).await {
             Ok(Ok(cluster)) => {
                 let cluster = cluster.clone();
                 token.authority = cluster.map_or(Ok(token.authority), |c| authority(&c))?;

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_schema::cluster::{ControlCommand, ControlForm, ControlOutcome};
+use holdfast_schema::cluster::{ControlCommand, ControlFormation, ControlOutcome};
 use holdfast_schema::format::Format;
 
 use super::Store;
@@ -21,32 +21,32 @@ use super::types::Limits;
 use crate::codec::disk::Identity;
 use crate::codec::wire::Address;
 use crate::pki::files;
-use crate::raft::{self, DriverConfig, Place};
+use crate::raft::{self, DriverConfig, ReplicaKey};
 use crate::storage::{Database, damaged, identity, spare, storage_error};
 
 /// Subdirectory of the data directory that holds the control group and the identity.
 const CONTROL: &str = "control";
 /// Where the first damaged database is moved.
-const ASIDE: &str = "control.damaged";
+const FIRST_DAMAGED_DIR: &str = "control.damaged";
 /// Where the most recent damaged database is moved if the first is still there.
-const ASIDE_LATER: &str = "control.damaged.2";
+const LATEST_DAMAGED_DIR: &str = "control.damaged.2";
 /// Marker file in the control database's directory. It states why the database must no longer be used.
-const MARK: &str = "DAMAGED";
+const DAMAGE_MARKER: &str = "DAMAGED";
 
 /// Message for a director that is recovering its control replica.
-const GIVEN_UP: &str = "the control log of this director is damaged: it gave up its vote and is \
+const RECOVERING_MESSAGE: &str = "the control log of this director is damaged: it gave up its vote and is \
     fetching the cluster state again; check the disk";
 
 /// Message while no leader is available to add the new replica.
-const WAITING: &str = "the control log of this director is damaged: it gave up its vote and is \
+const WAITING_MESSAGE: &str = "the control log of this director is damaged: it gave up its vote and is \
     waiting for the other directors to form a majority; if they cannot, stop this daemon and run \
     `holdfast cluster recover` on one of them";
 
 /// Timeout of one attempt to commit `TakeSeat`.
-const ATTEMPT: Duration = Duration::from_secs(5);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The control database, ready for a start.
-pub struct Opened {
+pub struct OpenedDatabase {
     /// The database.
     pub db: Database,
     /// This director's identity; `None` if it is not in a cluster yet.
@@ -56,54 +56,54 @@ pub struct Opened {
 }
 
 /// Opens the control database. A damaged database is moved aside if the director can recover.
-pub fn open(data_dir: &Path, name: &str) -> Result<Opened, StoreError> {
+pub fn open(data_dir: &Path, name: &str) -> Result<OpenedDatabase, StoreError> {
     let path = data_dir.join(CONTROL);
     let spare = spare::read(data_dir);
-    let damage = match look(data_dir, &path, spare.as_ref()) {
+    let damage = match open_and_verify(data_dir, &path, spare.as_ref()) {
         Ok((db, None)) if spare.is_some() => {
             drop(db);
             None
         }
-        Ok((db, identity)) => return Ok(Opened { db, identity, lost: false }),
+        Ok((db, identity)) => return Ok(OpenedDatabase { db, identity, lost: false }),
         Err(StoreError::Damaged { cause, .. }) => Some(cause),
         Err(e) => return Err(e),
     };
     let cause = damage.as_deref().unwrap_or("it is missing");
-    let identity = way_back(spare, data_dir, name, cause)?;
+    let identity = recovery_identity(spare, data_dir, name, cause)?;
     if damage.is_some() {
         // Keep the first damaged database, because it may hold more data than any later one.
-        let aside = match data_dir.join(ASIDE) {
-            first if first.exists() => data_dir.join(ASIDE_LATER),
+        let damaged_dir = match data_dir.join(FIRST_DAMAGED_DIR) {
+            first if first.exists() => data_dir.join(LATEST_DAMAGED_DIR),
             first => first,
         };
-        Database::destroy(&aside)?;
-        std::fs::rename(&path, &aside).map_err(|e| storage_error(path.display(), e))?;
+        Database::destroy(&damaged_dir)?;
+        std::fs::rename(&path, &damaged_dir).map_err(|e| storage_error(path.display(), e))?;
     }
-    tracing::error!(cause, "{GIVEN_UP}");
+    tracing::error!(cause, "{RECOVERING_MESSAGE}");
     let db = Database::open(&path)?.with_spare(data_dir);
-    Ok(Opened { db, identity: Some(identity), lost: true })
+    Ok(OpenedDatabase { db, identity: Some(identity), lost: true })
 }
 
 /// Reads everything that startup needs from the control database, in order to detect damage.
-fn look(
+fn open_and_verify(
     data_dir: &Path,
     path: &Path,
     spare: Option<&Identity>,
 ) -> Result<(Database, Option<Identity>), StoreError> {
-    if let Ok(cause) = std::fs::read_to_string(path.join(MARK)) {
+    if let Ok(cause) = std::fs::read_to_string(path.join(DAMAGE_MARKER)) {
         return Err(damaged(path.display(), cause));
     }
     let db = Database::open(path)?.with_spare(data_dir);
-    let Some(known) = identity::read(&db)? else { return Ok((db, None)) };
-    let same = |s: &&Identity| (&s.cluster_id, s.director) == (&known.cluster_id, known.director);
-    if let Some(spare) = spare.filter(same).filter(|s| s.incarnation > known.incarnation) {
+    let Some(stored) = identity::read(&db)? else { return Ok((db, None)) };
+    let same = |s: &&Identity| (&s.cluster_id, s.director) == (&stored.cluster_id, stored.director);
+    if let Some(spare) = spare.filter(same).filter(|s| s.incarnation > stored.incarnation) {
         return Err(db.corrupt(format!(
             "it records {} starts, but the spare identity records {}",
-            known.incarnation, spare.incarnation
+            stored.incarnation, spare.incarnation
         )));
     }
-    let place = raft::stored_place(&db, Address::CONTROL)?
-        .filter(|place| ControlForm::director(place.replica) == known.director)
+    let place = raft::stored_replica(&db, Address::CONTROL)?
+        .filter(|place| ControlFormation::director(place.replica) == stored.director)
         .ok_or_else(|| db.corrupt("the control group's replica is missing"))?;
     let config = DriverConfig {
         name: "look",
@@ -115,18 +115,18 @@ fn look(
     raft::Group::open(&db, place, &config, |records| {
         ControlMachine::load(records, Arc::default())
     })?;
-    Ok((db, Some(known)))
+    Ok((db, Some(stored)))
 }
 
 /// Returns the identity with which the director can re-create its replica, or an error with the remedy if it cannot.
-fn way_back(
+fn recovery_identity(
     spare: Option<Identity>,
     data_dir: &Path,
     name: &str,
     cause: &str,
 ) -> Result<Identity, StoreError> {
     let cluster = spare.as_ref().and_then(|identity| identity.cluster.as_ref());
-    let (why, remedy) = match cluster {
+    let (reason, remedy) = match cluster {
         Some(cluster) if cluster.members.len() == 1 => (
             "no other director has a copy of it",
             format!(
@@ -150,20 +150,23 @@ fn way_back(
             ),
         ),
     };
-    let cause = format!("the control log of this director is damaged ({cause}), and {why}");
+    let cause = format!("the control log of this director is damaged ({cause}), and {reason}");
     Err(StoreError::Lost { cause, remedy })
 }
 
 /// Writes an empty control replica. Its seat is the current boot count, which no earlier replica can have used.
-pub fn begin_anew(db: &Database, identity: &Identity) -> Result<(), StoreError> {
-    let replica = ControlForm::seated(identity.director, identity.incarnation as u32);
+pub fn create_empty_replica(db: &Database, identity: &Identity) -> Result<(), StoreError> {
+    let replica =
+        ControlFormation::replica_with_seat(identity.director, identity.incarnation as u32);
     let generation = identity.cluster.as_ref().map_or(1, |cluster| cluster.control.generation);
-    raft::found_empty(db, Place { group: Address::CONTROL, generation, replica })
+    raft::create_empty(db, ReplicaKey { group: Address::CONTROL, generation, replica })
 }
 
 /// Records for the next start that the control log is incomplete.
-pub fn mark(data_dir: &Path, why: &str) {
-    if let Err(e) = files::write(&data_dir.join(CONTROL).join(MARK), why.as_bytes(), true) {
+pub fn mark_damaged(data_dir: &Path, reason: &str) {
+    if let Err(e) =
+        files::write(&data_dir.join(CONTROL).join(DAMAGE_MARKER), reason.as_bytes(), true)
+    {
         tracing::error!(%e, "failed to mark this director's control log as damaged");
     }
 }
@@ -172,15 +175,16 @@ impl Store {
     /// If this director's control replica was re-created, asks the control group to replace the old replica with it.
     pub(super) async fn take_seat(&self, member: &Member) -> Result<(), StoreError> {
         let (director, replica) = (member.me, member.control.states[0].replica());
-        let known = || {
+        let committed_replica = || {
             let view = self.shared.published.view()?;
             Some(view.cluster.control.replica(director))
         };
-        let command = ControlCommand::TakeSeat { director, seat: ControlForm::seat(replica) };
+        let command = ControlCommand::TakeSeat { director, seat: ControlFormation::seat(replica) };
         let request = new_request();
-        while known() != Some(replica) {
-            let said = self.control_as(request, command.clone(), member.incarnation, ATTEMPT);
-            match said.await {
+        while committed_replica() != Some(replica) {
+            let proposal =
+                self.control_with_id(request, command.clone(), member.incarnation, ATTEMPT_TIMEOUT);
+            match proposal.await {
                 Ok(ControlOutcome::Done { .. }) => break,
                 Ok(ControlOutcome::Refused(refusal)) => {
                     tracing::error!(
@@ -190,7 +194,7 @@ impl Store {
                     );
                     return Err(StoreError::Refused(refusal));
                 }
-                Err(e @ (StoreError::NotMember | StoreError::Closed | StoreError::Disowned(_))) => {
+                Err(e @ (StoreError::NotMember | StoreError::Closed | StoreError::Evicted(_))) => {
                     return Err(e);
                 }
                 Err(e) => {
@@ -206,18 +210,18 @@ impl Store {
         let member = self.shared.member()?;
         let (state, view) = (&member.control.states[0], self.shared.published.view()?);
         let replica = state.replica();
-        let anew = u64::from(ControlForm::seat(replica)) == member.incarnation
+        let recreated = u64::from(ControlFormation::seat(replica)) == member.incarnation
             || view.cluster.control.replica(member.me) != replica;
-        if anew && !state.caught_up() {
-            let told = if state.led() { GIVEN_UP } else { WAITING };
-            return Some(told.to_owned());
+        if recreated && !state.caught_up() {
+            let warning = if state.has_leader() { RECOVERING_MESSAGE } else { WAITING_MESSAGE };
+            return Some(warning.to_owned());
         }
-        let aside = self.shared.config.data_dir.join(ASIDE);
-        aside.exists().then(|| {
+        let damaged_dir = self.shared.config.data_dir.join(FIRST_DAMAGED_DIR);
+        damaged_dir.exists().then(|| {
             format!(
                 "the control log of this director was damaged and has been fetched again; check the disk, then \
                  delete {}*",
-                aside.display()
+                damaged_dir.display()
             )
         })
     }
@@ -236,9 +240,10 @@ mod tests {
 
     #[test]
     fn unrecoverable_damage_reports_cause_and_remedy() {
-        let asked = |spare| way_back(spare, Path::new("/data"), "d2", "checksum mismatch");
-        assert!(asked(identity(3, Format::SECOND)).is_ok());
-        for (spare, why, remedy) in [
+        let recover =
+            |spare| recovery_identity(spare, Path::new("/data"), "d2", "checksum mismatch");
+        assert!(recover(identity(3, Format::SECOND)).is_ok());
+        for (spare, reason, remedy) in [
             (identity(3, Format::FIRST), "format 1", "`holdfast node remove d2 --force REASON`"),
             (
                 identity(1, Format::SECOND),
@@ -247,9 +252,9 @@ mod tests {
             ),
             (None, "no copy of its identity", "`holdfast node add d2`"),
         ] {
-            let text = asked(spare).unwrap_err().to_string();
+            let text = recover(spare).unwrap_err().to_string();
             assert!(text.contains("checksum mismatch"), "{text}");
-            assert!(text.contains(why) && text.contains(remedy), "{text}");
+            assert!(text.contains(reason) && text.contains(remedy), "{text}");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use holdfast_schema::cluster::Refusal;
 
 /// The remedy for a machine whose director was removed.
-pub(super) const COME_BACK: &str = "to bring this machine back, empty its data directory and start it \
+pub(super) const REJOIN_HINT: &str = "to bring this machine back, empty its data directory and start it \
                                     with a join token from `holdfast node add`";
 
 /// Why a store operation failed.
@@ -33,18 +33,18 @@ pub enum StoreError {
     )]
     Locked(PathBuf),
     /// The disk failed, or holds data that this version cannot read.
-    #[error("{place}: {cause}")]
+    #[error("{location}: {cause}")]
     Storage {
         /// The file or database.
-        place: String,
+        location: String,
         /// The underlying error.
         cause: String,
     },
     /// The data on disk is corrupt.
-    #[error("{place}: {cause}")]
+    #[error("{location}: {cause}")]
     Damaged {
         /// The file or database.
-        place: String,
+        location: String,
         /// What is wrong with it.
         cause: String,
     },
@@ -67,8 +67,8 @@ pub enum StoreError {
         remedy: String,
     },
     /// This director was a member, but was removed or superseded by another machine with its identity.
-    #[error("{0}; {COME_BACK}")]
-    Disowned(String),
+    #[error("{0}; {REJOIN_HINT}")]
+    Evicted(String),
     /// The join failed, for example because the token is invalid or is for another director.
     #[error("join refused: {0}")]
     Join(String),
@@ -76,10 +76,10 @@ pub enum StoreError {
     #[error("{}{}", .0.message, if .0.hint.is_empty() { String::new() } else { format!(" ({})", .0.hint) })]
     Refused(Refusal),
     /// The operation timed out.
-    #[error("{what} took longer than {deadline_ms} ms: {cause}")]
+    #[error("{operation} took longer than {deadline_ms} ms: {cause}")]
     Deadline {
         /// The operation.
-        what: String,
+        operation: String,
         /// The deadline.
         deadline_ms: u64,
         /// The cause of the last failed attempt.

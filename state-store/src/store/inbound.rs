@@ -7,19 +7,19 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use holdfast_schema::cluster::{ControlCommand, DirectorId};
 
-use super::arrived;
 use super::command::Attempt;
+use super::inputs;
 use super::member::Member;
 use super::{Shared, Store};
 use crate::codec;
 use crate::codec::wire::{
-    Address, Form, JoinAsk, NodeMessage, Register, Registration, Request, Response,
+    Address, JoinAsk, NodeMessage, Register, Registration, ReplicaConfig, Request, Response,
 };
 use crate::metrics::count;
 use crate::transport::Receiver;
 
 /// How long a leader waits for the outcome of a forwarded command.
-const COMMIT: Duration = Duration::from_secs(2);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The store's receiver. Does not keep the store alive.
 pub struct Inbox {
@@ -40,7 +40,7 @@ impl Receiver for Inbox {
     fn message(&self, from: DirectorId, message: Bytes) {
         let Some(store) = self.store() else { return };
         let Some(member) = store.shared.member() else { return };
-        if store.take_message(&member, from, &message).is_err() {
+        if store.handle_message(&member, from, &message).is_err() {
             count(&store.shared.metrics.messages_malformed);
         }
     }
@@ -49,7 +49,7 @@ impl Receiver for Inbox {
         let store = self.store();
         Box::pin(async move {
             let response = match store {
-                Some(store) => store.answer(from, &body).await,
+                Some(store) => store.handle_request(from, &body).await,
                 None => Response::Failed("the director is stopping".to_owned()),
             };
             Bytes::from(codec::encode(&response))
@@ -59,13 +59,13 @@ impl Receiver for Inbox {
     fn snapshot(&self, from: DirectorId, header: Bytes, image: Bytes) -> Result<(), String> {
         let store = self.store().ok_or("the director is stopping")?;
         let member = store.shared.member().ok_or("the director is starting")?;
-        let (group, input) = arrived::snapshot(from, &header, image)?;
+        let (group, input) = inputs::snapshot(from, &header, image)?;
         let groups = match group {
             Address::CONTROL => Some(&member.control),
             _ => member.sessions.get(),
         };
         let groups = groups.ok_or("the session groups have not started")?;
-        if groups.handle.say(input) { Ok(()) } else { Err("the driver is busy".to_owned()) }
+        if groups.handle.send(input) { Ok(()) } else { Err("the driver is busy".to_owned()) }
     }
 
     fn removed(&self, by: DirectorId) {
@@ -76,7 +76,7 @@ impl Receiver for Inbox {
             .as_ref()
             .and_then(|v| v.cluster.members.get(&by))
             .map_or_else(|| format!("with ID {by}"), |known| known.name.clone());
-        member.disown(format!(
+        member.evict(format!(
             "this director was removed from the cluster (reported by director {by}), either with \
              `holdfast node remove` or because it was declared lost"
         ));
@@ -90,7 +90,9 @@ impl Receiver for Inbox {
                 (_, Err(e)) => JoinAnswer::Refused(format!("the join request cannot be read: {e}")),
                 (None, _) => JoinAnswer::Again("the director is stopping".to_owned()),
                 // Reset `hops`: only members forward join requests, and they use their peer connections for that.
-                (Some(store), Ok(ask)) => store.serve_join(JoinAsk { hops: 0, ..ask }).await,
+                (Some(store), Ok(join_request)) => {
+                    store.serve_join(JoinAsk { hops: 0, ..join_request }).await
+                }
             };
             Bytes::from(codec::encode(&answer))
         })
@@ -98,23 +100,23 @@ impl Receiver for Inbox {
 }
 
 impl Store {
-    fn take_message(
+    fn handle_message(
         &self,
         member: &Member,
         from: DirectorId,
         message: &[u8],
     ) -> Result<(), codec::CodecError> {
-        if let Some(arrived) = arrived::message(from, message)? {
-            if let Some(control) = arrived.control {
-                member.control.handle.say(control);
+        if let Some(inputs) = inputs::message(from, message)? {
+            if let Some(control) = inputs.control {
+                member.control.handle.send(control);
             }
-            if let (Some(input), Some(sessions)) = (arrived.sessions, member.sessions.get()) {
-                sessions.handle.say(input);
+            if let (Some(input), Some(sessions)) = (inputs.sessions, member.sessions.get()) {
+                sessions.handle.send(input);
             }
         } else if codec::is::<Register>(message) {
-            self.take_registrations(member, from, codec::decode(message)?);
+            self.handle_registrations(member, from, codec::decode(message)?);
         } else if codec::is::<Registration>(message) {
-            self.take_answer(member, from, &codec::decode(message)?);
+            self.handle_registration_reply(member, from, &codec::decode(message)?);
         } else {
             let message: NodeMessage = codec::decode(message)?;
             self.shared.config.on_call.message(from, message.body);
@@ -122,7 +124,7 @@ impl Store {
         Ok(())
     }
 
-    async fn answer(&self, from: DirectorId, body: &[u8]) -> Response {
+    async fn handle_request(&self, from: DirectorId, body: &[u8]) -> Response {
         let request = match codec::decode::<Request>(body) {
             Ok(request) => request,
             Err(e) => {
@@ -145,18 +147,20 @@ impl Store {
                 if !member.leads_control() {
                     return Response::NotLeader(member.control_leader());
                 }
-                match self.propose_control(&member, &proposal, COMMIT).await {
-                    Attempt::Settled(outcome) => Response::Outcome(outcome),
+                match self.propose_control(&member, &proposal, COMMIT_TIMEOUT).await {
+                    Attempt::Decided(outcome) => Response::Outcome(outcome),
                     Attempt::NotLeader(leader) => Response::NotLeader(leader),
-                    Attempt::Unclear(why) => Response::Failed(why),
+                    Attempt::Unknown(reason) => Response::Failed(reason),
                 }
             }
             Request::Barrier { shards } => {
-                Response::Barrier(self.barrier_here(&member, &shards).await)
+                Response::Barrier(self.barrier_local(&member, &shards).await)
             }
             Request::Applied => Response::Applied(member.applied()),
-            Request::Forms => Response::Forms(forms(&member)),
-            Request::Join(ask) => Response::Join(Box::new(self.serve_join(*ask).await)),
+            Request::Forms => Response::Forms(shard_configs(&member)),
+            Request::Join(join_request) => {
+                Response::Join(Box::new(self.serve_join(*join_request).await))
+            }
             Request::Node { body } => {
                 Response::Node { body: self.shared.config.on_call.call(from, body).await }
             }
@@ -165,7 +169,7 @@ impl Store {
 }
 
 /// How this director's replicas of the shards are configured.
-pub(super) fn forms(member: &Member) -> Vec<Form> {
+pub(super) fn shard_configs(member: &Member) -> Vec<ReplicaConfig> {
     let states = member.sessions.get().map(|s| s.states.as_slice()).unwrap_or_default();
-    states.iter().map(|state| state.form()).collect()
+    states.iter().map(|state| state.replica_config()).collect()
 }

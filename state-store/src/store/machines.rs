@@ -11,28 +11,28 @@ use holdfast_schema::session::{SessionChange, SessionRecord, SessionSink};
 use parking_lot::{Mutex, RwLock};
 
 use super::error::StoreError;
-use super::homes::Applied;
 use super::published::{Published, View};
+use super::witness::WitnessSink;
 use crate::codec;
 use crate::codec::disk::ControlRecord;
 use crate::codec::wire::{Address, ChangeBatch, ControlEntry, ShardEntry};
 use crate::control;
-use crate::homes::Keeper;
 use crate::membership::MemberView;
 use crate::metrics::Metrics;
 use crate::raft::Feed;
 use crate::raft::machine::{Dirty, Machine, Records};
-use crate::shard::{Expiry, Shard, Standing};
+use crate::shard::{Expiry, OwnerStatus, Shard};
 use crate::storage::{Database, Tag, key};
+use crate::witness::WitnessStore;
 
 /// Key of the control group's only record.
 const CONTROL_KEY: &[u8] = b"cluster";
 
 /// Maximum number of changes in a batch that a leader generates itself.
-const OWN_BATCH: usize = 512;
+const MAX_LEADER_BATCH: usize = 512;
 
 /// Batches of an old generation's sessions proposed per tick. The leader has room for a few from every replica.
-const CARRIED_AT_ONCE: usize = 8;
+const CARRIED_BATCHES_PER_TICK: usize = 8;
 
 /// The control group's state machine. It has no record until the leader's snapshot arrives.
 pub struct ControlMachine {
@@ -84,7 +84,7 @@ impl ControlMachine {
         self.without_replica_ids = true;
     }
 
-    fn show(&self) {
+    fn publish(&self) {
         if let Some(record) = &self.record {
             self.published.publish(View::of(record));
         }
@@ -106,14 +106,14 @@ impl Machine for ControlMachine {
         let forced = record.forced.len();
         let applied = control::apply(record, &entry);
         for act in record.forced.iter().skip(forced) {
-            tracing::warn!(act = act.act, reason = act.reason, "applied a forced change");
+            tracing::warn!(act = act.operation, reason = act.reason, "applied a forced change");
         }
         self.dirty = true;
         if !applied.repeated {
-            self.show();
+            self.publish();
         }
         if let Some(request) = applied.request {
-            self.published.settle(request, &applied.outcome);
+            self.published.complete(request, &applied.outcome);
         }
         Ok(())
     }
@@ -133,20 +133,20 @@ impl Machine for ControlMachine {
     fn install(&mut self, records: Records) -> Result<(), String> {
         self.record = Some(control_record(&records)?);
         self.dirty = true;
-        self.show();
+        self.publish();
         Ok(())
     }
 
-    fn as_leader(&mut self, _now_ms: u64) -> Vec<Vec<u8>> {
+    fn leader_proposals(&mut self, _now_ms: u64) -> Vec<Vec<u8>> {
         Vec::new()
     }
 
-    fn wrap(&mut self, _now_ms: u64, _batches: Vec<Vec<u8>>) -> Vec<u8> {
+    fn build_entry(&mut self, _now_ms: u64, _batches: Vec<Vec<u8>>) -> Vec<u8> {
         // Batches are never forwarded to the control group, and a no-op is an empty entry.
         Vec::new()
     }
 
-    fn acceptable(&self, _batch: &[u8]) -> bool {
+    fn is_valid_batch(&self, _batch: &[u8]) -> bool {
         false
     }
 
@@ -154,7 +154,7 @@ impl Machine for ControlMachine {
 
     /// Control group generations start with [`Input::Recover`](crate::raft::Input::Recover) and spread through
     /// messages. A log entry cannot start one, because the group that would have to commit it has lost its majority.
-    fn form(&self) -> Option<(u32, u64)> {
+    fn target_generation(&self) -> Option<(u32, u64)> {
         None
     }
 
@@ -180,7 +180,7 @@ pub struct ShardContext {
     /// The sink that receives applied changes.
     pub sink: SinkSlot,
     /// This director's witness store.
-    pub keeping: Arc<Mutex<Keeper>>,
+    pub witness_store: Arc<Mutex<WitnessStore>>,
     /// Where changes are proposed.
     pub feed: Arc<Feed>,
     /// Counters.
@@ -211,7 +211,7 @@ impl ShardMachine {
             carried: Vec::new(),
             context,
         };
-        machine.attached();
+        machine.sync_sink();
         Ok(machine)
     }
 
@@ -221,7 +221,7 @@ impl ShardMachine {
         self.shard.set_without_incarnations();
     }
 
-    fn tell_all(&self) {
+    fn load_sink(&self) {
         if let Some(sink) = &self.sink {
             sink.installed(self.id, &self.shard.records());
         }
@@ -248,15 +248,16 @@ impl Machine for ShardMachine {
     fn install(&mut self, records: Records) -> Result<(), String> {
         let new = Shard::load(records).map_err(|e| e.to_string())?;
         self.shard.replace_with(new);
-        self.tell_all();
+        self.load_sink();
         Ok(())
     }
 
-    fn attached(&mut self) -> bool {
-        let keeping = self.context.keeping.clone();
+    fn sync_sink(&mut self) -> bool {
+        let witness_store = self.context.witness_store.clone();
         let sink = self.context.sink.read().clone();
-        self.sink = sink.map(|sink| Arc::new(Applied { sink, keeping }) as Arc<dyn SessionSink>);
-        self.tell_all();
+        self.sink =
+            sink.map(|sink| Arc::new(WitnessSink { sink, witness_store }) as Arc<dyn SessionSink>);
+        self.load_sink();
         self.sink.is_some()
     }
 
@@ -264,35 +265,35 @@ impl Machine for ShardMachine {
         self.shard.len() as u64
     }
 
-    fn as_leader(&mut self, now_ms: u64) -> Vec<Vec<u8>> {
+    fn leader_proposals(&mut self, now_ms: u64) -> Vec<Vec<u8>> {
         let view = self.context.published.view();
         let members = || view.iter().flat_map(|view| view.cluster.members.values());
-        let of = |m: &Member| Standing { incarnation: m.incarnation, down: m.down };
-        let standing = |d: DirectorId| {
+        let status_of = |m: &Member| OwnerStatus { incarnation: m.incarnation, down: m.down };
+        let owner_status = |d: DirectorId| {
             let member = view.as_ref().and_then(|v| v.cluster.members.get(&d));
             // A director that is no longer a member sends no refreshes, so treat it as down.
-            member.map_or(Standing { incarnation: 0, down: view.is_some() }, of)
+            member.map_or(OwnerStatus { incarnation: 0, down: view.is_some() }, status_of)
         };
-        self.expiry.look_at(&self.shard, members().map(|m| (m.id, of(m))));
-        let due = self.expiry.step(&self.shard, now_ms, &standing);
+        self.expiry.observe_members(&self.shard, members().map(|m| (m.id, status_of(m))));
+        let due = self.expiry.step(&self.shard, now_ms, &owner_status);
         if due.is_empty() {
             if self.expiry.clock_due(now_ms, &self.shard) {
-                return vec![self.wrap(now_ms, Vec::new())];
+                return vec![self.build_entry(now_ms, Vec::new())];
             }
             return Vec::new();
         }
         let batches = due
-            .chunks(OWN_BATCH)
+            .chunks(MAX_LEADER_BATCH)
             .map(|changes| codec::encode(&ChangeBatch { changes: changes.to_vec() }))
             .collect();
-        vec![self.wrap(now_ms, batches)]
+        vec![self.build_entry(now_ms, batches)]
     }
 
-    fn wrap(&mut self, now_ms: u64, batches: Vec<Vec<u8>>) -> Vec<u8> {
+    fn build_entry(&mut self, now_ms: u64, batches: Vec<Vec<u8>>) -> Vec<u8> {
         codec::encode(&ShardEntry { elapsed_ms: self.expiry.elapsed(now_ms), batches })
     }
 
-    fn acceptable(&self, batch: &[u8]) -> bool {
+    fn is_valid_batch(&self, batch: &[u8]) -> bool {
         // An undecodable batch would halt every replica, and only the leader may propose expiries.
         codec::decode::<ChangeBatch>(batch)
             .is_ok_and(|b| !b.changes.iter().any(|c| matches!(c, SessionChange::Expire { .. })))
@@ -302,9 +303,9 @@ impl Machine for ShardMachine {
         self.expiry = Expiry::default();
     }
 
-    fn form(&self) -> Option<(u32, u64)> {
+    fn target_generation(&self) -> Option<(u32, u64)> {
         let view = self.context.published.view()?;
-        view.shards.get(usize::from(self.id.0)).map(|f| (f.generation, f.first.0))
+        view.shards.get(usize::from(self.id.0)).map(|f| (f.generation, f.first_voter.0))
     }
 
     fn carry_over(&mut self) {
@@ -312,9 +313,9 @@ impl Machine for ShardMachine {
         self.shard.replace_with(Shard::new());
     }
 
-    fn go_on(&mut self) {
-        for _ in 0..CARRIED_AT_ONCE {
-            let from = self.carried.len().saturating_sub(OWN_BATCH);
+    fn tick(&mut self) {
+        for _ in 0..CARRIED_BATCHES_PER_TICK {
+            let from = self.carried.len().saturating_sub(MAX_LEADER_BATCH);
             let creates: Vec<_> =
                 self.carried[from..].iter().cloned().map(SessionChange::Create).collect();
             // If the queue is full, retry on the next tick.
@@ -378,7 +379,7 @@ mod tests {
         let context = ShardContext {
             published: Arc::default(),
             sink: Arc::default(),
-            keeping: Arc::new(Mutex::new(Keeper::new(DirectorId(1), 10))),
+            witness_store: Arc::new(Mutex::new(WitnessStore::new(DirectorId(1), 10))),
             feed: feed.clone(),
             metrics: Arc::default(),
         };
@@ -389,7 +390,7 @@ mod tests {
         assert_eq!(machine.sessions(), 0);
         let mut proposed = BTreeMap::new();
         for _ in 0..20 {
-            machine.go_on();
+            machine.tick();
             assert!(feed.waiting() <= 3_000, "the queue limit applies to these proposals too");
             for change in feed.take(0, 2_500) {
                 let SessionChange::Create(record) = change else { unreachable!("{change:?}") };

@@ -4,22 +4,24 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use holdfast_schema::cluster::{ControlForm, DirectorId, ReplicaId};
+use holdfast_schema::cluster::{ControlFormation, DirectorId, ReplicaId};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use super::damage;
-use super::error::{COME_BACK, StoreError};
-use super::homes::Young;
+use super::error::{REJOIN_HINT, StoreError};
 use super::machines::{ControlMachine, ShardContext, ShardMachine, SinkSlot};
 use super::published::{Published, View};
 use super::types::{Fsync, StoreConfig};
+use super::witness::YoungSessions;
 use crate::codec::disk::Identity;
 use crate::codec::wire::Address;
 use crate::metrics::Metrics;
 use crate::peer::PeerInfo;
 use crate::pki::{PkiError, inspect_pem};
-use crate::raft::{self, DriverConfig, Feed, GroupState, Place, Routes, Running, Surroundings};
+use crate::raft::{
+    self, DriverConfig, DriverThread, Environment, Feed, GroupState, ReplicaKey, Routes,
+};
 use crate::storage::{self, Database, identity};
 use crate::transport::Transport;
 
@@ -32,11 +34,11 @@ pub struct Groups {
     pub handle: raft::Handle,
     /// The published state of its groups.
     pub states: Vec<Arc<GroupState>>,
-    running: Mutex<Option<Running>>,
+    running: Mutex<Option<DriverThread>>,
 }
 
 impl Groups {
-    fn new(running: Running) -> Groups {
+    fn new(running: DriverThread) -> Groups {
         Groups {
             handle: running.handle.clone(),
             states: running.states.clone(),
@@ -67,29 +69,29 @@ pub struct Member {
     /// Changes that wait to be proposed.
     pub feed: Arc<Feed>,
     /// Its young-session state, as owner and as witness.
-    pub young: Arc<Young>,
+    pub young: Arc<YoungSessions>,
     /// How many shards there are.
     pub shards: u16,
     /// The fatal error, if this director must not continue.
     pub fatal: Mutex<Option<String>>,
     /// This director was removed, or superseded by another machine with its identity.
-    disowned: Mutex<bool>,
+    evicted: Mutex<bool>,
     /// The incarnation whose start has been recorded in the control group, or 0.
     pub announced: AtomicU64,
     /// When membership or a planned change last changed, as seen here.
-    pub changed: Mutex<Instant>,
+    pub last_change: Mutex<Instant>,
     /// Tasks that live as long as the member.
     pub tasks: Mutex<Vec<JoinHandle<()>>>,
     identity: Mutex<Identity>,
     /// Expiry of the certificate (Unix time, s); 0 if unknown.
-    certificate_ends_s: AtomicI64,
+    certificate_expiry_s: AtomicI64,
     control_db: Database,
-    parts: Parts,
+    deps: Dependencies,
 }
 
 /// The dependencies from which a member is built.
 #[derive(Clone)]
-pub struct Parts {
+pub struct Dependencies {
     /// The settings.
     pub config: StoreConfig,
     /// The published view of the cluster.
@@ -100,7 +102,7 @@ pub struct Parts {
     pub metrics: Arc<Metrics>,
 }
 
-impl Parts {
+impl Dependencies {
     fn driver(&self, name: &'static str, sync_entries: bool) -> DriverConfig {
         DriverConfig {
             name,
@@ -115,21 +117,23 @@ impl Parts {
 impl Member {
     /// Starts the control group; the session groups follow with [`Member::start_sessions`].
     pub fn start(
-        parts: Parts,
+        deps: Dependencies,
         control_db: Database,
         identity: Identity,
         transport: Arc<dyn Transport>,
     ) -> Result<Member, StoreError> {
         let me = identity.director;
-        let place = raft::stored_place(&control_db, Address::CONTROL)?
-            .filter(|place| ControlForm::director(place.replica) == me)
+        let place = raft::stored_replica(&control_db, Address::CONTROL)?
+            .filter(|place| ControlFormation::director(place.replica) == me)
             .ok_or_else(|| control_db.corrupt("the control group's replica is missing"))?;
-        let published = parts.published.clone();
+        let published = deps.published.clone();
         // Until the log has been replayed, use the peers recorded in the previous run.
         if let Some(cluster) = &identity.cluster {
-            let first = ReplicaId(0);
-            let form =
-                |generation: &u32| crate::codec::disk::ShardForm { generation: *generation, first };
+            let first_voter = ReplicaId(0);
+            let form = |generation: &u32| crate::codec::disk::ShardGeneration {
+                generation: *generation,
+                first_voter,
+            };
             let shards = identity.generations.iter().map(form).collect();
             let cluster = Arc::new(cluster.as_ref().clone());
             published.publish(View { cluster, shards, ca_key: String::new() });
@@ -138,50 +142,50 @@ impl Member {
             let published = published.clone();
             move |records| ControlMachine::load(records, published)
         };
-        let config = parts.driver("hf-control", true);
+        let config = deps.driver("hf-control", true);
         let group = raft::Group::open(&control_db, place, &config, load)?;
         let shards = identity.generations.len() as u16;
-        let inputs = raft::inputs(&parts.metrics);
+        let inputs = raft::inputs(&deps.metrics);
         let routes = control_routes(&published);
-        let around = surroundings(&control_db, &transport);
-        let running =
-            raft::start(config, vec![group], around, routes, None, inputs).map_err(thread_error)?;
+        let environment = driver_environment(&control_db, &transport);
+        let running = raft::start(config, vec![group], environment, routes, None, inputs)
+            .map_err(thread_error)?;
         Ok(Member {
             me,
             incarnation: identity.incarnation,
             transport,
             control: Groups::new(running),
             sessions: OnceLock::new(),
-            feed: Arc::new(Feed::new(shards, &parts.config.limits)),
-            young: Arc::new(Young::new(me, identity.incarnation, &parts.config.limits)),
+            feed: Arc::new(Feed::new(shards, &deps.config.limits)),
+            young: Arc::new(YoungSessions::new(me, identity.incarnation, &deps.config.limits)),
             shards,
             fatal: Mutex::new(None),
-            disowned: Mutex::new(false),
+            evicted: Mutex::new(false),
             announced: AtomicU64::new(0),
-            changed: Mutex::new(Instant::now()),
+            last_change: Mutex::new(Instant::now()),
             tasks: Mutex::new(Vec::new()),
-            certificate_ends_s: AtomicI64::new(ends_s(&identity)),
+            certificate_expiry_s: AtomicI64::new(expiry_s(&identity)),
             identity: Mutex::new(identity),
             control_db,
-            parts,
+            deps,
         })
     }
 
     /// Starts the session groups with the replica ID stored in the identity.
     pub fn start_sessions(&self) -> Result<(), StoreError> {
         if self.sessions.get().is_none() {
-            self.show_sessions(self.open_sessions()?);
+            self.publish_sessions(self.open_sessions()?);
         }
         Ok(())
     }
 
     /// Discards an unreadable session database. The control group then assigns a new replica ID, under which the
     /// sessions are fetched again.
-    pub fn forget_sessions(&self) -> Result<(), StoreError> {
+    pub fn discard_sessions(&self) -> Result<(), StoreError> {
         let mut identity = self.identity.lock();
         identity.replica = ReplicaId(0);
         identity::write(&self.control_db, &identity)?;
-        Database::destroy(&Member::sessions_path(&self.parts.config.data_dir))
+        Database::destroy(&Member::sessions_path(&self.deps.config.data_dir))
     }
 
     /// Opens the session groups without making them visible to other tasks.
@@ -190,40 +194,40 @@ impl Member {
             let identity = self.identity.lock();
             (identity.replica, identity.generations.clone())
         };
-        let db = Database::open(&self.parts.config.data_dir.join(SESSIONS))?;
+        let db = Database::open(&self.deps.config.data_dir.join(SESSIONS))?;
         let context = ShardContext {
-            published: self.parts.published.clone(),
-            sink: self.parts.sink.clone(),
-            keeping: self.young.keeping(),
+            published: self.deps.published.clone(),
+            sink: self.deps.sink.clone(),
+            witness_store: self.young.witness_store(),
             feed: self.feed.clone(),
-            metrics: self.parts.metrics.clone(),
+            metrics: self.deps.metrics.clone(),
         };
-        let config = self.parts.driver("hf-sessions", self.parts.config.fsync == Fsync::Always);
+        let config = self.deps.driver("hf-sessions", self.deps.config.fsync == Fsync::Always);
         let mut groups = Vec::new();
         for (shard, generation) in generations.iter().enumerate() {
             let group = shard as u16;
-            let place = self.place(&db, group, *generation, replica)?;
+            let place = self.open_replica(&db, group, *generation, replica)?;
             let context = context.clone();
             let load = move |records| ShardMachine::load(group, records, context);
             groups.push(raft::Group::open(&db, place, &config, load)?);
         }
-        let inputs = raft::inputs(&self.parts.metrics);
-        let routes = session_routes(&self.parts.published);
+        let inputs = raft::inputs(&self.deps.metrics);
+        let routes = session_routes(&self.deps.published);
         let feed = Some(self.feed.clone());
-        let around = surroundings(&db, &self.transport);
+        let environment = driver_environment(&db, &self.transport);
         let running =
-            raft::start(config, groups, around, routes, feed, inputs).map_err(thread_error)?;
+            raft::start(config, groups, environment, routes, feed, inputs).map_err(thread_error)?;
         Ok(Groups::new(running))
     }
 
     /// Makes the session groups visible to other tasks.
-    pub fn show_sessions(&self, groups: Groups) {
+    pub fn publish_sessions(&self, groups: Groups) {
         if self.sessions.set(groups).is_err() {
             tracing::warn!("the session groups were started twice");
         }
         if let Some(sessions) = self.sessions.get() {
             // Members may have changed while the groups were being opened.
-            sessions.handle.members(|| session_routes(&self.parts.published));
+            sessions.handle.set_members(|| session_routes(&self.deps.published));
         }
         self.sink_attached();
     }
@@ -234,24 +238,24 @@ impl Member {
     /// Each step calls this function, so their order does not matter. Delivering the sessions twice is harmless.
     pub fn sink_attached(&self) {
         if let Some(sessions) = self.sessions.get() {
-            sessions.handle.attached();
+            sessions.handle.notify_attached();
         }
     }
 
     /// Returns the stored replica if it has this replica ID, and otherwise creates an empty replica.
-    fn place(
+    fn open_replica(
         &self,
         db: &Database,
         group: u16,
         generation: u32,
         replica: ReplicaId,
-    ) -> Result<Place, StoreError> {
-        let stored = raft::stored_place(db, group)?.filter(|p| p.replica == replica.0);
+    ) -> Result<ReplicaKey, StoreError> {
+        let stored = raft::stored_replica(db, group)?.filter(|p| p.replica == replica.0);
         match stored {
             Some(place) => Ok(place),
             None => {
-                let place = Place { group, generation, replica: replica.0 };
-                raft::found_empty(db, place)?;
+                let place = ReplicaKey { group, generation, replica: replica.0 };
+                raft::create_empty(db, place)?;
                 Ok(place)
             }
         }
@@ -274,28 +278,28 @@ impl Member {
         self.start_sessions()
     }
 
-    /// Installs the certificate that `judge` returns, if any: first on disk, then for all new connections.
+    /// Installs the certificate that `renew_chain` returns, if any: first on disk, then for all new connections.
     pub fn renew(
         &self,
-        judge: impl FnOnce(&Identity) -> Result<Option<String>, PkiError>,
+        renew_chain: impl FnOnce(&Identity) -> Result<Option<String>, PkiError>,
     ) -> Result<bool, StoreError> {
         let mut identity = self.identity.lock();
-        let chain = judge(&identity).map_err(|e| self.control_db.corrupt(e))?;
+        let chain = renew_chain(&identity).map_err(|e| self.control_db.corrupt(e))?;
         let Some(chain_pem) = chain else { return Ok(false) };
         // Update the in-memory identity only after every step has succeeded, so that a failure is retried.
         let renewed = Identity { chain_pem, ..identity.clone() };
         identity::write(&self.control_db, &renewed)?;
-        let listen = self.parts.config.listen;
+        let listen = self.deps.config.listen;
         let refused = |cause| StoreError::Network { listen, cause };
         self.transport.set_identity(&renewed).map_err(refused)?;
-        self.certificate_ends_s.store(ends_s(&renewed), Ordering::Relaxed);
+        self.certificate_expiry_s.store(expiry_s(&renewed), Ordering::Relaxed);
         *identity = renewed;
         Ok(true)
     }
 
     /// When its certificate expires (Unix time, s).
-    pub fn certificate_ends_s(&self) -> Option<i64> {
-        Some(self.certificate_ends_s.load(Ordering::Relaxed)).filter(|s| *s != 0)
+    pub fn certificate_expiry_s(&self) -> Option<i64> {
+        Some(self.certificate_expiry_s.load(Ordering::Relaxed)).filter(|s| *s != 0)
     }
 
     /// Where sessions are kept.
@@ -304,7 +308,7 @@ impl Member {
     }
 
     /// Saves the cluster state for the next start.
-    pub fn remember(&self, view: &View) -> Result<(), StoreError> {
+    pub fn save_cluster_state(&self, view: &View) -> Result<(), StoreError> {
         let mut identity = self.identity.lock();
         let generations: Vec<u32> = view.shards.iter().map(|f| f.generation).collect();
         let known = identity.cluster.as_ref();
@@ -315,55 +319,55 @@ impl Member {
         if same && identity.generations == generations {
             return Ok(());
         }
-        storage::format::note(&self.parts.config.data_dir, view.cluster.format)?;
+        storage::format::record(&self.deps.config.data_dir, view.cluster.format)?;
         let cluster = Some(Box::new(view.cluster.as_ref().clone()));
-        let noted = Identity { cluster, generations, ..identity.clone() };
-        identity::write(&self.control_db, &noted)?;
-        *identity = noted;
+        let updated = Identity { cluster, generations, ..identity.clone() };
+        identity::write(&self.control_db, &updated)?;
+        *identity = updated;
         Ok(())
     }
 
     /// Passes the member list to the transport and the drivers. `leaving` members stay connected a little longer.
-    pub fn follow(&self, view: &View, leaving: impl Iterator<Item = PeerInfo>) {
+    pub fn apply_members(&self, view: &View, leaving: impl Iterator<Item = PeerInfo>) {
         let members = view.cluster.members.values().map(PeerInfo::from);
         let members: Vec<PeerInfo> = members.chain(leaving).collect();
-        let disowned = self.disowned.lock();
-        if *disowned {
+        let evicted = self.evicted.lock();
+        if *evicted {
             return;
         }
         // The order matters: a peer with an allocated ID that is not in the list is notified that it was removed.
         self.transport.set_members(&members);
-        self.transport.set_numbers_given(DirectorId(view.cluster.next.director));
-        drop(disowned);
-        self.young.membership(&view.cluster);
-        self.control.handle.members(|| control_routes(&self.parts.published));
+        self.transport.set_next_director_id(DirectorId(view.cluster.next.director));
+        drop(evicted);
+        self.young.set_membership(&view.cluster);
+        self.control.handle.set_members(|| control_routes(&self.deps.published));
         if let Some(sessions) = self.sessions.get() {
-            sessions.handle.members(|| session_routes(&self.parts.published));
+            sessions.handle.set_members(|| session_routes(&self.deps.published));
         }
     }
 
     /// Stops participating in the cluster: logs the reason once and disconnects all peers.
-    pub fn disown(&self, why: String) {
-        let mut disowned = self.disowned.lock();
-        if std::mem::replace(&mut *disowned, true) {
+    pub fn evict(&self, reason: String) {
+        let mut evicted = self.evicted.lock();
+        if std::mem::replace(&mut *evicted, true) {
             return;
         }
         tracing::error!(
-            why,
-            remedy = COME_BACK,
+            reason,
+            remedy = REJOIN_HINT,
             "this director no longer participates in the cluster"
         );
-        self.fatal.lock().get_or_insert(why);
+        self.fatal.lock().get_or_insert(reason);
         self.transport.set_incarnation(0);
         // This director is the one leaving, so it must not notify any peer that the peer was removed.
-        self.transport.set_numbers_given(DirectorId(0));
+        self.transport.set_next_director_id(DirectorId(0));
         self.transport.set_members(&[]);
     }
 
     /// Why this director no longer participates in the cluster, if that is the case.
-    pub fn disowned(&self) -> Option<String> {
-        let disowned = *self.disowned.lock();
-        self.fatal.lock().clone().filter(|_| disowned)
+    pub fn evicted(&self) -> Option<String> {
+        let evicted = *self.evicted.lock();
+        self.fatal.lock().clone().filter(|_| evicted)
     }
 
     /// Whether the start of this run is recorded in the control group.
@@ -380,12 +384,12 @@ impl Member {
     /// The director that leads the control group, as far as is known here.
     pub fn control_leader(&self) -> Option<DirectorId> {
         let leader = self.control.states[0].progress().leader;
-        (leader != 0).then_some(ControlForm::director(leader))
+        (leader != 0).then_some(ControlFormation::director(leader))
     }
 
     /// Whether this director leads the control group.
     pub fn leads_control(&self) -> bool {
-        self.control.states[0].progress().leads
+        self.control.states[0].progress().is_leader
     }
 
     /// The published state of a shard's local replica.
@@ -397,18 +401,18 @@ impl Member {
     /// next start, because its disk may lack entries that it acknowledged.
     pub fn failure(&self) -> Option<String> {
         let halted = |groups: &Groups| groups.states.iter().find_map(|s| s.halted());
-        if let Some(why) = self.sessions.get().and_then(halted) {
-            self.note_damage();
-            return Some(format!("a replica of the session groups has stopped: {why}"));
+        if let Some(reason) = self.sessions.get().and_then(halted) {
+            self.mark_sessions_damaged();
+            return Some(format!("a replica of the session groups has stopped: {reason}"));
         }
-        let why = halted(&self.control)?;
-        if self.control.states[0].forgetful() {
-            damage::mark(&self.parts.config.data_dir, &why);
+        let reason = halted(&self.control)?;
+        if self.control.states[0].has_lost_entries() {
+            damage::mark_damaged(&self.deps.config.data_dir, &reason);
         }
-        Some(format!("the replica of the control group has stopped: {why}"))
+        Some(format!("the replica of the control group has stopped: {reason}"))
     }
 
-    fn note_damage(&self) {
+    fn mark_sessions_damaged(&self) {
         let mut identity = self.identity.lock();
         if !identity.damaged {
             identity.damaged = true;
@@ -433,14 +437,14 @@ impl Member {
             let sessions = self.sessions.get().map(|g| g.states.clone()).unwrap_or_default();
             sessions.into_iter().chain(self.control.states.clone())
         };
-        let others = self.parts.published.view().is_some_and(|v| v.cluster.members.len() > 1);
+        let others = self.deps.published.view().is_some_and(|v| v.cluster.members.len() > 1);
         if others {
-            self.control.handle.say(raft::Input::Resign);
+            self.control.handle.send(raft::Input::Resign);
             if let Some(sessions) = self.sessions.get() {
-                sessions.handle.say(raft::Input::Resign);
+                sessions.handle.send(raft::Input::Resign);
             }
             let until = Instant::now() + Duration::from_secs(1);
-            while Instant::now() < until && all().any(|s| s.progress().leads) {
+            while Instant::now() < until && all().any(|s| s.progress().is_leader) {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
@@ -464,17 +468,17 @@ impl Member {
     }
 }
 
-fn ends_s(identity: &Identity) -> i64 {
+fn expiry_s(identity: &Identity) -> i64 {
     inspect_pem(&identity.chain_pem).map_or(0, |facts| facts.not_after_s)
 }
 
-fn surroundings(db: &Database, transport: &Arc<dyn Transport>) -> Surroundings {
+fn driver_environment(db: &Database, transport: &Arc<dyn Transport>) -> Environment {
     let runtime = tokio::runtime::Handle::current();
-    Surroundings { db: db.clone(), transport: transport.clone(), runtime }
+    Environment { db: db.clone(), transport: transport.clone(), runtime }
 }
 
 fn thread_error(e: std::io::Error) -> StoreError {
-    StoreError::Storage { place: "threads".to_owned(), cause: e.to_string() }
+    StoreError::Storage { location: "threads".to_owned(), cause: e.to_string() }
 }
 
 /// Maps the control group's replicas to their directors.

@@ -1,22 +1,21 @@
 //! The handle on the store.
 
-pub(crate) mod arrived;
-mod ask;
 mod backup;
 mod command;
 mod damage;
 pub mod error;
-mod found;
-mod homes;
 mod inbound;
-mod joining;
+mod init;
+pub(crate) mod inputs;
+mod join;
 pub(crate) mod machines;
 pub(crate) mod member;
 mod open;
 pub(crate) mod published;
+mod query;
 mod quic;
-mod recovering;
-mod removing;
+mod recovery;
+mod removal;
 mod renewal;
 mod status;
 pub(crate) mod survey;
@@ -25,6 +24,7 @@ mod sync;
 mod tests;
 pub mod types;
 mod watch;
+mod witness;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -38,19 +38,19 @@ use parking_lot::RwLock;
 
 use crate::codec;
 use crate::codec::wire::{NodeMessage, Request, Response};
-use crate::control::recovery::Turn;
+use crate::control::recovery::RecoveryLease;
 use crate::metrics::{Metrics, count};
-use crate::peer::{Lane, NetMetrics};
+use crate::peer::{NetMetrics, TrafficClass};
 use crate::raft::Input;
 use crate::storage::Database;
 use crate::transport::Connector;
 use error::{Busy, StoreError};
-pub use homes::Registrar;
 use machines::SinkSlot;
-use member::{Member, Parts};
+use member::{Dependencies, Member};
 use published::Published;
-pub use renewal::authority_ends_s;
+pub use renewal::authority_expiry_s;
 use types::{Phase, StoreConfig};
+pub use witness::RegistrarHandle;
 
 /// A director's handle to the replicated cluster state. Cheap to clone.
 #[derive(Clone)]
@@ -67,11 +67,11 @@ struct Shared {
     control_db: Database,
     member: RwLock<Option<Arc<Member>>>,
     /// Held while this director becomes a member.
-    becoming: tokio::sync::Mutex<()>,
+    init_lock: tokio::sync::Mutex<()>,
     /// Held while the leader validates and commits a change that concurrent changes could invalidate.
-    judging: tokio::sync::Mutex<()>,
+    validation_lock: tokio::sync::Mutex<()>,
     /// Which director currently has the right to re-create the control group.
-    turn: parking_lot::Mutex<Turn>,
+    recovery_lease: parking_lot::Mutex<RecoveryLease>,
 }
 
 impl Shared {
@@ -79,8 +79,8 @@ impl Shared {
         self.member.read().clone()
     }
 
-    fn parts(&self) -> Parts {
-        Parts {
+    fn dependencies(&self) -> Dependencies {
+        Dependencies {
             config: self.config.clone(),
             published: self.published.clone(),
             sink: self.sink.clone(),
@@ -92,16 +92,16 @@ impl Shared {
 impl Store {
     fn member(&self) -> Result<Arc<Member>, StoreError> {
         let member = self.shared.member().ok_or(StoreError::NotMember)?;
-        match member.disowned() {
-            Some(why) => Err(StoreError::Disowned(why)),
+        match member.evicted() {
+            Some(reason) => Err(StoreError::Evicted(reason)),
             None => Ok(member),
         }
     }
 
     /// Why this director no longer participates in the cluster, if that is the case: it was removed, or another machine
     /// is running with its identity.
-    pub fn disowned(&self) -> Option<String> {
-        self.shared.member()?.disowned()
+    pub fn eviction_reason(&self) -> Option<String> {
+        self.shared.member()?.evicted()
     }
 
     /// Counters of the peer transport, once this director is a member.
@@ -153,10 +153,10 @@ impl Store {
         let Some(member) = self.shared.member() else { return Err(Busy) };
         let number = changes.len() as u64;
         match member.feed.push(shard.0, changes) {
-            Ok(tell) => {
+            Ok(must_wake) => {
                 metrics.proposed_changes.fetch_add(number, Ordering::Relaxed);
-                if let (true, Some(sessions)) = (tell, member.sessions.get()) {
-                    sessions.handle.say(Input::Fed);
+                if let (true, Some(sessions)) = (must_wake, member.sessions.get()) {
+                    sessions.handle.send(Input::FeedReady);
                 }
                 Ok(())
             }
@@ -189,7 +189,7 @@ impl Store {
         let Some(member) = self.shared.member() else { return };
         let message = Bytes::from(codec::encode(&NodeMessage { body: message }));
         for peer in self.live_peers(&member) {
-            member.transport.send(peer, Lane::Control, message.clone());
+            member.transport.send(peer, TrafficClass::Control, message.clone());
         }
     }
 
@@ -222,8 +222,11 @@ impl Store {
     ) -> Result<Response, StoreError> {
         let failed = |cause: String| StoreError::Peer { peer: to.0, cause };
         let body = Bytes::from(codec::encode(request));
-        let answer =
-            member.transport.request(to, Lane::Control, body, deadline).await.map_err(failed)?;
+        let answer = member
+            .transport
+            .request(to, TrafficClass::Control, body, deadline)
+            .await
+            .map_err(failed)?;
         codec::decode(&answer).map_err(|e| {
             count(&self.shared.metrics.messages_malformed);
             failed(e.to_string())
@@ -233,7 +236,7 @@ impl Store {
 
 fn unexpected(peer: DirectorId, response: &Response) -> StoreError {
     let cause = match response {
-        Response::Failed(why) => why.clone(),
+        Response::Failed(reason) => reason.clone(),
         other => format!("unexpected response: {other:?}"),
     };
     StoreError::Peer { peer: peer.0, cause }

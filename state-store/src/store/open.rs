@@ -7,8 +7,8 @@ use std::time::Duration;
 use holdfast_schema::cluster::{ControlCommand, ControlOutcome, RefusalCode, ReplicaId};
 use parking_lot::RwLock;
 
-use super::damage::{self, Opened};
-use super::error::{COME_BACK, StoreError};
+use super::damage::{self, OpenedDatabase};
+use super::error::{REJOIN_HINT, StoreError};
 use super::inbound::Inbox;
 use super::member::Member;
 use super::published::Published;
@@ -17,15 +17,15 @@ use super::types::StoreConfig;
 use super::{Shared, Store, renewal, watch};
 use crate::codec::disk::Identity;
 use crate::metrics::Metrics;
-use crate::storage::identity::{self, LastEnd};
+use crate::storage::identity::{self, LastShutdown};
 use crate::storage::{self, Database};
 use crate::transport::Connector;
 
 /// How long `open` waits for the cluster to accept or refuse this start before it continues anyway.
-const FIRST_WORD: Duration = Duration::from_secs(2);
+const START_CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout of one attempt to record a start.
-const ATTEMPT: Duration = Duration::from_secs(5);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Store {
     /// Opens the data directory. Must be called within a tokio runtime. With an empty directory the
@@ -45,7 +45,7 @@ impl Store {
     ) -> Result<Store, StoreError> {
         make_private(&config.data_dir)?;
         storage::format::check(&config.data_dir)?;
-        let Opened { db: control_db, identity, lost } =
+        let OpenedDatabase { db: control_db, identity, lost } =
             damage::open(&config.data_dir, &config.name)?;
         let shared = Arc::new(Shared {
             config,
@@ -55,19 +55,19 @@ impl Store {
             metrics: Arc::new(Metrics::default()),
             control_db,
             member: RwLock::new(None),
-            becoming: tokio::sync::Mutex::new(()),
-            judging: tokio::sync::Mutex::new(()),
-            turn: Default::default(),
+            init_lock: tokio::sync::Mutex::new(()),
+            validation_lock: tokio::sync::Mutex::new(()),
+            recovery_lease: Default::default(),
         });
         let store = Store { shared };
         if let Some(identity) = identity {
-            store.start_again(identity, lost).await?;
+            store.restart(identity, lost).await?;
         }
         Ok(store)
     }
 
     /// Restarts a member from the state on its disk, or from its identity alone if the control log is lost.
-    async fn start_again(&self, mut identity: Identity, lost: bool) -> Result<(), StoreError> {
+    async fn restart(&self, mut identity: Identity, lost: bool) -> Result<(), StoreError> {
         let shared = &self.shared;
         if identity.name != shared.config.name {
             return Err(StoreError::Identity {
@@ -86,14 +86,14 @@ impl Store {
         identity.damaged |= lost;
         let mut end = identity::begin_run(&mut identity, &boot_id, durable);
         if lost {
-            damage::begin_anew(&shared.control_db, &identity)?;
+            damage::create_empty_replica(&shared.control_db, &identity)?;
         }
         let sessions = Member::sessions_path(&shared.config.data_dir);
         if !sessions.exists() {
             // The session data is lost, whatever the cause.
-            end = LastEnd::Amnesia;
+            end = LastShutdown::Amnesia;
         }
-        if end == LastEnd::Amnesia {
+        if end == LastShutdown::Amnesia {
             tracing::warn!(
                 "the sessions on disk may be incomplete after the last shutdown; fetching them again"
             );
@@ -104,11 +104,11 @@ impl Store {
         } else {
             identity::write(&shared.control_db, &identity)?;
         }
-        let unclean = end != LastEnd::Clean;
-        let member = self.begin(identity).await?;
+        let unclean = end != LastShutdown::Clean;
+        let member = self.start_member(identity).await?;
         let store = self.clone();
         let announcing = tokio::spawn(async move { store.announce(member, unclean).await });
-        match tokio::time::timeout(FIRST_WORD, announcing).await {
+        match tokio::time::timeout(START_CONFIRMATION_TIMEOUT, announcing).await {
             Ok(Ok(Err(e @ StoreError::Identity { .. }))) => {
                 // The refusal is permanent, so stop everything that runs under this identity.
                 let member = shared.member.write().take();
@@ -123,18 +123,25 @@ impl Store {
     }
 
     /// Starts transport, groups and tasks.
-    pub(super) async fn begin(&self, mut identity: Identity) -> Result<Arc<Member>, StoreError> {
+    pub(super) async fn start_member(
+        &self,
+        mut identity: Identity,
+    ) -> Result<Arc<Member>, StoreError> {
         let shared = &self.shared;
         if let Err(e) = renewal::at_start(&shared.control_db, &mut identity) {
             tracing::warn!(%e, "certificate renewal failed; starting with the current certificate");
         }
         let format = identity.cluster.as_ref().map(|cluster| cluster.format);
-        storage::format::note(&shared.config.data_dir, format.unwrap_or_default())?;
+        storage::format::record(&shared.config.data_dir, format.unwrap_or_default())?;
         let inbox = Arc::new(Inbox::new(Arc::downgrade(shared)));
         let transport = shared.connector.bind(shared.config.listen, &identity, inbox)?;
         let waits_for_replica = identity.replica == ReplicaId(0);
-        let started =
-            Member::start(shared.parts(), shared.control_db.clone(), identity, transport.clone());
+        let started = Member::start(
+            shared.dependencies(),
+            shared.control_db.clone(),
+            identity,
+            transport.clone(),
+        );
         let member = match started {
             Ok(member) => Arc::new(member),
             Err(e) => {
@@ -153,7 +160,7 @@ impl Store {
                     cause,
                     "the sessions on this director's disk cannot be read and will be fetched again; check the disk"
                 );
-                member.forget_sessions()
+                member.discard_sessions()
             }
             other => other,
         };
@@ -161,34 +168,35 @@ impl Store {
             member.stop().await;
             return Err(e);
         }
-        self.show(&member);
+        self.publish_member(&member);
         watch::start(self, &member);
         Ok(member)
     }
 
     /// Makes the member visible to other tasks, and passes it the view and the sink that were set earlier.
-    pub(super) fn show(&self, member: &Arc<Member>) {
+    pub(super) fn publish_member(&self, member: &Arc<Member>) {
         *self.shared.member.write() = Some(member.clone());
         if let Some(view) = self.shared.published.view() {
-            member.follow(&view, std::iter::empty());
+            member.apply_members(&view, std::iter::empty());
         }
         member.sink_attached();
     }
 
     /// Records this start in the control group, however long that takes.
     async fn announce(&self, member: Arc<Member>, unclean: bool) -> Result<(), StoreError> {
-        let amnesiac = member.sessions.get().is_none();
+        let sessions_lost = member.sessions.get().is_none();
         let command = ControlCommand::Started {
             director: member.me,
             address: self.shared.config.listen,
             unclean,
-            amnesiac,
+            amnesiac: sessions_lost,
             connected: self.shared.config.connected.clone(),
         };
         let request = super::command::new_request();
         loop {
-            let outcome =
-                self.control_as(request, command.clone(), member.incarnation, ATTEMPT).await;
+            let outcome = self
+                .control_with_id(request, command.clone(), member.incarnation, ATTEMPT_TIMEOUT)
+                .await;
             match outcome {
                 Ok(ControlOutcome::Done { number, .. }) => {
                     let replica = ReplicaId(number.unwrap_or_default());
@@ -204,11 +212,11 @@ impl Store {
                     let (cause, remedy) = match refusal.code {
                         RefusalCode::NotFound => (
                             "this director was removed from the cluster".to_owned(),
-                            COME_BACK.to_owned(),
+                            REJOIN_HINT.to_owned(),
                         ),
                         _ => (refusal.message.clone(), refusal.hint.clone()),
                     };
-                    member.disown(cause.clone());
+                    member.evict(cause.clone());
                     return match refusal.code {
                         RefusalCode::NotAllowed | RefusalCode::NotFound | RefusalCode::Exists => {
                             let name = self.shared.config.name.clone();
@@ -218,7 +226,7 @@ impl Store {
                     };
                 }
                 Err(StoreError::NotMember | StoreError::Closed) => return Err(StoreError::Closed),
-                Err(StoreError::Disowned(cause)) => {
+                Err(StoreError::Evicted(cause)) => {
                     return Err(StoreError::Identity {
                         name: self.shared.config.name.clone(),
                         cause,
@@ -238,7 +246,7 @@ impl Store {
 fn make_private(dir: &Path) -> Result<(), StoreError> {
     use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
     let failed = |e: std::io::Error| StoreError::Storage {
-        place: dir.display().to_string(),
+        location: dir.display().to_string(),
         cause: format!("{e}; check that the directory can be created and written"),
     };
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;

@@ -4,12 +4,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use holdfast_schema::cluster::{
-    ClusterState, ControlForm, ControlOutcome, DirectorId, Member, MemberState, RequestId,
+    ClusterState, ControlFormation, ControlOutcome, DirectorId, Member, MemberState, RequestId,
 };
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{oneshot, watch};
 
-use crate::codec::disk::{ControlRecord, ShardForm};
+use crate::codec::disk::{ControlRecord, ShardGeneration};
 use crate::membership::MemberView;
 
 /// One state of the cluster.
@@ -17,7 +17,7 @@ pub struct View {
     /// The cluster, without the CA's key and the known requests.
     pub cluster: Arc<ClusterState>,
     /// How each shard's group was last formed.
-    pub shards: Vec<ShardForm>,
+    pub shards: Vec<ShardGeneration>,
     /// PEM of the CA's key; empty until the state has been loaded from the control log.
     pub ca_key: String,
 }
@@ -44,7 +44,7 @@ impl View {
 
     /// The director that a control replica belongs to; `None` if the replica was removed or replaced.
     pub fn control_director(&self, replica: u64) -> Option<DirectorId> {
-        let director = ControlForm::director(replica);
+        let director = ControlFormation::director(replica);
         let known = self.cluster.members.contains_key(&director);
         (known && self.cluster.control.replica(director) == replica).then_some(director)
     }
@@ -95,35 +95,35 @@ impl Published {
     /// saved membership is published first, and the log is then replayed from an earlier point. Neither the membership
     /// epoch nor the revision ever decreases.
     pub fn publish(&self, view: View) {
-        let mut shown = self.view.write();
+        let mut current = self.view.write();
         let cluster = view.cluster.clone();
         let older = |now: &Arc<View>| {
             let now = &now.cluster;
             cluster.membership_epoch < now.membership_epoch || cluster.revision < now.revision
         };
-        if shown.as_ref().is_some_and(older) {
+        if current.as_ref().is_some_and(older) {
             return;
         }
-        *shown = Some(Arc::new(view));
-        drop(shown);
+        *current = Some(Arc::new(view));
+        drop(current);
         self.cluster.send_replace(Some(cluster));
     }
 
     /// Waits for the outcome of a request that is about to be proposed here.
     pub fn wait_for(&self, request: RequestId) -> oneshot::Receiver<ControlOutcome> {
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let mut waiters = self.waiters.lock();
         // Remove waiters that have given up.
         waiters.retain(|_, list| {
             list.retain(|w| !w.is_closed());
             !list.is_empty()
         });
-        waiters.entry(request).or_default().push(tell);
-        told
+        waiters.entry(request).or_default().push(sender);
+        receiver
     }
 
     /// Delivers the outcome of a request to its waiters.
-    pub fn settle(&self, request: RequestId, outcome: &ControlOutcome) {
+    pub fn complete(&self, request: RequestId, outcome: &ControlOutcome) {
         for waiter in self.waiters.lock().remove(&request).into_iter().flatten() {
             // The waiter may have given up.
             let _ = waiter.send(outcome.clone());
@@ -144,17 +144,17 @@ mod tests {
         let mut cluster = Cluster::of(3);
         let checkpoint = cluster.record.clone();
         let lost = ControlCommand::Remove { director: DirectorId(3), force: Some("lost".into()) };
-        cluster.done(lost);
+        cluster.expect_done(lost);
         // The state saved in the identity is published first, then the checkpoint, then the log.
-        let mut noted = view(&cluster.record);
-        noted.ca_key.clear();
-        published.publish(noted);
+        let mut saved = view(&cluster.record);
+        saved.ca_key.clear();
+        published.publish(saved);
         published.publish(view(&checkpoint));
-        let shown = || published.view().unwrap();
-        assert!(!shown().cluster.members.contains_key(&DirectorId(3)));
-        let news = published.subscribe();
-        assert!(!news.borrow().as_ref().unwrap().members.contains_key(&DirectorId(3)));
+        let current = || published.view().unwrap();
+        assert!(!current().cluster.members.contains_key(&DirectorId(3)));
+        let updates = published.subscribe();
+        assert!(!updates.borrow().as_ref().unwrap().members.contains_key(&DirectorId(3)));
         published.publish(view(&cluster.record));
-        assert_eq!(shown().ca_key, "key", "the CA key comes from the replayed log");
+        assert_eq!(current().ca_key, "key", "the CA key comes from the replayed log");
     }
 }

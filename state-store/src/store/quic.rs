@@ -13,9 +13,10 @@ use super::error::StoreError;
 use crate::codec;
 use crate::codec::disk::Identity;
 use crate::codec::wire::SnapshotHeader;
-use crate::liveness::Judgement;
+use crate::liveness::Decision;
 use crate::peer::{
-    self, Inbound, Lane, NetMetrics, Network, NetworkConfig, PeerInfo, PeerLiveness, SnapshotReader,
+    self, Inbound, NetMetrics, Network, NetworkConfig, PeerInfo, PeerLiveness, SnapshotReader,
+    TrafficClass,
 };
 use crate::pki::{self, DirectorKey, JoinToken, PkiError};
 use crate::transport::{Connector, Receiver, Transport};
@@ -25,7 +26,7 @@ const CHUNK: usize = 256 << 10;
 
 /// Makes QUIC endpoints.
 pub struct Quic {
-    /// See [`NetworkConfig::on_thread`].
+    /// See [`NetworkConfig::on_thread_start`].
     pub on_thread: fn(),
 }
 
@@ -37,15 +38,17 @@ impl Connector for Quic {
         receiver: Arc<dyn Receiver>,
     ) -> Result<Arc<dyn Transport>, StoreError> {
         let failed = |cause: String| StoreError::Network { listen, cause };
-        let identity = certified(identity).map_err(|e| failed(e.to_string()))?;
-        let config =
-            NetworkConfig { on_thread: self.on_thread, ..NetworkConfig::new(listen, identity) };
+        let identity = tls_identity(identity).map_err(|e| failed(e.to_string()))?;
+        let config = NetworkConfig {
+            on_thread_start: self.on_thread,
+            ..NetworkConfig::new(listen, identity)
+        };
         let network = Network::bind(config, Arc::new(Adapter(receiver)))
             .map_err(|e| failed(e.to_string()))?;
         Ok(Arc::new(network))
     }
 
-    fn ask_to_join(
+    fn request_join(
         &self,
         token: JoinToken,
         body: Bytes,
@@ -54,34 +57,34 @@ impl Connector for Quic {
         Box::pin(async move { peer::join(&token, body, deadline).await.map_err(|e| e.to_string()) })
     }
 
-    fn lives(&self, member: PeerInfo) -> BoxFuture<'static, bool> {
-        Box::pin(async move { peer::lives(&member).await })
+    fn is_alive(&self, member: PeerInfo) -> BoxFuture<'static, bool> {
+        Box::pin(async move { peer::is_running(&member).await })
     }
 }
 
-fn certified(identity: &Identity) -> Result<pki::Identity, PkiError> {
+fn tls_identity(identity: &Identity) -> Result<pki::Identity, PkiError> {
     pki::Identity::new(&DirectorKey::from_pem(&identity.key_pem)?, &identity.chain_pem)
 }
 
 impl Transport for Network {
-    fn send(&self, to: DirectorId, lane: Lane, message: Bytes) {
-        Network::send(self, to, lane, message);
+    fn send(&self, to: DirectorId, class: TrafficClass, message: Bytes) {
+        Network::send(self, to, class, message);
     }
 
-    fn crowded(&self, to: DirectorId, lane: Lane) -> bool {
-        Network::crowded(self, to, lane)
+    fn is_congested(&self, to: DirectorId, class: TrafficClass) -> bool {
+        Network::is_congested(self, to, class)
     }
 
     fn request(
         &self,
         to: DirectorId,
-        lane: Lane,
+        class: TrafficClass,
         body: Bytes,
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Bytes, String>> {
         let network = self.clone();
         Box::pin(async move {
-            network.request(to, lane, body, deadline).await.map_err(|e| e.to_string())
+            network.request(to, class, body, deadline).await.map_err(|e| e.to_string())
         })
     }
 
@@ -105,8 +108,8 @@ impl Transport for Network {
         Network::set_members(self, members);
     }
 
-    fn set_numbers_given(&self, below: DirectorId) {
-        Network::set_numbers_given(self, below);
+    fn set_next_director_id(&self, below: DirectorId) {
+        Network::set_next_director_id(self, below);
     }
 
     fn set_incarnation(&self, incarnation: u64) {
@@ -114,7 +117,7 @@ impl Transport for Network {
     }
 
     fn set_identity(&self, identity: &Identity) -> Result<(), String> {
-        let identity = certified(identity).map_err(|e| e.to_string())?;
+        let identity = tls_identity(identity).map_err(|e| e.to_string())?;
         Network::set_identity(self, &identity).map_err(|e| e.to_string())
     }
 
@@ -123,11 +126,11 @@ impl Transport for Network {
     }
 
     fn silent(&self) -> Vec<DirectorId> {
-        Network::silent(self)
+        Network::silent_peers(self)
     }
 
-    fn judge(&self) -> Vec<Judgement> {
-        Network::judge(self)
+    fn evaluate_liveness(&self) -> Vec<Decision> {
+        Network::evaluate_liveness(self)
     }
 
     fn metrics(&self) -> Option<Arc<NetMetrics>> {
@@ -144,7 +147,7 @@ impl Transport for Network {
 struct Adapter(Arc<dyn Receiver>);
 
 impl Inbound for Adapter {
-    fn message(&self, from: DirectorId, _lane: Lane, message: Bytes) {
+    fn message(&self, from: DirectorId, _class: TrafficClass, message: Bytes) {
         self.0.message(from, message);
     }
 
@@ -160,8 +163,8 @@ impl Inbound for Adapter {
     ) -> BoxFuture<'static, Result<(), String>> {
         let receiver = self.0.clone();
         Box::pin(async move {
-            let told: SnapshotHeader = codec::decode(&header).map_err(|e| e.to_string())?;
-            let length = usize::try_from(told.length).unwrap_or(usize::MAX);
+            let decoded: SnapshotHeader = codec::decode(&header).map_err(|e| e.to_string())?;
+            let length = usize::try_from(decoded.length).unwrap_or(usize::MAX);
             if length > codec::MAX_BODY {
                 return Err(format!("a snapshot of {length} bytes is too large"));
             }

@@ -18,11 +18,11 @@ use crate::pki::{self, Authority, ClusterId, DirectorKey, PkiError, inspect_pem}
 use crate::storage::{Database, identity};
 
 /// How often a director checks its certificate. It polls because the system clock can be changed at any time.
-const LOOK: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Returns a new certificate chain if the current chain is due for renewal or was signed by another CA. Returns `None`
 /// while the CA's key has not been loaded from the control log.
-fn renewed(
+fn renew_if_due(
     identity: &Identity,
     cluster: &ClusterState,
     ca_key: &str,
@@ -46,7 +46,7 @@ fn renewed(
 pub(super) fn at_start(db: &Database, identity: &mut Identity) -> Result<(), StoreError> {
     let Some(record) = stored_record(db)? else { return Ok(()) };
     let (cluster, now) = (&record.cluster, SystemTime::now());
-    let chain = renewed(identity, cluster, &cluster.ca_key, now).map_err(|e| db.corrupt(e))?;
+    let chain = renew_if_due(identity, cluster, &cluster.ca_key, now).map_err(|e| db.corrupt(e))?;
     if let Some(chain_pem) = chain {
         identity.chain_pem = chain_pem;
         identity::write(db, identity)?;
@@ -57,7 +57,7 @@ pub(super) fn at_start(db: &Database, identity: &mut Identity) -> Result<(), Sto
 
 /// Checks the certificate periodically, and whenever the cluster's CA changes.
 pub(super) async fn run(shared: Weak<Shared>, member: Weak<Member>) {
-    let Some(mut news) = shared.upgrade().map(|shared| shared.published.subscribe()) else {
+    let Some(mut updates) = shared.upgrade().map(|shared| shared.published.subscribe()) else {
         return;
     };
     let mut failed = None;
@@ -65,13 +65,15 @@ pub(super) async fn run(shared: Weak<Shared>, member: Weak<Member>) {
         let (Some(shared), Some(me)) = (shared.upgrade(), member.upgrade()) else { return };
         let view = shared.published.view();
         let result = view.as_ref().map_or(Ok(false), |view| {
-            me.renew(|identity| renewed(identity, &view.cluster, &view.ca_key, SystemTime::now()))
+            me.renew(|identity| {
+                renew_if_due(identity, &view.cluster, &view.ca_key, SystemTime::now())
+            })
         });
         drop((shared, me));
         let failure = result.as_ref().err().map(ToString::to_string);
         match &failure {
-            Some(why) if failed != failure => {
-                tracing::error!(why, "failed to renew this director's certificate; will retry");
+            Some(reason) if failed != failure => {
+                tracing::error!(reason, "failed to renew this director's certificate; will retry");
             }
             None if matches!(result, Ok(true)) => {
                 tracing::info!("this director's certificate was renewed");
@@ -80,9 +82,9 @@ pub(super) async fn run(shared: Weak<Shared>, member: Weak<Member>) {
         }
         failed = failure;
         let seen = view.map(|view| view.cluster.ca_certificate.clone());
-        let another =
-            news.wait_for(|cluster| cluster.as_ref().map(|c| &c.ca_certificate) != seen.as_ref());
-        if let Ok(Err(_)) = tokio::time::timeout(LOOK, another).await {
+        let ca_changed = updates
+            .wait_for(|cluster| cluster.as_ref().map(|c| &c.ca_certificate) != seen.as_ref());
+        if let Ok(Err(_)) = tokio::time::timeout(CHECK_INTERVAL, ca_changed).await {
             return;
         }
     }
@@ -90,8 +92,8 @@ pub(super) async fn run(shared: Weak<Shared>, member: Weak<Member>) {
 
 impl Store {
     /// When this director's certificate expires (Unix time, s).
-    pub fn certificate_ends_s(&self) -> Option<i64> {
-        self.shared.member().and_then(|member| member.certificate_ends_s())
+    pub fn certificate_expiry_s(&self) -> Option<i64> {
+        self.shared.member().and_then(|member| member.certificate_expiry_s())
     }
 
     /// The cluster's CA from the control log, used to issue certificates for backends.
@@ -113,9 +115,9 @@ impl Store {
     /// names of the outstanding join tokens, which become invalid because they name the old CA.
     pub async fn replace_authority(&self, deadline: Duration) -> Result<Vec<String>, StoreError> {
         let view = self.shared.published.view().ok_or(StoreError::NotMember)?;
-        let made = |e: PkiError| self.shared.control_db.corrupt(e);
-        let cluster: ClusterId = view.cluster.cluster_id.parse().map_err(made)?;
-        let authority = Authority::create(cluster, SystemTime::now()).map_err(made)?;
+        let key_error = |e: PkiError| self.shared.control_db.corrupt(e);
+        let cluster: ClusterId = view.cluster.cluster_id.parse().map_err(key_error)?;
+        let authority = Authority::create(cluster, SystemTime::now()).map_err(key_error)?;
         let command = ControlCommand::ReplaceAuthority {
             certificate: authority.certificate_pem().to_owned(),
             key: authority.key_pem(),
@@ -132,7 +134,7 @@ impl Store {
 }
 
 /// When the cluster's CA certificate expires (Unix time, s).
-pub fn authority_ends_s(cluster: &ClusterState) -> Option<i64> {
+pub fn authority_expiry_s(cluster: &ClusterState) -> Option<i64> {
     inspect_pem(&cluster.ca_certificate).ok().map(|facts| facts.not_after_s)
 }
 
@@ -144,12 +146,12 @@ mod tests {
 
     const DAY: Duration = Duration::from_secs(86_400);
 
-    /// A director that was certified at `then`, and its cluster with the authority's key.
-    fn certified(then: SystemTime) -> (Identity, ClusterState, String) {
+    /// A director that was certified at `issued_at`, and its cluster with the authority's key.
+    fn certified(issued_at: SystemTime) -> (Identity, ClusterState, String) {
         let id = ClusterId::random();
-        let authority = Authority::create(id, then).unwrap();
+        let authority = Authority::create(id, issued_at).unwrap();
         let (key, director) = (DirectorKey::generate().unwrap(), DirectorId(2));
-        let issued = authority.sign(&key.request().unwrap(), director, then).unwrap();
+        let issued = authority.sign(&key.request().unwrap(), director, issued_at).unwrap();
         let identity = Identity {
             cluster_id: id.to_string(),
             director,
@@ -162,29 +164,29 @@ mod tests {
         (identity, cluster, authority.key_pem())
     }
 
-    fn judged(identity: &Identity, chain_pem: &str) -> pki::Identity {
+    fn tls_identity(identity: &Identity, chain_pem: &str) -> pki::Identity {
         pki::Identity::new(&DirectorKey::from_pem(&identity.key_pem).unwrap(), chain_pem).unwrap()
     }
 
     #[test]
     fn due_or_expired_certificate_is_renewed_with_same_key() {
-        let then = SystemTime::now();
-        let (identity, cluster, ca_key) = certified(then);
-        let at = |now| renewed(&identity, &cluster, &ca_key, now).unwrap();
-        assert_eq!(at(then + 29 * DAY), None);
+        let issued_at = SystemTime::now();
+        let (identity, cluster, ca_key) = certified(issued_at);
+        let at = |now| renew_if_due(&identity, &cluster, &ca_key, now).unwrap();
+        assert_eq!(at(issued_at + 29 * DAY), None);
         for days in [31, 91, 400] {
-            let now = then + days * DAY;
-            let new = judged(&identity, &at(now).expect("renewal is due"));
+            let now = issued_at + days * DAY;
+            let new = tls_identity(&identity, &at(now).expect("renewal is due"));
             new.verify(now).unwrap();
             new.verify(now + 89 * DAY).unwrap();
             assert_eq!(new.director(), identity.director);
         }
         // The clock was ahead when it was signed.
-        let before = then - 400 * DAY;
-        judged(&identity, &at(before).expect("the old certificate is not valid yet"))
+        let before = issued_at - 400 * DAY;
+        tls_identity(&identity, &at(before).expect("the old certificate is not valid yet"))
             .verify(before)
             .unwrap();
-        assert_eq!(renewed(&identity, &cluster, "", then + 91 * DAY).unwrap(), None);
+        assert_eq!(renew_if_due(&identity, &cluster, "", issued_at + 91 * DAY).unwrap(), None);
     }
 
     #[test]
@@ -193,9 +195,10 @@ mod tests {
         let (identity, mut cluster, _) = certified(now);
         let other = Authority::create(identity.cluster_id.parse().unwrap(), now).unwrap();
         cluster.ca_certificate = other.certificate_pem().to_owned();
-        let chain = renewed(&identity, &cluster, &other.key_pem(), now).unwrap().expect("renewed");
-        assert_eq!(judged(&identity, &chain).authority_fingerprint(), other.fingerprint());
+        let chain =
+            renew_if_due(&identity, &cluster, &other.key_pem(), now).unwrap().expect("renewed");
+        assert_eq!(tls_identity(&identity, &chain).authority_fingerprint(), other.fingerprint());
         let again = Identity { chain_pem: chain, ..identity };
-        assert_eq!(renewed(&again, &cluster, &other.key_pem(), now).unwrap(), None);
+        assert_eq!(renew_if_due(&again, &cluster, &other.key_pem(), now).unwrap(), None);
     }
 }

@@ -49,18 +49,18 @@ impl Store {
         else {
             return Vec::new();
         };
-        let heard = member.transport.liveness();
+        let liveness = member.transport.liveness();
         let others = view.cluster.members.values().filter(|m| m.id != member.me);
         others
             .map(|m| {
-                let peer = heard.iter().find(|p| p.id == m.id);
-                let heard_ms = peer.and_then(|p| p.heard_ms_ago);
-                let audible = heard_ms.is_some_and(|ms| ms < SILENT_MS);
+                let peer = liveness.iter().find(|p| p.id == m.id);
+                let heartbeat_age_ms = peer.and_then(|p| p.heartbeat_age_ms);
+                let recent = heartbeat_age_ms.is_some_and(|ms| ms < SILENT_MS);
                 PeerStatus {
                     id: m.id,
                     name: m.name.clone(),
-                    up: audible && !m.down,
-                    heard_ms,
+                    up: recent && !m.down,
+                    heartbeat_age_ms,
                     rtt_us: peer.and_then(|p| p.rtt_us),
                 }
             })
@@ -71,11 +71,15 @@ impl Store {
     pub fn groups(&self) -> Vec<GroupStatus> {
         let Some(member) = self.shared.member() else { return Vec::new() };
         let view = self.shared.published.view();
-        let mine = member.control.states[0].replica();
+        let local_replica = member.control.states[0].replica();
         let of_control = |replica: u64| {
             let other = view.as_ref().and_then(|v| v.control_director(replica));
             // This director may know its own new seat before its view of the cluster includes it.
-            if replica == mine { Some(member.me) } else { other.filter(|d| *d != member.me) }
+            if replica == local_replica {
+                Some(member.me)
+            } else {
+                other.filter(|d| *d != member.me)
+            }
         };
         let of_sessions =
             |replica: u64| view.as_ref().and_then(|v: &Arc<View>| v.director_of(replica));
@@ -92,7 +96,7 @@ impl Store {
     pub fn shards_led(&self) -> Vec<ShardId> {
         let Some(member) = self.shared.member() else { return Vec::new() };
         let states = member.sessions.get().map(|s| s.states.as_slice()).unwrap_or_default();
-        let led = (0u16..).zip(states).filter(|(_, state)| state.progress().leads);
+        let led = (0u16..).zip(states).filter(|(_, state)| state.progress().is_leader);
         led.map(|(shard, _)| ShardId(shard)).collect()
     }
 
@@ -106,14 +110,14 @@ impl Store {
     pub fn has_quorum(&self) -> bool {
         let Ok(member) = self.member() else { return false };
         let Some(sessions) = member.sessions.get() else { return false };
-        member.control.states.iter().chain(&sessions.states).all(|s| s.led())
+        member.control.states.iter().chain(&sessions.states).all(|s| s.has_leader())
     }
 
     /// The shards in which this director is in contact with a leader.
     pub fn shards_with_quorum(&self) -> ShardSet {
         let Ok(member) = self.member() else { return ShardSet::NONE };
         let states = member.sessions.get().map(|s| s.states.as_slice()).unwrap_or_default();
-        let led = (0u16..).zip(states).filter(|(_, state)| state.led());
+        let led = (0u16..).zip(states).filter(|(_, state)| state.has_leader());
         led.map(|(shard, _)| ShardId(shard)).collect()
     }
 
@@ -122,8 +126,8 @@ impl Store {
         let Some(member) = self.shared.member() else {
             return Err("not in a cluster yet".to_owned());
         };
-        if let Some(why) = member.fatal.lock().as_ref() {
-            return Err(why.clone());
+        if let Some(reason) = member.fatal.lock().as_ref() {
+            return Err(reason.clone());
         }
         let Some(sessions) = member.sessions.get() else {
             return Err("waiting for a new replica ID after an unclean shutdown".to_owned());
@@ -131,9 +135,9 @@ impl Store {
         if !member.is_announced() {
             return Err("this start is not recorded in the control group yet".to_owned());
         }
-        let behind = |name: String, state: &GroupState| {
-            if let Some(why) = state.halted() {
-                return Err(format!("{name} has stopped: {why}"));
+        let check_group = |name: String, state: &GroupState| {
+            if let Some(reason) = state.halted() {
+                return Err(format!("{name} has stopped: {reason}"));
             }
             if !state.caught_up() {
                 let progress = state.progress();
@@ -145,11 +149,11 @@ impl Store {
             }
             Ok(())
         };
-        behind("the control group".to_owned(), &member.control.states[0])?;
+        check_group("the control group".to_owned(), &member.control.states[0])?;
         let attached = self.shared.sink.read().is_some();
         for (shard, state) in sessions.states.iter().enumerate() {
-            behind(format!("shard {shard}"), state)?;
-            if attached && !state.told() {
+            check_group(format!("shard {shard}"), state)?;
+            if attached && !state.is_sink_synced() {
                 return Err(format!("the session table has not loaded shard {shard} yet"));
             }
         }

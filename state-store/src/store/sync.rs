@@ -13,9 +13,9 @@ use crate::codec::wire::{Request, Response};
 use crate::raft::Input;
 
 /// Timeout of one attempt to reach a leader.
-const ATTEMPT: Duration = Duration::from_secs(1);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between attempts and between polls.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 impl Store {
     /// The index applied here, per shard.
@@ -36,7 +36,7 @@ impl Store {
             }
             if Instant::now() >= until {
                 return Err(StoreError::Deadline {
-                    what: "committing a no-op in every shard".to_owned(),
+                    operation: "committing a no-op in every shard".to_owned(),
                     deadline_ms: deadline.as_millis() as u64,
                     cause: format!("shards {missing:?} have no responding leader"),
                 });
@@ -54,7 +54,7 @@ impl Store {
                 indexes[usize::from(shard)] = index;
             }
             if indexes.contains(&0) {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
@@ -75,24 +75,24 @@ impl Store {
 
     async fn barrier_at(&self, member: &Member, leader: DirectorId, shards: &[u16]) -> Vec<u64> {
         if leader == member.me {
-            return self.barrier_here(member, shards).await;
+            return self.barrier_local(member, shards).await;
         }
         let request = Request::Barrier { shards: shards.to_vec() };
-        match self.request(member, leader, &request, ATTEMPT).await {
+        match self.request(member, leader, &request, ATTEMPT_TIMEOUT).await {
             Ok(Response::Barrier(indexes)) => indexes,
             _ => Vec::new(),
         }
     }
 
     /// Commits a no-op in each shard that this director leads. Returns the indexes, with 0 for the other shards.
-    pub(super) async fn barrier_here(&self, member: &Member, shards: &[u16]) -> Vec<u64> {
+    pub(super) async fn barrier_local(&self, member: &Member, shards: &[u16]) -> Vec<u64> {
         let Some(sessions) = member.sessions.get() else { return vec![0; shards.len()] };
         join_all(shards.iter().map(|shard| async move {
             let (reply, index) = oneshot::channel();
-            if !sessions.handle.say(Input::Barrier(*shard, reply)) {
+            if !sessions.handle.send(Input::Barrier(*shard, reply)) {
                 return 0;
             }
-            match tokio::time::timeout(ATTEMPT, index).await {
+            match tokio::time::timeout(ATTEMPT_TIMEOUT, index).await {
                 Ok(Ok(index)) => index,
                 _ => 0,
             }
@@ -141,7 +141,8 @@ impl Store {
             let answers = join_all(behind.iter().map(|peer| {
                 let member = member.clone();
                 async move {
-                    let answer = self.request(&member, *peer, &Request::Applied, ATTEMPT).await;
+                    let answer =
+                        self.request(&member, *peer, &Request::Applied, ATTEMPT_TIMEOUT).await;
                     (*peer, answer)
                 }
             }))
@@ -162,12 +163,12 @@ impl Store {
             }
             if Instant::now() >= until {
                 return Err(StoreError::Deadline {
-                    what: "applying the log on all directors".to_owned(),
+                    operation: "applying the log on all directors".to_owned(),
                     deadline_ms: deadline.as_millis() as u64,
                     cause: missing.join("; "),
                 });
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }

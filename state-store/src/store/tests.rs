@@ -8,7 +8,9 @@ use futures_util::future::{self, BoxFuture};
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::flow::FlowKey;
-use holdfast_schema::session::{Incarnation, Known, SessionRecord, SessionSink, SessionUpdate};
+use holdfast_schema::session::{
+    Incarnation, SessionLookup, SessionRecord, SessionSink, SessionUpdate,
+};
 
 use super::Store;
 use super::inbound::Inbox;
@@ -16,38 +18,38 @@ use super::member::{Groups, Member};
 use super::types::{PeerCalls, StoreConfig};
 use crate::codec::wire::Response;
 use crate::memory::MemoryNetwork;
-use crate::peer::tests::{PATIENCE, until};
+use crate::peer::tests::{TIMEOUT, until};
 use crate::shard::tests::key;
 
 const SHARDS: u16 = 4;
 
 /// A sink that stores nothing. It reports each installed shard on a channel, and blocks until the report is received or
 /// the receiver is dropped.
-pub struct Nowhere(mpsc::SyncSender<ShardId>);
+pub struct NullSink(mpsc::SyncSender<ShardId>);
 
 /// Creates the sink and the receiver for its reports.
-pub fn nowhere() -> (Arc<Nowhere>, mpsc::Receiver<ShardId>) {
-    let (says, heard) = mpsc::sync_channel(0);
-    (Arc::new(Nowhere(says)), heard)
+pub fn null_sink() -> (Arc<NullSink>, mpsc::Receiver<ShardId>) {
+    let (sender, receiver) = mpsc::sync_channel(0);
+    (Arc::new(NullSink(sender)), receiver)
 }
 
-impl SessionSink for Nowhere {
+impl SessionSink for NullSink {
     fn created(&self, _: &SessionRecord) {}
     fn updated(&self, _: &SessionUpdate) {}
     fn expired(&self, _: &FlowKey, _: &Incarnation) {}
     fn installed(&self, shard: ShardId, _: &[SessionRecord]) {
         let _ = self.0.send(shard);
     }
-    fn twin(&self, _: &SessionRecord) {}
-    fn find(&self, _: &FlowKey) -> Known {
-        Known::Nobody
+    fn duplicate_found(&self, _: &SessionRecord) {}
+    fn find(&self, _: &FlowKey) -> SessionLookup {
+        SessionLookup::NotFound
     }
 }
 
 /// A stub for the node layer, since a lone director receives no calls.
-struct Silent;
+struct NoCalls;
 
-impl PeerCalls for Silent {
+impl PeerCalls for NoCalls {
     fn call(&self, _: DirectorId, _: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
         Box::pin(std::future::ready(Vec::new()))
     }
@@ -58,7 +60,7 @@ impl PeerCalls for Silent {
 async fn waiting() -> (tempfile::TempDir, Store) {
     let dir = tempfile::tempdir().unwrap();
     let (data, listen) = (dir.path().join("data"), SocketAddr::from(([127, 0, 0, 1], 20_001)));
-    let config = StoreConfig::new(data, "d1".to_owned(), listen, Arc::new(Silent));
+    let config = StoreConfig::new(data, "d1".to_owned(), listen, Arc::new(NoCalls));
     let store = Store::open_with(config, Arc::new(MemoryNetwork::new())).await.unwrap();
     (dir, store)
 }
@@ -66,10 +68,10 @@ async fn waiting() -> (tempfile::TempDir, Store) {
 /// A member in mid-startup: neither it nor its session groups have been published yet.
 fn starting(store: &Store) -> (Arc<Member>, Groups) {
     let shared = &store.shared;
-    let identity = store.found(SHARDS).unwrap();
+    let identity = store.create_cluster(SHARDS).unwrap();
     let inbox = Arc::new(Inbox::new(Arc::downgrade(shared)));
     let transport = shared.connector.bind(shared.config.listen, &identity, inbox).unwrap();
-    let (parts, db) = (shared.parts(), shared.control_db.clone());
+    let (parts, db) = (shared.dependencies(), shared.control_db.clone());
     let member = Arc::new(Member::start(parts, db, identity, transport).unwrap());
     let groups = member.open_sessions().unwrap();
     (member, groups)
@@ -78,43 +80,43 @@ fn starting(store: &Store) -> (Arc<Member>, Groups) {
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Attach,
-    ShowGroups,
-    ShowMember,
+    PublishGroups,
+    PublishMember,
 }
 
 /// A normal start publishes the groups before the member. After data loss, the groups are published last.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sink_receives_all_shards_in_any_startup_order() {
-    use Step::{Attach, ShowGroups, ShowMember};
+    use Step::{Attach, PublishGroups, PublishMember};
 
     let orders = [
-        [Attach, ShowGroups, ShowMember],
-        [ShowGroups, Attach, ShowMember],
-        [ShowGroups, ShowMember, Attach],
-        [Attach, ShowMember, ShowGroups],
-        [ShowMember, Attach, ShowGroups],
-        [ShowMember, ShowGroups, Attach],
+        [Attach, PublishGroups, PublishMember],
+        [PublishGroups, Attach, PublishMember],
+        [PublishGroups, PublishMember, Attach],
+        [Attach, PublishMember, PublishGroups],
+        [PublishMember, Attach, PublishGroups],
+        [PublishMember, PublishGroups, Attach],
     ];
     for order in orders {
         let (_dir, store) = waiting().await;
         let (member, groups) = starting(&store);
         let mut groups = Some(groups);
-        let (sink, told) = nowhere();
+        let (sink, installed) = null_sink();
         for step in order {
             match step {
                 Attach => store.attach_sink(sink.clone()),
-                ShowGroups => member.show_sessions(groups.take().unwrap()),
-                ShowMember => store.show(&member),
+                PublishGroups => member.publish_sessions(groups.take().unwrap()),
+                PublishMember => store.publish_member(&member),
             }
         }
         let mut shards = BTreeSet::new();
         while shards.len() < usize::from(SHARDS) {
-            let Ok(shard) = told.recv_timeout(PATIENCE) else {
+            let Ok(shard) = installed.recv_timeout(TIMEOUT) else {
                 panic!("{order:?}: the sink received only {shards:?}");
             };
             shards.insert(shard);
         }
-        drop(told);
+        drop(installed);
         store.shutdown().await;
     }
 }
@@ -125,20 +127,20 @@ async fn miss_is_not_denied_until_sink_is_loaded() {
     store.init_cluster(SHARDS).await.unwrap();
     until("caught up", || store.caught_up().is_ok()).await;
     let (member, key, last) = (store.member().unwrap(), key(1), SHARDS - 1);
-    let (sink, told) = nowhere();
+    let (sink, installed) = null_sink();
     store.attach_sink(sink);
-    let ask = || store.answer_miss(&member, &key, last);
+    let query = || store.answer_miss(&member, &key, last);
     // The order matters: the leadership confirmation is requested before the first shard has been delivered, and
     // completes between two shards.
     let all_but_the_last = async {
         for _ in 0..last {
-            told.recv_timeout(PATIENCE).unwrap();
+            installed.recv_timeout(TIMEOUT).unwrap();
         }
     };
-    let (answer, ()) = future::join(ask(), all_but_the_last).await;
+    let (answer, ()) = future::join(query(), all_but_the_last).await;
     assert_eq!(answer, Response::DontKnow);
-    drop(told);
+    drop(installed);
     until("loaded the last shard", || store.caught_up().is_ok()).await;
-    assert!(matches!(ask().await, Response::No { as_leader: true, .. }));
+    assert!(matches!(query().await, Response::No { as_leader: true, .. }));
     store.shutdown().await;
 }

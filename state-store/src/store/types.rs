@@ -71,7 +71,7 @@ pub struct Limits {
     /// Young sessions that this director stores as a witness for other directors.
     pub young_sessions: usize,
     /// New sessions of this director that may wait for registration, per witness.
-    pub registrations_per_home: usize,
+    pub registrations_per_witness: usize,
     /// Bytes of Raft log a session group keeps before it writes a checkpoint and compacts.
     pub log_bytes: u64,
 }
@@ -82,7 +82,7 @@ impl Default for Limits {
             proposals_per_shard: 16_384,
             batch_changes: 512,
             young_sessions: 250_000,
-            registrations_per_home: 16_384,
+            registrations_per_witness: 16_384,
             log_bytes: 8 << 20,
         }
     }
@@ -111,12 +111,12 @@ pub enum MissVerdict {
     /// A director has the session. If several answered, this is the newest incarnation.
     Found(Box<SessionRecord>),
     /// The session does not exist, according to every authoritative source.
-    NoWithAuthority,
+    Denied,
     /// No live director has the session, but the cluster changed recently, a member is down, or the leader could not
     /// answer for its shard. This is enough to start a new flow, but not to terminate an existing one.
-    Nobody,
+    NotFound,
     /// A director did not answer, or was unsure.
-    DontKnow,
+    Unknown,
 }
 
 /// One peer as this director sees it.
@@ -129,7 +129,7 @@ pub struct PeerStatus {
     /// Whether its heartbeats are arriving and it is not declared down.
     pub up: bool,
     /// Milliseconds since its last heartbeat; `None` if none has arrived.
-    pub heard_ms: Option<u64>,
+    pub heartbeat_age_ms: Option<u64>,
     /// Round trip time (us) of the control connection, once measured.
     pub rtt_us: Option<u64>,
 }

@@ -6,14 +6,16 @@ use std::time::{Duration, SystemTime};
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::{ControlCommand, ControlOutcome, MemberState};
 use holdfast_schema::flow::FlowKey;
-use holdfast_schema::session::{Incarnation, Known, SessionRecord, SessionSink, SessionUpdate};
+use holdfast_schema::session::{
+    Incarnation, SessionLookup, SessionRecord, SessionSink, SessionUpdate,
+};
 use holdfast_state_store::memory::MemoryNetwork;
 use holdfast_state_store::pki::backends;
 use holdfast_state_store::{MissVerdict, Phase, Store, StoreError};
 use parking_lot::Mutex;
 
 use crate::lab;
-use crate::lab::{Lab, Node, Owner, PATIENCE, key, record};
+use crate::lab::{Lab, Node, Owner, TIMEOUT, key, record};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_of_one_works_and_survives_restarts() {
@@ -43,9 +45,9 @@ async fn sessions_proposed_anywhere_reach_every_director() {
         lab.create(usize::from(n) % 3, n);
     }
     lab.until("replicated to all", || lab.nodes.iter().all(|n| n.sessions() == 300)).await;
-    let indexes = lab.nodes[1].store.barrier(PATIENCE).await.unwrap();
+    let indexes = lab.nodes[1].store.barrier(TIMEOUT).await.unwrap();
     assert!(indexes.iter().all(|i| *i > 1), "{indexes:?}");
-    lab.nodes[2].store.wait_applied_everywhere(&indexes, PATIENCE).await.unwrap();
+    lab.nodes[2].store.wait_applied_everywhere(&indexes, TIMEOUT).await.unwrap();
     for node in &lab.nodes {
         let applied = node.store.applied();
         assert!(applied.iter().zip(&indexes).all(|(a, i)| a >= i), "{applied:?} {indexes:?}");
@@ -60,7 +62,7 @@ async fn sessions_proposed_anywhere_reach_every_director() {
 async fn calls_and_broadcasts_reach_the_other_nodes() {
     let lab = Lab::new(2).await;
     let (a, b) = (&lab.nodes[0], &lab.nodes[1]);
-    let answer = a.store.call(b.id(), vec![9], PATIENCE).await.unwrap();
+    let answer = a.store.call(b.id(), vec![9], TIMEOUT).await.unwrap();
     assert_eq!(answer, [9, a.id().0 as u8]);
     b.store.broadcast(vec![5]);
     lab.until("broadcast received", || a.echo.messages.lock().contains(&(b.id(), vec![5]))).await;
@@ -72,14 +74,14 @@ async fn dead_leader_is_replaced_and_learner_promoted() {
     (0..50).for_each(|n| lab.create(0, n));
     lab.until("replicated to all", || lab.nodes.iter().all(|n| n.sessions() == 50)).await;
     let dead = lab.kill(lab.leader()).await;
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     lab.until("a new leader", || {
         lab.nodes.iter().any(|n| n.leads_control())
             && lab.nodes.iter().all(|n| n.store.has_quorum())
     })
     .await;
     // Elections take 0.5 to 1.5 s; the rest is for busy machines.
-    assert!(begun.elapsed() < Duration::from_secs(15), "took {:?}", begun.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(15), "took {:?}", started.elapsed());
     lab.create_all(1, 50..100, 100).await;
     // It is declared down, and its votes have moved to another director.
     let id = dead.id();
@@ -193,7 +195,7 @@ async fn a_draining_director_gives_its_votes_away_and_is_removed() {
     .await;
     let gone = lab.nodes.iter().find(|n| n.store.me() == Some(director)).unwrap();
     lab.until("removal noticed", || {
-        gone.store.caught_up().is_err_and(|why| why.contains("removed from the cluster"))
+        gone.store.caught_up().is_err_and(|reason| reason.contains("removed from the cluster"))
     })
     .await;
 }
@@ -209,7 +211,7 @@ async fn sole_voter_is_removed_only_after_its_vote_moves() {
         done => panic!("{done:?}"),
     };
     // The removal is refused with a remedy, whichever director receives the request.
-    let outcome = lab.nodes[1].store.remove(director, None, PATIENCE).await.unwrap();
+    let outcome = lab.nodes[1].store.remove(director, None, TIMEOUT).await.unwrap();
     let refusal = refused(outcome);
     assert!(refusal.message.contains("there is no quorum in the control group"), "{refusal:?}");
     assert!(refusal.hint.contains("holdfast node drain d1"), "{refusal:?}");
@@ -218,8 +220,8 @@ async fn sole_voter_is_removed_only_after_its_vote_moves() {
     lab.network.isolate(lab.nodes[1].id());
     lab.until("peer unreachable", || !lab.nodes[0].store.peers()[0].up).await;
     let force = Some("the rack burns".to_owned());
-    let few = Duration::from_secs(1);
-    let outcome = lab.nodes[0].store.remove(director, force.clone(), few).await.unwrap();
+    let brief = Duration::from_secs(1);
+    let outcome = lab.nodes[0].store.remove(director, force.clone(), brief).await.unwrap();
     let refusal = refused(outcome);
     assert!(refusal.message.contains("without director d1"), "{refusal:?}");
     let state = lab.nodes[0].store.cluster().borrow().as_ref().unwrap().members[&director].state;
@@ -234,7 +236,7 @@ async fn sole_voter_is_removed_only_after_its_vote_moves() {
         cluster.members.values().all(|m| !m.down)
     })
     .await;
-    let outcome = lab.nodes[0].store.remove(director, force, PATIENCE).await.unwrap();
+    let outcome = lab.nodes[0].store.remove(director, force, TIMEOUT).await.unwrap();
     assert!(matches!(outcome, ControlOutcome::Done { .. }), "{outcome:?}");
     let gone = lab.nodes.remove(0);
     lab.settled().await;
@@ -254,7 +256,7 @@ async fn only_the_dead_voter_can_be_removed() {
     .await;
     let remove = |director| {
         let force = Some("lost".to_owned());
-        lab.nodes[0].store.control(ControlCommand::Remove { director, force }, PATIENCE)
+        lab.nodes[0].store.control(ControlCommand::Remove { director, force }, TIMEOUT)
     };
     let ControlOutcome::Refused(refusal) = remove(other).await.unwrap() else { panic!("removed") };
     assert!(refusal.hint.contains("d3 back first, or remove d3 with --force"), "{refusal:?}");
@@ -273,15 +275,15 @@ async fn director_removed_while_partitioned_stops_on_return() {
     .await;
     lab.control(ControlCommand::Remove { director, force: Some("lost".to_owned()) }).await;
     lab.settled().await;
-    assert_eq!(gone.store.disowned(), None, "the partitioned director was not notified");
+    assert_eq!(gone.store.eviction_reason(), None, "the partitioned director was not notified");
     lab.network.heal();
-    lab.until("removal noticed", || gone.store.disowned().is_some()).await;
-    let why = gone.store.disowned().unwrap();
-    assert!(why.contains("this director was removed from the cluster"), "{why}");
-    assert_eq!(gone.store.caught_up(), Err(why));
+    lab.until("removal noticed", || gone.store.eviction_reason().is_some()).await;
+    let reason = gone.store.eviction_reason().unwrap();
+    assert!(reason.contains("this director was removed from the cluster"), "{reason}");
+    assert_eq!(gone.store.caught_up(), Err(reason));
     assert!(!gone.store.has_quorum());
-    let refused = gone.store.control(ControlCommand::EndPlanned { id: 1 }, PATIENCE).await;
-    assert!(matches!(refused, Err(StoreError::Disowned(_))), "{refused:?}");
+    let refused = gone.store.control(ControlCommand::EndPlanned { id: 1 }, TIMEOUT).await;
+    assert!(matches!(refused, Err(StoreError::Evicted(_))), "{refused:?}");
     // Restarting it does not bring it back either.
     gone.store.shutdown().await;
     let again = lab.start(gone.dir, gone.config, gone.echo).await.err().expect("refused");
@@ -297,13 +299,13 @@ async fn crashed_joiner_completes_with_same_token() {
     use holdfast_state_store::transport::Connector;
 
     let mut lab = Lab::new(1).await;
-    let token = lab.nodes[0].store.issue_token("d2", PATIENCE).await.unwrap();
+    let token = lab.nodes[0].store.issue_token("d2", TIMEOUT).await.unwrap();
     let node = lab.fresh(2, |_| {}).await;
     // Simulate a first attempt: the key is saved and the cluster admits the joiner, which then crashes.
     let key = DirectorKey::generate().unwrap();
     key.save(&node.config.data_dir.join("joining")).unwrap();
     let parsed: JoinToken = token.parse().unwrap();
-    let ask = JoinAsk {
+    let request = JoinAsk {
         request: holdfast_schema::cluster::RequestId(7),
         name: "d2".to_owned(),
         secret: parsed.secret,
@@ -312,8 +314,8 @@ async fn crashed_joiner_completes_with_same_token() {
         connected: Vec::new(),
         hops: 0,
     };
-    let body = holdfast_state_store::codec::encode(&ask).into();
-    let answer = lab.network.ask_to_join(parsed, body, PATIENCE).await.unwrap();
+    let body = holdfast_state_store::codec::encode(&request).into();
+    let answer = lab.network.request_join(parsed, body, TIMEOUT).await.unwrap();
     let JoinAnswer::Welcome { director, .. } =
         holdfast_state_store::codec::decode(&answer).unwrap()
     else {
@@ -330,7 +332,7 @@ async fn crashed_joiner_completes_with_same_token() {
 async fn applied_everywhere_waits_for_the_learner() {
     let lab = Lab::new(2).await;
     let (voter, learner) = (&lab.nodes[0], &lab.nodes[1]);
-    voter.store.applied_everywhere(PATIENCE).await.unwrap();
+    voter.store.applied_everywhere(TIMEOUT).await.unwrap();
     lab.network.isolate(learner.id());
     lab.create(0, 1);
     lab.until("the voter has it", || voter.sessions() == 1).await;
@@ -339,26 +341,26 @@ async fn applied_everywhere_waits_for_the_learner() {
     assert!(matches!(early, Err(StoreError::Deadline { .. })), "{early:?}");
     assert_eq!(learner.sessions(), 0);
     lab.network.heal();
-    voter.store.applied_everywhere(PATIENCE).await.unwrap();
+    voter.store.applied_everywhere(TIMEOUT).await.unwrap();
     // The call skips a learner that is still declared down, so wait for the learner explicitly.
     lab.until("the learner has it", || learner.sessions() == 1).await;
 }
 
 /// A table that blocks in `installed` until it is released.
-struct Hesitant {
+struct BlockingSink {
     waits: Mutex<mpsc::Receiver<()>>,
 }
 
-impl SessionSink for Hesitant {
+impl SessionSink for BlockingSink {
     fn created(&self, _: &SessionRecord) {}
     fn updated(&self, _: &SessionUpdate) {}
     fn expired(&self, _: &FlowKey, _: &Incarnation) {}
     fn installed(&self, _: ShardId, _: &[SessionRecord]) {
         let _ = self.waits.lock().recv();
     }
-    fn twin(&self, _: &SessionRecord) {}
-    fn find(&self, _: &FlowKey) -> Known {
-        Known::Nobody
+    fn duplicate_found(&self, _: &SessionRecord) {}
+    fn find(&self, _: &FlowKey) -> SessionLookup {
+        SessionLookup::NotFound
     }
 }
 
@@ -374,15 +376,17 @@ async fn director_is_not_caught_up_until_sink_is_loaded() {
     let lab = Lab { network, nodes: vec![node] };
     let store = &lab.nodes[0].store;
     lab.until("caught up", || store.caught_up().is_ok()).await;
-    let (tell, waits) = mpsc::channel();
-    store.attach_sink(Arc::new(Hesitant { waits: Mutex::new(waits) }));
+    let (release, waits) = mpsc::channel();
+    store.attach_sink(Arc::new(BlockingSink { waits: Mutex::new(waits) }));
     for _ in 0..lab::SHARDS {
         assert!(
-            store.caught_up().is_err_and(|why| why.contains("the session table has not loaded"))
+            store
+                .caught_up()
+                .is_err_and(|reason| reason.contains("the session table has not loaded"))
         );
-        tell.send(()).unwrap();
+        release.send(()).unwrap();
     }
-    drop(tell);
+    drop(release);
     lab.until("sink loaded", || store.caught_up().is_ok()).await;
 }
 
@@ -395,29 +399,29 @@ async fn miss_is_found_on_any_director_and_denied_only_by_all() {
     lab.until("replicated to all", || lab.nodes.iter().all(|n| n.sessions() == 1)).await;
     // One director has lost the session, but the others still have it.
     lab.nodes[2].table.sessions.lock().clear();
-    let verdict = lab.nodes[2].store.ask(key(1), None, brief).await;
+    let verdict = lab.nodes[2].store.query(key(1), None, brief).await;
     assert!(matches!(verdict, MissVerdict::Found(r) if r.key == key(1)));
-    let verdict = lab.nodes[2].store.ask(key(1).reversed(), None, brief).await;
+    let verdict = lab.nodes[2].store.query(key(1).reversed(), None, brief).await;
     assert!(matches!(verdict, MissVerdict::Found(_)), "the other direction: {verdict:?}");
     // The newer of two uses of a key wins. (Two records with the same ISN would be duplicate sessions.)
     let mut newer = record(1, lab.nodes[1].id());
     newer.incarnation.stamp = 5;
     newer.incarnation.isn += 1;
     lab.nodes[1].table.sessions.lock().insert(newer.key, newer);
-    let verdict = lab.nodes[2].store.ask(key(1), None, brief).await;
+    let verdict = lab.nodes[2].store.query(key(1), None, brief).await;
     assert!(matches!(verdict, MissVerdict::Found(r) if r.incarnation.stamp == 5));
     // A denial is not authoritative right after a membership change, but becomes so later.
     // On a slow machine, that time may already have passed.
-    let first = lab.nodes[0].store.ask(key(2), None, brief).await;
-    assert!(matches!(first, MissVerdict::Nobody | MissVerdict::NoWithAuthority), "{first:?}");
-    let begun = std::time::Instant::now();
-    while lab.nodes[0].store.ask(key(2), None, brief).await != MissVerdict::NoWithAuthority {
-        assert!(begun.elapsed() < PATIENCE, "the denial never became authoritative");
+    let first = lab.nodes[0].store.query(key(2), None, brief).await;
+    assert!(matches!(first, MissVerdict::NotFound | MissVerdict::Denied), "{first:?}");
+    let started = std::time::Instant::now();
+    while lab.nodes[0].store.query(key(2), None, brief).await != MissVerdict::Denied {
+        assert!(started.elapsed() < TIMEOUT, "the denial never became authoritative");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     // A denial is never authoritative while a director is unreachable.
     let dead = lab.kill(2).await;
-    assert_eq!(lab.nodes[0].store.ask(key(2), None, brief).await, MissVerdict::DontKnow);
+    assert_eq!(lab.nodes[0].store.query(key(2), None, brief).await, MissVerdict::Unknown);
     drop(dead);
 }
 
@@ -470,11 +474,11 @@ async fn tokens_are_single_use_named_and_expiring() {
     lab.control(active).await;
     lab.until("entry committed", || written() > joined).await;
     let before = written();
-    let mut twin = lab.fresh(3, |_| {}).await;
-    twin.store.shutdown().await;
-    twin.config.name = "d2".to_owned();
-    let twin = lab.start(twin.dir, twin.config, twin.echo).await.unwrap();
-    let used = twin.store.join(&new).await.unwrap_err();
+    let mut impostor = lab.fresh(3, |_| {}).await;
+    impostor.store.shutdown().await;
+    impostor.config.name = "d2".to_owned();
+    let impostor = lab.start(impostor.dir, impostor.config, impostor.echo).await.unwrap();
+    let used = impostor.store.join(&new).await.unwrap_err();
     assert!(used.to_string().contains("used already"), "{used}");
     assert_eq!(written(), before, "a refused join wrote to the control log");
     lab.settled().await;
@@ -516,11 +520,11 @@ async fn refusals_state_their_reason() {
     let lab = Lab::new(1).await;
     let director = lab.nodes[0].id();
     let remove = ControlCommand::Remove { director, force: None };
-    let outcome = lab.nodes[0].store.control(remove, PATIENCE).await.unwrap();
+    let outcome = lab.nodes[0].store.control(remove, TIMEOUT).await.unwrap();
     let ControlOutcome::Refused(refusal) = outcome else { panic!("removed the only director") };
     assert!(refusal.message.contains("would leave no voter"), "{}", refusal.message);
     let drain = ControlCommand::SetState { director, state: MemberState::Draining, force: None };
-    let outcome = lab.nodes[0].store.control(drain, PATIENCE).await.unwrap();
+    let outcome = lab.nodes[0].store.control(drain, TIMEOUT).await.unwrap();
     let ControlOutcome::Refused(refusal) = outcome else { panic!("drained the only director") };
     assert!(refusal.message.contains("d1 is the last serving director"), "{}", refusal.message);
 }
@@ -528,7 +532,7 @@ async fn refusals_state_their_reason() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sessions_replicate_despite_message_loss() {
     let lab = Lab::new(3).await;
-    lab.network.lose(20);
+    lab.network.set_loss(20);
     lab.create_all(1, 0..300, 300).await;
     lab.network.heal();
     lab.settled().await;
@@ -564,15 +568,15 @@ async fn a_removed_director_does_not_get_the_next_authority() {
         let lab = Lab::new(3).await;
         let at = (1..3).find(|at| !lab.nodes[*at].leads_control()).unwrap();
         let leader = &lab.nodes[lab.leader()].store;
-        let (thief, stolen) = (lab.nodes[at].id(), Some("stolen".to_owned()));
-        let removed = leader.remove(thief, stolen, PATIENCE).await.unwrap();
+        let (compromised, stolen) = (lab.nodes[at].id(), Some("stolen".to_owned()));
+        let removed = leader.remove(compromised, stolen, TIMEOUT).await.unwrap();
         assert!(matches!(removed, ControlOutcome::Done { .. }), "{removed:?}");
-        leader.replace_authority(PATIENCE).await.unwrap();
+        leader.replace_authority(TIMEOUT).await.unwrap();
         let authority =
             |store: &Store| store.cluster().borrow().clone().unwrap().ca_certificate.clone();
         let new = authority(leader);
         // Commit another entry, so that any replica that received the previous entry learns that it is committed.
-        leader.issue_token("later", PATIENCE).await.unwrap();
+        leader.issue_token("later", TIMEOUT).await.unwrap();
         tokio::time::timeout(Duration::from_millis(300), async {
             while authority(&lab.nodes[at].store) != new {
                 tokio::time::sleep(Duration::from_millis(5)).await;

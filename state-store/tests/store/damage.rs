@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use holdfast_schema::cluster::{ControlCommand, ControlForm, JoinSlot};
+use holdfast_schema::cluster::{ControlCommand, ControlFormation, JoinSlot};
 use holdfast_state_store::{StoreConfig, StoreError};
 
 use crate::lab::{Echo, Lab, Node};
@@ -27,35 +27,35 @@ fn flip(database: &Path, percent: u64) {
     file.write_all_at(&[byte[0] ^ 0x55], at).unwrap();
 }
 
-/// Truncates the log at the first occurrence of `mention`, like a disk that loses acknowledged writes.
-fn cut(database: &Path, mention: &str) {
+/// Truncates the log at the first occurrence of `needle`, like a disk that loses acknowledged writes.
+fn cut(database: &Path, needle: &str) {
     let path = log(database);
     let bytes = std::fs::read(&path).unwrap();
     let at = bytes
-        .windows(mention.len())
-        .position(|w| w == mention.as_bytes())
+        .windows(needle.len())
+        .position(|w| w == needle.as_bytes())
         .expect("the log contains the text");
     std::fs::write(&path, &bytes[..at]).unwrap();
 }
 
 /// Commits some entries to the control log.
-async fn acknowledge_changes(lab: &Lab, about: u8) {
+async fn acknowledge_changes(lab: &Lab, round: u8) {
     for n in 0..8 {
         let slot = JoinSlot { secret_hash: [n; 32], expires_at_s: u64::MAX };
-        let name = format!("spare-{about}-{n}");
+        let name = format!("spare-{round}-{n}");
         lab.control(ControlCommand::IssueToken { name, slot, now_s: 0 }).await;
     }
 }
 
 /// The state that remains of a stopped director.
-struct Ended {
+struct StoppedNode {
     dir: Arc<tempfile::TempDir>,
     config: StoreConfig,
     echo: Arc<Echo>,
 }
 
 /// Stops a director and waits until its databases are closed, because closing writes to their files.
-async fn end(lab: &Lab, node: Node) -> Ended {
+async fn stop(lab: &Lab, node: Node) -> StoppedNode {
     let Node { store, table, echo, config, dir } = node;
     store.shutdown().await;
     drop(table);
@@ -65,35 +65,35 @@ async fn end(lab: &Lab, node: Node) -> Ended {
         files.any(|file| file.starts_with(&config.data_dir))
     };
     lab.until("closed", || !open()).await;
-    Ended { dir, config, echo }
+    StoppedNode { dir, config, echo }
 }
 
 /// A settled cluster of three with sessions, in which one follower has been stopped.
-async fn three_without_one() -> (Lab, Ended) {
+async fn three_without_one() -> (Lab, StoppedNode) {
     let mut lab = Lab::new(3).await;
     lab.create_all(0, 0..SESSIONS, usize::from(SESSIONS)).await;
     acknowledge_changes(&lab, 1).await;
     let at = (1..3).find(|at| !lab.nodes[*at].leads_control()).expect("at most one director leads");
     let node = lab.nodes.remove(at);
-    let ended = end(&lab, node).await;
-    (lab, ended)
+    let stopped = stop(&lab, node).await;
+    (lab, stopped)
 }
 
 /// Restarts a stopped director.
-async fn again(lab: &Lab, ended: Ended) -> Result<Node, StoreError> {
-    lab.start(ended.dir, ended.config, ended.echo).await
+async fn restart(lab: &Lab, stopped: StoppedNode) -> Result<Node, StoreError> {
+    lab.start(stopped.dir, stopped.config, stopped.echo).await
 }
 
 fn seat(lab: &Lab, node: &Node) -> u32 {
     let cluster = lab.nodes[0].store.cluster().borrow().clone().unwrap();
-    ControlForm::seat(cluster.control.replica(node.id()))
+    ControlFormation::seat(cluster.control.replica(node.id()))
 }
 
 /// Damages a director's disk, and checks that it votes in all groups again and has all sessions.
-async fn comes_back(what: &str, damage: impl Fn(&Path), gives_up_its_vote: bool) {
+async fn assert_recovers(case: &str, damage: impl Fn(&Path), gives_up_its_vote: bool) {
     let (mut lab, node) = three_without_one().await;
     damage(&node.config.data_dir);
-    let node = again(&lab, node).await.unwrap_or_else(|e| panic!("{what}: {e}"));
+    let node = restart(&lab, node).await.unwrap_or_else(|e| panic!("{case}: {e}"));
     lab.nodes.push(node);
     lab.settled().await;
     lab.until("all sessions received", || {
@@ -101,49 +101,49 @@ async fn comes_back(what: &str, damage: impl Fn(&Path), gives_up_its_vote: bool)
     })
     .await;
     let node = &lab.nodes[2];
-    assert_eq!(seat(&lab, node) > 0, gives_up_its_vote, "{what}: its seat");
-    let told = node.store.damage();
-    assert_eq!(told.is_some(), gives_up_its_vote, "{what}: {told:?}");
+    assert_eq!(seat(&lab, node) > 0, gives_up_its_vote, "{case}: its seat");
+    let warning = node.store.damage();
+    assert_eq!(warning.is_some(), gives_up_its_vote, "{case}: {warning:?}");
     acknowledge_changes(&lab, 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn director_recovers_from_corrupt_control_log() {
     for percent in [5, 75, 95] {
-        comes_back("a byte", |data| flip(&data.join("control"), percent), true).await;
+        assert_recovers("a byte", |data| flip(&data.join("control"), percent), true).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn director_recovers_from_unopenable_control_database() {
     let empty = |data: &Path| std::fs::write(data.join("control/CURRENT"), "").unwrap();
-    comes_back("an empty CURRENT", empty, true).await;
+    assert_recovers("an empty CURRENT", empty, true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unreadable_sessions_are_fetched_again() {
     let sessions = |data: &Path| data.join("sessions");
-    comes_back("a byte", |data| flip(&sessions(data), 50), false).await;
-    comes_back(
+    assert_recovers("a byte", |data| flip(&sessions(data), 50), false).await;
+    assert_recovers(
         "an empty CURRENT",
         |d| std::fs::write(sessions(d).join("CURRENT"), "").unwrap(),
         false,
     )
     .await;
-    comes_back("gone", |data| std::fs::remove_dir_all(sessions(data)).unwrap(), false).await;
+    assert_recovers("gone", |data| std::fs::remove_dir_all(sessions(data)).unwrap(), false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn director_recovers_from_lost_acknowledged_writes() {
     let (mut lab, node) = three_without_one().await;
     cut(&node.config.data_dir.join("control"), "spare-1-4");
-    let node = again(&lab, node).await.unwrap();
+    let node = restart(&lab, node).await.unwrap();
     lab.until("noticed", || node.store.failure().is_some()).await;
-    let why = node.store.failure().unwrap();
-    assert!(why.contains("has acknowledged entry"), "{why}");
-    let node = end(&lab, node).await;
+    let reason = node.store.failure().unwrap();
+    assert!(reason.contains("has acknowledged entry"), "{reason}");
+    let node = stop(&lab, node).await;
     // The damage is now recorded on disk, so every later start detects it.
-    let node = again(&lab, node).await.unwrap();
+    let node = restart(&lab, node).await.unwrap();
     lab.nodes.push(node);
     lab.settled().await;
     assert!(seat(&lab, &lab.nodes[2]) > 0);
@@ -155,18 +155,18 @@ async fn vote_is_restored_once_others_have_a_majority() {
     flip(&node.config.data_dir.join("control"), 50);
     let other = lab.nodes.iter().position(|n| !n.leads_control()).unwrap();
     let other = lab.nodes.remove(other);
-    let other = end(&lab, other).await;
+    let other = stop(&lab, other).await;
 
-    let node = again(&lab, node).await.unwrap();
-    let told = node.store.damage().expect("a damage warning");
-    assert!(told.contains("it gave up its vote"), "{told}");
+    let node = restart(&lab, node).await.unwrap();
+    let warning = node.store.damage().expect("a damage warning");
+    assert!(warning.contains("it gave up its vote"), "{warning}");
     assert!(node.store.groups()[0].voters.is_empty() && node.store.caught_up().is_err());
     // Restart it again before the others can learn of the damage.
-    let node = end(&lab, node).await;
-    let node = again(&lab, node).await.unwrap();
+    let node = stop(&lab, node).await;
+    let node = restart(&lab, node).await.unwrap();
     assert_eq!(seat(&lab, &node), 0, "one of three voters cannot commit the new seat");
 
-    let other = again(&lab, other).await.unwrap();
+    let other = restart(&lab, other).await.unwrap();
     lab.nodes.extend([other, node]);
     lab.settled().await;
     assert!(seat(&lab, &lab.nodes[2]) > 0);
@@ -176,9 +176,10 @@ async fn vote_is_restored_once_others_have_a_majority() {
 async fn unrecoverable_damage_reports_the_remedy() {
     let mut lab = Lab::new(1).await;
     let alone = lab.nodes.remove(0);
-    let alone = end(&lab, alone).await;
+    let alone = stop(&lab, alone).await;
     flip(&alone.config.data_dir.join("control"), 50);
-    let refused = again(&lab, alone).await.err().expect("no other director has the cluster state");
+    let refused =
+        restart(&lab, alone).await.err().expect("no other director has the cluster state");
     assert!(matches!(refused, StoreError::Lost { .. }), "{refused:?}");
     assert!(refused.to_string().contains("`holdfast cluster init --from BACKUP`"), "{refused}");
 
@@ -186,7 +187,7 @@ async fn unrecoverable_damage_reports_the_remedy() {
     flip(&node.config.data_dir.join("control"), 50);
     std::fs::remove_file(node.config.data_dir.join("identity")).unwrap();
     let name = node.config.name.clone();
-    let refused = again(&lab, node).await.err().expect("the identity is lost");
+    let refused = restart(&lab, node).await.err().expect("the identity is lost");
     assert!(
         refused.to_string().contains(&format!("`holdfast node remove {name} --force")),
         "{refused}"
@@ -201,13 +202,13 @@ async fn first_damaged_log_survives_second_damage() {
     let mut first = None;
     for _ in 0..2 {
         flip(&data.join("control"), 50);
-        let back = again(&lab, node).await.unwrap();
+        let back = restart(&lab, node).await.unwrap();
         lab.nodes.push(back);
         lab.settled().await;
         let kept = aside("control.damaged").unwrap();
         assert_eq!(first.get_or_insert_with(|| kept.clone()), &kept);
         let back = lab.nodes.pop().unwrap();
-        node = end(&lab, back).await;
+        node = stop(&lab, back).await;
     }
     assert_ne!(aside("control.damaged.2").unwrap(), first.unwrap());
 }

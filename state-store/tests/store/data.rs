@@ -26,9 +26,9 @@ const DIRECTORS: u16 = 3;
 const OPEN: SessionFlags = SessionFlags(7);
 
 /// The cluster state that a director publishes, and its sessions sorted by key.
-type Shown = (ClusterState, Vec<SessionRecord>);
+type PublishedState = (ClusterState, Vec<SessionRecord>);
 
-fn shown(node: &Node) -> Option<Shown> {
+fn published_state(node: &Node) -> Option<PublishedState> {
     let mut cluster = node.store.cluster().borrow().as_deref()?.clone();
     // Clear the fields that JSON omits.
     cluster.ca_key.clear();
@@ -49,14 +49,14 @@ fn tar(arguments: &[&str], folder: &Path) {
 }
 
 /// Unpacks the directories of a format, together with the state that their directors published when they were written.
-fn unpack(format: u16) -> (Arc<tempfile::TempDir>, Shown) {
+fn unpack(format: u16) -> (Arc<tempfile::TempDir>, PublishedState) {
     let dir = tempfile::tempdir().unwrap();
     tar(&["-xzf", &folder().join(format!("{format}.tar.gz")).display().to_string()], dir.path());
     let text = std::fs::read(dir.path().join("shown.json")).unwrap();
     (Arc::new(dir), serde_json::from_slice(&text).unwrap())
 }
 
-fn nobody() -> Lab {
+fn empty_lab() -> Lab {
     Lab { network: Default::default(), nodes: Vec::new() }
 }
 
@@ -70,21 +70,21 @@ async fn open(lab: &mut Lab, dir: &Arc<tempfile::TempDir>, number: u16) {
 }
 
 /// Shuts all directors down cleanly.
-async fn end(lab: Lab) {
+async fn shut_down(lab: Lab) {
     for node in lab.nodes {
         node.store.shutdown().await;
     }
 }
 
 /// Starts one director without its peers, and checks that it publishes the expected state.
-async fn shows_alone(dir: &Arc<tempfile::TempDir>, expected: &Shown) {
-    let mut lab = nobody();
+async fn assert_state_alone(dir: &Arc<tempfile::TempDir>, expected: &PublishedState) {
+    let mut lab = empty_lab();
     open(&mut lab, dir, 1).await;
     lab.until("the sessions are back", || lab.nodes[0].sessions() >= expected.1.len()).await;
-    let (cluster, sessions) = shown(&lab.nodes[0]).unwrap();
+    let (cluster, sessions) = published_state(&lab.nodes[0]).unwrap();
     assert_eq!(cluster, expected.0);
     assert_eq!(sessions, expected.1);
-    end(lab).await;
+    shut_down(lab).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -103,9 +103,9 @@ async fn data_of_earlier_releases_loads_completely() {
         assert_eq!(cluster.format, Format(format));
         assert!(cluster.tokens.len() == 1 && cluster.lips.values().any(|lip| lip.quarantined));
         assert_eq!(cluster.members[&DirectorId(3)].state, MemberState::Drained);
-        shows_alone(&dir, &expected).await;
+        assert_state_alone(&dir, &expected).await;
         // This release has now written to the directory, but must have kept the old format.
-        shows_alone(&dir, &expected).await;
+        assert_state_alone(&dir, &expected).await;
     }
 }
 
@@ -121,7 +121,7 @@ async fn old_cluster_restarts_and_restores_wiped_replica() {
         (known.clean, known.boot_id) = (false, "another one".to_owned());
         identity::write(&db, &known).unwrap();
     }
-    let mut lab = nobody();
+    let mut lab = empty_lab();
     for number in 1..=DIRECTORS {
         open(&mut lab, &dir, number).await;
     }
@@ -149,11 +149,11 @@ async fn old_cluster_restarts_and_restores_wiped_replica() {
     })
     .await;
     let cluster = state(&lab);
-    end(lab).await;
-    let mut lab = nobody();
+    shut_down(lab).await;
+    let mut lab = empty_lab();
     open(&mut lab, &dir, 1).await;
-    assert_eq!(shown(&lab.nodes[0]).unwrap().0.format, cluster.format);
-    assert_eq!(shown(&lab.nodes[0]).unwrap().0.members, cluster.members);
+    assert_eq!(published_state(&lab.nodes[0]).unwrap().0.format, cluster.format);
+    assert_eq!(published_state(&lab.nodes[0]).unwrap().0.members, cluster.members);
 }
 
 fn spec(lips_per_director: u16) -> ClusterSpec {
@@ -201,20 +201,20 @@ async fn write() {
         return;
     }
     let lab = Lab::with(DIRECTORS, |c| c.limits.log_bytes = 10_000).await;
-    let say = async |command| drop(lab.control(command).await);
+    let commit = async |command| drop(lab.control(command).await);
     let configure = |expected, lips, force: Option<&str>| ControlCommand::Configure {
         expected,
         spec: Box::new(spec(lips)),
         force: force.map(str::to_owned),
     };
-    say(configure(1, 2, None)).await;
+    commit(configure(1, 2, None)).await;
     // Half of the addresses go into quarantine.
-    say(configure(2, 1, Some("the addresses are needed elsewhere"))).await;
+    commit(configure(2, 1, Some("the addresses are needed elsewhere"))).await;
     lab.nodes[0].store.issue_token("d9", Duration::from_secs(1 << 32)).await.unwrap();
     for state in [MemberState::Draining, MemberState::Drained] {
-        say(ControlCommand::SetState { director: DirectorId(3), state, force: None }).await;
+        commit(ControlCommand::SetState { director: DirectorId(3), state, force: None }).await;
     }
-    say(ControlCommand::BeginPlanned { director: DirectorId(2), kind: PlannedKind::Join }).await;
+    commit(ControlCommand::BeginPlanned { director: DirectorId(2), kind: PlannedKind::Join }).await;
 
     let create = |n: u16, flags| {
         let record = SessionRecord { flags, ..record(n, DirectorId(1)) };
@@ -238,7 +238,7 @@ async fn write() {
     all(260).await;
     let of = |n: &Node| (n.config.name.clone(), n.config.data_dir.clone(), n.dir.clone());
     let data: Vec<_> = lab.nodes.iter().map(of).collect();
-    end(lab).await;
+    shut_down(lab).await;
     let dir = Arc::new(tempfile::tempdir().unwrap());
     for (name, from, _) in &data {
         let copied = Command::new("cp").arg("-r").arg(from).arg(dir.path().join(name)).status();
@@ -248,10 +248,10 @@ async fn write() {
     let kept = Arc::new(tempfile::tempdir().unwrap());
     let copied = Command::new("cp").arg("-r").arg(dir.path().join("d1")).arg(kept.path()).status();
     assert!(copied.unwrap().success());
-    let mut lab = nobody();
+    let mut lab = empty_lab();
     open(&mut lab, &kept, 1).await;
     lab.until("state reloaded", || lab.nodes[0].sessions() == 260).await;
-    let text = serde_json::to_vec(&shown(&lab.nodes[0])).unwrap();
+    let text = serde_json::to_vec(&published_state(&lab.nodes[0])).unwrap();
     std::fs::write(dir.path().join("shown.json"), text).unwrap();
     std::fs::create_dir_all(folder()).unwrap();
     // Exclude RocksDB's logs about the machine, and the files that it rewrites at each start.

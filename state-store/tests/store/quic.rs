@@ -9,7 +9,7 @@ use holdfast_schema::cluster::{ControlCommand, ControlOutcome};
 use holdfast_state_store::pki::JoinToken;
 use holdfast_state_store::{Store, StoreConfig, StoreError};
 
-use crate::lab::{Echo, Node, PATIENCE, Table, record};
+use crate::lab::{Echo, Node, TIMEOUT, Table, record};
 
 /// A loopback address that is unique to this process and this call.
 fn listen() -> SocketAddr {
@@ -39,10 +39,10 @@ async fn reopen(
     Ok(Node { store, table, echo, config, dir })
 }
 
-async fn until(what: &str, done: impl Fn() -> bool) {
-    let begun = Instant::now();
+async fn until(condition: &str, done: impl Fn() -> bool) {
+    let started = Instant::now();
     while !done() {
-        assert!(begun.elapsed() < PATIENCE, "timed out waiting for: {what}");
+        assert!(started.elapsed() < TIMEOUT, "timed out waiting for: {condition}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -78,11 +78,11 @@ async fn three_directors_over_quic() {
         create(&nodes[usize::from(n) % 3], n);
     }
     until("replicated to all", || nodes.iter().all(|n| n.sessions() == 200)).await;
-    let indexes = nodes[2].store.barrier(PATIENCE).await.unwrap();
-    nodes[2].store.wait_applied_everywhere(&indexes, PATIENCE).await.unwrap();
+    let indexes = nodes[2].store.barrier(TIMEOUT).await.unwrap();
+    nodes[2].store.wait_applied_everywhere(&indexes, TIMEOUT).await.unwrap();
     until("all peers up", || nodes.iter().all(|n| n.store.peers().iter().all(|p| p.up))).await;
     let to = nodes[1].id();
-    assert_eq!(nodes[0].store.call(to, vec![1], PATIENCE).await.unwrap(), [1, 1]);
+    assert_eq!(nodes[0].store.call(to, vec![1], TIMEOUT).await.unwrap(), [1, 1]);
 
     // One director stops and restarts, while the others continue.
     let Node { store, dir, config, echo, .. } = nodes.pop().unwrap();
@@ -103,7 +103,7 @@ async fn three_directors_over_quic() {
     // Commands find the leader from everywhere.
     for node in &nodes {
         let command = ControlCommand::EndPlanned { id: 7 };
-        let outcome = node.store.control(command, PATIENCE).await.unwrap();
+        let outcome = node.store.control(command, TIMEOUT).await.unwrap();
         assert!(matches!(outcome, ControlOutcome::Refused(_)));
     }
     // One director is removed while it is stopped and is notified on restart. Another is removed while it runs.
@@ -111,17 +111,17 @@ async fn three_directors_over_quic() {
     store.shutdown().await;
     until("declared down", || down(&nodes)).await;
     let force = Some("lost".to_owned());
-    let outcome = nodes[0].store.remove(id, force.clone(), PATIENCE).await.unwrap();
+    let outcome = nodes[0].store.remove(id, force.clone(), TIMEOUT).await.unwrap();
     assert!(matches!(outcome, ControlOutcome::Done { .. }), "{outcome:?}");
-    let told = reopen(dir, config, echo).await.err().expect("refused");
-    assert!(told.to_string().contains("removed from the cluster"), "{told}");
+    let error = reopen(dir, config, echo).await.err().expect("refused");
+    assert!(error.to_string().contains("removed from the cluster"), "{error}");
     until("one voter", || settled(&nodes, 1)).await;
     let voter = nodes[0].store.groups()[0].voters[0];
-    let outcome = nodes[0].store.remove(voter, force, PATIENCE).await.unwrap();
+    let outcome = nodes[0].store.remove(voter, force, TIMEOUT).await.unwrap();
     assert!(matches!(outcome, ControlOutcome::Done { .. }), "{outcome:?}");
     let at = nodes.iter().position(|n| n.id() == voter).unwrap();
     let gone = nodes.remove(at);
-    until("removal noticed", || gone.store.disowned().is_some()).await;
+    until("removal noticed", || gone.store.eviction_reason().is_some()).await;
     until("the vote has moved", || settled(&nodes, 1)).await;
     nodes.push(gone);
     for node in nodes {
@@ -134,18 +134,18 @@ async fn second_daemon_and_conflicting_identities_are_refused() {
     let first = open("a").await;
     first.store.init_cluster(4).await.unwrap();
     // A second daemon on the same directory.
-    let twin = Store::open(first.config.clone()).await.err().expect("refused");
-    assert!(matches!(twin, StoreError::Locked(_)), "{twin}");
-    let stranger = open("b").await;
+    let second_daemon = Store::open(first.config.clone()).await.err().expect("refused");
+    assert!(matches!(second_daemon, StoreError::Locked(_)), "{second_daemon}");
+    let joiner = open("b").await;
     let genuine = first.store.issue_token("b", Duration::from_secs(60)).await.unwrap();
-    stranger.store.join(&genuine).await.unwrap();
-    let again = stranger.store.join(&genuine).await.unwrap_err();
+    joiner.store.join(&genuine).await.unwrap();
+    let again = joiner.store.join(&genuine).await.unwrap_err();
     assert!(matches!(again, StoreError::AlreadyMember { .. }), "{again}");
     // A name that is taken.
     let taken = first.store.issue_token("b", Duration::from_secs(60)).await.unwrap_err();
     assert!(taken.to_string().contains("b is already in the cluster"), "{taken}");
     // The wrong name on the right directory.
-    let Node { store, dir, mut config, echo, .. } = stranger;
+    let Node { store, dir, mut config, echo, .. } = joiner;
     store.shutdown().await;
     config.name = "c".to_owned();
     let misnamed = reopen(dir, config, echo).await.err().expect("refused");
@@ -160,11 +160,11 @@ async fn tokens_issued_after_ca_change_use_new_ca() {
     let token = first.store.issue_token("b", Duration::from_secs(60)).await.unwrap();
     second.store.join(&token).await.unwrap();
     let old = first.store.issue_token("c", Duration::from_secs(60)).await.unwrap();
-    let hears =
+    let has_token =
         || second.store.cluster().borrow().as_ref().is_some_and(|c| c.tokens.contains_key("c"));
-    until("token replicated", hears).await;
+    until("token replicated", has_token).await;
     // One director replaces the CA. The other issues a token at once, possibly before it has applied the change.
-    assert_eq!(second.store.replace_authority(PATIENCE).await.unwrap(), ["c"]);
+    assert_eq!(second.store.replace_authority(TIMEOUT).await.unwrap(), ["c"]);
     let new = first.store.issue_token("c", Duration::from_secs(60)).await.unwrap();
     let authority = |token: &str| token.parse::<JoinToken>().unwrap().authority;
     assert_ne!(authority(&new), authority(&old));
@@ -181,7 +181,7 @@ async fn restore_is_refused_while_cluster_is_running() {
     let first = open("a").await;
     first.store.init_cluster(4).await.unwrap();
     let second = open("b").await;
-    let record = first.store.to_back_up().unwrap();
+    let record = first.store.backup_record().unwrap();
     let refused = second.store.restore_cluster(record.clone()).await.unwrap_err().to_string();
     assert!(refused.contains("this cluster is still running: a ("), "{refused}");
     // A different key at the same address is not the old director.
@@ -206,7 +206,7 @@ async fn a_certificate_that_could_not_be_written_is_renewed_later() {
     let identity = second.config.data_dir.join("identity");
     std::fs::remove_file(&identity).unwrap();
     std::fs::create_dir_all(identity.join("in the way")).unwrap();
-    first.store.replace_authority(PATIENCE).await.unwrap();
+    first.store.replace_authority(TIMEOUT).await.unwrap();
     let token = first.store.issue_token("c", Duration::from_secs(600)).await.unwrap();
     let mut token: JoinToken = token.parse().unwrap();
     token.addresses = vec![second.config.listen];

@@ -4,16 +4,16 @@
 use std::collections::BTreeMap;
 
 use holdfast_schema::cluster::DirectorId;
-use holdfast_state_store::control::recovery::Standing;
+use holdfast_state_store::control::recovery::RecoveryReport;
 use holdfast_state_store::{Store, StoreError, backup};
 
-use crate::lab::{Lab, Node, PATIENCE};
+use crate::lab::{Lab, Node, TIMEOUT};
 
 /// The reports of the other directors to `store`, which wants to recover the group.
-async fn word_of(others: &[Node], store: &Store) -> BTreeMap<DirectorId, Standing> {
+async fn reports_for(others: &[Node], store: &Store) -> BTreeMap<DirectorId, RecoveryReport> {
     let mut all = BTreeMap::new();
     for node in others.iter().filter(|n| Some(n.id()) != store.me()) {
-        all.insert(node.id(), node.store.standing(store.me()).await.unwrap());
+        all.insert(node.id(), node.store.recovery_report(store.me()).await.unwrap());
     }
     all
 }
@@ -36,9 +36,9 @@ async fn lose(lab: &mut Lab, at: &[usize]) -> Vec<Node> {
 /// Recovers the group on the survivor with the most up-to-date log.
 async fn recover(lab: &Lab, lost: &[Node]) {
     let mut refused = None;
-    lab.until("silent", || lab.nodes.iter().all(|n| !hears_any(n, lost))).await;
+    lab.until("silent", || lab.nodes.iter().all(|n| !receives_from_any(n, lost))).await;
     for node in &lab.nodes {
-        let others = word_of(&lab.nodes, &node.store).await;
+        let others = reports_for(&lab.nodes, &node.store).await;
         match node.store.recover(&names(lost), "burnt down", &others).await {
             Ok(()) => return,
             Err(e) => refused = Some(e.to_string()),
@@ -47,9 +47,9 @@ async fn recover(lab: &Lab, lost: &[Node]) {
     panic!("{refused:?}");
 }
 
-fn hears_any(node: &Node, lost: &[Node]) -> bool {
+fn receives_from_any(node: &Node, lost: &[Node]) -> bool {
     let peers = node.store.peers();
-    lost.iter().any(|l| peers.iter().any(|p| p.id == l.id() && p.heard_ms < Some(1_100)))
+    lost.iter().any(|l| peers.iter().any(|p| p.id == l.id() && p.heartbeat_age_ms < Some(1_100)))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -73,7 +73,7 @@ async fn sole_survivor_recovers_and_rejects_lost_directors() {
     // The lost directors return, reach each other and the survivor, and are notified of their removal.
     lab.network.heal();
     for gone in lost {
-        lab.until("removal noticed", || gone.store.disowned().is_some()).await;
+        lab.until("removal noticed", || gone.store.eviction_reason().is_some()).await;
         gone.store.shutdown().await;
         let again = lab.start(gone.dir, gone.config, gone.echo).await.err().expect("refused");
         assert!(again.to_string().contains("empty its data directory"), "{again}");
@@ -96,42 +96,42 @@ async fn absent_survivor_follows_the_recovered_group() {
     let mut lab = Lab::new(5).await;
     lab.create_all(0, 0..50, 50).await;
     let lost = lose(&mut lab, &[0, 1, 2]).await;
-    lab.until("silent", || lab.nodes.iter().all(|n| !hears_any(n, &lost))).await;
+    lab.until("silent", || lab.nodes.iter().all(|n| !receives_from_any(n, &lost))).await;
     // The survivor with the older log is offline while the group is re-created.
     let mut best = 0;
-    let words = [
-        lab.nodes[0].store.standing(None).await.unwrap(),
-        lab.nodes[1].store.standing(None).await.unwrap(),
+    let reports = [
+        lab.nodes[0].store.recovery_report(None).await.unwrap(),
+        lab.nodes[1].store.recovery_report(None).await.unwrap(),
     ];
-    if words[1].log > words[0].log {
+    if reports[1].log > reports[0].log {
         best = 1;
     }
-    let others = word_of(&lab.nodes, &lab.nodes[best].store).await;
-    let away = lab.nodes.remove(1 - best);
-    away.store.shutdown().await;
+    let others = reports_for(&lab.nodes, &lab.nodes[best].store).await;
+    let offline = lab.nodes.remove(1 - best);
+    offline.store.shutdown().await;
     lab.nodes[0].store.recover(&names(&lost), "burnt down", &others).await.unwrap();
     lab.until("it leads", || lab.nodes[0].leads_control()).await;
-    let away = lab.start(away.dir, away.config, away.echo).await.unwrap();
-    lab.nodes.push(away);
+    let offline = lab.start(offline.dir, offline.config, offline.echo).await.unwrap();
+    lab.nodes.push(offline);
     lab.settled().await;
     for node in &lab.nodes {
         let cluster = node.store.cluster().borrow().clone().unwrap();
         assert_eq!((cluster.members.len(), cluster.control.generation), (2, 2));
     }
     lab.until("sessions", || lab.nodes.iter().all(|n| n.sessions() == 50)).await;
-    lab.nodes[1].store.issue_token("d6", PATIENCE).await.unwrap();
+    lab.nodes[1].store.issue_token("d6", TIMEOUT).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_cluster_is_restored_from_backup() {
     let mut lab = Lab::new(3).await;
     let before = lab.nodes[0].store.cluster().borrow().clone().unwrap();
-    let file = backup::seal(&lab.nodes[1].store.to_back_up().unwrap(), "correct horse").unwrap();
+    let file = backup::seal(&lab.nodes[1].store.backup_record().unwrap(), "correct horse").unwrap();
     let record = backup::open(&file, "correct horse").unwrap();
     let again = lab.nodes[0].store.restore_cluster(record.clone()).await;
     assert!(matches!(again, Err(StoreError::AlreadyMember { .. })), "{again:?}");
-    let hasty = lab.fresh(4, |_| {}).await;
-    let refused = hasty.store.restore_cluster(record.clone()).await.unwrap_err().to_string();
+    let early = lab.fresh(4, |_| {}).await;
+    let refused = early.store.restore_cluster(record.clone()).await.unwrap_err().to_string();
     assert!(
         refused.contains("this cluster is still running: d1 (") && refused.contains("d3 ("),
         "{refused}"

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use holdfast_schema::cluster::{ControlCommand, DirectorId, MemberState};
 use holdfast_schema::flow::FlowKey;
-use holdfast_schema::homes::HomeTable;
 use holdfast_schema::session::{SessionFlags, SessionRecord};
+use holdfast_schema::witness::WitnessTable;
 use holdfast_state_store::{MissVerdict, Store};
 
-use crate::lab::{Lab, Owner, PATIENCE, key, record};
+use crate::lab::{Lab, Owner, TIMEOUT, key, record};
 
 const BRIEF: Duration = Duration::from_millis(500);
 
@@ -20,24 +20,24 @@ fn opened(n: u16, owner: &Owner) -> SessionRecord {
 }
 
 async fn found(store: &Store, key: FlowKey) -> bool {
-    matches!(store.ask(key, None, BRIEF).await, MissVerdict::Found(r) if r.key == key || r.reply == key)
+    matches!(store.query(key, None, BRIEF).await, MissVerdict::Found(r) if r.key == key || r.reply == key)
 }
 
 async fn find(store: &Store, key: FlowKey) {
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     while !found(store, key).await {
-        assert!(begun.elapsed() < PATIENCE, "never found");
+        assert!(started.elapsed() < TIMEOUT, "never found");
     }
 }
 
-fn homes_of(store: &Store, record: &SessionRecord) -> Vec<DirectorId> {
+fn witnesses_of(store: &Store, record: &SessionRecord) -> Vec<DirectorId> {
     let cluster = store.cluster().borrow().clone().unwrap();
     let bucket = record.bucket(&cluster.bucket_key);
-    HomeTable::of(&cluster).homes(bucket, record.owner).collect()
+    WitnessTable::from_cluster(&cluster).witnesses(bucket, record.owner).collect()
 }
 
 fn has_authority(owner: &Owner) -> bool {
-    owner.store.young_stats().is_some_and(|(_, keeping)| keeping.authority)
+    owner.store.young_stats().is_some_and(|(_, witness)| witness.authority)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -48,8 +48,8 @@ async fn a_young_session_outlives_its_director() {
     for n in 0..200 {
         owners[0].open(opened(n, &owners[0]));
     }
-    let kept = || -> u64 { owners.iter().map(|o| o.store.young_stats().unwrap().1.kept).sum() };
-    lab.until("registered", || kept() >= 400).await;
+    let held = || -> u64 { owners.iter().map(|o| o.store.young_stats().unwrap().1.records).sum() };
+    lab.until("registered", || held() >= 400).await;
     let dead = lab.kill(0).await;
     // Query immediately, long before the director is declared down.
     for n in 0..200 {
@@ -66,13 +66,13 @@ async fn witnesses_replicate_established_sessions_of_dead_director() {
     for n in 0..50 {
         owners[0].open(record(n, owners[0].store.me().unwrap()));
     }
-    let kept = || -> u64 { owners.iter().map(|o| o.store.young_stats().unwrap().1.kept).sum() };
-    lab.until("registered", || kept() >= 100).await;
+    let held = || -> u64 { owners.iter().map(|o| o.store.young_stats().unwrap().1.records).sum() };
+    lab.until("registered", || held() >= 100).await;
     drop(lab.kill(0).await);
     lab.until("replicated", || lab.nodes.iter().all(|n| n.sessions() >= 50)).await;
-    let kept =
-        || -> u64 { owners[1..].iter().map(|o| o.store.young_stats().unwrap().1.kept).sum() };
-    lab.until("dropped by the witnesses", || kept() == 0).await;
+    let held =
+        || -> u64 { owners[1..].iter().map(|o| o.store.young_stats().unwrap().1.records).sum() };
+    lab.until("dropped by the witnesses", || held() == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -82,16 +82,16 @@ async fn duplicate_registration_adopts_the_first_session() {
     lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
     let first = opened(1, &owners[0]);
     owners[0].open(first.clone());
-    let kept = |owner: &Owner| owner.store.young_stats().unwrap().1.kept == 1;
-    lab.until("registered", || owners[1..].iter().all(kept)).await;
+    let held = |owner: &Owner| owner.store.young_stats().unwrap().1.records == 1;
+    lab.until("registered", || owners[1..].iter().all(held)).await;
     let mut second = opened(1, &owners[1]);
     second.incarnation.stamp = 9;
     owners[1].open(second);
-    let twins = || owners.iter().any(|o| o.store.young_stats().unwrap().1.twins > 0);
-    lab.until("recognised", twins).await;
+    let has_duplicates = || owners.iter().any(|o| o.store.young_stats().unwrap().1.duplicates > 0);
+    lab.until("recognised", has_duplicates).await;
     let own = || lab.nodes[1].table.sessions.lock()[&key(1)].incarnation;
     lab.until("adopted", || own() == first.incarnation).await;
-    let verdict = owners[2].store.ask(key(1), None, BRIEF).await;
+    let verdict = owners[2].store.query(key(1), None, BRIEF).await;
     assert!(matches!(verdict, MissVerdict::Found(r) if r.incarnation == first.incarnation));
 }
 
@@ -108,12 +108,12 @@ async fn third_director_finds_the_duplicate_that_the_client_acknowledges() {
     };
     let (older, newer) = (answered(0, 100), answered(1, 200));
     owners[0].open(older.clone());
-    let kept = |owner: &Owner| owner.store.young_stats().unwrap().1.kept == 1;
-    lab.until("registered", || owners[1..].iter().all(kept)).await;
+    let held = |owner: &Owner| owner.store.young_stats().unwrap().1.records == 1;
+    lab.until("registered", || owners[1..].iter().all(held)).await;
     owners[1].open(newer.clone());
-    lab.until("recognised", || owners[2].store.young_stats().unwrap().1.twins > 0).await;
+    lab.until("recognised", || owners[2].store.young_stats().unwrap().1.duplicates > 0).await;
     for (ack, expected) in [(200, &newer), (100, &older), (300, &older)] {
-        let verdict = owners[2].store.ask_by_ack(key(1), ack, BRIEF).await;
+        let verdict = owners[2].store.query_by_ack(key(1), ack, BRIEF).await;
         let MissVerdict::Found(found) = verdict else { panic!("{ack}: {verdict:?}") };
         assert_eq!(found.incarnation, expected.incarnation, "{ack}");
     }
@@ -134,8 +134,8 @@ async fn joiners_become_witnesses_and_receive_young_sessions() {
     lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
     let (four, five) = (lab.nodes[3].id(), lab.nodes[4].id());
     let moved = (0..100).find(|n| {
-        let homes = homes_of(&owners[0].store, &opened(*n, &owners[0]));
-        homes.contains(&four) && homes.contains(&five)
+        let witnesses = witnesses_of(&owners[0].store, &opened(*n, &owners[0]));
+        witnesses.contains(&four) && witnesses.contains(&five)
     });
     let n = moved.expect("a session with two new witnesses");
     // Kill the session's owner and all its former witnesses.
@@ -150,25 +150,25 @@ async fn witness_denies_only_when_fully_synced() {
     let lab = Lab::new(3).await;
     let owners = Owner::all(&lab);
     lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
-    let begun = std::time::Instant::now();
-    while owners[0].store.ask(key(1), None, BRIEF).await != MissVerdict::NoWithAuthority {
-        assert!(begun.elapsed() < PATIENCE, "the denial never became authoritative");
+    let started = std::time::Instant::now();
+    while owners[0].store.query(key(1), None, BRIEF).await != MissVerdict::Denied {
+        assert!(started.elapsed() < TIMEOUT, "the denial never became authoritative");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     // A silent director may have sessions that no witness has received.
     owners[2].silence();
     lab.until("authority lost", || !owners[..2].iter().any(has_authority)).await;
-    assert_eq!(owners[0].store.ask(key(1), None, BRIEF).await, MissVerdict::Nobody);
-    let speaks = Owner::of(&lab.nodes[2]);
+    assert_eq!(owners[0].store.query(key(1), None, BRIEF).await, MissVerdict::NotFound);
+    let resumed = Owner::of(&lab.nodes[2]);
     lab.until("authority regained", || owners[..2].iter().all(has_authority)).await;
     // A membership change requires a full resync.
-    speaks.silence();
+    resumed.silence();
     let director = lab.nodes[1].id();
     let draining = ControlCommand::SetState { director, state: MemberState::Draining, force: None };
     lab.control(draining).await;
     lab.until("authority lost", || !owners[..2].iter().any(has_authority)).await;
-    let verdict = owners[0].store.ask(key(1), None, BRIEF).await;
-    assert_eq!(verdict, MissVerdict::Nobody, "the denial must not be authoritative");
+    let verdict = owners[0].store.query(key(1), None, BRIEF).await;
+    assert_eq!(verdict, MissVerdict::NotFound, "the denial must not be authoritative");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -176,7 +176,7 @@ async fn lost_registrations_are_resent() {
     let lab = Lab::new(3).await;
     let owners = Owner::all(&lab);
     lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
-    lab.network.lose(40);
+    lab.network.set_loss(40);
     for n in 0..300 {
         owners[0].open(opened(n, &owners[0]));
         if n % 10 == 0 {
@@ -184,8 +184,8 @@ async fn lost_registrations_are_resent() {
         }
     }
     lab.network.heal();
-    let kept = |owner: &Owner| owner.store.young_stats().unwrap().1.kept;
-    lab.until("all registrations received", || kept(&owners[1]) == 300 && kept(&owners[2]) == 300)
+    let held = |owner: &Owner| owner.store.young_stats().unwrap().1.records;
+    lab.until("all registrations received", || held(&owners[1]) == 300 && held(&owners[2]) == 300)
         .await;
     lab.until("authority regained", || owners.iter().all(has_authority)).await;
     let missed = |owner: &Owner| {
@@ -202,19 +202,19 @@ async fn full_witness_does_not_deny_sessions() {
     lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
     // Register sessions that are not in their owner's table.
     for n in 0..200 {
-        owners[0].store.registrar().unwrap().opened(&[record(n, lab.nodes[0].id())]);
+        owners[0].store.registrar().unwrap().on_opened(&[record(n, lab.nodes[0].id())]);
     }
     let stats = || owners[1].store.young_stats().unwrap().1;
-    lab.until("registrations rejected", || stats().turned_away >= 190).await;
-    assert_eq!((stats().kept, stats().capacity), (10, 10));
-    assert!(stats().unsure_buckets > 0);
-    let mut unsure = 0;
+    lab.until("registrations rejected", || stats().rejected >= 190).await;
+    assert_eq!((stats().records, stats().capacity), (10, 10));
+    assert!(stats().incomplete_buckets > 0);
+    let mut unknown = 0;
     for n in 0..200 {
-        let verdict = owners[1].store.ask(key(n), None, BRIEF).await;
-        unsure += usize::from(verdict == MissVerdict::DontKnow);
-        assert!(matches!(verdict, MissVerdict::Found(_) | MissVerdict::DontKnow), "{verdict:?}");
+        let verdict = owners[1].store.query(key(n), None, BRIEF).await;
+        unknown += usize::from(verdict == MissVerdict::Unknown);
+        assert!(matches!(verdict, MissVerdict::Found(_) | MissVerdict::Unknown), "{verdict:?}");
     }
-    assert_eq!(unsure, 190, "none of them is denied");
+    assert_eq!(unknown, 190, "none of them is denied");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -222,14 +222,14 @@ async fn witnesses_drop_replicated_sessions() {
     let lab = Lab::new(3).await;
     let owners = Owner::all(&lab);
     lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
-    let kept = || -> u64 { owners.iter().map(|o| o.store.young_stats().unwrap().1.kept).sum() };
+    let held = || -> u64 { owners.iter().map(|o| o.store.young_stats().unwrap().1.records).sum() };
     for n in 0..50 {
         // The record that is proposed below is identical to the record that is registered here.
-        owners[0].store.registrar().unwrap().opened(&[record(n, lab.nodes[0].id())]);
+        owners[0].store.registrar().unwrap().on_opened(&[record(n, lab.nodes[0].id())]);
     }
-    lab.until("registered", || kept() >= 100).await;
+    lab.until("registered", || held() >= 100).await;
     (0..50).for_each(|n| lab.create(0, n));
     lab.until("applied", || lab.nodes.iter().all(|n| n.sessions() == 50)).await;
-    lab.until("forgotten", || kept() == 0).await;
+    lab.until("forgotten", || held() == 0).await;
     find(&owners[1].store, key(7)).await;
 }

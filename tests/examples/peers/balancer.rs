@@ -25,7 +25,7 @@ pub fn start(
     backend: IpAddr,
     targets: [u16; 2],
 ) -> Result<[Background; 2]> {
-    let soon = Duration::from_secs(20);
+    let timeout = Duration::from_secs(20);
     let settings = [
         "net.ipv4.ip_forward=1",
         "net.ipv4.conf.all.send_redirects=0",
@@ -34,7 +34,7 @@ pub fn start(
         "net.ipv4.tcp_tw_reuse=1",
     ];
     let mut sysctl = lab.command_in(netns, "sysctl");
-    run(sysctl.arg("-qw").args(settings), soon)?.ok()?;
+    run(sysctl.arg("-qw").args(settings), timeout)?.ok()?;
     let nat: String = PORTS
         .nat
         .iter()
@@ -49,10 +49,11 @@ pub fn start(
          chain from {{ type nat hook postrouting priority 100; ip daddr {backend} ct status dnat meta l4proto tcp masquerade to :10000-37000; }}\n\
          }}"
     );
-    run(lab.command_in(netns, "nft").arg(rules), soon)?.ok()?;
+    run(lab.command_in(netns, "nft").arg(rules), timeout)?.ok()?;
     // Otherwise NAT runs out of ports, because each stays in TIME_WAIT for two minutes.
     let mut sysctl = lab.command_in(netns, "sysctl");
-    run(sysctl.args(["-qw", "net.netfilter.nf_conntrack_tcp_timeout_time_wait=1"]), soon)?.ok()?;
+    run(sysctl.args(["-qw", "net.netfilter.nf_conntrack_tcp_timeout_time_wait=1"]), timeout)?
+        .ok()?;
 
     let dir = tempfile::Builder::new().prefix("balancers-").tempdir_in(lab.dir())?.keep();
     let haproxy = dir.join("haproxy.cfg");

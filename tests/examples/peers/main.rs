@@ -15,22 +15,22 @@
 //! After an interrupted run, `holdfast-chaos lab down --stale` removes the lab.
 
 mod balancer;
-mod ways;
+mod setups;
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_tests::{load, run};
-use ways::{Bench, Way};
+use setups::{Bench, Setup};
 
 struct Options {
     rounds: usize,
     seconds: u64,
-    ways: Vec<Way>,
+    setups: Vec<Setup>,
 }
 
 fn options() -> Result<Options> {
-    let mut options = Options { rounds: 5, seconds: 3, ways: Way::ALL.to_vec() };
+    let mut options = Options { rounds: 5, seconds: 3, setups: Setup::ALL.to_vec() };
     let mut words = std::env::args().skip(1);
     while let Some(option) = words.next() {
         let value = words.next().with_context(|| format!("{option} needs a value"))?;
@@ -39,29 +39,31 @@ fn options() -> Result<Options> {
         match option.as_str() {
             "--rounds" => options.rounds = number()? as usize,
             "--seconds" => options.seconds = number()?,
-            "--only" => options.ways = value.split(',').map(Way::of).collect::<Result<_>>()?,
+            "--only" => {
+                options.setups = value.split(',').map(Setup::parse).collect::<Result<_>>()?
+            }
             _ => bail!("unknown option {option}; known: --rounds, --seconds, --only"),
         }
     }
     ensure!(options.rounds > 0 && options.seconds > 0, "--rounds and --seconds: at least 1");
     // NAT is the baseline for all ratios.
-    if !options.ways.contains(&Way::Nat) {
-        options.ways.push(Way::Nat);
+    if !options.setups.contains(&Setup::Nat) {
+        options.setups.push(Setup::Nat);
     }
     Ok(options)
 }
 
 /// The results of one setup in one round.
 #[derive(Clone, Copy)]
-struct Figures {
+struct Results {
     connections_per_s: f64,
     gbits_per_s: f64,
     request_us: f64,
 }
 
-fn measure(bench: &Bench, way: Way, seconds: u64) -> Result<Figures> {
-    let patience = Duration::from_secs(seconds + 20);
-    let (web, stream) = bench.ends(way);
+fn measure(bench: &Bench, setup: Setup, seconds: u64) -> Result<Results> {
+    let timeout = Duration::from_secs(seconds + 20);
+    let (web, stream) = bench.addresses(setup);
     let (url, time) = (format!("http://{web}/"), format!("{seconds}s"));
     let wrk = |connections: &str, close: bool| {
         let mut wrk = bench.client("wrk");
@@ -69,16 +71,16 @@ fn measure(bench: &Bench, way: Way, seconds: u64) -> Result<Figures> {
         if close {
             wrk.args(["-H", "Connection: close"]);
         }
-        load::requests(&run(wrk.arg(&url), patience)?.ok()?)
+        load::requests(&run(wrk.arg(&url), timeout)?.ok()?)
     };
     let connections_per_s = wrk("64", true)?.per_s;
     let request_us = wrk("1", false)?.median_us;
     let mut iperf = bench.client("iperf3");
     iperf.args(["-J", "-c", &stream.ip().to_string(), "-p", &stream.port().to_string()]);
-    let report = run(iperf.args(["-t", &seconds.to_string()]), patience)?;
+    let report = run(iperf.args(["-t", &seconds.to_string()]), timeout)?;
     // The JSON report also contains iperf3's errors.
     let gbits_per_s = load::throughput(&report.stdout)? / 1e9;
-    Ok(Figures { connections_per_s, gbits_per_s, request_us })
+    Ok(Results { connections_per_s, gbits_per_s, request_us })
 }
 
 fn median(mut values: Vec<f64>) -> f64 {
@@ -90,32 +92,32 @@ fn median(mut values: Vec<f64>) -> f64 {
 fn main() -> Result<()> {
     let options = options()?;
     let bench = Bench::start()?;
-    let mut measured: Vec<Vec<Figures>> = Vec::new();
+    let mut measured: Vec<Vec<Results>> = Vec::new();
     for round in 0..options.rounds {
         // Rotate the order, so that each setup runs first in some round.
-        let mut figures = vec![None; options.ways.len()];
-        for turn in 0..options.ways.len() {
-            let at = (round + turn) % options.ways.len();
-            let way = options.ways[at];
-            let got = bench.with(way, || measure(&bench, way, options.seconds));
-            figures[at] = Some(got.with_context(|| format!("through {}", way.name()))?);
+        let mut results = vec![None; options.setups.len()];
+        for turn in 0..options.setups.len() {
+            let at = (round + turn) % options.setups.len();
+            let setup = options.setups[at];
+            let got = bench.with_setup(setup, || measure(&bench, setup, options.seconds));
+            results[at] = Some(got.with_context(|| format!("through {}", setup.name()))?);
         }
-        measured.push(figures.into_iter().flatten().collect());
+        measured.push(results.into_iter().flatten().collect());
         eprintln!("round {} of {}", round + 1, options.rounds);
     }
-    print(&options.ways, &measured);
+    print(&options.setups, &measured);
     bench.end()
 }
 
 /// Prints the medians, and the medians of each round's ratio to the kernel's NAT.
-fn print(ways: &[Way], measured: &[Vec<Figures>]) {
-    let nat = ways.iter().position(|way| *way == Way::Nat).expect("NAT is always measured");
+fn print(setups: &[Setup], measured: &[Vec<Results>]) {
+    let nat = setups.iter().position(|setup| *setup == Setup::Nat).expect("NAT is always measured");
     println!(
         "{:<16} {:>13} {:>8}   {:>12} {:>8}   {:>10} {:>8}",
         "", "connections/s", "of nat", "bulk, Gbit/s", "of nat", "request us", "of nat"
     );
-    for (at, way) in ways.iter().enumerate() {
-        let column = |of: fn(&Figures) -> f64| {
+    for (at, setup) in setups.iter().enumerate() {
+        let column = |of: fn(&Results) -> f64| {
             let values = median(measured.iter().map(|round| of(&round[at])).collect());
             let ratios = measured.iter().map(|round| of(&round[at]) / of(&round[nat]));
             (values, median(ratios.collect()))
@@ -124,7 +126,7 @@ fn print(ways: &[Way], measured: &[Vec<Figures>]) {
             (column(|f| f.connections_per_s), column(|f| f.gbits_per_s), column(|f| f.request_us));
         println!(
             "{:<16} {:>13.0} {:>8.2}   {:>12.2} {:>8.2}   {:>10.0} {:>8.2}",
-            way.name(),
+            setup.name(),
             connections.0,
             connections.1,
             bulk.0,

@@ -24,11 +24,11 @@ pub struct Probe {
 
 /// Sends the packets one by one and returns the time (ns) that each took. Packets that do not come back are omitted.
 pub fn measure(tap: &Tap, probes: &[Probe]) -> Result<Vec<u64>> {
-    tap.seen()?;
+    tap.captured()?;
     let mut entries: HashMap<Ends, i64> = HashMap::new();
     let mut exits: HashMap<Ends, i64> = HashMap::new();
-    let mut look = || -> Result<()> {
-        for frame in tap.seen()? {
+    let mut read_captured = || -> Result<()> {
+        for frame in tap.captured()? {
             let Some(segment) = Segment::read(&frame.bytes) else { continue };
             let times = if frame.outgoing { &mut entries } else { &mut exits };
             times.entry((segment.from, segment.to)).or_insert(frame.at_ns);
@@ -36,18 +36,18 @@ pub fn measure(tap: &Tap, probes: &[Probe]) -> Result<Vec<u64>> {
         Ok(())
     };
     // Captured frames keep their timestamps, so read them only between batches, when nothing is being measured.
-    for some in probes.chunks(256) {
-        for probe in some {
+    for batch in probes.chunks(256) {
+        for probe in batch {
             tap.send(&probe.frame)?;
             std::thread::sleep(GAP);
         }
-        look()?;
+        read_captured()?;
     }
     std::thread::sleep(Duration::from_millis(25)); // the longest that a director parks a packet
-    look()?;
-    let inside = probes.iter().filter_map(|p| {
+    read_captured()?;
+    let durations = probes.iter().filter_map(|p| {
         let (entry, exit) = (entries.get(&p.entry)?, exits.get(&p.exit)?);
         Some(exit.saturating_sub(*entry).max(0) as u64)
     });
-    Ok(inside.collect())
+    Ok(durations.collect())
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Instant;
 
 /// A round is unreliable if other work uses more than this share of the processor time.
-pub const CALM: f64 = 0.10;
+pub const MAX_OTHER_LOAD: f64 = 0.10;
 
 /// Processor time so far, in clock ticks.
 pub struct Load {

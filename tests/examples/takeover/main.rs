@@ -18,7 +18,7 @@
 //!
 //! After an interrupted run, `holdfast-chaos lab down --stale` removes the lab.
 
-mod floor;
+mod baseline;
 mod hop;
 mod load;
 mod segment;
@@ -29,12 +29,12 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use floor::Bare;
+use baseline::BareForwarder;
 use holdfast_schema::bucket::Bucket;
 use holdfast_schema::cluster::DirectorId;
-use holdfast_schema::homes::HomeTable;
+use holdfast_schema::witness::WitnessTable;
 use holdfast_tests::{Lab, run};
-use load::{CALM, Load};
+use load::{Load, MAX_OTHER_LOAD};
 use sessions::{Opener, Session};
 use tap::Tap;
 
@@ -48,7 +48,7 @@ const YOUNG_AGE: Duration = Duration::from_millis(120);
 const LONG_AGE: Duration = Duration::from_secs(6);
 /// The latency targets.
 const KNOWN_P50_US: f64 = 50.0;
-const ASKED_P99_US: f64 = 2_000.0;
+const QUERIED_P99_US: f64 = 2_000.0;
 
 /// A director's link and metrics address.
 struct Director {
@@ -62,7 +62,7 @@ struct Bench {
     directors: Vec<Director>,
     namespaces: Vec<String>,
     opener: Opener,
-    bare: Bare,
+    bare: BareForwarder,
 }
 
 /// Times (ns) of one case in one round, or in all.
@@ -75,9 +75,9 @@ impl Times {
     }
 
     /// A quantile in microseconds.
-    fn us(&self, part: f64) -> f64 {
+    fn us(&self, fraction: f64) -> f64 {
         let last = self.0.len().saturating_sub(1) as f64;
-        self.0.get((last * part) as usize).map_or(f64::NAN, |ns| *ns as f64 / 1e3)
+        self.0.get((last * fraction) as usize).map_or(f64::NAN, |ns| *ns as f64 / 1e3)
     }
 }
 
@@ -85,8 +85,8 @@ impl Times {
 struct Round {
     bare: Times,
     known: Times,
-    there_and_back: Times,
-    asked: Times,
+    round_trip: Times,
+    queried: Times,
     /// Number of `known` packets that nevertheless caused a query.
     unknown: u64,
     others: f64,
@@ -115,24 +115,24 @@ impl Bench {
         let (mut directors, mut namespaces) = (Vec::new(), Vec::new());
         for director in lab.directors()? {
             let mac = machine_mac(&director.netns)?;
-            let tap = floor::inside(&router, || Tap::open(&director.id, mac))?;
+            let tap = baseline::in_namespace(&router, || Tap::open(&director.id, mac))?;
             directors.push(Director { tap, metrics: director.metrics });
             namespaces.push(director.netns);
         }
         let opener = Opener::new(format!("{}:{ECHO_PORT}", lab.text("/vips/0")?).parse()?);
-        let bare = Bare::start(&lab, &router)?;
+        let bare = BareForwarder::start(&lab, &router)?;
         Ok(Bench { lab, router, directors, namespaces, opener, bare })
     }
 
     /// The total number of queries that the directors have sent.
-    fn questions(&self) -> Result<u64> {
+    fn queries(&self) -> Result<u64> {
         let mut sum = 0;
         for director in &self.directors {
             let mut curl = self.lab.command_in(&self.router, "curl");
             curl.args(["-sS", "--fail", &director.metrics]);
             let text = run(&mut curl, Duration::from_secs(10))?.ok()?;
             let mut values =
-                text.lines().filter_map(|l| l.strip_prefix(QUESTIONS)?.trim().parse().ok());
+                text.lines().filter_map(|l| l.strip_prefix(QUERIES_METRIC)?.trim().parse().ok());
             sum += values.next().unwrap_or(0u64);
         }
         Ok(sum)
@@ -140,16 +140,16 @@ impl Bench {
 
     /// Sends each session's next packet to another director that is not a witness of its bucket, and then resets the
     /// session. Returns the times (ns).
-    fn moved(&self, from: usize, sessions: &[Session]) -> Result<Vec<u64>> {
+    fn measure_moved(&self, from: usize, sessions: &[Session]) -> Result<Vec<u64>> {
         let id = |n: usize| DirectorId(n as u32 + 1);
-        let homes = HomeTable::over((0..DIRECTORS).map(id));
+        let witnesses = WitnessTable::from_directors((0..DIRECTORS).map(id));
         let mut times = Vec::with_capacity(sessions.len());
         for (to, director) in self.directors.iter().enumerate().filter(|(to, _)| *to != from) {
-            let stranger = |session: &&Session| {
+            let is_not_witness = |session: &&Session| {
                 let bucket = Bucket::of_local_port(session.local_port());
-                homes.homes(bucket, id(from)).all(|home| home != id(to))
+                witnesses.witnesses(bucket, id(from)).all(|witness| witness != id(to))
             };
-            let sessions: Vec<&Session> = sessions.iter().filter(stranger).collect();
+            let sessions: Vec<&Session> = sessions.iter().filter(is_not_witness).collect();
             let probes: Vec<_> = sessions.iter().map(|s| s.probe(&director.tap)).collect();
             times.extend(hop::measure(&director.tap, &probes)?);
             for session in sessions {
@@ -166,27 +166,26 @@ impl Bench {
         let opened = Instant::now();
         let long = self.opener.open(&self.directors[from].tap, packets)?;
         let bare = self.bare.measure(packets)?;
-        let there_and_back =
-            floor::there_and_back(&self.namespaces[0], &self.namespaces[1], packets)?;
-        let mut asked = Vec::with_capacity(packets);
-        let before = self.questions()?;
-        while asked.len() < packets {
+        let round_trip = baseline::round_trips(&self.namespaces[0], &self.namespaces[1], packets)?;
+        let mut queried = Vec::with_capacity(packets);
+        let before = self.queries()?;
+        while queried.len() < packets {
             let young = self.opener.open(&self.directors[from].tap, YOUNG)?;
             std::thread::sleep(YOUNG_AGE);
-            let times = self.moved(from, &young)?;
+            let times = self.measure_moved(from, &young)?;
             ensure!(!times.is_empty(), "the other directors forwarded no packets");
-            asked.extend(times);
+            queried.extend(times);
         }
-        let questions = self.questions()? - before;
+        let queries = self.queries()? - before;
         ensure!(
-            questions * 100 >= 99 * asked.len() as u64,
-            "only {questions} of {} young sessions caused a query",
-            asked.len()
+            queries * 100 >= 99 * queried.len() as u64,
+            "only {queries} of {} young sessions caused a query",
+            queried.len()
         );
         std::thread::sleep(LONG_AGE.saturating_sub(opened.elapsed()));
-        let before = self.questions()?;
-        let known = self.moved(from, &long)?;
-        let unknown = self.questions()? - before;
+        let before = self.queries()?;
+        let known = self.measure_moved(from, &long)?;
+        let unknown = self.queries()? - before;
         ensure!(
             known.len() * 100 > packets * 99,
             "only {} of {packets} packets were forwarded",
@@ -195,8 +194,8 @@ impl Bench {
         Ok(Round {
             bare: Times::sorted(bare),
             known: Times::sorted(known),
-            there_and_back: Times::sorted(there_and_back),
-            asked: Times::sorted(asked),
+            round_trip: Times::sorted(round_trip),
+            queried: Times::sorted(queried),
             unknown,
             others: load.others(),
         })
@@ -206,7 +205,7 @@ impl Bench {
 /// Port of the lab's echo listener.
 const ECHO_PORT: u16 = 7001;
 /// The metric that counts queries.
-const QUESTIONS: &str = "holdfast_misses_total{result=\"asked\"}";
+const QUERIES_METRIC: &str = "holdfast_misses_total{result=\"asked\"}";
 
 fn options() -> Result<(usize, usize)> {
     let (mut rounds, mut packets) = (5, 2_000);
@@ -234,15 +233,20 @@ fn median(mut values: Vec<f64>) -> f64 {
 type Case = fn(&Round) -> &Times;
 const BARE: Case = |round| &round.bare;
 const KNOWN: Case = |round| &round.known;
-const THERE_AND_BACK: Case = |round| &round.there_and_back;
-const ASKED: Case = |round| &round.asked;
+const ROUND_TRIP: Case = |round| &round.round_trip;
+const QUERIED: Case = |round| &round.queried;
 
 /// Prints three quantiles of each case.
-fn print(what: &str, of: impl Fn(Case, f64) -> f64) {
-    let columns = [BARE, KNOWN, THERE_AND_BACK, ASKED].map(|case| {
-        format!("{:>7.1} {:>7.1} {:>7.1}", of(case, 0.5), of(case, 0.9), of(case, 0.99))
+fn print(label: &str, quantile: impl Fn(Case, f64) -> f64) {
+    let columns = [BARE, KNOWN, ROUND_TRIP, QUERIED].map(|case| {
+        format!(
+            "{:>7.1} {:>7.1} {:>7.1}",
+            quantile(case, 0.5),
+            quantile(case, 0.9),
+            quantile(case, 0.99)
+        )
     });
-    println!("{what:<6} {}", columns.join("   "));
+    println!("{label:<6} {}", columns.join("   "));
 }
 
 fn main() -> Result<()> {
@@ -257,23 +261,24 @@ fn main() -> Result<()> {
     let mut done: Vec<Round> = Vec::new();
     for number in 1..=rounds {
         let round = bench.round(number, packets)?;
-        print(&number.to_string(), |case, part| case(&round).us(part));
+        print(&number.to_string(), |case, fraction| case(&round).us(fraction));
         if round.unknown > 0 {
             println!("       {} of {packets} replicated sessions caused a query", round.unknown);
         }
         done.push(round);
     }
-    let middle = |case: Case, part: f64| median(done.iter().map(|r| case(r).us(part)).collect());
-    print("median", middle);
-    let (known, asked) = (middle(KNOWN, 0.5), middle(ASKED, 0.99));
+    let median_of =
+        |case: Case, fraction: f64| median(done.iter().map(|r| case(r).us(fraction)).collect());
+    print("median", median_of);
+    let (known, queried) = (median_of(KNOWN, 0.5), median_of(QUERIED, 0.99));
     println!(
         "known: {known:.1} us, {:.2} times the bare hop (target: p50 under {KNOWN_P50_US:.0} us); \
-         queried: {asked:.0} us, {:.1} times the round trip (target: p99 under {ASKED_P99_US:.0} us)",
-        known / middle(BARE, 0.5),
-        asked / middle(THERE_AND_BACK, 0.99),
+         queried: {queried:.0} us, {:.1} times the round trip (target: p99 under {QUERIED_P99_US:.0} us)",
+        known / median_of(BARE, 0.5),
+        queried / median_of(ROUND_TRIP, 0.99),
     );
     let others = median(done.iter().map(|r| r.others).collect());
-    if others > CALM {
+    if others > MAX_OTHER_LOAD {
         println!("unreliable: other processes used {:.0}% of the CPU time", others * 100.0);
     }
     bench.lab.down()

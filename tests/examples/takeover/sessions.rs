@@ -14,9 +14,9 @@ use crate::tap::Tap;
 /// The prefix of the clients' addresses. The router has a blackhole route for 10.90.0.0/16.
 const CLIENTS: [u8; 2] = [10, 90];
 /// How many handshakes are under way at a time.
-const AT_ONCE: usize = 64;
+const BURST: usize = 64;
 /// Timeout of a burst of handshakes. Incomplete handshakes are then abandoned.
-const HANDSHAKES: Duration = Duration::from_secs(1);
+const BURST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An established session.
 pub struct Session {
@@ -25,13 +25,13 @@ pub struct Session {
     seq: u32,
     ack: u32,
     /// Its local address and its backend.
-    inside: Ends,
+    backend_side: Ends,
 }
 
 impl Session {
     /// The local port, which determines the bucket.
     pub fn local_port(&self) -> u16 {
-        self.inside.0.port()
+        self.backend_side.0.port()
     }
 
     fn segment(&self, kind: Kind) -> Segment {
@@ -41,7 +41,7 @@ impl Session {
     /// Its next packet, for the director behind `tap`.
     pub fn probe(&self, tap: &Tap) -> Probe {
         let frame = self.segment(Kind::Ack).frame(tap);
-        Probe { frame, entry: (self.client, self.vip), exit: self.inside }
+        Probe { frame, entry: (self.client, self.vip), exit: self.backend_side }
     }
 
     /// Resets the session at the director behind `tap` and at the backend.
@@ -57,9 +57,9 @@ pub struct Opener {
 }
 
 /// A handshake under way.
-struct Half {
+struct Handshake {
     client: SocketAddrV4,
-    inside: Option<Ends>,
+    backend_side: Option<Ends>,
     backend_isn: Option<u32>,
 }
 
@@ -73,17 +73,17 @@ impl Opener {
     pub fn open(&mut self, tap: &Tap, count: usize) -> Result<Vec<Session>> {
         let mut open = Vec::with_capacity(count);
         while open.len() < count {
-            let some = self.burst(tap, AT_ONCE.min(count - open.len()))?;
-            ensure!(!some.is_empty(), "no session could be opened");
-            open.extend(some);
+            let sessions = self.burst(tap, BURST.min(count - open.len()))?;
+            ensure!(!sessions.is_empty(), "no session could be opened");
+            open.extend(sessions);
         }
         Ok(open)
     }
 
     fn burst(&mut self, tap: &Tap, count: usize) -> Result<Vec<Session>> {
         // Keyed by the client's initial sequence number, which no director changes.
-        let mut halves: HashMap<u32, Half> = HashMap::new();
-        tap.seen()?;
+        let mut handshakes: HashMap<u32, Handshake> = HashMap::new();
+        tap.captured()?;
         for _ in 0..count {
             let n = self.opened;
             self.opened += 1;
@@ -92,33 +92,38 @@ impl Opener {
             let client = SocketAddrV4::new(ip, 20_000 + (n % 40_000) as u16);
             let isn = n.wrapping_mul(0x9e37_79b1); // an odd factor keeps them distinct
             let syn = Segment { from: client, to: self.vip, kind: Kind::Syn, seq: isn, ack: 0 };
-            halves.insert(isn, Half { client, inside: None, backend_isn: None });
+            handshakes.insert(isn, Handshake { client, backend_side: None, backend_isn: None });
             tap.send(&syn.frame(tap))?;
         }
         let mut open = Vec::new();
-        let until = Instant::now() + HANDSHAKES;
-        while !halves.is_empty() && Instant::now() < until {
+        let until = Instant::now() + BURST_TIMEOUT;
+        while !handshakes.is_empty() && Instant::now() < until {
             std::thread::sleep(Duration::from_micros(200));
-            for frame in tap.seen()?.iter().filter(|f| !f.outgoing) {
+            for frame in tap.captured()?.iter().filter(|f| !f.outgoing) {
                 let Some(segment) = Segment::read(&frame.bytes) else { continue };
                 let isn = match segment.kind {
                     Kind::Syn => segment.seq,
                     Kind::SynAck => segment.ack.wrapping_sub(1),
                     _ => continue,
                 };
-                let Some(half) = halves.get_mut(&isn) else { continue };
+                let Some(handshake) = handshakes.get_mut(&isn) else { continue };
                 match segment.kind {
-                    Kind::Syn => half.inside = Some((segment.from, segment.to)),
+                    Kind::Syn => handshake.backend_side = Some((segment.from, segment.to)),
                     // The SYN-ACK on its way to the client. The same segment passed earlier, from the backend.
-                    _ if segment.to == half.client => half.backend_isn = Some(segment.seq),
+                    _ if segment.to == handshake.client => {
+                        handshake.backend_isn = Some(segment.seq)
+                    }
                     _ => {}
                 }
-                if let (Some(inside), Some(backend_isn)) = (half.inside, half.backend_isn) {
+                if let (Some(backend_side), Some(backend_isn)) =
+                    (handshake.backend_side, handshake.backend_isn)
+                {
                     let (seq, ack) = (isn.wrapping_add(1), backend_isn.wrapping_add(1));
-                    let session = Session { client: half.client, vip: self.vip, seq, ack, inside };
+                    let session =
+                        Session { client: handshake.client, vip: self.vip, seq, ack, backend_side };
                     tap.send(&session.segment(Kind::Ack).frame(tap))?;
                     open.push(session);
-                    halves.remove(&isn);
+                    handshakes.remove(&isn);
                 }
             }
         }

@@ -14,7 +14,7 @@ use nix::sys::socket::{
 use nix::sys::time::TimeSpec;
 
 /// Buffer size (bytes) for frames captured between two reads. The link also carries traffic that is not measured.
-const ROOM: usize = 16 << 20;
+const BUFFER_BYTES: usize = 16 << 20;
 
 /// The MAC addresses of both ends of a link, and two raw sockets on the local end.
 pub struct Tap {
@@ -24,11 +24,11 @@ pub struct Tap {
     pub mac: [u8; 6],
     // Two sockets are needed, because a socket does not capture its own frames.
     sender: OwnedFd,
-    watcher: OwnedFd,
+    capture: OwnedFd,
 }
 
 /// A captured frame.
-pub struct Seen {
+pub struct CapturedFrame {
     /// The capture time (ns, wall clock).
     pub at_ns: i64,
     /// Whether the frame went towards the far end.
@@ -51,11 +51,11 @@ impl Tap {
             bind(fd.as_raw_fd(), &address).with_context(|| format!("binding to {interface}"))?;
             Ok(fd)
         };
-        let watcher = raw(Some(SockProtocol::EthAll))?;
-        setsockopt(&watcher, sockopt::RcvBufForce, &ROOM)?;
-        setsockopt(&watcher, sockopt::ReceiveTimestampns, &true)?;
+        let capture = raw(Some(SockProtocol::EthAll))?;
+        setsockopt(&capture, sockopt::RcvBufForce, &BUFFER_BYTES)?;
+        setsockopt(&capture, sockopt::ReceiveTimestampns, &true)?;
         let mac = address.addr().with_context(|| format!("{interface} has no address"))?;
-        Ok(Tap { far_mac, mac, sender: raw(None)?, watcher })
+        Ok(Tap { far_mac, mac, sender: raw(None)?, capture })
     }
 
     /// Sends a frame to the far end.
@@ -65,15 +65,15 @@ impl Tap {
     }
 
     /// The frames captured since the last call.
-    pub fn seen(&self) -> Result<Vec<Seen>> {
+    pub fn captured(&self) -> Result<Vec<CapturedFrame>> {
         let mut all = Vec::new();
         let mut buffer = [0; 256];
         let mut control = nix::cmsg_space!(TimeSpec);
         loop {
-            let mut parts = [IoSliceMut::new(&mut buffer)];
-            let fd = self.watcher.as_raw_fd();
+            let mut buffers = [IoSliceMut::new(&mut buffer)];
+            let fd = self.capture.as_raw_fd();
             let flags = MsgFlags::MSG_DONTWAIT;
-            let message = match recvmsg::<LinkAddr>(fd, &mut parts, Some(&mut control), flags) {
+            let message = match recvmsg::<LinkAddr>(fd, &mut buffers, Some(&mut control), flags) {
                 Ok(message) => message,
                 Err(Errno::EAGAIN) => return Ok(all),
                 Err(error) => return Err(error).context("capturing frames"),
@@ -85,7 +85,7 @@ impl Tap {
             let at = at.context("the kernel provided no timestamp")?;
             let outgoing = message.address.is_some_and(|a| a.pkttype() == OUTGOING);
             let length = message.bytes;
-            all.push(Seen {
+            all.push(CapturedFrame {
                 at_ns: at.tv_sec() * 1_000_000_000 + at.tv_nsec(),
                 outgoing,
                 bytes: buffer[..length].to_vec(),

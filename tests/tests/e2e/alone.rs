@@ -9,30 +9,30 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::exchange::{Echo, Exchange};
 use holdfast_tests::manager::Manager;
-use holdfast_tests::netns::within;
-use holdfast_tests::service::{carrier, listen, listen_with};
+use holdfast_tests::netns::in_netns;
+use holdfast_tests::service::{listen, listen_with, session_owner};
 use holdfast_tests::{Background, Director, Lab, binary, eventually, older_release, web};
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often the daemon is replaced.
-const TIMES: usize = 10;
+const REPLACEMENTS: usize = 10;
 
 /// Stops the running daemon and starts the next one.
 fn replace(lab: &Lab, director: &Director, daemon: Option<Background>) -> Result<Background> {
     match daemon {
         Some(mut daemon) => {
             daemon.signal("TERM")?;
-            ensure!(daemon.wait(SOON)? == 0, "the daemon did not exit cleanly");
+            ensure!(daemon.wait(TIMEOUT)? == 0, "the daemon did not exit cleanly");
         }
-        None => director.end_daemon(SOON)?,
+        None => director.stop_daemon(TIMEOUT)?,
     }
     let folder =
         Path::new(&director.admin_socket).parent().context("the socket path has no parent")?;
     let mut next = lab.command_in(&director.netns, binary("holdfastd"));
     let next = Background::start(next.arg("--config").arg(folder.join("node.toml")))?;
-    eventually("the director serves again", SOON, || {
-        let status = lab.ask(director, &["status"])?;
+    eventually("the director serves again", TIMEOUT, || {
+        let status = lab.query(director, &["status"])?;
         ensure!(status["cluster"]["nodes"][0]["announcement"] == "announced", "not yet");
         Ok(())
     })?;
@@ -54,44 +54,48 @@ fn exchange_continues_without_daemon() -> Result<()> {
     let _echo = Echo::start(&backend, format!("{addr}:7007").parse()?)?;
     listen(&lab, "kept", &vip, "7", &format!("{addr}:7007"))?;
 
-    director.end_daemon(SOON)?;
+    director.stop_daemon(TIMEOUT)?;
     let folder =
         Path::new(&director.admin_socket).parent().context("the socket path has no parent")?;
     let manager = Manager::start(&folder.join("manager.sock"))?;
     let (program, file) = (binary("holdfastd"), folder.join("node.toml"));
-    let words = [&program.display().to_string(), "--config", &file.display().to_string()];
+    let args = [&program.display().to_string(), "--config", &file.display().to_string()];
     let start = || -> Result<Background> {
-        let daemon = Background::start(&mut manager.command(&director.netns, &words)?)?;
-        eventually("the director serves", SOON, || {
-            let status = lab.ask(&director, &["status"])?;
+        let daemon = Background::start(&mut manager.command(&director.netns, &args)?)?;
+        eventually("the director serves", TIMEOUT, || {
+            let status = lab.query(&director, &["status"])?;
             ensure!(status["cluster"]["nodes"][0]["announcement"] == "announced", "not yet");
-            ensure!(manager.keeps() == ["program", "routes", "sessions"], "{:?}", manager.keeps());
+            ensure!(
+                manager.stored_names() == ["program", "routes", "sessions"],
+                "{:?}",
+                manager.stored_names()
+            );
             Ok(())
         })?;
         Ok(daemon)
     };
     let mut daemon = start()?;
     let to = format!("{vip}:7").parse()?;
-    let exchange = eventually("the client connects", SOON, || Exchange::tcp(&client, to))?;
-    let goes_on = |what: &str| {
+    let exchange = eventually("the client connects", TIMEOUT, || Exchange::tcp(&client, to))?;
+    let wait_for_progress = |description: &str| {
         let before = exchange.rounds();
-        eventually(what, SOON, || {
+        eventually(description, TIMEOUT, || {
             ensure!(exchange.rounds() > before + 50, "{} rounds", exchange.rounds() - before);
             Ok(())
         })
     };
-    goes_on("the session is in the fast lane")?;
+    wait_for_progress("the session is in the fast lane")?;
     for crashes in [true, false, true] {
         if crashes {
             kill(daemon);
         } else {
             daemon.signal("TERM")?;
-            ensure!(daemon.wait(SOON)? == 0, "the daemon did not exit cleanly");
+            ensure!(daemon.wait(TIMEOUT)? == 0, "the daemon did not exit cleanly");
         }
-        goes_on("without a daemon")?;
+        wait_for_progress("without a daemon")?;
         daemon = start()?;
-        goes_on("with the next daemon")?;
-        eventually("new connections", SOON, || Exchange::tcp(&client, to)?.finish())?;
+        wait_for_progress("with the next daemon")?;
+        eventually("new connections", TIMEOUT, || Exchange::tcp(&client, to)?.finish())?;
     }
     exchange.finish()?;
     drop(daemon);
@@ -104,25 +108,27 @@ fn exchange_continues_without_daemon() -> Result<()> {
 fn upgrade_from_release_without_fast_lane_logs_plain_restart() -> Result<()> {
     let older = older_release()?;
     let guard = Path::new(&older).join("holdfast-guard");
-    let lab = Lab::up_guarded(1, 1, 1, &["--older-bin-dir", &older], &guard)?;
+    let lab = Lab::up_with_guard(1, 1, 1, &["--older-bin-dir", &older], &guard)?;
     let director = lab.directors()?.remove(0);
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let (vip, addr) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
     let _echo = Echo::start(&backend, format!("{addr}:7007").parse()?)?;
     listen(&lab, "kept", &vip, "7", &format!("{addr}:7007"))?;
     ensure!(
-        lab.ask(&director, &["status"])?["fast_lane"].is_null(),
+        lab.query(&director, &["status"])?["fast_lane"].is_null(),
         "the older release has a fast lane"
     );
     let to = format!("{vip}:7").parse()?;
-    let exchange = eventually("the client connects", SOON, || Exchange::tcp(&client, to))?;
-    eventually("the session is replicated", SOON, || carrier(&lab, &exchange.client.to_string()))?;
+    let exchange = eventually("the client connects", TIMEOUT, || Exchange::tcp(&client, to))?;
+    eventually("the session is replicated", TIMEOUT, || {
+        session_owner(&lab, &exchange.client.to_string())
+    })?;
 
     let mut daemon = replace(&lab, &director, None)?;
-    daemon.line(SOON, |line| line.contains("a plain restart").then_some(()))?;
-    eventually("the exchange continues in the fast lane", SOON, || {
-        let lane = &lab.ask(&director, &["status"])?["fast_lane"];
-        ensure!(lane["packets"].as_u64() > Some(50), "{lane}");
+    daemon.wait_for_line(TIMEOUT, |line| line.contains("a plain restart").then_some(()))?;
+    eventually("the exchange continues in the fast lane", TIMEOUT, || {
+        let fast_lane = &lab.query(&director, &["status"])?["fast_lane"];
+        ensure!(fast_lane["packets"].as_u64() > Some(50), "{fast_lane}");
         Ok(())
     })?;
     exchange.finish()?;
@@ -147,21 +153,21 @@ fn young_sessions_outlive_a_stop_and_a_start() -> Result<()> {
         listen_with(&lab, &name, &vip, "7", &format!("{addr}:7007"), &options)?;
     }
     // During a planned change every session is replicated at once.
-    lab.settled(&director, SOON)?;
+    lab.wait_until_settled(&director, TIMEOUT)?;
     let to = format!("{vip}:7").parse()?;
-    within(&client, || {
+    in_netns(&client, || {
         (1024..1024 + FLOWS).try_for_each(|port| {
             let socket = UdpSocket::bind(("0.0.0.0", port))?;
             socket.set_read_timeout(Some(Duration::from_secs(1)))?;
-            eventually("a datagram is answered", SOON, || {
+            eventually("a datagram is answered", TIMEOUT, || {
                 socket.send_to(b"?", to)?;
                 Ok(socket.recv(&mut [0]).map(drop)?)
             })
         })
     })?;
-    let exchange = eventually("the client connects", SOON, || Exchange::tcp(&client, to))?;
+    let exchange = eventually("the client connects", TIMEOUT, || Exchange::tcp(&client, to))?;
     let stored = || -> Result<u64> {
-        let status = lab.ask(&director, &["status"])?;
+        let status = lab.query(&director, &["status"])?;
         let groups = status["cluster"]["groups"].as_array().context("the status has no groups")?;
         Ok(groups.iter().filter_map(|group| group["sessions"].as_u64()).sum())
     };
@@ -171,7 +177,7 @@ fn young_sessions_outlive_a_stop_and_a_start() -> Result<()> {
     let found = stored()?;
     ensure!(found > u64::from(FLOWS), "only {found} sessions are in the store");
     let before = exchange.rounds();
-    eventually("the exchange continues", SOON, || {
+    eventually("the exchange continues", TIMEOUT, || {
         ensure!(exchange.rounds() > before + 1, "not yet");
         Ok(())
     })?;
@@ -183,7 +189,7 @@ fn young_sessions_outlive_a_stop_and_a_start() -> Result<()> {
 #[test]
 fn a_download_outlives_ten_daemons() -> Result<()> {
     /// Bytes that the client reads at a time: more than its socket buffer holds.
-    const PART: usize = 256 << 10;
+    const CHUNK_BYTES: usize = 256 << 10;
 
     let lab = Lab::up(1, 1, 1)?;
     let director = lab.directors()?.remove(0);
@@ -191,37 +197,38 @@ fn a_download_outlives_ten_daemons() -> Result<()> {
     let (vip, addr) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
     let www = lab.dir().join("www");
     fs::create_dir(&www)?;
-    let file: Vec<u8> =
-        (0..(2 * TIMES * PART) as u32).map(|n| (n.wrapping_mul(0x9e37_79b9) >> 24) as u8).collect();
+    let file: Vec<u8> = (0..(2 * REPLACEMENTS * CHUNK_BYTES) as u32)
+        .map(|n| (n.wrapping_mul(0x9e37_79b9) >> 24) as u8)
+        .collect();
     fs::write(www.join("large"), &file)?;
     let _nginx = web::nginx(&lab, &backend, &www, &format!("{addr}:8081"), "")?;
     listen(&lab, "files", &vip, "80", &format!("{addr}:8081"))?;
 
     let to = format!("{vip}:80").parse()?;
-    let mut stream = eventually("the client connects", SOON, || {
-        within(&client, || {
+    let mut stream = eventually("the client connects", TIMEOUT, || {
+        in_netns(&client, || {
             fs::write("/proc/sys/net/ipv4/tcp_rmem", "4096 65536 65536")?;
-            Ok(TcpStream::connect_timeout(&to, SOON)?)
+            Ok(TcpStream::connect_timeout(&to, TIMEOUT)?)
         })
     })?;
-    stream.set_read_timeout(Some(SOON))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(b"GET /large HTTP/1.0\r\n\r\n")?;
 
     // The client sets the pace, so every daemon carries some of the file, however slow the machine is.
-    let (mut got, mut daemon) = (Vec::new(), None);
-    for nth in 1..=TIMES {
-        let (next, meanwhile) = std::thread::scope(|scope| {
-            let reader = scope.spawn(|| read_slowly(&stream, PART));
+    let (mut received, mut daemon) = (Vec::new(), None);
+    for nth in 1..=REPLACEMENTS {
+        let (next, read_during_restart) = std::thread::scope(|scope| {
+            let reader = scope.spawn(|| read_slowly(&stream, CHUNK_BYTES));
             (replace(&lab, &director, daemon.take()), reader.join().expect("no panic"))
         });
         daemon = Some(next?);
-        got.extend(meanwhile.with_context(|| format!("during replacement {nth}"))?);
-        let mut part = vec![0; PART];
-        stream.read_exact(&mut part).with_context(|| format!("after replacement {nth}"))?;
-        got.extend(part);
+        received.extend(read_during_restart.with_context(|| format!("during replacement {nth}"))?);
+        let mut chunk = vec![0; CHUNK_BYTES];
+        stream.read_exact(&mut chunk).with_context(|| format!("after replacement {nth}"))?;
+        received.extend(chunk);
     }
-    stream.read_to_end(&mut got).context("at the end")?;
-    let head = got.strip_suffix(&file[..]).context("the download is damaged")?;
+    stream.read_to_end(&mut received).context("at the end")?;
+    let head = received.strip_suffix(&file[..]).context("the download is damaged")?;
     ensure!(
         head.starts_with(b"HTTP/1.1 200") && head.ends_with(b"\r\n\r\n"),
         "unexpected response header"
@@ -233,8 +240,8 @@ fn a_download_outlives_ten_daemons() -> Result<()> {
 /// Reads 200 KiB a second, so that data is in flight when a daemon stops.
 fn read_slowly(mut stream: &TcpStream, len: usize) -> Result<Vec<u8>> {
     let mut bytes = vec![0; len];
-    for piece in bytes.chunks_mut(2 << 10) {
-        stream.read_exact(piece)?;
+    for chunk in bytes.chunks_mut(2 << 10) {
+        stream.read_exact(chunk)?;
         std::thread::sleep(Duration::from_millis(10));
     }
     Ok(bytes)

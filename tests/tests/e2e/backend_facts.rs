@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use holdfast_tests::{Lab, run};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 fn certified_backend_can_fetch_facts() -> Result<()> {
@@ -17,24 +17,28 @@ fn certified_backend_can_fetch_facts() -> Result<()> {
     let url = format!("https://{}:7443/v1/backend-facts", lab.text("/directors/0/addr")?);
     let folder = lab.dir().join("certificates");
     std::fs::create_dir(&folder)?;
-    let at = |name: &str| folder.join(name);
-    let ask = |certified: bool| -> Command {
+    let path_of = |name: &str| folder.join(name);
+    let fetch_facts = |certified: bool| -> Command {
         // The server's certificate names the cluster and not this address, hence `--insecure`.
         let mut curl = lab.command_in(&backend, "curl");
         curl.args(["-sS", "--fail", "--insecure", "--max-time", "10", &url]);
         if certified {
-            curl.arg("--cert").arg(at("backend.crt")).arg("--key").arg(at("backend.key"));
+            curl.arg("--cert").arg(path_of("backend.crt")).arg("--key").arg(path_of("backend.key"));
         }
         curl
     };
     let folder_text = folder.to_str().context("the path is not UTF-8")?;
     let certify = ["cluster", "backend-certificate", "b1", "--folder", folder_text];
     lab.holdfast(&director, &certify)?.ok()?;
-    let mode = std::fs::metadata(at("backend.key"))?.permissions().mode();
+    let mode = std::fs::metadata(path_of("backend.key"))?.permissions().mode();
     assert_eq!(mode & 0o077, 0, "others can read the key");
 
-    assert!(run(&mut ask(false), SOON)?.ok().is_err(), "a client without a certificate is refused");
-    let facts: serde_json::Value = serde_json::from_str(&run(&mut ask(true), SOON)?.ok()?)?;
+    assert!(
+        run(&mut fetch_facts(false), TIMEOUT)?.ok().is_err(),
+        "a client without a certificate is refused"
+    );
+    let facts: serde_json::Value =
+        serde_json::from_str(&run(&mut fetch_facts(true), TIMEOUT)?.ok()?)?;
     assert_eq!(facts["directors"][0], lab.text("/directors/0/addr")?);
     assert_eq!(facts["vips"][0]["mode"], "full-nat");
     assert!(!facts["lips"].as_array().context("expected a list")?.is_empty());

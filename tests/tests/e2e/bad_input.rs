@@ -5,16 +5,16 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use holdfast_tests::{Background, Director, Finished, Lab, binary, eventually, run};
+use holdfast_tests::{Background, CommandOutput, Director, Lab, binary, eventually, run};
 use serde_json::Value;
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const REFUSED_BY_PRECONDITION: i32 = 6;
 
 /// What must not change: configuration revision, members, and the daemons' process ids.
 fn fingerprint(lab: &Lab) -> Result<String> {
     let directors = lab.directors()?;
-    let status = lab.ask(&directors[0], &["status"])?;
+    let status = lab.query(&directors[0], &["status"])?;
     let names: Vec<&Value> = status["cluster"]["nodes"]
         .as_array()
         .context("the status has no nodes")?
@@ -27,24 +27,24 @@ fn fingerprint(lab: &Lab) -> Result<String> {
 }
 
 /// Checks that `attempt` fails, prints all of `words`, and changes nothing. Returns its exit code.
-fn refused(
+fn expect_refusal(
     lab: &Lab,
-    what: &str,
+    case: &str,
     words: &[&str],
-    attempt: impl FnOnce() -> Result<Finished>,
+    attempt: impl FnOnce() -> Result<CommandOutput>,
 ) -> Result<i32> {
     let before = fingerprint(lab)?;
-    let finished = attempt().with_context(|| what.to_owned())?;
-    let said = format!("{}{}", finished.stdout, finished.stderr);
-    ensure!(finished.code != 0, "{what}: was accepted\n{said}");
+    let finished = attempt().with_context(|| case.to_owned())?;
+    let output = format!("{}{}", finished.stdout, finished.stderr);
+    ensure!(finished.code != 0, "{case}: was accepted\n{output}");
     for word in words {
-        ensure!(said.contains(word), "{what}: the error does not contain `{word}`:\n{said}");
+        ensure!(output.contains(word), "{case}: the error does not contain `{word}`:\n{output}");
     }
-    ensure!(fingerprint(lab)? == before, "{what}: something changed");
+    ensure!(fingerprint(lab)? == before, "{case}: something changed");
     Ok(finished.code)
 }
 
-fn apply(lab: &Lab, director: &Director, text: &str) -> Result<Finished> {
+fn apply(lab: &Lab, director: &Director, text: &str) -> Result<CommandOutput> {
     let file = lab.dir().join("cluster.toml");
     fs::write(&file, text)?;
     lab.holdfast(
@@ -54,7 +54,7 @@ fn apply(lab: &Lab, director: &Director, text: &str) -> Result<Finished> {
 }
 
 /// The cluster's current configuration, with `tail` appended and optionally with another LIP pool.
-fn with(director: &Director, pool: Option<&str>, tail: &str) -> Result<String> {
+fn extended_config(director: &Director, pool: Option<&str>, tail: &str) -> Result<String> {
     let shown = run(
         Command::new(binary("holdfast")).args([
             "--socket",
@@ -62,7 +62,7 @@ fn with(director: &Director, pool: Option<&str>, tail: &str) -> Result<String> {
             "config",
             "show",
         ]),
-        SOON,
+        TIMEOUT,
     )?
     .ok()?;
     let text = match pool {
@@ -94,31 +94,37 @@ fn invalid_configurations_are_refused() -> Result<()> {
     let directors = lab.directors()?;
     let first = &directors[0];
     let vip = lab.text("/spare_vips/0")?;
-    let lip = lab.ask(first, &["status"])?["cluster"]["nodes"][0]["lips"][0]
+    let lip = lab.query(first, &["status"])?["cluster"]["nodes"][0]["lips"][0]
         .as_str()
         .context("the director has no LIP")?
         .to_owned();
-    let own = directors[1]
+    let director_ip = directors[1]
         .metrics
         .trim_start_matches("http://")
         .split(':')
         .next()
         .context("no host")?
         .to_owned();
-    let subnet = format!("\"{}.0/24\"", own.rsplit_once('.').context("not an IPv4 address")?.0);
+    let subnet =
+        format!("\"{}.0/24\"", director_ip.rsplit_once('.').context("not an IPv4 address")?.0);
 
-    refused(&lab, "broken TOML", &["cluster.toml:1"], || apply(&lab, first, "kind = \"cluster"))?;
-    let unknown = with(first, None, &listener(&vip, "replicate-aftr = \"3s\""))?;
-    refused(&lab, "unknown key", &["replicate-aftr", "replicate-after"], || {
+    expect_refusal(&lab, "broken TOML", &["cluster.toml:1"], || {
+        apply(&lab, first, "kind = \"cluster")
+    })?;
+    let unknown = extended_config(first, None, &listener(&vip, "replicate-aftr = \"3s\""))?;
+    expect_refusal(&lab, "unknown key", &["replicate-aftr", "replicate-after"], || {
         apply(&lab, first, &unknown)
     })?;
-    let overlap = with(first, None, &listener(&lip, ""))?;
-    refused(&lab, "VIP overlaps a LIP", &[&lip, "LIP"], || apply(&lab, first, &overlap))?;
-    let connected = with(first, Some(&subnet), "")?;
+    let overlap = extended_config(first, None, &listener(&lip, ""))?;
+    expect_refusal(&lab, "VIP overlaps a LIP", &[&lip, "LIP"], || apply(&lab, first, &overlap))?;
+    let connected = extended_config(first, Some(&subnet), "")?;
     let prefix = subnet.trim_matches('"').to_owned();
-    refused(&lab, "LIP in a connected subnet", &["connected", &directors[1].id, &prefix], || {
-        apply(&lab, first, &connected)
-    })?;
+    expect_refusal(
+        &lab,
+        "LIP in a connected subnet",
+        &["connected", &directors[1].id, &prefix],
+        || apply(&lab, first, &connected),
+    )?;
     // Backends that do not suit the mode: outside the subnet, on another port, and of the other family.
     for (mode, backend, words) in [
         ("dsr-l2", "192.0.2.77:9", ["not in a subnet of director", "dsr-tunnel"]),
@@ -127,42 +133,42 @@ fn invalid_configurations_are_refused() -> Result<()> {
     ] {
         let listener = listener(&vip, &format!("mode = \"{mode}\""));
         let backend = format!("[[group.backend]]\nname = \"far\"\naddress = \"{backend}\"\n");
-        let text = with(first, None, &format!("{listener}{backend}"))?;
-        refused(&lab, mode, &words, || apply(&lab, first, &text))?;
+        let text = extended_config(first, None, &format!("{listener}{backend}"))?;
+        expect_refusal(&lab, mode, &words, || apply(&lab, first, &text))?;
     }
     // The route to this backend has an MTU too small for a client's packet plus the tunnel header.
     let narrow = "ip route add 192.0.2.77 $(ip route show default | cut -d ' ' -f 2-5) mtu 590";
-    run(lab.command_in(&first.netns, "sh").args(["-c", narrow]), SOON)?.ok()?;
-    let listener_there = listener(&vip, "mode = \"dsr-tunnel\"");
+    run(lab.command_in(&first.netns, "sh").args(["-c", narrow]), TIMEOUT)?.ok()?;
+    let tunnel_listener = listener(&vip, "mode = \"dsr-tunnel\"");
     let backend = "[[group.backend]]\nname = \"far\"\naddress = \"192.0.2.77:9\"\n";
-    let text = with(first, None, &format!("{listener_there}{backend}"))?;
+    let text = extended_config(first, None, &format!("{tunnel_listener}{backend}"))?;
     let words = ["has MTU 590", "leaves 570", "raise the MTU"];
-    eventually("the director detects the route's MTU", SOON, || {
+    eventually("the director detects the route's MTU", TIMEOUT, || {
         let file = lab.dir().join("narrow.toml");
         fs::write(&file, &text)?;
         let file = file.to_str().context("the path is not UTF-8")?;
-        let tried = lab.holdfast(first, &["apply", "--dry-run", "-f", file])?;
-        ensure!(tried.stderr.contains(words[0]), "{tried:?}");
+        let dry_run = lab.holdfast(first, &["apply", "--dry-run", "-f", file])?;
+        ensure!(dry_run.stderr.contains(words[0]), "{dry_run:?}");
         Ok(())
     })?;
-    refused(&lab, "a tunnel that does not fit", &words, || apply(&lab, first, &text))?;
+    expect_refusal(&lab, "a tunnel that does not fit", &words, || apply(&lab, first, &text))?;
     for (key, value, remedy) in [
         ("toa", "true", "client-address"),
         ("proxy-protocol", "\"v2\"", "client-address"),
         ("scheduler", "\"round-robin\"", "maglev"),
     ] {
-        let text = with(first, None, &listener(&vip, &format!("{key} = {value}")))?;
-        refused(&lab, key, &[key, remedy], || apply(&lab, first, &text))?;
+        let text = extended_config(first, None, &listener(&vip, &format!("{key} = {value}")))?;
+        expect_refusal(&lab, key, &[key, remedy], || apply(&lab, first, &text))?;
     }
     lab.down()
 }
 
 /// Runs a second daemon in a director's namespace and returns its exit code and output.
-fn daemon(lab: &Lab, director: &Director, text: &str, extra: &[&str]) -> Result<Finished> {
+fn daemon(lab: &Lab, director: &Director, text: &str, extra: &[&str]) -> Result<CommandOutput> {
     let file = lab.dir().join("node.toml");
     fs::write(&file, text)?;
     let mut command = lab.command_in(&director.netns, binary("holdfastd"));
-    run(command.arg("--config").arg(&file).args(extra), SOON)
+    run(command.arg("--config").arg(&file).args(extra), TIMEOUT)
 }
 
 fn node_file(lab: &Lab, id: &str, director: &Director) -> Result<String> {
@@ -188,25 +194,25 @@ fn invalid_joins_and_removals_are_refused() -> Result<()> {
     let (first, last) = (&directors[0], &directors[2]);
 
     let config = node_file(&lab, "d9", last)?;
-    refused(&lab, "unknown key in a node file", &["interfce", "interface"], || {
+    expect_refusal(&lab, "unknown key in a node file", &["interfce", "interface"], || {
         daemon(&lab, last, &config.replace("interface", "interfce"), &[])
     })?;
-    refused(&lab, "a malformed token", &["token"], || {
+    expect_refusal(&lab, "a malformed token", &["token"], || {
         daemon(&lab, last, &config, &["--join", "hfj1-nonsense"])
     })?;
 
-    let added = lab.ask(first, &["node", "add", "d9", "--expires", "1s"])?;
+    let added = lab.query(first, &["node", "add", "d9", "--expires", "1s"])?;
     let expired = added["token"].as_str().context("no token")?.to_owned();
     let issued = Instant::now();
-    eventually("the token expires", SOON, || {
+    eventually("the token expires", TIMEOUT, || {
         ensure!(issued.elapsed() > Duration::from_millis(2_100), "the token is still valid");
         Ok(())
     })?;
-    refused(&lab, "an expired token", &["token", "expired"], || {
+    expect_refusal(&lab, "an expired token", &["token", "expired"], || {
         daemon(&lab, last, &config, &["--join", &expired])
     })?;
 
-    refused(&lab, "two directors with one id", &[&directors[1].id], || {
+    expect_refusal(&lab, "two directors with one id", &[&directors[1].id], || {
         lab.holdfast(first, &["node", "add", &directors[1].id])
     })?;
 
@@ -214,32 +220,32 @@ fn invalid_joins_and_removals_are_refused() -> Result<()> {
     // three voters are left, and removing one of them would lose the quorum.
     let second = &directors[1];
     lab.holdfast(first, &["node", "drain", &second.id])?.ok()?;
-    eventually("the director is drained", SOON, || {
-        let status = lab.ask(first, &["status"])?;
+    eventually("the director is drained", TIMEOUT, || {
+        let status = lab.query(first, &["status"])?;
         let nodes = status["cluster"]["nodes"].as_array().context("nodes")?.clone();
         let drained = |n: &Value| n["name"] == *second.id && n["state"] == "drained";
         ensure!(nodes.iter().any(drained), "{nodes:?}");
         Ok(())
     })?;
-    run(Command::new("kill").args(["-KILL", &last.daemon.to_string()]), SOON)?.ok()?;
-    eventually("the killed director is down", SOON, || {
-        let status = lab.ask(first, &["status"])?;
+    run(Command::new("kill").args(["-KILL", &last.daemon.to_string()]), TIMEOUT)?.ok()?;
+    eventually("the killed director is down", TIMEOUT, || {
+        let status = lab.query(first, &["status"])?;
         let nodes = status["cluster"]["nodes"].as_array().context("nodes")?.clone();
         ensure!(nodes.iter().any(|n| n["name"] == *last.id && n["up"] == false), "{nodes:?}");
         Ok(())
     })?;
     let members = || -> Result<Value> {
-        let status = lab.ask(first, &["status"])?;
+        let status = lab.query(first, &["status"])?;
         let nodes = status["cluster"]["nodes"].as_array().context("nodes")?.clone();
         let known = nodes.iter().map(|n| format!("{} {}", n["name"], n["state"])).collect();
         Ok(Value::Array(vec![status["cluster"]["revision"].clone(), known]))
     };
     let before = members()?;
     let refusal = lab.holdfast(first, &["node", "remove", &second.id])?;
-    let said = format!("{}{}", refusal.stdout, refusal.stderr);
-    assert_eq!(refusal.code, REFUSED_BY_PRECONDITION, "{said}");
+    let output = format!("{}{}", refusal.stdout, refusal.stderr);
+    assert_eq!(refusal.code, REFUSED_BY_PRECONDITION, "{output}");
     for word in ["there is no quorum", &format!("down: {}", last.id), "after the removal: 1"] {
-        ensure!(said.contains(word), "the refusal does not contain `{word}`: {said}");
+        ensure!(output.contains(word), "the refusal does not contain `{word}`: {output}");
     }
     assert_eq!(members()?, before, "something changed");
     lab.down()
@@ -250,11 +256,11 @@ fn the_last_director_is_not_drained() -> Result<()> {
     let lab = Lab::up(1, 1, 1)?;
     let directors = lab.directors()?;
     let only = &directors[0];
-    let code = refused(&lab, "draining the last director", &["last", &only.id], || {
+    let code = expect_refusal(&lab, "draining the last director", &["last", &only.id], || {
         lab.holdfast(only, &["node", "drain", &only.id])
     })?;
     assert_eq!(code, REFUSED_BY_PRECONDITION);
-    let code = refused(&lab, "removing the last director", &[&only.id], || {
+    let code = expect_refusal(&lab, "removing the last director", &[&only.id], || {
         lab.holdfast(only, &["node", "remove", &only.id])
     })?;
     assert_eq!(code, REFUSED_BY_PRECONDITION);
@@ -267,15 +273,15 @@ fn used_join_token_is_refused() -> Result<()> {
     let directors = lab.directors()?;
     let (first, second) = (&directors[0], &directors[1]);
     let token =
-        lab.ask(first, &["node", "add", "d9"])?["token"].as_str().context("no token")?.to_owned();
+        lab.query(first, &["node", "add", "d9"])?["token"].as_str().context("no token")?.to_owned();
     let file = lab.dir().join("node.toml");
     fs::write(&file, node_file(&lab, "d9", second)?)?;
     // This namespace's director already uses the data interface, so the new member gets no traffic. Joining still uses
     // up the token.
     let mut command = lab.command_in(&second.netns, binary("holdfastd"));
     let newcomer = Background::start(command.arg("--config").arg(&file).args(["--join", &token]))?;
-    eventually("d9 is a member", SOON, || {
-        let status = lab.ask(first, &["status"])?;
+    eventually("d9 is a member", TIMEOUT, || {
+        let status = lab.query(first, &["status"])?;
         let nodes = status["cluster"]["nodes"].as_array().context("nodes")?.clone();
         ensure!(nodes.iter().any(|n| n["name"] == "d9"), "{nodes:?}");
         Ok(())
@@ -284,7 +290,7 @@ fn used_join_token_is_refused() -> Result<()> {
     fs::remove_dir_all(lab.dir().join("data"))?;
     let again = daemon(&lab, second, &node_file(&lab, "d9", second)?, &["--join", &token])?;
     ensure!(again.code != 0, "a used token was accepted again");
-    let said = format!("{}{}", again.stdout, again.stderr);
-    ensure!(said.contains("token"), "{said}");
+    let output = format!("{}{}", again.stdout, again.stderr);
+    ensure!(output.contains("token"), "{output}");
     lab.down()
 }

@@ -12,19 +12,19 @@ use anyhow::{Context, Result, ensure};
 use holdfast_tests::{Background, Director, Lab, binary, eventually, run};
 
 const DAY: i64 = 86_400;
-const SOON: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A lab whose directors have adjustable clocks, and the daemons that this test has started.
-struct Years {
+struct ClockLab {
     daemons: BTreeMap<String, Background>,
     directors: Vec<Director>,
     lab: Lab,
 }
 
-impl Years {
-    fn begin() -> Result<Years> {
+impl ClockLab {
+    fn up() -> Result<ClockLab> {
         let lab = Lab::up_with(3, 1, 1, &["--clocks"])?;
-        Ok(Years { daemons: BTreeMap::new(), directors: lab.directors()?, lab })
+        Ok(ClockLab { daemons: BTreeMap::new(), directors: lab.directors()?, lab })
     }
 
     fn folder(&self, director: usize) -> Result<PathBuf> {
@@ -32,13 +32,13 @@ impl Years {
         Ok(socket.parent().context("the socket path has no parent")?.to_owned())
     }
 
-    /// Sets all clocks `day` days ahead of real time.
-    fn day(&self, day: i64) -> Result<()> {
+    /// Sets all clocks `set_day` days ahead of real time.
+    fn set_day(&self, set_day: i64) -> Result<()> {
         for director in 0..self.directors.len() {
             // Write in place, because the daemons are reading this file.
             let file =
                 fs::OpenOptions::new().write(true).open(self.folder(director)?.join("clock"))?;
-            file.write_all_at(&(day * DAY).to_ne_bytes(), 0)?;
+            file.write_all_at(&(set_day * DAY).to_ne_bytes(), 0)?;
         }
         Ok(())
     }
@@ -47,12 +47,15 @@ impl Years {
         let (id, pid) = (&self.directors[director].id, self.directors[director].daemon);
         if let Some(mut daemon) = self.daemons.remove(id) {
             daemon.signal("TERM")?;
-            return daemon.wait(SOON).map(|_| ());
+            return daemon.wait(TIMEOUT).map(|_| ());
         }
-        run(Command::new("kill").arg(pid.to_string()), SOON)?.ok()?;
-        eventually("the daemon has ended", SOON, || {
-            let gone = fs::read_to_string(format!("/proc/{pid}/stat"));
-            ensure!(gone.map_or(true, |stat| stat.contains(") Z ")), "the daemon is still running");
+        run(Command::new("kill").arg(pid.to_string()), TIMEOUT)?.ok()?;
+        eventually("the daemon has ended", TIMEOUT, || {
+            let proc_stat = fs::read_to_string(format!("/proc/{pid}/stat"));
+            ensure!(
+                proc_stat.map_or(true, |stat| stat.contains(") Z ")),
+                "the daemon is still running"
+            );
             Ok(())
         })
     }
@@ -72,9 +75,9 @@ impl Years {
 
     /// Waits until the first director reports exactly these directors as up and ready, with certificates that are valid
     /// for another two months by its clock.
-    fn serve(&self, names: &[&str]) -> Result<()> {
-        eventually("the directors serve with valid certificates", SOON, || {
-            let status = self.lab.ask(&self.directors[0], &["status"])?;
+    fn wait_until_serving(&self, names: &[&str]) -> Result<()> {
+        eventually("the directors serve with valid certificates", TIMEOUT, || {
+            let status = self.lab.query(&self.directors[0], &["status"])?;
             let cluster = &status["cluster"];
             let nodes = cluster["nodes"].as_array().context("nodes")?;
             let ready = nodes.iter().filter(|n| n["up"] == true && n["ready"] == true);
@@ -82,9 +85,10 @@ impl Years {
             ensure!(ready == names, "ready directors are {ready:?}: {}", cluster["unsettled"]);
             let certificates = cluster["certificates"].as_array().context("certificates")?;
             for name in names {
-                let of = certificates.iter().find(|c| c["director"] == *name);
-                let left =
-                    of.and_then(|c| c["ends_in_s"].as_i64()).context("no expiry is reported")?;
+                let certificate = certificates.iter().find(|c| c["director"] == *name);
+                let left = certificate
+                    .and_then(|c| c["ends_in_s"].as_i64())
+                    .context("no expiry is reported")?;
                 ensure!(left > 59 * DAY, "{name} has {} days left", left / DAY);
             }
             ensure!(cluster["groups"][0]["leader"].is_string(), "no leader");
@@ -93,7 +97,7 @@ impl Years {
     }
 
     fn token(&self, name: &str) -> Result<String> {
-        let added = self.lab.ask(&self.directors[0], &["node", "add", name])?;
+        let added = self.lab.query(&self.directors[0], &["node", "add", name])?;
         Ok(added["token"].as_str().context("no token")?.to_owned())
     }
 
@@ -110,47 +114,51 @@ impl Years {
 
 #[test]
 fn a_cluster_outlives_its_certificates() -> Result<()> {
-    let mut years = Years::begin()?;
-    years.stop(2)?;
+    let mut cluster = ClockLab::up()?;
+    cluster.stop(2)?;
     for day in [60, 91, 400] {
-        years.day(day)?;
-        years.serve(&["d1", "d2"]).with_context(|| format!("day {day}"))?;
+        cluster.set_day(day)?;
+        cluster.wait_until_serving(&["d1", "d2"]).with_context(|| format!("day {day}"))?;
         // Restart one director to force new handshakes, because existing connections would continue anyway.
-        years.stop(1)?;
-        years.start(1, None)?;
-        years.serve(&["d1", "d2"]).with_context(|| format!("after a restart on day {day}"))?;
+        cluster.stop(1)?;
+        cluster.start(1, None)?;
+        cluster
+            .wait_until_serving(&["d1", "d2"])
+            .with_context(|| format!("after a restart on day {day}"))?;
     }
-    years.start(2, None)?;
-    years.serve(&["d1", "d2", "d3"]).context("d3 was away for 400 days")?;
+    cluster.start(2, None)?;
+    cluster.wait_until_serving(&["d1", "d2", "d3"]).context("d3 was away for 400 days")?;
 
     // A power cut of another 400 days.
-    (0..3).try_for_each(|director| years.stop(director))?;
-    years.day(800)?;
-    (0..3).try_for_each(|director| years.start(director, None))?;
-    years.serve(&["d1", "d2", "d3"]).context("all were off for 400 days")?;
-    years.replace_third()?;
-    years.serve(&["d1", "d2", "d3"]).context("a new director joins on day 800")?;
+    (0..3).try_for_each(|director| cluster.stop(director))?;
+    cluster.set_day(800)?;
+    (0..3).try_for_each(|director| cluster.start(director, None))?;
+    cluster.wait_until_serving(&["d1", "d2", "d3"]).context("all were off for 400 days")?;
+    cluster.replace_third()?;
+    cluster.wait_until_serving(&["d1", "d2", "d3"]).context("a new director joins on day 800")?;
 
     // Rotate the CA repeatedly under traffic. Unused join tokens refer to the previous CA and become void.
     let mut workload = Command::new(binary("holdfast-chaos"));
-    workload.args(["workload", "--seconds", "6", "--lab"]).arg(years.lab.file());
+    workload.args(["workload", "--seconds", "6", "--lab"]).arg(cluster.lab.file());
     let mut workload = Background::start(&mut workload)?;
-    let ended = loop {
-        years.token("d4")?;
-        let said = years.lab.ask(&years.directors[0], &["cluster", "rotate-ca"])?;
-        let said = said["message"].as_str().context("no message")?;
-        ensure!(said.contains("now invalid") && said.ends_with("d4"), "{said}");
+    let exit_code = loop {
+        cluster.token("d4")?;
+        let response = cluster.lab.query(&cluster.directors[0], &["cluster", "rotate-ca"])?;
+        let message = response["message"].as_str().context("no message")?;
+        ensure!(message.contains("now invalid") && message.ends_with("d4"), "{message}");
         if let Ok(code) = workload.wait(Duration::from_secs(1)) {
             break code;
         }
     };
     ensure!(
-        ended == 0,
+        exit_code == 0,
         "connections were lost: {:?}",
-        workload.line(SOON, |line| Some(line.to_owned()))
+        workload.wait_for_line(TIMEOUT, |line| Some(line.to_owned()))
     );
-    years.replace_third()?;
-    years.serve(&["d1", "d2", "d3"]).context("a new director joins under the new CA")?;
-    years.daemons.clear();
-    years.lab.down()
+    cluster.replace_third()?;
+    cluster
+        .wait_until_serving(&["d1", "d2", "d3"])
+        .context("a new director joins under the new CA")?;
+    cluster.daemons.clear();
+    cluster.lab.down()
 }

@@ -8,10 +8,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use holdfast_tests::{Director, Lab, eventually, run, web, within};
+use holdfast_tests::{Director, Lab, eventually, in_netns, run, web};
 use serde_json::Value;
 
-const SOON: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A query, and the file that it is from.
 type Query = (PathBuf, String);
@@ -28,7 +28,7 @@ fn files(folder: &str) -> Result<Vec<(PathBuf, String)>> {
 
 /// The queries of a console: the strings in its template actions that name a metric. Placeholders are replaced to
 /// match any director, listener or backend.
-fn of_console(text: &str) -> Vec<String> {
+fn console_queries(text: &str) -> Vec<String> {
     let actions = text.split("{{").skip(1).filter_map(|rest| rest.split("}}").next());
     let texts = actions.flat_map(|action| action.split('"').skip(1).step_by(2));
     let queries =
@@ -37,7 +37,7 @@ fn of_console(text: &str) -> Vec<String> {
 }
 
 /// The queries of a dashboard: those of its panels, and the selectors of its variables.
-fn of_dashboard(text: &str) -> Result<Vec<String>> {
+fn dashboard_queries(text: &str) -> Result<Vec<String>> {
     let dashboard: Value = serde_json::from_str(text)?;
     let mut queries = Vec::new();
     for panel in dashboard["panels"].as_array().context("the dashboard has no panels")? {
@@ -67,7 +67,7 @@ fn selector(variable: &Value) -> Result<Option<&str>> {
 }
 
 /// A query in which the variables of a dashboard match everything.
-fn filled(query: &str) -> String {
+fn expand_variables(query: &str) -> String {
     let variables = ["$cluster", "$director", "$listener", "$group"];
     let query = query.replace("$__rate_interval", "1m");
     variables.iter().fold(query, |query, variable| query.replace(variable, ".+"))
@@ -77,8 +77,11 @@ fn all_queries() -> Result<Vec<Query>> {
     let mut all = Vec::new();
     for folder in ["prometheus/consoles", "prometheus/console_libraries", "grafana"] {
         for (path, text) in files(folder)? {
-            let queries =
-                if folder == "grafana" { of_dashboard(&text)? } else { of_console(&text) };
+            let queries = if folder == "grafana" {
+                dashboard_queries(&text)?
+            } else {
+                console_queries(&text)
+            };
             ensure!(!queries.is_empty(), "{} has no queries", path.display());
             all.extend(queries.into_iter().map(|query| (path.clone(), query)));
         }
@@ -137,18 +140,19 @@ impl Prometheus {
     /// The labels and the value of each series.
     fn query(&self, query: &str) -> Result<Vec<(Value, f64)>> {
         let url = format!("{}/api/v1/query", self.address);
-        let answer = web::get(Command::new("curl"), &url, &[&format!("query={}", filled(query))])
-            .with_context(|| query.to_owned())?;
+        let answer =
+            web::get(Command::new("curl"), &url, &[&format!("query={}", expand_variables(query))])
+                .with_context(|| query.to_owned())?;
         let answer: Value = serde_json::from_str(&answer)?;
         let series = answer["data"]["result"].as_array().context("no result")?;
-        let read = |one: &Value| {
-            Ok((one["metric"].clone(), one["value"][1].as_str().context("no value")?.parse()?))
+        let read = |entry: &Value| {
+            Ok((entry["metric"].clone(), entry["value"][1].as_str().context("no value")?.parse()?))
         };
         series.iter().map(read).collect()
     }
 
     /// The values of a query by one of their labels.
-    fn by(&self, label: &str, query: &str) -> Result<BTreeMap<String, f64>> {
+    fn values_by_label(&self, label: &str, query: &str) -> Result<BTreeMap<String, f64>> {
         let name = |labels: Value| labels[label].as_str().unwrap_or_default().to_owned();
         Ok(self.query(query)?.into_iter().map(|(labels, value)| (name(labels), value)).collect())
     }
@@ -158,16 +162,22 @@ impl Prometheus {
         let target = &panel["targets"][0];
         let legend = target["legendFormat"].as_str().filter(|legend| !legend.is_empty());
         let label = legend.map_or("director", |legend| legend.trim_matches(['{', '}']));
-        self.by(label, target["expr"].as_str().context("no query")?)
+        self.values_by_label(label, target["expr"].as_str().context("no query")?)
     }
 
     /// Ensures that a stat panel is in the top row and has a tile of this name and colour.
-    fn ensure_tile(&self, dashboard: &Value, title: &str, name: &str, wanted: &str) -> Result<()> {
+    fn ensure_tile(
+        &self,
+        dashboard: &Value,
+        title: &str,
+        name: &str,
+        expected: &str,
+    ) -> Result<()> {
         let panel = panel(dashboard, title)?;
         ensure!(panel["gridPos"]["y"] == 0, "{title} is not in the top row");
         let tiles = self.values(panel)?;
         let shown = tiles.get(name).map(|value| colour(panel, *value));
-        ensure!(shown == Some(wanted), "{title}: {name} is {shown:?}, not {wanted}: {tiles:?}");
+        ensure!(shown == Some(expected), "{title}: {name} is {shown:?}, not {expected}: {tiles:?}");
         Ok(())
     }
 
@@ -205,8 +215,8 @@ fn ensure_healthy(prometheus: &Prometheus, directors: [&Director; 2]) -> Result<
         ensure!(row(&page, &director.id)?.starts_with(UP), "{page}");
         ensure!(owned.get(&director.id).is_some_and(|sessions| *sessions > 0.0), "{owned:?}");
     }
-    let replicated =
-        prometheus.by("listener", "min by (listener) (holdfast_listener_sessions_replicated)")?;
+    let replicated = prometheus
+        .values_by_label("listener", "min by (listener) (holdfast_listener_sessions_replicated)")?;
     ensure!(replicated.get("echo") == Some(&(SESSIONS as f64)), "{replicated:?}");
     ensure_all_sessions_counted(prometheus)
 }
@@ -251,17 +261,17 @@ fn ensure_dead_director_is_shown(
 ) -> Result<()> {
     let cluster = dashboard("cluster")?;
     prometheus.ensure_tile(&cluster, "Directors", &dead.id, "red")?;
-    let wanted = BTreeMap::from([(alive.id.clone(), 1.0), (dead.id.clone(), 0.0)]);
+    let expected = BTreeMap::from([(alive.id.clone(), 1.0), (dead.id.clone(), 0.0)]);
     for title in ["Up", "Director status"] {
         let shown = prometheus.values(panel(&cluster, title)?)?;
-        ensure!(shown == wanted, "{title}: {shown:?}");
+        ensure!(shown == expected, "{title}: {shown:?}");
     }
     let director = dashboard("director")?;
     let mut variables = director["templating"]["list"].as_array().into_iter().flatten();
     let picker = variables.find(|v| v["name"] == "director").context("no director picker")?;
-    let choices =
-        prometheus.by("director", selector(picker)?.context("the picker has no query")?)?;
-    ensure!(choices.keys().eq(wanted.keys()), "{choices:?}");
+    let choices = prometheus
+        .values_by_label("director", selector(picker)?.context("the picker has no query")?)?;
+    ensure!(choices.keys().eq(expected.keys()), "{choices:?}");
 
     let page = prometheus.console("holdfast.html")?;
     ensure_red(&page, "Directors down", &format!(">{}<", dead.id))?;
@@ -281,17 +291,17 @@ fn dashboards_show_dead_listener_and_dead_director() -> Result<()> {
     let address = consoles.split("/consoles/").next().context("no address")?.to_owned();
     let prometheus = Prometheus { address };
     let [first, second] = &lab.directors()?[..] else { anyhow::bail!("expected two directors") };
-    let listeners = eventually("listeners are scraped", SOON, || {
+    let listeners = eventually("listeners are scraped", TIMEOUT, || {
         prometheus.query("holdfast_listener_info{listener='echo'}")?.pop().context("not yet")
     })?;
     let label = |name: &str| listeners.0[name].as_str().context("a label is missing");
     let (vip, client) = (label("vip")?, lab.text("/clients/0/netns")?);
     let echo: SocketAddr = format!("{vip}:{}", label("port")?).parse()?;
 
-    let _idle: Vec<TcpStream> = within(&client, || {
-        (0..SESSIONS).map(|_| Ok(TcpStream::connect_timeout(&echo, SOON)?)).collect()
+    let _idle: Vec<TcpStream> = in_netns(&client, || {
+        (0..SESSIONS).map(|_| Ok(TcpStream::connect_timeout(&echo, TIMEOUT)?)).collect()
     })?;
-    eventually("everything is green", SOON, || ensure_healthy(&prometheus, [first, second]))?;
+    eventually("everything is green", TIMEOUT, || ensure_healthy(&prometheus, [first, second]))?;
 
     let backend = lab.text("/backends/0/addr")?;
     for command in [
@@ -301,22 +311,22 @@ fn dashboards_show_dead_listener_and_dead_director() -> Result<()> {
     ] {
         lab.holdfast(first, &command.split(' ').collect::<Vec<_>>())?.ok()?;
     }
-    eventually("the dead listener is red", SOON, || {
+    eventually("the dead listener is red", TIMEOUT, || {
         let dead = SocketAddr::new(echo.ip(), 9);
-        let attempt = within(&client, || Ok(TcpStream::connect_timeout(&dead, SOON / 300)))?;
+        let attempt = in_netns(&client, || Ok(TcpStream::connect_timeout(&dead, TIMEOUT / 300)))?;
         ensure!(attempt.is_err(), "the dead listener accepted a connection");
         ensure_dead_listener_is_red(&prometheus)
     })?;
     prometheus.keep_empty(&mut empty)?;
 
-    run(Command::new("kill").args(["-KILL", &second.daemon.to_string()]), SOON)?.ok()?;
-    eventually("the dead director is shown", SOON, || {
+    run(Command::new("kill").args(["-KILL", &second.daemon.to_string()]), TIMEOUT)?.ok()?;
+    eventually("the dead director is shown", TIMEOUT, || {
         ensure_dead_director_is_shown(&prometheus, first, second)
     })?;
     ensure_all_sessions_counted(&prometheus)?;
 
     // The first alert has the label `job`, the second only `cluster_id`. The second fires within 45 s.
-    eventually("firing alerts are red", 3 * SOON, || {
+    eventually("firing alerts are red", 3 * TIMEOUT, || {
         let (cluster, page) = (dashboard("cluster")?, prometheus.console("holdfast.html")?);
         for alert in ["HoldfastDirectorDown", "HoldfastListenerDown"] {
             prometheus.ensure_tile(&cluster, "Firing alerts", alert, "red")?;

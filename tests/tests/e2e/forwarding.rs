@@ -9,18 +9,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::agent::Agent;
-use holdfast_tests::answers::by_the_directors;
 use holdfast_tests::download::{Download, random_file};
 use holdfast_tests::exchange::{Echo, Exchange};
+use holdfast_tests::reply_routes::route_replies_via_directors;
 use holdfast_tests::service::listen_with;
 use holdfast_tests::takeover::Takeover;
-use holdfast_tests::{Background, Lab, eventually, web, within};
+use holdfast_tests::{Background, Lab, eventually, in_netns, web};
 use serde_json::json;
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Listener options that replicate sessions immediately, so that they survive their director from the start.
-const AT_ONCE: [&str; 2] = ["--replicate-after", "0"];
+const REPLICATE_IMMEDIATELY: [&str; 2] = ["--replicate-after", "0"];
 
 const PORT: u16 = 9000;
 
@@ -28,7 +28,7 @@ const PORT: u16 = 9000;
 const SERVE: &str = "HOLDFAST_TEST_SERVE";
 
 /// Drains each group's only backend, so that a flow can continue only with its existing session, not with a new one.
-fn close<'a>(lab: &Lab, groups: impl Iterator<Item = &'a str>) -> Result<()> {
+fn drain_backends<'a>(lab: &Lab, groups: impl Iterator<Item = &'a str>) -> Result<()> {
     let director = &lab.directors()?[0];
     for group in groups {
         lab.holdfast(director, &["backend", "drain", group, "b1"])?.ok()?;
@@ -42,12 +42,12 @@ fn access_log(lab: &Lab) -> PathBuf {
 }
 
 /// Waits until nginx has logged a download of each of these clients.
-fn logged(log: &Path, clients: &[SocketAddr]) -> Result<()> {
-    eventually("nginx logs its clients", SOON, || {
+fn wait_until_logged(log: &Path, clients: &[SocketAddr]) -> Result<()> {
+    eventually("nginx logs its clients", TIMEOUT, || {
         let text = fs::read_to_string(log)?;
         for client in clients {
-            let wanted = format!("{} {} /large", client.ip(), client.port());
-            ensure!(text.contains(&wanted), "no {wanted} in {text}");
+            let expected = format!("{} {} /large", client.ip(), client.port());
+            ensure!(text.contains(&expected), "no {expected} in {text}");
         }
         Ok(())
     })
@@ -58,8 +58,8 @@ fn address(lab: &Lab, pointer: &str) -> Result<IpAddr> {
 }
 
 /// Clients of each family download a file from a backend of each family while their director dies. Checks that nginx
-/// logs their addresses, which it receives by the `client-address` method `told`.
-fn clients_are_named(lab: &Lab, port: u16, file: &Path, told: &str) -> Result<()> {
+/// logs their addresses, which it receives by the `client-address` method `method`.
+fn check_client_addresses(lab: &Lab, port: u16, file: &Path, method: &str) -> Result<()> {
     let client = lab.text("/clients/0/netns")?;
     let mut services = Vec::new();
     for (name, vip, server) in [
@@ -70,14 +70,14 @@ fn clients_are_named(lab: &Lab, port: u16, file: &Path, told: &str) -> Result<()
     ] {
         let vip = address(lab, vip)?;
         let server = SocketAddr::new(address(lab, server)?, port);
-        let options = [&AT_ONCE[..], &["--client-address", told]].concat();
+        let options = [&REPLICATE_IMMEDIATELY[..], &["--client-address", method]].concat();
         listen_with(lab, name, &vip.to_string(), "80", &server.to_string(), &options)?;
         services.push((name, (vip, 80).into()));
     }
     let mut takeover = Takeover::new(lab);
     let mut downloads = Vec::new();
     for (name, service) in services {
-        downloads.push(takeover.begin(name, || {
+        downloads.push(takeover.open(name, || {
             let download = Download::start(&client, service)?;
             Ok((download.client, download))
         })?);
@@ -85,10 +85,10 @@ fn clients_are_named(lab: &Lab, port: u16, file: &Path, told: &str) -> Result<()
     let killed = takeover.kill()?;
     let clients: Vec<SocketAddr> = downloads.iter().map(|d| d.client).collect();
     for download in downloads {
-        killed.moved(download.client)?;
+        killed.wait_until_moved(download.client)?;
         download.finish(file)?;
     }
-    logged(&access_log(lab), &clients)
+    wait_until_logged(&access_log(lab), &clients)
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn proxy_v2_passes_client_addresses_of_both_families() -> Result<()> {
     let listen = "[::]:8081 ipv6only=off proxy_protocol";
     let _nginx = web::nginx(&lab, &backend, www, listen, &directives)?;
 
-    clients_are_named(&lab, 8081, &file, "proxy-v2")?;
+    check_client_addresses(&lab, 8081, &file, "proxy-v2")?;
     lab.down()
 }
 
@@ -110,7 +110,7 @@ fn dnat_preserves_client_address_and_survives_takeover() -> Result<()> {
     let lab = Lab::up_with(3, 1, 1, &["--families", "both"])?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let (four, six) = (lab.text("/backends/0/addr")?, lab.text("/backends/0/addr6")?);
-    by_the_directors(&lab, &[&four, &six], PORT)?;
+    route_replies_via_directors(&lab, &[&four, &six], PORT)?;
 
     let mut takeover = Takeover::new(&lab);
     let mut exchanges = Vec::new();
@@ -120,18 +120,19 @@ fn dnat_preserves_client_address_and_survives_takeover() -> Result<()> {
         let echo = Echo::start(&backend, server)?;
         for protocol in ["tcp", "udp"] {
             let name = format!("{family}-{protocol}");
-            let options = [&AT_ONCE[..], &["--mode", "dnat", "--protocol", protocol]].concat();
+            let options =
+                [&REPLICATE_IMMEDIATELY[..], &["--mode", "dnat", "--protocol", protocol]].concat();
             let port = PORT.to_string();
             listen_with(&lab, &name, &vip.ip().to_string(), &port, &server.to_string(), &options)?;
             let exchange = takeover.exchange(&name, || match protocol {
                 "tcp" => Exchange::tcp(&client, vip),
                 _ => Exchange::udp(&client, vip),
             })?;
-            ensure!(echo.met(exchange.client), "{name}: the backend saw {:?}", echo.clients());
+            ensure!(echo.has_seen(exchange.client), "{name}: the backend saw {:?}", echo.clients());
             exchanges.push((name, exchange));
         }
     }
-    close(&lab, exchanges.iter().map(|(name, _)| name.as_str()))?;
+    drain_backends(&lab, exchanges.iter().map(|(name, _)| name.as_str()))?;
     let killed = takeover.kill()?;
     for (name, exchange) in exchanges {
         killed.finish(&name, exchange)?;
@@ -146,22 +147,22 @@ fn clients_learn_path_mtu_to_dnat_backend() -> Result<()> {
     let lab = Lab::up_with(2, 1, 1, &["--families", "both"])?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let (four, six) = (lab.text("/backends/0/addr")?, lab.text("/backends/0/addr6")?);
-    by_the_directors(&lab, &[&four, &six], PORT)?;
+    route_replies_via_directors(&lab, &[&four, &six], PORT)?;
     let router = lab.text("/routers/0/netns")?;
     for (name, server, vip) in [("four", four, "/spare_vips/0"), ("six", six, "/spare_vips6/0")] {
         let family = if name == "six" { "-6" } else { "-4" };
-        let way = ["route", "replace", &server, "dev", "b1", "mtu", "lock", NARROW];
-        let narrowed = lab.command_in(&router, "ip").arg(family).args(way).status()?;
+        let route_args = ["route", "replace", &server, "dev", "b1", "mtu", "lock", NARROW];
+        let narrowed = lab.command_in(&router, "ip").arg(family).args(route_args).status()?;
         ensure!(narrowed.success(), "cannot lower the MTU of the route to {server}");
         let (server, vip) = (SocketAddr::new(server.parse()?, PORT), address(&lab, vip)?);
         let _echo = Echo::start(&backend, server)?;
         let options = ["--mode", "dnat"];
         let port = PORT.to_string();
         listen_with(&lab, name, &vip.to_string(), &port, &server.to_string(), &options)?;
-        let exchange = eventually("a connection is answered", SOON, || {
+        let exchange = eventually("a connection is answered", TIMEOUT, || {
             Exchange::tcp(&client, (vip, PORT).into())
         })?;
-        eventually("whole blocks arrive", SOON, || {
+        eventually("whole blocks arrive", TIMEOUT, || {
             ensure!(exchange.rounds() > 3, "{name}: {} rounds", exchange.rounds());
             Ok(())
         })?;
@@ -176,54 +177,57 @@ fn connections_to_a_dead_backend_are_reset_in_time() -> Result<()> {
     let (client, router) = (lab.text("/clients/0/netns")?, lab.text("/routers/0/netns")?);
     let vip = SocketAddr::new(address(&lab, "/spare_vips/0")?, PORT);
     let director = &lab.directors()?[0];
-    let tell = |words: &str| -> Result<String> {
-        let words: Vec<&str> = words.split(' ').collect();
-        lab.holdfast(director, &words)?.ok()
+    let holdfast = |args: &str| -> Result<String> {
+        let args: Vec<&str> = args.split(' ').collect();
+        lab.holdfast(director, &args)?.ok()
     };
     // A backend is declared dead a second or two after its last answer, and its clients are reset four seconds later.
-    tell("group add two --interval 500ms --timeout 400ms --fall 3 --rise 1")?;
+    holdfast("group add two --interval 500ms --timeout 400ms --fall 3 --rise 1")?;
     for (name, number) in [("b1", 0), ("b2", 1)] {
         let server = SocketAddr::new(address(&lab, &format!("/backends/{number}/addr"))?, PORT);
         Echo::start(&lab.text(&format!("/backends/{number}/netns"))?, server)?;
-        tell(&format!("backend add two {name} {server}"))?;
+        holdfast(&format!("backend add two {name} {server}"))?;
     }
     let (ip, port) = (vip.ip(), vip.port());
-    tell(&format!("listener add two --vip {ip} --port {port} --group two --reset-dead-after 4s"))?;
+    holdfast(&format!(
+        "listener add two --vip {ip} --port {port} --group two --reset-dead-after 4s"
+    ))?;
 
     let connect = || -> Result<(TcpStream, String)> {
-        eventually("a connection is answered", SOON, || {
-            let mut stream =
-                within(&client, || Ok(TcpStream::connect_timeout(&vip, Duration::from_secs(2))?))?;
-            stream.set_read_timeout(Some(SOON))?;
+        eventually("a connection is answered", TIMEOUT, || {
+            let mut stream = in_netns(&client, || {
+                Ok(TcpStream::connect_timeout(&vip, Duration::from_secs(2))?)
+            })?;
+            stream.set_read_timeout(Some(TIMEOUT))?;
             stream.write_all(b"?")?;
             stream.read_exact(&mut [0])?;
             let from = stream.local_addr()?.to_string();
-            let shown = lab.ask(director, &["session", "list", "--client", &from])?;
+            let shown = lab.query(director, &["session", "list", "--client", &from])?;
             let backend =
                 shown["sessions"][0]["backend"].as_str().context("the session has no backend")?;
             Ok((stream, backend.to_owned()))
         })
     };
     let (mut idle, dead) = connect()?;
-    let (mut busy, _) = eventually("a second connection uses the same backend", SOON, || {
+    let (mut busy, _) = eventually("a second connection uses the same backend", TIMEOUT, || {
         let (stream, backend) = connect()?;
         ensure!(backend == dead, "{backend}");
         Ok((stream, backend))
     })?;
     // Take down the router's end of the backend's link, so that the backend's own kernel sends no resets.
     let link = dead.rsplit('/').next().context("the backend has no name")?;
-    let begun = Instant::now();
+    let started = Instant::now();
     lab.command_in(&router, "ip").args(["link", "set", link, "down"]).status()?;
     busy.write_all(b"!")?;
-    let said = busy.read(&mut [0]).map_err(|error| error.kind());
-    let took = begun.elapsed();
-    ensure!(said == Err(ErrorKind::ConnectionReset), "after {took:?}: {said:?}");
+    let result = busy.read(&mut [0]).map_err(|error| error.kind());
+    let took = started.elapsed();
+    ensure!(result == Err(ErrorKind::ConnectionReset), "after {took:?}: {result:?}");
     ensure!(took > Duration::from_secs(4), "reset too early, after {took:?}");
     // The client retransmits at growing intervals, and the reset answers a retransmission.
     ensure!(took < Duration::from_secs(15), "reset too late, after {took:?}");
     // An idle client is reset too.
-    let said = idle.read(&mut [0]).map_err(|error| error.kind());
-    ensure!(said == Err(ErrorKind::ConnectionReset), "idle: {said:?}");
+    let result = idle.read(&mut [0]).map_err(|error| error.kind());
+    ensure!(result == Err(ErrorKind::ConnectionReset), "idle: {result:?}");
     let (_, next) = connect()?;
     ensure!(next != dead, "a new connection went to the dead backend");
     lab.down()
@@ -238,9 +242,9 @@ fn toa_shows_client_address_to_unmodified_server() -> Result<()> {
     let directives = format!("access_log {} direct;", log.display());
     let www = file.parent().context("the path has no parent")?;
     let listen = "[::]:8081 ipv6only=off";
-    let _nginx = web::nginx_by(&lab, agent.command("nginx"), www, listen, &directives)?;
+    let _nginx = web::nginx_with_command(&lab, agent.command("nginx"), www, listen, &directives)?;
 
-    clients_are_named(&lab, 8081, &file, "toa")?;
+    check_client_addresses(&lab, 8081, &file, "toa")?;
     lab.down()
 }
 
@@ -249,7 +253,7 @@ fn toa_shows_client_address_to_unmodified_server() -> Result<()> {
 #[ignore = "a server for another test, which starts it"]
 fn serve() -> Result<()> {
     if std::env::var_os(SERVE).is_some() {
-        let _echo = Echo::here((Ipv6Addr::UNSPECIFIED, PORT).into())?;
+        let _echo = Echo::bind((Ipv6Addr::UNSPECIFIED, PORT).into())?;
         println!("ready");
         loop {
             std::thread::park();
@@ -258,14 +262,14 @@ fn serve() -> Result<()> {
     Ok(())
 }
 
-/// Tests direct server return with TCP, UDP and a real web server. Each entry of `ways` has JSON pointers into the
+/// Tests direct server return with TCP, UDP and a real web server. Each entry of `cases` has JSON pointers into the
 /// lab's description for a VIP and a backend address, and an optional kind of tunnel.
-fn answers_directly(ways: &[(&str, &str, Option<&str>)]) -> Result<()> {
+fn check_direct_return(cases: &[(&str, &str, Option<&str>)]) -> Result<()> {
     let lab = Lab::up_with(3, 1, 1, &["--families", "both"])?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let mode = |tunnel: Option<&str>| if tunnel.is_some() { "dsr-tunnel" } else { "dsr-l2" };
     let mut services = Vec::new();
-    for (vip, _, tunnel) in ways {
+    for (vip, _, tunnel) in cases {
         for (protocol, port) in [("tcp", PORT), ("udp", PORT), ("tcp", 80)] {
             let (vip, mode) = (address(&lab, vip)?, mode(*tunnel));
             services
@@ -276,29 +280,35 @@ fn answers_directly(ways: &[(&str, &str, Option<&str>)]) -> Result<()> {
     let mut server = agent.command(std::env::current_exe()?);
     server.args(["--exact", "forwarding::serve", "--ignored", "--nocapture"]).env(SERVE, "1");
     let mut server = Background::start(&mut server)?;
-    server.line(SOON, |line| line.contains("ready").then_some(()))?;
+    server.wait_for_line(TIMEOUT, |line| line.contains("ready").then_some(()))?;
     let (file, log) = (random_file(&lab)?, access_log(&lab));
     let directives = format!("access_log {} direct;", log.display());
     let www = file.parent().context("the path has no parent")?;
-    let nginx =
-        web::nginx_by(&lab, agent.command("nginx"), www, "[::]:80 ipv6only=off", &directives)?;
+    let nginx = web::nginx_with_command(
+        &lab,
+        agent.command("nginx"),
+        www,
+        "[::]:80 ipv6only=off",
+        &directives,
+    )?;
 
     let mut takeover = Takeover::new(&lab);
     let (mut exchanges, mut downloads) = (Vec::new(), Vec::new());
     for (protocol, port) in [("tcp", PORT), ("udp", PORT), ("tcp", 80)] {
-        let many = if port == 80 { 2 } else { ways.len() };
-        for (vip, server, tunnel) in ways.iter().take(many) {
+        let case_count = if port == 80 { 2 } else { cases.len() };
+        for (vip, server, tunnel) in cases.iter().take(case_count) {
             let to = SocketAddr::new(address(&lab, vip)?, port);
             let server = SocketAddr::new(address(&lab, server)?, port).to_string();
             let name = format!("{}-{protocol}-{port}", vip.replace(['/', '_'], "-"));
             let mut options =
-                [&AT_ONCE[..], &["--protocol", protocol, "--mode", mode(*tunnel)]].concat();
+                [&REPLICATE_IMMEDIATELY[..], &["--protocol", protocol, "--mode", mode(*tunnel)]]
+                    .concat();
             options.extend(tunnel.iter().flat_map(|tunnel| ["--tunnel", tunnel]));
             let name = name.trim_start_matches('-').to_owned();
             let (ip, port) = (to.ip().to_string(), to.port().to_string());
             listen_with(&lab, &name, &ip, &port, &server, &options)?;
             match (protocol, to.port()) {
-                ("tcp", 80) => downloads.push(takeover.begin(&name, || {
+                ("tcp", 80) => downloads.push(takeover.open(&name, || {
                     let download = Download::start(&client, to)?;
                     Ok((download.client, download))
                 })?),
@@ -313,17 +323,17 @@ fn answers_directly(ways: &[(&str, &str, Option<&str>)]) -> Result<()> {
             }
         }
     }
-    close(&lab, exchanges.iter().map(|(name, _)| name.as_str()))?;
+    drain_backends(&lab, exchanges.iter().map(|(name, _)| name.as_str()))?;
     let killed = takeover.kill()?;
     for (name, exchange) in exchanges {
         killed.finish(&name, exchange)?;
     }
     let clients: Vec<SocketAddr> = downloads.iter().map(|d| d.client).collect();
     for download in downloads {
-        killed.moved(download.client)?;
+        killed.wait_until_moved(download.client)?;
         download.finish(&file)?;
     }
-    logged(&log, &clients)?;
+    wait_until_logged(&log, &clients)?;
     drop((server, nginx, agent));
     lab.down()
 }
@@ -331,7 +341,7 @@ fn answers_directly(ways: &[(&str, &str, Option<&str>)]) -> Result<()> {
 #[test]
 fn tunnels_of_each_kind_outlive_their_director() -> Result<()> {
     // The last VIP of each family has a backend of the other family.
-    answers_directly(&[
+    check_direct_return(&[
         ("/spare_vips/0", "/backends/0/addr", Some("ipip")),
         ("/spare_vips/1", "/backends/0/addr", Some("gre")),
         ("/spare_vips/2", "/backends/0/addr", Some("gue")),
@@ -354,27 +364,28 @@ fn a_backend_without_its_agent_gets_no_connections() -> Result<()> {
     let mut server = agent.command(std::env::current_exe()?);
     server.args(["--exact", "forwarding::serve", "--ignored", "--nocapture"]).env(SERVE, "1");
     let mut server = Background::start(&mut server)?;
-    server.line(SOON, |line| line.contains("ready").then_some(()))?;
+    server.wait_for_line(TIMEOUT, |line| line.contains("ready").then_some(()))?;
     let other = SocketAddr::new(address(&lab, "/backends/1/addr")?, PORT);
     let _bare = Echo::start(&lab.text("/backends/1/netns")?, other)?;
 
     let director = &lab.directors()?[0];
-    let tell = |words: &[&str]| lab.holdfast(director, words)?.ok();
-    tell(&["group", "add", "two", "--interval", "500ms", "--timeout", "400ms"])?;
-    for (name, place) in [("b1", "/backends/0/addr"), ("b2", "/backends/1/addr")] {
-        let server = SocketAddr::new(address(&lab, place)?, PORT).to_string();
-        tell(&["backend", "add", "two", name, &server])?;
+    let holdfast = |args: &[&str]| lab.holdfast(director, args)?.ok();
+    holdfast(&["group", "add", "two", "--interval", "500ms", "--timeout", "400ms"])?;
+    for (name, pointer) in [("b1", "/backends/0/addr"), ("b2", "/backends/1/addr")] {
+        let server = SocketAddr::new(address(&lab, pointer)?, PORT).to_string();
+        holdfast(&["backend", "add", "two", name, &server])?;
     }
     let ip = vip.to_string();
     let listener = ["listener", "add", "two", "--vip", &ip, "--port", &port, "--group", "two"];
-    tell(&[&listener[..], &["--mode", "dsr-tunnel"]].concat())?;
+    holdfast(&[&listener[..], &["--mode", "dsr-tunnel"]].concat())?;
     // Before the deadline, the cluster will have been unchanged for ten seconds.
     eventually("the backend without an agent is unhealthy", Duration::from_secs(60), || {
-        let status = lab.ask(director, &["status"])?;
+        let status = lab.query(director, &["status"])?;
         let backends =
             status["cluster"]["backends"].as_array().context("the status has no backends")?;
-        let of = |name: &str| backends.iter().find(|b| b["group"] == "two" && b["name"] == name);
-        let (one, two) = (of("b1").context("b1")?, of("b2").context("b2")?);
+        let find_backend =
+            |name: &str| backends.iter().find(|b| b["group"] == "two" && b["name"] == name);
+        let (one, two) = (find_backend("b1").context("b1")?, find_backend("b2").context("b2")?);
         ensure!(one["healthy"] == true && two["healthy"] == false, "{one} {two}");
         ensure!(two.to_string().contains("does not answer for"), "{two}");
         Ok(())
@@ -388,7 +399,7 @@ fn a_backend_without_its_agent_gets_no_connections() -> Result<()> {
 
 #[test]
 fn dsr_l2_connections_survive_takeover() -> Result<()> {
-    answers_directly(&[
+    check_direct_return(&[
         ("/spare_vips/0", "/backends/0/lan/0", None),
         ("/spare_vips6/0", "/backends/0/lan/1", None),
     ])

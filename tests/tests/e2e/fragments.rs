@@ -7,33 +7,33 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::exchange::{Echo, Exchange};
-use holdfast_tests::service::{counted, listen_with};
+use holdfast_tests::service::{counter_value, listen_with};
 use holdfast_tests::{Lab, eventually, run};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const PORT: u16 = 9000;
 const DATAGRAM: usize = 4_000;
 
 /// Makes the router send a VIP's first fragments to one director, and later fragments to the other.
-fn divide(lab: &Lab, router: &str, vip: IpAddr) -> Result<()> {
+fn split_fragments(lab: &Lab, router: &str, vip: IpAddr) -> Result<()> {
     let (family, ip, later) = match vip {
         IpAddr::V4(_) => ("-4", "ip", "ip frag-off & 0x1fff != 0"),
         IpAddr::V6(_) => ("-6", "ip6", "frag frag-off != 0"),
     };
-    let tell = |words: &str| -> Result<String> {
-        run(Command::new("ip").args(["-n", router, family]).args(words.split(' ')), SOON)?.ok()
+    let run_ip = |args: &str| -> Result<String> {
+        run(Command::new("ip").args(["-n", router, family]).args(args.split(' ')), TIMEOUT)?.ok()
     };
-    let ways = eventually("the VIP has a route through each director", SOON, || {
-        let shown = tell(&format!("route show {vip}"))?;
+    let next_hops = eventually("the VIP has a route through each director", TIMEOUT, || {
+        let shown = run_ip(&format!("route show {vip}"))?;
         let words: Vec<&str> = shown.split_whitespace().collect();
-        let ways = words.windows(4).filter(|words| words[0] == "via" && words[2] == "dev");
-        let ways: Vec<String> = ways.map(|words| words.join(" ")).collect();
-        ensure!(ways.len() == 2, "{shown}");
-        Ok(ways)
+        let next_hops = words.windows(4).filter(|words| words[0] == "via" && words[2] == "dev");
+        let next_hops: Vec<String> = next_hops.map(|words| words.join(" ")).collect();
+        ensure!(next_hops.len() == 2, "{shown}");
+        Ok(next_hops)
     })?;
-    for (mark, way) in (1..).zip(&ways) {
-        tell(&format!("route add default {way} table 20{mark}"))?;
-        tell(&format!("rule add priority 10{mark} fwmark {mark} lookup 20{mark}"))?;
+    for (mark, next_hop) in (1..).zip(&next_hops) {
+        run_ip(&format!("route add default {next_hop} table 20{mark}"))?;
+        run_ip(&format!("rule add priority 10{mark} fwmark {mark} lookup 20{mark}"))?;
     }
     let rules = format!(
         "add table {ip} fragments; \
@@ -41,7 +41,7 @@ fn divide(lab: &Lab, router: &str, vip: IpAddr) -> Result<()> {
          add rule {ip} fragments arriving {ip} daddr {vip} meta mark set 1; \
          add rule {ip} fragments arriving {ip} daddr {vip} {later} meta mark set 2"
     );
-    run(lab.command_in(router, "nft").arg(rules), SOON)?.ok().map(|_| ())
+    run(lab.command_in(router, "nft").arg(rules), TIMEOUT)?.ok().map(|_| ())
 }
 
 #[test]
@@ -58,9 +58,9 @@ fn fragments_split_across_directors_are_forwarded() -> Result<()> {
         Echo::start(&backend, server)?;
         let (ip, port) = (vip.to_string(), PORT.to_string());
         listen_with(&lab, name, &ip, &port, &server.to_string(), &["--protocol", "udp"])?;
-        divide(&lab, &router, vip)?;
+        split_fragments(&lab, &router, vip)?;
         let exchange = Exchange::datagrams(&client, (vip, PORT).into(), DATAGRAM)?;
-        eventually("datagrams come back whole", SOON, || {
+        eventually("datagrams come back whole", TIMEOUT, || {
             ensure!(exchange.rounds() >= 100, "{} so far", exchange.rounds());
             Ok(())
         })?;
@@ -68,7 +68,7 @@ fn fragments_split_across_directors_are_forwarded() -> Result<()> {
     }
     let mut found = 0;
     for director in lab.directors()? {
-        let count = |of: &str| counted(&lab, &router, &director.metrics, of);
+        let count = |series: &str| counter_value(&lab, &router, &director.metrics, series);
         let forwarded = count("holdfast_core_events_total{event=\"fragments_forwarded\"}")?;
         ensure!(forwarded >= 200, "{} has forwarded {forwarded} fragments", director.id);
         found += count("holdfast_misses_total{result=\"found\"}")?;

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use holdfast_tests::{Lab, eventually, folder, run, script};
+use holdfast_tests::{Lab, eventually, run, script, temp_dir};
 
 /// Models an overloaded machine: the daemon stops waiting for its guard after three seconds, and must try again.
 #[test]
 fn director_recovers_after_slow_guard_start() -> Result<()> {
-    let dir = folder()?;
+    let dir = temp_dir()?;
     let (guard, slow) = (dir.path().join("guard"), dir.path().join("slow"));
     let real = holdfast_tests::binary("holdfast-guard");
     let text = format!(
@@ -18,10 +18,10 @@ fn director_recovers_after_slow_guard_start() -> Result<()> {
     );
     script(&guard, &text)?;
     // Use two directors, because a single director keeps serving without its guard.
-    let lab = Lab::up_guarded(2, 1, 1, &[], &guard)?;
+    let lab = Lab::up_with_guard(2, 1, 1, &[], &guard)?;
     let director = lab.directors()?.remove(0);
     let not_ready =
-        || -> Result<String> { Ok(lab.ask(&director, &["status"])?["not_ready"].to_string()) };
+        || -> Result<String> { Ok(lab.query(&director, &["status"])?["not_ready"].to_string()) };
     ensure!(not_ready()? == "[]", "the director is not ready: {}", not_ready()?);
 
     std::fs::write(&slow, "")?;
@@ -32,14 +32,14 @@ fn director_recovers_after_slow_guard_start() -> Result<()> {
     )?
     .ok()?;
     eventually("the daemon gives up on its guard", Duration::from_secs(60), || {
-        let said = not_ready()?;
-        ensure!(said.contains("did not hold its device"), "{said}");
+        let reasons = not_ready()?;
+        ensure!(reasons.contains("did not hold its device"), "{reasons}");
         Ok(())
     })?;
     std::fs::remove_file(&slow)?;
     eventually("the director serves again", Duration::from_secs(60), || {
-        let said = not_ready()?;
-        ensure!(said == "[]", "{said}");
+        let reasons = not_ready()?;
+        ensure!(reasons == "[]", "{reasons}");
         Ok(())
     })
 }

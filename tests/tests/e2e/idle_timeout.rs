@@ -12,7 +12,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use holdfast_tests::{Director, Lab, eventually, run, within};
+use holdfast_tests::{Director, Lab, eventually, in_netns, run};
 use nix::sys::socket::{setsockopt, sockopt};
 
 const IDLE: Duration = Duration::from_secs(8);
@@ -28,19 +28,19 @@ const CONNECTIONS: usize = 6;
 
 /// How an idle connection ended at one endpoint.
 #[derive(Debug)]
-struct End {
-    of: &'static str,
+struct ConnectionEnd {
+    side: &'static str,
     error: Option<ErrorKind>,
     /// Time since its last byte.
     after: Duration,
 }
 
 /// Waits in the background for the end of a connection that expects no more data.
-fn watch(of: &'static str, mut stream: TcpStream, ends: Sender<End>) {
+fn watch(side: &'static str, mut stream: TcpStream, ends: Sender<ConnectionEnd>) {
     let since = Instant::now();
     std::thread::spawn(move || {
         let error = stream.read(&mut [0]).err().map(|e| e.kind());
-        ends.send(End { of, error, after: since.elapsed() }).ok();
+        ends.send(ConnectionEnd { side, error, after: since.elapsed() }).ok();
     });
 }
 
@@ -52,7 +52,7 @@ fn vanish(stream: TcpStream) -> std::io::Result<()> {
 
 /// A backend that echoes each byte. The byte `c` means that the client will vanish. The byte `b` means that this end
 /// will, so its stream is handed to the test through `leaving`.
-fn serve(listener: TcpListener, ends: Sender<End>, leaving: Arc<Mutex<Vec<TcpStream>>>) {
+fn serve(listener: TcpListener, ends: Sender<ConnectionEnd>, leaving: Arc<Mutex<Vec<TcpStream>>>) {
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let (ends, leaving) = (ends.clone(), leaving.clone());
@@ -73,13 +73,13 @@ fn serve(listener: TcpListener, ends: Sender<End>, leaving: Arc<Mutex<Vec<TcpStr
 
 fn exchange(stream: &mut TcpStream, byte: u8) -> std::io::Result<()> {
     stream.write_all(&[byte])?;
-    let mut back = [0];
-    stream.read_exact(&mut back)?;
-    if back == [byte] { Ok(()) } else { Err(ErrorKind::InvalidData.into()) }
+    let mut reply = [0];
+    stream.read_exact(&mut reply)?;
+    if reply == [byte] { Ok(()) } else { Err(ErrorKind::InvalidData.into()) }
 }
 
 fn connect(netns: &str, to: SocketAddr) -> Result<TcpStream> {
-    within(netns, || {
+    in_netns(netns, || {
         let stream = TcpStream::connect_timeout(&to, Duration::from_secs(5))?;
         stream.set_read_timeout(Some(Duration::from_secs(60)))?;
         Ok(stream)
@@ -87,28 +87,28 @@ fn connect(netns: &str, to: SocketAddr) -> Result<TcpStream> {
 }
 
 /// A connection that exchanges a byte well within every idle timeout.
-struct InUse {
+struct ActiveConnection {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<std::io::Result<u32>>,
 }
 
-impl InUse {
-    fn start(mut stream: TcpStream) -> InUse {
+impl ActiveConnection {
+    fn start(mut stream: TcpStream) -> ActiveConnection {
         let stop = Arc::new(AtomicBool::new(false));
-        let told = stop.clone();
+        let stop_flag = stop.clone();
         let thread = std::thread::spawn(move || {
             let mut exchanges = 0;
-            while !told.load(Ordering::Relaxed) {
+            while !stop_flag.load(Ordering::Relaxed) {
                 exchange(&mut stream, b'u')?;
                 exchanges += 1;
                 let until = Instant::now() + IDLE / 2;
-                while Instant::now() < until && !told.load(Ordering::Relaxed) {
+                while Instant::now() < until && !stop_flag.load(Ordering::Relaxed) {
                     std::thread::sleep(Duration::from_millis(20));
                 }
             }
             Ok(exchanges)
         });
-        InUse { stop, thread }
+        ActiveConnection { stop, thread }
     }
 
     fn finish(self) -> Result<u32> {
@@ -119,7 +119,7 @@ impl InUse {
 }
 
 /// Checks that all surviving ends of a round are reset within `bound`, and not before the idle timeout.
-fn all_reset(ends: &Receiver<End>, expected: usize, bound: Duration) -> Result<()> {
+fn all_reset(ends: &Receiver<ConnectionEnd>, expected: usize, bound: Duration) -> Result<()> {
     let until = Instant::now() + bound;
     for n in 0..expected {
         let left = until.saturating_duration_since(Instant::now());
@@ -127,14 +127,19 @@ fn all_reset(ends: &Receiver<End>, expected: usize, bound: Duration) -> Result<(
             ends.recv_timeout(left).with_context(|| format!("only {n} of {expected} ends"))?;
         ensure!(end.error == Some(ErrorKind::ConnectionReset), "{end:?}");
         ensure!(end.after >= IDLE - Duration::from_millis(100), "too early: {end:?}");
-        println!("{} reset after {:.1} s", end.of, end.after.as_secs_f64());
+        println!("{} reset after {:.1} s", end.side, end.after.as_secs_f64());
     }
     Ok(())
 }
 
 /// Names of the directors that carry replicated sessions of a listener; fails until there are `expected`.
-fn carriers(lab: &Lab, ask: &Director, vip: &str, expected: usize) -> Result<Vec<String>> {
-    let shown = lab.ask(ask, &["session", "list", "--vip", vip])?;
+fn session_owners(
+    lab: &Lab,
+    director: &Director,
+    vip: &str,
+    expected: usize,
+) -> Result<Vec<String>> {
+    let shown = lab.query(director, &["session", "list", "--vip", vip])?;
     let all = shown["sessions"].as_array().context("expected a list")?;
     let open = all.iter().filter(|s| s["state"] == "established" && s["replicated"] == true);
     let names: Vec<String> =
@@ -154,7 +159,7 @@ fn abandoned_connections_are_reset_even_after_takeover() -> Result<()> {
     let (backend_ends, at_backend) = channel();
     let (client_ends, at_client) = channel();
     let backends_leaving = Arc::<Mutex<Vec<TcpStream>>>::default();
-    let listener = within(&backend, || Ok(TcpListener::bind((addr.as_str(), 7070))?))?;
+    let listener = in_netns(&backend, || Ok(TcpListener::bind((addr.as_str(), 7070))?))?;
     serve(listener, backend_ends, backends_leaving.clone());
     let directors = lab.directors()?;
     lab.holdfast(&directors[0], &["group", "add", "idle"])?.ok()?;
@@ -170,9 +175,10 @@ fn abandoned_connections_are_reset_even_after_takeover() -> Result<()> {
         exchange(&mut stream, b'u')?;
         Ok(stream)
     })?;
-    let in_use = vec![InUse::start(opened), InUse::start(connect(&client, to)?)];
+    let in_use =
+        vec![ActiveConnection::start(opened), ActiveConnection::start(connect(&client, to)?)];
     // Opens connections and makes one end of each vanish once nothing is in flight. Returns their directors.
-    let begin = |others: usize| -> Result<Vec<String>> {
+    let abandon_connections = |others: usize| -> Result<Vec<String>> {
         let mut leaving = Vec::new();
         for _ in 0..CONNECTIONS {
             let mut stream = connect(&client, to)?;
@@ -184,7 +190,7 @@ fn abandoned_connections_are_reset_even_after_takeover() -> Result<()> {
         }
         let expected = 2 * CONNECTIONS + others;
         let owners = eventually("all sessions are replicated", IDLE, || {
-            carriers(&lab, &directors[0], &vip, expected)
+            session_owners(&lab, &directors[0], &vip, expected)
         })?;
         leaving.append(&mut backends_leaving.lock().expect("no panic"));
         assert_eq!(leaving.len(), 2 * CONNECTIONS);
@@ -197,26 +203,27 @@ fn abandoned_connections_are_reset_even_after_takeover() -> Result<()> {
         exchange(&mut stream, b'u')?;
         Ok(stream)
     };
-    let both_there: Vec<TcpStream> = (0..CONNECTIONS).map(|_| idle()).collect::<Result<_>>()?;
+    let idle_connections: Vec<TcpStream> =
+        (0..CONNECTIONS).map(|_| idle()).collect::<Result<_>>()?;
     let since = Instant::now();
-    begin(in_use.len() + both_there.len())?;
+    abandon_connections(in_use.len() + idle_connections.len())?;
     all_reset(&at_client, CONNECTIONS, IDLE + BOUND)?;
     all_reset(&at_backend, CONNECTIONS, BOUND)?;
-    let over = IDLE + IDLE / 4 + Duration::from_secs(8);
+    let expiry_time = IDLE + IDLE / 4 + Duration::from_secs(8);
     eventually("the idle timeout and its margin have passed", IDLE + BOUND, || {
-        ensure!(since.elapsed() > over, "not yet");
+        ensure!(since.elapsed() > expiry_time, "not yet");
         Ok(())
     })?;
-    for mut stream in both_there {
+    for mut stream in idle_connections {
         exchange(&mut stream, b'u').context("an idle connection with two live ends was broken")?;
     }
 
     // Repeat, and kill the director that carries most of the connections.
-    let owners = begin(in_use.len())?;
+    let owners = abandon_connections(in_use.len())?;
     let names: BTreeSet<&String> = owners.iter().collect();
-    let most = names.into_iter().max_by_key(|name| owners.iter().filter(|o| o == name).count());
+    let busiest = names.into_iter().max_by_key(|name| owners.iter().filter(|o| o == name).count());
     let victim =
-        directors.iter().find(|d| Some(&d.id) == most).context("the owner is not in the lab")?;
+        directors.iter().find(|d| Some(&d.id) == busiest).context("the owner is not in the lab")?;
     println!("killing {}, which carries {owners:?}", victim.id);
     run(Command::new("kill").args(["-KILL", &victim.daemon.to_string()]), Duration::from_secs(5))?
         .ok()?;

@@ -24,7 +24,7 @@ fn all_family_combinations_survive_takeover() -> Result<()> {
     for address in [four, six] {
         Echo::start(&backend, (address, PORT).into())?;
     }
-    let ways = [
+    let cases = [
         ("six-six", address("/spare_vips6/0")?, six),
         ("six-four", address("/spare_vips6/1")?, four),
         ("four-six", address("/spare_vips/0")?, six),
@@ -32,7 +32,7 @@ fn all_family_combinations_survive_takeover() -> Result<()> {
     ];
     let mut takeover = Takeover::new(&lab);
     let mut exchanges = Vec::new();
-    for (name, vip, backend) in ways {
+    for (name, vip, backend) in cases {
         let (backend, to) =
             (SocketAddr::new(backend, PORT).to_string(), SocketAddr::new(vip, PORT));
         for protocol in ["tcp", "udp"] {
@@ -68,7 +68,7 @@ fn lab_workload_uses_both_families() -> Result<()> {
     .ok()?;
     let records: Vec<Value> = serde_json::from_slice(&std::fs::read(&records)?)?;
     // The first backend is configured with its IPv4 address, the second with its IPv6 address.
-    let met: BTreeSet<(bool, &str, &str)> = records
+    let combinations: BTreeSet<(bool, &str, &str)> = records
         .iter()
         .filter_map(|r| {
             let remote: SocketAddr = r["remote"].as_str()?.parse().ok()?;
@@ -79,7 +79,10 @@ fn lab_workload_uses_both_families() -> Result<()> {
         for backend in ["b1", "b2"] {
             for transport in ["tcp", "udp"] {
                 let combination = (v6, backend, transport);
-                ensure!(met.contains(&combination), "no connection used {combination:?}: {met:?}");
+                ensure!(
+                    combinations.contains(&combination),
+                    "no connection used {combination:?}: {combinations:?}"
+                );
             }
         }
     }

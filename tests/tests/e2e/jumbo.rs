@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use holdfast_tests::exchange::{Echo, Exchange};
 use holdfast_tests::service::listen_with;
 use holdfast_tests::takeover::Takeover;
-use holdfast_tests::{Lab, within};
+use holdfast_tests::{Lab, in_netns};
 
 const PORT: u16 = 9000;
 
@@ -34,15 +34,15 @@ fn jumbo_frames_outlive_their_director() -> Result<()> {
     killed.finish("udp", datagrams)?;
 
     // The client did not have to fragment them.
-    let cut = within(&client, || {
+    let fragments = in_netns(&client, || {
         let text = std::fs::read_to_string("/proc/thread-self/net/snmp")?;
         let mut lines = text.lines().filter(|line| line.starts_with("Ip:"));
         let (names, values) = lines.next().zip(lines.next()).context("no IP counters")?;
-        let mut both = names.split(' ').zip(values.split(' '));
-        let made =
-            both.find(|(name, _)| *name == "FragCreates").context("no FragCreates counter")?;
-        Ok(made.1.parse::<u64>()?)
+        let mut counters = names.split(' ').zip(values.split(' '));
+        let counter =
+            counters.find(|(name, _)| *name == "FragCreates").context("no FragCreates counter")?;
+        Ok(counter.1.parse::<u64>()?)
     })?;
-    ensure!(cut == 0, "{cut} fragments");
+    ensure!(fragments == 0, "{fragments} fragments");
     lab.down()
 }

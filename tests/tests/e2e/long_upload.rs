@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::service::listen_with;
-use holdfast_tests::{Lab, eventually, within};
+use holdfast_tests::{Lab, eventually, in_netns};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const PORT: u16 = 9000;
@@ -64,7 +64,7 @@ fn proxy_v2_carries_uploads_past_4_gib() -> Result<()> {
         ("six", "/spare_vips6/0", "/backends/0/addr6"),
     ] {
         let (vip, server) = (address(vip)?, SocketAddr::new(address(server)?, PORT));
-        let listener = within(&backend, || Ok(TcpListener::bind(server)?))?;
+        let listener = in_netns(&backend, || Ok(TcpListener::bind(server)?))?;
         // Health checks connect, too, and fail here without consequence.
         let (results, received) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
@@ -84,7 +84,7 @@ fn proxy_v2_carries_uploads_past_4_gib() -> Result<()> {
         )?;
         let stream = eventually("the listener accepts a connection", TIMEOUT, || {
             let service = SocketAddr::new(vip, PORT);
-            within(&client, || Ok(TcpStream::connect_timeout(&service, Duration::from_secs(2))?))
+            in_netns(&client, || Ok(TcpStream::connect_timeout(&service, Duration::from_secs(2))?))
         })?;
         upload(stream).with_context(|| {
             let errors = received.try_iter().filter_map(Result::err).map(|e| e.to_string());

@@ -4,12 +4,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use holdfast_tests::{Finished, binary, run};
+use holdfast_tests::{CommandOutput, binary, run};
 use serde_json::Value;
 
 const DEADLINE: Duration = Duration::from_secs(180);
 
-fn chaos(arguments: &[&str]) -> Result<Finished> {
+fn chaos(arguments: &[&str]) -> Result<CommandOutput> {
     let chaos = binary("holdfast-chaos");
     let folder = chaos.parent().context("the binary's path has no parent")?;
     run(Command::new(&chaos).args(["chaos", "--bin-dir"]).arg(folder).args(arguments), DEADLINE)
@@ -31,16 +31,16 @@ fn router_reshuffle_loses_no_connection() -> Result<()> {
     assert_eq!(report["verdict"], "pass");
     let fault = &report["faults"][0];
     assert_eq!((&fault["name"], &fault["happened"]), (&"reshuffle".into(), &1.into()));
-    for (age, fewest) in [(0, 100), (1, 50)] {
+    for (age, min_moved) in [(0, 100), (1, 50)] {
         let age = &fault["ages"][age];
-        assert!(age["moved"].as_u64() >= Some(fewest), "{fault:#}");
+        assert!(age["moved"].as_u64() >= Some(min_moved), "{fault:#}");
         assert_eq!((&age["lost"], &age["wrong_backend"]), (&0.into(), &0.into()), "{fault:#}");
     }
-    let ways = ["full-nat", "dnat", "dsr-l2", "dsr-ipip", "dsr-gre", "dsr-gue", "toa", "proxy-v2"];
-    for (place, mode) in ways.iter().enumerate() {
-        let of = &fault["modes"][place];
-        assert_eq!((&of["mode"], &of["lost"]), (&(*mode).into(), &0.into()), "{fault:#}");
-        assert!(of["taken_over"].as_u64() >= Some(1), "{fault:#}");
+    let modes = ["full-nat", "dnat", "dsr-l2", "dsr-ipip", "dsr-gre", "dsr-gue", "toa", "proxy-v2"];
+    for (index, mode) in modes.iter().enumerate() {
+        let result = &fault["modes"][index];
+        assert_eq!((&result["mode"], &result["lost"]), (&(*mode).into(), &0.into()), "{fault:#}");
+        assert!(result["taken_over"].as_u64() >= Some(1), "{fault:#}");
     }
     Ok(())
 }

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::agent::Agent;
-use holdfast_tests::answers::by_the_directors;
 use holdfast_tests::exchange::{Echo, Exchange};
+use holdfast_tests::reply_routes::route_replies_via_directors;
 use holdfast_tests::service::listen_with;
 use holdfast_tests::takeover::Takeover;
 use holdfast_tests::{Lab, eventually, run};
 use serde_json::{Value, json};
 
-const SOON: Duration = Duration::from_secs(40);
+const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The modes, each with a port of its own.
 const MODES: [(&str, u16); 4] =
@@ -29,15 +29,16 @@ struct Service {
 /// One service for each mode and family.
 fn services(lab: &Lab) -> Result<Vec<Service>> {
     let mut all = Vec::new();
-    for (lan, six) in ["", "6"].into_iter().enumerate() {
+    for (lan, suffix) in ["", "6"].into_iter().enumerate() {
         for (n, (mode, port)) in MODES.into_iter().enumerate() {
-            let at = |place: String| anyhow::Ok(SocketAddr::new(lab.text(&place)?.parse()?, port));
+            let socket_address =
+                |pointer: String| anyhow::Ok(SocketAddr::new(lab.text(&pointer)?.parse()?, port));
             let backend = match mode {
-                "dsr-l2" => at(format!("/backends/0/lan/{lan}"))?,
-                _ => at(format!("/backends/0/addr{six}"))?,
+                "dsr-l2" => socket_address(format!("/backends/0/lan/{lan}"))?,
+                _ => socket_address(format!("/backends/0/addr{suffix}"))?,
             };
-            let vip = at(format!("/spare_vips{six}/{n}"))?;
-            all.push(Service { name: format!("{mode}{six}"), mode, vip, backend });
+            let vip = socket_address(format!("/spare_vips{suffix}/{n}"))?;
+            all.push(Service { name: format!("{mode}{suffix}"), mode, vip, backend });
         }
     }
     Ok(all)
@@ -46,23 +47,23 @@ fn services(lab: &Lab) -> Result<Vec<Service>> {
 /// A machine's route to an address, including any learned path MTU.
 fn route(lab: &Lab, netns: &str, to: IpAddr) -> Result<Value> {
     let mut ip = lab.command_in(netns, "ip");
-    let text = run(ip.args(["-j", "route", "get", &to.to_string()]), SOON)?.ok()?;
+    let text = run(ip.args(["-j", "route", "get", &to.to_string()]), TIMEOUT)?.ok()?;
     Ok(serde_json::from_str::<Value>(&text)?[0].take())
 }
 
 /// Sets the MTU of a machine's route to an address.
-fn narrow(lab: &Lab, netns: &str, to: IpAddr, mtu: u64) -> Result<()> {
+fn set_route_mtu(lab: &Lab, netns: &str, to: IpAddr, mtu: u64) -> Result<()> {
     let route = route(lab, netns, to)?;
     let mut ip = lab.command_in(netns, "ip");
     ip.args(["route", "replace", &to.to_string(), "mtu", "lock", &mtu.to_string()]);
     ip.args(["dev", route["dev"].as_str().context("the route has no interface")?]);
     ip.args(route["gateway"].as_str().iter().flat_map(|gateway| ["via", gateway]));
-    run(&mut ip, SOON)?.ok().map(|_| ())
+    run(&mut ip, TIMEOUT)?.ok().map(|_| ())
 }
 
-fn goes_on(service: &Service, exchange: &Exchange) -> Result<()> {
+fn wait_for_progress(service: &Service, exchange: &Exchange) -> Result<()> {
     let before = exchange.rounds();
-    eventually(&format!("{} continues", service.name), SOON, || {
+    eventually(&format!("{} continues", service.name), TIMEOUT, || {
         ensure!(exchange.rounds() > before + 3, "the exchange has stalled");
         Ok(())
     })
@@ -74,7 +75,7 @@ fn every_mode_survives_shrinking_mtu_and_takeover() -> Result<()> {
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let (router, services) = (lab.text("/routers/0/netns")?, services(&lab)?);
     let (four, six) = (lab.text("/backends/0/addr")?, lab.text("/backends/0/addr6")?);
-    by_the_directors(&lab, &[&four, &six], DNAT)?;
+    route_replies_via_directors(&lab, &[&four, &six], DNAT)?;
     let direct = || services.iter().filter(|service| service.mode.starts_with("dsr"));
     let facts = direct().map(|Service { vip, mode, .. }| {
         json!({ "address": vip.ip(), "protocol": "tcp", "port": vip.port(), "mode": mode })
@@ -92,35 +93,38 @@ fn every_mode_survives_shrinking_mtu_and_takeover() -> Result<()> {
     let mut transfers = Vec::new();
     for service in &services {
         let exchange = takeover.exchange(&service.name, || Exchange::tcp(&client, service.vip))?;
-        goes_on(service, &exchange)?;
+        wait_for_progress(service, &exchange)?;
         transfers.push((service, exchange));
     }
     // The client learns an MTU only if its packets were larger.
     let client_learns = |service: &Service, exchange, mtu| {
-        eventually(&format!("the client of {} learns MTU {mtu}", service.name), SOON, || {
+        eventually(&format!("the client of {} learns MTU {mtu}", service.name), TIMEOUT, || {
             let route = route(&lab, &client, service.vip.ip())?;
-            ensure!(route["metrics"][0]["mtu"].as_u64().is_some_and(|is| is <= mtu), "{route}");
+            ensure!(
+                route["metrics"][0]["mtu"].as_u64().is_some_and(|learned| learned <= mtu),
+                "{route}"
+            );
             Ok(())
         })?;
-        goes_on(service, exchange)
+        wait_for_progress(service, exchange)
     };
 
     // Directors forward a router's ICMP errors. With `dsr-l2` there is no router on the path to the backend.
     for (service, exchange) in transfers.iter().filter(|(service, _)| service.mode != "dsr-l2") {
-        narrow(&lab, &router, service.backend.ip(), 6_000)?;
+        set_route_mtu(&lab, &router, service.backend.ip(), 6_000)?;
         client_learns(service, exchange, 6_000)?;
     }
     // Directors also generate these errors themselves.
     for (service, exchange) in &transfers {
         for director in lab.directors()? {
-            narrow(&lab, &director.netns, service.backend.ip(), 4_000)?;
+            set_route_mtu(&lab, &director.netns, service.backend.ip(), 4_000)?;
         }
         client_learns(service, exchange, 4_000)?;
     }
     // After a takeover, the new director reports the return path's MTU to the backend.
     let killed = takeover.kill()?;
     for (service, exchange) in transfers {
-        narrow(&lab, &router, exchange.client.ip(), 1_400)?;
+        set_route_mtu(&lab, &router, exchange.client.ip(), 1_400)?;
         killed.finish(&service.name, exchange)?;
     }
     drop(agent);

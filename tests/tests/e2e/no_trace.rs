@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::traces::Traces;
-use holdfast_tests::{Background, Lab, binary, eventually, folder, run, script};
+use holdfast_tests::{Background, Lab, binary, eventually, run, script, temp_dir};
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn nothing_since(before: &Traces) -> Result<()> {
+fn expect_no_leftovers(before: &Traces) -> Result<()> {
     eventually("everything is gone", Duration::from_secs(15), || {
-        let left = Traces::look()?.since(before);
+        let left = Traces::snapshot()?.since(before);
         ensure!(left.is_empty(), "left behind:\n{}", left.join("\n"));
         Ok(())
     })
@@ -19,16 +19,16 @@ fn nothing_since(before: &Traces) -> Result<()> {
 
 #[test]
 fn lab_down_leaves_nothing() -> Result<()> {
-    let before = Traces::look()?;
+    let before = Traces::snapshot()?;
     let lab = Lab::up(2, 1, 1)?;
-    ensure!(!Traces::look()?.since(&before).is_empty(), "a running lab was not detected");
+    ensure!(!Traces::snapshot()?.since(&before).is_empty(), "a running lab was not detected");
     lab.down()?;
-    nothing_since(&before)
+    expect_no_leftovers(&before)
 }
 
 #[test]
 fn ctrl_c_leaves_nothing() -> Result<()> {
-    let before = Traces::look()?;
+    let before = Traces::snapshot()?;
     let chaos = binary("holdfast-chaos");
     let dir = tempfile::tempdir()?;
     let mut command = Command::new(&chaos);
@@ -39,7 +39,7 @@ fn ctrl_c_leaves_nothing() -> Result<()> {
         .arg(dir.path().join("report.json"));
     let mut demo = Background::start(&mut command)?;
     eventually("the lab is starting", Duration::from_secs(60), || {
-        let now = Traces::look()?.since(&before);
+        let now = Traces::snapshot()?.since(&before);
         ensure!(now.iter().any(|t| t.starts_with("process: holdfastd")), "no daemon yet");
         Ok(())
     })?;
@@ -48,13 +48,13 @@ fn ctrl_c_leaves_nothing() -> Result<()> {
     drop(demo);
     drop(dir);
     assert_eq!(code, 130, "exit code after Ctrl-C");
-    nothing_since(&before)
+    expect_no_leftovers(&before)
 }
 
 #[test]
 fn failed_run_leaves_nothing() -> Result<()> {
-    let before = Traces::look()?;
-    let broken = folder()?;
+    let before = Traces::snapshot()?;
+    let broken = temp_dir()?;
     for name in ["holdfastd", "holdfast-guard", "holdfast"] {
         std::os::unix::fs::symlink(binary(name), broken.path().join(name))?;
     }
@@ -82,13 +82,13 @@ fn failed_run_leaves_nothing() -> Result<()> {
     let report: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(&path)?)?;
     assert_eq!(report["verdict"], "unknown");
     drop(broken);
-    nothing_since(&before)
+    expect_no_leftovers(&before)
 }
 
 #[test]
 fn run_that_cannot_start_leaves_nothing() -> Result<()> {
-    let before = Traces::look()?;
-    let empty = folder()?;
+    let before = Traces::snapshot()?;
+    let empty = temp_dir()?;
     let path = empty.path().join("report.json");
     std::fs::write(&path, "an old report")?;
     let mut command = Command::new(binary("holdfast-chaos"));
@@ -98,13 +98,13 @@ fn run_that_cannot_start_leaves_nothing() -> Result<()> {
     assert!(finished.stderr.contains("holdfastd is not in"), "{}", finished.stderr);
     assert!(!path.exists(), "the old report was not removed");
     drop(empty);
-    nothing_since(&before)
+    expect_no_leftovers(&before)
 }
 
 #[test]
 fn stale_lab_of_killed_test_is_removed() -> Result<()> {
-    let before = Traces::look()?;
-    let dir = folder()?;
+    let before = Traces::snapshot()?;
+    let dir = temp_dir()?;
     let chaos = binary("holdfast-chaos");
     let mut owner = Background::start(Command::new("sleep").arg("600"))?;
     let mut up = Command::new(&chaos);
@@ -113,16 +113,16 @@ fn stale_lab_of_killed_test_is_removed() -> Result<()> {
     up.args(["--modes", "--bin-dir"])
         .arg(chaos.parent().context("the binary's path has no parent")?);
     run(up.arg("--lab").arg(dir.path().join("lab.json")), Duration::from_secs(60))?.ok()?;
-    let stale = || run(Command::new(&chaos).args(["lab", "down", "--stale"]), SOON)?.ok();
+    let stale = || run(Command::new(&chaos).args(["lab", "down", "--stale"]), TIMEOUT)?.ok();
     stale()?;
     let namespace = |t: &String| t.starts_with("namespace: hf-x");
     ensure!(
-        Traces::look()?.since(&before).iter().any(namespace),
+        Traces::snapshot()?.since(&before).iter().any(namespace),
         "removed while its owner is alive"
     );
     owner.signal("KILL")?;
-    owner.wait(SOON)?;
+    owner.wait(TIMEOUT)?;
     stale()?;
     drop(dir);
-    nothing_since(&before)
+    expect_no_leftovers(&before)
 }

@@ -9,15 +9,15 @@ use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use holdfast_tests::answers::by_the_directors;
 use holdfast_tests::exchange::{Echo, Exchange};
-use holdfast_tests::service::{counted, listen_with};
-use holdfast_tests::{Director, Lab, eventually, run, within};
+use holdfast_tests::reply_routes::route_replies_via_directors;
+use holdfast_tests::service::{counter_value, listen_with};
+use holdfast_tests::{Director, Lab, eventually, in_netns, run};
 use serde_json::Value;
 
 /// The time within which an outage has to be reported.
-const REPORTED: Duration = Duration::from_secs(15);
-const SOON: Duration = Duration::from_secs(60);
+const REPORT_DEADLINE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const LIP_POOL: &str = "198.51.100.0/26";
 const DNAT_PORT: u16 = 9001;
@@ -26,7 +26,7 @@ const DNAT_PORT: u16 = 9001;
 fn repeat(netns: &str, pause_ms: u64, action: impl Fn() + Send + 'static) -> Sender<()> {
     let ((running, stop), netns) = (channel(), netns.to_owned());
     std::thread::spawn(move || {
-        within(&netns, move || {
+        in_netns(&netns, move || {
             let pause = Duration::from_millis(pause_ms);
             while stop.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
                 action();
@@ -52,9 +52,10 @@ struct Network {
 }
 
 impl Network {
-    fn run(&self, netns: &str, words: &str) -> Result<()> {
-        let (program, arguments) = words.split_once(' ').context("the command has no arguments")?;
-        run(self.lab.command_in(netns, program).args(arguments.split(' ')), SOON)?.ok().map(drop)
+    fn run(&self, netns: &str, command: &str) -> Result<()> {
+        let (program, arguments) =
+            command.split_once(' ').context("the command has no arguments")?;
+        run(self.lab.command_in(netns, program).args(arguments.split(' ')), TIMEOUT)?.ok().map(drop)
     }
 
     /// Replaces the test's filter on a hook of a machine. An empty rule removes it.
@@ -63,7 +64,7 @@ impl Network {
             "add table inet fault\ndelete table inet fault\n\
              table inet fault {{\nchain rules {{\ntype filter hook {hook} priority 0\n{rule}\n}}\n}}"
         );
-        run(self.lab.command_in(netns, "nft").arg(rules), SOON)?.ok().map(drop)
+        run(self.lab.command_in(netns, "nft").arg(rules), TIMEOUT)?.ok().map(drop)
     }
 
     /// Gives the router its correct configuration with these replacements.
@@ -76,7 +77,7 @@ impl Network {
         fs::write(folder.join("bird.conf"), text)?;
         let mut birdc = Command::new("birdc");
         let reply =
-            run(birdc.arg("-s").arg(folder.join("bird.ctl")).arg("configure"), SOON)?.ok()?;
+            run(birdc.arg("-s").arg(folder.join("bird.ctl")).arg("configure"), TIMEOUT)?.ok()?;
         ensure!(reply.contains("Reconfig"), "{reply}");
         Ok(())
     }
@@ -89,15 +90,15 @@ impl Network {
     }
 
     fn outages(&self, director: &Director) -> Result<Vec<Value>> {
-        let status = self.lab.ask(director, &["status"])?;
+        let status = self.lab.query(director, &["status"])?;
         status["cluster"]["outages"].as_array().cloned().context("the status has no outages")
     }
 
     fn metric(&self, director: &Director, series: &str) -> Result<u64> {
-        counted(&self.lab, &self.router, &director.metrics, series)
+        counter_value(&self.lab, &self.router, &director.metrics, series)
     }
 
-    fn no_outage(&self) -> Result<()> {
+    fn expect_no_outage(&self) -> Result<()> {
         self.directors.iter().try_for_each(|director| {
             let outages = self.outages(director)?;
             ensure!(outages.is_empty(), "{} reports {outages:?}", director.id);
@@ -108,7 +109,7 @@ impl Network {
     /// Waits until every director reports these kinds and texts, and no other kind.
     fn expect(&self, expected: &[(&str, &str)]) -> Result<()> {
         let (began, kinds) = (Instant::now(), BTreeSet::from_iter(expected.iter().map(|e| e.0)));
-        eventually(&format!("{kinds:?} is reported"), REPORTED, || {
+        eventually(&format!("{kinds:?} is reported"), REPORT_DEADLINE, || {
             self.directors.iter().try_for_each(|director| {
                 let outages = self.outages(director)?;
                 let has = |(kind, text): &(&str, &str)| {
@@ -132,23 +133,23 @@ impl Network {
         Ok(())
     }
 
-    fn recovers(&self) -> Result<()> {
-        eventually("the outages end", SOON, || {
-            self.no_outage()?;
+    fn wait_for_recovery(&self) -> Result<()> {
+        eventually("the outages end", TIMEOUT, || {
+            self.expect_no_outage()?;
             self.lab.holdfast(&self.directors[0], &["status", "--check-services"])?.ok().map(drop)
         })
     }
 
     /// Runs a planned change to its end. No director may report an outage meanwhile.
-    fn planned(&self, verb: &str) -> Result<()> {
+    fn run_planned_change(&self, verb: &str) -> Result<()> {
         let director = &self.directors[1];
         std::thread::scope(|scope| {
             let change = scope.spawn(|| {
                 self.lab.holdfast(director, &["node", verb, &director.id])?.ok()?;
-                self.lab.settled(director, SOON).map(drop)
+                self.lab.wait_until_settled(director, TIMEOUT).map(drop)
             });
-            let watched = eventually(verb, 2 * SOON, || {
-                let outage = self.no_outage();
+            let watched = eventually(verb, 2 * TIMEOUT, || {
+                let outage = self.expect_no_outage();
                 ensure!(outage.is_err() || change.is_finished(), "the change is in progress");
                 Ok(outage)
             });
@@ -163,21 +164,21 @@ fn network_faults_are_reported_with_cause_and_remedy() -> Result<()> {
     let lab = Lab::up_with(3, 1, 1, &["--families", "both"])?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let (vip, server) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
-    let at = |ip: &str, port| anyhow::Ok(SocketAddr::new(ip.parse()?, port));
-    by_the_directors(&lab, &[&server], DNAT_PORT)?;
+    let socket_address = |ip: &str, port| anyhow::Ok(SocketAddr::new(ip.parse()?, port));
+    route_replies_via_directors(&lab, &[&server], DNAT_PORT)?;
     let mut clients = Vec::new();
     for (name, mode, port) in [("nat", "full-nat", 9000), ("plain", "dnat", DNAT_PORT)] {
-        let (front, back) = (at(&vip, port)?, at(&server, port)?);
+        let (front, back) = (socket_address(&vip, port)?, socket_address(&server, port)?);
         Echo::start(&backend, back)?;
         listen_with(&lab, name, &vip, &port.to_string(), &back.to_string(), &["--mode", mode])?;
-        eventually("the listener is served", SOON, || Exchange::tcp(&client, front)?.finish())?;
+        eventually("the listener is served", TIMEOUT, || Exchange::tcp(&client, front)?.finish())?;
         let connect = move || drop(TcpStream::connect_timeout(&front, Duration::from_millis(300)));
         clients.push(repeat(&client, 100, connect));
     }
     // A UDP service that never answers. Its health check uses TCP.
-    let (front, back) = (at(&vip, 514)?, at(&server, 514)?);
+    let (front, back) = (socket_address(&vip, 514)?, socket_address(&server, 514)?);
     let (_sink, checks) =
-        within(&backend, || Ok((UdpSocket::bind(back)?, std::net::TcpListener::bind(back)?)))?;
+        in_netns(&backend, || Ok((UdpSocket::bind(back)?, std::net::TcpListener::bind(back)?)))?;
     // Connections that are not accepted would fill the backlog, and the checks would then fail.
     std::thread::spawn(move || checks.incoming().for_each(drop));
     listen_with(&lab, "syslog", &vip, "514", &back.to_string(), &["--protocol", "udp"])?;
@@ -189,15 +190,15 @@ fn network_faults_are_reported_with_cause_and_remedy() -> Result<()> {
     let bird = (folder.clone(), fs::read_to_string(folder.join("bird.conf"))?);
     let net = Network { lab, directors, router, backend, bird };
 
-    net.planned("drain")?;
-    net.planned("undrain")?;
+    net.run_planned_change("drain")?;
+    net.run_planned_change("undrain")?;
     unrouted_lips_and_one_small_mtu(&net)?;
-    lost_answers_and_small_mtus_without_bfd(&net)?;
+    lost_replies_and_small_mtus_without_bfd(&net)?;
     rejected_routes(&net, &vip)?;
     wrong_as_number(&net)?;
-    let closed = at(&vip, 9)?;
+    let closed = socket_address(&vip, 9)?;
     // One flow, so that one director receives all of it: up to 5,000 packets a second.
-    let socket = within(&client, || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+    let socket = in_netns(&client, || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
     let flood = repeat(&client, 10, move || {
         for _ in 0..50 {
             socket.send_to(b"flood", closed).ok();
@@ -205,7 +206,7 @@ fn network_faults_are_reported_with_cause_and_remedy() -> Result<()> {
     });
     drops_in_a_network_without_icmp(&net)?;
     drop(flood);
-    net.recovers()?;
+    net.wait_for_recovery()?;
     services_without_a_leader(&net)?;
     drop(clients);
     net.lab.down()
@@ -226,11 +227,11 @@ fn unrouted_lips_and_one_small_mtu(net: &Network) -> Result<()> {
     ensure!([unanswered("nat")?, unanswered("plain")?, unanswered("syslog")?] == [1, 0, 0]);
     net.filter(&net.router, "forward", "")?;
     net.set_mtu(&net.directors, 1500)?;
-    net.recovers()
+    net.wait_for_recovery()
 }
 
 /// Faults that health checks and the probes of VIPs and LIPs all pass.
-fn lost_answers_and_small_mtus_without_bfd(net: &Network) -> Result<()> {
+fn lost_replies_and_small_mtus_without_bfd(net: &Network) -> Result<()> {
     net.configure_router(&[("bfd on;", "bfd off;")])?;
     net.expect(&[("bfd_down", "d1: BFD to 10.71.1.1 is configured but not up")])?;
     ensure!(net.metric(&net.directors[0], "holdfast_bfd_sessions{state=\"down\"}")? == 1);
@@ -252,13 +253,13 @@ fn lost_answers_and_small_mtus_without_bfd(net: &Network) -> Result<()> {
     net.set_mtu(&net.directors, 1500)?;
     net.filter(&net.router, "forward", "")?;
     net.filter(&net.backend, "input", "")?;
-    net.recovers()
+    net.wait_for_recovery()
 }
 
 /// BGP is up and BIRD announces everything, but the router's policy accepts nothing.
 fn rejected_routes(net: &Network, vip: &str) -> Result<()> {
     net.configure_router(&[("import filter from_directors;", "import none;")])?;
-    eventually("the router has no route", SOON, || {
+    eventually("the router has no route", TIMEOUT, || {
         ensure!(
             net.run(&net.router, &format!("ip route get {vip}")).is_err(),
             "the route still exists"
@@ -266,7 +267,7 @@ fn rejected_routes(net: &Network, vip: &str) -> Result<()> {
         Ok(())
     })?;
     // Connections that began just before the routes went may be reported as unanswered, so other kinds are allowed.
-    eventually("VIPs and LIPs are reported", REPORTED, || {
+    eventually("VIPs and LIPs are reported", REPORT_DEADLINE, || {
         let outages = Value::from(net.outages(&net.directors[0])?).to_string();
         for text in [
             "d1, d2, d3: the routers do not deliver VIP 203.0.113.10, ",
@@ -280,7 +281,7 @@ fn rejected_routes(net: &Network, vip: &str) -> Result<()> {
     ensure!(net.lab.holdfast(&net.directors[0], &["status", "--check-services"])?.code == 5);
     ensure!(net.metric(&net.directors[0], "holdfast_outages{kind=\"vip_undelivered\"}")? == 1);
     net.configure_router(&[])?;
-    net.recovers()
+    net.wait_for_recovery()
 }
 
 fn wrong_as_number(net: &Network) -> Result<()> {
@@ -290,20 +291,20 @@ fn wrong_as_number(net: &Network) -> Result<()> {
         ("bgp_down", "Received: Bad peer AS"),
     ])?;
     net.configure_router(&[])?;
-    net.recovers()
+    net.wait_for_recovery()
 }
 
 fn drops_in_a_network_without_icmp(net: &Network) -> Result<()> {
     net.filter(&net.router, "forward", "meta l4proto { icmp, icmpv6 } drop")?;
-    eventually("the filter is noticed", REPORTED, || {
-        let warnings = net.lab.ask(&net.directors[0], &["status"])?["warnings"].to_string();
+    eventually("the filter is noticed", REPORT_DEADLINE, || {
+        let warnings = net.lab.query(&net.directors[0], &["status"])?["warnings"].to_string();
         let expected =
             |family| format!("d1, d2, d3: delivery of {family} VIPs and LIPs is not verified");
         ensure!(["IPv4", "IPv6"].iter().all(|f| warnings.contains(&expected(f))), "{warnings}");
         Ok(())
     })?;
     net.expect(&[("flood", "most packets are dropped as `no_listener`")])?;
-    let leading = |director| Ok(net.lab.ask(director, &["status"])?["leading_drop"].clone());
+    let leading = |director| Ok(net.lab.query(director, &["status"])?["leading_drop"].clone());
     let leading = net.directors.iter().map(leading).collect::<Result<Vec<Value>>>()?;
     ensure!(leading.iter().any(|drop| drop["reason"] == "no_listener"), "{leading:?}");
     net.filter(&net.router, "forward", "")
@@ -312,11 +313,11 @@ fn drops_in_a_network_without_icmp(net: &Network) -> Result<()> {
 /// The last director serves although it has lost the majority.
 fn services_without_a_leader(net: &Network) -> Result<()> {
     for director in &net.directors[1..] {
-        run(Command::new("kill").args(["-9", &director.daemon.to_string()]), SOON)?.ok()?;
+        run(Command::new("kill").args(["-9", &director.daemon.to_string()]), TIMEOUT)?.ok()?;
     }
     let survivor = &net.directors[0];
-    eventually("the service check passes without a leader", SOON, || {
-        let status = net.lab.ask(survivor, &["status", "--check-services"])?;
+    eventually("the service check passes without a leader", TIMEOUT, || {
+        let status = net.lab.query(survivor, &["status", "--check-services"])?;
         ensure!(status["cluster"]["leader"].is_null(), "there is a leader");
         ensure!(net.metric(survivor, "holdfast_member_up{director=\"d2\"}")? == 0, "d2 is up");
         Ok(())

@@ -8,20 +8,20 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::agent::Agent;
-use holdfast_tests::quic::{self, Quic};
+use holdfast_tests::quic::{self, QuicClient};
 use holdfast_tests::service::listen_with;
 use holdfast_tests::takeover::Takeover;
 use holdfast_tests::{Background, Lab, eventually, run};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Checks that HAProxy reports the client's own address and port.
-fn asks(lab: &Lab, netns: &str, vip: &str, port: &str) -> Result<()> {
-    eventually("HAProxy answers its client", SOON, || {
+fn check_client_address(lab: &Lab, netns: &str, vip: &str, port: &str) -> Result<()> {
+    eventually("HAProxy answers its client", TIMEOUT, || {
         let mut curl = lab.command_in(netns, "curl");
         curl.args(["-sS", "--fail", "--max-time", "2", "-w", "|%{local_ip} %{local_port}"]);
-        let said = run(curl.arg(format!("http://{vip}:{port}/")), SOON)?.ok()?;
-        let (seen, own) = said.split_once('|').context("curl printed no local address")?;
+        let output = run(curl.arg(format!("http://{vip}:{port}/")), TIMEOUT)?.ok()?;
+        let (seen, own) = output.split_once('|').context("curl printed no local address")?;
         ensure!(seen == own, "HAProxy sees {seen} instead of {own}");
         Ok(())
     })
@@ -48,12 +48,12 @@ fn haproxy_dns_and_quic_work_behind_vip() -> Result<()> {
     let (vip, server) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
     let agent = Agent::start(&lab, &backend, &[])?;
     let haproxy = haproxy(&lab, agent.command("haproxy"), &server)?;
-    for (port, told) in [("8082", "toa"), ("8083", "proxy-v2")] {
-        let options = ["--client-address", told];
-        listen_with(&lab, told, &vip, port, &format!("{server}:{port}"), &options)?;
-        asks(&lab, &client, &vip, port)?;
+    for (port, method) in [("8082", "toa"), ("8083", "proxy-v2")] {
+        let options = ["--client-address", method];
+        listen_with(&lab, method, &vip, port, &format!("{server}:{port}"), &options)?;
+        check_client_address(&lab, &client, &vip, port)?;
         // This is the only backend, so its request is routed back to itself.
-        asks(&lab, &backend, &vip, port)?;
+        check_client_address(&lab, &backend, &vip, port)?;
     }
 
     let mut dnsmasq = lab.command_in(&backend, "dnsmasq");
@@ -64,11 +64,11 @@ fn haproxy_dns_and_quic_work_behind_vip() -> Result<()> {
         .arg(format!("--listen-address={server}"));
     let _dnsmasq = Background::start(&mut dnsmasq)?;
     listen_with(&lab, "dns", &vip, "53", &format!("{server}:53"), &["--protocol", "udp"])?;
-    eventually("DNS answers", SOON, || {
+    eventually("DNS answers", TIMEOUT, || {
         let mut dig = lab.command_in(&client, "dig");
-        let asked = dig.args(["+short", "+time=1", "+tries=1", "holdfast.test"]);
-        let said = run(asked.arg(format!("@{vip}")), SOON)?.ok()?;
-        ensure!(said.trim() == "192.0.2.53", "{said}");
+        let command = dig.args(["+short", "+time=1", "+tries=1", "holdfast.test"]);
+        let output = run(command.arg(format!("@{vip}")), TIMEOUT)?.ok()?;
+        ensure!(output.trim() == "192.0.2.53", "{output}");
         Ok(())
     })?;
 
@@ -80,14 +80,14 @@ fn haproxy_dns_and_quic_work_behind_vip() -> Result<()> {
     lab.holdfast(&lab.directors()?[0], &["group", "set", "quic", "--health", "none"])?.ok()?;
     let to = SocketAddr::new(address(&vip)?, 443);
     let mut takeover = Takeover::new(&lab);
-    let connection = takeover.begin("QUIC", || {
-        let connection = Quic::start(&client, to, &trusted)?;
+    let connection = takeover.open("QUIC", || {
+        let connection = QuicClient::start(&client, to, &trusted)?;
         Ok((connection.client, connection))
     })?;
     let killed = takeover.kill()?;
-    killed.moved(connection.client)?;
+    killed.wait_until_moved(connection.client)?;
     let before = connection.rounds();
-    eventually("QUIC continues", SOON, || {
+    eventually("QUIC continues", TIMEOUT, || {
         ensure!(connection.rounds() >= before + 50, "{} rounds", connection.rounds() - before);
         Ok(())
     })?;

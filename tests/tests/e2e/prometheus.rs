@@ -7,11 +7,11 @@ use anyhow::{Context, Result, ensure};
 use holdfast_tests::{Background, Lab, eventually, run, web};
 use serde_json::Value;
 
-const SOON: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const REQUESTS: u64 = 200;
 
 /// Asks Prometheus for one number: the value of an expression that yields a single sample.
-fn number(lab: &Lab, netns: &str, expression: &str) -> Result<f64> {
+fn query_value(lab: &Lab, netns: &str, expression: &str) -> Result<f64> {
     let url = "http://127.0.0.1:9090/api/v1/query";
     let body = web::get(lab.command_in(netns, "curl"), url, &[&format!("query={expression}")])?;
     let answer: Value = serde_json::from_str(&body)?;
@@ -49,8 +49,8 @@ fn counters_agree_with_the_clients() -> Result<()> {
         .arg(format!("--storage.tsdb.path={}", lab.dir().join("tsdb").display()))
         .arg("--web.listen-address=127.0.0.1:9090");
     let _prometheus = Background::start(&mut command)?;
-    eventually("all directors are scraped", SOON, || {
-        let up = number(&lab, &router, "sum(up{job=\"holdfast\"})")?;
+    eventually("all directors are scraped", TIMEOUT, || {
+        let up = query_value(&lab, &router, "sum(up{job=\"holdfast\"})")?;
         ensure!(up == directors.len() as f64, "{up} directors are up");
         Ok(())
     })?;
@@ -93,7 +93,7 @@ fn counters_agree_with_the_clients() -> Result<()> {
         Ok(text.lines().filter(|l| l.ends_with("200")).count() as u64)
     };
     let mut served = 0;
-    eventually("the page is served", SOON, || {
+    eventually("the page is served", TIMEOUT, || {
         served += fetch(1)?;
         ensure!(served == 1, "no page");
         Ok(())
@@ -101,13 +101,13 @@ fn counters_agree_with_the_clients() -> Result<()> {
 
     // Directors publish their counters asynchronously and Prometheus scrapes once a second, so wait for the expected
     // value. Counters never decrease, so an overcount still fails.
-    let of_pages = |metric: &str, labels: &str| -> Result<f64> {
-        number(&lab, &router, &format!("sum({metric}{{{labels}}})"))
+    let sum_metric = |metric: &str, labels: &str| -> Result<f64> {
+        query_value(&lab, &router, &format!("sum({metric}{{{labels}}})"))
     };
-    let opened = || of_pages("holdfast_sessions_opened_total", "protocol=\"tcp\"");
-    let bytes = || of_pages("holdfast_bytes_total", "direction=\"to_client\"");
+    let opened = || sum_metric("holdfast_sessions_opened_total", "protocol=\"tcp\"");
+    let bytes = || sum_metric("holdfast_bytes_total", "direction=\"to_client\"");
     let body = 20_000.0;
-    eventually("the first page is counted", SOON, || {
+    eventually("the first page is counted", TIMEOUT, || {
         let (sessions, bytes) = (opened()?, bytes()?);
         ensure!(sessions >= 1.0 && bytes > body, "{sessions} sessions, {bytes} bytes");
         Ok(())
@@ -115,7 +115,7 @@ fn counters_agree_with_the_clients() -> Result<()> {
     let (sessions_before, bytes_before) = (opened()?, bytes()?);
     ensure!(fetch(REQUESTS)? == REQUESTS, "a request failed");
     let requests = REQUESTS as f64;
-    eventually("every request is counted", SOON, || {
+    eventually("every request is counted", TIMEOUT, || {
         let (sessions, bytes) = (opened()? - sessions_before, bytes()? - bytes_before);
         ensure!(sessions == requests, "{sessions} sessions for {requests} requests");
         ensure!(
@@ -126,14 +126,18 @@ fn counters_agree_with_the_clients() -> Result<()> {
         Ok(())
     })?;
     // All traffic belongs to one listener and one backend, whichever path it took.
-    eventually("listener and backend have carried everything", SOON, || {
+    eventually("listener and backend have carried everything", TIMEOUT, || {
         let all = (opened()?, bytes()?);
-        for (of, labels) in [("listener", "listener=\"pages\""), ("backend", "backend=\"b1\"")] {
-            let of_one = |what: &str, more: &str| {
-                of_pages(&format!("holdfast_{of}_{what}_total"), &format!("{labels}{more}"))
+        for (scope, labels) in [("listener", "listener=\"pages\""), ("backend", "backend=\"b1\"")] {
+            let scope_total = |counter: &str, extra_labels: &str| {
+                sum_metric(
+                    &format!("holdfast_{scope}_{counter}_total"),
+                    &format!("{labels}{extra_labels}"),
+                )
             };
-            let counted = (of_one("sessions_opened", "")?, of_one("bytes", ",from=\"backend\"")?);
-            ensure!(counted == all, "{of}: {counted:?} of {all:?}");
+            let totals =
+                (scope_total("sessions_opened", "")?, scope_total("bytes", ",from=\"backend\"")?);
+            ensure!(totals == all, "{scope}: {totals:?} of {all:?}");
         }
         Ok(())
     })?;

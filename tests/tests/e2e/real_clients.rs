@@ -6,10 +6,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use holdfast_tests::service::{carrier, client_of, listen};
+use holdfast_tests::service::{client_of, listen, session_owner};
 use holdfast_tests::{Background, Lab, eventually, run, web};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 struct Keys {
     host: PathBuf,
@@ -21,7 +21,7 @@ fn make_keys(dir: &Path) -> Result<Keys> {
         let path = dir.join(name);
         run(
             Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&path),
-            SOON,
+            TIMEOUT,
         )?
         .ok()?;
         Ok(path)
@@ -48,7 +48,7 @@ fn sshd(lab: &Lab, netns: &str, addr: &str, keys: &Keys) -> Result<Background> {
     let start =
         "mount -t tmpfs tmpfs /run && mkdir /run/sshd && exec /usr/sbin/sshd -D -e -f \"$0\"";
     let mut sshd = Background::start(command.arg("-c").arg(start).arg(config))?;
-    sshd.line(SOON, |line| line.contains("Server listening").then_some(()))?;
+    sshd.wait_for_line(TIMEOUT, |line| line.contains("Server listening").then_some(()))?;
     Ok(sshd)
 }
 
@@ -87,7 +87,7 @@ fn ssh_curl_and_iperf3_outlive_their_director() -> Result<()> {
         Command::new("dd")
             .args(["if=/dev/urandom", "bs=1M", "count=256", "status=none"])
             .arg(format!("of={}", file.display())),
-        SOON,
+        TIMEOUT,
     )?
     .ok()?;
     let _nginx = web::nginx(&lab, &backend, &www, &format!("{addr}:8081"), "limit_rate 16m;")?;
@@ -99,17 +99,17 @@ fn ssh_curl_and_iperf3_outlive_their_director() -> Result<()> {
     let mut shell = eventually("ssh connects", Duration::from_secs(30), || {
         let mut shell = Background::start(&mut ssh(&lab, &client, &vip, &keys))?;
         shell.type_line("echo ready-$((40+2))")?;
-        shell.line(Duration::from_secs(5), |l| l.contains("ready-42").then_some(()))?;
+        shell.wait_for_line(Duration::from_secs(5), |l| l.contains("ready-42").then_some(()))?;
         Ok(shell)
     })?;
     shell.type_line("echo before:$$:")?;
-    let before = shell.line(SOON, |l| shell_pid(l, "before"))?;
+    let before = shell.wait_for_line(TIMEOUT, |l| shell_pid(l, "before"))?;
 
-    let got = lab.dir().join("got");
+    let downloaded = lab.dir().join("got");
     let mut curl = Background::start(
         lab.command_in(&client, "curl")
             .args(["-sS", "--fail", "-o"])
-            .arg(&got)
+            .arg(&downloaded)
             .arg(format!("http://{vip}:8081/large")),
     )?;
     let mut iperf_client = lab.command_in(&client, "iperf3");
@@ -125,17 +125,17 @@ fn ssh_curl_and_iperf3_outlive_their_director() -> Result<()> {
     ]))?;
 
     let port = client_of(&lab, &client, &vip, 22)?;
-    let victim = eventually("the session is replicated", SOON, || carrier(&lab, &port))?;
-    eventually("downloads and streams are old enough", SOON, || {
+    let victim = eventually("the session is replicated", TIMEOUT, || session_owner(&lab, &port))?;
+    eventually("downloads and streams are old enough", TIMEOUT, || {
         for service in [8081, 5201] {
-            carrier(&lab, &client_of(&lab, &client, &vip, service)?)?;
+            session_owner(&lab, &client_of(&lab, &client, &vip, service)?)?;
         }
         Ok(())
     })?;
-    run(Command::new("kill").args(["-KILL", &victim.daemon.to_string()]), SOON)?.ok()?;
+    run(Command::new("kill").args(["-KILL", &victim.daemon.to_string()]), TIMEOUT)?.ok()?;
 
     shell.type_line("echo after:$$:")?;
-    let after = shell.line(SOON, |l| shell_pid(l, "after"))?;
+    let after = shell.wait_for_line(TIMEOUT, |l| shell_pid(l, "after"))?;
     assert_eq!(before, after, "the line after the crash reached another shell");
     let survivor = lab
         .directors()?
@@ -143,9 +143,9 @@ fn ssh_curl_and_iperf3_outlive_their_director() -> Result<()> {
         .find(|d| d.id != victim.id)
         .context("the lab has no other director")?;
     // The victim's kernel may have forwarded that line after the daemon died. Later lines go through a survivor.
-    eventually("the CLI shows the new owner", SOON, || {
+    eventually("the CLI shows the new owner", TIMEOUT, || {
         shell.type_line("true")?;
-        let shown = lab.ask(&survivor, &["session", "list", "--client", &port])?;
+        let shown = lab.query(&survivor, &["session", "list", "--client", &port])?;
         match shown["sessions"][0]["director"].as_str() {
             Some(name) if name != victim.id => Ok(()),
             other => bail!("the session is at {other:?}"),
@@ -153,7 +153,7 @@ fn ssh_curl_and_iperf3_outlive_their_director() -> Result<()> {
     })?;
 
     assert_eq!(curl.wait(Duration::from_secs(60))?, 0, "curl failed");
-    assert!(fs::read(&got)? == fs::read(&file)?, "the download is damaged");
+    assert!(fs::read(&downloaded)? == fs::read(&file)?, "the download is damaged");
     assert_eq!(iperf.wait(Duration::from_secs(60))?, 0, "iperf3 failed");
     drop(shell);
     lab.down()

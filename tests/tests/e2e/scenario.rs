@@ -7,16 +7,16 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use holdfast_tests::{Finished, binary, run};
+use holdfast_tests::{CommandOutput, binary, run};
 use serde_json::Value;
 
 const DEADLINE: Duration = Duration::from_secs(300);
 
-fn scenario(report: &Path, extra: &[&str]) -> Result<Finished> {
+fn scenario(report: &Path, extra: &[&str]) -> Result<CommandOutput> {
     one_step("kill-daemon", report, extra)
 }
 
-fn one_step(step: &str, report: &Path, extra: &[&str]) -> Result<Finished> {
+fn one_step(step: &str, report: &Path, extra: &[&str]) -> Result<CommandOutput> {
     let chaos = binary("holdfast-chaos");
     run(
         Command::new(&chaos)
@@ -80,8 +80,8 @@ fn director_with_damaged_log_rejoins_without_loss() -> Result<()> {
 fn controls_report_fail_and_unknown() -> Result<()> {
     std::thread::scope(|scope| {
         let lossy = scope.spawn(without_replication_connections_are_lost);
-        let calm = scope.spawn(without_a_fault_nothing_is_known);
-        for control in [lossy, calm] {
+        let faultless = scope.spawn(verdict_is_unknown_without_fault);
+        for control in [lossy, faultless] {
             control.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         }
         Ok(())
@@ -100,7 +100,7 @@ fn without_replication_connections_are_lost() -> Result<()> {
     Ok(())
 }
 
-fn without_a_fault_nothing_is_known() -> Result<()> {
+fn verdict_is_unknown_without_fault() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let path = dir.path().join("report.json");
     let finished = scenario(&path, &["--seed", "13", "--no-inject"])?;

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::exchange::{Echo, Exchange};
-use holdfast_tests::service::{carrier, counted};
+use holdfast_tests::service::{counter_value, session_owner};
 use holdfast_tests::takeover::Takeover;
 use holdfast_tests::{Lab, eventually, run};
 
-const SOON: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const PORT: u16 = 9000;
 
 fn address(lab: &Lab, pointer: &str) -> Result<IpAddr> {
@@ -18,9 +18,9 @@ fn address(lab: &Lab, pointer: &str) -> Result<IpAddr> {
 }
 
 /// Runs a command in a namespace.
-fn inside(lab: &Lab, netns: &str, command: &str) -> Result<String> {
+fn run_in(lab: &Lab, netns: &str, command: &str) -> Result<String> {
     let (program, words) = command.split_once(' ').context("the command has no arguments")?;
-    run(lab.command_in(netns, program).args(words.split(' ')), SOON)?.ok()
+    run(lab.command_in(netns, program).args(words.split(' ')), TIMEOUT)?.ok()
 }
 
 fn holdfast(lab: &Lab, command: &str) -> Result<String> {
@@ -35,8 +35,8 @@ fn serve(lab: &Lab, name: &str, vip: IpAddr, backend: IpAddr) -> Result<SocketAd
     holdfast(lab, &format!("listener add {name} {options}"))?;
     let (router, directors) = (lab.text("/routers/0/netns")?, lab.directors()?);
     let family = if vip.is_ipv6() { "-6" } else { "-4" };
-    eventually("all directors announce the VIP", SOON, || {
-        let route = inside(lab, &router, &format!("ip {family} route show {vip}"))?;
+    eventually("all directors announce the VIP", TIMEOUT, || {
+        let route = run_in(lab, &router, &format!("ip {family} route show {vip}"))?;
         ensure!(route.matches(" dev d").count() == directors.len(), "{route}");
         Ok(())
     })?;
@@ -44,9 +44,9 @@ fn serve(lab: &Lab, name: &str, vip: IpAddr, backend: IpAddr) -> Result<SocketAd
 }
 
 /// Waits until each exchange has completed more rounds.
-fn progress(what: &str, exchanges: &[Exchange]) -> Result<()> {
+fn wait_for_progress(description: &str, exchanges: &[Exchange]) -> Result<()> {
     let before: Vec<u64> = exchanges.iter().map(Exchange::rounds).collect();
-    eventually(what, SOON, || {
+    eventually(description, TIMEOUT, || {
         for (exchange, before) in exchanges.iter().zip(&before) {
             ensure!(exchange.rounds() >= before + 10, "{} stalls", exchange.client);
         }
@@ -59,13 +59,13 @@ fn fast_lane_forwards(lab: &Lab) -> Result<()> {
     let packets = || -> Result<u64> {
         let mut sum = 0;
         for director in lab.directors()? {
-            let status = lab.ask(&director, &["status"])?;
+            let status = lab.query(&director, &["status"])?;
             sum += status["fast_lane"]["packets"].as_u64().context("no fast lane in the status")?;
         }
         Ok(sum)
     };
     let before = packets()?;
-    eventually("the fast lane forwards", SOON, || {
+    eventually("the fast lane forwards", TIMEOUT, || {
         ensure!(packets()? > before + 1_000, "the workers forward everything");
         Ok(())
     })
@@ -76,10 +76,10 @@ fn neighbours_and_local_backends_survive_changes_and_takeover() -> Result<()> {
     let lab = Lab::up_with(3, 1, 1, &["--bridge", "--families", "both"])?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let (router, directors) = (lab.text("/routers/0/netns")?, lab.directors()?);
-    let everywhere = SocketAddr::from((Ipv6Addr::UNSPECIFIED, PORT));
+    let wildcard = SocketAddr::from((Ipv6Addr::UNSPECIFIED, PORT));
 
     // The first connections of a client that no director has resolved yet lose no packet.
-    Echo::start(&backend, everywhere)?;
+    Echo::start(&backend, wildcard)?;
     let mut services = Vec::new();
     for (name, vip, server) in [
         ("near4", "/spare_vips/0", "/backends/0/lan/0"),
@@ -87,7 +87,7 @@ fn neighbours_and_local_backends_survive_changes_and_takeover() -> Result<()> {
     ] {
         services.push(serve(&lab, name, address(&lab, vip)?, address(&lab, server)?)?);
     }
-    let known = inside(&lab, &directors[0].netns, "ip neigh show to 10.72.0.0/16")?;
+    let known = run_in(&lab, &directors[0].netns, "ip neigh show to 10.72.0.0/16")?;
     ensure!(known.is_empty(), "the client is known already: {known}");
     let mut takeover = Takeover::new(&lab);
     let mut exchanges = Vec::new();
@@ -96,33 +96,33 @@ fn neighbours_and_local_backends_survive_changes_and_takeover() -> Result<()> {
     }
     for director in &directors {
         let reason = "holdfast_dropped_packets_total{reason=\"no_route\"}";
-        let dropped = counted(&lab, &router, &director.metrics, reason)?;
+        let dropped = counter_value(&lab, &router, &director.metrics, reason)?;
         ensure!(dropped == 0, "{} dropped {dropped} packets without a next hop", director.id);
     }
 
     // From here on only direct delivery reaches the client.
     let chain = "chain forward { type filter hook forward priority 0; oifname c1 drop; }";
-    inside(&lab, &router, &format!("nft table inet direct {{ {chain}; }}"))?;
-    progress("the client is served directly", &exchanges)?;
+    run_in(&lab, &router, &format!("nft table inet direct {{ {chain}; }}"))?;
+    wait_for_progress("the client is served directly", &exchanges)?;
     fast_lane_forwards(&lab)?;
 
     // Neither machine announces its new MAC address.
-    inside(&lab, &client, "ip link set data0 address 02:00:00:00:00:c1")?;
-    inside(&lab, &backend, "ip link set data0 address 02:00:00:00:00:b1")?;
-    progress("directors follow the new MAC addresses", &exchanges)?;
+    run_in(&lab, &client, "ip link set data0 address 02:00:00:00:00:c1")?;
+    run_in(&lab, &backend, "ip link set data0 address 02:00:00:00:00:b1")?;
+    wait_for_progress("directors follow the new MAC addresses", &exchanges)?;
     fast_lane_forwards(&lab)?;
 
     // Each survivor has a backend, so whichever one takes a connection over may be its host.
-    let victim = eventually("the session is replicated", SOON, || {
-        carrier(&lab, &exchanges[0].client.to_string())
+    let victim = eventually("the session is replicated", TIMEOUT, || {
+        session_owner(&lab, &exchanges[0].client.to_string())
     })?;
     let survivors: Vec<usize> = (0..3).filter(|n| directors[*n].id != victim.id).collect();
-    for (place, number) in (1..).zip(&survivors) {
-        Echo::start(&directors[*number].netns, everywhere)?;
+    for (vip_index, number) in (1..).zip(&survivors) {
+        Echo::start(&directors[*number].netns, wildcard)?;
         for (vips, key) in [("spare_vips", "addr"), ("spare_vips6", "addr6")] {
             let own = address(&lab, &format!("/directors/{number}/{key}"))?;
-            let vip = address(&lab, &format!("/{vips}/{place}"))?;
-            let service = serve(&lab, &format!("local{place}-{key}"), vip, own)?;
+            let vip = address(&lab, &format!("/{vips}/{vip_index}"))?;
+            let service = serve(&lab, &format!("local{vip_index}-{key}"), vip, own)?;
             exchanges.push(takeover.exchange("TCP", || Exchange::tcp(&client, service))?);
         }
     }
@@ -137,18 +137,21 @@ fn neighbours_and_local_backends_survive_changes_and_takeover() -> Result<()> {
 
     let killed = takeover.kill()?;
     for exchange in &exchanges {
-        killed.moved(exchange.client)?;
+        killed.wait_until_moved(exchange.client)?;
     }
     // Each survivor in turn carries all connections, those to its own backend included.
     for number in &survivors {
         for (key, vips) in [("addr", "spare_vips"), ("addr6", "spare_vips6")] {
             let via = lab.text(&format!("/directors/{number}/{key}"))?;
-            for place in 0..3 {
-                let vip = lab.text(&format!("/{vips}/{place}"))?;
-                inside(&lab, &router, &format!("ip route replace {vip} via {via} metric 1"))?;
+            for vip_index in 0..3 {
+                let vip = lab.text(&format!("/{vips}/{vip_index}"))?;
+                run_in(&lab, &router, &format!("ip route replace {vip} via {via} metric 1"))?;
             }
         }
-        progress(&format!("{} carries all connections", directors[*number].id), &exchanges)?;
+        wait_for_progress(
+            &format!("{} carries all connections", directors[*number].id),
+            &exchanges,
+        )?;
     }
     exchanges.into_iter().try_for_each(Exchange::finish)?;
     lab.down()

@@ -10,7 +10,7 @@ use holdfast_tests::exchange::{Echo, Exchange};
 use holdfast_tests::service::listen_with;
 use holdfast_tests::{Background, Lab, binary, eventually, run};
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn clients_and_backends_are_behind_different_interfaces() -> Result<()> {
@@ -18,7 +18,7 @@ fn clients_and_backends_are_behind_different_interfaces() -> Result<()> {
     let director = lab.directors()?.remove(0);
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let vip = lab.text("/spare_vips/0")?;
-    let ip = |words: &str| run(Command::new("ip").args(words.split(' ')), SOON)?.ok();
+    let ip = |args: &str| run(Command::new("ip").args(args.split(' ')), TIMEOUT)?.ok();
     ip(&format!(
         "link add inside netns {} type veth peer name inside netns {backend}",
         director.netns
@@ -29,13 +29,13 @@ fn clients_and_backends_are_behind_different_interfaces() -> Result<()> {
         // Disable checksum offload, or AF_XDP would see incomplete checksums.
         run(
             lab.command_in(netns, "ethtool").args(["-K", "inside", "tx", "off", "gro", "on"]),
-            SOON,
+            TIMEOUT,
         )?
         .ok()?;
     }
     ip(&format!("-n {backend} route add 198.51.100.0/26 via 10.80.0.1"))?;
 
-    director.end_daemon(SOON)?;
+    director.stop_daemon(TIMEOUT)?;
     let folder =
         Path::new(&director.admin_socket).parent().context("the socket path has no parent")?;
     let file = folder.join("node.toml");
@@ -50,12 +50,12 @@ fn clients_and_backends_are_behind_different_interfaces() -> Result<()> {
         command.arg("--config").arg(&file).args(more);
         command
     };
-    let said = run(&mut daemon(&["--install-rules"]), SOON)?.ok()?;
-    ensure!(said.contains("and inside lookup"), "{said}");
+    let output = run(&mut daemon(&["--install-rules"]), TIMEOUT)?.ok()?;
+    ensure!(output.contains("and inside lookup"), "{output}");
     let start = || -> Result<Background> {
         let started = Background::start(&mut daemon(&[]))?;
-        eventually("the director serves", SOON, || {
-            let status = lab.ask(&director, &["status"])?;
+        eventually("the director serves", TIMEOUT, || {
+            let status = lab.query(&director, &["status"])?;
             ensure!(status["cluster"]["nodes"][0]["announcement"] == "announced", "{status:#}");
             Ok(())
         })?;
@@ -69,29 +69,31 @@ fn clients_and_backends_are_behind_different_interfaces() -> Result<()> {
         listen_with(&lab, &format!("inside-{protocol}"), &vip, "7007", "10.80.0.2:7007", &options)?;
     }
     let to = format!("{vip}:7007").parse()?;
-    let stream = eventually("the client connects", SOON, || Exchange::tcp(&client, to))?;
-    let datagrams = eventually("datagrams", SOON, || Exchange::datagrams(&client, to, 1_400))?;
-    let go_on = |what: &str| {
+    let stream = eventually("the client connects", TIMEOUT, || Exchange::tcp(&client, to))?;
+    let datagrams = eventually("datagrams", TIMEOUT, || Exchange::datagrams(&client, to, 1_400))?;
+    let wait_for_progress = |description: &str| {
         for exchange in [&stream, &datagrams] {
             let before = exchange.rounds();
-            eventually(what, SOON, || {
+            eventually(description, TIMEOUT, || {
                 ensure!(exchange.rounds() > before + 50, "{} rounds", exchange.rounds() - before);
                 Ok(())
             })?;
         }
         Ok::<_, anyhow::Error>(())
     };
-    go_on("both exchanges continue")?;
+    wait_for_progress("both exchanges continue")?;
     // Replies use the direct link to the second interface.
-    let counted =
-        run(Command::new("ip").args(["-n", &backend, "-s", "-j", "link", "show", "inside"]), SOON)?;
-    let counted: serde_json::Value = serde_json::from_str(&counted.ok()?)?;
-    ensure!(counted[0]["stats64"]["tx"]["packets"].as_u64() > Some(100), "{counted:#}");
+    let link_stats = run(
+        Command::new("ip").args(["-n", &backend, "-s", "-j", "link", "show", "inside"]),
+        TIMEOUT,
+    )?;
+    let link_stats: serde_json::Value = serde_json::from_str(&link_stats.ok()?)?;
+    ensure!(link_stats[0]["stats64"]["tx"]["packets"].as_u64() > Some(100), "{link_stats:#}");
 
     first.signal("TERM")?;
-    ensure!(first.wait(SOON)? == 0, "the daemon did not exit cleanly");
+    ensure!(first.wait(TIMEOUT)? == 0, "the daemon did not exit cleanly");
     let second = start()?;
-    go_on("both exchanges continue with the next daemon")?;
+    wait_for_progress("both exchanges continue with the next daemon")?;
     stream.finish()?;
     datagrams.finish()?;
     drop(second);

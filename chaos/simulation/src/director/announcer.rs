@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use holdfast_director::core::Counters;
+use holdfast_node::announce::desired::DesiredLevels;
 use holdfast_node::announce::machine::{Machine, Outputs, Stage};
-use holdfast_node::announce::others::Other;
-use holdfast_node::announce::view::{self, Passed, View};
-use holdfast_node::announce::wish::Wish;
+use holdfast_node::announce::others::OtherDirector;
+use holdfast_node::announce::view::{self, InputBuilder, TrafficTotals};
 use holdfast_node::peers::Summary;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 
 /// The inputs that the daemon provides to the state machine.
-pub struct Around<'a> {
+pub struct Inputs<'a> {
     /// Now (ms on this director's clock).
     pub now_ms: u64,
     /// This director.
@@ -23,7 +23,7 @@ pub struct Around<'a> {
     /// Whether the replicas have caught up.
     pub caught_up: Result<(), String>,
     /// Local reasons against announcing.
-    pub local: Vec<String>,
+    pub local_reasons: Vec<String>,
     /// The planned change for which all directors have flushed.
     pub flushed: Option<u64>,
     /// Groups this director votes in.
@@ -39,17 +39,22 @@ pub struct Around<'a> {
 /// The announcer of one process.
 pub struct Announcer {
     machine: Machine,
-    view: View,
+    view: InputBuilder,
     /// The routes that BIRD announces.
-    shown: Wish,
-    wish: Wish,
+    announced: DesiredLevels,
+    desired_routes: DesiredLevels,
 }
 
 impl Announcer {
     /// Creates the announcer of a director that has just started.
     pub fn new(now_ms: u64) -> Announcer {
-        let wish = Wish::default();
-        Announcer { machine: Machine::new(now_ms), view: View::default(), shown: wish, wish }
+        let desired_routes = DesiredLevels::default();
+        Announcer {
+            machine: Machine::new(now_ms),
+            view: InputBuilder::default(),
+            announced: desired_routes,
+            desired_routes,
+        }
     }
 
     /// The current stage of the state machine.
@@ -58,27 +63,27 @@ impl Announcer {
     }
 
     /// The desired routes.
-    pub fn wish(&self) -> Wish {
-        self.wish
+    pub fn desired_routes(&self) -> DesiredLevels {
+        self.desired_routes
     }
 
     /// Records the routes that BIRD now announces.
-    pub fn show(&mut self, shown: Wish) {
-        self.shown = shown;
+    pub fn set_announced(&mut self, announced: DesiredLevels) {
+        self.announced = announced;
     }
 
     /// Records that the routes were withdrawn. The director returns to service like a joining one.
-    pub fn fell(&mut self, now_ms: u64, why: &str) {
-        self.machine.fell(now_ms, why);
-        self.shown = Wish::default();
-        self.wish = Wish::default();
+    pub fn on_withdrawn(&mut self, now_ms: u64, reason: &str) {
+        self.machine.on_routes_lost(now_ms, reason);
+        self.announced = DesiredLevels::default();
+        self.desired_routes = DesiredLevels::default();
     }
 
     /// Steps the state machine with the current inputs.
-    pub fn turn(&mut self, around: Around<'_>) -> Outputs {
-        let Around { me, cluster, summaries, .. } = around;
+    pub fn turn(&mut self, provided: Inputs<'_>) -> Outputs {
+        let Inputs { me, cluster, summaries, .. } = provided;
         let others = || {
-            let others = cluster.members.values().filter(|m| m.id != me).map(|m| Other {
+            let others = cluster.members.values().filter(|m| m.id != me).map(|m| OtherDirector {
                 name: m.name.clone(),
                 state: m.state,
                 up: !m.down,
@@ -86,24 +91,24 @@ impl Announcer {
             });
             others.collect()
         };
-        let inputs = self.view.inputs(view::Around {
-            now_ms: around.now_ms,
+        let inputs = self.view.inputs(view::Observations {
+            now_ms: provided.now_ms,
             me: Some(me),
             cluster: Some(cluster),
-            quorum: around.quorum,
-            caught_up: around.caught_up,
-            local: around.local,
+            quorum: provided.quorum,
+            caught_up: provided.caught_up,
+            local_problems: provided.local_reasons,
             guard: true,
-            flushed: around.flushed,
-            shown: Some(self.shown),
-            votes: around.votes,
-            passed: Some(Passed::of(around.counters)),
-            unreplicated: around.unreplicated,
+            flushed: provided.flushed,
+            exported: Some(self.announced),
+            votes: provided.votes,
+            traffic_totals: Some(TrafficTotals::from_counters(provided.counters)),
+            unreplicated: provided.unreplicated,
             announces: true,
             others: &others,
         });
         let out = self.machine.step(&inputs);
-        self.wish = out.wish;
+        self.desired_routes = out.desired;
         out
     }
 
@@ -113,7 +118,7 @@ impl Announcer {
             incarnation,
             ready: self.machine.ready(),
             not_ready: self.machine.not_ready().to_vec(),
-            announcement: Some(self.shown.vips.word().to_owned()),
+            announcement: Some(self.announced.vips.name().to_owned()),
             announces: true,
             revision,
             table_hash,

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 
 use crate::endpoint::packet::Packet;
 use crate::plan::cluster;
-use crate::plan::way::{self, named};
+use crate::plan::forwarding::{self, canonical_socket};
 use crate::rng::mix;
 
 /// Bytes of an Ethernet header.
@@ -24,8 +24,8 @@ pub fn backend_mac(backend: u32) -> [u8; 6] {
 }
 
 /// Wraps an IP packet in a frame from the router to a director.
-pub fn framed(director: u32, packet: &[u8]) -> Vec<u8> {
-    let kind = if is_six(packet) { [0x86, 0xdd] } else { [8, 0] };
+pub fn wrap(director: u32, packet: &[u8]) -> Vec<u8> {
+    let kind = if is_ipv6(packet) { [0x86, 0xdd] } else { [8, 0] };
     let mut frame = Vec::with_capacity(HEADER + packet.len() + 128);
     frame.extend_from_slice(&mac(director));
     frame.extend_from_slice(&ROUTER_MAC);
@@ -34,47 +34,47 @@ pub fn framed(director: u32, packet: &[u8]) -> Vec<u8> {
     frame
 }
 
-fn is_six(packet: &[u8]) -> bool {
+fn is_ipv6(packet: &[u8]) -> bool {
     packet.first().is_some_and(|first| first >> 4 == 6)
 }
 
 /// The transport protocol of an IP packet and the offset of its header. No simulated host sends extension headers.
 pub fn transport(packet: &[u8]) -> Option<(u8, usize)> {
-    match is_six(packet) {
+    match is_ipv6(packet) {
         true => Some((*packet.get(6)?, 40)),
         false => Some((*packet.get(9)?, usize::from(packet[0] & 0xf) * 4)),
     }
 }
 
 /// The inner packet of a tunnel packet. `None` if the packet is not tunnelled or is damaged.
-fn unwrapped(packet: &[u8]) -> Option<&[u8]> {
+fn decapsulate(packet: &[u8]) -> Option<&[u8]> {
     let outer = Packet::parse(packet).ok()?;
-    let behind = match (outer.protocol, outer.payload) {
+    let header_len = match (outer.protocol, outer.payload) {
         (4 | 41, _) => 0,
         (47, [0, 0, 8, 0, ..] | [0, 0, 0x86, 0xdd, ..]) => 4,
         (17, [_, _, 0x17, 0xc0, ..]) => 8, // Port 6080.
         _ => return None,
     };
-    outer.payload.get(behind..)
+    outer.payload.get(header_len..)
 }
 
 /// The IP packet in a frame that leaves a director, and the backend that receives it: through a tunnel, by MAC
 /// address, or through a router.
-pub fn leaves(frame: &[u8]) -> (Option<Vec<u8>>, Option<u32>) {
+pub fn parse_outgoing(frame: &[u8]) -> (Option<Vec<u8>>, Option<u32>) {
     let Some((mac, packet)) = frame.get(..6).zip(frame.get(HEADER..)) else { return (None, None) };
     let routed = tuple(packet).and_then(|(_, dst, _)| cluster::backend_at(*dst.ip()));
     let backend = match mac {
         [2, 0, 0, 0, 1, backend] => Some(u32::from(*backend)),
         _ => routed,
     };
-    let inside = routed.and_then(|_| unwrapped(packet));
-    (Some(inside.unwrap_or(packet).to_vec()), backend)
+    let inner = routed.and_then(|_| decapsulate(packet));
+    (Some(inner.unwrap_or(packet).to_vec()), backend)
 }
 
 /// Addresses and ports of an IP packet, and its protocol; ports are 0 where it has none.
 pub fn sockets(packet: &[u8]) -> Option<(SocketAddr, SocketAddr, u8)> {
-    let (protocol, begin) = transport(packet)?;
-    let (src, dst): (IpAddr, IpAddr) = match is_six(packet) {
+    let (protocol, offset) = transport(packet)?;
+    let (src, dst): (IpAddr, IpAddr) = match is_ipv6(packet) {
         true => {
             let addr = |at: usize| Some(Ipv6Addr::from(*packet.get(at..)?.first_chunk::<16>()?));
             (addr(8)?.into(), addr(24)?.into())
@@ -88,19 +88,19 @@ pub fn sockets(packet: &[u8]) -> Option<(SocketAddr, SocketAddr, u8)> {
         6 | 17 => packet.get(at..at + 2).map_or(0, |p| u16::from_be_bytes([p[0], p[1]])),
         _ => 0,
     };
-    Some((SocketAddr::new(src, port(begin)), SocketAddr::new(dst, port(begin + 2)), protocol))
+    Some((SocketAddr::new(src, port(offset)), SocketAddr::new(dst, port(offset + 2)), protocol))
 }
 
 /// Like `sockets`, but with each host identified by its canonical IPv4 address.
 pub fn tuple(packet: &[u8]) -> Option<(SocketAddrV4, SocketAddrV4, u8)> {
     let (src, dst, protocol) = sockets(packet)?;
-    Some((named(src), named(dst), protocol))
+    Some((canonical_socket(src), canonical_socket(dst), protocol))
 }
 
 /// The control bits of a TCP segment.
 pub fn flags(packet: &[u8]) -> Option<u8> {
-    let (protocol, begin) = transport(packet)?;
-    packet.get(begin + 13).copied().filter(|_| protocol == 6)
+    let (protocol, offset) = transport(packet)?;
+    packet.get(offset + 13).copied().filter(|_| protocol == 6)
 }
 
 /// Whether this IP packet is a SYN that opens a connection.
@@ -112,10 +112,12 @@ pub fn is_syn(packet: &[u8]) -> bool {
 /// A hash of a packet's flow. An ICMP error is spread by its addresses alone, as routers do.
 pub fn flow_hash(packet: &[u8], seed: u64) -> u64 {
     let Some((src, dst, protocol)) = sockets(packet) else { return 0 };
-    mix(mix(seed ^ way::number(src)) ^ way::number(dst) ^ u64::from(protocol) << 56)
+    mix(mix(seed ^ forwarding::encode_socket(src))
+        ^ forwarding::encode_socket(dst)
+        ^ u64::from(protocol) << 56)
 }
 
 /// Encodes a socket address as an integer.
-pub fn socket_number(at: &SocketAddrV4) -> u64 {
-    way::number((*at).into())
+pub fn encode_socket(at: &SocketAddrV4) -> u64 {
+    forwarding::encode_socket((*at).into())
 }

@@ -7,12 +7,12 @@ use holdfast_schema::flow::FlowKey;
 use holdfast_schema::format::Format;
 use holdfast_state_store::codec::Framed;
 use holdfast_state_store::codec::wire::{Register, Registration};
-use holdfast_state_store::homes::{AckTag, Answer};
 use holdfast_state_store::liveness::View;
-use holdfast_state_store::peer::Lane;
+use holdfast_state_store::peer::TrafficClass;
 use holdfast_state_store::simulation::{newest_in_image, newest_in_message};
+use holdfast_state_store::witness::{AckTag, Answer};
 
-use super::share::Mail;
+use super::store::StoreMessage;
 use crate::plan::Stream;
 
 /// A message.
@@ -28,7 +28,7 @@ pub enum Message {
         views: Vec<View>,
     },
     /// A query for a session.
-    Ask {
+    Query {
         /// Identifies the query.
         id: u64,
         /// The flow key of either direction.
@@ -48,30 +48,30 @@ pub enum Message {
     /// A witness's reply to a registration.
     Registration(Registration),
     /// A message of the store.
-    Store(Mail),
+    Store(StoreMessage),
     /// Asks whether the recipient has replicated all its sessions for this planned change.
     Flush(u64),
     /// The reply to `Flush`.
     Flushed(u64, bool),
     /// Asks for the applied index of every shard.
-    Applied,
-    /// The reply to `Applied`.
-    AppliedTo(Vec<u64>),
+    GetApplied,
+    /// The reply to `GetApplied`.
+    AppliedIndexes(Vec<u64>),
     /// The sender's status summary.
     Summary(Arc<Summary>),
 }
 
 impl Message {
     /// Whether the message is delivered independently of earlier messages.
-    pub fn alone(&self) -> bool {
+    pub fn is_unordered(&self) -> bool {
         matches!(self, Message::Heartbeat { .. })
     }
 
     /// The connection between the two directors that carries the message. Without faults, each connection keeps order.
-    pub fn lane(&self) -> u8 {
+    pub fn connection(&self) -> u8 {
         match self {
-            Message::Store(Mail::Message(..)) => 1,
-            Message::Store(Mail::Snapshot(..)) => 2,
+            Message::Store(StoreMessage::Message(..)) => 1,
+            Message::Store(StoreMessage::Snapshot(..)) => 2,
             _ => 0,
         }
     }
@@ -80,8 +80,8 @@ impl Message {
     /// travel separately and wait for no other message.
     pub fn stream(&self) -> Option<Stream> {
         match self {
-            Message::Store(Mail::Message(Lane::Log, _)) => Some(Stream::Log),
-            Message::Store(Mail::Message(Lane::Control, _))
+            Message::Store(StoreMessage::Message(TrafficClass::Log, _)) => Some(Stream::Log),
+            Message::Store(StoreMessage::Message(TrafficClass::Control, _))
             | Message::Register(_)
             | Message::Registration(_)
             | Message::Summary(_) => Some(Stream::Control),
@@ -90,47 +90,55 @@ impl Message {
     }
 
     /// The newest format that the recipient must be able to read.
-    pub fn newest(&self) -> Format {
+    pub fn required_format(&self) -> Format {
         match self {
             Message::Register(batch) => Format(batch.layout()),
             Message::Registration(answer) => Format(answer.layout()),
-            Message::Store(Mail::Message(_, bytes)) => newest_in_message(bytes),
-            Message::Store(Mail::Snapshot(_, header, image)) => {
+            Message::Store(StoreMessage::Message(_, bytes)) => newest_in_message(bytes),
+            Message::Store(StoreMessage::Snapshot(_, header, image)) => {
                 newest_in_message(header).max(newest_in_image(image))
             }
-            Message::Store(Mail::Command(proposal)) => proposal.command.since(),
+            Message::Store(StoreMessage::Command(proposal)) => {
+                proposal.command.min_encoding_format()
+            }
             // Requests and answers that have not changed since the first format, or JSON.
             _ => Format::FIRST,
         }
     }
 
     /// The message's name in the trace. `None` if it is not traced.
-    pub fn word(&self) -> Option<&'static str> {
+    pub fn trace_name(&self) -> Option<&'static str> {
         Some(match self {
-            Message::Heartbeat { .. } | Message::Summary(_) | Message::Store(Mail::Message(..)) => {
+            Message::Heartbeat { .. }
+            | Message::Summary(_)
+            | Message::Store(StoreMessage::Message(..)) => {
                 return None;
             }
             Message::Register(batch) if batch.records.is_empty() => return None,
             Message::Register(_) => "register",
             Message::Registration(_) => "registration",
-            Message::Store(Mail::Snapshot(..)) => "snapshot",
-            Message::Store(Mail::Arrived(_)) => "snapshot-arrived",
-            Message::Store(Mail::Command(_)) => "command",
-            Message::Store(Mail::Barrier(..)) => "barrier?",
-            Message::Store(Mail::BarrierAt(..)) => "barrier",
-            Message::Store(Mail::AskForms) => "forms?",
-            Message::Store(Mail::Forms(_)) => "forms",
-            Message::Ask { .. } => "ask",
+            Message::Store(StoreMessage::Snapshot(..)) => "snapshot",
+            Message::Store(StoreMessage::SnapshotAck(_)) => "snapshot-arrived",
+            Message::Store(StoreMessage::Command(_)) => "command",
+            Message::Store(StoreMessage::Barrier(..)) => "barrier?",
+            Message::Store(StoreMessage::BarrierAt(..)) => "barrier",
+            Message::Store(StoreMessage::GetReplicaConfigs) => "forms?",
+            Message::Store(StoreMessage::ReplicaConfigs(_)) => "forms",
+            Message::Query { .. } => "ask",
             Message::Answer { answer: Answer::Found(_), .. } => "found",
-            Message::Answer { answer: Answer::No { as_leader: true, .. }, .. } => "no-as-leader",
-            Message::Answer { answer: Answer::No { as_home: true, .. }, .. } => "no-as-home",
-            Message::Answer { answer: Answer::No { .. }, .. } => "no",
+            Message::Answer { answer: Answer::NotFound { as_leader: true, .. }, .. } => {
+                "no-as-leader"
+            }
+            Message::Answer { answer: Answer::NotFound { as_witness: true, .. }, .. } => {
+                "no-as-home"
+            }
+            Message::Answer { answer: Answer::NotFound { .. }, .. } => "no",
             Message::Answer { .. } => "dont-know",
             Message::Flush(_) => "flush?",
             Message::Flushed(_, true) => "flushed",
             Message::Flushed(_, false) => "not-flushed",
-            Message::Applied => "applied?",
-            Message::AppliedTo(_) => "applied",
+            Message::GetApplied => "applied?",
+            Message::AppliedIndexes(_) => "applied",
         })
     }
 }

@@ -1,27 +1,27 @@
 //! A simulated director: a machine, and a process that is built from the real cores.
 
 pub mod announcer;
-pub mod asking;
+pub mod batches;
 pub mod clock;
 pub mod frame;
 pub mod message;
 pub mod packets;
 pub mod process;
-pub mod runs;
-pub mod share;
+pub mod queries;
 pub mod sink;
+pub mod store;
 pub mod young;
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 
+use batches::WriteBatches;
 use clock::Clock;
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::format::Format;
 use holdfast_schema::session::{Incarnation, SessionRecord};
 use process::Process;
-use runs::Runs;
-use share::{Disks, Which};
+use store::{Disks, DriverKind};
 
 /// A machine and its process.
 pub struct Director {
@@ -38,9 +38,9 @@ pub struct Director {
     /// Number of active faults that stall the disk.
     pub disk_stalls: u32,
     /// Disk jobs that became due during the stall, each with the boot count of its process.
-    pub disk_owes: Vec<(u32, Which)>,
+    pub disk_backlog: Vec<(u32, DriverKind)>,
     /// Batches the disk jobs that queue up after a stall.
-    pub disk_runs: Runs,
+    pub disk_batches: WriteBatches,
     /// The running process, if any.
     pub process: Option<Box<Process>>,
     /// When (us) the process was frozen, if it is frozen.
@@ -48,17 +48,17 @@ pub struct Director {
     /// Since when (us) the process has been out of contact with the leader of some group.
     pub cut_since: Option<u64>,
     /// Start (us) of the current or latest period of contact with the leaders of all groups.
-    pub hears_since: u64,
+    pub contact_since: u64,
     /// Start and end (us) of this process's earlier periods of contact.
-    pub heard: Vec<(u64, u64)>,
+    pub contact_periods: Vec<(u64, u64)>,
     /// Whether the guard has withdrawn the routes of the frozen process.
-    pub released: bool,
+    pub routes_withdrawn: bool,
     /// The machine is dead.
     pub dead: bool,
     /// The newest format that its release can read.
-    pub reads: Format,
+    pub max_format: Format,
     /// The boot count, used to recognise events that belong to an earlier process.
-    pub life: u32,
+    pub boot_count: u32,
     /// When (us) its earlier processes ended, by their incarnations.
     pub ended_us: BTreeMap<u64, u64>,
     /// Sessions that the previous process knew to be replicated. While no process runs, they are on the disk.
@@ -75,7 +75,7 @@ pub struct Director {
 
 impl Director {
     /// Whether a process is running and not frozen.
-    pub fn runs(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         self.process.is_some() && self.frozen_since.is_none() && !self.dead
     }
 
@@ -88,14 +88,14 @@ impl Director {
     }
 
     /// Records whether the process is in contact with a leader of every group.
-    pub fn hears(&mut self, in_contact: bool, now_us: u64) {
+    pub fn set_in_contact(&mut self, in_contact: bool, now_us: u64) {
         match (in_contact, self.cut_since) {
             (true, Some(_)) => {
                 self.cut_since = None;
-                self.hears_since = now_us;
+                self.contact_since = now_us;
             }
             (false, None) => {
-                self.heard.push((self.hears_since, now_us));
+                self.contact_periods.push((self.contact_since, now_us));
                 self.cut_since = Some(now_us);
             }
             _ => {}

@@ -4,14 +4,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use holdfast_director::core::{
-    Core, CoreConfig, Counters, DropReason, Frame, HEADROOM, MissAnswer, MissQuestion,
-    SharedCounters, Verdict,
+    Core, CoreConfig, Counters, DropReason, Frame, HEADROOM, MissAnswer, MissQuery, SharedCounters,
+    Verdict,
 };
-use holdfast_director::fast_lane::{FastLane, Passage};
+use holdfast_director::fast_lane::{FastLane, XdpOutcome};
 use holdfast_director::session::{Probe, SessionTable, Slot};
 use holdfast_director::tables::ForwardingTables;
 use holdfast_schema::flow::{FlowKey, Protocol};
-use holdfast_schema::session::{Known, SessionRecord, SessionSink};
+use holdfast_schema::session::{SessionLookup, SessionRecord, SessionSink};
 
 use super::frame::{self, HEADER};
 use crate::rng::mix;
@@ -26,13 +26,13 @@ const TAIL: usize = 128;
 pub const MAX_SESSIONS: u32 = 1_024;
 
 /// The outcome of processing a packet.
-pub struct Sent {
+pub struct PacketOutcome {
     /// The received IP packet. For a packet that was parked, this is its content when dropped, and otherwise `None`.
-    pub before: Option<Vec<u8>>,
+    pub original: Option<Vec<u8>>,
     /// Whether the packet had been parked.
-    pub waited: bool,
+    pub was_parked: bool,
     /// The director's record of the session when it dropped or parked the packet.
-    pub known: Option<Box<SessionRecord>>,
+    pub record: Option<Box<SessionRecord>>,
     /// The transmitted packet.
     pub packet: Option<Vec<u8>>,
     /// The destination backend, if any.
@@ -49,15 +49,15 @@ struct Worker {
 }
 
 /// All workers of a director.
-pub struct Packets {
+pub struct PacketPath {
     table: Arc<SessionTable>,
-    lane: Arc<FastLane>,
+    fast_lane: Arc<FastLane>,
     workers: Vec<Worker>,
     seed: u64,
-    questions: Vec<MissQuestion>,
+    queries: Vec<MissQuery>,
     chunks: Vec<Vec<u8>>,
     /// Whether new connections are refused while the pool of half-open sessions is full.
-    refuses: bool,
+    refuses_when_full: bool,
 }
 
 /// The limits of a small director.
@@ -66,23 +66,23 @@ fn config(workers: u16, unix_ms_at_zero: u64) -> CoreConfig {
         flow_cache_sessions: MAX_SESSIONS,
         waiting_packets: 64,
         waiting_flows: 32,
-        waiting_packets_a_flow: 8,
+        waiting_packets_per_flow: 8,
         waiting_bytes: 2_304,
         unix_ms_at_zero,
         ..CoreConfig::for_workers(MAX_SESSIONS, workers)
     }
 }
 
-impl Packets {
+impl PacketPath {
     /// Creates workers that share `table`.
     pub fn new(
         table: &Arc<SessionTable>,
         workers: u16,
         seed: u64,
         unix_ms_at_zero: u64,
-    ) -> Packets {
+    ) -> PacketPath {
         let key = [1, 2, 3, 4].map(|n| mix(seed ^ n) as u32);
-        let lane = Arc::new(FastLane::without_program_for(MAX_SESSIONS, key));
+        let fast_lane = Arc::new(FastLane::without_program_for(MAX_SESSIONS, key));
         let worker = |n: u16| {
             let config = config(workers, unix_ms_at_zero);
             let shared = Arc::new(SharedCounters::default());
@@ -94,20 +94,20 @@ impl Packets {
                 ticket: None,
             }
         };
-        Packets {
+        PacketPath {
             table: table.clone(),
-            lane,
+            fast_lane,
             workers: (0..workers).map(worker).collect(),
             seed,
-            questions: Vec::with_capacity(64),
+            queries: Vec::with_capacity(64),
             chunks: Vec::new(),
-            refuses: false,
+            refuses_when_full: false,
         }
     }
 
     /// Disables the eviction of half-open sessions in favour of new connections.
-    pub fn set_without_giving_way(&mut self, off: bool) {
-        self.refuses = off;
+    pub fn set_without_eviction(&mut self, off: bool) {
+        self.refuses_when_full = off;
     }
 
     /// Whether the packet opens a new connection for which there is no room.
@@ -117,37 +117,49 @@ impl Packets {
             stats.half_open >= stats.max_half_open
         };
         let unknown = || key(packet).is_some_and(|key| self.table.find(&key).session().is_none());
-        self.refuses && frame::is_syn(packet) && full() && unknown()
+        self.refuses_when_full && frame::is_syn(packet) && full() && unknown()
     }
 
     /// Enables the fast lane for the session table.
-    pub fn open_lane(&self) {
-        self.table.set_lane(self.lane.clone());
+    pub fn enable_fast_lane(&self) {
+        self.table.set_fast_lane(self.fast_lane.clone());
     }
 
     /// The fast lane.
-    pub fn lane(&self) -> &FastLane {
-        &self.lane
+    pub fn fast_lane(&self) -> &FastLane {
+        &self.fast_lane
     }
 
     /// Receives a frame. The XDP program forwards it or passes it to its worker. Returns false if the worker's queue
     /// is full.
-    pub fn arrive(&mut self, now_ms: u64, mut frame: Vec<u8>, sent: impl FnOnce(Sent)) -> bool {
+    pub fn receive(
+        &mut self,
+        now_ms: u64,
+        mut frame: Vec<u8>,
+        sent: impl FnOnce(PacketOutcome),
+    ) -> bool {
         let packet = frame.get(HEADER..).unwrap_or(&[]);
         if self.is_refused(packet) {
             return false;
         }
         let hash = frame::flow_hash(packet, self.seed);
         let number = hash % self.workers.len() as u64;
-        let before = packet.to_vec();
-        let ticket = match self.lane.pass(number as u32, &mut frame, now_ms) {
-            Passage::Forwarded => {
-                let (packet, backend) = frame::leaves(&frame);
-                let (before, waited) = (Some(before), false);
-                sent(Sent { before, waited, known: None, packet, backend, dropped: None });
+        let original = packet.to_vec();
+        let ticket = match self.fast_lane.run_model(number as u32, &mut frame, now_ms) {
+            XdpOutcome::Forwarded => {
+                let (packet, backend) = frame::parse_outgoing(&frame);
+                let (original, was_parked) = (Some(original), false);
+                sent(PacketOutcome {
+                    original,
+                    was_parked,
+                    record: None,
+                    packet,
+                    backend,
+                    dropped: None,
+                });
                 return true;
             }
-            Passage::Up(ticket) => ticket,
+            XdpOutcome::ToWorker(ticket) => ticket,
         };
         let worker = &mut self.workers[number as usize];
         let room = worker.queue.len() < QUEUE;
@@ -159,7 +171,12 @@ impl Packets {
     }
 
     /// Lets every worker process its receive queue.
-    pub fn process(&mut self, tables: &ForwardingTables, now_ns: u64, mut sent: impl FnMut(Sent)) {
+    pub fn process(
+        &mut self,
+        tables: &ForwardingTables,
+        now_ns: u64,
+        mut sent: impl FnMut(PacketOutcome),
+    ) {
         let table = &self.table;
         for (number, worker) in (0..).zip(&mut self.workers) {
             if worker.queue.is_empty() {
@@ -180,11 +197,11 @@ impl Packets {
                 .collect();
             let mut verdicts = vec![Verdict::Parked; frames.len()];
             worker.core.process(tables, now_ns, &mut frames, &mut verdicts);
-            for ((before, frame), verdict) in originals.into_iter().zip(&frames).zip(verdicts) {
-                sent(outcome(table, Some(before), frame, verdict));
+            for ((original, frame), verdict) in originals.into_iter().zip(&frames).zip(verdicts) {
+                sent(outcome(table, Some(original), frame, verdict));
             }
             if let Some(ticket) = worker.ticket.take() {
-                self.lane.done(number, ticket, worker.core.parked() > 0);
+                self.fast_lane.report_done(number, ticket, worker.core.parked() > 0);
             }
         }
     }
@@ -196,7 +213,7 @@ impl Packets {
         tables: &ForwardingTables,
         now_ns: u64,
         answer: &MissAnswer,
-        mut sent: impl FnMut(Sent),
+        mut sent: impl FnMut(PacketOutcome),
     ) {
         let table = &self.table;
         if let Some(worker) = self.workers.get_mut(worker) {
@@ -212,13 +229,14 @@ impl Packets {
         tables: &ForwardingTables,
         now_ns: u64,
         probe: &Probe,
-        mut sent: impl FnMut(Sent),
+        mut sent: impl FnMut(PacketOutcome),
     ) {
         let table = &self.table;
         let workers = self.workers.len().max(1);
         if let Some(worker) = self.workers.get_mut(probe.slot().index() as usize % workers) {
-            let release =
-                &mut |frame: &mut Frame<'_>, verdict| sent(unasked(table, frame, verdict));
+            let release = &mut |frame: &mut Frame<'_>, verdict| {
+                sent(generated_outcome(table, frame, verdict))
+            };
             worker.core.probe(tables, now_ns, probe, release);
         }
     }
@@ -228,26 +246,27 @@ impl Packets {
         &mut self,
         tables: &ForwardingTables,
         now_ns: u64,
-        mut sent: impl FnMut(Sent),
-        mut ask: impl FnMut(usize, MissQuestion),
+        mut sent: impl FnMut(PacketOutcome),
+        mut send_query: impl FnMut(usize, MissQuery),
     ) {
         let table = &self.table;
         for (n, worker) in self.workers.iter_mut().enumerate() {
             let release =
                 &mut |frame: &mut Frame<'_>, verdict| sent(outcome(table, None, frame, verdict));
             worker.core.poll(tables, now_ns, release);
-            let release =
-                &mut |frame: &mut Frame<'_>, verdict| sent(unasked(table, frame, verdict));
+            let release = &mut |frame: &mut Frame<'_>, verdict| {
+                sent(generated_outcome(table, frame, verdict))
+            };
             worker.core.reset_half_open(tables, now_ns, release);
             if worker.core.parked() > 0 {
-                worker.core.take_questions(now_ns, &mut self.questions);
-                self.questions.drain(..).for_each(|question| ask(n, question));
+                worker.core.take_queries(now_ns, &mut self.queries);
+                self.queries.drain(..).for_each(|query| send_query(n, query));
             }
         }
     }
 
     /// The sessions that were opened since the last call.
-    pub fn opened(&mut self, mut take: impl FnMut(Slot)) {
+    pub fn drain_opened(&mut self, mut take: impl FnMut(Slot)) {
         for worker in &mut self.workers {
             worker.core.take_young(|slot| {
                 take(slot);
@@ -279,8 +298,8 @@ impl Packets {
     }
 
     /// Sets whether unknown UDP flows always cause a query.
-    pub fn set_udp_ask(&mut self, ask: bool) {
-        self.workers.iter_mut().for_each(|worker| worker.core.set_udp_ask(ask));
+    pub fn set_udp_ask(&mut self, send_query: bool) {
+        self.workers.iter_mut().for_each(|worker| worker.core.set_query_udp(send_query));
     }
 
     /// Updates the workers' wall clock.
@@ -291,27 +310,27 @@ impl Packets {
 
 fn outcome(
     table: &SessionTable,
-    before: Option<Vec<u8>>,
+    original: Option<Vec<u8>>,
     frame: &Frame<'_>,
     verdict: Verdict,
-) -> Sent {
+) -> PacketOutcome {
     let content = || frame.packet().get(HEADER..).map(<[u8]>::to_vec);
     let ((packet, backend), dropped) = match verdict {
-        Verdict::Transmit => (frame::leaves(frame.packet()), None),
+        Verdict::Transmit => (frame::parse_outgoing(frame.packet()), None),
         Verdict::Drop(reason) => ((None, None), Some(reason)),
         Verdict::Parked => ((None, None), None),
     };
-    let waited = before.is_none();
-    let before = before.or_else(|| dropped.and_then(|_| content()));
-    let unsent = before.as_deref().filter(|_| packet.is_none());
-    let known = unsent.and_then(key).map(|key| table.find(&key));
-    let known = known.and_then(Known::session).map(Box::new);
-    Sent { before, waited, known, packet, backend, dropped }
+    let was_parked = original.is_none();
+    let original = original.or_else(|| dropped.and_then(|_| content()));
+    let unsent = original.as_deref().filter(|_| packet.is_none());
+    let record = unsent.and_then(key).map(|key| table.find(&key));
+    let record = record.and_then(SessionLookup::session).map(Box::new);
+    PacketOutcome { original, was_parked, record, packet, backend, dropped }
 }
 
 /// The outcome for a packet that the director generates itself, not in response to a received one.
-fn unasked(table: &SessionTable, frame: &Frame<'_>, verdict: Verdict) -> Sent {
-    Sent { waited: false, ..outcome(table, None, frame, verdict) }
+fn generated_outcome(table: &SessionTable, frame: &Frame<'_>, verdict: Verdict) -> PacketOutcome {
+    PacketOutcome { was_parked: false, ..outcome(table, None, frame, verdict) }
 }
 
 /// The flow of a packet.

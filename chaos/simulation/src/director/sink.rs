@@ -7,12 +7,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use holdfast_director::session::SessionTable;
 use holdfast_schema::bucket::{BucketKey, ShardId, ShardTable};
 use holdfast_schema::flow::FlowKey;
-use holdfast_schema::session::{Incarnation, Known, SessionRecord, SessionSink, SessionUpdate};
+use holdfast_schema::session::{
+    Incarnation, SessionLookup, SessionRecord, SessionSink, SessionUpdate,
+};
 use parking_lot::Mutex;
 
 /// Counters of rare events.
 #[derive(Default)]
-pub struct Seen {
+pub struct StoreEvents {
     /// Sessions that the store expired while they were still open here. Closing sessions do not count.
     pub expired: AtomicU64,
     /// Expiries of an old incarnation of a key that arrived when the table held a newer one.
@@ -20,27 +22,30 @@ pub struct Seen {
     /// Installed snapshots. Loading a shard from the disk at startup does not count.
     pub snapshots: AtomicU64,
     /// Installed snapshots that lacked a live session of their shard that this director knew to be replicated.
-    pub over_live: AtomicU64,
+    pub missing_live: AtomicU64,
 }
 
 /// A session table that counts rare events.
-pub struct Watched {
+pub struct CountingSink {
     /// The table.
     pub table: Arc<SessionTable>,
     /// The event counters.
-    pub seen: Arc<Seen>,
+    pub events: Arc<StoreEvents>,
     key: BucketKey,
     shards: ShardTable,
     /// The shards that have been loaded.
     loaded: Mutex<BTreeSet<ShardId>>,
 }
 
-impl Watched {
+impl CountingSink {
     /// The table of a cluster with this key and these shards.
-    pub fn new(table: &Arc<SessionTable>, (key, shards): (&BucketKey, &ShardTable)) -> Watched {
-        Watched {
+    pub fn new(
+        table: &Arc<SessionTable>,
+        (key, shards): (&BucketKey, &ShardTable),
+    ) -> CountingSink {
+        CountingSink {
             table: table.clone(),
-            seen: Arc::default(),
+            events: Arc::default(),
             key: *key,
             shards: shards.clone(),
             loaded: Mutex::default(),
@@ -63,11 +68,11 @@ impl Watched {
     }
 }
 
-fn one_more(counter: &AtomicU64) {
+fn increment(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-impl SessionSink for Watched {
+impl SessionSink for CountingSink {
     fn created(&self, record: &SessionRecord) {
         self.table.created(record);
     }
@@ -82,9 +87,9 @@ impl SessionSink for Watched {
             let same = holder.incarnation == *incarnation;
             let newer = holder.incarnation > *incarnation;
             if same && !holder.flags.closing() {
-                one_more(&self.seen.expired);
-            } else if newer && !holder.incarnation.is_twin_of(incarnation) {
-                one_more(&self.seen.late);
+                increment(&self.events.expired);
+            } else if newer && !holder.incarnation.is_duplicate_of(incarnation) {
+                increment(&self.events.late);
             }
         }
         self.table.expired(key, incarnation);
@@ -92,23 +97,23 @@ impl SessionSink for Watched {
 
     fn installed(&self, shard: ShardId, records: &[SessionRecord]) {
         if !self.loaded.lock().insert(shard) {
-            one_more(&self.seen.snapshots);
+            increment(&self.events.snapshots);
             if self.lacks(shard, records) {
-                one_more(&self.seen.over_live);
+                increment(&self.events.missing_live);
             }
         }
         self.table.installed(shard, records);
     }
 
-    fn twin(&self, first: &SessionRecord) {
-        self.table.twin(first);
+    fn duplicate_found(&self, first: &SessionRecord) {
+        self.table.duplicate_found(first);
     }
 
     fn registered(&self, records: &[SessionRecord]) {
         self.table.registered(records);
     }
 
-    fn find(&self, key: &FlowKey) -> Known {
+    fn find(&self, key: &FlowKey) -> SessionLookup {
         self.table.find(key)
     }
 }
@@ -117,7 +122,7 @@ impl SessionSink for Watched {
 mod tests {
     use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
     use holdfast_schema::flow::Protocol;
-    use holdfast_schema::session::{ForwardingMode, HalfSeen, SessionFlags};
+    use holdfast_schema::session::{DirectionState, ForwardingMode, SessionFlags};
 
     use super::*;
 
@@ -126,7 +131,7 @@ mod tests {
         let key = |src, dst| FlowKey::new(Protocol::Tcp, src, dst);
         let client = std::net::SocketAddr::new([198, 51, 100, 1].into(), port);
         let lip = std::net::SocketAddr::new([10, 9, 0, 1].into(), port);
-        let half = HalfSeen { age_ms: 10, seq: 1, ack: 1 };
+        let half = DirectionState { age_ms: 10, seq: 1, ack: 1 };
         SessionRecord {
             key: key(client, at("203.0.113.10:80")),
             reply: key(at("10.0.0.1:80"), lip),
@@ -157,26 +162,26 @@ mod tests {
             .with(SessionFlags::ESTABLISHED)
     }
 
-    fn watched() -> Watched {
+    fn sink() -> CountingSink {
         let table = Arc::new(SessionTable::seeded(64, 16, DirectorId(1), 1, 1));
         table.tick(100_000);
         let (key, shards) = (BucketKey([7; 16]), ShardTable::spread(2));
         table.set_cluster(&key, &shards);
-        Watched::new(&table, (&key, &shards))
+        CountingSink::new(&table, (&key, &shards))
     }
 
-    fn told(count: &AtomicU64) -> u64 {
+    fn load(count: &AtomicU64) -> u64 {
         count.load(Ordering::Relaxed)
     }
 
     #[test]
     fn expiry_counters_skip_closed_and_unknown_sessions() {
-        let (watched, closed) = (watched(), open().with(SessionFlags::RESET));
-        watched.created(&record(1_000, 5, open()));
-        watched.created(&record(1_001, 5, closed));
+        let (sink, closed) = (sink(), open().with(SessionFlags::RESET));
+        sink.created(&record(1_000, 5, open()));
+        sink.created(&record(1_001, 5, closed));
         let expire = |record: SessionRecord| {
-            watched.expired(&record.key, &record.incarnation);
-            (told(&watched.seen.expired), told(&watched.seen.late))
+            sink.expired(&record.key, &record.incarnation);
+            (load(&sink.events.expired), load(&sink.events.late))
         };
         assert_eq!(
             expire(record(1_000, 6, open())),
@@ -191,19 +196,19 @@ mod tests {
 
     #[test]
     fn snapshot_counts_missing_sessions_of_own_shard_only() {
-        let watched = watched();
+        let sink = sink();
         let live = record(1_000, 5, open());
-        let mine = watched.shards.shard(live.bucket(&watched.key));
-        let other = ShardId(1 - mine.0);
-        let seen = || (told(&watched.seen.snapshots), told(&watched.seen.over_live));
-        [mine, other].into_iter().for_each(|shard| watched.installed(shard, &[]));
-        assert_eq!(seen(), (0, 0), "the initial load does not count");
-        watched.created(&live);
-        watched.installed(other, &[]);
-        assert_eq!(seen(), (1, 0), "the snapshot is of another shard");
-        watched.installed(mine, std::slice::from_ref(&live));
-        assert_eq!(seen(), (2, 0), "the snapshot contains the session");
-        watched.installed(mine, &[]);
-        assert_eq!(seen(), (3, 1));
+        let own = sink.shards.shard(live.bucket(&sink.key));
+        let other = ShardId(1 - own.0);
+        let events = || (load(&sink.events.snapshots), load(&sink.events.missing_live));
+        [own, other].into_iter().for_each(|shard| sink.installed(shard, &[]));
+        assert_eq!(events(), (0, 0), "the initial load does not count");
+        sink.created(&live);
+        sink.installed(other, &[]);
+        assert_eq!(events(), (1, 0), "the snapshot is of another shard");
+        sink.installed(own, std::slice::from_ref(&live));
+        assert_eq!(events(), (2, 0), "the snapshot contains the session");
+        sink.installed(own, &[]);
+        assert_eq!(events(), (3, 1));
     }
 }

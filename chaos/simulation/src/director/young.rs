@@ -4,21 +4,23 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use holdfast_director::session::{SessionTable, Slot, YoungWalk};
+use holdfast_director::session::{SessionTable, Slot, YoungScan};
 use holdfast_schema::bucket::Bucket;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{SessionRecord, SessionSink};
 use holdfast_state_store::codec::wire::{Register, Registration};
-use holdfast_state_store::homes::{self, AckTag, Answer, Keeper, Kept, Part, Saying, bucket_of};
+use holdfast_state_store::witness::{
+    self, AckTag, Answer, Registrar, Roles, WitnessLookup, WitnessStore, bucket_of,
+};
 use parking_lot::Mutex;
 
 use super::message::Message;
 use crate::plan::Without;
 
-/// The most young sessions that a witness stores. `WAITING` limits the pending registrations for one witness.
-const KEPT: usize = 512;
-const WAITING: usize = 256;
+/// The most young sessions that a witness stores. `MAX_PENDING` limits the pending registrations for one witness.
+const MAX_STORED: usize = 512;
+const MAX_PENDING: usize = 256;
 
 /// Slots examined in one step of a walk over all sessions.
 const SLOTS: usize = 256;
@@ -26,10 +28,10 @@ const SLOTS: usize = 256;
 /// A director's registrar and witness store.
 pub struct YoungSessions {
     table: Arc<SessionTable>,
-    part: Part,
-    walk: Option<YoungWalk>,
+    state: Roles,
+    walk: Option<YoungScan>,
     /// Number of sessions opened here whose duplicate had already expired.
-    pub expired_twins: u64,
+    pub expired_duplicates: u64,
 }
 
 impl YoungSessions {
@@ -41,121 +43,124 @@ impl YoungSessions {
         cluster: &ClusterState,
         without: Option<Without>,
     ) -> YoungSessions {
-        let off = homes::Without {
-            registration: without == Some(Without::Tier1),
-            twins: without == Some(Without::Twins),
+        let off = witness::DisabledMechanisms {
+            registration: without == Some(Without::Witnesses),
+            duplicates: without == Some(Without::DuplicateDetection),
             authority: without == Some(Without::Authority),
         };
-        let (mut saying, mut keeper) =
-            (Saying::new(me, incarnation, WAITING), Keeper::new(me, KEPT));
-        saying.set_without(off);
-        keeper.set_without(off);
+        let (mut registrar, mut witness_store) =
+            (Registrar::new(me, incarnation, MAX_PENDING), WitnessStore::new(me, MAX_STORED));
+        registrar.disable(off);
+        witness_store.disable(off);
         YoungSessions {
             table: table.clone(),
-            part: Part::new(saying, keeper, Some(cluster)),
+            state: Roles::new(registrar, witness_store, Some(cluster)),
             walk: None,
-            expired_twins: 0,
+            expired_duplicates: 0,
         }
     }
 
     /// The witness store. The replicated store notifies it of applied changes.
-    pub fn keeper(&self) -> Arc<Mutex<Keeper>> {
-        self.part.keeping().clone()
+    pub fn witness_store(&self) -> Arc<Mutex<WitnessStore>> {
+        self.state.witness_store().clone()
     }
 
     /// Applies the last committed membership. Returns whether the witnesses changed for a bucket with sessions here.
-    pub fn membership(&mut self, now_ms: u64, cluster: &ClusterState) -> bool {
-        let kept: BTreeSet<_> =
+    pub fn apply_membership(&mut self, now_ms: u64, cluster: &ClusterState) -> bool {
+        let stored: BTreeSet<_> =
             self.records(now_ms).iter().map(|(r, _)| r.bucket(&cluster.bucket_key)).collect();
-        let homes =
-            || -> Vec<_> { kept.iter().map(|bucket| self.asked(now_ms, *bucket)).collect() };
-        let before = homes();
-        self.part.membership(now_ms, cluster);
-        before != homes()
+        let witnesses = || -> Vec<_> {
+            stored.iter().map(|bucket| self.witnesses_of(now_ms, *bucket)).collect()
+        };
+        let before = witnesses();
+        self.state.set_membership(now_ms, cluster);
+        before != witnesses()
     }
 
     /// Registers a session that was opened here.
-    pub fn opened(&mut self, now_ms: u64, slot: Slot) {
-        let Some(record) = self.table.young(slot, now_ms) else { return };
-        for first in self.part.opened(now_ms, &[record], Some(&*self.table)) {
-            self.expired_twins += u64::from(first.idle_ms() >= first.idle_limit_ms());
+    pub fn register_opened(&mut self, now_ms: u64, slot: Slot) {
+        let Some(record) = self.table.young_record(slot, now_ms) else { return };
+        for first in self.state.on_opened(now_ms, &[record], Some(&*self.table)) {
+            self.expired_duplicates += u64::from(first.idle_ms() >= first.idle_limit_ms());
         }
     }
 
     /// Continues any full resync and sends pending registrations.
     pub fn turn(&mut self, now_ms: u64, out: &mut Vec<(DirectorId, Message)>) {
-        while let Some(slot) = self.table.next_said_again() {
-            self.opened(now_ms, slot);
+        while let Some(slot) = self.table.next_reregistration() {
+            self.register_opened(now_ms, slot);
         }
-        if self.part.begins_walk(now_ms) {
-            self.walk = Some(YoungWalk::default());
+        if self.state.begin_walk_if_due(now_ms) {
+            self.walk = Some(YoungScan::default());
         }
-        if let (Some(walk), Some(room)) = (&mut self.walk, self.part.room()) {
+        if let (Some(walk), Some(room)) = (&mut self.walk, self.state.walk_capacity()) {
             let mut records = Vec::new();
             let visit = |record| records.push(record);
             let complete = walk.step(&self.table, now_ms, SLOTS, room, visit);
-            self.part.walked(now_ms, &records, complete);
+            self.state.on_walked(now_ms, &records, complete);
             if complete {
                 self.walk = None;
             }
         } else {
             self.walk = None;
         }
-        let batches = self.part.batches(now_ms, false, |_| false);
+        let batches = self.state.batches(now_ms, false, |_| false);
         out.extend(batches.into_iter().map(|(to, batch)| (to, Message::Register(batch))));
     }
 
     /// Number of sessions that wait to be registered with a witness.
     pub fn queued(&self) -> u64 {
-        self.part.saying().lock().stats().queued
+        self.state.registrar().lock().stats().queued
     }
 
     /// Whether registrations or a full resync are pending.
-    pub fn waits(&self) -> bool {
-        self.part.saying().lock().stats().queued > 0 || self.walk.is_some()
+    pub fn has_pending(&self) -> bool {
+        self.state.registrar().lock().stats().queued > 0 || self.walk.is_some()
     }
 
     /// Established sessions of directors that are gone, to be handed to their shards.
     pub fn orphans(&mut self, now_ms: u64) -> Vec<SessionRecord> {
-        self.part.orphans(now_ms, Some(&*self.table))
+        self.state.orphans(now_ms, Some(&*self.table))
     }
 
     /// Handles another director's registration of young sessions.
-    pub fn register(
+    pub fn handle_register(
         &mut self,
         now_ms: u64,
         from: DirectorId,
         batch: Register,
         out: &mut Vec<(DirectorId, Message)>,
     ) {
-        let answers = self.part.register(now_ms, from, batch, Some(&*self.table)).into_iter();
+        let answers = self.state.register(now_ms, from, batch, Some(&*self.table)).into_iter();
         out.extend(answers.map(|(to, answer)| (to, Message::Registration(answer))));
     }
 
     /// Handles a witness's reply to a registration.
-    pub fn answered(&mut self, now_ms: u64, from: DirectorId, answer: &Registration) {
-        self.part.answered(now_ms, from, answer, Some(&*self.table));
+    pub fn handle_reply(&mut self, now_ms: u64, from: DirectorId, answer: &Registration) {
+        self.state.on_reply(now_ms, from, answer, Some(&*self.table));
     }
 
     /// The witnesses of a bucket.
-    pub fn asked(&self, now_ms: u64, bucket: Bucket) -> Vec<DirectorId> {
-        self.part.with_homes(|homes| homes.asked(now_ms, bucket).0.to_vec()).unwrap_or_default()
+    pub fn witnesses_of(&self, now_ms: u64, bucket: Bucket) -> Vec<DirectorId> {
+        self.state
+            .with_assignment(|witnesses| witnesses.query_targets(now_ms, bucket).0.to_vec())
+            .unwrap_or_default()
     }
 
     /// The underlying registrar and witness store.
-    pub fn part(&self) -> &Part {
-        &self.part
+    pub fn state(&self) -> &Roles {
+        &self.state
     }
 
     /// Looks a key up in the session table and the witness store.
-    pub fn look(&self, now_ms: u64, cluster: &ClusterState, key: &FlowKey) -> Answer {
-        let kept = self.part.keeping().lock().find(now_ms, bucket_of(cluster, key), key);
+    pub fn lookup(&self, now_ms: u64, cluster: &ClusterState, key: &FlowKey) -> Answer {
+        let stored = self.state.witness_store().lock().find(now_ms, bucket_of(cluster, key), key);
         self.table.tick(now_ms);
-        homes::known(kept, self.table.find(key))
+        witness::local_answer(stored, self.table.find(key))
     }
 
-    /// Like `look`, for a query that carries the client's acknowledgement number.
-    pub fn look_by_ack(
+    /// Like `lookup`, for a query that carries the client's acknowledgement number.
+    pub fn lookup_by_ack(
         &self,
         now_ms: u64,
         cluster: &ClusterState,
@@ -163,44 +168,50 @@ impl YoungSessions {
         tag: AckTag,
     ) -> Answer {
         self.table.tick(now_ms);
-        self.part.find_by_ack(now_ms, (bucket_of(cluster, key), key), tag, || self.table.find(key))
+        self.state.find_by_ack(now_ms, (bucket_of(cluster, key), key), tag, || self.table.find(key))
     }
 
     /// Whether the witness store holds this session of a dead director.
-    pub fn keeps(&self, now_ms: u64, cluster: &ClusterState, record: &SessionRecord) -> bool {
-        match self.part.keeping().lock().find(now_ms, bucket_of(cluster, &record.key), &record.key)
-        {
-            Kept::Session(young) => young.incarnation == record.incarnation,
+    pub fn has_session(&self, now_ms: u64, cluster: &ClusterState, record: &SessionRecord) -> bool {
+        match self.state.witness_store().lock().find(
+            now_ms,
+            bucket_of(cluster, &record.key),
+            &record.key,
+        ) {
+            WitnessLookup::Session(young) => young.incarnation == record.incarnation,
             _ => false,
         }
     }
 
     /// Whether the witness store holds a session that was opened by the same SYN.
-    pub fn keeps_opening(
+    pub fn has_session_of_same_syn(
         &self,
         now_ms: u64,
         cluster: &ClusterState,
         record: &SessionRecord,
     ) -> bool {
-        match self.part.keeping().lock().find(now_ms, bucket_of(cluster, &record.key), &record.key)
-        {
-            Kept::Session(young) => young.incarnation.isn == record.incarnation.isn,
+        match self.state.witness_store().lock().find(
+            now_ms,
+            bucket_of(cluster, &record.key),
+            &record.key,
+        ) {
+            WitnessLookup::Session(young) => young.incarnation.isn == record.incarnation.isn,
             _ => false,
         }
     }
 
     /// The young sessions in the witness store, each with the director and incarnation that registered it.
     pub fn records(&self, now_ms: u64) -> Vec<(SessionRecord, (DirectorId, u64))> {
-        self.part.keeping().lock().records(now_ms)
+        self.state.witness_store().lock().records(now_ms)
     }
 
     /// Whether live young sessions may recently have been refused for lack of room, so that this witness denies none.
     pub fn is_unsure(&self, now_ms: u64) -> bool {
-        self.part.keeping().lock().stats(now_ms).unsure_buckets > 0
+        self.state.witness_store().lock().stats(now_ms).incomplete_buckets > 0
     }
 
     /// Number of young sessions in the witness store.
-    pub fn kept(&self, now_ms: u64) -> u64 {
-        self.part.keeping().lock().stats(now_ms).kept
+    pub fn stored(&self, now_ms: u64) -> u64 {
+        self.state.witness_store().lock().stats(now_ms).records
     }
 }

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use super::bygone::{Bygone, Sockets};
 use super::datagram::Datagram;
 use super::dialogue::Ending;
 use super::event::{ConnectionId, Event, EventKind, OpenConnection, Stray, Summary};
+use super::history::{ConnectionHistory, Sockets};
 use super::log::Log;
 use super::packet::{self, Damage, Packet};
 use super::plan::draw_isn;
@@ -37,23 +37,23 @@ pub struct BackendConfig {
 }
 
 /// A TCP connection with its service.
-struct Served {
+struct Connection {
     tcp: Tcp,
     service: Service,
     /// The bytes of the PROXY header received so far.
     header: Vec<u8>,
-    told: Option<SocketAddr>,
-    address_judged: bool,
+    reported_client: Option<SocketAddr>,
+    address_checked: bool,
     ended: bool,
 }
 
-impl Served {
+impl Connection {
     fn id(&self) -> Option<ConnectionId> {
         self.service.dialogue().map(|dialogue| dialogue.id)
     }
 
     /// Whether the connection has outstanding work that the client's plan does not abandon.
-    fn living(&self) -> bool {
+    fn has_outstanding_work(&self) -> bool {
         // Before the preamble arrives, the backend cannot know the client's plan.
         let Some(dialogue) = self.service.dialogue() else { return false };
         // Both ends have closed and only acknowledgements are missing. The client checks for itself that it
@@ -79,10 +79,10 @@ impl Served {
 fn take_header(header: &mut Vec<u8>, bytes: &mut Vec<u8>) -> Option<SocketAddr> {
     const START: &[u8] = b"\r\n\r\n\0\r\nQUIT\n\x21";
     // The address family determines the header's length.
-    let six = |header: &[u8]| header.get(START.len()) == Some(&0x21);
-    for whole in [28, 52] {
-        if whole == 28 || six(header) {
-            header.extend(bytes.drain(..bytes.len().min(whole - header.len().min(whole))));
+    let is_ipv6 = |header: &[u8]| header.get(START.len()) == Some(&0x21);
+    for len in [28, 52] {
+        if len == 28 || is_ipv6(header) {
+            header.extend(bytes.drain(..bytes.len().min(len - header.len().min(len))));
         }
     }
     let (client, port): (IpAddr, _) = match header.strip_prefix(START)? {
@@ -101,15 +101,15 @@ fn take_header(header: &mut Vec<u8>, bytes: &mut Vec<u8>) -> Option<SocketAddr> 
 pub struct Backend {
     config: BackendConfig,
     rng: Rng,
-    connections: BTreeMap<Sockets, Served>,
-    bygone: Bygone,
+    connections: BTreeMap<Sockets, Connection>,
+    history: ConnectionHistory,
     /// The source address of each UDP flow.
     sources: BTreeMap<ConnectionId, SocketAddr>,
     log: Log,
     summary: Summary,
     down: bool,
     may_wrap: bool,
-    keeps: bool,
+    keeps_state: bool,
 }
 
 impl Backend {
@@ -121,13 +121,13 @@ impl Backend {
             config,
             rng,
             connections: BTreeMap::new(),
-            bygone: Bygone::default(),
+            history: ConnectionHistory::default(),
             sources: BTreeMap::new(),
             log: Log::default(),
             summary: Summary::default(),
             down: false,
             may_wrap: true,
-            keeps: true,
+            keeps_state: true,
         }
     }
 
@@ -136,13 +136,18 @@ impl Backend {
         if self.down {
             return;
         }
-        if let Err(damage) = self.take(now_us, bytes, out) {
-            let nobody = SocketAddr::new(self.config.address, 0);
-            self.log.note(now_us, None, (nobody, nobody), EventKind::Damaged(damage));
+        if let Err(damage) = self.handle_packet(now_us, bytes, out) {
+            let unknown = SocketAddr::new(self.config.address, 0);
+            self.log.note(now_us, None, (unknown, unknown), EventKind::Damaged(damage));
         }
     }
 
-    fn take(&mut self, now_us: u64, bytes: &[u8], out: &mut Vec<Vec<u8>>) -> Result<(), Damage> {
+    fn handle_packet(
+        &mut self,
+        now_us: u64,
+        bytes: &[u8],
+        out: &mut Vec<Vec<u8>>,
+    ) -> Result<(), Damage> {
         if bytes.len() > usize::from(self.config.tcp.mtu) {
             return Err(Damage::TooBig);
         }
@@ -165,58 +170,58 @@ impl Backend {
         let listens = self.config.tcp_ports.contains(&segment.dst.port());
         if segment.dst.ip() != self.config.address || !listens {
             self.log.note(now_us, None, sockets, EventKind::NotMine);
-            out.extend(segment.refusal().map(|reset| reset.encode(&[])));
+            out.extend(segment.reset_reply().map(|reset| reset.encode(&[])));
             return;
         }
-        if let Some(served) = self.connections.get(&sockets)
-            && served.tcp.reopens(segment)
+        if let Some(connection) = self.connections.get(&sockets)
+            && connection.tcp.reopens(segment)
         {
-            self.log.note(now_us, served.id(), sockets, EventKind::TimeWaitReused);
+            self.log.note(now_us, connection.id(), sockets, EventKind::TimeWaitReused);
             self.forget(sockets);
         }
-        let Some(served) = self.connections.get_mut(&sockets) else {
+        let Some(connection) = self.connections.get_mut(&sockets) else {
             if Flags(segment.flags.0 & 0x17) == Flags::SYN {
                 self.accept(now_us, segment, out);
             } else {
-                let (id, kind) = self.bygone.judge(segment);
+                let (id, kind) = self.history.classify(segment);
                 self.log.note(now_us, id, sockets, kind);
-                out.extend(segment.refusal().map(|reset| reset.encode(&[])));
+                out.extend(segment.reset_reply().map(|reset| reset.encode(&[])));
             }
             return;
         };
-        let half_open = served.tcp.state() == State::SynReceived;
-        let was_living = served.living();
+        let half_open = connection.tcp.state() == State::SynReceived;
+        let was_living = connection.has_outstanding_work();
         let brings_data =
-            !segment.payload.is_empty() && segment.seq == served.tcp.sequence_expected();
-        served.tcp.receive(now_us, segment, out);
-        let completes = half_open && served.tcp.state() != State::SynReceived;
+            !segment.payload.is_empty() && segment.seq == connection.tcp.sequence_expected();
+        connection.tcp.receive(now_us, segment, out);
+        let completes = half_open && connection.tcp.state() != State::SynReceived;
         if self.config.expects_address && (completes || brings_data) {
-            self.judge_address(now_us, segment);
+            self.check_address(now_us, segment);
         }
-        self.work(now_us, sockets, was_living, out);
+        self.process(now_us, sockets, was_living, out);
     }
 
     fn accept(&mut self, now_us: u64, syn: &Segment<'_>, out: &mut Vec<Vec<u8>>) {
         let sockets = (syn.dst, syn.src);
         // Like Linux, start beyond the previous connection's sequence numbers, so that its late segments fall
         // outside the window.
-        let isn = match self.bygone.sequence_end(&sockets) {
+        let isn = match self.history.sequence_end(&sockets) {
             Some(end) => end.wrapping_add(self.rng.between(100_000, 400_000) as u32),
             None => self.draw_isn(syn),
         };
         let tcp = Tcp::accept(&self.config.tcp, syn, isn, now_us, out);
-        if !self.keeps {
+        if !self.keeps_state {
             return;
         }
-        let served = Served {
+        let connection = Connection {
             tcp,
             service: Service::new(self.config.identity),
             header: Vec::new(),
-            told: None,
-            address_judged: false,
+            reported_client: None,
+            address_checked: false,
             ended: false,
         };
-        self.connections.insert(sockets, served);
+        self.connections.insert(sockets, connection);
         self.summary.opened += 1;
         self.log.note(now_us, None, sockets, EventKind::Opened);
     }
@@ -224,53 +229,58 @@ impl Backend {
     /// Draws an initial sequence number. If wrapping is allowed, it is usually close enough to 2^32 to wrap.
     /// Otherwise it resembles the hash of the addresses that real stacks use (RFC 6528).
     fn draw_isn(&mut self, syn: &Segment<'_>) -> u32 {
-        let place = |address: SocketAddr| match address.ip() {
+        let host_index = |address: SocketAddr| match address.ip() {
             IpAddr::V4(ip) => u32::from(ip.octets()[3]),
             IpAddr::V6(ip) => u32::from(ip.octets()[15]),
         };
-        let (place, drawn) = (place(syn.dst) % 8 + 8 * place(syn.src), draw_isn(&mut self.rng));
+        let (host_index, drawn) =
+            (host_index(syn.dst) % 8 + 8 * host_index(syn.src), draw_isn(&mut self.rng));
         if self.may_wrap {
             // If both next sequence numbers were 0, they would look as if neither direction had been seen.
             return if (syn.seq, drawn) == (u32::MAX, u32::MAX) { drawn - 1 } else { drawn };
         }
-        let of_opening = syn.seq.wrapping_add(place.wrapping_mul(0x51ed_270b));
-        drawn.wrapping_mul(0x9e37_79b1) ^ of_opening.wrapping_mul(0x85eb_ca6b)
+        let opening_hash = syn.seq.wrapping_add(host_index.wrapping_mul(0x51ed_270b));
+        drawn.wrapping_mul(0x9e37_79b1) ^ opening_hash.wrapping_mul(0x85eb_ca6b)
     }
 
     /// Sets whether new connections may start with sequence numbers that wrap soon. Directors distinguish connections
     /// by sequence numbers, so only one of the connections to be distinguished may start near 2^32.
-    pub fn let_wrap(&mut self, may: bool) {
+    pub fn set_may_wrap(&mut self, may: bool) {
         self.may_wrap = may;
     }
 
     /// Sets whether the backend keeps state for new connections or answers with a SYN cookie (RFC 4987 section 3.6).
     /// Cookies are only for senders that never complete the handshake, because this TCP cannot validate them.
-    pub fn let_keep(&mut self, keeps: bool) {
-        self.keeps = keeps;
+    pub fn set_keeps_state(&mut self, keeps_state: bool) {
+        self.keeps_state = keeps_state;
     }
 
     /// Checks that the segment that completes the handshake and the first data segment carry the client's address.
     /// Later segments that overtake them need not carry it, nor need retransmissions of data that has arrived.
-    fn judge_address(&mut self, now_us: u64, segment: &Segment<'_>) {
+    fn check_address(&mut self, now_us: u64, segment: &Segment<'_>) {
         let sockets = (segment.dst, segment.src);
-        let Some(served) = self.connections.get_mut(&sockets) else { return };
-        let must = segment.seq == served.tcp.peer_isn().wrapping_add(1)
+        let Some(connection) = self.connections.get_mut(&sockets) else { return };
+        let required = segment.seq == connection.tcp.peer_isn().wrapping_add(1)
             && segment.flags.has(Flags::ACK)
             && !segment.flags.has(Flags::SYN.with(Flags::RST));
-        let differs = |told: SocketAddr| segment.toa.is_some_and(|toa| toa != told);
-        if must && segment.toa.or(served.told).is_none() && !served.address_judged {
-            served.address_judged = true;
-            self.log.note(now_us, served.id(), sockets, EventKind::AddressMissing);
-        } else if must
-            && served.told.is_some_and(differs)
-            && !served.address_judged
-            && let (Some(is), Some(told)) = (served.told, segment.toa)
+        let differs =
+            |reported_client: SocketAddr| segment.toa.is_some_and(|toa| toa != reported_client);
+        if required
+            && segment.toa.or(connection.reported_client).is_none()
+            && !connection.address_checked
         {
-            served.address_judged = true;
-            let kind = EventKind::AddressWrong { told, is };
-            self.log.note(now_us, served.id(), sockets, kind);
+            connection.address_checked = true;
+            self.log.note(now_us, connection.id(), sockets, EventKind::AddressMissing);
+        } else if required
+            && connection.reported_client.is_some_and(differs)
+            && !connection.address_checked
+            && let (Some(first), Some(reported_client)) = (connection.reported_client, segment.toa)
+        {
+            connection.address_checked = true;
+            let kind = EventKind::AddressWrong { reported: reported_client, actual: first };
+            self.log.note(now_us, connection.id(), sockets, kind);
         }
-        served.told = served.told.or(segment.toa);
+        connection.reported_client = connection.reported_client.or(segment.toa);
     }
 
     fn datagram(&mut self, now_us: u64, datagram: &Datagram<'_>, out: &mut Vec<Vec<u8>>) {
@@ -309,14 +319,14 @@ impl Backend {
         let due: Vec<Sockets> = self
             .connections
             .iter()
-            .filter(|(_, served)| served.next_us().is_some_and(|at_us| at_us <= now_us))
+            .filter(|(_, connection)| connection.next_us().is_some_and(|at_us| at_us <= now_us))
             .map(|(sockets, _)| *sockets)
             .collect();
         for sockets in due {
-            let Some(served) = self.connections.get_mut(&sockets) else { continue };
-            let was_living = served.living();
-            served.tcp.tick(now_us, out);
-            self.work(now_us, sockets, was_living, out);
+            let Some(connection) = self.connections.get_mut(&sockets) else { continue };
+            let was_living = connection.has_outstanding_work();
+            connection.tcp.tick(now_us, out);
+            self.process(now_us, sockets, was_living, out);
         }
         self.next_us()
     }
@@ -324,51 +334,58 @@ impl Backend {
     /// The time at which [`Backend::tick`] must be called next.
     #[must_use]
     pub fn next_us(&self) -> Option<u64> {
-        let next = || self.connections.values().filter_map(Served::next_us).min();
+        let next = || self.connections.values().filter_map(Connection::next_us).min();
         if self.down { None } else { next() }
     }
 
-    /// Handles a connection's TCP signals and continues to serve it. `living` is the value of `Served::living` before
+    /// Handles a connection's TCP signals and continues to serve it. `living` is the value of `Connection::has_outstanding_work` before
     /// the current event.
-    fn work(&mut self, now_us: u64, sockets: Sockets, living: bool, out: &mut Vec<Vec<u8>>) {
-        let Some(served) = self.connections.get_mut(&sockets) else { return };
+    fn process(&mut self, now_us: u64, sockets: Sockets, living: bool, out: &mut Vec<Vec<u8>>) {
+        let Some(connection) = self.connections.get_mut(&sockets) else { return };
         let (log, summary) = (&mut self.log, &mut self.summary);
-        let known = served.id();
-        let mut bytes = served.tcp.read();
+        let known = connection.id();
+        let mut bytes = connection.tcp.read();
         if self.config.expects_header {
-            served.told = served.told.or_else(|| take_header(&mut served.header, &mut bytes));
+            connection.reported_client = connection
+                .reported_client
+                .or_else(|| take_header(&mut connection.header, &mut bytes));
         }
         let mut kinds = Vec::new();
-        if !served.ended && !served.service.take(now_us, &bytes, &mut |kind| kinds.push(kind)) {
-            served.tcp.abort(out);
-            served.ended = true;
+        if !connection.ended
+            && !connection.service.consume(now_us, &bytes, &mut |kind| kinds.push(kind))
+        {
+            connection.tcp.abort(out);
+            connection.ended = true;
             summary.intended += 1;
         }
-        if let Some(dialogue) = served.service.dialogue() {
+        if let Some(dialogue) = connection.service.dialogue() {
             let (up, down) = dialogue.volume.strides();
-            served.tcp.set_strides(down, up);
+            connection.tcp.set_strides(down, up);
         }
-        let id = served.id();
+        let id = connection.id();
         let mut note = |kind| log.note(now_us, id, sockets, kind);
         if known.is_none()
             && (self.config.expects_address || self.config.expects_header)
-            && let Some(dialogue) = served.service.dialogue()
-            && !std::mem::replace(&mut served.address_judged, true)
+            && let Some(dialogue) = connection.service.dialogue()
+            && !std::mem::replace(&mut connection.address_checked, true)
         {
-            match served.told {
+            match connection.reported_client {
                 None => note(EventKind::AddressMissing),
-                Some(told) if told != dialogue.client => {
-                    note(EventKind::AddressWrong { told, is: dialogue.client });
+                Some(reported_client) if reported_client != dialogue.client => {
+                    note(EventKind::AddressWrong {
+                        reported: reported_client,
+                        actual: dialogue.client,
+                    });
                 }
-                Some(_) => served.address_judged = false,
+                Some(_) => connection.address_checked = false,
             }
         }
         for kind in kinds {
             summary.delivered += u64::from(matches!(kind, EventKind::Delivered { .. }));
             note(kind);
         }
-        while let Some(signal) = served.tcp.signal() {
-            let counted = std::mem::replace(&mut served.ended, true);
+        while let Some(signal) = connection.tcp.signal() {
+            let counted = std::mem::replace(&mut connection.ended, true);
             let count = match signal {
                 Signal::Connected => {
                     note(EventKind::Connected);
@@ -377,7 +394,8 @@ impl Backend {
                 }
                 Signal::PeerClosed => {
                     // A correct client closes only after its last request, or without sending any.
-                    if served.service.dialogue().is_some() && !served.service.all_received() {
+                    if connection.service.dialogue().is_some() && !connection.service.all_received()
+                    {
                         note(EventKind::Stalled);
                     }
                     None
@@ -408,7 +426,7 @@ impl Backend {
                 }
                 Signal::WrongAck(seq, ack) => {
                     let stray = Stray { flags: Flags::ACK, seq, ack, data: 0 };
-                    note(match self.bygone.is_near(&sockets, &stray) {
+                    note(match self.history.is_near(&sockets, &stray) {
                         true => EventKind::Late(stray),
                         false => EventKind::Misrouted(stray),
                     });
@@ -416,41 +434,45 @@ impl Backend {
                 }
                 Signal::SynOnLiving(seq) => {
                     // This may be a delayed SYN of the previous connection.
-                    let living = living && !self.bygone.began(&sockets, seq);
+                    let living = living && !self.history.is_previous_syn(&sockets, seq);
                     note(EventKind::SynOnLiving { living });
                     None
                 }
             };
             match count {
                 Some(count) => *count += u64::from(!counted),
-                None => served.ended = counted,
+                None => connection.ended = counted,
             }
         }
         self.serve(now_us, sockets, out);
     }
 
     fn serve(&mut self, now_us: u64, sockets: Sockets, out: &mut Vec<Vec<u8>>) {
-        let Some(served) = self.connections.get_mut(&sockets) else { return };
-        if !served.ended {
-            while let Some(response) = served.service.respond(now_us) {
-                served.tcp.write(&response);
+        let Some(connection) = self.connections.get_mut(&sockets) else { return };
+        if !connection.ended {
+            while let Some(response) = connection.service.respond(now_us) {
+                connection.tcp.write(&response);
             }
-            let closes =
-                served.service.dialogue().is_some_and(|dialogue| dialogue.ending.backend_closes());
-            let peer_closed = served.tcp.peer_closed();
-            if closes && served.service.all_answered() || peer_closed && served.service.idle() {
-                served.tcp.close();
+            let closes = connection
+                .service
+                .dialogue()
+                .is_some_and(|dialogue| dialogue.ending.backend_closes());
+            let peer_closed = connection.tcp.peer_closed();
+            if closes && connection.service.all_answered()
+                || peer_closed && connection.service.idle()
+            {
+                connection.tcp.close();
             }
         }
-        served.tcp.flush(now_us, out);
-        if served.tcp.state() == State::Closed {
+        connection.tcp.flush(now_us, out);
+        if connection.tcp.state() == State::Closed {
             self.forget(sockets);
         }
     }
 
     fn forget(&mut self, sockets: Sockets) {
-        if let Some(served) = self.connections.remove(&sockets) {
-            self.bygone.add(served.id(), &served.tcp);
+        if let Some(connection) = self.connections.remove(&sockets) {
+            self.history.add(connection.id(), &connection.tcp);
         }
     }
 
@@ -458,7 +480,7 @@ impl Backend {
     pub fn shut_down(&mut self) {
         self.down = true;
         for sockets in self.connections.keys().copied().collect::<Vec<_>>() {
-            let counts = self.connections.get(&sockets).is_some_and(|served| !served.ended);
+            let counts = self.connections.get(&sockets).is_some_and(|connection| !connection.ended);
             self.summary.forgotten += u64::from(counts);
             self.forget(sockets);
         }
@@ -484,12 +506,12 @@ impl Backend {
     /// The open connections. Excludes TIME_WAIT, and UDP flows because a backend never sees their end.
     #[must_use]
     pub fn open(&self) -> Vec<OpenConnection> {
-        let open = self.connections.iter().filter(|(_, served)| !served.ended);
-        open.map(|(sockets, served)| OpenConnection {
-            id: served.id(),
+        let open = self.connections.iter().filter(|(_, connection)| !connection.ended);
+        open.map(|(sockets, connection)| OpenConnection {
+            id: connection.id(),
             local: sockets.0,
             remote: sockets.1,
-            state: served.tcp.state().name(),
+            state: connection.tcp.state().name(),
         })
         .collect()
     }
@@ -497,6 +519,9 @@ impl Backend {
     /// Connections in TIME_WAIT.
     #[must_use]
     pub fn time_waits(&self) -> usize {
-        self.connections.values().filter(|served| served.tcp.state() == State::TimeWait).count()
+        self.connections
+            .values()
+            .filter(|connection| connection.tcp.state() == State::TimeWait)
+            .count()
     }
 }

@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use super::bygone::{Bygone, Sockets};
 use super::datagram::Datagram;
 use super::dialogue::Ending;
 use super::event::{ConnectionId, Event, EventKind, OpenConnection, Summary};
 use super::exchange::Exchange;
+use super::history::{ConnectionHistory, Sockets};
 use super::log::Log;
 use super::packet::{self, Damage, Packet};
 use super::plan::{ClientPlan, ConnectionPlan, Kind};
 use super::segment::Segment;
 use super::tcp::{Signal, State, Tcp};
-use super::udp::{Fate, Flow};
+use super::udp::{Flow, FlowStatus};
 use crate::rng::Rng;
 
 /// A TCP connection and the state of its dialogue.
@@ -22,7 +22,7 @@ struct Connection {
     tcp: Tcp,
     exchange: Exchange,
     /// When the next request is sent.
-    ask_at_us: Option<u64>,
+    request_at_us: Option<u64>,
     /// When the client sends its FIN, if a timer decides that.
     close_at_us: Option<u64>,
     /// When it counts as stalled.
@@ -37,7 +37,10 @@ impl Connection {
             return None;
         }
         let stalls = (!self.ended).then_some(self.deadline_us);
-        [self.tcp.next_us(), self.ask_at_us, self.close_at_us, stalls].into_iter().flatten().min()
+        [self.tcp.next_us(), self.request_at_us, self.close_at_us, stalls]
+            .into_iter()
+            .flatten()
+            .min()
     }
 }
 
@@ -58,10 +61,10 @@ pub struct Client {
     waiting: Vec<ConnectionPlan>,
     connections: BTreeMap<Sockets, Connection>,
     flows: BTreeMap<Sockets, Flow>,
-    bygone: Bygone,
+    history: ConnectionHistory,
     log: Log,
     summary: Summary,
-    leaving: bool,
+    finishing: bool,
 }
 
 impl Client {
@@ -74,22 +77,27 @@ impl Client {
             plan,
             connections: BTreeMap::new(),
             flows: BTreeMap::new(),
-            bygone: Bygone::default(),
+            history: ConnectionHistory::default(),
             log: Log::default(),
             summary: Summary::default(),
-            leaving: false,
+            finishing: false,
         }
     }
 
     /// Handles an IP packet. Call [`Client::next_us`] afterwards.
     pub fn packet(&mut self, now_us: u64, bytes: &[u8], out: &mut Vec<Vec<u8>>) {
-        if let Err(damage) = self.take(now_us, bytes, out) {
-            let nobody = SocketAddr::new(self.plan.address, 0);
-            self.log.note(now_us, None, (nobody, nobody), EventKind::Damaged(damage));
+        if let Err(damage) = self.handle_packet(now_us, bytes, out) {
+            let unknown = SocketAddr::new(self.plan.address, 0);
+            self.log.note(now_us, None, (unknown, unknown), EventKind::Damaged(damage));
         }
     }
 
-    fn take(&mut self, now_us: u64, bytes: &[u8], out: &mut Vec<Vec<u8>>) -> Result<(), Damage> {
+    fn handle_packet(
+        &mut self,
+        now_us: u64,
+        bytes: &[u8],
+        out: &mut Vec<Vec<u8>>,
+    ) -> Result<(), Damage> {
         if bytes.len() > usize::from(self.plan.tcp.mtu) {
             return Err(Damage::TooBig);
         }
@@ -114,14 +122,14 @@ impl Client {
             return;
         }
         let Some(connection) = self.connections.get_mut(&sockets) else {
-            let (id, kind) = self.bygone.judge(segment);
+            let (id, kind) = self.history.classify(segment);
             self.log.note(now_us, id, sockets, kind);
-            out.extend(segment.refusal().map(|reset| reset.encode(&[])));
+            out.extend(segment.reset_reply().map(|reset| reset.encode(&[])));
             return;
         };
         if !connection.silent {
             connection.tcp.receive(now_us, segment, out);
-            self.work(now_us, sockets, out);
+            self.process(now_us, sockets, out);
         }
     }
 
@@ -136,13 +144,13 @@ impl Client {
         if flow.finished {
             return;
         }
-        let pause_us = match self.leaving {
+        let pause_us = match self.finishing {
             true => 0,
             false => self.rng.between(flow.plan.pause_us.0, flow.plan.pause_us.1),
         };
         let (log, summary) = (&mut self.log, &mut self.summary);
         let first = !flow.answered();
-        let fate = flow.receive(now_us, datagram.payload, pause_us, &mut |kind| {
+        let status = flow.receive(now_us, datagram.payload, pause_us, &mut |kind| {
             summary.delivered += u64::from(matches!(kind, EventKind::Delivered { .. }));
             log.note(now_us, Some(id), sockets, kind);
         });
@@ -150,15 +158,17 @@ impl Client {
             summary.connected += 1;
             log.note(now_us, Some(id), sockets, EventKind::Connected);
         }
-        self.end_flow(now_us, sockets, fate);
+        self.end_flow(now_us, sockets, status);
     }
 
-    fn end_flow(&mut self, now_us: u64, sockets: Sockets, fate: Fate) {
+    fn end_flow(&mut self, now_us: u64, sockets: Sockets, status: FlowStatus) {
         let Some(flow) = self.flows.get_mut(&sockets) else { return };
-        let (count, kind) = match fate {
-            Fate::Lives => return,
-            Fate::Closed => (&mut self.summary.closed, EventKind::Closed),
-            Fate::TimedOut => (&mut self.summary.timed_out, EventKind::TimedOut { living: true }),
+        let (count, kind) = match status {
+            FlowStatus::Active => return,
+            FlowStatus::Closed => (&mut self.summary.closed, EventKind::Closed),
+            FlowStatus::TimedOut => {
+                (&mut self.summary.timed_out, EventKind::TimedOut { living: true })
+            }
         };
         *count += 1;
         flow.finished = true;
@@ -177,16 +187,16 @@ impl Client {
         for sockets in due {
             self.connection_due(now_us, sockets, out);
         }
-        let mut fates = Vec::new();
+        let mut statuses = Vec::new();
         for (sockets, flow) in &mut self.flows {
             if flow.next_us().is_some_and(|at_us| at_us <= now_us) {
                 let (log, id) = (&mut self.log, flow.id());
                 let mut note = |kind| log.note(now_us, Some(id), *sockets, kind);
-                fates.push((*sockets, flow.tick(now_us, out, &mut note)));
+                statuses.push((*sockets, flow.tick(now_us, out, &mut note)));
             }
         }
-        for (sockets, fate) in fates {
-            self.end_flow(now_us, sockets, fate);
+        for (sockets, status) in statuses {
+            self.end_flow(now_us, sockets, status);
         }
         self.next_us()
     }
@@ -227,9 +237,9 @@ impl Client {
             let connection = Connection {
                 exchange: Exchange::new(plan.dialogue),
                 tcp,
-                ask_at_us: None,
+                request_at_us: None,
                 close_at_us: None,
-                deadline_us: now_us + self.plan.patience_us + self.plan.tcp.give_up_syn_us,
+                deadline_us: now_us + self.plan.stall_timeout_us + self.plan.tcp.give_up_syn_us,
                 ended: half_open,
                 silent: half_open,
                 plan,
@@ -245,12 +255,12 @@ impl Client {
     fn connection_due(&mut self, now_us: u64, sockets: Sockets, out: &mut Vec<Vec<u8>>) {
         let Some(connection) = self.connections.get_mut(&sockets) else { return };
         connection.tcp.tick(now_us, out);
-        if connection.ask_at_us.is_some_and(|at_us| at_us <= now_us) {
-            connection.ask_at_us = None;
-            connection.deadline_us = now_us + self.plan.patience_us;
-            let request = connection.exchange.ask();
+        if connection.request_at_us.is_some_and(|at_us| at_us <= now_us) {
+            connection.request_at_us = None;
+            connection.deadline_us = now_us + self.plan.stall_timeout_us;
+            let request = connection.exchange.next_request();
             connection.tcp.write(&request);
-            if connection.exchange.all_asked() {
+            if connection.exchange.all_sent() {
                 match connection.plan.dialogue.ending {
                     Ending::HalfClose => connection.close_at_us = Some(now_us),
                     Ending::Simultaneous => {
@@ -270,11 +280,11 @@ impl Client {
             connection.tcp.abort(out);
             self.end(now_us, sockets, End::TimedOut);
         }
-        self.work(now_us, sockets, out);
+        self.process(now_us, sockets, out);
     }
 
     /// Handles a connection's TCP signals and continues its dialogue.
-    fn work(&mut self, now_us: u64, sockets: Sockets, out: &mut Vec<Vec<u8>>) {
+    fn process(&mut self, now_us: u64, sockets: Sockets, out: &mut Vec<Vec<u8>>) {
         let Some(connection) = self.connections.get_mut(&sockets) else { return };
         let id = connection.plan.dialogue.id;
         let dialogue = connection.plan.dialogue;
@@ -288,8 +298,8 @@ impl Client {
         let before = connection.exchange.answered();
         let bytes = connection.tcp.read();
         if !bytes.is_empty() {
-            connection.deadline_us = now_us + self.plan.patience_us;
-            if !connection.exchange.take(&bytes, &mut note) {
+            connection.deadline_us = now_us + self.plan.stall_timeout_us;
+            if !connection.exchange.consume(&bytes, &mut note) {
                 connection.tcp.abort(out);
                 end = Some(End::Intended);
             }
@@ -332,7 +342,7 @@ impl Client {
         if end.is_none() && !connection.ended {
             let resets = match dialogue.ending {
                 Ending::Reset => complete,
-                Ending::ResetInResponse => connection.exchange.within_last(),
+                Ending::ResetInResponse => connection.exchange.is_in_last_response(),
                 _ => false,
             };
             if resets {
@@ -347,13 +357,13 @@ impl Client {
                 connection.tcp.close();
             } else if next {
                 let (low, high) = connection.plan.pause_us;
-                let pause_us = if self.leaving { 0 } else { self.rng.between(low, high) };
-                connection.ask_at_us = Some(now_us + pause_us);
-                connection.deadline_us = now_us + pause_us + self.plan.patience_us;
+                let pause_us = if self.finishing { 0 } else { self.rng.between(low, high) };
+                connection.request_at_us = Some(now_us + pause_us);
+                connection.deadline_us = now_us + pause_us + self.plan.stall_timeout_us;
             }
         }
         connection.tcp.flush(now_us, out);
-        let vanishes = dialogue.ending == Ending::Vanish && connection.exchange.all_asked();
+        let vanishes = dialogue.ending == Ending::Vanish && connection.exchange.all_sent();
         if end.is_none() && vanishes && !connection.ended {
             self.log.note(now_us, Some(id), sockets, EventKind::Vanished);
             connection.silent = true;
@@ -371,7 +381,7 @@ impl Client {
         if std::mem::replace(&mut connection.ended, true) {
             return;
         }
-        connection.ask_at_us = None;
+        connection.request_at_us = None;
         connection.close_at_us = None;
         match end {
             End::Closed => self.summary.closed += 1,
@@ -399,18 +409,18 @@ impl Client {
         if self.connections.get(&sockets).is_some_and(closed)
             && let Some(connection) = self.connections.remove(&sockets)
         {
-            self.bygone.add(Some(connection.plan.dialogue.id), &connection.tcp);
+            self.history.add(Some(connection.plan.dialogue.id), &connection.tcp);
         }
     }
 
     /// Stops opening connections and ends all pauses, so that the open connections finish their dialogues.
-    pub fn leave(&mut self, now_us: u64) {
-        self.leaving = true;
+    pub fn finish(&mut self, now_us: u64) {
+        self.finishing = true;
         self.waiting.clear();
         for connection in self.connections.values_mut() {
-            connection.ask_at_us = connection.ask_at_us.map(|at_us| at_us.min(now_us));
+            connection.request_at_us = connection.request_at_us.map(|at_us| at_us.min(now_us));
         }
-        self.flows.values_mut().for_each(|flow| flow.hurry(now_us));
+        self.flows.values_mut().for_each(|flow| flow.end_pause(now_us));
     }
 
     /// Removes and returns the events recorded since the last call.

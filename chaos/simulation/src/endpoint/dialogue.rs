@@ -112,8 +112,8 @@ pub struct Dialogue {
 }
 
 impl Dialogue {
-    fn size(&self, what: u64, number: u32, low: u64, high: u64) -> usize {
-        let drawn = mix(mix(self.id.0 ^ (what << 56)) ^ u64::from(number));
+    fn size(&self, salt: u64, number: u32, low: u64, high: u64) -> usize {
+        let drawn = mix(mix(self.id.0 ^ (salt << 56)) ^ u64::from(number));
         (low + drawn % (high - low + 1)) as usize
     }
 

@@ -129,9 +129,9 @@ pub enum EventKind {
     /// The backend received a wrong client address.
     AddressWrong {
         /// The address that the backend received.
-        told: SocketAddr,
+        reported: SocketAddr,
         /// The client's actual address.
-        is: SocketAddr,
+        actual: SocketAddr,
     },
     /// Datagrams of one UDP flow now come from another address or port.
     SourceChanged,

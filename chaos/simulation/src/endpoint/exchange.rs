@@ -9,8 +9,8 @@ use super::payload::{self, Direction};
 pub(super) struct Exchange {
     pub(super) dialogue: Dialogue,
     /// Requests written.
-    asked: u32,
-    asked_bytes: u64,
+    sent: u32,
+    sent_bytes: u64,
     /// Responses that arrived whole.
     answered: u32,
     /// The stream offset at which the current response begins. `offset` is that of the next expected byte.
@@ -25,8 +25,8 @@ impl Exchange {
     pub(super) fn new(dialogue: Dialogue) -> Exchange {
         Exchange {
             dialogue,
-            asked: 0,
-            asked_bytes: 0,
+            sent: 0,
+            sent_bytes: 0,
             answered: 0,
             begin: 0,
             offset: 0,
@@ -46,13 +46,13 @@ impl Exchange {
     }
 
     /// Whether the last request was written.
-    pub(super) fn all_asked(&self) -> bool {
-        self.asked == self.requests()
+    pub(super) fn all_sent(&self) -> bool {
+        self.sent == self.requests()
     }
 
     /// Whether half of the last response has arrived.
-    pub(super) fn within_last(&self) -> bool {
-        let last = self.answered + 1 == self.requests() && self.all_asked();
+    pub(super) fn is_in_last_response(&self) -> bool {
+        let last = self.answered + 1 == self.requests() && self.all_sent();
         let half = self.dialogue.response_len(self.answered) as u64 / 2;
         self.complete() || last && self.offset - self.begin >= half
     }
@@ -63,28 +63,28 @@ impl Exchange {
     }
 
     /// The next request's bytes.
-    pub(super) fn ask(&mut self) -> Vec<u8> {
-        let request = self.dialogue.request(self.asked, self.asked_bytes);
-        self.asked += 1;
-        self.asked_bytes += request.len() as u64;
+    pub(super) fn next_request(&mut self) -> Vec<u8> {
+        let request = self.dialogue.request(self.sent, self.sent_bytes);
+        self.sent += 1;
+        self.sent_bytes += request.len() as u64;
         request
     }
 
     /// Consumes bytes of the backend's stream. Returns false once the stream is corrupt.
-    pub(super) fn take(&mut self, mut bytes: &[u8], note: &mut dyn FnMut(EventKind)) -> bool {
+    pub(super) fn consume(&mut self, mut bytes: &[u8], note: &mut dyn FnMut(EventKind)) -> bool {
         while !bytes.is_empty() && !self.broken {
-            if self.answered == self.asked {
+            if self.answered == self.sent {
                 self.corrupt(bytes, note); // no request is outstanding
                 break;
             }
             let have = (self.offset - self.begin) as usize;
             let len = self.dialogue.response_len(self.answered);
-            let wanted = if have < HEAD_LEN { HEAD_LEN - have } else { len - have };
-            let (now, rest) = bytes.split_at(wanted.min(bytes.len()));
+            let needed = if have < HEAD_LEN { HEAD_LEN - have } else { len - have };
+            let (now, rest) = bytes.split_at(needed.min(bytes.len()));
             if have < HEAD_LEN {
                 self.head.extend_from_slice(now);
                 if let Ok(head) = <[u8; HEAD_LEN]>::try_from(self.head.as_slice()) {
-                    self.take_head(&Head::parse(&head), now, note);
+                    self.check_head(&Head::parse(&head), now, note);
                 }
             } else if let Err(offset) =
                 payload::verify(self.dialogue.id.0, Direction::Down, self.offset, now)
@@ -108,7 +108,7 @@ impl Exchange {
         !self.broken
     }
 
-    fn take_head(&mut self, head: &Head, bytes: &[u8], note: &mut dyn FnMut(EventKind)) {
+    fn check_head(&mut self, head: &Head, bytes: &[u8], note: &mut dyn FnMut(EventKind)) {
         if head.id != self.dialogue.id || head.number != self.answered {
             let id = self.dialogue.id.0;
             match payload::belongs_to(id, Direction::Down, self.offset, bytes) {
@@ -151,10 +151,10 @@ mod tests {
     }
 
     /// An exchange that has sent two requests, and the backend's two responses.
-    fn asked() -> (Exchange, Vec<u8>, Vec<u8>) {
+    fn sent() -> (Exchange, Vec<u8>, Vec<u8>) {
         let mut exchange = Exchange::new(dialogue(1));
-        exchange.ask();
-        exchange.ask();
+        exchange.next_request();
+        exchange.next_request();
         let first = dialogue(1).response(0, 0, 7);
         let second = dialogue(1).response(1, first.len() as u64, 7);
         (exchange, first, second)
@@ -162,7 +162,7 @@ mod tests {
 
     fn kinds(exchange: &mut Exchange, bytes: &[u8]) -> Vec<EventKind> {
         let mut kinds = Vec::new();
-        exchange.take(bytes, &mut |kind| kinds.push(kind));
+        exchange.consume(bytes, &mut |kind| kinds.push(kind));
         kinds
     }
 
@@ -173,10 +173,10 @@ mod tests {
     #[test]
     fn responses_are_delivered_for_any_segmentation() {
         for cut in [1, 3, 16, 17, 100, 5_000] {
-            let (mut exchange, first, second) = asked();
+            let (mut exchange, first, second) = sent();
             let mut got = Vec::new();
-            for piece in [first.as_slice(), &second].concat().chunks(cut) {
-                got.extend(kinds(&mut exchange, piece));
+            for chunk in [first.as_slice(), &second].concat().chunks(cut) {
+                got.extend(kinds(&mut exchange, chunk));
             }
             assert_eq!(got, [delivered(0, &first), delivered(1, &second)], "{cut}");
             assert!(!exchange.complete());
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn backend_change_within_stream_is_reported() {
-        let (mut exchange, first, _) = asked();
+        let (mut exchange, first, _) = sent();
         let second = dialogue(1).response(1, first.len() as u64, 8);
         kinds(&mut exchange, &first);
         let got = kinds(&mut exchange, &second);
@@ -194,7 +194,7 @@ mod tests {
 
     #[test]
     fn response_of_another_connection_is_cross_talk() {
-        let (mut exchange, ..) = asked();
+        let (mut exchange, ..) = sent();
         let of = ConnectionId(2);
         let got = kinds(&mut exchange, &dialogue(2).response(0, 0, 7));
         assert_eq!(got, [EventKind::CrossTalk { of }]);
@@ -202,16 +202,16 @@ mod tests {
 
     #[test]
     fn duplicate_early_or_damaged_response_is_corrupt() {
-        let (mut exchange, first, second) = asked();
+        let (mut exchange, first, second) = sent();
         kinds(&mut exchange, &first);
         let got = kinds(&mut exchange, &first);
         assert!(matches!(got[..], [EventKind::Corrupt { .. }]), "{got:?}");
 
-        let (mut exchange, ..) = asked();
+        let (mut exchange, ..) = sent();
         let got = kinds(&mut exchange, &second);
         assert!(matches!(got[..], [EventKind::Corrupt { offset: 0, .. }]), "{got:?}");
 
-        let (mut exchange, first, _) = asked();
+        let (mut exchange, first, _) = sent();
         let mut damaged = first;
         let last = damaged.len() - 1;
         damaged[last] ^= 1;
@@ -220,7 +220,7 @@ mod tests {
         assert_eq!(kinds(&mut exchange, &second), []);
 
         // A third response to two requests.
-        let (mut exchange, first, second) = asked();
+        let (mut exchange, first, second) = sent();
         let third = dialogue(1).response(2, (first.len() + second.len()) as u64, 7);
         kinds(&mut exchange, &[first, second].concat());
         let got = kinds(&mut exchange, &third);
@@ -233,17 +233,17 @@ mod tests {
             let (mut exchange, mut service) = (Exchange::new(dialogue(1)), Service::new(7));
             let mut notes = 0;
             for number in 0..3 {
-                for piece in exchange.ask().chunks(cut) {
-                    assert!(service.take(1_000, piece, &mut |_| notes += 1));
+                for chunk in exchange.next_request().chunks(cut) {
+                    assert!(service.consume(1_000, chunk, &mut |_| notes += 1));
                 }
                 assert_eq!(notes, number + 1);
                 let response = service.respond(1_000_000).unwrap();
-                assert!(exchange.take(&response, &mut |_| {}));
+                assert!(exchange.consume(&response, &mut |_| {}));
                 assert_eq!(service.respond(1_000_000), None);
             }
             assert!(exchange.complete() && service.all_answered());
             let mut wrong = Vec::new();
-            assert!(!service.take(2_000_000, b"more", &mut |kind| wrong.push(kind)));
+            assert!(!service.consume(2_000_000, b"more", &mut |kind| wrong.push(kind)));
             assert!(matches!(wrong[..], [EventKind::Corrupt { .. }]), "{wrong:?}");
         }
     }

@@ -5,12 +5,12 @@
 //! [`Event`]s. They verify the checksums of every received packet, and every byte of every stream (`payload`).
 
 mod backend;
-mod bygone;
 mod client;
 pub mod datagram;
 pub mod dialogue;
 pub mod event;
 mod exchange;
+mod history;
 mod log;
 pub mod packet;
 pub mod payload;
@@ -25,7 +25,7 @@ mod udp;
 pub use backend::{Backend, BackendConfig};
 pub use client::Client;
 pub use event::{ConnectionId, Event, EventKind, OpenConnection, Stray, Summary};
-pub use plan::{ClientPlan, Setting, Target, Transport};
+pub use plan::{ClientPlan, PlanParams, Target, Transport};
 pub use tcp::TcpConfig;
 
 #[cfg(test)]

@@ -48,13 +48,13 @@ pub fn verify(id: u64, direction: Direction, offset: u64, bytes: &[u8]) -> Resul
         let from = (at % 8) as usize;
         let count = (8 - from).min(rest.len());
         let expected = word(id, direction, at / 8);
-        let (got, behind) = rest.split_at(count);
+        let (got, tail) = rest.split_at(count);
         if got != &expected[from..from + count] {
             let same = got.iter().zip(&expected[from..]).take_while(|(a, b)| a == b).count();
             return Err(at + same as u64);
         }
         at += count as u64;
-        rest = behind;
+        rest = tail;
     }
     Ok(())
 }
@@ -77,14 +77,14 @@ mod tests {
         fn stream_is_independent_of_segmentation(
             id: u64, offset in 0_u64..1 << 40, first in 0_usize..40, second in 0_usize..40,
         ) {
-            let mut pieces = Vec::new();
-            append(id, Direction::Up, offset, first, &mut pieces);
-            append(id, Direction::Up, offset + first as u64, second, &mut pieces);
+            let mut chunks = Vec::new();
+            append(id, Direction::Up, offset, first, &mut chunks);
+            append(id, Direction::Up, offset + first as u64, second, &mut chunks);
             let single: Vec<u8> = (0..(first + second) as u64)
                 .map(|i| byte(id, Direction::Up, offset + i))
                 .collect();
-            prop_assert_eq!(&pieces, &single);
-            prop_assert_eq!(verify(id, Direction::Up, offset, &pieces), Ok(()));
+            prop_assert_eq!(&chunks, &single);
+            prop_assert_eq!(verify(id, Direction::Up, offset, &chunks), Ok(()));
         }
 
         #[test]

@@ -69,7 +69,7 @@ pub struct ConnectionPlan {
 
 /// The parameters of [`ClientPlan::draw`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Setting {
+pub struct PlanParams {
     /// The client host's address.
     pub address: IpAddr,
     /// The listeners that the host connects to.
@@ -83,7 +83,7 @@ pub struct Setting {
     /// TCP timeouts and sizes.
     pub tcp: TcpConfig,
     /// How long the host waits for expected data before it reports the connection as stalled.
-    pub patience_us: u64,
+    pub stall_timeout_us: u64,
 }
 
 /// The complete plan of a client host.
@@ -96,7 +96,7 @@ pub struct ClientPlan {
     /// TCP timeouts and sizes.
     pub tcp: TcpConfig,
     /// How long the host waits for expected data before it reports the connection as stalled.
-    pub patience_us: u64,
+    pub stall_timeout_us: u64,
 }
 
 /// The first local port.
@@ -140,17 +140,17 @@ impl ClientPlan {
 
     /// Draws a plan.
     #[must_use]
-    pub fn draw(setting: &Setting, seed: u64) -> ClientPlan {
+    pub fn draw(params: &PlanParams, seed: u64) -> ClientPlan {
         let mut rng = Rng::new(seed, "client plan");
         let mut connections: Vec<ConnectionPlan> = Vec::new();
         let mut port = FIRST_PORT + rng.below(1_000);
         let mut number = 0;
-        while number < u64::from(setting.connections) {
-            let Some(target) = rng.pick(&setting.targets).copied() else { break };
+        while number < u64::from(params.connections) {
+            let Some(target) = rng.pick(&params.targets).copied() else { break };
             port += rng.between(1, 9);
-            let client = SocketAddr::new(setting.address, port as u16);
+            let client = SocketAddr::new(params.address, port as u16);
             let mut plan =
-                draw_connection(setting, &target, client, setting.first_id + number, &mut rng);
+                draw_connection(params, &target, client, params.first_id + number, &mut rng);
             number += 1;
             // Successors reuse the port shortly after the connection ends.
             let mut successors = 0;
@@ -163,12 +163,12 @@ impl ClientPlan {
             }
             connections.push(plan.clone());
             for _ in 0..successors {
-                if number == u64::from(setting.connections) {
+                if number == u64::from(params.connections) {
                     break;
                 }
                 plan.after = Some(plan.dialogue.id);
                 plan.start_us = rng.below(300_000);
-                plan.dialogue.id = ConnectionId(setting.first_id + number);
+                plan.dialogue.id = ConnectionId(params.first_id + number);
                 // Usually ahead of the last sequence number by a few seconds of the ISN clock (RFC 6528; Linux ticks
                 // every 64 ns). Sometimes behind it, or anywhere.
                 plan.isn = match rng.below(4) {
@@ -181,16 +181,16 @@ impl ClientPlan {
             }
         }
         ClientPlan {
-            address: setting.address,
+            address: params.address,
             connections,
-            tcp: setting.tcp,
-            patience_us: setting.patience_us,
+            tcp: params.tcp,
+            stall_timeout_us: params.stall_timeout_us,
         }
     }
 }
 
 fn draw_connection(
-    setting: &Setting,
+    params: &PlanParams,
     target: &Target,
     client: SocketAddr,
     id: u64,
@@ -206,7 +206,7 @@ fn draw_connection(
     };
     let idle = target.idle_timeout_us;
     // Leave time for a few retransmissions, because the packet that ends the pause may be lost.
-    let longest = idle.saturating_sub((idle / 16).max(setting.tcp.retransmit_us * 4));
+    let longest = idle.saturating_sub((idle / 16).max(params.tcp.retransmit_us * 4));
     let (requests, pause_us) = match kind {
         Kind::Short => (rng.between(1, 4), (0, 2_000)),
         Kind::Long => (rng.between(5, 40), (0, idle / 8)),
@@ -240,7 +240,7 @@ fn draw_connection(
             ending: if kind == Kind::Udp { Ending::ClientCloses } else { ending },
         },
         target: target.address,
-        start_us: rng.between(setting.begin_us.0, setting.begin_us.1),
+        start_us: rng.between(params.begin_us.0, params.begin_us.1),
         after: None,
         pause_us,
         isn: draw_isn(rng),
@@ -262,38 +262,38 @@ pub(super) fn draw_isn(rng: &mut Rng) -> u32 {
 mod tests {
     use super::*;
 
-    fn setting() -> Setting {
+    fn params() -> PlanParams {
         let target = |port, transport| Target {
             address: SocketAddr::new("203.0.113.1".parse().unwrap(), port),
             transport,
             idle_timeout_us: 3_000_000,
         };
-        Setting {
+        PlanParams {
             address: "192.0.2.1".parse().unwrap(),
             targets: vec![target(80, Transport::Tcp), target(53, Transport::Udp)],
             connections: 40,
             first_id: 1_000,
             begin_us: (5, 9_000),
             tcp: TcpConfig::default(),
-            patience_us: 1,
+            stall_timeout_us: 1,
         }
     }
 
     #[test]
     fn plans_are_reproducible_and_within_bounds() {
-        let mut met = std::collections::BTreeSet::new();
+        let mut covered = std::collections::BTreeSet::new();
         for seed in 0..200 {
-            let plan = ClientPlan::draw(&setting(), seed);
-            assert_eq!(plan, ClientPlan::draw(&setting(), seed));
+            let plan = ClientPlan::draw(&params(), seed);
+            assert_eq!(plan, ClientPlan::draw(&params(), seed));
             assert_eq!(plan.connections.len(), 40);
             for (connection, id) in plan.connections.iter().zip(1_000..) {
                 assert_eq!(connection.dialogue.id, ConnectionId(id));
                 assert!(connection.dialogue.requests > 0 && connection.syn_copies > 0);
                 assert!(connection.pause_us.0 <= connection.pause_us.1);
                 assert!(connection.pause_us.1 <= 2_200_000, "{connection:?}");
-                met.insert(format!("{:?}", connection.kind));
-                met.insert(format!("{:?}", connection.dialogue.ending));
-                met.insert(format!("{:?}", connection.dialogue.volume));
+                covered.insert(format!("{:?}", connection.kind));
+                covered.insert(format!("{:?}", connection.dialogue.ending));
+                covered.insert(format!("{:?}", connection.dialogue.volume));
                 match connection.after {
                     None => assert!((5..=9_000).contains(&connection.start_us)),
                     // The predecessor is on the same port, and will end.
@@ -303,17 +303,17 @@ mod tests {
                         assert_eq!(before.dialogue.client, connection.dialogue.client);
                         assert_eq!(before.target, connection.target);
                         assert_ne!(before.dialogue.ending, Ending::Vanish);
-                        met.insert("successor".to_owned());
+                        covered.insert("successor".to_owned());
                     }
                 }
             }
         }
-        assert_eq!(met.len(), 6 + 7 + 3 + 1, "{met:?}");
+        assert_eq!(covered.len(), 6 + 7 + 3 + 1, "{covered:?}");
     }
 
     #[test]
     fn no_targets_no_connections() {
-        let setting = Setting { targets: Vec::new(), ..setting() };
-        assert!(ClientPlan::draw(&setting, 1).connections.is_empty());
+        let params = PlanParams { targets: Vec::new(), ..params() };
+        assert!(ClientPlan::draw(&params, 1).connections.is_empty());
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 #[derive(Clone, Default, Debug)]
 pub(super) struct Reassembly {
     next: i64,
-    early: BTreeMap<i64, Vec<u8>>,
+    out_of_order: BTreeMap<i64, Vec<u8>>,
     ready: Vec<u8>,
     fin: Option<i64>,
 }
@@ -33,7 +33,7 @@ impl Reassembly {
     }
 
     /// Stores data that begins at `at`, optionally followed by a FIN. `limit` is the end of the window.
-    pub(super) fn take(&mut self, at: i64, data: &[u8], fin: bool, limit: i64) {
+    pub(super) fn insert(&mut self, at: i64, data: &[u8], fin: bool, limit: i64) {
         if self.finished() {
             return;
         }
@@ -45,19 +45,19 @@ impl Reassembly {
         let end = end.min(limit).min(self.fin.unwrap_or(i64::MAX));
         let from = at.max(self.next);
         if from < end {
-            let piece = &data[(from - at) as usize..(end - at) as usize];
-            let known = self.early.get(&from).map_or(0, Vec::len);
-            if piece.len() > known {
-                self.early.insert(from, piece.to_vec());
+            let chunk = &data[(from - at) as usize..(end - at) as usize];
+            let known = self.out_of_order.get(&from).map_or(0, Vec::len);
+            if chunk.len() > known {
+                self.out_of_order.insert(from, chunk.to_vec());
             }
         }
-        while let Some(entry) = self.early.first_entry() {
+        while let Some(entry) = self.out_of_order.first_entry() {
             if *entry.key() > self.next {
                 break;
             }
-            let (at, piece) = entry.remove_entry();
+            let (at, chunk) = entry.remove_entry();
             let skip = (self.next - at) as usize;
-            if let Some(rest) = piece.get(skip..) {
+            if let Some(rest) = chunk.get(skip..) {
                 self.ready.extend_from_slice(rest);
                 self.next += rest.len() as i64;
             }
@@ -90,7 +90,7 @@ mod tests {
             let mut got = Vec::new();
             let mut send = |from: usize, to: usize| {
                 let (from, to) = (from.min(len), to.min(len));
-                reassembly.take(1 + from as i64, &stream[from..to], to == len, 10_000);
+                reassembly.insert(1 + from as i64, &stream[from..to], to == len, 10_000);
                 got.extend(reassembly.read());
                 reassembly.next()
             };
@@ -111,10 +111,10 @@ mod tests {
     #[test]
     fn data_beyond_window_or_fin_is_discarded() {
         let mut reassembly = Reassembly::new();
-        reassembly.take(1, &[1; 10], true, 6);
+        reassembly.insert(1, &[1; 10], true, 6);
         assert_eq!((reassembly.read().len(), reassembly.finished()), (5, false));
-        reassembly.take(6, &[1; 2], true, 20);
-        reassembly.take(9, &[2; 2], false, 20);
+        reassembly.insert(6, &[1; 2], true, 20);
+        reassembly.insert(9, &[2; 2], false, 20);
         assert_eq!(reassembly.read().len(), 2);
         assert!(reassembly.finished());
     }

@@ -155,7 +155,7 @@ impl<'a> Segment<'a> {
 
     /// The reset that answers this segment if it matches no connection (RFC 9293 section 3.10.7.1). `None` for a reset.
     #[must_use]
-    pub fn refusal(&self) -> Option<Segment<'static>> {
+    pub fn reset_reply(&self) -> Option<Segment<'static>> {
         if self.flags.has(Flags::RST) {
             return None;
         }

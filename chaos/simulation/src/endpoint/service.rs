@@ -70,15 +70,15 @@ impl Service {
     }
 
     /// Consumes bytes of the client's stream. Returns false once the stream is corrupt.
-    pub(super) fn take(
+    pub(super) fn consume(
         &mut self,
         now_us: u64,
         mut bytes: &[u8],
         note: &mut dyn FnMut(EventKind),
     ) -> bool {
         if self.dialogue.is_none() && !self.broken {
-            let wanted = PREAMBLE_LEN - self.preamble.len();
-            let (now, rest) = bytes.split_at(wanted.min(bytes.len()));
+            let needed = PREAMBLE_LEN - self.preamble.len();
+            let (now, rest) = bytes.split_at(needed.min(bytes.len()));
             self.preamble.extend_from_slice(now);
             self.offset += now.len() as u64;
             bytes = rest;

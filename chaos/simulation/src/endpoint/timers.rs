@@ -6,7 +6,7 @@ pub(super) enum Expiry {
     /// Nothing yet.
     NotDue,
     /// Send again.
-    Again,
+    Retransmit,
     /// There was no answer for too long.
     GiveUp,
 }
@@ -15,7 +15,7 @@ pub(super) enum Expiry {
 #[derive(Clone, Debug)]
 pub(super) struct Retransmission {
     first_us: u64,
-    most_us: u64,
+    max_us: u64,
     give_up_us: u64,
     interval_us: u64,
     since_us: u64,
@@ -23,9 +23,9 @@ pub(super) struct Retransmission {
 }
 
 impl Retransmission {
-    pub(super) fn new(first_us: u64, most_us: u64, give_up_us: u64) -> Retransmission {
+    pub(super) fn new(first_us: u64, max_us: u64, give_up_us: u64) -> Retransmission {
         let (interval_us, since_us) = (first_us, 0);
-        Retransmission { first_us, most_us, give_up_us, interval_us, since_us, deadline_us: None }
+        Retransmission { first_us, max_us, give_up_us, interval_us, since_us, deadline_us: None }
     }
 
     /// When it runs out.
@@ -50,7 +50,7 @@ impl Retransmission {
         }
     }
 
-    /// Checks for expiry. The timer restarts if the result is [`Expiry::Again`].
+    /// Checks for expiry. The timer restarts if the result is [`Expiry::Retransmit`].
     pub(super) fn expire(&mut self, now_us: u64) -> Expiry {
         match self.deadline_us {
             Some(deadline_us) if deadline_us <= now_us => {}
@@ -60,11 +60,11 @@ impl Retransmission {
             self.deadline_us = None;
             return Expiry::GiveUp;
         }
-        self.interval_us = (self.interval_us * 2).min(self.most_us);
+        self.interval_us = (self.interval_us * 2).min(self.max_us);
         // The last interval ends at the give-up time.
         let bound_us = self.since_us + self.give_up_us;
         self.deadline_us = Some((now_us + self.interval_us).min(bound_us));
-        Expiry::Again
+        Expiry::Retransmit
     }
 }
 
@@ -83,7 +83,7 @@ mod tests {
             now += 1;
             match timer.expire(now) {
                 Expiry::NotDue => {}
-                Expiry::Again => sent.push(now - 1_000),
+                Expiry::Retransmit => sent.push(now - 1_000),
                 Expiry::GiveUp => break,
             }
         }
@@ -96,7 +96,7 @@ mod tests {
     fn acknowledgement_resets_backoff() {
         let mut timer = Retransmission::new(100, 500, 2_000);
         timer.start(0);
-        assert_eq!(timer.expire(100), Expiry::Again);
+        assert_eq!(timer.expire(100), Expiry::Retransmit);
         assert_eq!(timer.deadline_us(), Some(300));
         timer.progress(150, true);
         assert_eq!(timer.deadline_us(), Some(250));

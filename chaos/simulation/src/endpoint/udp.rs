@@ -12,7 +12,7 @@ use super::timers::{Expiry, Retransmission};
 const STRIDE: u64 = 4_096;
 
 /// Longest interval between two tries.
-const RETRY_MOST_US: u64 = 5_000_000;
+const RETRY_MAX_US: u64 = 5_000_000;
 
 /// A request as the backend reads it: preamble, number, which backend answered before (0: none), body.
 #[derive(Clone, Copy, Debug)]
@@ -72,8 +72,8 @@ pub(super) struct Flow {
 
 /// What has become of a flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Fate {
-    Lives,
+pub(super) enum FlowStatus {
+    Active,
     Closed,
     TimedOut,
 }
@@ -82,7 +82,7 @@ impl Flow {
     pub(super) fn new(plan: ConnectionPlan, config: &TcpConfig, now_us: u64) -> Flow {
         let timer = Retransmission::new(
             config.retransmit_us * 2,
-            config.retransmit_most_us.min(RETRY_MOST_US),
+            config.retransmit_max_us.min(RETRY_MAX_US),
             config.give_up_syn_us,
         );
         Flow { plan, number: 0, send_at_us: Some(now_us), timer, backend: None, finished: false }
@@ -102,7 +102,7 @@ impl Flow {
     }
 
     /// Ends the current pause.
-    pub(super) fn hurry(&mut self, now_us: u64) {
+    pub(super) fn end_pause(&mut self, now_us: u64) {
         self.send_at_us = self.send_at_us.map(|at_us| at_us.min(now_us));
     }
 
@@ -112,20 +112,20 @@ impl Flow {
         now_us: u64,
         out: &mut Vec<Vec<u8>>,
         note: &mut dyn FnMut(EventKind),
-    ) -> Fate {
+    ) -> FlowStatus {
         if self.send_at_us.is_some_and(|at_us| at_us <= now_us) {
             self.send_at_us = None;
             self.timer.start(now_us);
             out.push(self.request());
         }
         match self.timer.expire(now_us) {
-            Expiry::NotDue => Fate::Lives,
-            Expiry::Again => {
+            Expiry::NotDue => FlowStatus::Active,
+            Expiry::Retransmit => {
                 note(EventKind::DatagramRepeated);
                 out.push(self.request());
-                Fate::Lives
+                FlowStatus::Active
             }
-            Expiry::GiveUp => Fate::TimedOut,
+            Expiry::GiveUp => FlowStatus::TimedOut,
         }
     }
 
@@ -143,23 +143,23 @@ impl Flow {
         bytes: &[u8],
         pause_us: u64,
         note: &mut dyn FnMut(EventKind),
-    ) -> Fate {
+    ) -> FlowStatus {
         let corrupt = |offset| EventKind::Corrupt { offset, belongs_to: None };
         let Some((head, body)) = bytes.split_first_chunk::<HEAD_LEN>() else {
             note(corrupt(0));
-            return Fate::Lives;
+            return FlowStatus::Active;
         };
         let (id, head) = (self.id(), Head::parse(head));
         if head.id != id {
             note(EventKind::CrossTalk { of: head.id });
-            return Fate::Lives;
+            return FlowStatus::Active;
         }
         let offset = u64::from(head.number) * STRIDE + HEAD_LEN as u64;
         let verdict = payload::verify(id.0, Direction::Down, offset, body);
         let len = self.plan.dialogue.response_len(head.number);
         if head.number > self.number || bytes.len() != len || verdict.is_err() {
             note(corrupt(verdict.err().unwrap_or(offset)));
-            return Fate::Lives;
+            return FlowStatus::Active;
         }
         if let Some(from) = self.backend.replace(head.identity)
             && from != head.identity
@@ -172,10 +172,10 @@ impl Flow {
             self.timer.progress(now_us, false);
             self.number += 1;
             if self.number == u32::from(self.plan.dialogue.requests) {
-                return Fate::Closed;
+                return FlowStatus::Closed;
             }
             self.send_at_us = Some(now_us + pause_us);
         }
-        Fate::Lives
+        FlowStatus::Active
     }
 }

@@ -14,10 +14,10 @@ use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;
 use holdfast_state_store::codec::disk::ControlRecord;
 use holdfast_state_store::codec::wire::{ControlEntry, Proposal};
-use holdfast_state_store::control::{self, Founding};
+use holdfast_state_store::control::{self, InitParams};
 
 use super::Plan;
-use super::way::{Family, name};
+use super::forwarding::{Family, canonical_ip};
 use crate::rng::Rng;
 
 /// Whether this is a client's address, as opposed to a spoofed one.
@@ -26,7 +26,7 @@ pub fn is_client(addr: Ipv4Addr) -> bool {
 }
 
 /// Whether this is a source address of a SYN flood.
-pub fn is_stranger(addr: Ipv4Addr) -> bool {
+pub fn is_attacker(addr: Ipv4Addr) -> bool {
     addr.octets()[0] == 100
 }
 
@@ -45,7 +45,7 @@ pub fn spec(plan: &Plan, draining: &[u32]) -> ClusterSpec {
         vip: at.ip(),
         port: at.port(),
         protocol,
-        mode: plan.way.mode,
+        mode: plan.forwarding.mode,
         group: "backends".to_owned(),
         replicate_after: ReplicateAfter::Millis(plan.replicate_after_ms),
         idle_timeout_ms,
@@ -53,28 +53,28 @@ pub fn spec(plan: &Plan, draining: &[u32]) -> ClusterSpec {
             true => UnknownSession::Reset,
             false => UnknownSession::Drop,
         },
-        new_udp: if plan.udp_asks { NewUdp::Ask } else { NewUdp::Schedule },
+        new_udp: if plan.udp_queries { NewUdp::Ask } else { NewUdp::Schedule },
         options: ListenerOptions {
             client_address: match protocol {
                 Protocol::Tcp => plan.client_address,
                 Protocol::Udp => ClientAddress::None,
             },
-            tunnel: plan.way.tunnel,
+            tunnel: plan.forwarding.tunnel,
             ..Default::default()
         },
     };
     let backends = (0..plan.backends).map(|n| BackendSpec {
         name: format!("b{n}"),
-        address: plan.way.backend(n),
+        address: plan.forwarding.backend(n),
         weight: 1,
         draining: draining.contains(&n),
     });
     ClusterSpec {
-        lip_pool: vec![subnet(plan.way.backends, Ipv4Addr::new(10, 9, 0, 0), 26)],
+        lip_pool: vec![subnet(plan.forwarding.backends, Ipv4Addr::new(10, 9, 0, 0), 26)],
         lips_per_director: plan.lips,
         listeners: vec![
-            listener("tcp", plan.way.tcp(), Protocol::Tcp, plan.idle_timeout_ms),
-            listener("udp", plan.way.udp(), Protocol::Udp, plan.udp_idle_timeout_ms),
+            listener("tcp", plan.forwarding.tcp(), Protocol::Tcp, plan.idle_timeout_ms),
+            listener("udp", plan.forwarding.udp(), Protocol::Udp, plan.udp_idle_timeout_ms),
         ],
         groups: vec![GroupSpec {
             name: "backends".to_owned(),
@@ -92,8 +92,10 @@ fn subnet(family: Family, name: Ipv4Addr, length: u8) -> Prefix {
 
 /// The directors' directly connected subnets.
 fn connected(plan: &Plan) -> Vec<Prefix> {
-    match plan.way.mode {
-        ForwardingMode::DsrL2 => vec![subnet(plan.way.backends, Ipv4Addr::new(10, 1, 0, 0), 24)],
+    match plan.forwarding.mode {
+        ForwardingMode::DsrL2 => {
+            vec![subnet(plan.forwarding.backends, Ipv4Addr::new(10, 1, 0, 0), 24)]
+        }
         _ => Vec::new(),
     }
 }
@@ -105,7 +107,7 @@ fn address(n: u32) -> SocketAddr {
 /// The initial cluster state, with all members joined and the configuration applied.
 pub fn record(plan: &Plan) -> ControlRecord {
     let mut rng = Rng::new(plan.seed, "cluster");
-    let mut record = control::found(Founding {
+    let mut record = control::init_cluster(InitParams {
         cluster_id: "0123456789abcdef0123456789abcdef".to_owned(),
         bucket_key: BucketKey(
             (u128::from(rng.draw()) << 64 | u128::from(rng.draw())).to_be_bytes(),
@@ -120,7 +122,7 @@ pub fn record(plan: &Plan) -> ControlRecord {
     });
     record.cluster.format = plan.format;
     let mut requests = 0;
-    let mut say = |command: ControlCommand| {
+    let mut apply_command = |command: ControlCommand| {
         requests += 1;
         let request = RequestId(requests);
         let proposal = Box::new(Proposal { request, command, incarnation: 0 });
@@ -131,8 +133,8 @@ pub fn record(plan: &Plan) -> ControlRecord {
         let secret_hash = [n as u8; 32];
         let slot = JoinSlot { secret_hash, expires_at_s: 1_000 };
         let name = format!("d{n}");
-        say(ControlCommand::IssueToken { name: name.clone(), slot, now_s: 0 });
-        say(ControlCommand::Join {
+        apply_command(ControlCommand::IssueToken { name: name.clone(), slot, now_s: 0 });
+        apply_command(ControlCommand::Join {
             name,
             secret_hash,
             address: address(n),
@@ -141,19 +143,19 @@ pub fn record(plan: &Plan) -> ControlRecord {
         });
     }
     let spec = Box::new(spec(plan, &[]));
-    say(ControlCommand::Configure { expected: 1, spec, force: None });
+    apply_command(ControlCommand::Configure { expected: 1, spec, force: None });
     record
 }
 
 /// Maps each LIP to its owner.
 pub fn lip_owners(record: &ControlRecord) -> BTreeMap<Ipv4Addr, u32> {
     let lips = record.cluster.lips.iter();
-    lips.filter_map(|(lip, assignment)| Some((name(*lip), assignment.owner?.0))).collect()
+    lips.filter_map(|(lip, assignment)| Some((canonical_ip(*lip), assignment.owner?.0))).collect()
 }
 
 /// A LIP of each director.
-pub fn ways_back(plan: &Plan, record: &ControlRecord) -> Vec<IpAddr> {
+pub fn reply_next_hops(plan: &Plan, record: &ControlRecord) -> Vec<IpAddr> {
     let first: BTreeMap<u32, Ipv4Addr> =
         lip_owners(record).into_iter().rev().map(|(lip, owner)| (owner, lip)).collect();
-    first.into_values().map(|lip| plan.way.backends.address(lip)).collect()
+    first.into_values().map(|lip| plan.forwarding.backends.address(lip)).collect()
 }

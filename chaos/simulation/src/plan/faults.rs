@@ -17,9 +17,9 @@ pub enum Fault {
     /// No message passes from the first director to the second.
     OneWay(u32, u32),
     /// This director's packets are lost in both directions, but its messages to and from peers still pass.
-    Dark(u32),
+    DataLinkDown(u32),
     /// The router rehashes all flows.
-    Reshuffle,
+    Rehash,
     /// Packets are lost at this rate per million.
     Loss(u32),
     /// An operator drains a director, and undrains it when the fault ends.
@@ -37,10 +37,10 @@ pub enum Fault {
     /// A director's next write to its session groups fails with a disk error.
     FailedWrite(u32),
     /// No message passes between these two directors. All others still reach both.
-    Cut(u32, u32),
+    CutLink(u32, u32),
     /// The network between directors is degraded, for all of them or for one. Connections lose no messages, but a
     /// message may be delayed, which also delays those behind it.
-    BadPeers {
+    DegradedPeerNetwork {
         /// The affected director, or `None` for all.
         of: Option<u32>,
         /// Heartbeats per million that are not sent because their connection has no room.
@@ -80,7 +80,7 @@ impl std::fmt::Display for Fault {
 
 /// A fault and its time.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct Planned {
+pub struct PlannedFault {
     /// When it begins (us).
     pub at_us: u64,
     /// When it ends (us), if it has a duration.
@@ -92,61 +92,66 @@ pub struct Planned {
 const S: u64 = 1_000_000;
 
 /// Draws the basic faults of a plan: kinds, rates and times.
-pub fn draw(plan: &Plan, rng: &mut Rng) -> Vec<Planned> {
+pub fn draw(plan: &Plan, rng: &mut Rng) -> Vec<PlannedFault> {
     let mut faults = Vec::new();
     for late in plan.founding..plan.directors {
         let at_us = rng.between(13 * S, 25 * S);
-        faults.push(Planned { at_us, until_us: at_us, fault: Fault::Join(late + 1) });
+        faults.push(PlannedFault { at_us, until_us: at_us, fault: Fault::Join(late + 1) });
     }
     // Each seed uses only a few kinds of fault, so that seeds differ from each other.
     let kinds: Vec<u64> = (0..rng.between(1, 4)).map(|_| rng.below(12)).collect();
     let mut crashed = false;
     for _ in 0..rng.between(1, 7) {
-        let who = rng.between(1, u64::from(plan.directors)) as u32;
-        let other = 1 + (who + rng.below(u64::from(plan.directors) - 1) as u32) % plan.directors;
+        let director = rng.between(1, u64::from(plan.directors)) as u32;
+        let other =
+            1 + (director + rng.below(u64::from(plan.directors) - 1) as u32) % plan.directors;
         let at_us = rng.between(3 * S, plan.heal_us - S);
         let long = rng.between(S / 2, 20 * S);
-        let (fault, lasts_us) = match rng.pick(&kinds).copied().unwrap_or(0) {
+        let (fault, duration_us) = match rng.pick(&kinds).copied().unwrap_or(0) {
             // Crash at most one machine, and only with three or more directors: if a majority loses its data, the
             // operator must recover the cluster.
             1 if !crashed && plan.directors > 2 => {
                 crashed = true;
-                (Fault::Crash(who), rng.between(S, 15 * S))
+                (Fault::Crash(director), rng.between(S, 15 * S))
             }
-            0 | 1 => (Fault::Kill(who), rng.between(S / 5, 15 * S)),
-            2 => (Fault::Freeze(who), rng.between(S / 50, 5 * S)),
-            3 => (Fault::Partition(vec![who]), long),
-            4 => (Fault::OneWay(who, other), long),
-            5 => (Fault::Dark(who), rng.between(S / 100, S / 2)),
-            6 => (Fault::Reshuffle, 0),
+            0 | 1 => (Fault::Kill(director), rng.between(S / 5, 15 * S)),
+            2 => (Fault::Freeze(director), rng.between(S / 50, 5 * S)),
+            3 => (Fault::Partition(vec![director]), long),
+            4 => (Fault::OneWay(director, other), long),
+            5 => (Fault::DataLinkDown(director), rng.between(S / 100, S / 2)),
+            6 => (Fault::Rehash, 0),
             7 => (Fault::Loss(rng.between(10_000, 200_000) as u32), rng.between(S / 5, 3 * S)),
-            8 => (Fault::Drain(who), long + 10 * S),
-            9 => (Fault::WallClock(who, rng.between(0, 600_000) as i64 - 300_000), 0),
+            8 => (Fault::Drain(director), long + 10 * S),
+            9 => (Fault::WallClock(director, rng.between(0, 600_000) as i64 - 300_000), 0),
             10 => (Fault::DrainBackend(rng.below(u64::from(plan.backends)) as u32), 0),
-            _ => (Fault::SlowDisk(who, rng.between(1_000, 400_000)), long),
+            _ => (Fault::SlowDisk(director, rng.between(1_000, 400_000)), long),
         };
-        faults.push(Planned { at_us, until_us: (at_us + lasts_us).min(plan.heal_us), fault });
+        faults.push(PlannedFault {
+            at_us,
+            until_us: (at_us + duration_us).min(plan.heal_us),
+            fault,
+        });
     }
     faults.sort_by_key(|planned| planned.at_us);
     faults
 }
 
 /// One seed in this many has a full or failing disk.
-const DISKS: u64 = 8;
+const DISK_FAULT_ONE_IN: u64 = 8;
 
 /// Draws full disks and failed writes.
-pub fn draw_disks(plan: &Plan, rng: &mut Rng) -> Vec<Planned> {
-    if !rng.chance(1, DISKS) {
+pub fn draw_disks(plan: &Plan, rng: &mut Rng) -> Vec<PlannedFault> {
+    if !rng.chance(1, DISK_FAULT_ONE_IN) {
         return Vec::new();
     }
-    let who = rng.between(1, u64::from(plan.directors)) as u32;
+    let director = rng.between(1, u64::from(plan.directors)) as u32;
     let at_us = rng.between(5 * S, plan.heal_us - S);
     let until_us = (at_us + rng.between(S / 2, 15 * S)).min(plan.heal_us);
     // A failed write loses a director's sessions, as a crash does, so a plan has only one of the two.
     let crashes = plan.faults.iter().any(|planned| matches!(planned.fault, Fault::Crash(_)));
     let fault = match rng.chance(1, 2) && plan.directors > 2 && !crashes {
-        true => Fault::FailedWrite(who),
-        false => Fault::FullDisk(who),
+        true => Fault::FailedWrite(director),
+        false => Fault::FullDisk(director),
     };
-    vec![Planned { at_us, until_us, fault }]
+    vec![PlannedFault { at_us, until_us, fault }]
 }

@@ -1,33 +1,37 @@
 //! Additional network and disk faults: partitions into groups, cut links between pairs, a degraded peer network, and
 //! stalled disks. Each kind has its own random stream, so a seed that draws none of them is the same as its mild plan.
 
-use super::faults::{Fault, Planned, Stream};
+use super::faults::{Fault, PlannedFault, Stream};
 use super::{MS, Plan, S};
 use crate::rng::Rng;
 
 /// Each kind occurs in one seed out of this many.
-const OFTEN: u64 = 4;
+const ONE_IN: u64 = 4;
 
 /// Draws one fault and its duration (us).
 type Kind = fn(&Plan, &mut Rng) -> (Fault, u64);
 
 /// Draws the additional faults of a plan.
-pub fn draw(plan: &Plan) -> Vec<Planned> {
+pub fn draw(plan: &Plan) -> Vec<PlannedFault> {
     let mut faults = Vec::new();
     let kinds: [(&str, u64, Kind); 3] = [
         ("groups and pairs cut off", 3, cut),
-        ("bad network between directors", 4, worsen),
+        ("bad network between directors", 4, degrade),
         ("disks that stall", 2, stall),
     ];
-    for (name, most, kind) in kinds {
+    for (name, max_count, kind) in kinds {
         let rng = &mut Rng::new(plan.seed, name);
-        if !rng.chance(1, OFTEN) {
+        if !rng.chance(1, ONE_IN) {
             continue;
         }
-        for _ in 0..rng.between(1, most) {
+        for _ in 0..rng.between(1, max_count) {
             let at_us = rng.between(3 * S, plan.heal_us - S);
-            let (fault, lasts_us) = kind(plan, rng);
-            faults.push(Planned { at_us, until_us: (at_us + lasts_us).min(plan.heal_us), fault });
+            let (fault, duration_us) = kind(plan, rng);
+            faults.push(PlannedFault {
+                at_us,
+                until_us: (at_us + duration_us).min(plan.heal_us),
+                fault,
+            });
         }
     }
     faults
@@ -47,13 +51,13 @@ fn pair(plan: &Plan, rng: &mut Rng) -> (u32, u32) {
 /// Partitions a group from the other directors, or cuts the link between a pair that all others still reach.
 fn cut(plan: &Plan, rng: &mut Rng) -> (Fault, u64) {
     // Either so short that connections only stall, or long enough for the other directors to react.
-    let lasts_us = match rng.chance(1, 4) {
+    let duration_us = match rng.chance(1, 4) {
         true => rng.between(50 * MS, 2 * S),
         false => rng.between(2 * S, 20 * S),
     };
     if plan.directors > 2 && rng.chance(1, 2) {
         let (a, b) = pair(plan, rng);
-        return (Fault::Cut(a, b), lasts_us);
+        return (Fault::CutLink(a, b), duration_us);
     }
     let mut all: Vec<u32> = (1..=plan.directors).collect();
     // The group has between one director and half of them. The rest form the other side.
@@ -61,17 +65,17 @@ fn cut(plan: &Plan, rng: &mut Rng) -> (Fault, u64) {
     let group = (0..size).map(|_| all.swap_remove(rng.below(all.len() as u64) as usize));
     let mut group: Vec<u32> = group.collect();
     group.sort_unstable();
-    (Fault::Partition(group), lasts_us)
+    (Fault::Partition(group), duration_us)
 }
 
 /// Models a network that loses and delays the packets of peer connections, or a receiver that stops reading a stream.
-fn worsen(plan: &Plan, rng: &mut Rng) -> (Fault, u64) {
+fn degrade(plan: &Plan, rng: &mut Rng) -> (Fault, u64) {
     if rng.chance(1, 2) {
         let (from, to) = pair(plan, rng);
         let stream = if rng.chance(1, 2) { Stream::Control } else { Stream::Log };
         return (Fault::StallStream(from, to, stream), rng.between(100 * MS, 5 * S));
     }
-    let bad = Fault::BadPeers {
+    let bad = Fault::DegradedPeerNetwork {
         of: rng.chance(1, 2).then(|| director(plan, rng)),
         lost: rng.between(0, 600_000) as u32,
         late: rng.between(10_000, 500_000) as u32,
@@ -90,7 +94,7 @@ mod tests {
     use super::*;
 
     fn drawn() -> Vec<(u32, Fault)> {
-        let plans = (1..=600).map(Plan::of);
+        let plans = (1..=600).map(Plan::from_seed);
         plans
             .flat_map(|plan| draw(&plan).into_iter().map(move |p| (plan.directors, p.fault)))
             .collect()
@@ -99,17 +103,18 @@ mod tests {
     #[test]
     fn every_harsh_fault_kind_is_drawn() {
         let drawn = drawn();
-        let has =
-            |what: &dyn Fn(u32, &Fault) -> bool| drawn.iter().any(|(n, fault)| what(*n, fault));
+        let has = |predicate: &dyn Fn(u32, &Fault) -> bool| {
+            drawn.iter().any(|(n, fault)| predicate(*n, fault))
+        };
         for (all, size) in [(2, 1), (3, 1), (4, 1), (4, 2), (5, 1), (5, 2)] {
-            let of = |n, fault: &Fault| {
+            let is_partition = |n, fault: &Fault| {
                 n == all && matches!(fault, Fault::Partition(g) if g.len() == size)
             };
-            assert!(has(&of), "{size} of {all}");
+            assert!(has(&is_partition), "{size} of {all}");
         }
-        assert!(has(&|n, fault| matches!(fault, Fault::Cut(a, b) if a != b && n > 2)));
+        assert!(has(&|n, fault| matches!(fault, Fault::CutLink(a, b) if a != b && n > 2)));
         assert!(
-            !has(&|n, fault| n == 2 && matches!(fault, Fault::Cut(..))),
+            !has(&|n, fault| n == 2 && matches!(fault, Fault::CutLink(..))),
             "a cut link needs a third director"
         );
         for stream in [Stream::Control, Stream::Log] {
@@ -117,19 +122,19 @@ mod tests {
                 &|_, fault| matches!(fault, Fault::StallStream(a, b, s) if a != b && *s == stream)
             ));
         }
-        assert!(has(&|_, fault| matches!(fault, Fault::BadPeers { of: None, .. })));
-        assert!(has(&|_, fault| matches!(fault, Fault::BadPeers { of: Some(_), .. })));
+        assert!(has(&|_, fault| matches!(fault, Fault::DegradedPeerNetwork { of: None, .. })));
+        assert!(has(&|_, fault| matches!(fault, Fault::DegradedPeerNetwork { of: Some(_), .. })));
         assert!(has(&|_, fault| matches!(fault, Fault::StallDisk(_))));
     }
 
     #[test]
     fn harsh_faults_only_extend_the_mild_plan() {
         let same = (1..=100)
-            .filter(|seed| Plan::trusting(*seed).faults == Plan::mild(*seed).faults)
+            .filter(|seed| Plan::without_attacks(*seed).faults == Plan::mild(*seed).faults)
             .count();
         assert!((20..80).contains(&same), "{same}");
         for seed in 1..=100 {
-            let (all, mild) = (Plan::trusting(seed), Plan::mild(seed));
+            let (all, mild) = (Plan::without_attacks(seed), Plan::mild(seed));
             assert_eq!(all.faults[..mild.faults.len()], mild.faults);
             let more = draw(&mild).len() + upgrade::draw(&mild).len();
             assert_eq!(all.faults.len() - mild.faults.len(), more);

@@ -1,19 +1,19 @@
 //! The plan that a seed determines: the cluster, its network, its clients, and the schedule of faults.
 
+mod attackers;
 pub mod cluster;
 pub mod faults;
+pub mod forwarding;
 mod harsh;
 mod schedule;
-mod strangers;
 pub mod upgrade;
-pub mod way;
 
 use holdfast_schema::config::ClientAddress;
 use holdfast_schema::format::Format;
 
 use crate::rng::Rng;
-pub use faults::{Fault, Planned, Stream};
-pub use way::Way;
+pub use faults::{Fault, PlannedFault, Stream};
+pub use forwarding::Forwarding;
 
 const MS: u64 = 1_000;
 const S: u64 = 1_000_000;
@@ -24,13 +24,13 @@ pub enum Without {
     /// Nothing is ever proposed to the store.
     Replication,
     /// Sessions are not registered with witnesses.
-    Tier1,
+    Witnesses,
     /// Duplicate sessions from a split SYN are not detected.
-    Twins,
+    DuplicateDetection,
     /// Every "no such session" answer is treated as authoritative.
     Authority,
     /// A director cannot cancel the store's expiry of a session, even if it has seen traffic.
-    Veto,
+    ExpiryCancellation,
     /// The store's changes to a key apply to any incarnation of it.
     Incarnations,
     /// A replica that has lost its data rejoins with its old ID.
@@ -38,13 +38,13 @@ pub enum Without {
     /// Planned changes do not wait until everything is replicated.
     Flush,
     /// The cluster raises its format even if members cannot read the new one.
-    Readers,
+    FormatCheck,
     /// The fast lane forwards segments without checking their sequence numbers.
-    Numbers,
-    /// Like `Numbers`, and sessions stay in the fast lane when they are no longer eligible.
-    Leaving,
+    SequenceCheck,
+    /// Like `SequenceCheck`, and sessions stay in the fast lane when they are no longer eligible.
+    FastLaneRemoval,
     /// A full pool of half-open sessions refuses new connections instead of evicting old ones.
-    GivingWay,
+    Eviction,
     /// Queries do not carry the client's acknowledgement number.
     AckInQuery,
 }
@@ -53,51 +53,51 @@ impl Without {
     /// All mechanisms that can be disabled.
     pub const ALL: [Without; 13] = [
         Without::Replication,
-        Without::Tier1,
-        Without::Twins,
+        Without::Witnesses,
+        Without::DuplicateDetection,
         Without::Authority,
-        Without::Veto,
+        Without::ExpiryCancellation,
         Without::Incarnations,
         Without::ReplicaIds,
         Without::Flush,
-        Without::Readers,
-        Without::Numbers,
-        Without::Leaving,
-        Without::GivingWay,
+        Without::FormatCheck,
+        Without::SequenceCheck,
+        Without::FastLaneRemoval,
+        Without::Eviction,
         Without::AckInQuery,
     ];
 
     /// Its name on the command line.
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Without::Replication => "replication",
-            Without::Tier1 => "tier1",
-            Without::Twins => "twins",
-            Without::Numbers => "numbers",
-            Without::Leaving => "leaving",
-            Without::GivingWay => "giving-way",
+            Without::Witnesses => "tier1",
+            Without::DuplicateDetection => "twins",
+            Without::SequenceCheck => "numbers",
+            Without::FastLaneRemoval => "leaving",
+            Without::Eviction => "giving-way",
             Without::AckInQuery => "ack-in-query",
             Without::Authority => "authority",
-            Without::Veto => "veto",
+            Without::ExpiryCancellation => "veto",
             Without::Incarnations => "incarnations",
             Without::ReplicaIds => "replica-ids",
             Without::Flush => "flush",
-            Without::Readers => "readers",
+            Without::FormatCheck => "readers",
         }
     }
 }
 
 /// How packets travel between clients, router, directors and backends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct PacketWeather {
+pub struct PacketConditions {
     /// Shortest delay (us).
-    pub least_us: u64,
+    pub min_us: u64,
     /// Longest delay (us). Varying delays reorder packets.
-    pub most_us: u64,
+    pub max_us: u64,
     /// Packets lost per million.
     pub lost: u32,
     /// Packets duplicated per million.
-    pub twice: u32,
+    pub duplicated: u32,
 }
 
 /// Everything a seed decides before the first event.
@@ -136,17 +136,17 @@ pub struct Plan {
     /// Idle timeout of UDP sessions (ms).
     pub udp_idle_timeout_ms: u32,
     /// Whether unknown UDP flows cause a query.
-    pub udp_asks: bool,
+    pub udp_queries: bool,
     /// Whether packets of unknown sessions are reset (else dropped).
     pub resets_unknown: bool,
     /// How the client's address is passed to backends.
     pub client_address: ClientAddress,
     /// How listeners forward, and over which families.
-    pub way: Way,
+    pub forwarding: Forwarding,
     /// Whether the router moves only the flows that have to move.
     pub resilient: bool,
     /// Delay, loss and duplication of packets.
-    pub weather: PacketWeather,
+    pub conditions: PacketConditions,
     /// Shortest and longest delay of a message between directors (us).
     pub peer_us: (u64, u64),
     /// The largest drift of a director's clock, in parts per million.
@@ -162,27 +162,28 @@ pub struct Plan {
     /// When the safety phase ends: faults heal, no new connection begins.
     pub heal_us: u64,
     /// The faults to inject.
-    pub faults: Vec<Planned>,
+    pub faults: Vec<PlannedFault>,
 }
 
 impl Plan {
     /// The full plan of a seed.
-    pub fn of(seed: u64) -> Plan {
-        let mut plan = Plan::trusting(seed);
-        plan.faults.extend(strangers::draw(&plan));
+    pub fn from_seed(seed: u64) -> Plan {
+        let mut plan = Plan::without_attacks(seed);
+        plan.faults.extend(attackers::draw(&plan));
         // The previous release supports only full NAT over IPv4.
-        let way = if plan.format < Format::THIRD { plan.way } else { way::draw(&plan) };
-        plan.by(way)
+        let forwarding =
+            if plan.format < Format::THIRD { plan.forwarding } else { forwarding::draw(&plan) };
+        plan.with_forwarding(forwarding)
     }
 
-    /// Like `of`, but with full NAT over IPv4, and without SYN floods or forged segments.
-    pub fn trusting(seed: u64) -> Plan {
+    /// Like `from_seed`, but with full NAT over IPv4, and without SYN floods or forged segments.
+    pub fn without_attacks(seed: u64) -> Plan {
         let plan = Plan::harsh(seed);
         let upgrades = upgrade::draw(&plan);
-        plan.upgrade(upgrades)
+        plan.with_upgrades(upgrades)
     }
 
-    /// Like `trusting`, but all directors run the current release from the start.
+    /// Like `without_attacks`, but all directors run the current release from the start.
     pub fn harsh(seed: u64) -> Plan {
         let mut plan = Plan::mild(seed);
         plan.mild = false;
@@ -192,30 +193,30 @@ impl Plan {
 
     /// Like `harsh`, but without partitions into groups, a degraded peer network or stalled disks.
     pub fn mild(seed: u64) -> Plan {
-        let mut plan = Plan { mild: true, ..Plan::calm(seed) };
+        let mut plan = Plan { mild: true, ..Plan::base(seed) };
         plan.faults = faults::draw(&plan, &mut Rng::new(seed, "faults"));
         plan.faults.extend(faults::draw_disks(&plan, &mut Rng::new(seed, "disks full or failing")));
         plan
     }
 
     /// Like `mild`, but without any faults, packet loss or duplication.
-    pub fn fair(seed: u64) -> Plan {
-        let mut plan = Plan::calm(seed);
-        plan.weather.lost = 0;
-        plan.weather.twice = 0;
+    pub fn fault_free(seed: u64) -> Plan {
+        let mut plan = Plan::base(seed);
+        plan.conditions.lost = 0;
+        plan.conditions.duplicated = 0;
         plan
     }
 
-    /// Like `fair`, but all directors are upgraded during the run.
+    /// Like `fault_free`, but all directors are upgraded during the run.
     pub fn upgraded(seed: u64) -> Plan {
-        let plan = Plan::fair(seed);
-        let upgrades = upgrade::one_after_the_other(&plan, &mut Rng::new(seed, "upgrades"));
-        plan.upgrade(upgrades)
+        let plan = Plan::fault_free(seed);
+        let upgrades = upgrade::rolling(&plan, &mut Rng::new(seed, "upgrades"));
+        plan.with_upgrades(upgrades)
     }
 
     /// Starts the directors with the previous release and adds these upgrades.
     #[must_use]
-    pub fn upgrade(mut self, upgrades: Vec<Planned>) -> Plan {
+    pub fn with_upgrades(mut self, upgrades: Vec<PlannedFault>) -> Plan {
         if !upgrades.is_empty() {
             self.format = Format::FIRST;
             // The first format has no field for this option.
@@ -225,11 +226,11 @@ impl Plan {
         self
     }
 
-    fn calm(seed: u64) -> Plan {
+    fn base(seed: u64) -> Plan {
         let mut rng = Rng::new(seed, "plan");
         let directors = [2, 3, 3, 3, 4, 5][rng.below(6) as usize];
         let founding = if directors > 2 && rng.chance(1, 4) { directors - 1 } else { directors };
-        let least_us = rng.between(20, 300);
+        let min_us = rng.between(20, 300);
         Plan {
             seed,
             without: None,
@@ -247,20 +248,20 @@ impl Plan {
             replicate_after_ms: rng.between(300, 1_500) as u32,
             idle_timeout_ms: rng.between(4_000, 10_000) as u32,
             udp_idle_timeout_ms: rng.between(2_000, 5_000) as u32,
-            udp_asks: rng.chance(1, 2),
+            udp_queries: rng.chance(1, 2),
             resets_unknown: rng.chance(3, 4),
             client_address: {
                 type C = ClientAddress;
                 let drawn = Rng::new(seed, "client address").below(4) as usize;
                 [C::None, C::None, C::Toa, C::ProxyV2][drawn]
             },
-            way: Way::default(),
+            forwarding: Forwarding::default(),
             resilient: rng.chance(1, 2),
-            weather: PacketWeather {
-                least_us,
-                most_us: least_us + rng.between(0, 800),
+            conditions: PacketConditions {
+                min_us,
+                max_us: min_us + rng.between(0, 800),
                 lost: if rng.chance(1, 2) { rng.below(10_000) as u32 } else { 0 },
-                twice: if rng.chance(1, 2) { rng.below(5_000) as u32 } else { 0 },
+                duplicated: if rng.chance(1, 2) { rng.below(5_000) as u32 } else { 0 },
             },
             peer_us: (rng.between(50, 300), rng.between(300, 2_000)),
             drift_ppm: rng.below(300) as u32,
@@ -274,7 +275,7 @@ impl Plan {
     }
 
     /// How long (us) after the faults heal a connection may take to make progress.
-    pub fn patience_us(&self) -> u64 {
+    pub fn stall_timeout_us(&self) -> u64 {
         30 * S + u64::from(self.idle_timeout_ms) * MS
     }
 }

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use super::{Fault, MS, Plan, Planned};
+use super::{Fault, MS, Plan, PlannedFault};
 
 impl Plan {
     /// A short run without faults, in which `connections` connections begin within `ms`. The router is not resilient, so
@@ -21,7 +21,7 @@ impl Plan {
             clients_from_us: ms.start * MS,
             heal_us: ms.end * MS,
             resilient: false,
-            ..Plan::fair(seed)
+            ..Plan::fault_free(seed)
         }
     }
 
@@ -31,25 +31,25 @@ impl Plan {
     pub fn split_syns(seed: u64) -> Plan {
         let plan = Plan::scheduled(seed, 5, 150, 14_000..14_100)
             .during(14_000..14_100, Fault::Loss(200_000))
-            .reshuffling(15_000..15_110, 1);
+            .rehashing(15_000..15_110, 1);
         Plan { reuses_ports: false, ..plan }
     }
 
     /// Starts the cluster with the oldest release, and upgrades directors 1, 2, ... at these times.
     #[must_use]
     pub fn upgrading(self, at_ms: impl IntoIterator<Item = u64>) -> Plan {
-        let upgrade = |(id, at_ms)| Planned {
+        let upgrade = |(id, at_ms)| PlannedFault {
             at_us: at_ms * MS,
             until_us: (at_ms + 400) * MS,
             fault: Fault::Upgrade(id),
         };
-        self.upgrade((1..).zip(at_ms).map(upgrade).collect())
+        self.with_upgrades((1..).zip(at_ms).map(upgrade).collect())
     }
 
     /// Adds a fault that lasts for this time.
     #[must_use]
     pub fn during(mut self, ms: Range<u64>, fault: Fault) -> Plan {
-        self.faults.push(Planned { at_us: ms.start * MS, until_us: ms.end * MS, fault });
+        self.faults.push(PlannedFault { at_us: ms.start * MS, until_us: ms.end * MS, fault });
         self
     }
 
@@ -58,15 +58,16 @@ impl Plan {
     pub fn repeating(
         self,
         ms: Range<u64>,
-        (period_ms, lasts_ms): (usize, u64),
+        (period_ms, duration_ms): (usize, u64),
         fault: &Fault,
     ) -> Plan {
-        ms.step_by(period_ms).fold(self, |plan, at| plan.during(at..at + lasts_ms, fault.clone()))
+        ms.step_by(period_ms)
+            .fold(self, |plan, at| plan.during(at..at + duration_ms, fault.clone()))
     }
 
     /// Makes the router rehash all flows every `period_ms` within this time.
     #[must_use]
-    pub fn reshuffling(self, ms: Range<u64>, period_ms: usize) -> Plan {
-        self.repeating(ms, (period_ms, 0), &Fault::Reshuffle)
+    pub fn rehashing(self, ms: Range<u64>, period_ms: usize) -> Plan {
+        self.repeating(ms, (period_ms, 0), &Fault::Rehash)
     }
 }

@@ -1,20 +1,20 @@
 //! Rolling upgrades of a cluster that starts with the previous release.
 
-use super::faults::{Fault, Planned};
+use super::faults::{Fault, PlannedFault};
 use super::{Plan, S};
 use crate::rng::Rng;
 
 /// One seed in this many starts with the previous release.
-const OFTEN: u64 = 8;
+const ONE_IN: u64 = 8;
 
 /// Draws the upgrades of a seed. Empty if its directors run the current release from the start.
-pub fn draw(plan: &Plan) -> Vec<Planned> {
+pub fn draw(plan: &Plan) -> Vec<PlannedFault> {
     let rng = &mut Rng::new(plan.seed, "upgrade");
-    if rng.chance(1, OFTEN) { one_after_the_other(plan, rng) } else { Vec::new() }
+    if rng.chance(1, ONE_IN) { rolling(plan, rng) } else { Vec::new() }
 }
 
 /// Upgrades every founding director, in random order. Directors that join later run the current release.
-pub fn one_after_the_other(plan: &Plan, rng: &mut Rng) -> Vec<Planned> {
+pub fn rolling(plan: &Plan, rng: &mut Rng) -> Vec<PlannedFault> {
     let mut left: Vec<u32> = (1..=plan.founding).collect();
     let (from_us, until_us) = (5 * S, plan.heal_us - 3 * S);
     let each_us = (until_us - from_us) / u64::from(plan.founding);
@@ -23,7 +23,7 @@ pub fn one_after_the_other(plan: &Plan, rng: &mut Rng) -> Vec<Planned> {
         let id = left.swap_remove(rng.below(left.len() as u64) as usize);
         let at_us = from_us + upgrades.len() as u64 * each_us + rng.below(each_us / 2);
         let until_us = at_us + rng.between(S / 5, 2 * S);
-        upgrades.push(Planned { at_us, until_us, fault: Fault::Upgrade(id) });
+        upgrades.push(PlannedFault { at_us, until_us, fault: Fault::Upgrade(id) });
     }
     upgrades
 }

@@ -6,14 +6,14 @@ use holdfast_schema::cluster::{ControlCommand, DirectorId, Member, MemberState};
 use holdfast_schema::format::Format;
 use holdfast_schema::session::SessionRecord;
 
-use super::happening::Happening;
-use super::homes;
-use super::marks::Mark;
+use super::coverage::CoveragePoint;
 use super::orphans::Death;
-use super::peers::{Arriving, Weather};
+use super::peers::{Degradation, InFlight};
+use super::trace_event::TraceEvent;
+use super::witnesses;
 use super::{DISK_US, Event, World};
 use crate::director::process::Process;
-use crate::plan::{Fault, Planned, Without, cluster, way};
+use crate::plan::{Fault, PlannedFault, Without, cluster, forwarding};
 
 /// The longest time (us) that the guard takes to withdraw the routes of a dead daemon.
 const GUARD_US: u64 = 20_000;
@@ -25,28 +25,28 @@ const GUARD_TIMEOUT_US: u64 = 50_000;
 const BFD_US: u64 = 300_000;
 
 /// The time (us), including an election, after which a silent director is declared down.
-const DECLARED_US: u64 = 3_000_000;
+const DECLARED_DOWN_US: u64 = 3_000_000;
 
 impl World {
     /// A fault begins.
     pub(super) fn begin_fault(&mut self, n: usize) {
         let planned = self.plan.faults[n].clone();
-        self.note(None, Happening::Begins(planned.fault.clone()));
+        self.record_event(None, TraceEvent::FaultBegins(planned.fault.clone()));
         self.note_change(&planned.fault);
         match planned.fault {
             Fault::Kill(id) => self.kill(id, Death::Process),
             Fault::Crash(id) => self.kill(id, Death::Machine),
             Fault::Upgrade(id) => {
                 self.kill(id, Death::Process);
-                self.director(id).reads = Format::NEWEST;
+                self.director(id).max_format = Format::NEWEST;
             }
             Fault::Freeze(id) => self.freeze(id),
-            Fault::Cut(a, b) => self.peers.cut(n as u64, [(a, b), (b, a)].into()),
-            Fault::BadPeers { of, lost, late, late_us } => {
-                self.peers.worsen(n as u64, Weather { of, lost, late, late_us });
+            Fault::CutLink(a, b) => self.peers.cut(n as u64, [(a, b), (b, a)].into()),
+            Fault::DegradedPeerNetwork { of, lost, late, late_us } => {
+                self.peers.degrade(n as u64, Degradation { of, lost, late, late_us });
             }
             Fault::StallStream(from, to, stream) => {
-                self.peers.hold(n as u64, self.queue.now_us(), (from, to, stream));
+                self.peers.stall(n as u64, self.queue.now_us(), (from, to, stream));
             }
             Fault::StallDisk(id) => self.stall_disk(id, true),
             Fault::Partition(group) => {
@@ -57,15 +57,15 @@ impl World {
                 self.peers.cut(n as u64, pairs);
             }
             Fault::OneWay(from, to) => self.peers.cut(n as u64, [(from, to)].into()),
-            Fault::Dark(id) => drop(self.dark.insert(n, id)),
-            Fault::Reshuffle => self.router.reshuffle(),
-            Fault::Loss(lost) => self.weather.lost = lost,
-            Fault::Drain(id) => self.operate(id, MemberState::Draining),
+            Fault::DataLinkDown(id) => drop(self.data_links_down.insert(n, id)),
+            Fault::Rehash => self.router.rehash(),
+            Fault::Loss(lost) => self.conditions.lost = lost,
+            Fault::Drain(id) => self.set_member_state(id, MemberState::Draining),
             Fault::Join(id) => {
                 let director = self.director(id);
                 match (director.process.is_none(), director.disk_stalls > 0) {
                     (true, false) => self.start(id),
-                    (true, true) => self.come_back(id),
+                    (true, true) => self.restart(id),
                     (false, _) => {}
                 }
             }
@@ -78,19 +78,19 @@ impl World {
                 }
             }
             Fault::DrainBackend(backend) => self.drain_backend(backend),
-            Fault::SlowDisk(id, most_us) => self.director(id).disk_us = most_us,
+            Fault::SlowDisk(id, max_us) => self.director(id).disk_us = max_us,
             Fault::FullDisk(id) => self.fill_disk(id, true),
             Fault::FailedWrite(id) => self.fail_writes(id, true),
-            Fault::Flood(_) | Fault::Forge(_) => self.strangers_come(n, true),
+            Fault::Flood(_) | Fault::Forge(_) => self.set_attack(n, true),
         }
-        self.note_links();
+        self.update_links();
         self.queue.at(planned.until_us, Event::FaultEnds(n));
     }
 
     /// Records the time of a fault that may have kept messages from some directors.
     fn note_change(&mut self, fault: &Fault) {
-        use Fault::{Cut, Freeze, OneWay, Partition};
-        if matches!(fault, Partition(_) | OneWay(..) | Cut(..) | Freeze(_)) {
+        use Fault::{CutLink, Freeze, OneWay, Partition};
+        if matches!(fault, Partition(_) | OneWay(..) | CutLink(..) | Freeze(_)) {
             self.changed_us = self.queue.now_us();
         }
     }
@@ -102,35 +102,35 @@ impl World {
         match planned.fault {
             Fault::Kill(id) | Fault::Crash(id) | Fault::Upgrade(id) => {
                 if self.director(id).process.is_none() {
-                    self.come_back(id);
+                    self.restart(id);
                 }
             }
             Fault::Freeze(id) => self.thaw(id),
-            Fault::Partition(_) | Fault::OneWay(..) | Fault::Cut(..) => {
+            Fault::Partition(_) | Fault::OneWay(..) | Fault::CutLink(..) => {
                 self.note_cut_pair(&planned);
-                let freed = self.peers.mend(n as u64, self.queue.now_us());
-                self.let_arrive(freed);
+                let freed = self.peers.restore(n as u64, self.queue.now_us());
+                self.schedule_arrivals(freed);
             }
-            Fault::BadPeers { .. } => self.peers.clear(n as u64),
+            Fault::DegradedPeerNetwork { .. } => self.peers.clear(n as u64),
             Fault::StallStream(..) => {
-                let freed = self.peers.release(n as u64, self.queue.now_us());
-                self.let_arrive(freed);
+                let freed = self.peers.resume(n as u64, self.queue.now_us());
+                self.schedule_arrivals(freed);
             }
             Fault::StallDisk(id) => self.stall_disk(id, false),
-            Fault::Dark(_) => drop(self.dark.remove(&n)),
-            Fault::Loss(_) => self.weather.lost = self.plan.weather.lost,
-            Fault::Drain(id) => self.operate(id, MemberState::Active),
+            Fault::DataLinkDown(_) => drop(self.data_links_down.remove(&n)),
+            Fault::Loss(_) => self.conditions.lost = self.plan.conditions.lost,
+            Fault::Drain(id) => self.set_member_state(id, MemberState::Active),
             Fault::SlowDisk(id, _) => self.director(id).disk_us = DISK_US,
             Fault::FullDisk(id) => self.fill_disk(id, false),
             Fault::FailedWrite(id) => self.fail_writes(id, false),
-            Fault::Flood(_) | Fault::Forge(_) => self.strangers_come(n, false),
+            Fault::Flood(_) | Fault::Forge(_) => self.set_attack(n, false),
             _ => return,
         }
-        self.note_links();
-        self.note(None, Happening::Ends(planned.fault));
+        self.update_links();
+        self.record_event(None, TraceEvent::FaultEnds(planned.fault));
     }
 
-    fn let_arrive(&mut self, messages: Vec<Arriving>) {
+    fn schedule_arrivals(&mut self, messages: Vec<InFlight>) {
         for (at_us, from, to, message) in messages {
             self.queue.at(at_us, Event::Message(from, to, message));
         }
@@ -138,39 +138,40 @@ impl World {
 
     /// Called before a cut link is restored. Reaches a coverage point if the cut lasted long enough to declare a
     /// director down, but both stayed up because other directors received their heartbeats.
-    fn note_cut_pair(&mut self, planned: &Planned) {
-        let Fault::Cut(a, b) = planned.fault else { return };
-        let long = planned.until_us > planned.at_us + DECLARED_US;
+    fn note_cut_pair(&mut self, planned: &PlannedFault) {
+        let Fault::CutLink(a, b) = planned.fault else { return };
+        let long = planned.until_us > planned.at_us + DECLARED_DOWN_US;
         let since = |id: u32| {
             let director = &self.directors[id as usize - 1];
-            director.runs() && director.started_us < planned.at_us
+            director.is_running() && director.started_us < planned.at_us
         };
         let up = |process: &Process| {
             let members = &process.cluster().members;
             [a, b].iter().all(|id| members.get(&DirectorId(*id)).is_some_and(|m| !m.down))
         };
-        let others = self.directors.iter().filter(|d| d.runs() && d.id != a && d.id != b);
+        let others = self.directors.iter().filter(|d| d.is_running() && d.id != a && d.id != b);
         let mut others =
-            others.filter_map(|d| d.process.as_deref()).filter(|p| p.share.has_quorum());
-        let heard = long && since(a) && since(b) && others.any(up);
-        self.marks.reach(Mark::HeardByOthers, u64::from(heard));
+            others.filter_map(|d| d.process.as_deref()).filter(|p| p.store.has_quorum());
+        let stayed_up = long && since(a) && since(b) && others.any(up);
+        self.coverage.reach(CoveragePoint::CutPairStayedUp, u64::from(stayed_up));
     }
 
     pub(super) fn kill(&mut self, id: u32, death: Death) {
         let machine = death == Death::Machine;
-        let life = self.director(id).life;
+        let boot_count = self.director(id).boot_count;
         let Some(process) = self.director(id).process.take() else { return };
-        self.marks.collect(&process);
+        self.coverage.collect(&process);
         self.director(id).frozen_since = None;
         self.director(id).dead = machine;
         let mut known = Vec::new();
         let now_us = self.queue.now_us();
         let now_ms = self.director(id).clock.local_us(now_us) / 1_000;
         // Sessions from a SYN flood have no client.
-        let of_client =
-            |record: &SessionRecord| !cluster::is_stranger(way::name(record.key.source().ip()));
+        let has_client = |record: &SessionRecord| {
+            !cluster::is_attacker(forwarding::canonical_ip(record.key.source().ip()))
+        };
         process.table.for_each(now_ms, |record, acked| {
-            if of_client(record) {
+            if has_client(record) {
                 known.push((record.clone(), acked));
             }
         });
@@ -187,58 +188,58 @@ impl World {
             };
             self.director(id).memory = self.plan.keeps_memory.then(memory);
         }
-        let mut kept = process.young.records(now_ms);
-        kept.retain(|(young, _)| {
-            !known.iter().any(|(record, _)| homes::same_opening(record, young))
+        let mut witnessed = process.young.records(now_ms);
+        witnessed.retain(|(young, _)| {
+            !known.iter().any(|(record, _)| witnesses::same_opening(record, young))
         });
         self.director(id).ended_us.insert(process.incarnation, now_us);
-        known.retain(|(record, _)| !self.is_over(id, record));
-        self.note_last_news(id, &known);
+        known.retain(|(record, _)| !self.is_superseded(id, record));
+        self.note_unreported_activity(id, &known);
         let open = |record: &SessionRecord| record.flags.established() && !record.flags.closing();
         let reused = known.iter().filter(|(record, _)| open(record) && self.is_reused(record));
         let reused = reused.count() as u64;
-        self.marks.reach(Mark::DeathAfterReuse, reused);
-        self.judge_death(id, death, known, &process);
-        self.judge_home(id, kept);
+        self.coverage.reach(CoveragePoint::DeathAfterReuse, reused);
+        self.check_death(id, death, known, &process);
+        self.check_witness_death(id, witnessed);
         self.working.remove(&id);
         let disks = self.director(id).disks.clone();
         match machine {
             true => {
                 let left = self.net.below(1 + disks.control.unsynced() as u64);
-                let new_number = self.plan.without != Some(Without::ReplicaIds);
-                disks.lose_machine(left as usize, new_number);
+                let new_replica_id = self.plan.without != Some(Without::ReplicaIds);
+                disks.lose_machine(left as usize, new_replica_id);
             }
             false => disks.lose_process(),
         }
-        self.peers.gone(id);
+        self.peers.disconnect(id);
         let notice_us = match machine {
             true => BFD_US,
             false => self.net.between(1_000, GUARD_US),
         };
-        self.queue.after(notice_us, Event::Withdrawn(id, life));
+        self.queue.after(notice_us, Event::Withdrawn(id, boot_count));
     }
 
     fn freeze(&mut self, id: u32) {
         let now_us = self.queue.now_us();
         let director = self.director(id);
-        if !director.runs() {
+        if !director.is_running() {
             return;
         }
         director.frozen_since = Some(now_us);
-        let life = director.life;
-        self.queue.after(GUARD_TIMEOUT_US, Event::GuardLooks(id, life));
+        let boot_count = director.boot_count;
+        self.queue.after(GUARD_TIMEOUT_US, Event::GuardCheck(id, boot_count));
     }
 
     /// Withdraws the routes of a frozen process whose guard has missed its heartbeats.
-    pub(super) fn guard_looks(&mut self, id: u32, life: u32) {
+    pub(super) fn check_guard(&mut self, id: u32, boot_count: u32) {
         let now_us = self.queue.now_us();
         let director = self.director(id);
         let frozen = director.frozen_since.is_some_and(|at| now_us >= at + GUARD_TIMEOUT_US);
-        if director.life != life || !frozen {
+        if director.boot_count != boot_count || !frozen {
             return;
         }
-        director.released = true;
-        self.queue.after(3_000, Event::Withdrawn(id, life));
+        director.routes_withdrawn = true;
+        self.queue.after(3_000, Event::Withdrawn(id, boot_count));
     }
 
     fn thaw(&mut self, id: u32) {
@@ -247,47 +248,47 @@ impl World {
         if director.frozen_since.is_none() || director.process.is_none() {
             return;
         }
-        self.strand(id);
+        self.permit_stranded(id);
         let director = self.director(id);
         director.frozen_since = None;
         let local_us = director.clock.local_us(now_us);
-        let released = std::mem::take(&mut director.released);
+        let released = std::mem::take(&mut director.routes_withdrawn);
         if released && let Some(process) = &mut director.process {
-            process.fall(local_us);
+            process.on_routes_withdrawn(local_us);
         }
         self.turn_at(id, now_us);
         self.queue.after(0, Event::Work(id));
     }
 
     /// Submits an operator's command through any serving director.
-    fn say(&mut self, command: impl Fn(u64) -> ControlCommand) {
+    fn submit_command(&mut self, command: impl Fn(u64) -> ControlCommand) {
         let now_us = self.queue.now_us();
-        let mut running = self.directors.iter_mut().filter(|d| d.runs());
-        let Some(director) = running.find(|d| d.process.as_ref().is_some_and(|p| p.serves()))
+        let mut running = self.directors.iter_mut().filter(|d| d.is_running());
+        let Some(director) = running.find(|d| d.process.as_ref().is_some_and(|p| p.is_serving()))
         else {
             return;
         };
         let local_us = director.clock.local_us(now_us);
         if let Some(process) = &mut director.process {
             let revision = process.cluster().revision;
-            process.operate(local_us, command(revision));
+            process.submit_command(local_us, command(revision));
         }
     }
 
     /// Sets a director's member state, as an operator would.
-    fn operate(&mut self, id: u32, state: MemberState) {
+    fn set_member_state(&mut self, id: u32, state: MemberState) {
         let director = DirectorId(id);
-        self.say(|_| ControlCommand::SetState { director, state, force: None });
+        self.submit_command(|_| ControlCommand::SetState { director, state, force: None });
     }
 
     /// Returns all draining and drained directors to service, as an operator would.
     pub(super) fn undrain(&mut self) {
         let drains = |m: &Member| matches!(m.state, MemberState::Draining | MemberState::Drained);
         let served = self.directors.iter().filter_map(|d| d.process.as_deref());
-        let mut serving = served.filter(|process| process.serves());
+        let mut serving = served.filter(|process| process.is_serving());
         let Some(cluster) = serving.next().map(|process| process.cluster().clone()) else { return };
         for member in cluster.members.values().filter(|m| drains(m)) {
-            self.operate(member.id.0, MemberState::Active);
+            self.set_member_state(member.id.0, MemberState::Active);
         }
     }
 
@@ -299,7 +300,7 @@ impl World {
         }
         self.draining.push(backend);
         let spec = Box::new(cluster::spec(&self.plan, &self.draining));
-        self.say(|expected| ControlCommand::Configure {
+        self.submit_command(|expected| ControlCommand::Configure {
             expected,
             spec: spec.clone(),
             force: None,

@@ -5,20 +5,20 @@ use std::net::SocketAddr;
 
 use holdfast_schema::config::ClientAddress;
 
-use super::excuses::Loss;
-use super::happening::{Happening, Place};
-use super::marks::Mark;
+use super::coverage::CoveragePoint;
+use super::losses::Loss;
 use super::rules::Rule;
+use super::trace_event::{Location, TraceEvent};
 use super::wraps::Wraps;
 use super::{Event, World};
 use crate::director::frame;
 use crate::endpoint::dialogue::Volume;
 use crate::endpoint::segment::Flags;
 use crate::endpoint::{
-    self, Backend, BackendConfig, Client, ClientPlan, ConnectionId, EventKind, Setting, Target,
+    self, Backend, BackendConfig, Client, ClientPlan, ConnectionId, EventKind, PlanParams, Target,
     TcpConfig, Transport,
 };
-use crate::plan::{Plan, cluster, way};
+use crate::plan::{Plan, cluster, forwarding};
 use crate::rng::Rng;
 
 /// Client hosts.
@@ -39,14 +39,14 @@ pub(super) struct Hosts {
 }
 
 /// The client's socket, if the event is from a client.
-fn client_socket(place: Place, event: &endpoint::Event) -> Option<SocketAddr> {
-    matches!(place, Place::Client(_)).then_some(event.local)
+fn client_socket(location: Location, event: &endpoint::Event) -> Option<SocketAddr> {
+    matches!(location, Location::Client(_)).then_some(event.local)
 }
 
 impl Hosts {
     pub(super) fn new(plan: &Plan) -> Hosts {
         let tcp = TcpConfig {
-            retransmit_most_us: 2_000_000,
+            retransmit_max_us: 2_000_000,
             give_up_syn_us: 30_000_000,
             give_up_us: 30_000_000,
             time_wait_us: 60_000_000,
@@ -58,20 +58,20 @@ impl Hosts {
             idle_timeout_us: u64::from(idle_ms) * 1_000,
         };
         // Draw fewer UDP flows than TCP connections.
-        let tcp_target = target(plan.way.tcp(), Transport::Tcp, plan.idle_timeout_ms);
-        let udp_target = target(plan.way.udp(), Transport::Udp, plan.udp_idle_timeout_ms);
+        let tcp_target = target(plan.forwarding.tcp(), Transport::Tcp, plan.idle_timeout_ms);
+        let udp_target = target(plan.forwarding.udp(), Transport::Udp, plan.udp_idle_timeout_ms);
         let targets = vec![tcp_target, tcp_target, tcp_target, tcp_target, udp_target];
         let mut rng = Rng::new(plan.seed, "hosts");
         let clients = (0..CLIENTS).map(|n| {
             let each = plan.connections / CLIENTS;
-            let setting = Setting {
-                address: plan.way.client(n),
+            let setting = PlanParams {
+                address: plan.forwarding.client(n),
                 targets: targets.clone(),
                 connections: each,
                 first_id: u64::from(1 + n * each),
                 begin_us: (plan.clients_from_us, plan.heal_us),
                 tcp,
-                patience_us: plan.patience_us(),
+                stall_timeout_us: plan.stall_timeout_us(),
             };
             let mut drawn = ClientPlan::draw(&setting, rng.draw());
             drawn.connections.retain(|connection| plan.reuses_ports || connection.after.is_none());
@@ -79,13 +79,13 @@ impl Hosts {
                 let volume = [Volume::HugeUp, Volume::HugeDown, Volume::HugeBoth][n as usize];
                 let id = ConnectionId(u64::from(1 + plan.connections + n));
                 let start_us = plan.clients_from_us + 1_000_000;
-                drawn.add_huge(id, volume, plan.way.tcp(), start_us, &mut rng);
+                drawn.add_huge(id, volume, plan.forwarding.tcp(), start_us, &mut rng);
             }
             Host { host: Client::new(drawn, rng.draw()), wake_us: None }
         });
         let clients = clients.collect();
         let backends = (0..plan.backends).map(|n| {
-            let at = plan.way.served_at(n);
+            let at = plan.forwarding.service_address(n);
             let config = BackendConfig {
                 identity: n + 1,
                 address: at.ip(),
@@ -102,7 +102,7 @@ impl Hosts {
     }
 
     /// Whether all client connections have ended.
-    pub(super) fn all_gone(&self) -> bool {
+    pub(super) fn all_closed(&self) -> bool {
         self.clients.iter().all(|client| client.host.open().is_empty())
     }
 
@@ -148,11 +148,11 @@ impl World {
     }
 
     /// Makes all clients finish their dialogues and close.
-    pub(super) fn leave(&mut self) {
+    pub(super) fn finish_clients(&mut self) {
         let now_us = self.queue.now_us();
         for n in 0..self.hosts.clients.len() {
-            self.hosts.clients[n].host.leave(now_us);
-            self.client_did(n as u32, Vec::new(), Vec::new());
+            self.hosts.clients[n].host.finish(now_us);
+            self.handle_client_output(n as u32, Vec::new(), Vec::new());
         }
     }
 
@@ -163,11 +163,11 @@ impl World {
         client.host.packet(now_us, packet, &mut out);
         let events = client.host.drain_events();
         let connected = events.iter().find(|event| event.kind == EventKind::Connected);
-        if let Some(flow) = connected.map(|event| way::number(event.local)) {
-            self.note_taken(flow, packet);
+        if let Some(flow) = connected.map(|event| forwarding::encode_socket(event.local)) {
+            self.note_handshake(flow, packet);
             self.note_served();
         }
-        self.client_did(n, out, events);
+        self.handle_client_output(n, out, events);
     }
 
     pub(super) fn wake_client(&mut self, n: u32, wake_us: u64) {
@@ -180,10 +180,10 @@ impl World {
         let mut out = Vec::new();
         client.host.tick(now_us, &mut out);
         let events = client.host.drain_events();
-        self.client_did(n, out, events);
+        self.handle_client_output(n, out, events);
     }
 
-    fn client_did(&mut self, n: u32, out: Vec<Vec<u8>>, events: Vec<endpoint::Event>) {
+    fn handle_client_output(&mut self, n: u32, out: Vec<Vec<u8>>, events: Vec<endpoint::Event>) {
         let client = &mut self.hosts.clients[n as usize];
         let next_us = client.host.next_us();
         if let Some(at_us) = next_us.filter(|at| client.wake_us.is_none_or(|wake| *at < wake)) {
@@ -192,21 +192,21 @@ impl World {
         }
         self.send_from_host(out);
         for event in events {
-            self.noticed(Place::Client(n), event);
+            self.check_host_event(Location::Client(n), event);
         }
     }
 
     pub(super) fn at_backend(&mut self, n: u32, packet: &[u8]) {
         let now_us = self.queue.now_us();
         let may_wrap = self.may_wrap(n, packet);
-        let stranger =
-            frame::tuple(packet).is_some_and(|(src, ..)| cluster::is_stranger(*src.ip()));
+        let attacker =
+            frame::tuple(packet).is_some_and(|(src, ..)| cluster::is_attacker(*src.ip()));
         let Some(backend) = self.hosts.backends.get_mut(n as usize) else { return };
-        backend.host.let_wrap(may_wrap);
-        backend.host.let_keep(!stranger);
+        backend.host.set_may_wrap(may_wrap);
+        backend.host.set_keeps_state(!attacker);
         let mut out = Vec::new();
         backend.host.packet(now_us, packet, &mut out);
-        self.backend_did(n, out);
+        self.handle_backend_output(n, out);
     }
 
     pub(super) fn wake_backend(&mut self, n: u32, wake_us: u64) {
@@ -218,10 +218,10 @@ impl World {
         backend.wake_us = None;
         let mut out = Vec::new();
         backend.host.tick(now_us, &mut out);
-        self.backend_did(n, out);
+        self.handle_backend_output(n, out);
     }
 
-    fn backend_did(&mut self, n: u32, out: Vec<Vec<u8>>) {
+    fn handle_backend_output(&mut self, n: u32, out: Vec<Vec<u8>>) {
         let backend = &mut self.hosts.backends[n as usize];
         let events = backend.host.drain_events();
         let next_us = backend.host.next_us();
@@ -229,30 +229,33 @@ impl World {
             backend.wake_us = Some(at_us);
             self.queue.at(at_us, Event::WakeBackend(n, at_us));
         }
-        out.iter().for_each(|packet| self.note_answer(n, packet));
+        out.iter().for_each(|packet| self.note_backend_packet(n, packet));
         self.send_from_host(out);
         for event in events {
-            self.noticed(Place::Backend(n), event);
+            self.check_host_event(Location::Backend(n), event);
         }
     }
 
     /// Checks an event from a host against the rules.
-    fn noticed(&mut self, place: Place, event: endpoint::Event) {
-        let flow = match client_socket(place, &event) {
-            Some(client) => Some(way::number(client)),
+    fn check_host_event(&mut self, location: Location, event: endpoint::Event) {
+        let flow = match client_socket(location, &event) {
+            Some(client) => Some(forwarding::encode_socket(client)),
             // A LIP socket identifies only its last user, so prefer the connection ID that the backend has read.
-            None => event.connection.and_then(|id| self.excuses.flow_of(id)).or_else(|| {
-                let (remote, local) = (way::number(event.remote), way::number(event.local));
-                match cluster::is_client(way::name(event.remote.ip())) {
+            None => event.connection.and_then(|id| self.losses.flow_of(id)).or_else(|| {
+                let (remote, local) = (
+                    forwarding::encode_socket(event.remote),
+                    forwarding::encode_socket(event.local),
+                );
+                match cluster::is_client(forwarding::canonical_ip(event.remote.ip())) {
                     true => Some(remote),
                     false => self.replies.get(&(remote, local)).copied(),
                 }
             }),
         };
         if !matches!(event.kind, EventKind::Delivered { .. }) {
-            self.note(flow, Happening::Noticed(place, format!("{:?}", event.kind)));
+            self.record_event(flow, TraceEvent::Endpoint(location, format!("{:?}", event.kind)));
         }
-        if self.strangers.explain(&event.kind) {
+        if self.attackers.caused(&event.kind) {
             return;
         }
         // This is harmless. Either two directors saw the SYN and two backends answer, and the client keeps the first.
@@ -261,14 +264,14 @@ impl World {
             return;
         }
         if event.kind == EventKind::Opened
-            && let (Place::Client(_), Some(flow)) = (place, flow)
+            && let (Location::Client(_), Some(flow)) = (location, flow)
         {
-            self.excuses.begin(flow, event.connection);
+            self.losses.begin(flow, event.connection);
             self.paths.begin(flow);
             if !self.sockets_used.insert(flow) {
                 self.sockets_reused.insert(flow);
-                let lingers = self.lingers(flow);
-                self.marks.reach(Mark::KeyReused, u64::from(lingers));
+                let lingers = self.has_lingering_session(flow);
+                self.coverage.reach(CoveragePoint::KeyReused, u64::from(lingers));
             }
         }
         // A late segment of this socket's earlier connection reached the successor's endpoint. TCP tolerates that, and
@@ -280,7 +283,7 @@ impl World {
         // A director probes a backend for its sequence number, but the backend has none because the SYN was lost.
         if let (EventKind::Misrouted(stray), Some(flow)) = (&event.kind, flow)
             && (stray.flags, stray.data) == (Flags::ACK, 0)
-            && let Place::Backend(backend) = place
+            && let Location::Backend(backend) = location
             && self.oracle.was_offered(flow, backend, stray.seq)
         {
             return;
@@ -298,7 +301,7 @@ impl World {
             return;
         }
         if let (Some(flow), Some(loss)) = (flow, Loss::of(&event.kind))
-            && self.excused(place, flow, event.connection, loss)
+            && self.permits_loss(location, flow, event.connection, loss)
         {
             return;
         }
@@ -308,6 +311,6 @@ impl World {
             EventKind::TimedOut { living: false } => Rule::Liveness,
             _ => Rule::OneBackend,
         };
-        self.violate(rule, format!("{place}: {event}"), flow);
+        self.violate(rule, format!("{location}: {event}"), flow);
     }
 }

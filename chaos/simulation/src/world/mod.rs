@@ -1,30 +1,30 @@
 //! The simulated world: directors, hosts, network, and the event loop.
 
-mod deaf;
-pub mod excuses;
+mod attackers;
+pub mod coverage;
+mod disk_faults;
 mod faults;
-pub mod happening;
-mod homes;
 mod hosts;
-mod known;
-pub mod marks;
+mod lookup;
+pub mod losses;
 mod oracle;
 mod orphans;
 mod packets;
+mod parked;
 mod paths;
 mod peers;
 mod phases;
 mod queue;
 mod readiness;
-mod refusing;
 mod router;
 pub mod rules;
-mod strangers;
+mod stalled_streams;
 pub mod trace;
+pub mod trace_event;
 mod unanswered;
-mod unheard;
-mod waiting;
+mod unreachable;
 mod watch;
+mod witnesses;
 mod wraps;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,26 +34,26 @@ use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::format::Format;
 
 use crate::director::Director;
+use crate::director::batches::WriteBatches;
 use crate::director::clock::Clock;
 use crate::director::message::Message;
-use crate::director::process::{Birth, Effects, Miss, Process, TURN_US};
-use crate::director::runs::Runs;
-use crate::director::share::{Disks, Which};
-use crate::plan::{PacketWeather, Plan, cluster};
+use crate::director::process::{Effects, Miss, Process, StartParams, TURN_US};
+use crate::director::store::{Disks, DriverKind};
+use crate::plan::{PacketConditions, Plan, cluster};
 use crate::rng::Rng;
-use excuses::{Excused, Excuses};
-use happening::Happening;
+use attackers::Attackers;
+use coverage::{Coverage, CoveragePoint};
+use disk_faults::STORE_CHECK_US;
 use hosts::Hosts;
-use marks::{Mark, Marks};
+use losses::{LossCounts, LossTracker};
 use oracle::Oracle;
 use paths::Paths;
 use peers::Peers;
 use queue::Queue;
-use refusing::STORE_WATCH_US;
 use router::Router;
 use rules::{Rule, Violation};
-use strangers::Strangers;
 use trace::{FlowId, Trace};
+use trace_event::TraceEvent;
 
 /// The longest time (us) that a healthy disk takes for a job.
 const DISK_US: u64 = 3_000;
@@ -73,23 +73,23 @@ enum Event {
     WakeBackend(u32, u64),
     Message(u32, u32, Message),
     /// A disk has written the next job of a process.
-    Written(u32, u32, Which),
+    Written(u32, u32, DriverKind),
     /// The router learns what a process announces.
-    Routes(u32, u32, holdfast_node::announce::wish::Wish),
+    Routes(u32, u32, holdfast_node::announce::desired::DesiredLevels),
     /// The router notices that a process is gone.
     Withdrawn(u32, u32),
     /// BIRD's routes now match a process's desired routes.
-    Shown(u32, u32, holdfast_node::announce::wish::Wish),
+    Announced(u32, u32, holdfast_node::announce::desired::DesiredLevels),
     /// The guard of a process checks for heartbeats.
-    GuardLooks(u32, u32),
+    GuardCheck(u32, u32),
     /// A process checks whether its store has failed.
-    StoreWatched(u32, u32),
+    StoreCheck(u32, u32),
     /// The service manager restarts a daemon that exited by itself.
-    StartAgain(u32, u32),
+    Restart(u32, u32),
     Fault(usize),
     FaultEnds(usize),
     /// An attacker sends its next packet.
-    Stranger(usize),
+    Attack(usize),
 }
 
 /// The complete state of a simulation.
@@ -97,13 +97,13 @@ pub struct World {
     /// The plan of the run.
     pub plan: Plan,
     queue: Queue<Event>,
-    trace: Trace<Happening>,
+    trace: Trace<TraceEvent>,
     /// The coverage points that were reached.
-    pub marks: Marks,
+    pub coverage: Coverage,
     /// The rules that were broken.
     pub violations: Vec<Violation>,
     net: Rng,
-    weather: PacketWeather,
+    conditions: PacketConditions,
     router: Router,
     peers: Peers,
     directors: Vec<Director>,
@@ -111,13 +111,13 @@ pub struct World {
     /// Directors for which a `Work` event is scheduled.
     working: BTreeSet<u32>,
     /// Directors whose packets are lost.
-    dark: BTreeMap<usize, u32>,
+    data_links_down: BTreeMap<usize, u32>,
     /// Client sockets by the addresses of the leg to the backend.
     replies: BTreeMap<(u64, u64), FlowId>,
     /// The first owners of LIPs.
     owners: BTreeMap<Ipv4Addr, u32>,
     /// One LIP of each director. The router uses them as next hops for replies that are addressed to clients.
-    ways_back: Vec<IpAddr>,
+    reply_next_hops: Vec<IpAddr>,
     /// When each director began to flush for the planned change it waits for (us).
     flushing_us: BTreeMap<u32, u64>,
     /// Table hashes by revision and health version.
@@ -126,13 +126,13 @@ pub struct World {
     draining: Vec<u32>,
     healed: bool,
     /// Tracks permitted losses.
-    excuses: Excuses,
+    losses: LossTracker,
     /// Checks that packets go to the right backend.
     oracle: Oracle,
     /// State for coverage points that span several events.
     paths: Paths,
     /// The attackers.
-    strangers: Strangers,
+    attackers: Attackers,
     /// Client sockets that had a connection, and those that had several.
     sockets_used: BTreeSet<FlowId>,
     sockets_reused: BTreeSet<FlowId>,
@@ -161,17 +161,17 @@ impl World {
             disk_us: DISK_US,
             disk_full: false,
             disk_stalls: 0,
-            disk_owes: Vec::new(),
-            disk_runs: Runs::default(),
+            disk_backlog: Vec::new(),
+            disk_batches: WriteBatches::default(),
             process: None,
             frozen_since: None,
             cut_since: None,
-            hears_since: 0,
-            heard: Vec::new(),
+            contact_since: 0,
+            contact_periods: Vec::new(),
             dead: false,
-            reads: if id <= plan.founding { plan.format } else { Format::NEWEST },
-            released: false,
-            life: 0,
+            max_format: if id <= plan.founding { plan.format } else { Format::NEWEST },
+            routes_withdrawn: false,
+            boot_count: 0,
             ended_us: BTreeMap::new(),
             stored: Vec::new(),
             memory: None,
@@ -183,27 +183,27 @@ impl World {
         let mut world = World {
             queue: Queue::default(),
             trace: Trace::default(),
-            marks: Marks::default(),
+            coverage: Coverage::default(),
             violations: Vec::new(),
             net: Rng::new(seed, "packets"),
-            weather: plan.weather,
+            conditions: plan.conditions,
             router: Router::new(plan.resilient, rng.draw()),
             peers: Peers::new(seed, plan.peer_us),
             hosts: Hosts::new(&plan),
             directors,
             working: BTreeSet::new(),
-            dark: BTreeMap::new(),
+            data_links_down: BTreeMap::new(),
             replies: BTreeMap::new(),
-            ways_back: cluster::ways_back(&plan, &record),
+            reply_next_hops: cluster::reply_next_hops(&plan, &record),
             owners: cluster::lip_owners(&record),
             flushing_us: BTreeMap::new(),
             hashes: BTreeMap::new(),
             draining: Vec::new(),
             healed: false,
-            excuses: Excuses::default(),
+            losses: LossTracker::default(),
             oracle: Oracle::new(&plan),
             paths: Paths::default(),
-            strangers: Strangers::new(seed),
+            attackers: Attackers::new(seed),
             sockets_used: BTreeSet::new(),
             sockets_reused: BTreeSet::new(),
             changed_us: 0,
@@ -226,8 +226,8 @@ impl World {
         }
     }
 
-    fn note(&mut self, flow: Option<FlowId>, happening: Happening) {
-        self.trace.note(self.queue.now_us(), flow, happening);
+    fn record_event(&mut self, flow: Option<FlowId>, trace_event: TraceEvent) {
+        self.trace.note(self.queue.now_us(), flow, trace_event);
     }
 
     /// The time (us).
@@ -241,21 +241,21 @@ impl World {
     }
 
     /// The permitted losses.
-    pub fn excused_losses(&self) -> &Excused {
-        &self.excuses.counts
+    pub fn permitted_losses(&self) -> &LossCounts {
+        &self.losses.counts
     }
 
     /// Formats the last events of a flow.
-    pub fn words(&self, flow: Option<FlowId>) -> String {
-        self.trace.words(flow)
+    pub fn format_trace(&self, flow: Option<FlowId>) -> String {
+        self.trace.format(flow)
     }
 
     fn director(&mut self, id: u32) -> &mut Director {
         &mut self.directors[id as usize - 1]
     }
 
-    fn is_dark(&self, id: u32) -> bool {
-        self.dark.values().any(|dark| *dark == id)
+    fn is_data_link_down(&self, id: u32) -> bool {
+        self.data_links_down.values().any(|data_links_down| *data_links_down == id)
     }
 
     /// Starts a director's process.
@@ -265,47 +265,47 @@ impl World {
         let seed = Rng::new(self.plan.seed, &format!("director {id}")).draw();
         let fast_lane = self.plan.fast_lane;
         let director = self.director(id);
-        director.life += 1;
+        director.boot_count += 1;
         director.dead = false;
         director.frozen_since = None;
-        director.released = false;
-        director.heard.clear();
+        director.routes_withdrawn = false;
+        director.contact_periods.clear();
         director.stored.clear();
         let (incarnation, unclean) = {
             let mut identity = director.disks.identity.borrow_mut();
             identity.incarnation += 1;
             (identity.incarnation, !std::mem::replace(&mut identity.clean, false))
         };
-        let birth = Birth {
+        let params = StartParams {
             me: DirectorId(id),
             incarnation,
             unclean,
             workers,
             fast_lane,
-            seed: seed.wrapping_add(u64::from(director.life)),
+            seed: seed.wrapping_add(u64::from(director.boot_count)),
             unix_ms_at_zero: director.clock.unix_ms_at_zero(),
             disks: director.disks.clone(),
             memory: director.memory.take(),
-            reads: director.reads,
+            max_format: director.max_format,
             without,
         };
-        let process = Process::start(birth, director.clock.local_us(now_us));
+        let process = Process::start(params, director.clock.local_us(now_us));
         let taken_over = process.taken_over;
         director.process = Some(Box::new(process));
         director.turn_us = u64::MAX;
         director.started_us = now_us;
         director.recorded_us = None;
-        let life = director.life;
+        let boot_count = director.boot_count;
         let planned = |p: &Process| p.cluster().planned.iter().any(|p| p.director.0 == id);
         let mut serving =
-            self.directors.iter().filter_map(|d| d.process.as_deref()).filter(|p| p.serves());
-        let amid = serving.any(planned);
-        self.marks.reach(Mark::StartInPlannedChange, u64::from(amid));
-        self.marks.reach(Mark::FormerLife, taken_over as u64);
-        self.queue.after(STORE_WATCH_US, Event::StoreWatched(id, life));
-        self.note(None, Happening::Started(id, incarnation));
-        self.note_links();
-        self.oracle.waiting.forget(id);
+            self.directors.iter().filter_map(|d| d.process.as_deref()).filter(|p| p.is_serving());
+        let during_change = serving.any(planned);
+        self.coverage.reach(CoveragePoint::StartInPlannedChange, u64::from(during_change));
+        self.coverage.reach(CoveragePoint::InheritedSessions, taken_over as u64);
+        self.queue.after(STORE_CHECK_US, Event::StoreCheck(id, boot_count));
+        self.record_event(None, TraceEvent::Started(id, incarnation));
+        self.update_links();
+        self.oracle.parked.forget(id);
         self.turn_at(id, now_us);
     }
 
@@ -322,23 +322,25 @@ impl World {
             Event::WakeClient(n, wake) => self.wake_client(n, wake),
             Event::WakeBackend(n, wake) => self.wake_backend(n, wake),
             Event::Message(from, to, message) => self.deliver(from, to, message),
-            Event::Written(id, life, which) => self.written(id, life, which),
-            Event::Routes(id, life, wish) => self.routes(id, life, wish),
-            Event::Withdrawn(id, life) => self.withdrawn(id, life),
-            Event::Shown(id, life, wish) => {
+            Event::Written(id, boot_count, kind) => self.complete_write(id, boot_count, kind),
+            Event::Routes(id, boot_count, desired_routes) => {
+                self.learn_routes(id, boot_count, desired_routes)
+            }
+            Event::Withdrawn(id, boot_count) => self.withdraw_routes(id, boot_count),
+            Event::Announced(id, boot_count, desired_routes) => {
                 let director = self.director(id);
-                if director.life == life
+                if director.boot_count == boot_count
                     && let Some(process) = &mut director.process
                 {
-                    process.announcer.show(wish);
+                    process.announcer.set_announced(desired_routes);
                 }
             }
-            Event::GuardLooks(id, life) => self.guard_looks(id, life),
-            Event::StoreWatched(id, life) => self.watch_store(id, life),
-            Event::StartAgain(id, life) => self.start_again(id, life),
+            Event::GuardCheck(id, boot_count) => self.check_guard(id, boot_count),
+            Event::StoreCheck(id, boot_count) => self.check_store(id, boot_count),
+            Event::Restart(id, boot_count) => self.retry_start(id, boot_count),
             Event::Fault(n) => self.begin_fault(n),
             Event::FaultEnds(n) => self.end_fault(n),
-            Event::Stranger(n) => self.stranger(n),
+            Event::Attack(n) => self.attack(n),
         }
         true
     }
@@ -355,33 +357,33 @@ impl World {
     /// Runs a director's periodic work.
     fn turn(&mut self, id: u32, at_us: u64) {
         let now_us = self.queue.now_us();
-        let quiet = self.healed && self.hosts.all_gone();
+        let quiet = self.healed && self.hosts.all_closed();
         let cut = !self.healed && self.director(id).cut_since.is_some();
         let director = self.director(id);
         if director.turn_us != at_us {
             return;
         }
         director.turn_us = u64::MAX;
-        if !director.runs() {
+        if !director.is_running() {
             return;
         }
         let local_us = director.clock.local_us(now_us);
         let Some(process) = &mut director.process else { return };
         let mut effects = Effects::default();
         process.turn(local_us, &mut effects);
-        let most_us = if quiet { 5 * TURN_US } else { TURN_US };
-        let next_us = process.next_in_us(local_us, most_us);
-        self.carry_out(id, effects);
+        let max_us = if quiet { 5 * TURN_US } else { TURN_US };
+        let next_us = process.next_in_us(local_us, max_us);
+        self.apply_effects(id, effects);
         self.note_quorum();
         if cut {
-            self.strand(id);
+            self.permit_stranded(id);
         }
-        self.look_at_watched(id);
+        self.trace_watched(id);
         self.turn_at(id, now_us + next_us);
     }
 
     /// Brings a director's next turn forward if the last event created urgent work.
-    fn hurry(&mut self, id: u32) {
+    fn advance_turn(&mut self, id: u32) {
         let now_us = self.queue.now_us();
         let director = self.director(id);
         let local_us = director.clock.local_us(now_us);
@@ -394,8 +396,8 @@ impl World {
     /// A message arrives at a director.
     fn deliver(&mut self, from: u32, to: u32, message: Message) {
         let now_us = self.queue.now_us();
-        if let Some(word) = message.word() {
-            self.note(None, Happening::Message(from, to, word));
+        if let Some(name) = message.trace_name() {
+            self.record_event(None, TraceEvent::Message(from, to, name));
         }
         let director = self.director(to);
         if director.dead {
@@ -406,129 +408,135 @@ impl World {
             self.queue.after(50_000, Event::Message(from, to, message));
             return;
         }
-        let (local_us, reads) = (director.clock.local_us(now_us), director.reads);
+        let (local_us, max_format) = (director.clock.local_us(now_us), director.max_format);
         let Some(process) = &mut director.process else { return };
-        if reads < Format::NEWEST && message.newest() > reads {
-            let what = format!(
-                "director {to} reads formats up to {reads}, but received format {} from director {from}",
-                message.newest()
+        if max_format < Format::NEWEST && message.required_format() > max_format {
+            let description = format!(
+                "director {to} reads formats up to {max_format}, but received format {} from director {from}",
+                message.required_format()
             );
-            return self.violate(Rule::Readable, what, None);
+            return self.violate(Rule::Readable, description, None);
         }
         let mut effects = Effects::default();
-        process.hear(local_us, DirectorId(from), message, &mut effects);
-        self.carry_out(to, effects);
-        self.hurry(to);
+        process.handle_message(local_us, DirectorId(from), message, &mut effects);
+        self.apply_effects(to, effects);
+        self.advance_turn(to);
     }
 
     /// A disk has written the next job of a process.
-    fn written(&mut self, id: u32, life: u32, which: Which) {
+    fn complete_write(&mut self, id: u32, boot_count: u32, kind: DriverKind) {
         let now_us = self.queue.now_us();
         let director = self.director(id);
-        if director.life != life || director.dead {
+        if director.boot_count != boot_count || director.dead {
             return;
         }
         if director.frozen_since.is_some() {
-            self.queue.after(50_000, Event::Written(id, life, which));
+            self.queue.after(50_000, Event::Written(id, boot_count, kind));
             return;
         }
         if director.disk_stalls > 0 {
-            director.disk_owes.push((life, which));
+            director.disk_backlog.push((boot_count, kind));
             return;
         }
         let local_us = director.clock.local_us(now_us);
         let Some(process) = &mut director.process else { return };
         let mut effects = Effects::default();
-        process.written(local_us, which, &mut effects);
-        self.carry_out(id, effects);
-        self.hurry(id);
+        process.complete_write(local_us, kind, &mut effects);
+        self.apply_effects(id, effects);
+        self.advance_turn(id);
     }
 
     /// Applies the outputs of a process.
-    fn carry_out(&mut self, id: u32, effects: Effects) {
+    fn apply_effects(&mut self, id: u32, effects: Effects) {
         let now_us = self.queue.now_us();
         for sent in effects.sent {
-            self.sent(id, sent);
+            self.handle_outcome(id, sent);
         }
         for (to, message) in effects.messages {
-            let on_its_way = self.peers.send(now_us, id, to.0, message);
-            if let Some((at_us, from, to, message)) = on_its_way {
+            let in_flight = self.peers.send(now_us, id, to.0, message);
+            if let Some((at_us, from, to, message)) = in_flight {
                 self.queue.at(at_us, Event::Message(from, to, message));
             }
         }
-        for which in effects.writes {
+        for kind in effects.writes {
             let director = self.director(id);
-            let (life, most_us) = (director.life, director.disk_us);
-            let takes_us = self.net.between(50, most_us);
-            let at_us = self.director(id).disk_runs.done_at(now_us, takes_us);
-            self.queue.at(at_us, Event::Written(id, life, which));
+            let (boot_count, max_us) = (director.boot_count, director.disk_us);
+            let takes_us = self.net.between(50, max_us);
+            let at_us = self.director(id).disk_batches.done_at(now_us, takes_us);
+            self.queue.at(at_us, Event::Written(id, boot_count, kind));
         }
-        self.marks.reach(Mark::PlannedChange, u64::from(effects.planned_ended));
-        if effects.homes_changed {
-            self.marks.reach(Mark::HomeChange, 1);
+        self.coverage.reach(CoveragePoint::PlannedChange, u64::from(effects.planned_ended));
+        if effects.witnesses_changed {
+            self.coverage.reach(CoveragePoint::WitnessChange, 1);
         }
         if effects.stalled {
-            self.marks.reach(Mark::Stalled, 1);
-            self.oracle.waiting.forget(id);
-            self.note(None, Happening::Stalled(id));
+            self.coverage.reach(CoveragePoint::Stalled, 1);
+            self.oracle.parked.forget(id);
+            self.record_event(None, TraceEvent::Stalled(id));
         }
-        if let Some(wish) = effects.wish {
-            let life = self.director(id).life;
+        if let Some(desired_routes) = effects.desired_routes {
+            let boot_count = self.director(id).boot_count;
             let router_us = self.net.between(2_000, 30_000);
-            let shown_us = self.net.between(1_000, 20_000);
-            self.queue.after(router_us, Event::Routes(id, life, wish));
-            self.queue.after(shown_us, Event::Shown(id, life, wish));
+            let announced_us = self.net.between(1_000, 20_000);
+            self.queue.after(router_us, Event::Routes(id, boot_count, desired_routes));
+            self.queue.after(announced_us, Event::Announced(id, boot_count, desired_routes));
         }
         if let Some(stage) = effects.stage {
-            self.note(None, Happening::Stage(id, stage));
-            self.marks.reach(Mark::Drained, u64::from(stage == "drained"));
-            self.judge_readiness(id, stage);
+            self.record_event(None, TraceEvent::Stage(id, stage));
+            self.coverage.reach(CoveragePoint::Drained, u64::from(stage == "drained"));
+            self.check_readiness(id, stage);
         }
         if let Some((revision, health, hash)) = effects.tables {
             let first = *self.hashes.entry((revision, health)).or_insert(hash);
             if first != hash {
-                let what = format!("director {id} has different tables for revision {revision}");
-                self.violate(Rule::SameTables, what, None);
+                let description =
+                    format!("director {id} has different tables for revision {revision}");
+                self.violate(Rule::SameTables, description, None);
             }
         }
         for miss in effects.misses {
-            let mark = match miss {
-                Miss::Found => Mark::MissFound,
-                Miss::Denied => Mark::MissDenied,
-                Miss::Unknown => Mark::AuthorityWithheld,
-                Miss::SomebodyDown => Mark::DownNotDenied,
+            let point = match miss {
+                Miss::Found => CoveragePoint::MissFound,
+                Miss::Denied => CoveragePoint::MissDenied,
+                Miss::Unknown => CoveragePoint::AuthorityWithheld,
+                Miss::MemberDown => CoveragePoint::DownNotDenied,
             };
-            self.marks.reach(mark, 1);
+            self.coverage.reach(point, 1);
         }
     }
 
     /// The router learns what a process announces.
-    fn routes(&mut self, id: u32, life: u32, wish: holdfast_node::announce::wish::Wish) {
-        let vip = self.plan.way.tcp().ip();
+    fn learn_routes(
+        &mut self,
+        id: u32,
+        boot_count: u32,
+        desired_routes: holdfast_node::announce::desired::DesiredLevels,
+    ) {
+        let vip = self.plan.forwarding.tcp().ip();
         let director = self.director(id);
-        if director.life != life || director.dead {
+        if director.boot_count != boot_count || director.dead {
             return;
         }
         let Some(process) = &director.process else { return };
         // A later update has superseded this one.
-        if process.announcer.wish() != wish {
+        if process.announcer.desired_routes() != desired_routes {
             return;
         }
-        let routes = wish.routes(process.cluster(), DirectorId(id), &BTreeSet::new());
+        let routes = desired_routes.routes(process.cluster(), DirectorId(id), &BTreeSet::new());
         let metric = routes.get(&vip).copied();
         let stage = process.announcer.stage().clone();
         self.router.learn(id, routes);
-        self.judge_attraction(id, metric, &stage);
-        self.note(None, Happening::Announces(id, metric));
+        self.check_announcement(id, metric, &stage);
+        self.record_event(None, TraceEvent::Announces(id, metric));
     }
 
     /// The router notices that a process has died, or that its guard has withdrawn the routes.
-    fn withdrawn(&mut self, id: u32, life: u32) {
+    fn withdraw_routes(&mut self, id: u32, boot_count: u32) {
         let director = self.director(id);
-        if director.life != life {
+        if director.boot_count != boot_count {
             return;
         }
         self.router.forget(id);
-        self.note(None, Happening::Announces(id, None));
+        self.record_event(None, TraceEvent::Announces(id, None));
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! An *opening* is a client's connection attempt, identified by its socket and initial sequence number. For each
 //! opening, the oracle records which backends received the SYN and whose SYN-ACK the client accepted. It also records
-//! the backend of every UDP flow, and the packets that are parked at directors ([`Waiting`]).
+//! the backend of every UDP flow, and the packets that are parked at directors ([`ParkedPackets`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,19 +11,19 @@ use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::{ForwardingMode, SessionRecord};
 
 use super::World;
-use super::marks::Mark;
-use super::paths::Meeting;
+use super::coverage::CoveragePoint;
+use super::parked::ParkedPackets;
+use super::paths::RecordRelation;
 use super::rules::Rule;
 use super::trace::FlowId;
-use super::waiting::Waiting;
 use crate::director::frame;
-use crate::director::packets::Sent;
+use crate::director::packets::PacketOutcome;
 use crate::endpoint::packet::{Packet, TCP, UDP};
 use crate::endpoint::segment::Flags;
-use crate::plan::{Plan, way};
+use crate::plan::{Plan, forwarding};
 
 /// An opening's sequence numbers lie within this distance after its initial one.
-const REACH: u32 = 1 << 20;
+const SEQUENCE_RANGE: u32 = 1 << 20;
 
 /// One connection attempt of a client.
 #[derive(Debug)]
@@ -32,16 +32,16 @@ struct Opening {
     /// Backends that got its SYN.
     tried: BTreeSet<u32>,
     /// The backend whose SYN-ACK the client accepted. Several, if their sequence numbers are the same.
-    taken: BTreeSet<u32>,
+    accepted: BTreeSet<u32>,
     /// The sequence number of that SYN-ACK. `locals` holds the director sockets that it was sent to.
     answer: Option<u32>,
     locals: BTreeSet<u64>,
 }
 
 impl Opening {
-    fn of(isn: u32) -> Opening {
-        let (tried, taken, locals) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
-        Opening { isn, tried, taken, answer: None, locals }
+    fn new(isn: u32) -> Opening {
+        let (tried, accepted, locals) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        Opening { isn, tried, accepted, answer: None, locals }
     }
 }
 
@@ -55,63 +55,63 @@ pub(super) struct Oracle {
     flows: BTreeMap<FlowId, u32>,
     moved: BTreeSet<FlowId>,
     /// The packets that are parked at each director.
-    pub(super) waiting: Waiting,
+    pub(super) parked: ParkedPackets,
 }
 
 /// The fields that identify a packet both before and after a director rewrites it.
 #[derive(PartialEq, Eq)]
-pub(super) enum Token<'a> {
+pub(super) enum Fingerprint<'a> {
     Segment(u32, u32, u8, &'a [u8]),
     Datagram(&'a [u8]),
     Other,
 }
 
 /// Extracts the identifying fields of a packet.
-pub(super) fn token(packet: &[u8]) -> Token<'_> {
-    let Ok(ip) = Packet::parse(packet) else { return Token::Other };
+pub(super) fn fingerprint(packet: &[u8]) -> Fingerprint<'_> {
+    let Ok(ip) = Packet::parse(packet) else { return Fingerprint::Other };
     match ip.protocol {
         TCP if ip.payload.len() >= 20 => {
             let word = |at: usize| u32::from_be_bytes([0, 1, 2, 3].map(|i| ip.payload[at + i]));
             let data = ip.payload.get(usize::from(ip.payload[12] >> 4) * 4..).unwrap_or(&[]);
-            Token::Segment(word(4), word(8), ip.payload[13], data)
+            Fingerprint::Segment(word(4), word(8), ip.payload[13], data)
         }
-        UDP => Token::Datagram(ip.payload.get(8..).unwrap_or(&[])),
-        _ => Token::Other,
+        UDP => Fingerprint::Datagram(ip.payload.get(8..).unwrap_or(&[])),
+        _ => Fingerprint::Other,
     }
 }
 
 impl Oracle {
     /// Creates an empty oracle.
     pub(super) fn new(plan: &Plan) -> Oracle {
-        Oracle { waiting: Waiting::new(plan), ..Oracle::default() }
+        Oracle { parked: ParkedPackets::new(plan), ..Oracle::default() }
     }
 
     /// The opening that a client's sequence number belongs to: the one with the nearest preceding initial number.
     fn opening(&self, flow: FlowId, seq: u32) -> Option<(usize, &Opening)> {
         let openings = self.openings.get(&flow)?.iter().enumerate();
-        let near = openings.filter(|(_, opening)| seq.wrapping_sub(opening.isn) < REACH);
+        let near = openings.filter(|(_, opening)| seq.wrapping_sub(opening.isn) < SEQUENCE_RANGE);
         near.min_by_key(|(_, opening)| seq.wrapping_sub(opening.isn))
     }
 
     /// Whether a record is of this client's connection, and not of an earlier use of its port.
-    pub(super) fn is_of_latest(&self, flow: FlowId, record: &SessionRecord) -> bool {
+    pub(super) fn is_latest_connection(&self, flow: FlowId, record: &SessionRecord) -> bool {
         let latest = self.openings.get(&flow).and_then(|openings| openings.last());
         record.key.protocol == Protocol::Udp
             || latest.is_none_or(|latest| latest.isn == record.incarnation.isn)
     }
 
     /// Whether a record may be the session that this client accepted, as opposed to a duplicate session.
-    pub(super) fn may_be_agreed(&self, flow: FlowId, record: &SessionRecord) -> bool {
+    pub(super) fn may_be_accepted(&self, flow: FlowId, record: &SessionRecord) -> bool {
         let latest = self.openings.get(&flow).and_then(|openings| openings.last());
-        let leg = way::leg(record);
-        self.is_of_latest(flow, record)
-            && latest.is_none_or(|o| o.locals.is_empty() || o.locals.contains(&leg))
+        let backend_side = forwarding::backend_side_id(record);
+        self.is_latest_connection(flow, record)
+            && latest.is_none_or(|o| o.locals.is_empty() || o.locals.contains(&backend_side))
     }
 
     /// Whether a SYN with this number was sent to this backend.
     pub(super) fn was_offered(&self, flow: FlowId, backend: u32, isn: u32) -> bool {
-        let of_it = |opening: &Opening| opening.isn == isn && opening.tried.contains(&backend);
-        self.openings.get(&flow).is_some_and(|openings| openings.iter().any(of_it))
+        let is_match = |opening: &Opening| opening.isn == isn && opening.tried.contains(&backend);
+        self.openings.get(&flow).is_some_and(|openings| openings.iter().any(is_match))
     }
 
     /// Records a backend's SYN-ACK.
@@ -120,11 +120,11 @@ impl Oracle {
     }
 
     /// Records that a client accepted the SYN-ACK with these sequence numbers.
-    fn taken(&mut self, flow: FlowId, client_isn: u32, isn: u32) {
+    fn accepted(&mut self, flow: FlowId, client_isn: u32, isn: u32) {
         let from = self.answers.get(&(flow, client_isn, isn)).cloned().unwrap_or_default();
         let openings = self.openings.get_mut(&flow).into_iter().flatten();
         for opening in openings.filter(|o| o.isn == client_isn) {
-            opening.taken = from.iter().map(|(backend, _)| *backend).collect();
+            opening.accepted = from.iter().map(|(backend, _)| *backend).collect();
             opening.locals = from.iter().map(|(_, local)| *local).collect();
             opening.answer = Some(isn);
         }
@@ -136,28 +136,30 @@ impl Oracle {
     }
 
     /// Whether the client's opening `second` came after its opening `first`.
-    pub(super) fn follow(&self, flow: FlowId, (first, second): (u32, u32)) -> bool {
+    pub(super) fn is_in_order(&self, flow: FlowId, (first, second): (u32, u32)) -> bool {
         let at = |isn: u32| self.openings.get(&flow)?.iter().position(|opening| opening.isn == isn);
         at(first).zip(at(second)).is_some_and(|(first, second)| first < second)
     }
 
     /// Classifies how a client's segment relates to a director's record, if it does.
-    pub(super) fn meets(
+    pub(super) fn classify(
         &self,
         flow: FlowId,
         known: &SessionRecord,
         seq: u32,
         ack: u32,
-    ) -> Option<Meeting> {
+    ) -> Option<RecordRelation> {
         let (_, opening) = self.opening(flow, seq)?;
         if opening.isn != known.incarnation.isn {
-            let later = self.follow(flow, (known.incarnation.isn, opening.isn));
-            return later.then_some(Meeting::EarlierUse);
+            let later = self.is_in_order(flow, (known.incarnation.isn, opening.isn));
+            return later.then_some(RecordRelation::EarlierUse);
         }
-        let beyond = |answer: u32| (2..REACH).contains(&ack.wrapping_sub(answer));
-        match opening.locals.contains(&way::leg(known)) {
-            true => Some(Meeting::Own { further_on: opening.answer.is_some_and(beyond) }),
-            false => (!opening.locals.is_empty()).then_some(Meeting::OtherTwin),
+        let beyond = |answer: u32| (2..SEQUENCE_RANGE).contains(&ack.wrapping_sub(answer));
+        match opening.locals.contains(&forwarding::backend_side_id(known)) {
+            true => {
+                Some(RecordRelation::Own { past_handshake: opening.answer.is_some_and(beyond) })
+            }
+            false => (!opening.locals.is_empty()).then_some(RecordRelation::Duplicate),
         }
     }
 
@@ -171,7 +173,7 @@ impl Oracle {
                     openings[at].tried.insert(backend); // A late SYN of an earlier opening.
                     return None;
                 }
-                openings.push(Opening::of(seq));
+                openings.push(Opening::new(seq));
             }
             openings.last_mut()?.tried.insert(backend);
             return None;
@@ -180,27 +182,29 @@ impl Oracle {
         let (at, opening) = self.opening(flow, seq)?;
         // A bare reset is the client's reply to a segment from a backend that it is not connected to.
         let answers = flags.has(Flags::RST) && !flags.has(Flags::ACK);
-        if answers || opening.taken.is_empty() || opening.taken.contains(&backend) {
+        if answers || opening.accepted.is_empty() || opening.accepted.contains(&backend) {
             return None;
         }
         // A late segment of an earlier opening may reach its successor's backend. TCP tolerates that.
         if at < latest && self.openings[&flow][latest].tried.contains(&backend) {
             return None;
         }
-        let (taken, isn) = (&opening.taken, opening.isn);
-        Some(format!("a segment of opening {isn} goes to backend {backend} instead of {taken:?}"))
+        let (accepted, isn) = (&opening.accepted, opening.isn);
+        Some(format!(
+            "a segment of opening {isn} goes to backend {backend} instead of {accepted:?}"
+        ))
     }
 
-    /// Records that a client's datagram is forwarded to a backend. Returns a description of the error, if any. `free`
+    /// Records that a client's datagram is forwarded to a backend. Returns a description of the error, if any. `may_move`
     /// decides whether an unknown flow may be rescheduled from the first backend to the second.
     fn datagram(
         &mut self,
         flow: FlowId,
         backend: u32,
-        free: impl Fn(u32, u32) -> bool,
+        may_move: impl Fn(u32, u32) -> bool,
     ) -> Option<String> {
         let before = self.flows.insert(flow, backend).filter(|before| *before != backend)?;
-        if free(before, backend) {
+        if may_move(before, backend) {
             self.moved.insert(flow);
             return None;
         }
@@ -214,7 +218,7 @@ impl Oracle {
 }
 
 /// Whether a drop reason means that the director did not have the packet's session.
-pub(super) fn is_of_unknown(reason: DropReason) -> bool {
+pub(super) fn is_unknown_session(reason: DropReason) -> bool {
     matches!(
         reason,
         DropReason::AskBudget
@@ -233,65 +237,65 @@ pub(super) fn is_of_unknown(reason: DropReason) -> bool {
 
 impl World {
     /// A backend sends a packet.
-    pub(super) fn note_answer(&mut self, backend: u32, packet: &[u8]) {
-        let Token::Segment(seq, ack, flags, _) = token(packet) else { return };
+    pub(super) fn note_backend_packet(&mut self, backend: u32, packet: &[u8]) {
+        let Fingerprint::Segment(seq, ack, flags, _) = fingerprint(packet) else { return };
         if Flags(flags).has(Flags::SYN)
             && let Some(flow) = self.flow_of(packet)
         {
-            let leg = match self.plan.way.mode {
+            let backend_side = match self.plan.forwarding.mode {
                 ForwardingMode::FullNat => {
-                    frame::sockets(packet).map_or(0, |(_, dst, _)| way::number(dst))
+                    frame::sockets(packet).map_or(0, |(_, dst, _)| forwarding::encode_socket(dst))
                 }
                 _ => u64::from(backend),
             };
-            self.oracle.answered(flow, (backend, leg), ack.wrapping_sub(1), seq);
+            self.oracle.answered(flow, (backend, backend_side), ack.wrapping_sub(1), seq);
         }
     }
 
     /// Records the packet that has just completed a client's handshake.
-    pub(super) fn note_taken(&mut self, flow: FlowId, packet: &[u8]) {
-        if let Token::Segment(seq, ack, flags, _) = token(packet)
+    pub(super) fn note_handshake(&mut self, flow: FlowId, packet: &[u8]) {
+        if let Fingerprint::Segment(seq, ack, flags, _) = fingerprint(packet)
             && Flags(flags).has(Flags::SYN)
         {
-            self.oracle.taken(flow, ack.wrapping_sub(1), seq);
+            self.oracle.accepted(flow, ack.wrapping_sub(1), seq);
         }
     }
 
     /// Checks a director's handling of a packet. Returns the original packet if it had been parked.
-    pub(super) fn judge_sent(&mut self, id: u32, sent: &Sent) -> Option<Vec<u8>> {
-        let now = sent.packet.as_deref().or(sent.before.as_deref());
-        let waited = match sent.waited {
-            true => now.and_then(|now| self.oracle.waiting.waited(id, now)),
+    pub(super) fn check_outcome(&mut self, id: u32, sent: &PacketOutcome) -> Option<Vec<u8>> {
+        let now = sent.packet.as_deref().or(sent.original.as_deref());
+        let waited = match sent.was_parked {
+            true => now.and_then(|now| self.oracle.parked.release(id, now)),
             false => None,
         };
-        if let (true, None, Some(packet)) = (sent.waited, &waited, &sent.packet)
+        if let (true, None, Some(packet)) = (sent.was_parked, &waited, &sent.packet)
             && let Some(flow) = self.flow_of(packet)
         {
-            let backend = self.oracle.waiting.answered_in_place(id, flow, packet);
-            self.marks.reach(Mark::BackendResetInPlace, u64::from(backend));
+            let backend = self.oracle.parked.answered_in_place(id, flow, packet);
+            self.coverage.reach(CoveragePoint::BackendResetInPlace, u64::from(backend));
         }
-        let before = waited.as_deref().or(sent.before.as_deref().filter(|_| !sent.waited));
-        if let (Some(reason), Some(before), Some(known)) = (sent.dropped, before, &sent.known)
-            && is_of_unknown(reason)
+        let before = waited.as_deref().or(sent.original.as_deref().filter(|_| !sent.was_parked));
+        if let (Some(reason), Some(before), Some(known)) = (sent.dropped, before, &sent.record)
+            && is_unknown_session(reason)
         {
-            self.judge_dropped(id, reason, before, known);
+            self.check_drop(id, reason, before, known);
         }
         let Some(packet) = &sent.packet else {
-            if let (None, Some(before), false) = (sent.dropped, before, sent.waited) {
-                self.oracle.waiting.waits(id, before.to_vec());
+            if let (None, Some(before), false) = (sent.dropped, before, sent.was_parked) {
+                self.oracle.parked.park(id, before.to_vec());
             }
             return waited;
         };
         let Some(before) = before else {
             // Probes, resets and other packets that a director generates itself carry no data, SYN or FIN.
-            let says = match token(packet) {
-                Token::Segment(_, _, flags, data) => {
+            let needs_original = match fingerprint(packet) {
+                Fingerprint::Segment(_, _, flags, data) => {
                     !data.is_empty() || Flags(flags).has(Flags::SYN) || Flags(flags).has(Flags::FIN)
                 }
-                Token::Datagram(_) => true,
-                Token::Other => false,
+                Fingerprint::Datagram(_) => true,
+                Fingerprint::Other => false,
             };
-            if says {
+            if needs_original {
                 let flow = self.flow_of(packet);
                 self.violate(
                     Rule::OneBackend,
@@ -306,46 +310,47 @@ impl World {
         let (Some(backend), Some(flow)) = (sent.backend, self.flow_of(before)) else {
             return waited;
         };
-        let wrong = match token(packet) {
-            Token::Segment(seq, _, flags, _) => {
+        let error = match fingerprint(packet) {
+            Fingerprint::Segment(seq, _, flags, _) => {
                 self.oracle.segment(flow, backend, seq, Flags(flags))
             }
-            Token::Datagram(_) => {
+            Fingerprint::Datagram(_) => {
                 let draining = &self.draining;
-                let free = |a: u32, b: u32| draining.contains(&a) || draining.contains(&b);
-                self.oracle.datagram(flow, backend, free)
+                let may_move = |a: u32, b: u32| draining.contains(&a) || draining.contains(&b);
+                self.oracle.datagram(flow, backend, may_move)
             }
-            Token::Other => None,
+            Fingerprint::Other => None,
         };
-        if let Some(wrong) = wrong {
-            self.violate(Rule::OneBackend, format!("director {id}: {wrong}"), Some(flow));
+        if let Some(error) = error {
+            self.violate(Rule::OneBackend, format!("director {id}: {error}"), Some(flow));
         }
         waited
     }
 
     /// Checks a packet that a director dropped as unknown although its table had a record with that key.
-    fn judge_dropped(&mut self, id: u32, reason: DropReason, before: &[u8], known: &SessionRecord) {
+    fn check_drop(&mut self, id: u32, reason: DropReason, before: &[u8], known: &SessionRecord) {
         let open = known.flags.established()
             && !known.flags.closing()
             && known.idle_ms() < known.idle_limit_ms();
         let Some(flow) = self.flow_of(before) else { return };
-        let of_client = frame::sockets(before).is_some_and(|(src, ..)| src == known.key.source());
-        let backend = way::backend_of(known);
-        let same = match token(before) {
-            Token::Segment(seq, ack, flags, _) => {
-                let seq = if of_client { seq } else { ack };
+        let from_client = frame::sockets(before).is_some_and(|(src, ..)| src == known.key.source());
+        let backend = forwarding::backend_of(known);
+        let same = match fingerprint(before) {
+            Fingerprint::Segment(seq, ack, flags, _) => {
+                let seq = if from_client { seq } else { ack };
                 let of = self.oracle.opening(flow, seq).map(|(_, opening)| opening);
-                let is = of
-                    .is_some_and(|o| o.isn == known.incarnation.isn && o.taken.contains(&backend));
-                is && !Flags(flags).has(Flags::SYN) && !Flags(flags).has(Flags::RST)
+                let is_same = of.is_some_and(|o| {
+                    o.isn == known.incarnation.isn && o.accepted.contains(&backend)
+                });
+                is_same && !Flags(flags).has(Flags::SYN) && !Flags(flags).has(Flags::RST)
             }
-            Token::Datagram(_) => self.oracle.flows.get(&flow) == Some(&backend),
-            Token::Other => false,
+            Fingerprint::Datagram(_) => self.oracle.flows.get(&flow) == Some(&backend),
+            Fingerprint::Other => false,
         };
         if open && same {
-            let what =
+            let description =
                 format!("director {id} dropped ({reason:?}) a packet of a session in its table");
-            self.violate(Rule::WithoutLeader, what, Some(flow));
+            self.violate(Rule::WithoutLeader, description, Some(flow));
         }
     }
 }
@@ -358,20 +363,20 @@ mod tests {
     const ACK: Flags = Flags::ACK;
 
     /// A client that has accepted the SYN-ACK of backend 1. Its SYN also reached backend 2.
-    fn agreed(isn: u32) -> Oracle {
+    fn connected(isn: u32) -> Oracle {
         let mut oracle = Oracle::default();
         for backend in [1, 2] {
             assert_eq!(oracle.segment(7, backend, isn, SYN), None);
         }
         oracle.answered(7, (1, 11), isn, 500);
         oracle.answered(7, (2, 12), isn, 900);
-        oracle.taken(7, isn, 500);
+        oracle.accepted(7, isn, 500);
         oracle
     }
 
     #[test]
     fn segments_may_go_only_to_accepted_backend() {
-        let mut oracle = agreed(u32::MAX);
+        let mut oracle = connected(u32::MAX);
         assert_eq!(oracle.segment(7, 1, 0, ACK), None);
         assert!(oracle.segment(7, 2, 0, ACK).is_some(), "the duplicate session's backend");
         assert!(oracle.segment(7, 3, 4_000, ACK).is_some(), "an unrelated backend");
@@ -380,12 +385,12 @@ mod tests {
 
     #[test]
     fn late_segment_may_reach_successors_backend() {
-        let mut oracle = agreed(1_000);
+        let mut oracle = connected(1_000);
         assert_eq!(oracle.segment(7, 3, 500_000, SYN), None);
         assert_eq!(oracle.segment(7, 3, 1_001, ACK), None);
         assert!(oracle.segment(7, 2, 1_001, ACK).is_some());
         oracle.answered(7, (3, 13), 500_000, 1);
-        oracle.taken(7, 500_000, 1);
+        oracle.accepted(7, 500_000, 1);
         assert!(oracle.segment(7, 1, 500_001, ACK).is_some(), "new connection, previous backend");
     }
 

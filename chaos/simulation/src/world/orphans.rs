@@ -12,24 +12,24 @@
 //! Only connections count: a lost record is no loss if its client is gone.
 
 use holdfast_schema::cluster::DirectorId;
-use holdfast_schema::session::{Known, SessionFlags, SessionRecord, SessionSink};
+use holdfast_schema::session::{SessionFlags, SessionLookup, SessionRecord, SessionSink};
 
 use super::World;
-use super::excuses::Cause;
-use super::marks::Mark;
+use super::coverage::CoveragePoint;
+use super::losses::Cause;
 use super::rules::Rule;
 use crate::director::Director;
 use crate::director::process::Process;
-use crate::plan::way;
+use crate::plan::forwarding;
 
 /// The time (ms) that a session may take to reach the store once it is old enough. It covers a pass of the sweep, the
 /// retry of a lost create, and an election.
 pub(super) const PROMOTION_MS: u32 = 4_000;
 
-/// The time (ms) that a session may take to reach its witnesses. `CALM_US` is how long (us) the witnesses must have
+/// The time (ms) that a session may take to reach its witnesses. `STABLE_US` is how long (us) the witnesses must have
 /// been undisturbed, so that a full resync has delivered any registrations that they missed.
 pub(super) const REGISTRATION_MS: u64 = 500;
-pub(super) const CALM_US: u64 = 3_000_000;
+pub(super) const STABLE_US: u64 = 3_000_000;
 
 /// How a process ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,19 +50,19 @@ pub(super) fn may_be_connected(record: &SessionRecord) -> bool {
 
 impl World {
     /// Whether all other directors have been running and reachable for a while.
-    fn homes_listen(&self, id: u32) -> bool {
+    fn witnesses_are_reachable(&self, id: u32) -> bool {
         let now_us = self.queue.now_us();
-        let listens = |d: &Director| d.runs() && now_us >= d.started_us + CALM_US;
+        let is_up = |d: &Director| d.is_running() && now_us >= d.started_us + STABLE_US;
         let mut others = self.directors.iter().filter(|d| d.id != id);
         let since_us = self.changed_us;
         self.plan.directors > 1
-            && self.peers.whole()
-            && others.all(listens)
-            && now_us >= since_us + CALM_US
+            && self.peers.is_fully_connected()
+            && others.all(is_up)
+            && now_us >= since_us + STABLE_US
     }
 
     /// Checks the sessions (`known`) of a director whose process has just ended.
-    pub(super) fn judge_death(
+    pub(super) fn check_death(
         &mut self,
         id: u32,
         death: Death,
@@ -71,20 +71,22 @@ impl World {
     ) {
         self.note_quorum();
         let quorum_ms = self.quorum_for_ms();
-        let (cut_ms, heard_ms) = self.cut_for_ms(id);
-        let calm = self.homes_listen(id);
+        let (cut_ms, contact_ms) = self.cut_for_ms(id);
+        let reachable = self.witnesses_are_reachable(id);
         let used = self.hosts.sockets();
         for (record, acknowledged) in known {
             let answered = may_be_connected(&record);
             // A session that has been idle for too long may have expired.
-            let lives = record.idle_ms() < record.idle_limit_ms();
-            if !answered || !lives || self.held_elsewhere(id, &record) {
+            let unexpired = record.idle_ms() < record.idle_limit_ms();
+            if !answered || !unexpired || self.held_elsewhere(id, &record) {
                 continue;
             }
-            let flow = way::number(record.key.source());
-            if !used.contains(&record.key.source()) || !self.oracle.is_of_latest(flow, &record) {
+            let flow = forwarding::encode_socket(record.key.source());
+            if !used.contains(&record.key.source())
+                || !self.oracle.is_latest_connection(flow, &record)
+            {
                 // The connection has ended and the others have removed it, but this director missed that.
-                self.marks.reach(Mark::RecordOutlived, 1);
+                self.coverage.reach(CoveragePoint::RecordOutlived, 1);
                 continue;
             }
             let on_disk = acknowledged && death == Death::Process || self.on_a_disk(id, &record);
@@ -93,16 +95,17 @@ impl World {
             }
             let long = record.created_age_ms.saturating_sub(cut_ms)
                 > self.plan.replicate_after_ms + PROMOTION_MS
-                && quorum_ms.min(heard_ms) > PROMOTION_MS;
-            let due = u64::from(record.created_age_ms) > REGISTRATION_MS && calm;
-            let deaf = due && !acknowledged && !long && self.homes_are_deaf(id, process, &record);
-            self.marks.reach(Mark::HomesDeaf, u64::from(deaf));
-            let young = due && !deaf;
+                && quorum_ms.min(contact_ms) > PROMOTION_MS;
+            let due = u64::from(record.created_age_ms) > REGISTRATION_MS && reachable;
+            let stalled =
+                due && !acknowledged && !long && self.witnesses_are_stalled(id, process, &record);
+            self.coverage.reach(CoveragePoint::WitnessesStalled, u64::from(stalled));
+            let young = due && !stalled;
             let closing = record.flags.closing();
             if closing && (acknowledged || long || young) {
                 continue; // Directors that saw both ends close may already have removed the session.
             }
-            self.excuses.grant(flow, Cause::Orphaned);
+            self.losses.permit(flow, Cause::Orphaned);
             if closing || !record.flags.established() {
                 continue; // The update was still in flight, or no guarantee covers the session.
             }
@@ -110,25 +113,25 @@ impl World {
                 // More than a minority has failed: the others are down, and this replica lost its data.
                 (true, ..) if quorum_ms == 0 => continue,
                 (true, ..) => Rule::Acknowledged,
-                (false, true, _) => Rule::Long,
-                (false, false, true) => Rule::Young,
+                (false, true, _) => Rule::LongSessionSurvives,
+                (false, false, true) => Rule::YoungSessionSurvives,
                 // Permitted: the session was too young, or its witnesses were unavailable.
                 (false, false, false) => continue,
             };
-            let what = format!(
+            let description = format!(
                 "director {id} died, and no other director has {} (age {} ms, {:?})",
                 record.key, record.created_age_ms, record.flags
             );
-            self.violate(rule, what, Some(flow));
+            self.violate(rule, description, Some(flow));
         }
     }
 
     /// Whether another director has a later use of a session's key. The client has then ended the session, and this
     /// director missed that.
-    pub(super) fn is_over(&self, id: u32, record: &SessionRecord) -> bool {
+    pub(super) fn is_superseded(&self, id: u32, record: &SessionRecord) -> bool {
         let later = |known| match known {
-            Known::Session(other) => {
-                other.incarnation.isn != record.incarnation.isn && other.prevails_over(record)
+            SessionLookup::Session(other) => {
+                other.incarnation.isn != record.incarnation.isn && other.supersedes(record)
             }
             _ => false,
         };
@@ -139,7 +142,7 @@ impl World {
 
     /// Whether the client of a session had used the same port before.
     pub(super) fn is_reused(&self, record: &SessionRecord) -> bool {
-        self.sockets_reused.contains(&way::number(record.key.source()))
+        self.sockets_reused.contains(&forwarding::encode_socket(record.key.source()))
     }
 
     /// Whether another director, even a frozen one, has the session.
@@ -147,12 +150,12 @@ impl World {
         let others = self.directors.iter().filter(|d| d.id != id && !d.dead);
         let mut processes = others.filter_map(|d| d.process.as_deref());
         processes.any(|process| {
-            process.young.keeps(0, process.cluster(), record)
+            process.young.has_session(0, process.cluster(), record)
                 || match process.table.find(&record.key) {
-                    Known::Session(other) => other.incarnation == record.incarnation,
+                    SessionLookup::Session(other) => other.incarnation == record.incarnation,
                     // The lookup is inconclusive, so assume that the director has the session.
-                    Known::Unsure => true,
-                    Known::Nobody => false,
+                    SessionLookup::Inconclusive => true,
+                    SessionLookup::NotFound => false,
                 }
         })
     }
@@ -169,7 +172,7 @@ impl World {
         let now_us = self.queue.now_us();
         let until_us = director.cut_since.unwrap_or(now_us);
         let ms = |from: u64, to: u64| (to.saturating_sub(from) / 1_000) as u32;
-        (ms(until_us, now_us), ms(director.hears_since, until_us))
+        (ms(until_us, now_us), ms(director.contact_since, until_us))
     }
 
     /// For how long (ms) there has been a quorum without interruption.
@@ -182,15 +185,17 @@ impl World {
     pub(super) fn note_quorum(&mut self) {
         let now_us = self.queue.now_us();
         for director in &mut self.directors {
-            let hears = |p: &Process| p.share.has_quorum();
-            director.hears(director.process.as_deref().is_some_and(hears), now_us);
-            if director.process.as_deref().is_some_and(|p| p.share.announced()) {
+            let has_quorum = |p: &Process| p.store.has_quorum();
+            director.set_in_contact(director.process.as_deref().is_some_and(has_quorum), now_us);
+            if director.process.as_deref().is_some_and(|p| p.store.is_start_recorded()) {
                 director.recorded_us.get_or_insert(now_us);
             }
         }
         let reached = |id: DirectorId| {
             self.directors.iter().any(|d| {
-                d.id == id.0 && d.runs() && d.process.as_ref().is_some_and(|p| p.share.has_quorum())
+                d.id == id.0
+                    && d.is_running()
+                    && d.process.as_ref().is_some_and(|p| p.store.has_quorum())
             })
         };
         let count = (1..=self.plan.directors).filter(|id| reached(DirectorId(*id))).count();
@@ -209,36 +214,36 @@ mod tests {
     /// Three directors without faults, and the clients whose sessions are replicated.
     fn stored() -> (World, Vec<u64>) {
         let seed = (1..)
-            .find(|seed| Plan::fair(*seed).founding == 3)
+            .find(|seed| Plan::fault_free(*seed).founding == 3)
             .expect("some seed has three directors");
-        let mut world = World::new(Plan::fair(seed));
+        let mut world = World::new(Plan::fault_free(seed));
         world.begin();
         while world.step(12_000_000) {}
         let mut flows = Vec::new();
         let process = world.directors[0].process.as_deref().expect("the director is running");
         process.table.for_each(0, |record, acknowledged| {
             if acknowledged && record.flags.established() && !record.flags.closing() {
-                flows.push(way::number(record.key.source()));
+                flows.push(forwarding::encode_socket(record.key.source()));
             }
         });
         assert!(!flows.is_empty() && world.violations.is_empty());
         (world, flows)
     }
 
-    fn excused(deaths: [Death; 3]) -> usize {
+    fn permitted_losses(deaths: [Death; 3]) -> usize {
         let (mut world, flows) = stored();
         for (id, death) in (1..).zip(deaths) {
             world.kill(id, death);
         }
         assert!(world.violations.is_empty());
-        flows.iter().filter(|flow| world.excuses.has(**flow)).count()
+        flows.iter().filter(|flow| world.losses.is_permitted(**flow)).count()
     }
 
     #[test]
     fn session_on_dead_peers_disk_is_not_lost() {
         use Death::{Machine, Process, Sessions};
-        assert_eq!(excused([Process, Process, Sessions]), 0);
-        assert_eq!(excused([Machine, Process, Machine]), 0, "one disk has it");
-        assert!(excused([Machine, Sessions, Machine]) > 0, "no disk has it");
+        assert_eq!(permitted_losses([Process, Process, Sessions]), 0);
+        assert_eq!(permitted_losses([Machine, Process, Machine]), 0, "one disk has it");
+        assert!(permitted_losses([Machine, Sessions, Machine]) > 0, "no disk has it");
     }
 }

@@ -5,63 +5,63 @@ use std::net::SocketAddrV4;
 use holdfast_director::core::DropReason;
 use holdfast_schema::session::ForwardingMode;
 
-use super::happening::{Glance, Happening, Place};
-use super::marks::Mark;
+use super::coverage::CoveragePoint;
 use super::rules::Rule;
 use super::trace::FlowId;
+use super::trace_event::{Location, PacketHeaders, TraceEvent};
 use super::{Event, World};
 use crate::director::frame;
-use crate::director::packets::Sent;
+use crate::director::packets::PacketOutcome;
 use crate::director::process::Effects;
-use crate::plan::{cluster, way};
+use crate::plan::{cluster, forwarding};
 
 /// How long a worker may be busy with other things before it looks at its queue (us).
 const POLL_US: u64 = 60;
 
 /// A packet's source socket as an integer. For a packet to a VIP, this is the client's socket.
 pub(super) fn source(packet: &[u8]) -> Option<FlowId> {
-    frame::tuple(packet).map(|(src, ..)| frame::socket_number(&src))
+    frame::tuple(packet).map(|(src, ..)| frame::encode_socket(&src))
 }
 
 impl World {
     /// The client socket that a packet belongs to, as an integer. `None` for a forged packet.
     pub(super) fn flow_of(&self, packet: &[u8]) -> Option<u64> {
         let (src, dst, _) = frame::tuple(packet)?;
-        if self.strangers.made_up(packet) {
+        if self.attackers.is_forged(packet) {
             return None;
         }
         let client =
-            |at: &SocketAddrV4| cluster::is_client(*at.ip()) || cluster::is_stranger(*at.ip());
+            |at: &SocketAddrV4| cluster::is_client(*at.ip()) || cluster::is_attacker(*at.ip());
         match (client(&src), client(&dst)) {
-            (true, _) => Some(frame::socket_number(&src)),
-            (_, true) => Some(frame::socket_number(&dst)),
+            (true, _) => Some(frame::encode_socket(&src)),
+            (_, true) => Some(frame::encode_socket(&dst)),
             _ => {
                 let (lip, backend) =
                     if src.ip().octets()[1] == 9 { (src, dst) } else { (dst, src) };
-                let key = (frame::socket_number(&lip), frame::socket_number(&backend));
+                let key = (frame::encode_socket(&lip), frame::encode_socket(&backend));
                 self.replies.get(&key).copied()
             }
         }
     }
 
     /// Sends a packet over the network, which may delay, lose or duplicate it.
-    fn travel(&mut self, to: Place, packet: Vec<u8>, event: impl Fn(Vec<u8>) -> Event) {
-        let weather = self.weather;
-        let lost = self.net.chance(weather.lost.into(), 1_000_000);
-        let dark = matches!(to, Place::Director(id) if self.is_dark(id));
-        if lost || dark {
+    fn transmit(&mut self, to: Location, packet: Vec<u8>, event: impl Fn(Vec<u8>) -> Event) {
+        let conditions = self.conditions;
+        let lost = self.net.chance(conditions.lost.into(), 1_000_000);
+        let link_down = matches!(to, Location::Director(id) if self.is_data_link_down(id));
+        if lost || link_down {
             let flow = self.flow_of(&packet);
-            if let (Place::Router | Place::Director(_), Some(flow)) = (to, flow) {
-                self.excuses.lost_elsewhere(flow);
+            if let (Location::Router | Location::Director(_), Some(flow)) = (to, flow) {
+                self.losses.lost_elsewhere(flow);
             }
-            if let Some(glance) = Glance::at(&packet) {
-                self.note(flow, Happening::Lost(to, glance));
+            if let Some(headers) = PacketHeaders::parse(&packet) {
+                self.record_event(flow, TraceEvent::Lost(to, headers));
             }
             return;
         }
-        let mut delay = || self.net.between(weather.least_us, weather.most_us);
+        let mut delay = || self.net.between(conditions.min_us, conditions.max_us);
         let (first, second) = (delay(), delay());
-        if self.net.chance(weather.twice.into(), 1_000_000) {
+        if self.net.chance(conditions.duplicated.into(), 1_000_000) {
             self.queue.after(second, event(packet.clone()));
         }
         self.queue.after(first, event(packet));
@@ -70,42 +70,44 @@ impl World {
     /// A host sends packets.
     pub(super) fn send_from_host(&mut self, packets: Vec<Vec<u8>>) {
         for packet in packets {
-            self.travel(Place::Router, packet, Event::AtRouter);
+            self.transmit(Location::Router, packet, Event::AtRouter);
         }
     }
 
     /// A packet at the router: for a VIP or a LIP, or from a backend to its client.
     pub(super) fn at_router(&mut self, packet: Vec<u8>) {
         let Some((src, dst, _)) = frame::sockets(&packet) else { return };
-        let of_backend = cluster::backend_at(way::name(src.ip())).is_some();
-        let mode = self.plan.way.mode;
-        if mode.is_direct() && dst.ip() != self.plan.way.tcp().ip() {
-            return self.reach_client(packet);
+        let from_backend = cluster::backend_at(forwarding::canonical_ip(src.ip())).is_some();
+        let mode = self.plan.forwarding.mode;
+        if mode.is_direct() && dst.ip() != self.plan.forwarding.tcp().ip() {
+            return self.send_to_client(packet);
         }
         let hash = frame::flow_hash(&packet, self.router.hash_seed());
         let path = match mode {
-            ForwardingMode::Dnat if of_backend => self.router.path_over(&self.ways_back, hash),
+            ForwardingMode::Dnat if from_backend => {
+                self.router.path_via(&self.reply_next_hops, hash)
+            }
             _ => self.router.path(dst.ip(), hash),
         };
         let Some(id) = path else {
             let flow = self.flow_of(&packet);
-            if let Some(glance) = Glance::at(&packet) {
-                self.note(flow, Happening::Lost(Place::Router, glance));
+            if let Some(headers) = PacketHeaders::parse(&packet) {
+                self.record_event(flow, TraceEvent::Lost(Location::Router, headers));
             }
             // No director serves the address. Only a client's packet makes the client unserved: a backend's packet to
             // an unannounced address does not.
-            if let Some(flow) = flow.filter(|_| !of_backend) {
-                self.excuses.unserved(flow, self.queue.now_us());
+            if let Some(flow) = flow.filter(|_| !from_backend) {
+                self.losses.unserved(flow, self.queue.now_us());
             }
             return;
         };
-        self.travel(Place::Director(id), packet, move |packet| Event::AtDirector(id, packet));
+        self.transmit(Location::Director(id), packet, move |packet| Event::AtDirector(id, packet));
     }
 
     /// A packet at a director's interface.
     pub(super) fn at_director(&mut self, id: u32, packet: Vec<u8>) {
         let flow = self.flow_of(&packet);
-        let Some(glance) = Glance::at(&packet) else { return };
+        let Some(headers) = PacketHeaders::parse(&packet) else { return };
         let now_us = self.queue.now_us();
         let director = self.director(id);
         let local_us = director.clock.local_us(now_us);
@@ -113,25 +115,25 @@ impl World {
         // The XDP program goes on without its daemon for a while.
         let taken = match &mut director.process {
             Some(process) if !director.dead => {
-                process.arrive(local_us, frame::framed(id, &packet), &mut effects)
+                process.receive(local_us, frame::wrap(id, &packet), &mut effects)
             }
             _ => false,
         };
-        let place = Place::Director(id);
+        let location = Location::Director(id);
         if !taken {
-            flow.iter().for_each(|flow| self.excuses.lost_elsewhere(*flow));
-            return self.note(flow, Happening::Lost(place, glance));
+            flow.iter().for_each(|flow| self.losses.lost_elsewhere(*flow));
+            return self.record_event(flow, TraceEvent::Lost(location, headers));
         }
         if let Some(flow) = flow {
-            self.note_heard(flow, &packet);
+            self.note_received(flow, &packet);
             self.note_arrival(id, flow, &packet);
         }
-        self.note(flow, Happening::Packet(place, glance));
+        self.record_event(flow, TraceEvent::Packet(location, headers));
         if !effects.sent.is_empty() {
-            self.marks.reach(Mark::InLane, 1);
-            return self.carry_out(id, effects);
+            self.coverage.reach(CoveragePoint::FastLane, 1);
+            return self.apply_effects(id, effects);
         }
-        if self.director(id).runs() && self.working.insert(id) {
+        if self.director(id).is_running() && self.working.insert(id) {
             let wait = self.net.below(POLL_US);
             self.queue.after(wait, Event::Work(id));
         }
@@ -142,7 +144,7 @@ impl World {
         self.working.remove(&id);
         let now_us = self.queue.now_us();
         let director = self.director(id);
-        if !director.runs() {
+        if !director.is_running() {
             return;
         }
         let local_us = director.clock.local_us(now_us);
@@ -151,43 +153,45 @@ impl World {
         process.work(local_us, &mut effects);
         let (counters, busy) = (process.counters(), process.parked() > 0);
         if counters.unaccounted() != 0 {
-            let what = format!("director {id}: {} packets unaccounted for", counters.unaccounted());
-            self.violate(Rule::Counted, what, None);
+            let description =
+                format!("director {id}: {} packets unaccounted for", counters.unaccounted());
+            self.violate(Rule::DropCounted, description, None);
         }
-        self.carry_out(id, effects);
+        self.apply_effects(id, effects);
         if busy {
-            self.hurry(id);
+            self.advance_turn(id);
         }
     }
 
     /// Checks and carries out a director's verdict on a packet.
-    pub(super) fn sent(&mut self, id: u32, outcome: Sent) {
-        let waited = self.judge_sent(id, &outcome);
-        let before = waited.as_deref().or(outcome.before.as_deref());
+    pub(super) fn handle_outcome(&mut self, id: u32, outcome: PacketOutcome) {
+        let waited = self.check_outcome(id, &outcome);
+        let before = waited.as_deref().or(outcome.original.as_deref());
         let flow = before.and_then(|before| self.flow_of(before));
         match (&outcome.packet, flow, before) {
             (Some(packet), Some(flow), _) => {
-                self.note_carrier(id, flow, outcome.backend.is_some());
-                self.note_passed(id, flow, &outcome, packet);
+                self.note_forwarder(id, flow, outcome.backend.is_some());
+                self.note_forwarded(id, flow, &outcome, packet);
             }
             (None, Some(flow), Some(before)) => self.note_unsent(id, flow, &outcome, before),
             _ => {}
         }
         let Some(packet) = outcome.packet else {
-            let glance = before.and_then(Glance::at);
-            match (outcome.dropped, glance) {
-                (Some(reason), glance) => {
+            let headers = before.and_then(PacketHeaders::parse);
+            match (outcome.dropped, headers) {
+                (Some(reason), headers) => {
                     if let (DropReason::MissUnknown, Some(flow), Some(before)) =
                         (reason, flow, before)
                     {
                         self.note_unknown(flow, before);
-                        self.note_in_vain(id, flow, before);
+                        self.note_unreachable(id, flow, before);
                     }
-                    self.note(flow, Happening::Dropped(id, reason, glance));
+                    self.record_event(flow, TraceEvent::Dropped(id, reason, headers));
                 }
-                (None, Some(glance)) => {
-                    self.marks.reach(Mark::Doubted, u64::from(outcome.known.is_some()));
-                    self.note(flow, Happening::Parked(id, glance));
+                (None, Some(headers)) => {
+                    self.coverage
+                        .reach(CoveragePoint::Revalidated, u64::from(outcome.record.is_some()));
+                    self.record_event(flow, TraceEvent::Parked(id, headers));
                 }
                 (None, None) => {}
             }
@@ -195,42 +199,42 @@ impl World {
         };
         let Some((src, dst, _)) = frame::tuple(&packet) else { return };
         let to_backend = outcome.backend;
-        let made_up = to_backend.is_some() && self.strangers.made_up(&packet);
-        self.marks.reach(Mark::MadeUp, u64::from(made_up));
+        let forged = to_backend.is_some() && self.attackers.is_forged(&packet);
+        self.coverage.reach(CoveragePoint::ForgedSegment, u64::from(forged));
         if to_backend.is_some()
             && let Some(flow) = flow
         {
-            let key = (frame::socket_number(&src), frame::socket_number(&dst));
+            let key = (frame::encode_socket(&src), frame::encode_socket(&dst));
             self.replies.insert(key, flow);
             // A packet to a backend may also be a reply or a probe, which does not count.
             if before.is_some_and(|before| source(before) == Some(flow)) {
-                self.excuses.sent_on(flow);
+                self.losses.forwarded(flow);
             }
             let owner = self.owners.get(src.ip()).copied();
-            self.marks.reach(Mark::Takeover, u64::from(owner.is_some_and(|owner| owner != id)));
+            self.coverage
+                .reach(CoveragePoint::Takeover, u64::from(owner.is_some_and(|owner| owner != id)));
         }
         let flow = flow.or_else(|| self.flow_of(&packet));
-        if let Some(glance) = Glance::at(&packet) {
-            self.note(flow, Happening::Released(id, glance));
+        if let Some(headers) = PacketHeaders::parse(&packet) {
+            self.record_event(flow, TraceEvent::Released(id, headers));
         }
-        if self.is_dark(id) {
+        if self.is_data_link_down(id) {
             return;
         }
         match to_backend {
-            Some(n) => {
-                self.travel(Place::Backend(n), packet, move |packet| Event::AtBackend(n, packet))
-            }
-            None => self.reach_client(packet),
+            Some(n) => self
+                .transmit(Location::Backend(n), packet, move |packet| Event::AtBackend(n, packet)),
+            None => self.send_to_client(packet),
         }
     }
 
     /// Sends a packet to the client that it is addressed to.
-    fn reach_client(&mut self, packet: Vec<u8>) {
+    fn send_to_client(&mut self, packet: Vec<u8>) {
         let Some((_, dst, _)) = frame::tuple(&packet) else { return };
         // No host exists at a spoofed address.
         if cluster::is_client(*dst.ip()) {
             let n = u32::from(dst.ip().octets()[3]) - 1;
-            self.travel(Place::Client(n), packet, move |packet| Event::AtClient(n, packet));
+            self.transmit(Location::Client(n), packet, move |packet| Event::AtClient(n, packet));
         }
     }
 }

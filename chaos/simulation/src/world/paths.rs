@@ -10,30 +10,30 @@ use holdfast_schema::session::{
 };
 
 use super::World;
-use super::marks::Mark;
-use super::oracle::{Token, token};
+use super::coverage::CoveragePoint;
+use super::oracle::{Fingerprint, fingerprint};
 use super::trace::FlowId;
-use crate::director::packets::Sent;
+use crate::director::packets::PacketOutcome;
 use crate::director::process::Process;
 use crate::director::{Director, frame};
 use crate::endpoint::segment::Flags;
-use crate::plan::way;
+use crate::plan::forwarding;
 
 /// A record that was active this recently (ms) was once exempt from revalidation.
-const JUST_MS: u32 = 200;
+const RECENT_MS: u32 = 200;
 
 /// Earlier packets and deaths that a later event may turn into a coverage point.
 #[derive(Default)]
 pub(super) struct Paths {
     /// Sessions whose owner died before reporting their latest activity: the initial sequence number, and the time
     /// (us) at which they expire according to the other directors.
-    last_news: BTreeMap<FlowId, (u32, u64)>,
+    unreported_activity: BTreeMap<FlowId, (u32, u64)>,
     /// Connections of which one end has answered a probe as idle.
-    rested: BTreeSet<FlowId>,
+    idle_at_probe: BTreeSet<FlowId>,
     /// Connections with a client packet that was dropped because all queried directors denied the session.
     denied: BTreeSet<FlowId>,
     /// The director that forwarded each client's last packet.
-    carriers: BTreeMap<FlowId, u32>,
+    forwarders: BTreeMap<FlowId, u32>,
     /// Half-open sessions that a director has kept beyond their limit.
     kept: BTreeSet<(u32, Incarnation)>,
 }
@@ -41,10 +41,10 @@ pub(super) struct Paths {
 impl Paths {
     /// A new connection begins.
     pub(super) fn begin(&mut self, flow: FlowId) {
-        self.last_news.remove(&flow);
-        self.rested.remove(&flow);
+        self.unreported_activity.remove(&flow);
+        self.idle_at_probe.remove(&flow);
         self.denied.remove(&flow);
-        self.carriers.remove(&flow);
+        self.forwarders.remove(&flow);
     }
 }
 
@@ -54,7 +54,7 @@ fn key_of(packet: &[u8]) -> Option<FlowKey> {
 }
 
 /// Whether this director created the record before its last restart.
-fn is_of_earlier_life(record: &SessionRecord, id: u32, process: &Process) -> bool {
+fn is_from_previous_start(record: &SessionRecord, id: u32, process: &Process) -> bool {
     let made = record.incarnation;
     made.creator == DirectorId(id) && made.counter >> 32 < process.incarnation
 }
@@ -67,35 +67,46 @@ impl World {
     /// A packet arrives at a director.
     pub(super) fn note_arrival(&mut self, id: u32, flow: FlowId, packet: &[u8]) {
         let now_us = self.queue.now_us();
-        if let Some((isn, until_us)) = self.paths.last_news.remove(&flow)
+        if let Some((isn, until_us)) = self.paths.unreported_activity.remove(&flow)
             && self.oracle.latest(flow) == Some(isn)
         {
-            self.marks.reach(Mark::LastNewsDied, u64::from(now_us > until_us));
+            self.coverage
+                .reach(CoveragePoint::UnreportedActivityLost, u64::from(now_us > until_us));
         }
-        let Token::Segment(_, ack, flags, _) = token(packet) else { return };
+        let Fingerprint::Segment(_, ack, flags, _) = fingerprint(packet) else { return };
         if Flags(flags).0 & 0x17 != Flags::SYN.with(Flags::ACK).0 {
             return;
         }
         let known = key_of(packet).and_then(|key| self.process(id)?.table.find(&key).session());
         let Some(known) = known else { return };
         let openings = (known.incarnation.isn, ack.wrapping_sub(1));
-        if self.oracle.follow(flow, openings) {
-            let over = known.flags.closing();
-            let mark = if over { Mark::BegunOverClosed } else { Mark::BegunOverOpen };
-            self.marks.reach(mark, 1);
+        if self.oracle.is_in_order(flow, openings) {
+            let closed = known.flags.closing();
+            let point = if closed {
+                CoveragePoint::SynAckOnClosedRecord
+            } else {
+                CoveragePoint::SynAckOnOpenRecord
+            };
+            self.coverage.reach(point, 1);
         }
     }
 
     /// A director has forwarded a packet.
-    pub(super) fn note_passed(&mut self, id: u32, flow: FlowId, sent: &Sent, packet: &[u8]) {
-        let Token::Segment(seq, _, flags, data) = token(packet) else { return };
-        if !data.is_empty() && self.paths.rested.remove(&flow) {
-            self.marks.reach(Mark::WentOnAfterRest, 1);
+    pub(super) fn note_forwarded(
+        &mut self,
+        id: u32,
+        flow: FlowId,
+        sent: &PacketOutcome,
+        packet: &[u8],
+    ) {
+        let Fingerprint::Segment(seq, _, flags, data) = fingerprint(packet) else { return };
+        if !data.is_empty() && self.paths.idle_at_probe.remove(&flow) {
+            self.coverage.reach(CoveragePoint::ResumedAfterIdleProbe, 1);
         }
         if !data.is_empty() && self.paths.denied.remove(&flow) {
-            self.marks.reach(Mark::WentOnAfterDenial, 1);
+            self.coverage.reach(CoveragePoint::ResumedAfterDenial, 1);
         }
-        let Some(before) = sent.before.as_deref() else { return };
+        let Some(before) = sent.original.as_deref() else { return };
         if Flags(flags).0 & 0x17 != Flags::SYN.0 {
             return;
         }
@@ -103,74 +114,91 @@ impl World {
         let Some(process) = director.process.as_deref() else { return };
         let known = key_of(before).and_then(|key| process.table.find(&key).session());
         let Some(known) = known else { return };
-        let earlier = self.oracle.follow(flow, (known.incarnation.isn, seq));
+        let earlier = self.oracle.is_in_order(flow, (known.incarnation.isn, seq));
         let made = known.incarnation.counter >> 32 == process.incarnation
             && known.incarnation.creator == DirectorId(id);
-        let unannounced = made && !earlier && director.life > 1 && !process.share.announced();
-        self.marks.reach(Mark::SynByEarlierUse, u64::from(earlier));
-        self.marks.reach(Mark::OpenedUnannounced, u64::from(unannounced));
+        let unrecorded =
+            made && !earlier && director.boot_count > 1 && !process.store.is_start_recorded();
+        self.coverage.reach(CoveragePoint::SynViaStaleRecord, u64::from(earlier));
+        self.coverage.reach(CoveragePoint::OpenedBeforeStartRecorded, u64::from(unrecorded));
     }
 
     /// A director has forwarded a packet to a connection's backend or to its client.
-    pub(super) fn note_carrier(&mut self, id: u32, flow: FlowId, to_backend: bool) {
+    pub(super) fn note_forwarder(&mut self, id: u32, flow: FlowId, to_backend: bool) {
         let before = match to_backend {
-            true => self.paths.carriers.insert(flow, id),
-            false => self.paths.carriers.get(&flow).copied(),
+            true => self.paths.forwarders.insert(flow, id),
+            false => self.paths.forwarders.get(&flow).copied(),
         };
         let another = u64::from(before.is_some_and(|before| before != id));
-        match (self.plan.way.mode, to_backend) {
+        match (self.plan.forwarding.mode, to_backend) {
             (ForwardingMode::DsrL2 | ForwardingMode::DsrTunnel, true) => {
-                self.marks.reach(Mark::DirectTakeover, another);
+                self.coverage.reach(CoveragePoint::DirectTakeover, another);
             }
-            (ForwardingMode::Dnat, false) => self.marks.reach(Mark::AnsweredElsewhere, another),
+            (ForwardingMode::Dnat, false) => {
+                self.coverage.reach(CoveragePoint::ReplyViaOtherDirector, another)
+            }
             _ => {}
         }
     }
 
     /// A director has parked or dropped a packet.
-    pub(super) fn note_unsent(&mut self, id: u32, flow: FlowId, sent: &Sent, before: &[u8]) {
+    pub(super) fn note_unsent(
+        &mut self,
+        id: u32,
+        flow: FlowId,
+        sent: &PacketOutcome,
+        before: &[u8],
+    ) {
         if sent.dropped == Some(DropReason::EndAtRest) {
-            self.paths.rested.insert(flow);
+            self.paths.idle_at_probe.insert(flow);
         }
         if sent.dropped == Some(DropReason::DeniedOnce) {
             self.paths.denied.insert(flow);
         }
-        let (Some(known), Token::Segment(seq, ack, flags, _)) = (&sent.known, token(before)) else {
+        let (Some(known), Fingerprint::Segment(seq, ack, flags, _)) =
+            (&sent.record, fingerprint(before))
+        else {
             return;
         };
-        let of_client = frame::sockets(before).is_some_and(|(src, ..)| known.key.source() == src);
+        let from_client = frame::sockets(before).is_some_and(|(src, ..)| known.key.source() == src);
         let Some(process) = self.process(id) else { return };
-        if !of_client || Flags(flags).has(Flags::SYN) {
+        if !from_client || Flags(flags).has(Flags::SYN) {
             return;
         }
-        let Some(met) = self.oracle.meets(flow, known, seq, ack) else { return };
-        let (own, over) = (is_of_earlier_life(known, id, process), known.flags.closing());
+        let Some(relation) = self.oracle.classify(flow, known, seq, ack) else { return };
+        let (own, closed) = (is_from_previous_start(known, id, process), known.flags.closing());
         let parked = sent.dropped.is_none();
-        let refused = sent.dropped.is_some_and(super::oracle::is_of_unknown);
+        let refused = sent.dropped.is_some_and(super::oracle::is_unknown_session);
         let half_open = !known.flags.established();
-        let half_over = known.flags.ending() && !over;
-        let mut reach = |mark, reached: bool| self.marks.reach(mark, u64::from(reached));
-        match met {
-            Meeting::EarlierUse => {
-                reach(Mark::EarlierUse, parked && !over);
-                reach(Mark::EarlierUseOver, parked && over);
-                reach(Mark::JustOver, parked && over && known.idle_ms() < JUST_MS);
-                reach(Mark::JustHalfOver, half_over && parked && known.idle_ms() < JUST_MS);
-                reach(Mark::OwnEarlierLife, parked && own);
-                reach(Mark::Refuted, refused);
+        let half_closed = known.flags.ending() && !closed;
+        let mut reach = |point, reached: bool| self.coverage.reach(point, u64::from(reached));
+        match relation {
+            RecordRelation::EarlierUse => {
+                reach(CoveragePoint::StaleOpenRecord, parked && !closed);
+                reach(CoveragePoint::StaleClosedRecord, parked && closed);
+                reach(
+                    CoveragePoint::RecentlyClosedRecord,
+                    parked && closed && known.idle_ms() < RECENT_MS,
+                );
+                reach(
+                    CoveragePoint::RecentlyHalfClosedRecord,
+                    half_closed && parked && known.idle_ms() < RECENT_MS,
+                );
+                reach(CoveragePoint::RecordFromPreviousStart, parked && own);
+                reach(CoveragePoint::StaleRecordRejected, refused);
             }
-            Meeting::OtherTwin => {
+            RecordRelation::Duplicate => {
                 let other = sent.dropped == Some(DropReason::OtherBackend);
-                reach(Mark::OtherTwin, parked || refused || other);
+                reach(CoveragePoint::WrongDuplicate, parked || refused || other);
             }
-            Meeting::Own { further_on } => {
-                reach(Mark::FurtherOn, parked && half_open && further_on)
+            RecordRelation::Own { past_handshake } => {
+                reach(CoveragePoint::HalfOpenRecordBehind, parked && half_open && past_handshake)
             }
         }
     }
 
     /// A director has died, and the activity that it had not yet reported is lost.
-    pub(super) fn note_last_news(&mut self, id: u32, known: &[(SessionRecord, bool)]) {
+    pub(super) fn note_unreported_activity(&mut self, id: u32, known: &[(SessionRecord, bool)]) {
         let now_us = self.queue.now_us();
         let mut own: BTreeMap<FlowKey, (&SessionRecord, Option<u32>)> = BTreeMap::new();
         for (record, acknowledged) in known {
@@ -181,20 +209,23 @@ impl World {
         for other in self.directors.iter().filter(|d| d.id != id) {
             let Some(process) = other.process.as_deref() else { continue };
             process.table.for_each(other.clock.local_us(now_us) / 1_000, |same, _| {
-                let Some((record, heard_ms)) = own.get_mut(&same.key) else { return };
+                let Some((record, peer_idle_ms)) = own.get_mut(&same.key) else { return };
                 if same.incarnation == record.incarnation {
                     let idle_ms = same.idle_ms();
-                    *heard_ms = Some(heard_ms.map_or(idle_ms, |before| before.min(idle_ms)));
+                    *peer_idle_ms =
+                        Some(peer_idle_ms.map_or(idle_ms, |before| before.min(idle_ms)));
                 }
             });
         }
-        for (record, heard_ms) in own.into_values() {
+        for (record, peer_idle_ms) in own.into_values() {
             // The other directors have the session, but not its latest activity.
-            let Some(idle_ms) = heard_ms.filter(|idle| *idle > record.idle_ms()) else { continue };
+            let Some(idle_ms) = peer_idle_ms.filter(|idle| *idle > record.idle_ms()) else {
+                continue;
+            };
             let until_us =
                 now_us + u64::from(record.idle_limit_ms().saturating_sub(idle_ms)) * 1_000;
-            let flow = way::number(record.key.source());
-            self.paths.last_news.insert(flow, (record.incarnation.isn, until_us));
+            let flow = forwarding::encode_socket(record.key.source());
+            self.paths.unreported_activity.insert(flow, (record.incarnation.isn, until_us));
         }
     }
 
@@ -212,7 +243,7 @@ impl World {
             }
         });
         let established = |record: &&SessionRecord| {
-            let others = self.directors.iter().filter(|d| d.id != id && d.runs());
+            let others = self.directors.iter().filter(|d| d.id != id && d.is_running());
             let mut found =
                 others.filter_map(|d| d.process.as_ref()?.table.find(&record.key).session());
             let same = |other: SessionRecord| {
@@ -224,21 +255,21 @@ impl World {
         let established: Vec<_> = kept.iter().filter(established).map(|r| r.incarnation).collect();
         for incarnation in established {
             let first = self.paths.kept.insert((id, incarnation));
-            self.marks.reach(Mark::HalfOpenKept, u64::from(first));
+            self.coverage.reach(CoveragePoint::HalfOpenKept, u64::from(first));
         }
     }
 }
 
 /// How a client's segment relates to the record that it matches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Meeting {
+pub(super) enum RecordRelation {
     /// The record is of an earlier use of the client's port.
     EarlierUse,
     /// The record is a duplicate session: the same SYN, but not the backend connection that the client accepted.
-    OtherTwin,
+    Duplicate,
     /// The record belongs to the segment's connection.
     Own {
         /// The client has acknowledged more than its backend's SYN.
-        further_on: bool,
+        past_handshake: bool,
     },
 }

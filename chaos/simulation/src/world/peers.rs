@@ -13,18 +13,18 @@ use crate::plan::Stream;
 use crate::rng::Rng;
 
 /// A connection that delivers nothing for this long (us) breaks, and its queued messages are lost.
-const PATIENCE_US: u64 = 2_000_000;
+const TIMEOUT_US: u64 = 2_000_000;
 
 /// The most messages that are queued on a cut link.
-const WAITING: usize = 512;
+const MAX_QUEUED_ON_LINK: usize = 512;
 
 /// The most messages that are queued on a stalled stream before the oldest are lost, as in the transport's `queue.rs`.
-const QUEUED: usize = 4_096;
+const MAX_QUEUED_ON_STREAM: usize = 4_096;
 
 const MILLION: u64 = 1_000_000;
 
 /// A message in flight, with its arrival time, sender and recipient.
-pub type Arriving = (u64, u32, u32, Message);
+pub type InFlight = (u64, u32, u32, Message);
 
 /// A link in one direction.
 #[derive(Default)]
@@ -37,7 +37,7 @@ struct Link {
 
 /// A degradation of the network between directors.
 #[derive(Clone, Copy, Debug)]
-pub struct Weather {
+pub struct Degradation {
     /// The director whose links are affected, or `None` for all.
     pub of: Option<u32>,
     /// Heartbeats per million that are not sent.
@@ -50,11 +50,11 @@ pub struct Weather {
 
 /// Counters of rare events on the links.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Seen {
+pub struct LinkEvents {
     /// Messages that have overtaken an earlier one.
-    pub overtook: u64,
+    pub reordered: u64,
     /// Messages that were delayed by a stalled stream and then arrived.
-    pub waited: u64,
+    pub delayed: u64,
 }
 
 /// All links.
@@ -64,18 +64,18 @@ pub struct Peers {
     /// Partitions by fault number: the directed pairs between which nothing passes.
     cuts: BTreeMap<u64, BTreeSet<(u32, u32)>>,
     links: BTreeMap<(u32, u32, u8), Link>,
-    /// The random stream for degradations. `weather` holds the active ones by fault number.
+    /// The random stream for degradations. `degradations` holds the active ones by fault number.
     bad: Rng,
-    weather: BTreeMap<u64, Weather>,
+    degradations: BTreeMap<u64, Degradation>,
     /// Stalled streams by fault number. `waiting` holds their queued messages.
-    still: BTreeMap<u64, (u32, u32, Stream)>,
+    stalled_streams: BTreeMap<u64, (u32, u32, Stream)>,
     waiting: BTreeMap<(u32, u32, Stream), Vec<Message>>,
     /// Start and end (us) of each stream's current or latest stall.
-    spells: BTreeMap<(u32, u32, Stream), (u64, Option<u64>)>,
+    stall_periods: BTreeMap<(u32, u32, Stream), (u64, Option<u64>)>,
     /// The latest arrival time of a message that has its own stream.
-    last_alone_us: BTreeMap<(u32, u32), u64>,
+    last_unordered_us: BTreeMap<(u32, u32), u64>,
     /// Counters of rare events.
-    pub seen: Seen,
+    pub events: LinkEvents,
 }
 
 impl Peers {
@@ -87,12 +87,12 @@ impl Peers {
             cuts: BTreeMap::new(),
             links: BTreeMap::new(),
             bad: Rng::new(seed, "bad weather between peers"),
-            weather: BTreeMap::new(),
-            still: BTreeMap::new(),
+            degradations: BTreeMap::new(),
+            stalled_streams: BTreeMap::new(),
             waiting: BTreeMap::new(),
-            spells: BTreeMap::new(),
-            last_alone_us: BTreeMap::new(),
-            seen: Seen::default(),
+            stall_periods: BTreeMap::new(),
+            last_unordered_us: BTreeMap::new(),
+            events: LinkEvents::default(),
         }
     }
 
@@ -102,23 +102,23 @@ impl Peers {
     }
 
     /// Restores the links that a fault cut. Returns the queued messages with their arrival times.
-    pub fn mend(&mut self, fault: u64, now_us: u64) -> Vec<Arriving> {
+    pub fn restore(&mut self, fault: u64, now_us: u64) -> Vec<InFlight> {
         self.cuts.remove(&fault);
         let mut freed = Vec::new();
         let whole: Vec<(u32, u32, u8)> =
-            self.links.keys().copied().filter(|(a, b, _)| self.open(*a, *b)).collect();
-        for (from, to, lane) in whole {
-            let link = self.links.get_mut(&(from, to, lane));
+            self.links.keys().copied().filter(|(a, b, _)| self.is_connected(*a, *b)).collect();
+        for (from, to, connection) in whole {
+            let link = self.links.get_mut(&(from, to, connection));
             let stalled = link.and_then(|link| link.stalled.take());
             let Some((since_us, messages)) = stalled else { continue };
-            if now_us < since_us + PATIENCE_US {
+            if now_us < since_us + TIMEOUT_US {
                 for message in messages {
                     freed.extend(self.send(now_us, from, to, message));
                 }
             } else {
                 // The connection broke, so the messages queued on its streams are lost too.
                 self.waiting.retain(|(a, b, stream), _| {
-                    (*a, *b) != (from, to) || lane != u8::from(*stream == Stream::Log)
+                    (*a, *b) != (from, to) || connection != u8::from(*stream == Stream::Log)
                 });
             }
         }
@@ -126,48 +126,48 @@ impl Peers {
     }
 
     /// Degrades the network on behalf of the given fault.
-    pub fn worsen(&mut self, fault: u64, weather: Weather) {
-        self.weather.insert(fault, weather);
+    pub fn degrade(&mut self, fault: u64, degradation: Degradation) {
+        self.degradations.insert(fault, degradation);
     }
 
     /// Ends the degradation that a fault caused.
     pub fn clear(&mut self, fault: u64) {
-        self.weather.remove(&fault);
+        self.degradations.remove(&fault);
     }
 
     /// Stalls a stream on behalf of the given fault.
-    pub fn hold(&mut self, fault: u64, now_us: u64, stream: (u32, u32, Stream)) {
-        if !self.still.values().any(|still| *still == stream) {
-            self.spells.insert(stream, (now_us, None));
+    pub fn stall(&mut self, fault: u64, now_us: u64, stream: (u32, u32, Stream)) {
+        if !self.stalled_streams.values().any(|stalled| *stalled == stream) {
+            self.stall_periods.insert(stream, (now_us, None));
         }
-        self.still.insert(fault, stream);
+        self.stalled_streams.insert(fault, stream);
     }
 
     /// Start and end (us) of a stream's current or latest stall.
-    pub fn spell(&self, stream: (u32, u32, Stream)) -> Option<(u64, Option<u64>)> {
-        self.spells.get(&stream).copied()
+    pub fn stall_period(&self, stream: (u32, u32, Stream)) -> Option<(u64, Option<u64>)> {
+        self.stall_periods.get(&stream).copied()
     }
 
     /// Resumes the stream that a fault stalled. Returns the queued messages with their arrival times.
-    pub fn release(&mut self, fault: u64, now_us: u64) -> Vec<Arriving> {
-        let Some(stream) = self.still.remove(&fault) else { return Vec::new() };
-        if self.still.values().any(|other| *other == stream) {
+    pub fn resume(&mut self, fault: u64, now_us: u64) -> Vec<InFlight> {
+        let Some(stream) = self.stalled_streams.remove(&fault) else { return Vec::new() };
+        if self.stalled_streams.values().any(|other| *other == stream) {
             return Vec::new();
         }
-        if let Some((_, until_us)) = self.spells.get_mut(&stream) {
+        if let Some((_, until_us)) = self.stall_periods.get_mut(&stream) {
             *until_us = Some(now_us);
         }
         let (from, to, _) = stream;
         let mut waiting = self.waiting.remove(&stream).unwrap_or_default();
-        if self.open(from, to) {
+        if self.is_connected(from, to) {
             let freed = waiting.into_iter().filter_map(|m| self.send(now_us, from, to, m));
-            let freed: Vec<Arriving> = freed.collect();
-            self.seen.waited += freed.len() as u64;
+            let freed: Vec<InFlight> = freed.collect();
+            self.events.delayed += freed.len() as u64;
             return freed;
         }
         // The link has since been cut. Queue these messages ahead of those sent later.
-        let Some(lane) = waiting.first().map(Message::lane) else { return Vec::new() };
-        let link = self.links.entry((from, to, lane)).or_default();
+        let Some(connection) = waiting.first().map(Message::connection) else { return Vec::new() };
+        let link = self.links.entry((from, to, connection)).or_default();
         let (_, later) = link.stalled.get_or_insert((now_us, Vec::new()));
         waiting.append(later);
         *later = waiting;
@@ -175,7 +175,7 @@ impl Peers {
     }
 
     /// Whether no link is cut.
-    pub fn whole(&self) -> bool {
+    pub fn is_fully_connected(&self) -> bool {
         self.cuts.is_empty()
     }
 
@@ -185,81 +185,81 @@ impl Peers {
     }
 
     /// Whether a connection between two directors works. It needs both directions, because of acknowledgements.
-    pub fn open(&self, a: u32, b: u32) -> bool {
+    pub fn is_connected(&self, a: u32, b: u32) -> bool {
         self.passes(a, b) && self.passes(b, a)
     }
 
-    fn is_still(&self, from: u32, to: u32, stream: Stream) -> bool {
-        self.still.values().any(|still| *still == (from, to, stream))
+    fn is_stalled(&self, from: u32, to: u32, stream: Stream) -> bool {
+        self.stalled_streams.values().any(|stalled| *stalled == (from, to, stream))
     }
 
-    fn between(&self, a: u32, b: u32) -> impl Iterator<Item = &Weather> {
-        self.weather.values().filter(move |w| w.of.is_none_or(|of| of == a || of == b))
+    fn between(&self, a: u32, b: u32) -> impl Iterator<Item = &Degradation> {
+        self.degradations.values().filter(move |w| w.of.is_none_or(|of| of == a || of == b))
     }
 
     /// The extra delay (us) of a message on a degraded network. `None` for a heartbeat that is not sent.
-    fn weathered(&mut self, from: u32, to: u32, heartbeat: bool) -> Option<u64> {
-        let all: Vec<Weather> = self.between(from, to).copied().collect();
+    fn extra_delay_us(&mut self, from: u32, to: u32, heartbeat: bool) -> Option<u64> {
+        let all: Vec<Degradation> = self.between(from, to).copied().collect();
         let mut late_us = 0;
-        for weather in all {
-            if heartbeat && self.bad.chance(weather.lost.into(), MILLION) {
+        for degradation in all {
+            if heartbeat && self.bad.chance(degradation.lost.into(), MILLION) {
                 return None;
             }
-            if self.bad.chance(weather.late.into(), MILLION) {
-                late_us += self.bad.between(0, weather.late_us);
+            if self.bad.chance(degradation.late.into(), MILLION) {
+                late_us += self.bad.between(0, degradation.late_us);
             }
         }
         Some(late_us)
     }
 
     /// Schedules the arrival of a message that has its own stream.
-    fn alone(&mut self, at_us: u64, from: u32, to: u32, message: Message) -> Arriving {
-        let last_us = self.last_alone_us.entry((from, to)).or_default();
-        self.seen.overtook += u64::from(at_us < *last_us);
+    fn send_unordered(&mut self, at_us: u64, from: u32, to: u32, message: Message) -> InFlight {
+        let last_us = self.last_unordered_us.entry((from, to)).or_default();
+        self.events.reordered += u64::from(at_us < *last_us);
         *last_us = at_us.max(*last_us);
         (at_us, from, to, message)
     }
 
     /// Sends a message. Returns it with its arrival time, unless it is queued or lost.
-    pub fn send(&mut self, now_us: u64, from: u32, to: u32, message: Message) -> Option<Arriving> {
+    pub fn send(&mut self, now_us: u64, from: u32, to: u32, message: Message) -> Option<InFlight> {
         let delay = self.rng.between(self.delay_us.0, self.delay_us.1);
         let bad = self.between(from, to).next().is_some();
-        if message.alone() {
-            let late_us = self.weathered(from, to, true)?;
+        if message.is_unordered() {
+            let late_us = self.extra_delay_us(from, to, true)?;
             let at_us = now_us + delay + late_us;
-            return self.passes(from, to).then(|| self.alone(at_us, from, to, message));
+            return self.passes(from, to).then(|| self.send_unordered(at_us, from, to, message));
         }
-        let open = self.open(from, to);
+        let open = self.is_connected(from, to);
         if !open {
-            let link = self.links.entry((from, to, message.lane())).or_default();
+            let link = self.links.entry((from, to, message.connection())).or_default();
             let (since_us, waiting) = link.stalled.get_or_insert((now_us, Vec::new()));
-            if now_us < *since_us + PATIENCE_US && waiting.len() < WAITING {
+            if now_us < *since_us + TIMEOUT_US && waiting.len() < MAX_QUEUED_ON_LINK {
                 waiting.push(message);
             }
             return None;
         }
         if let Some(stream) = message.stream()
-            && self.is_still(from, to, stream)
+            && self.is_stalled(from, to, stream)
         {
             let waiting = self.waiting.entry((from, to, stream)).or_default();
-            if waiting.len() >= QUEUED {
+            if waiting.len() >= MAX_QUEUED_ON_STREAM {
                 waiting.remove(0);
             }
             waiting.push(message);
             return None;
         }
-        let late_us = self.weathered(from, to, false)?;
+        let late_us = self.extra_delay_us(from, to, false)?;
         let at_us = now_us + delay + late_us;
         if bad && message.stream().is_none() {
-            return Some(self.alone(at_us, from, to, message));
+            return Some(self.send_unordered(at_us, from, to, message));
         }
-        let link = self.links.entry((from, to, message.lane())).or_default();
+        let link = self.links.entry((from, to, message.connection())).or_default();
         link.last_us = link.last_us.max(at_us);
         Some((link.last_us, from, to, message))
     }
 
     /// A process has ended: its connections are gone.
-    pub fn gone(&mut self, director: u32) {
+    pub fn disconnect(&mut self, director: u32) {
         self.links.retain(|(from, to, _), _| *from != director && *to != director);
         self.waiting.retain(|(from, to, _), _| *from != director && *to != director);
     }
@@ -275,28 +275,28 @@ mod tests {
         Peers::new(1, (10, 500))
     }
 
-    fn beat(sequence: u64) -> Message {
+    fn heartbeat(sequence: u64) -> Message {
         Message::Heartbeat { incarnation: 1, sequence, views: Vec::new() }
     }
 
     fn batch() -> Message {
-        Message::Registration(Registration { twins: Vec::new(), resync: None })
+        Message::Registration(Registration { duplicates: Vec::new(), resync: None })
     }
 
     #[test]
     fn order_is_kept_and_a_short_cut_only_delays() {
         let mut peers = peers();
-        let send = |peers: &mut Peers, now| peers.send(now, 1, 2, Message::Applied);
+        let send = |peers: &mut Peers, now| peers.send(now, 1, 2, Message::GetApplied);
         let arrivals: Vec<u64> =
             (0..20).filter_map(|now| send(&mut peers, now).map(|m| m.0)).collect();
         assert!(arrivals.is_sorted() && arrivals.len() == 20);
         // Cutting one direction is enough, because acknowledgements no longer arrive.
         peers.cut(7, [(2, 1)].into());
         assert!(send(&mut peers, 1_000).is_none());
-        assert_eq!(peers.mend(7, 500_000).len(), 1);
+        assert_eq!(peers.restore(7, 500_000).len(), 1);
         peers.cut(8, [(1, 2)].into());
         assert!(send(&mut peers, 1_000_000).is_none());
-        assert!(peers.mend(8, 9_000_000).is_empty(), "the connection broke");
+        assert!(peers.restore(8, 9_000_000).is_empty(), "the connection broke");
         assert!(send(&mut peers, 9_000_001).is_some());
     }
 
@@ -304,14 +304,15 @@ mod tests {
     fn heartbeats_pass_one_way() {
         let mut peers = peers();
         peers.cut(1, [(2, 1)].into());
-        assert!(peers.send(0, 1, 2, beat(1)).is_some());
-        assert!(peers.send(0, 2, 1, beat(1)).is_none());
+        assert!(peers.send(0, 1, 2, heartbeat(1)).is_some());
+        assert!(peers.send(0, 2, 1, heartbeat(1)).is_none());
     }
 
     #[test]
     fn degraded_network_reorders_only_unstreamed_messages() {
         let mut peers = peers();
-        peers.worsen(3, Weather { of: Some(2), lost: 300_000, late: 500_000, late_us: 80_000 });
+        peers
+            .degrade(3, Degradation { of: Some(2), lost: 300_000, late: 500_000, late_us: 80_000 });
         let mut arrivals = |to: u32, message: &dyn Fn(u64) -> Message| -> Vec<u64> {
             let sent = (0..200).filter_map(|n| peers.send(n * 2_000, 1, to, message(n)));
             sent.map(|(at_us, ..)| at_us).collect()
@@ -319,52 +320,58 @@ mod tests {
         let late = |arrivals: &[u64]| arrivals.windows(2).any(|two| two[1] > two[0] + 20_000);
         let streamed = arrivals(2, &|_| batch());
         assert!(streamed.len() == 200 && streamed.is_sorted() && late(&streamed));
-        let beats = arrivals(2, &beat);
-        assert!((100..180).contains(&beats.len()) && !beats.is_sorted(), "{}", beats.len());
-        let requests = arrivals(2, &|_| Message::Applied);
+        let heartbeats = arrivals(2, &heartbeat);
+        assert!(
+            (100..180).contains(&heartbeats.len()) && !heartbeats.is_sorted(),
+            "{}",
+            heartbeats.len()
+        );
+        let requests = arrivals(2, &|_| Message::GetApplied);
         assert!(
             requests.len() == 200 && !requests.is_sorted(),
             "requests are delayed but not lost"
         );
-        let elsewhere = arrivals(3, &beat);
+        let elsewhere = arrivals(3, &heartbeat);
         assert!(elsewhere.len() == 200 && elsewhere.is_sorted());
-        let overtook = peers.seen.overtook;
+        let reordered = peers.events.reordered;
         peers.clear(3);
-        let sent = (0..200).filter_map(|n| peers.send(900_000 + n * 2_000, 1, 2, beat(n)));
-        assert_eq!((sent.count(), overtook > 0), (200, true));
+        let sent = (0..200).filter_map(|n| peers.send(900_000 + n * 2_000, 1, 2, heartbeat(n)));
+        assert_eq!((sent.count(), reordered > 0), (200, true));
     }
 
     #[test]
     fn stalled_stream_delays_only_its_own_messages() {
         let mut peers = peers();
-        peers.hold(4, 0, (1, 2, Stream::Control));
+        peers.stall(4, 0, (1, 2, Stream::Control));
         assert!((0..5).all(|now| peers.send(now, 1, 2, batch()).is_none()));
-        assert!(peers.send(5, 1, 2, beat(1)).is_some() && peers.send(5, 2, 1, batch()).is_some());
-        assert!(peers.send(5, 1, 2, Message::Applied).is_some(), "a request has its own stream");
-        let freed = peers.release(4, 4_000_000);
+        assert!(
+            peers.send(5, 1, 2, heartbeat(1)).is_some() && peers.send(5, 2, 1, batch()).is_some()
+        );
+        assert!(peers.send(5, 1, 2, Message::GetApplied).is_some(), "a request has its own stream");
+        let freed = peers.resume(4, 4_000_000);
         assert!(freed.len() == 5 && freed.iter().map(|m| m.0).is_sorted());
-        assert_eq!((freed[0].0 > 4_000_000, peers.seen.waited), (true, 5));
-        assert_eq!(peers.spell((1, 2, Stream::Control)), Some((0, Some(4_000_000))));
-        assert_eq!(peers.spell((1, 2, Stream::Log)), None);
+        assert_eq!((freed[0].0 > 4_000_000, peers.events.delayed), (true, 5));
+        assert_eq!(peers.stall_period((1, 2, Stream::Control)), Some((0, Some(4_000_000))));
+        assert_eq!(peers.stall_period((1, 2, Stream::Log)), None);
     }
 
     #[test]
     fn broken_connection_loses_queued_stream_messages() {
-        for (mended_us, left) in [(2_000_000, 2), (8_000_000, 0)] {
+        for (restored_us, left) in [(2_000_000, 2), (8_000_000, 0)] {
             let mut peers = peers();
-            peers.hold(4, 0, (1, 2, Stream::Control));
+            peers.stall(4, 0, (1, 2, Stream::Control));
             assert!(peers.send(0, 1, 2, batch()).is_none());
             peers.cut(5, [(1, 2)].into());
             assert!(peers.send(1_000_000, 1, 2, batch()).is_none());
-            assert!(peers.mend(5, mended_us).is_empty(), "the stream is still stalled");
-            assert_eq!(peers.release(4, mended_us).len(), left);
+            assert!(peers.restore(5, restored_us).is_empty(), "the stream is still stalled");
+            assert_eq!(peers.resume(4, restored_us).len(), left);
         }
         // A stream that resumes while the link is cut.
         let mut peers = peers();
-        peers.hold(4, 0, (1, 2, Stream::Control));
+        peers.stall(4, 0, (1, 2, Stream::Control));
         assert!(peers.send(0, 1, 2, batch()).is_none());
         peers.cut(5, [(1, 2)].into());
-        assert!(peers.release(4, 1_000_000).is_empty());
-        assert_eq!(peers.mend(5, 2_000_000).len(), 1);
+        assert!(peers.resume(4, 1_000_000).is_empty());
+        assert_eq!(peers.restore(5, 2_000_000).len(), 1);
     }
 }

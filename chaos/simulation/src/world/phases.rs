@@ -4,16 +4,16 @@ use holdfast_schema::format::Format;
 use holdfast_schema::session::{HALF_OPEN_LINGER_MS, TIME_WAIT_LINGER_MS};
 
 use super::World;
-use super::happening::{Glance, Happening};
-use super::marks::Mark;
+use super::coverage::CoveragePoint;
 use super::rules::Rule;
+use super::trace_event::{PacketHeaders, TraceEvent};
 use crate::director::Director;
 use crate::director::process::Process;
 
 const S: u64 = 1_000_000;
 
 /// Interval (us) between checks for the end of a phase.
-const LOOK_US: u64 = 500_000;
+const CHECK_US: u64 = 500_000;
 
 /// The time (us) that all directors may take to return to service.
 const CONVERGE_US: u64 = 30 * S;
@@ -29,13 +29,13 @@ impl World {
         if self.violations.is_empty() {
             self.conservation();
         }
-        self.collect_marks();
+        self.collect_coverage();
     }
 
     /// Like [`World::run`], but ends when the last client has left, without waiting for all sessions to expire.
     pub fn run_while_clients_remain(&mut self) {
         self.serve_clients();
-        self.collect_marks();
+        self.collect_coverage();
     }
 
     fn serve_clients(&mut self) {
@@ -47,11 +47,11 @@ impl World {
     }
 
     /// Runs until `done` returns true, a rule is broken, or `until_us` is reached. Returns false in the last case.
-    fn until(&mut self, until_us: u64, mut done: impl FnMut(&mut World) -> bool) -> bool {
+    fn run_until(&mut self, until_us: u64, mut done: impl FnMut(&mut World) -> bool) -> bool {
         loop {
-            let next_us = (self.queue.now_us() + LOOK_US).min(until_us);
+            let next_us = (self.queue.now_us() + CHECK_US).min(until_us);
             while self.violations.is_empty() && self.step(next_us) {}
-            self.take_back();
+            self.revoke_permitted_losses();
             if !self.violations.is_empty() || done(self) {
                 return true;
             }
@@ -62,12 +62,12 @@ impl World {
     }
 
     fn safety(&mut self) {
-        self.note(None, Happening::Phase("safety: things go wrong"));
-        self.until(self.plan.heal_us, |_| false);
+        self.record_event(None, TraceEvent::Phase("safety: things go wrong"));
+        self.run_until(self.plan.heal_us, |_| false);
     }
 
     fn liveness(&mut self) {
-        self.note(None, Happening::Phase("liveness: everything heals"));
+        self.record_event(None, TraceEvent::Phase("liveness: everything heals"));
         // Start the directors that have not joined yet.
         for id in 1..=self.plan.directors {
             if self.director(id).process.is_none() {
@@ -76,14 +76,14 @@ impl World {
         }
         self.healed = true;
         let until_us = self.queue.now_us() + CONVERGE_US;
-        let served = self.until(until_us, |world| {
+        let served = self.run_until(until_us, |world| {
             world.undrain();
-            world.directors.iter().all(|d| d.process.as_ref().is_some_and(|p| p.serves()))
+            world.directors.iter().all(|d| d.process.as_ref().is_some_and(|p| p.is_serving()))
         });
         if !served {
-            let stage = |process: &Process| match process.share.caught_up() {
-                Ok(()) => process.announcer.stage().word().to_owned(),
-                Err(why) => format!("{}, {why}", process.announcer.stage().word()),
+            let stage = |process: &Process| match process.store.caught_up() {
+                Ok(()) => process.announcer.stage().name().to_owned(),
+                Err(reason) => format!("{}, {reason}", process.announcer.stage().name()),
             };
             let stages: Vec<_> =
                 self.directors.iter().filter_map(|d| d.process.as_deref()).map(stage).collect();
@@ -94,21 +94,21 @@ impl World {
             );
             return;
         }
-        if self.plan.format < Format::NEWEST && !self.goes_over() {
+        if self.plan.format < Format::NEWEST && !self.await_newest_format() {
             return;
         }
         // Clients finish on their own. A client that gets no response reports a timeout or a stall.
-        let until_us = self.queue.now_us() + 2 * self.plan.patience_us();
-        self.until(until_us, |world| world.hosts.all_gone());
-        if self.violations.is_empty() && !self.hosts.all_gone() {
-            self.leave();
-            let until_us = self.queue.now_us() + self.plan.patience_us();
-            let gone = self.until(until_us, |world| world.hosts.all_gone());
-            if let (false, Some((_, what))) = (gone, self.hosts.open().first()) {
-                let what = what.clone();
+        let until_us = self.queue.now_us() + 2 * self.plan.stall_timeout_us();
+        self.run_until(until_us, |world| world.hosts.all_closed());
+        if self.violations.is_empty() && !self.hosts.all_closed() {
+            self.finish_clients();
+            let until_us = self.queue.now_us() + self.plan.stall_timeout_us();
+            let gone = self.run_until(until_us, |world| world.hosts.all_closed());
+            if let (false, Some((_, description))) = (gone, self.hosts.open().first()) {
+                let description = description.clone();
                 self.violate(
                     Rule::Liveness,
-                    format!("a client connection did not end: {what}"),
+                    format!("a client connection did not end: {description}"),
                     None,
                 );
             }
@@ -116,66 +116,70 @@ impl World {
     }
 
     /// All directors now run the current release, so the cluster must switch to the newest format soon.
-    fn goes_over(&mut self) -> bool {
+    fn await_newest_format(&mut self) -> bool {
         let format = |d: &Director| d.process.as_ref().map(|p| p.cluster().format);
         let newest = |d: &Director| format(d) == Some(Format::NEWEST);
         let until_us = self.queue.now_us() + CONVERGE_US;
-        let over = self.until(until_us, |world| world.directors.iter().all(newest));
-        if !over {
+        let upgraded = self.run_until(until_us, |world| world.directors.iter().all(newest));
+        if !upgraded {
             let formats: Vec<_> = self.directors.iter().filter_map(format).collect();
-            let what = format!("all directors are upgraded, but still use the formats {formats:?}");
-            self.violate(Rule::Liveness, what, None);
+            let description =
+                format!("all directors are upgraded, but still use the formats {formats:?}");
+            self.violate(Rule::Liveness, description, None);
         }
-        let over = over && self.violations.is_empty();
-        self.marks.reach(Mark::NewFormat, u64::from(over));
-        over
+        let upgraded = upgraded && self.violations.is_empty();
+        self.coverage.reach(CoveragePoint::NewFormat, u64::from(upgraded));
+        upgraded
     }
 
     fn conservation(&mut self) {
-        self.note(None, Happening::Phase("conservation: all clients have left"));
+        self.record_event(None, TraceEvent::Phase("conservation: all clients have left"));
         let linger_ms = HALF_OPEN_LINGER_MS.max(TIME_WAIT_LINGER_MS).max(self.plan.idle_timeout_ms);
         let until_us = self.queue.now_us() + 2 * u64::from(linger_ms) * 1_000 + SETTLE_US;
-        if self.until(until_us, |world| world.remains().is_empty()) {
+        if self.run_until(until_us, |world| world.remaining_state().is_empty()) {
             return;
         }
-        let remains = self.remains();
+        let remaining_state = self.remaining_state();
         let flow = self.lost_packets().next().and_then(|(_, packet)| self.flow_of(packet));
-        self.violate(Rule::Conservation, remains.join("; "), flow);
+        self.violate(Rule::Conservation, remaining_state.join("; "), flow);
     }
 
     /// Describes the session state that remains on any director.
-    fn remains(&self) -> Vec<String> {
+    fn remaining_state(&self) -> Vec<String> {
         let now_us = self.queue.now_us();
-        let mut remains = Vec::new();
+        let mut remaining_state = Vec::new();
         for director in &self.directors {
             let Some(process) = &director.process else { continue };
             let now_ms = director.clock.local_us(now_us) / 1_000;
-            for (count, what) in process.remains(now_ms) {
-                remains.push(format!("director {} has {count} {what}", director.id));
+            for (count, description) in process.remaining_state(now_ms) {
+                remaining_state.push(format!("director {} has {count} {description}", director.id));
             }
         }
-        let lost = self.lost_packets().filter_map(|(id, packet)| Some((id, Glance::at(packet)?)));
-        remains.extend(lost.map(|(id, at)| format!("director {id} lost a parked packet: {at}")));
-        remains
+        let lost = self
+            .lost_packets()
+            .filter_map(|(id, packet)| Some((id, PacketHeaders::parse(packet)?)));
+        remaining_state
+            .extend(lost.map(|(id, at)| format!("director {id} lost a parked packet: {at}")));
+        remaining_state
     }
 
     /// Packets that were parked and never came out, at directors that have no parked packets left.
     fn lost_packets(&self) -> impl Iterator<Item = (u32, &[u8])> {
-        let at_rest = |d: &&Director| d.process.as_ref().is_some_and(|p| p.parked() == 0);
-        let directors = self.directors.iter().filter(at_rest);
-        directors.flat_map(|d| self.oracle.waiting.at(d.id).map(|packet| (d.id, packet)))
+        let is_idle = |d: &&Director| d.process.as_ref().is_some_and(|p| p.parked() == 0);
+        let directors = self.directors.iter().filter(is_idle);
+        directors.flat_map(|d| self.oracle.parked.at(d.id).map(|packet| (d.id, packet)))
     }
 
-    fn collect_marks(&mut self) {
-        let World { directors, marks, peers, hosts, .. } = self;
-        marks.reach(Mark::Past4Gib, hosts.past_4_gib());
-        marks.reach(Mark::Overtaken, peers.seen.overtook);
-        marks.reach(Mark::StreamWaited, peers.seen.waited);
+    fn collect_coverage(&mut self) {
+        let World { directors, coverage, peers, hosts, .. } = self;
+        coverage.reach(CoveragePoint::Past4Gib, hosts.past_4_gib());
+        coverage.reach(CoveragePoint::MessageReordered, peers.events.reordered);
+        coverage.reach(CoveragePoint::StreamDelayed, peers.events.delayed);
         for director in directors {
-            director.process.iter().for_each(|process| marks.collect(process));
+            director.process.iter().for_each(|process| coverage.collect(process));
             // The first generation is 1.
-            let again = director.disks.identity.borrow().generations.iter().any(|g| *g > 1);
-            marks.reach(Mark::FormedAnew, u64::from(again));
+            let recreated = director.disks.identity.borrow().generations.iter().any(|g| *g > 1);
+            coverage.reach(CoveragePoint::ShardRecreated, u64::from(recreated));
         }
     }
 
@@ -192,20 +196,26 @@ mod tests {
 
     #[test]
     fn remaining_state_is_listed_until_it_expires() {
-        let mut world = World::new(Plan::fair(1));
+        let mut world = World::new(Plan::fault_free(1));
         world.begin();
         while world.step(12 * S) {}
-        let named = |world: &World, what: &str| world.remains().iter().any(|r| r.ends_with(what));
-        for what in [" sessions", " sessions in the store", " witness entries"] {
-            assert!(named(&world, what), "{what}: {:?}", world.remains());
+        let named = |world: &World, description: &str| {
+            world.remaining_state().iter().any(|r| r.ends_with(description))
+        };
+        for description in [" sessions", " sessions in the store", " witness entries"] {
+            assert!(named(&world, description), "{description}: {:?}", world.remaining_state());
         }
-        let leftovers = world.directors[0].process.as_ref().unwrap().table.leftovers();
+        let leftovers = world.directors[0].process.as_ref().unwrap().table.held_resources();
         let sessions = world.directors[0].process.as_ref().unwrap().table.stats().sessions;
         assert!(leftovers.ports > 0 && leftovers.keys >= u64::from(sessions), "{leftovers:?}");
         assert_eq!(leftovers.lost_slots, 0);
         world.safety();
         world.liveness();
         world.conservation();
-        assert!(world.violations.is_empty() && world.remains().is_empty(), "{:?}", world.remains());
+        assert!(
+            world.violations.is_empty() && world.remaining_state().is_empty(),
+            "{:?}",
+            world.remaining_state()
+        );
     }
 }

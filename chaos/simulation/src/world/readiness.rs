@@ -1,14 +1,14 @@
 //! Checks from outside that a director has its clients' sessions before it begins to attract their traffic.
 
+use holdfast_node::announce::desired::METRIC_BEST;
 use holdfast_node::announce::machine::Stage;
-use holdfast_node::announce::wish::METRIC_BEST;
 use holdfast_schema::cluster::DirectorId;
-use holdfast_schema::session::{Known, SessionSink};
+use holdfast_schema::session::{SessionLookup, SessionSink};
 
 use super::World;
-use super::marks::Mark;
+use super::coverage::CoveragePoint;
 use super::rules::Rule;
-use crate::plan::way;
+use crate::plan::forwarding;
 
 /// The time (ms) that may pass between the start of a planned change and the start of the other directors' flush.
 const BEGIN_MS: u64 = 500;
@@ -25,19 +25,19 @@ fn may_attract(stage: &Stage) -> bool {
 
 impl World {
     /// Checks a director that has entered a new announcement stage.
-    pub(super) fn judge_readiness(&mut self, id: u32, stage: &str) {
+    pub(super) fn check_readiness(&mut self, id: u32, stage: &str) {
         let now_us = self.queue.now_us();
         match stage {
             "flushing" => drop(self.flushing_us.insert(id, now_us)),
             "announcing-vips" => {
                 let Some(since_us) = self.flushing_us.remove(&id) else { return };
                 let flush_ms = (now_us - since_us) / 1_000;
-                let (lacking, over) = self.lacks(id, flush_ms + BEGIN_MS);
-                self.marks.reach(Mark::LackedNothing, over);
-                if let Some((flow, what)) = lacking {
+                let (lacking, ended) = self.find_missing_session(id, flush_ms + BEGIN_MS);
+                self.coverage.reach(CoveragePoint::LackedOnlyEndedSessions, ended);
+                if let Some((flow, description)) = lacking {
                     self.violate(
                         Rule::Ready,
-                        format!("director {id} announces VIPs: {what}"),
+                        format!("director {id} announces VIPs: {description}"),
                         flow,
                     );
                 }
@@ -47,19 +47,19 @@ impl World {
     }
 
     /// Checks the metric with which the router has learned a director's VIP against the director's stage.
-    pub(super) fn judge_attraction(&mut self, id: u32, metric: Option<u32>, stage: &Stage) {
+    pub(super) fn check_announcement(&mut self, id: u32, metric: Option<u32>, stage: &Stage) {
         if attracts(metric) && !may_attract(stage) {
-            let what = format!(
+            let description = format!(
                 "director {id} announces the VIP with the best metric in stage {}",
-                stage.word()
+                stage.name()
             );
-            self.violate(Rule::Ready, what, None);
+            self.violate(Rule::Ready, description, None);
         }
     }
 
     /// Finds an open session, older than `older_ms`, that another serving director has and this one lacks. Also
     /// returns the number of such sessions whose connections have ended.
-    fn lacks(&self, id: u32, older_ms: u64) -> (Option<(Option<u64>, String)>, u64) {
+    fn find_missing_session(&self, id: u32, older_ms: u64) -> (Option<(Option<u64>, String)>, u64) {
         let now_us = self.queue.now_us();
         let Some(joiner) = self.directors[id as usize - 1].process.as_deref() else {
             return (None, 0);
@@ -67,49 +67,49 @@ impl World {
         let (table, members) = (&joiner.table, &joiner.cluster().members);
         // A record may outlive its connection. That is harmless, because its client sends no more packets.
         let used = self.hosts.sockets();
-        let (mut lacking, mut over) = (None, 0);
-        for other in self.directors.iter().filter(|d| d.id != id && d.runs()) {
+        let (mut lacking, mut ended) = (None, 0);
+        for other in self.directors.iter().filter(|d| d.id != id && d.is_running()) {
             let Some(process) = other.process.as_deref() else { continue };
             // Skip a director that is cut off. It cannot be queried, so its flush is not awaited.
             let down = members.get(&DirectorId(other.id)).is_none_or(|m| m.down);
-            if !process.serves() || other.cut_since.is_some() || down {
+            if !process.is_serving() || other.cut_since.is_some() || down {
                 continue;
             }
             process.table.for_each(other.clock.local_us(now_us) / 1_000, |record, _| {
                 let open = record.flags.established() && !record.flags.closing();
                 // A session that has been idle for half its timeout may be expiring.
-                let lives = record.idle_ms() < record.idle_limit_ms() / 2;
+                let is_fresh = record.idle_ms() < record.idle_limit_ms() / 2;
                 let client = record.key.source();
-                let flow = way::number(client);
-                let known = || !matches!(table.find(&record.key), Known::Nobody);
+                let flow = forwarding::encode_socket(client);
+                let known = || !matches!(table.find(&record.key), SessionLookup::NotFound);
                 if open
-                    && lives
+                    && is_fresh
                     && u64::from(record.created_age_ms) > older_ms
                     && record.owner.0 == other.id
                     && lacking.is_none()
-                    && !self.excuses.has(flow)
+                    && !self.losses.is_permitted(flow)
                     && !known()
                 {
                     if !used.contains(&client) {
-                        over += 1;
+                        ended += 1;
                         return;
                     }
-                    let what = format!(
+                    let description = format!(
                         "it lacks a session that director {} has: {} (age {} ms)",
                         other.id, record.key, record.created_age_ms
                     );
-                    lacking = Some((Some(flow), what));
+                    lacking = Some((Some(flow), description));
                 }
             });
         }
-        (lacking, over)
+        (lacking, ended)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_node::announce::wish::METRIC_WORSE;
+    use holdfast_node::announce::desired::METRIC_WORSE;
 
     #[test]
     fn director_may_attract_only_after_flush_and_lips() {

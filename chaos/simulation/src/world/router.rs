@@ -31,7 +31,7 @@ impl Router {
     }
 
     /// Changes the hash seed, which moves many flows.
-    pub fn reshuffle(&mut self) {
+    pub fn rehash(&mut self) {
         self.hash_seed = mix(self.hash_seed.wrapping_add(1));
     }
 
@@ -49,10 +49,10 @@ impl Router {
         self.announced.iter().filter(move |(_, routes)| is_best(routes)).map(|(id, _)| *id)
     }
 
-    /// The director for a reply that is addressed to a client. Each address in `ways` is a next hop while some
+    /// The director for a reply that is addressed to a client. Each address in `next_hops` is a next hop while some
     /// director announces it.
-    pub fn path_over(&self, ways: &[IpAddr], flow: u64) -> Option<u32> {
-        let open = || ways.iter().filter(|way| self.best(**way).next().is_some());
+    pub fn path_via(&self, next_hops: &[IpAddr], flow: u64) -> Option<u32> {
+        let open = || next_hops.iter().filter(|hop| self.best(**hop).next().is_some());
         let index = (flow >> 32).checked_rem(open().count() as u64)?;
         self.path(*open().nth(index as usize)?, flow)
     }

@@ -18,15 +18,15 @@ pub enum Rule {
     /// Rule 5: forwarding does not depend on a leader.
     WithoutLeader,
     /// Rule 6: a dropped packet is counted under exactly one reason.
-    Counted,
+    DropCounted,
     /// Rule 7: a director that is not ready does not attract traffic.
     Ready,
     /// Rule 11: a live connection is never reset.
     NoReset,
     /// Tier 2, guaranteed: a session older than `replicate-after` is in the store.
-    Long,
+    LongSessionSurvives,
     /// Tier 1, best effort: young sessions are registered with witnesses.
-    Young,
+    YoungSessionSurvives,
     /// After all clients have left, nothing remains.
     Conservation,
     /// When faults have healed, everything converges.
@@ -44,8 +44,8 @@ const LOST_ENTRIES: [&str; 2] = ["has acknowledged entry", "conflict with commit
 impl Rule {
     /// The rule that a panic with this message violates. That is normally `NoPanic`, but Raft panics when acknowledged
     /// entries are lost.
-    pub fn of_panic(words: &str) -> Rule {
-        match LOST_ENTRIES.iter().any(|lost| words.contains(lost)) {
+    pub fn from_panic(message: &str) -> Rule {
+        match LOST_ENTRIES.iter().any(|lost| message.contains(lost)) {
             true => Rule::Acknowledged,
             false => Rule::NoPanic,
         }
@@ -61,11 +61,11 @@ impl fmt::Display for Rule {
                 "rule 3: an acknowledged session survives the failure of a minority"
             }
             Rule::WithoutLeader => "rule 5: forwarding does not depend on a leader",
-            Rule::Counted => "rule 6: a dropped packet is counted under exactly one reason",
+            Rule::DropCounted => "rule 6: a dropped packet is counted under exactly one reason",
             Rule::Ready => "rule 7: a director that is not ready does not attract traffic",
             Rule::NoReset => "rule 11: a live connection is never reset",
-            Rule::Long => "tier 2: a long session survives its director",
-            Rule::Young => "tier 1: a young session survives its director",
+            Rule::LongSessionSurvives => "tier 2: a long session survives its director",
+            Rule::YoungSessionSurvives => "tier 1: a young session survives its director",
             Rule::Conservation => "conservation: no state remains after all clients have left",
             Rule::Liveness => "liveness: when faults have healed, everything converges",
             Rule::Readable => {
@@ -84,37 +84,37 @@ pub struct Violation {
     /// The broken rule.
     pub rule: Rule,
     /// A description of the violation.
-    pub what: String,
+    pub description: String,
     /// The affected client socket, as an integer.
     pub flow: Option<u64>,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:.6} s: {}: {}", self.at_us as f64 / 1e6, self.rule, self.what)
+        write!(f, "{:.6} s: {}: {}", self.at_us as f64 / 1e6, self.rule, self.description)
     }
 }
 
 impl World {
     /// Records a violation.
-    pub(super) fn violate(&mut self, rule: Rule, what: String, flow: Option<FlowId>) {
+    pub(super) fn violate(&mut self, rule: Rule, description: String, flow: Option<FlowId>) {
         let at_us = self.queue.now_us();
-        self.violations.push(Violation { at_us, rule, what, flow });
+        self.violations.push(Violation { at_us, rule, description, flow });
     }
 
     /// Records a panic as a violation, attributed to the flow with the latest event.
-    pub fn panicked(&mut self, what: String) {
-        let lost = |d: &Director| d.disks.identity.borrow().forgot;
-        let forgetful: Vec<u32> = self.directors.iter().filter(|d| lost(d)).map(|d| d.id).collect();
-        let rule = Rule::of_panic(&what);
-        let what = match rule == Rule::Acknowledged && !forgetful.is_empty() {
+    pub fn panicked(&mut self, description: String) {
+        let lost = |d: &Director| d.disks.identity.borrow().lost_data;
+        let wiped: Vec<u32> = self.directors.iter().filter(|d| lost(d)).map(|d| d.id).collect();
+        let rule = Rule::from_panic(&description);
+        let description = match rule == Rule::Acknowledged && !wiped.is_empty() {
             true => format!(
-                "acknowledged entries are lost (directors {forgetful:?} have lost their sessions and kept their \
-                 replica IDs): {what}"
+                "acknowledged entries are lost (directors {wiped:?} have lost their sessions and kept their \
+                 replica IDs): {description}"
             ),
-            false => what,
+            false => description,
         };
-        self.violate(rule, what, self.trace.latest());
+        self.violate(rule, description, self.trace.latest());
     }
 }
 
@@ -126,9 +126,9 @@ mod tests {
     fn lost_acknowledged_entry_panic_maps_to_rule_3() {
         let lost = "the disk has lost synced writes: this replica has acknowledged entry 37, but its log \
                     ends at 0";
-        assert_eq!(Rule::of_panic(lost), Rule::Acknowledged);
+        assert_eq!(Rule::from_panic(lost), Rule::Acknowledged);
         let other = "entry 7 conflict with committed entry";
-        assert_eq!(Rule::of_panic(other), Rule::Acknowledged);
-        assert_eq!(Rule::of_panic("index out of bounds"), Rule::NoPanic);
+        assert_eq!(Rule::from_panic(other), Rule::Acknowledged);
+        assert_eq!(Rule::from_panic("index out of bounds"), Rule::NoPanic);
     }
 }

@@ -5,10 +5,10 @@ use std::fmt::Write;
 use std::hash::{Hash, Hasher};
 
 /// Number of events that are kept per flow.
-const OF_A_FLOW: usize = 60;
+const MAX_FLOW_EVENTS: usize = 60;
 
 /// Number of events that are kept that belong to no flow.
-const OF_ALL: usize = 200;
+const MAX_GLOBAL_EVENTS: usize = 200;
 
 /// A client socket, encoded as an integer.
 pub type FlowId = u64;
@@ -19,9 +19,9 @@ pub trait Note: Hash + std::fmt::Display {}
 impl<T: Hash + std::fmt::Display> Note for T {}
 
 /// A hash that is the same on every platform (FNV-1a over 64-bit words).
-struct Running(u64);
+struct StableHasher(u64);
 
-impl Hasher for Running {
+impl Hasher for StableHasher {
     fn finish(&self) -> u64 {
         self.0
     }
@@ -57,30 +57,30 @@ impl Hasher for Running {
 
 /// The trace of a run.
 pub struct Trace<N> {
-    hash: Running,
+    hash: StableHasher,
     events: u64,
     flows: BTreeMap<FlowId, VecDeque<(u64, N)>>,
     watched: Option<FlowId>,
     /// The flow of the last event that belonged to a flow.
     latest: Option<FlowId>,
-    all: VecDeque<(u64, N)>,
+    global: VecDeque<(u64, N)>,
 }
 
 impl<N> Default for Trace<N> {
     fn default() -> Trace<N> {
         Trace {
-            hash: Running(0xcbf2_9ce4_8422_2325),
+            hash: StableHasher(0xcbf2_9ce4_8422_2325),
             events: 0,
             flows: BTreeMap::new(),
             watched: None,
             latest: None,
-            all: VecDeque::new(),
+            global: VecDeque::new(),
         }
     }
 }
 
-fn keep<N>(ring: &mut VecDeque<(u64, N)>, most: usize, event: (u64, N)) {
-    if ring.len() == most {
+fn push_bounded<N>(ring: &mut VecDeque<(u64, N)>, limit: usize, event: (u64, N)) {
+    if ring.len() == limit {
         ring.pop_front();
     }
     ring.push_back(event);
@@ -93,7 +93,7 @@ impl<N: Note> Trace<N> {
     }
 
     /// Adds a note to the trace of the watched flow. It affects neither the hash nor the event count.
-    pub fn remark(&mut self, now_us: u64, flow: FlowId, note: N) {
+    pub fn annotate(&mut self, now_us: u64, flow: FlowId, note: N) {
         self.flows.entry(flow).or_default().push_back((now_us, note));
     }
 
@@ -105,12 +105,12 @@ impl<N: Note> Trace<N> {
         self.latest = flow.or(self.latest);
         match flow {
             Some(flow) => {
-                let most = if self.watched == Some(flow) { usize::MAX } else { OF_A_FLOW };
-                keep(self.flows.entry(flow).or_default(), most, (now_us, note));
+                let limit = if self.watched == Some(flow) { usize::MAX } else { MAX_FLOW_EVENTS };
+                push_bounded(self.flows.entry(flow).or_default(), limit, (now_us, note));
             }
             None => {
-                let most = if self.watched.is_some() { usize::MAX } else { OF_ALL };
-                keep(&mut self.all, most, (now_us, note));
+                let limit = if self.watched.is_some() { usize::MAX } else { MAX_GLOBAL_EVENTS };
+                push_bounded(&mut self.global, limit, (now_us, note));
             }
         }
     }
@@ -126,18 +126,18 @@ impl<N: Note> Trace<N> {
     }
 
     /// Formats the last events of a flow, merged with the global events.
-    pub fn words(&self, flow: Option<FlowId>) -> String {
+    pub fn format(&self, flow: Option<FlowId>) -> String {
         let own = flow.and_then(|flow| self.flows.get(&flow)).into_iter().flatten();
         let from_us = own.clone().next().map_or(0, |(at, _)| *at);
         let mut events: Vec<_> =
-            own.chain(self.all.iter().filter(|(at, _)| *at >= from_us)).collect();
+            own.chain(self.global.iter().filter(|(at, _)| *at >= from_us)).collect();
         events.sort_by_key(|(at, _)| *at);
-        let mut words = String::new();
+        let mut text = String::new();
         for (at_us, note) in events {
             // Writing to a string does not fail.
-            let _ = writeln!(words, "  {:>12.6} s  {note}", *at_us as f64 / 1e6);
+            let _ = writeln!(text, "  {:>12.6} s  {note}", *at_us as f64 / 1e6);
         }
-        words
+        text
     }
 }
 
@@ -164,9 +164,9 @@ mod tests {
         trace.note(2, Some(7), "first");
         trace.note(3, Some(8), "of another");
         trace.note(4, None, "fault");
-        let words = trace.words(Some(7));
-        assert!(words.contains("first") && words.contains("fault"));
-        assert!(!words.contains("another") && !words.contains("long ago"));
+        let text = trace.format(Some(7));
+        assert!(text.contains("first") && text.contains("fault"));
+        assert!(!text.contains("another") && !text.contains("long ago"));
         assert_eq!(trace.latest(), Some(8));
     }
 }

@@ -1,12 +1,12 @@
 //! Traces how each director's record of one watched session changes.
 
 use super::World;
-use super::happening::Happening;
-use crate::plan::way;
+use super::trace_event::TraceEvent;
+use crate::plan::forwarding;
 
 impl World {
     /// Adds a director's record of the watched session to the trace if it has changed.
-    pub(super) fn look_at_watched(&mut self, id: u32) {
+    pub(super) fn trace_watched(&mut self, id: u32) {
         let Some(flow) = self.plan.watch else { return };
         let now_us = self.queue.now_us();
         let director = &self.directors[id as usize - 1];
@@ -14,7 +14,7 @@ impl World {
         let Some(process) = &director.process else { return };
         let mut known = Vec::new();
         process.table.for_each(now_ms, |record, acknowledged| {
-            if way::number(record.key.source()) == flow {
+            if forwarding::encode_socket(record.key.source()) == flow {
                 let stored = if acknowledged { ", stored" } else { "" };
                 known.push(format!(
                     "{} created by {}, counter {} ({:?}, owner {}{stored})",
@@ -26,13 +26,13 @@ impl World {
                 ));
             }
         });
-        let words = match known.is_empty() {
+        let text = match known.is_empty() {
             true => "none".to_owned(),
             false => known.join("; "),
         };
-        let before = self.watched.insert(id, words.clone());
-        if before.is_some_and(|before| before != words) {
-            self.trace.remark(now_us, flow, Happening::Knows(id, words));
+        let before = self.watched.insert(id, text.clone());
+        if before.is_some_and(|before| before != text) {
+            self.trace.annotate(now_us, flow, TraceEvent::RecordChanged(id, text));
         }
     }
 }

@@ -15,30 +15,30 @@ use crate::endpoint::segment::{Flags, Segment};
 use crate::rng::mix;
 
 /// Identifies a backend's connection: the client's initial sequence number, the backend, and the director's socket.
-type Place = (u32, u32, u64);
+type ConnectionKey = (u32, u32, u64);
 
 /// The connection of each client socket that is allowed to wrap.
 pub(super) struct Wraps {
     seed: u64,
-    places: BTreeMap<FlowId, Place>,
+    keys: BTreeMap<FlowId, ConnectionKey>,
 }
 
 impl Wraps {
     pub(super) fn new(seed: u64) -> Wraps {
-        Wraps { seed, places: BTreeMap::new() }
+        Wraps { seed, keys: BTreeMap::new() }
     }
 
     /// Whether a connection of this client socket may wrap. Until one is chosen, each opening has an even chance, so
     /// it need not be the first on its port. Repeated calls give the same answer.
-    fn may(&mut self, flow: FlowId, place: Place) -> bool {
-        if let Some(wraps) = self.places.get(&flow) {
-            return *wraps == place;
+    fn may_wrap(&mut self, flow: FlowId, key: ConnectionKey) -> bool {
+        if let Some(wraps) = self.keys.get(&flow) {
+            return *wraps == key;
         }
-        let may = mix(self.seed ^ mix(flow ^ u64::from(place.0) << 32)).is_multiple_of(2);
-        if may {
-            self.places.insert(flow, place);
+        let may_wrap = mix(self.seed ^ mix(flow ^ u64::from(key.0) << 32)).is_multiple_of(2);
+        if may_wrap {
+            self.keys.insert(flow, key);
         }
-        may
+        may_wrap
     }
 }
 
@@ -55,7 +55,7 @@ impl World {
         else {
             return false;
         };
-        self.hosts.wraps.may(flow, (isn, backend, frame::socket_number(&director)))
+        self.hosts.wraps.may_wrap(flow, (isn, backend, frame::encode_socket(&director)))
     }
 }
 
@@ -68,13 +68,13 @@ mod tests {
         let mut wraps = Wraps::new(7);
         let (mut first, mut any) = (0, 0);
         for flow in 0..400 {
-            let places = [(1, 1, 9), (1, 2, 9), (1, 1, 8), (50_000, 1, 9), (90_000, 3, 9)];
-            let may = places.map(|place| wraps.may(flow, place));
-            assert_eq!(may, places.map(|place| wraps.may(flow, place)), "repeated calls agree");
-            assert!(may.iter().filter(|may| **may).count() <= 1, "{may:?}");
-            first += u32::from(may[0]);
-            any += u32::from(may.contains(&true));
-            assert!(!may[1] && !may[2], "duplicates of the first opening must not wrap");
+            let keys = [(1, 1, 9), (1, 2, 9), (1, 1, 8), (50_000, 1, 9), (90_000, 3, 9)];
+            let may_wrap = keys.map(|key| wraps.may_wrap(flow, key));
+            assert_eq!(may_wrap, keys.map(|key| wraps.may_wrap(flow, key)), "repeated calls agree");
+            assert!(may_wrap.iter().filter(|may_wrap| **may_wrap).count() <= 1, "{may_wrap:?}");
+            first += u32::from(may_wrap[0]);
+            any += u32::from(may_wrap.contains(&true));
+            assert!(!may_wrap[1] && !may_wrap[2], "duplicates of the first opening must not wrap");
         }
         assert!((150..250).contains(&first) && (320..380).contains(&any), "{first} {any}");
     }

@@ -1,9 +1,9 @@
 //! Tests the simulation itself: runs are deterministic, runs without faults lose nothing, and deliberate defects are
 //! detected and attributed to the right rule.
 
-use holdfast_simulation::plan::{Fault, Plan, Planned, Stream, Without};
+use holdfast_simulation::plan::{Fault, Plan, PlannedFault, Stream, Without};
 use holdfast_simulation::run;
-use holdfast_simulation::world::marks::Mark;
+use holdfast_simulation::world::coverage::CoveragePoint;
 use holdfast_simulation::world::rules::Rule;
 
 const S: u64 = 1_000_000;
@@ -20,7 +20,7 @@ fn same_seed_gives_same_trace() {
 #[test]
 fn run_without_faults_loses_nothing() {
     for seed in 1..=8 {
-        let outcome = run::plan(Plan::fair(seed));
+        let outcome = run::plan(Plan::fault_free(seed));
         assert!(outcome.violation.is_none(), "{}", outcome.report());
         assert!(outcome.connections.1 > 30, "{}", outcome.report());
     }
@@ -31,15 +31,15 @@ fn upgrade_loses_nothing_and_raises_format() {
     for seed in 1..=4 {
         let outcome = run::plan(Plan::upgraded(seed));
         assert!(outcome.violation.is_none(), "{}", outcome.report());
-        assert_eq!(outcome.marks.count(Mark::NewFormat), 1);
+        assert_eq!(outcome.coverage.count(CoveragePoint::NewFormat), 1);
     }
 }
 
 /// Kills a director in a run without other faults, and returns the broken rule, if any.
-fn death(seed: u64, without: Option<Without>) -> Option<Rule> {
+fn rule_broken_by_kill(seed: u64, without: Option<Without>) -> Option<Rule> {
     let (at_us, until_us) = (20 * S, 25 * S);
-    let faults = vec![Planned { at_us, until_us, fault: Fault::Kill(1) }];
-    let outcome = run::plan(Plan { faults, without, ..Plan::fair(seed) });
+    let faults = vec![PlannedFault { at_us, until_us, fault: Fault::Kill(1) }];
+    let outcome = run::plan(Plan { faults, without, ..Plan::fault_free(seed) });
     outcome.violation.map(|violation| violation.rule)
 }
 
@@ -48,17 +48,21 @@ fn death(seed: u64, without: Option<Without>) -> Option<Rule> {
 #[test]
 fn director_rejoins_after_full_or_failed_disk() {
     let (at_us, until_us) = (20 * S, 25 * S);
-    for (fault, mark, other) in [
-        (Fault::FullDisk(1), Mark::DiskFull, Mark::WriteFailed),
-        (Fault::FailedWrite(1), Mark::WriteFailed, Mark::DiskFull),
+    for (fault, point, other) in [
+        (Fault::FullDisk(1), CoveragePoint::DiskFull, CoveragePoint::WriteFailed),
+        (Fault::FailedWrite(1), CoveragePoint::WriteFailed, CoveragePoint::DiskFull),
     ] {
         // Use at least three directors, because one survivor of two has no majority.
-        let fair = (1..).map(Plan::fair).filter(|plan| plan.directors > 2);
+        let fair = (1..).map(Plan::fault_free).filter(|plan| plan.directors > 2);
         for plan in fair.take(3) {
-            let faults = vec![Planned { at_us, until_us, fault: fault.clone() }];
+            let faults = vec![PlannedFault { at_us, until_us, fault: fault.clone() }];
             let outcome = run::plan(Plan { faults, ..plan });
             assert!(outcome.violation.is_none(), "{}", outcome.report());
-            assert_eq!((outcome.marks.count(mark), outcome.marks.count(other)), (1, 0), "{fault}");
+            assert_eq!(
+                (outcome.coverage.count(point), outcome.coverage.count(other)),
+                (1, 0),
+                "{fault}"
+            );
         }
     }
 }
@@ -67,53 +71,63 @@ fn director_rejoins_after_full_or_failed_disk() {
 /// any session that is lost anyway is detected.
 #[test]
 fn without_replication_dead_director_cannot_rejoin() {
-    let broken: Vec<_> = (1..=4).map(|seed| death(seed, Some(Without::Replication))).collect();
-    let named =
-        |rule: &Option<Rule>| matches!(rule, Some(Rule::Long | Rule::Liveness | Rule::Ready));
+    let broken: Vec<_> =
+        (1..=4).map(|seed| rule_broken_by_kill(seed, Some(Without::Replication))).collect();
+    let named = |rule: &Option<Rule>| {
+        matches!(rule, Some(Rule::LongSessionSurvives | Rule::Liveness | Rule::Ready))
+    };
     assert!(broken.iter().all(named), "{broken:?}");
 }
 
 /// Injects only these faults into clusters of at least three directors. Asserts that no rule is broken and that the
 /// coverage point is reached.
 #[track_caller]
-fn costs_nobody(lasts_us: u64, mark: Option<Mark>, faults: impl Fn(&Plan) -> Vec<Fault>) {
-    let fair = (1..).map(Plan::fair).filter(|plan| plan.directors > 2);
+fn assert_no_loss(
+    duration_us: u64,
+    point: Option<CoveragePoint>,
+    faults: impl Fn(&Plan) -> Vec<Fault>,
+) {
+    let fair = (1..).map(Plan::fault_free).filter(|plan| plan.directors > 2);
     let mut reached = 0;
     for plan in fair.take(4) {
-        let planned = |fault| Planned { at_us: 12 * S, until_us: 12 * S + lasts_us, fault };
+        let planned = |fault| PlannedFault { at_us: 12 * S, until_us: 12 * S + duration_us, fault };
         let faults = faults(&plan).into_iter().map(planned).collect();
         let outcome = run::plan(Plan { faults, ..plan });
         assert!(outcome.violation.is_none(), "{}", outcome.report());
-        reached += mark.map_or(1, |mark| outcome.marks.count(mark));
+        reached += point.map_or(1, |point| outcome.coverage.count(point));
     }
-    assert!(reached > 0, "{mark:?}");
+    assert!(reached > 0, "{point:?}");
 }
 
 #[test]
 fn cut_pair_is_not_declared_down() {
-    costs_nobody(10 * S, Some(Mark::HeardByOthers), |_| vec![Fault::Cut(1, 2)]);
+    assert_no_loss(10 * S, Some(CoveragePoint::CutPairStayedUp), |_| vec![Fault::CutLink(1, 2)]);
 }
 
 #[test]
 fn partitioned_groups_reunite() {
-    costs_nobody(10 * S, Some(Mark::HomeChange), |plan| {
+    assert_no_loss(10 * S, Some(CoveragePoint::WitnessChange), |plan| {
         vec![Fault::Partition((1..=plan.directors / 2).collect())]
     });
 }
 
 #[test]
 fn degraded_peer_network_loses_no_connection() {
-    costs_nobody(15 * S, Some(Mark::Overtaken), |_| {
-        vec![Fault::BadPeers { of: None, lost: 300_000, late: 300_000, late_us: 60_000 }]
+    assert_no_loss(15 * S, Some(CoveragePoint::MessageReordered), |_| {
+        vec![Fault::DegradedPeerNetwork { of: None, lost: 300_000, late: 300_000, late_us: 60_000 }]
     });
     for stream in [Stream::Control, Stream::Log] {
-        costs_nobody(4 * S, Some(Mark::StreamWaited), |_| vec![Fault::StallStream(1, 2, stream)]);
+        assert_no_loss(4 * S, Some(CoveragePoint::StreamDelayed), |_| {
+            vec![Fault::StallStream(1, 2, stream)]
+        });
     }
 }
 
 /// A leader waits five seconds for its disk.
 #[test]
 fn long_disk_stall_loses_no_connection() {
-    costs_nobody(12 * S, Some(Mark::HandedOver), |_| vec![Fault::StallDisk(1)]);
-    costs_nobody(12 * S, None, |plan| (1..=plan.directors).map(Fault::StallDisk).collect());
+    assert_no_loss(12 * S, Some(CoveragePoint::LeadershipTransferred), |_| {
+        vec![Fault::StallDisk(1)]
+    });
+    assert_no_loss(12 * S, None, |plan| (1..=plan.directors).map(Fault::StallDisk).collect());
 }

@@ -12,7 +12,7 @@ const SEEDS: u64 = 20;
 
 /// The runs of seeds 1 to `seeds` that broke a rule.
 fn failures(seeds: u64, plan: impl Fn(u64) -> Plan) -> Vec<Outcome> {
-    let outcomes = (1..=seeds).map(|seed| run::briefly(plan(seed)));
+    let outcomes = (1..=seeds).map(|seed| run::until_clients_leave(plan(seed)));
     outcomes.filter(|outcome| outcome.violation.is_some()).collect()
 }
 
@@ -48,7 +48,7 @@ fn without_flush_a_returning_director_lacks_sessions() {
 /// Director 2 forwards packets that it cannot report to the shard leaders, so the store expires live sessions.
 #[test]
 fn without_veto_live_connections_are_reset() {
-    control(Without::Veto, 50, &[Rule::NoReset], |seed| {
+    control(Without::ExpiryCancellation, 50, &[Rule::NoReset], |seed| {
         let plan = Plan::scheduled(seed, 2, 150, 2_000..16_000);
         Plan { idle_timeout_ms: 4_000, ..plan.during(4_000..15_000, Fault::OneWay(2, 1)) }
     });
@@ -56,7 +56,7 @@ fn without_veto_live_connections_are_reset() {
 
 #[test]
 fn without_duplicate_detection_a_split_syn_reaches_the_wrong_backend() {
-    control(Without::Twins, 75, &[Rule::OneBackend, Rule::NoReset], Plan::split_syns);
+    control(Without::DuplicateDetection, 75, &[Rule::OneBackend, Rule::NoReset], Plan::split_syns);
 }
 
 /// The client completes the newer of two sessions, and its ACK reaches a director that has neither.
@@ -69,7 +69,9 @@ fn without_ack_in_query_a_handshake_across_three_directors_times_out() {
 #[test]
 fn lossy_network_with_frequent_rehashing_loses_no_connection() {
     assert_none_fails(100, |seed| {
-        Plan::fair(seed).during(5_000..35_000, Fault::Loss(100_000)).reshuffling(5_000..35_000, 500)
+        Plan::fault_free(seed)
+            .during(5_000..35_000, Fault::Loss(100_000))
+            .rehashing(5_000..35_000, 500)
     });
 }
 
@@ -77,7 +79,7 @@ fn lossy_network_with_frequent_rehashing_loses_no_connection() {
 #[test]
 fn without_incarnations_a_reused_port_is_mistaken_for_its_last_use() {
     control(Without::Incarnations, 25, &[Rule::NoReset, Rule::WithoutLeader], |seed| {
-        Plan::scheduled(seed, 3, 300, 13_000..18_000).reshuffling(13_000..18_000, 250)
+        Plan::scheduled(seed, 3, 300, 13_000..18_000).rehashing(13_000..18_000, 250)
     });
 }
 
@@ -91,7 +93,7 @@ fn without_new_replica_ids_acknowledged_entries_are_lost() {
 
 #[test]
 fn without_witnesses_young_sessions_die_with_their_director() {
-    control(Without::Tier1, 75, &[Rule::Young], |seed| {
+    control(Without::Witnesses, 75, &[Rule::YoungSessionSurvives], |seed| {
         let plan =
             Plan::scheduled(seed, 3, 90, 13_000..17_000).during(16_000..17_000, Fault::Kill(1));
         Plan { replicate_after_ms: 20_000, ..plan }
@@ -101,7 +103,7 @@ fn without_witnesses_young_sessions_die_with_their_director() {
 /// Director 3 is upgraded last. Its restart ensures that an upgraded director leads meanwhile.
 #[test]
 fn without_format_check_older_members_receive_unreadable_frames() {
-    control(Without::Readers, 75, &[Rule::Readable], |seed| {
+    control(Without::FormatCheck, 75, &[Rule::Readable], |seed| {
         Plan::scheduled(seed, 3, 30, 2_000..22_000)
             .upgrading([3_000, 5_000, 20_000])
             .during(7_000..10_000, Fault::Kill(3))
@@ -113,15 +115,15 @@ fn without_format_check_older_members_receive_unreadable_frames() {
 #[test]
 fn session_that_stays_in_the_fast_lane_takes_its_successors_packets() {
     let plan = |seed| Plan::scheduled(seed, 3, 150, 2_000..8_000);
-    assert_none_fails(SEEDS, |seed| Plan { without: Some(Without::Numbers), ..plan(seed) });
+    assert_none_fails(SEEDS, |seed| Plan { without: Some(Without::SequenceCheck), ..plan(seed) });
     let rules = [Rule::WithoutLeader, Rule::NoReset, Rule::OneBackend];
-    control(Without::Leaving, 75, &rules, plan);
+    control(Without::FastLaneRemoval, 75, &rules, plan);
 }
 
 /// Half-open sessions live for 30 s here, and the flood fills their pool within seconds.
 #[test]
 fn without_eviction_a_syn_flood_keeps_clients_out() {
-    control(Without::GivingWay, 75, &[Rule::WithoutLeader, Rule::Liveness], |seed| {
+    control(Without::Eviction, 75, &[Rule::WithoutLeader, Rule::Liveness], |seed| {
         let plan =
             Plan::scheduled(seed, 2, 30, 2_000..7_000).during(3_000..7_000, Fault::Flood(1_000));
         Plan { idle_timeout_ms: 30_000, ..plan }
@@ -134,7 +136,7 @@ fn without_authority_an_uninformed_denial_resets_clients() {
     control(Without::Authority, 50, &[Rule::NoReset], |seed| {
         let plan = Plan::scheduled(seed, 3, 150, 2_000..12_000)
             .during(4_000..11_000, Fault::Partition(vec![1]))
-            .reshuffling(6_000..8_000, 1_000);
+            .rehashing(6_000..8_000, 1_000);
         Plan { resets_unknown: true, ..plan }
     });
 }

@@ -1,24 +1,24 @@
 //! Situations in which Holdfast, or one of the simulation's own checks, once failed.
 //!
 //! Every case runs with the fast lane on and off. No run may break a rule, and the runs together must reach the code
-//! path that the case is about (a [`Mark`], or a permitted loss), so a case that stops testing anything fails.
+//! path that the case is about (a [`CoveragePoint`], or a permitted loss), so a case that stops testing anything fails.
 //!
 //! Write new cases as explicit fault schedules, which run over consecutive seeds. The last few cases replay drawn
 //! seeds; replace such a seed with a schedule when it no longer reaches its path.
 
 use holdfast_schema::config::ClientAddress;
 use holdfast_simulation::plan::Fault::{self, Crash, Drain, Kill, Loss, Partition};
-use holdfast_simulation::plan::{PacketWeather, Plan, Stream};
+use holdfast_simulation::plan::{PacketConditions, Plan, Stream};
 use holdfast_simulation::run::{self, Outcome};
-use holdfast_simulation::world::excuses::Cause;
-use holdfast_simulation::world::marks::Mark;
+use holdfast_simulation::world::coverage::CoveragePoint;
+use holdfast_simulation::world::losses::Cause;
 
 /// Runs that broke no rule.
 struct Passed(Vec<Outcome>);
 
 impl Passed {
     #[track_caller]
-    fn of(plans: impl Iterator<Item = Plan>, run: fn(Plan) -> Outcome) -> Passed {
+    fn run_all(plans: impl Iterator<Item = Plan>, run: fn(Plan) -> Outcome) -> Passed {
         let mut outcomes = Vec::new();
         for plan in plans {
             for fast_lane in [false, true] {
@@ -31,18 +31,19 @@ impl Passed {
     }
 
     #[track_caller]
-    fn reach(&self, marks: &[Mark]) -> &Passed {
-        for mark in marks {
-            let runs = self.0.iter().filter(|outcome| outcome.marks.count(*mark) > 0).count();
-            println!("{mark:?}: {runs} of {} runs", self.0.len());
-            assert!(runs > 0, "no run reaches {mark:?}");
+    fn reach(&self, points: &[CoveragePoint]) -> &Passed {
+        for point in points {
+            let runs = self.0.iter().filter(|outcome| outcome.coverage.count(*point) > 0).count();
+            println!("{point:?}: {runs} of {} runs", self.0.len());
+            assert!(runs > 0, "no run reaches {point:?}");
         }
         self
     }
 
     #[track_caller]
     fn permit_loss(&self, cause: Cause) {
-        let runs = self.0.iter().filter(|outcome| outcome.excused.times(cause) > 0).count();
+        let runs =
+            self.0.iter().filter(|outcome| outcome.permitted_losses.total(cause) > 0).count();
         println!("{cause:?}: {runs} of {} runs", self.0.len());
         assert!(runs > 0, "no run has a loss with cause {cause:?}");
     }
@@ -51,7 +52,10 @@ impl Passed {
 /// Runs a schedule with seeds 1 to 4. A killed daemon loses its session table.
 #[track_caller]
 fn schedule(plan: impl Fn(u64) -> Plan) -> Passed {
-    Passed::of((1..=4).map(|seed| Plan { keeps_memory: false, ..plan(seed) }), run::briefly)
+    Passed::run_all(
+        (1..=4).map(|seed| Plan { keeps_memory: false, ..plan(seed) }),
+        run::until_clients_leave,
+    )
 }
 
 /// Replays drawn seeds with the settings that they were found with.
@@ -62,7 +66,7 @@ fn replay(draw: fn(u64) -> Plan, seeds: &[u64]) -> Passed {
         client_address: ClientAddress::None,
         ..draw(*seed)
     };
-    Passed::of(seeds.iter().map(plan), run::plan)
+    Passed::run_all(seeds.iter().map(plan), run::plan)
 }
 
 /// The record of a closed connection took the packets of the port's next connection, whose director had died.
@@ -75,7 +79,7 @@ fn reused_port_survives_the_death_of_its_director() {
             &Kill(1),
         )
     })
-    .reach(&[Mark::DeathAfterReuse]);
+    .reach(&[CoveragePoint::DeathAfterReuse]);
 }
 
 /// Directors that had missed the end of a connection forwarded the SYN, SYN-ACK or data of the port's next connection
@@ -87,19 +91,19 @@ fn stale_record_does_not_take_the_next_connection_of_its_port() {
             Plan::scheduled(seed, directors, 450, 13_000..17_000)
                 .during(14_000..17_000, Partition(vec![1]))
                 .during(13_000..17_000, Loss(100_000))
-                .reshuffling(13_000..17_000, 250)
+                .rehashing(13_000..17_000, 250)
         }
     };
     let mut passed = schedule(plan(2));
     passed.0.extend(schedule(plan(3)).0);
     passed.reach(&[
-        Mark::EarlierUse,
-        Mark::Refuted,
-        Mark::JustOver,
-        Mark::JustHalfOver,
-        Mark::SynByEarlierUse,
-        Mark::BegunOverOpen,
-        Mark::BegunOverClosed,
+        CoveragePoint::StaleOpenRecord,
+        CoveragePoint::StaleRecordRejected,
+        CoveragePoint::RecentlyClosedRecord,
+        CoveragePoint::RecentlyHalfClosedRecord,
+        CoveragePoint::SynViaStaleRecord,
+        CoveragePoint::SynAckOnOpenRecord,
+        CoveragePoint::SynAckOnClosedRecord,
     ]);
 }
 
@@ -107,7 +111,8 @@ fn stale_record_does_not_take_the_next_connection_of_its_port() {
 /// because it acknowledged more data than the half-open record had seen.
 #[test]
 fn ack_reaches_only_the_backend_that_the_client_chose() {
-    schedule(Plan::split_syns).reach(&[Mark::OtherTwin, Mark::FurtherOn]);
+    schedule(Plan::split_syns)
+        .reach(&[CoveragePoint::WrongDuplicate, CoveragePoint::HalfOpenRecordBehind]);
 }
 
 /// Directors of an older release ignore the ACK number in a query. A client whose session only they know can still time
@@ -117,9 +122,9 @@ fn split_syns_are_resolved_in_a_cluster_of_mixed_releases() {
     schedule(|seed| {
         Plan::split_syns(seed)
             .upgrading([500, 1_000, 1_500, 22_000, 24_000])
-            .reshuffling(15_500..22_000, 250)
+            .rehashing(15_500..22_000, 250)
     })
-    .reach(&[Mark::OtherTwin, Mark::NewFormat]);
+    .reach(&[CoveragePoint::WrongDuplicate, CoveragePoint::NewFormat]);
 }
 
 /// A session yielded to a duplicate that had expired, or was about to, and the client found neither.
@@ -128,10 +133,10 @@ fn session_does_not_yield_to_an_expiring_duplicate() {
     schedule(|seed| {
         let plan = Plan::scheduled(seed, 3, 240, 13_000..14_000)
             .during(13_000..17_500, Loss(500_000))
-            .reshuffling(13_000..19_000, 500);
+            .rehashing(13_000..19_000, 500);
         Plan { idle_timeout_ms: 4_000, reuses_ports: false, ..plan }
     })
-    .reach(&[Mark::ExpiredTwin]);
+    .reach(&[CoveragePoint::ExpiredDuplicate]);
 }
 
 /// A partitioned director expired a half-open session that was established elsewhere, and later lacked it.
@@ -143,20 +148,20 @@ fn partitioned_director_keeps_stored_half_open_sessions() {
             .during(4_000..13_000, Partition(vec![1]));
         Plan { idle_timeout_ms: 4_000, ..plan }
     })
-    .reach(&[Mark::HalfOpenKept]);
+    .reach(&[CoveragePoint::HalfOpenKept]);
 }
 
 /// The router moved a connection while its registration was on the way to the witnesses, and their denial reset it.
 #[test]
 fn denial_during_registration_resets_no_client() {
     schedule(|seed| {
-        let plan = Plan::scheduled(seed, 4, 150, 26_000..26_050).reshuffling(26_000..26_100, 1);
+        let plan = Plan::scheduled(seed, 4, 150, 26_000..26_050).rehashing(26_000..26_100, 1);
         let stall = |plan: Plan, to| {
             plan.during(26_000..26_090, Fault::StallStream(4, to, Stream::Control))
         };
         Plan { resets_unknown: true, reuses_ports: false, ..(1..=3).fold(plan, stall) }
     })
-    .reach(&[Mark::WentOnAfterDenial]);
+    .reach(&[CoveragePoint::ResumedAfterDenial]);
 }
 
 /// A director that was declared down was only partitioned, and the others denied its sessions with authority.
@@ -165,9 +170,9 @@ fn sessions_of_partitioned_director_are_not_denied() {
     schedule(|seed| {
         Plan::scheduled(seed, 3, 150, 13_000..30_000)
             .during(13_000..30_000, Partition(vec![1]))
-            .reshuffling(20_000..30_000, 300)
+            .rehashing(20_000..30_000, 300)
     })
-    .reach(&[Mark::DownNotDenied]);
+    .reach(&[CoveragePoint::DownNotDenied]);
 }
 
 /// A session had expired on one side of a partition. The backend answered its probe first and was reset, although the
@@ -177,10 +182,10 @@ fn expired_connection_ends_only_when_both_ends_are_idle() {
     schedule(|seed| {
         let plan = Plan::scheduled(seed, 2, 150, 2_000..24_000)
             .during(4_000..23_000, Partition(vec![2]))
-            .during(8_000..8_000, Fault::Reshuffle);
+            .during(8_000..8_000, Fault::Rehash);
         Plan { idle_timeout_ms: 4_000, resets_unknown: true, ..plan }
     })
-    .reach(&[Mark::WentOnAfterRest, Mark::BackendResetInPlace]);
+    .reach(&[CoveragePoint::ResumedAfterIdleProbe, CoveragePoint::BackendResetInPlace]);
 }
 
 /// An owner died before it had reported a session's last packet, and the store expired the session too early.
@@ -194,7 +199,7 @@ fn packets_seen_just_before_a_death_keep_the_session_alive() {
         );
         Plan { idle_timeout_ms: 4_000, ..plan }
     })
-    .reach(&[Mark::LastNewsDied]);
+    .reach(&[CoveragePoint::UnreportedActivityLost]);
 }
 
 /// A director restarted during its previous planned change, and mistook that change's flush for its own.
@@ -204,7 +209,7 @@ fn quickly_restarted_director_waits_for_its_own_flush() {
         let plan = Plan::scheduled(seed, 3, 90, 2_000..10_000).during(3_000..8_000, Kill(2));
         Plan { replicate_after_ms: 20_000, ..plan }
     })
-    .reach(&[Mark::StartInPlannedChange]);
+    .reach(&[CoveragePoint::StartInPlannedChange]);
 }
 
 /// A director that restarted without a quorum reused local ports of connections that its backends still had.
@@ -215,7 +220,7 @@ fn unrecorded_start_avoids_the_ports_of_the_previous_start() {
             .during(4_000..19_000, Kill(1))
             .during(6_000..6_300, Kill(2))
     })
-    .reach(&[Mark::OpenedUnannounced]);
+    .reach(&[CoveragePoint::OpenedBeforeStartRecorded]);
 }
 
 /// The only voter of a shard lost its disk. The shard was never re-created, so no director could serve again and new
@@ -226,9 +231,9 @@ fn shard_that_lost_its_only_voter_is_recreated() {
         let plan = Plan::scheduled(seed, 2, 150, 4_000..12_000)
             .during(5_000..11_000, Partition(vec![1]))
             .during(8_000..10_000, Crash(1));
-        Plan { udp_asks: true, ..plan }
+        Plan { udp_queries: true, ..plan }
     })
-    .reach(&[Mark::FormedAnew]);
+    .reach(&[CoveragePoint::ShardRecreated]);
 }
 
 /// One director could not be queried, but still counted as up. New UDP flows waited for its answer and timed out.
@@ -237,9 +242,9 @@ fn new_udp_flows_are_served_when_queries_time_out() {
     let passed = schedule(|seed| {
         let plan =
             Plan::scheduled(seed, 3, 90, 2_000..40_000).during(4_000..40_000, Fault::OneWay(1, 3));
-        Plan { udp_asks: true, ..plan }
+        Plan { udp_queries: true, ..plan }
     });
-    passed.reach(&[Mark::AuthorityWithheld]);
+    passed.reach(&[CoveragePoint::AuthorityWithheld]);
 }
 
 /// A start that failed on a full disk was not retried.
@@ -250,7 +255,7 @@ fn start_on_a_full_disk_is_retried() {
             .during(4_000..6_000, Kill(1))
             .during(5_000..9_000, Fault::FullDisk(1))
     })
-    .reach(&[Mark::StartHindered]);
+    .reach(&[CoveragePoint::StartOnFullDisk]);
 }
 
 /// A partitioned director died with the record of a connection that had ended. The simulation reported a lost session.
@@ -262,7 +267,7 @@ fn record_that_outlives_its_connection_is_not_a_loss() {
             .during(14_900..16_000, Kill(1));
         Plan { idle_timeout_ms: 30_000, ..plan }
     })
-    .reach(&[Mark::RecordOutlived]);
+    .reach(&[CoveragePoint::RecordOutlived]);
 }
 
 /// The owner died and the quorum was lost. Then the witness died, before it could hand the session over.
@@ -275,7 +280,7 @@ fn session_may_die_with_its_last_witness() {
             .during(17_000..19_000, Kill(2));
         Plan { replicate_after_ms: 20_000, ..plan }
     })
-    .reach(&[Mark::LastHomeDied])
+    .reach(&[CoveragePoint::LastWitnessDied])
     .permit_loss(Cause::Orphaned);
 }
 
@@ -287,7 +292,7 @@ fn sessions_on_a_failed_disk_alone_may_be_lost() {
             .during(5_000..11_000, Partition(vec![1]))
             .during(5_000..10_000, Fault::FailedWrite(1))
     })
-    .reach(&[Mark::WriteFailed])
+    .reach(&[CoveragePoint::WriteFailed])
     .permit_loss(Cause::Orphaned);
 }
 
@@ -307,8 +312,8 @@ fn sessions_opened_in_a_partition_may_die_with_their_director() {
 fn connection_may_die_with_its_director_before_registration() {
     schedule(|seed| {
         let plan = Plan::scheduled(seed, 3, 150, 14_000..14_008).during(14_005..14_008, Kill(1));
-        let weather = PacketWeather { least_us: 20, most_us: 40, ..plan.weather };
-        Plan { weather, reuses_ports: false, ..plan }
+        let conditions = PacketConditions { min_us: 20, max_us: 40, ..plan.conditions };
+        Plan { conditions, reuses_ports: false, ..plan }
     })
     .permit_loss(Cause::Orphaned);
 }
@@ -324,7 +329,7 @@ fn young_sessions_have_no_witness_while_the_log_stalls() {
             .during(18_000..19_000, Kill(1));
         Plan { replicate_after_ms: 20_000, ..plan }
     })
-    .reach(&[Mark::HomesDeaf]);
+    .reach(&[CoveragePoint::WitnessesStalled]);
 }
 
 /// No director announced the VIP for a whole idle timeout. The simulation did not permit the expiry.
@@ -337,24 +342,26 @@ fn session_may_expire_while_no_director_serves() {
             .during(10_000..22_000, Kill(3));
         Plan { idle_timeout_ms: 4_000, ..plan }
     })
-    .reach(&[Mark::ExpiredUnheard]);
+    .reach(&[CoveragePoint::ExpiredUnserved]);
 }
 
 /// A backend reset a connection that its client had given up. The simulation blamed the port's next connection.
 #[test]
 fn permitted_loss_may_reach_the_backend_late() {
-    replay(Plan::mild, &[3220, 6241, 6780]).reach(&[Mark::EndFollowed]);
+    replay(Plan::mild, &[3220, 6241, 6780]).reach(&[CoveragePoint::LateBackendLoss]);
 }
 
 /// A restarted director ignored its own earlier updates in the log, and so lacked a session's last sequence numbers.
 #[test]
 fn restarted_director_recovers_its_reported_sequence_numbers() {
-    replay(Plan::mild, &[5644, 9059]).reach(&[Mark::OwnEarlierLife]);
+    replay(Plan::mild, &[5644, 9059]).reach(&[CoveragePoint::RecordFromPreviousStart]);
 }
 
 /// All clients reached a director that could not query the drained one, which expired their sessions. The simulation
 /// did not permit that loss, and required a returning director to know sessions whose clients were gone.
 #[test]
 fn session_may_expire_behind_a_partition() {
-    replay(Plan::trusting, &[2538]).reach(&[Mark::LackedNothing]).permit_loss(Cause::InVain);
+    replay(Plan::without_attacks, &[2538])
+        .reach(&[CoveragePoint::LackedOnlyEndedSessions])
+        .permit_loss(Cause::Unreachable);
 }

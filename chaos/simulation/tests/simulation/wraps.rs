@@ -5,10 +5,10 @@
 
 use holdfast_schema::config::{ClientAddress, Tunnel};
 use holdfast_schema::session::ForwardingMode;
-use holdfast_simulation::plan::way::Family::{self, V4, V6};
-use holdfast_simulation::plan::{Fault, Plan, Way};
+use holdfast_simulation::plan::forwarding::Family::{self, V4, V6};
+use holdfast_simulation::plan::{Fault, Forwarding, Plan};
 use holdfast_simulation::run;
-use holdfast_simulation::world::marks::Mark;
+use holdfast_simulation::world::coverage::CoveragePoint;
 
 const SAME: [(Family, Family); 2] = [(V4, V4), (V6, V6)];
 const ALL: [(Family, Family); 4] = [(V4, V4), (V6, V6), (V4, V6), (V6, V4)];
@@ -23,15 +23,20 @@ fn transfers_complete(
     for &(clients, backends) in families {
         for (seed, tunnel) in (1..).zip(tunnels) {
             for fast_lane in [false, true] {
-                let way = Way { mode, tunnel, clients, backends };
+                let forwarding = Forwarding { mode, tunnel, clients, backends };
                 let plan = Plan::scheduled(seed, 3, 6, 2_000..12_000)
-                    .reshuffling(4_000..12_000, 1_000)
+                    .rehashing(4_000..12_000, 1_000)
                     .during(6_500..8_000, Fault::Kill(1));
-                let plan = Plan { huge_transfers: true, fast_lane, client_address, way, ..plan };
-                let outcome = run::briefly(plan);
-                let case = format!("{way:?}, fast lane {fast_lane}");
+                let plan =
+                    Plan { huge_transfers: true, fast_lane, client_address, forwarding, ..plan };
+                let outcome = run::until_clients_leave(plan);
+                let case = format!("{forwarding:?}, fast lane {fast_lane}");
                 assert!(outcome.violation.is_none(), "{case}: {}", outcome.report());
-                assert_eq!(outcome.marks.count(Mark::Past4Gib), 4, "{case}, seed {seed}");
+                assert_eq!(
+                    outcome.coverage.count(CoveragePoint::Past4Gib),
+                    4,
+                    "{case}, seed {seed}"
+                );
             }
         }
     }

@@ -6,20 +6,20 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 
-use super::{EFFECT, Effect, End, Lasting, ask};
+use super::{EFFECT_TIMEOUT, Effect, OngoingFault, Recovery, cluster_status};
 use crate::admin;
 use crate::clock::{monotonic_of, now_ms, unix_ms};
 use crate::lab::plan::Site;
-use crate::lab::{bird, cluster, disks, keeper, links, spawn};
+use crate::lab::{bird, cluster, disks, fd_store, links, spawn};
 use crate::router::bfd;
 use crate::scenario::run::Run;
 use crate::scenario::steps::StepName;
 use crate::scenario::wait::{until, until_every};
 
 /// Chooses the director that leads the most shards and a random other director. The random one comes first.
-pub async fn with_leader(run: &Run, serving: &[Site]) -> Result<Vec<Site>> {
+pub async fn choose_with_leader(run: &Run, serving: &[Site]) -> Result<Vec<Site>> {
     let mut leads: BTreeMap<String, usize> = BTreeMap::new();
-    for group in ask(run, &[]).await?.groups {
+    for group in cluster_status(run, &[]).await?.groups {
         if let Some(leader) = group.leader.filter(|_| group.name != "control") {
             *leads.entry(leader).or_default() += 1;
         }
@@ -33,26 +33,26 @@ pub async fn with_leader(run: &Run, serving: &[Site]) -> Result<Vec<Site>> {
 }
 
 /// Waits for a crash to take effect, which is when the router has dropped every route through the targets.
-pub async fn router_leaves(run: &Run, targets: &[Site], effect: &mut Effect) {
+pub async fn wait_for_withdrawal(run: &Run, targets: &[Site], effect: &mut Effect) {
     effect.failed = targets.to_vec();
     effect.done_ms = effect.begin_ms;
     for target in targets {
         let name = target.name();
         let left = until_every(
             "the router drops the routes",
-            EFFECT,
+            EFFECT_TIMEOUT,
             Duration::from_millis(10),
-            async || run.monitor.history().left(&name, effect.begin_ms).context("not yet"),
+            async || run.monitor.history().removal_time(&name, effect.begin_ms).context("not yet"),
         );
         match left.await {
             Ok(at) => effect.done_ms = effect.done_ms.max(at),
             Err(_) => {
                 effect.done_ms = now_ms();
-                effect.missing.push(format!("the router never dropped the routes through {name}"));
+                effect.problems.push(format!("the router never dropped the routes through {name}"));
             }
         }
     }
-    if effect.missing.is_empty() {
+    if effect.problems.is_empty() {
         effect.routes_moved_ms = Some(effect.done_ms - effect.begin_ms);
     }
 }
@@ -64,14 +64,14 @@ pub async fn kill(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     for pid in &pids {
         spawn::signal(*pid, Signal::SIGKILL)?;
     }
-    router_leaves(run, targets, &mut effect).await;
+    wait_for_withdrawal(run, targets, &mut effect).await;
     for pid in pids {
-        let gone = until("the daemon exits", EFFECT, async || {
+        let gone = until("the daemon exits", EFFECT_TIMEOUT, async || {
             ensure!(!spawn::alive(pid), "the daemon is still running");
             Ok(())
         });
         if gone.await.is_err() {
-            effect.missing.push(format!("process {pid} did not exit after SIGKILL"));
+            effect.problems.push(format!("process {pid} did not exit after SIGKILL"));
         }
     }
     Ok(effect)
@@ -85,15 +85,15 @@ pub async fn kill_and_damage(run: &mut Run, target: Site) -> Result<Effect> {
 }
 
 /// Verifies that the director detected the damage and recovered from it.
-pub async fn has_its_vote_back(run: &Run, target: Site, effect: &mut Effect) -> Result<()> {
+pub async fn verify_log_recovery(run: &Run, target: Site, effect: &mut Effect) -> Result<()> {
     let status = admin::status(&run.plan.admin_socket(target)).await?;
     if !status.warnings.iter().any(|w| w.contains("control log of this director was damaged")) {
-        effect.missing.push(format!("{} did not detect that its log is damaged", target.name()));
+        effect.problems.push(format!("{} did not detect that its log is damaged", target.name()));
     }
     let cluster = status.cluster.context("the director is not in a cluster")?;
     let control = cluster.groups.first().context("there is no control group")?;
     if !control.voters.contains(&target.name()) {
-        effect.missing.push(format!("{} has no vote in the control group", target.name()));
+        effect.problems.push(format!("{} has no vote in the control group", target.name()));
     }
     Ok(())
 }
@@ -103,10 +103,11 @@ pub async fn freeze(run: &mut Run, target: Site, for_ms: u64) -> Result<Effect> 
     let pid = *run.victims.daemons.first().context("no daemon was looked up")?;
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
     spawn::signal(pid, Signal::SIGSTOP)?;
-    run.lasting = Some(Lasting { until_ms: effect.begin_ms + for_ms, end: End::Thaw(pid) });
-    router_leaves(run, &[target], &mut effect).await;
+    run.ongoing_fault =
+        Some(OngoingFault { until_ms: effect.begin_ms + for_ms, recovery: Recovery::Thaw(pid) });
+    wait_for_withdrawal(run, &[target], &mut effect).await;
     if spawn::state(pid) != Some('T') {
-        effect.missing.push(format!("process {pid} was not stopped"));
+        effect.problems.push(format!("process {pid} was not stopped"));
     }
     Ok(effect)
 }
@@ -119,25 +120,26 @@ pub async fn lose_machine(run: &mut Run, target: Site) -> Result<Effect> {
     for pid in &run.victims.all {
         spawn::signal(*pid, Signal::SIGSTOP)?;
     }
-    router_leaves(run, &[target], &mut effect).await;
+    wait_for_withdrawal(run, &[target], &mut effect).await;
     let log = bird::log_file(&run.plan, "r1");
     let lost = until("BFD detects the failure", Duration::from_secs(2), async || {
         let text = std::fs::read_to_string(&log)?;
-        bfd::lost(&text, target.addr(), begin_unix_ms).context("no BFD loss in the router's log")
+        bfd::session_down_time(&text, target.addr(), begin_unix_ms)
+            .context("no BFD loss in the router's log")
     });
     match lost.await {
         Ok(unix) => effect.bfd_ms = Some(monotonic_of(unix).saturating_sub(effect.begin_ms)),
-        Err(_) => effect.missing.push("the router logged no BFD loss".into()),
+        Err(_) => effect.problems.push("the router logged no BFD loss".into()),
     }
     Ok(effect)
 }
 
 /// Brings the machine back with the same disk and empty memory.
 pub async fn replace_machine(run: &mut Run, target: Site) -> Result<()> {
-    run.progress.say(&format!("{} is restarted with the same disk", target.name()));
+    run.progress.println(&format!("{} is restarted with the same disk", target.name()));
     spawn::kill_all(&run.plan.netns(target)).await?;
-    keeper::forget(&run.plan.notify_socket(target));
-    links::mend(&run.plan, target).await?;
+    fd_store::clear(&run.plan.notify_socket(target));
+    links::restore(&run.plan, target).await?;
     bird::start_director(&run.plan, target).await?;
     cluster::start(&run.plan, target, None).await?;
     Ok(())

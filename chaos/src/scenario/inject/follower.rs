@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use holdfast_schema::admin::ClusterStatus;
 
-use super::{Effect, ask, crash};
+use super::{Effect, cluster_status, crash};
 use crate::admin;
 use crate::lab::plan::Site;
 use crate::scenario::run::Run;
@@ -15,18 +15,18 @@ use crate::scenario::steps::StepName;
 use crate::scenario::wait::until;
 
 /// How long the follower is frozen (ms).
-const LASTS_MS: u64 = 30_000;
+const DURATION_MS: u64 = 30_000;
 /// Within this time the others declare it down.
-const DECLARED_DOWN: Duration = Duration::from_secs(12);
+const DOWN_TIMEOUT: Duration = Duration::from_secs(12);
 /// Within this time its groups get new leaders. Both deadlines expire before it resumes.
-const LED_BY_OTHERS: Duration = Duration::from_secs(12);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The control group among the groups of a status.
 const CONTROL: &str = "control";
 
 /// A director's Raft roles, as reported by one cluster member.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Standing {
+pub struct RaftRoles {
     /// The session groups that it leads.
     led: Vec<String>,
     /// The term of every group.
@@ -35,11 +35,11 @@ pub struct Standing {
     votes: u32,
 }
 
-impl Standing {
-    fn of(name: &str, cluster: &ClusterStatus) -> Standing {
+impl RaftRoles {
+    fn of(name: &str, cluster: &ClusterStatus) -> RaftRoles {
         let leads = |leader: &Option<String>| leader.as_deref() == Some(name);
         let led = cluster.groups.iter().filter(|g| g.name != CONTROL && leads(&g.leader));
-        Standing {
+        RaftRoles {
             led: led.map(|g| g.name.clone()).collect(),
             terms: cluster.groups.iter().map(|g| (g.name.clone(), g.term)).collect(),
             votes: cluster.nodes.iter().find(|n| n.name == name).map_or(0, |n| n.votes),
@@ -49,18 +49,18 @@ impl Standing {
 
 /// A frozen director and its roles before the freeze.
 #[derive(Clone, Debug)]
-pub struct Frozen {
+pub struct FrozenFollower {
     site: Site,
-    before: Standing,
+    before: RaftRoles,
     /// Its roles just before it resumes.
-    last: Option<Standing>,
+    last: Option<RaftRoles>,
 }
 
 /// Chooses the serving director that leads the most session groups, excluding the control group's leader.
 pub async fn choose(run: &Run, serving: &[Site]) -> Result<Vec<Site>> {
-    let status = ask(run, &[]).await?;
+    let status = cluster_status(run, &[]).await?;
     let leader = status.leader.as_deref().context("the control group has no leader")?;
-    let led = |site: &Site| Standing::of(&site.name(), &status).led.len();
+    let led = |site: &Site| RaftRoles::of(&site.name(), &status).led.len();
     let followers: Vec<Site> = serving.iter().copied().filter(|s| s.name() != leader).collect();
     let most =
         followers.iter().map(led).max().context("the control group has no serving follower")?;
@@ -72,30 +72,30 @@ pub async fn choose(run: &Run, serving: &[Site]) -> Result<Vec<Site>> {
 /// Sends SIGSTOP and waits until the other directors have declared the target down and lead its groups.
 pub async fn freeze(run: &mut Run, target: Site) -> Result<Effect> {
     let (name, only) = (target.name(), [target]);
-    let before = Standing::of(&name, &ask(run, &only).await?);
-    run.frozen = Some(Frozen { site: target, before: before.clone(), last: None });
-    let mut effect = crash::freeze(run, target, LASTS_MS).await?;
-    let down = until("the director is declared down", DECLARED_DOWN, async || {
-        let status = ask(run, &only).await?;
+    let before = RaftRoles::of(&name, &cluster_status(run, &only).await?);
+    run.frozen = Some(FrozenFollower { site: target, before: before.clone(), last: None });
+    let mut effect = crash::freeze(run, target, DURATION_MS).await?;
+    let down = until("the director is declared down", DOWN_TIMEOUT, async || {
+        let status = cluster_status(run, &only).await?;
         let node =
             status.nodes.iter().find(|n| n.name == name).context("the director is not a member")?;
         ensure!(!node.up, "the director is still up");
         Ok(())
     });
     if down.await.is_err() {
-        effect.missing.push(format!("{name} was not declared down"));
+        effect.problems.push(format!("{name} was not declared down"));
     }
-    let others = until("its groups elect new leaders", LED_BY_OTHERS, async || {
-        led_by_others(&name, &before, &ask(run, &only).await?)
+    let others = until("its groups elect new leaders", ELECTION_TIMEOUT, async || {
+        check_new_leaders(&name, &before, &cluster_status(run, &only).await?)
     });
     if let Err(error) = others.await {
-        effect.missing.push(format!("{error:#}"));
+        effect.problems.push(format!("{error:#}"));
     }
     Ok(effect)
 }
 
 /// Checks that every group that the director led has a different leader in a later term.
-fn led_by_others(name: &str, before: &Standing, now: &ClusterStatus) -> Result<()> {
+fn check_new_leaders(name: &str, before: &RaftRoles, now: &ClusterStatus) -> Result<()> {
     for led in &before.led {
         let group = now.groups.iter().find(|g| g.name == *led).context("a group is gone")?;
         let leader = group.leader.as_deref().with_context(|| format!("{led} has no leader"))?;
@@ -106,25 +106,31 @@ fn led_by_others(name: &str, before: &Standing, now: &ClusterStatus) -> Result<(
 }
 
 /// Records the roles of the frozen director, if any, just before it resumes.
-pub async fn last_look(run: &mut Run) {
+pub async fn record_final_roles(run: &mut Run) {
     let Some(mut frozen) = run.frozen.take() else { return };
     let name = frozen.site.name();
-    frozen.last = ask(run, &[frozen.site]).await.ok().map(|now| Standing::of(&name, &now));
+    frozen.last =
+        cluster_status(run, &[frozen.site]).await.ok().map(|now| RaftRoles::of(&name, &now));
     run.frozen = Some(frozen);
 }
 
 /// Reports the frozen director's roles after the cluster has settled.
-pub async fn tell(run: &mut Run, effect: &mut Effect) -> Result<()> {
-    let Some(Frozen { site, before, last }) = run.frozen.take() else { return Ok(()) };
+pub async fn report_roles(run: &mut Run, effect: &mut Effect) -> Result<()> {
+    let Some(FrozenFollower { site, before, last }) = run.frozen.take() else { return Ok(()) };
     let status = admin::status(&run.plan.admin_socket(site)).await?;
     let cluster = status.cluster.context("the director is no longer in a cluster")?;
-    let woken = Standing::of(&site.name(), &cluster);
-    effect.notes.push(story(&site.name(), &before, last.as_ref(), &woken));
+    let resumed = RaftRoles::of(&site.name(), &cluster);
+    effect.notes.push(describe_roles(&site.name(), &before, last.as_ref(), &resumed));
     Ok(())
 }
 
 /// Describes the director's roles before, during and after the freeze.
-fn story(name: &str, before: &Standing, last: Option<&Standing>, woken: &Standing) -> String {
+fn describe_roles(
+    name: &str,
+    before: &RaftRoles,
+    last: Option<&RaftRoles>,
+    resumed: &RaftRoles,
+) -> String {
     let led = match before.led.len() {
         0 => format!("{name} led no session group"),
         n => format!("{name} led {n} session groups, which got other leaders"),
@@ -136,7 +142,7 @@ fn story(name: &str, before: &Standing, last: Option<&Standing>, woken: &Standin
         }
         Some(votes) => format!("it kept {votes} of its {} votes", before.votes),
     };
-    let later = |group: &&String| woken.terms.get(*group) > before.terms.get(*group);
+    let later = |group: &&String| resumed.terms.get(*group) > before.terms.get(*group);
     let groups = before.terms.keys();
     let (control, session): (Vec<&String>, Vec<&String>) =
         groups.filter(later).partition(|group| *group == CONTROL);
@@ -172,20 +178,20 @@ mod tests {
             &[("control", Some("d1"), 2), ("shard-0", Some("d3"), 4), ("shard-1", Some("d1"), 4)],
             3,
         );
-        let before = Standing::of("d3", &before);
+        let before = RaftRoles::of("d3", &before);
         assert_eq!((before.led.as_slice(), before.votes), (&["shard-0".to_owned()][..], 3));
-        for (leader, term, complaint) in [
+        for (leader, term, expected) in [
             (None, 5, "shard-0 has no leader"),
             (Some("d3"), 4, "d3 still leads shard-0"),
             (Some("d2"), 4, "shard-0 has no later term"),
         ] {
             let now = cluster(&[("shard-0", leader, term), ("shard-1", None, 4)], 3);
-            let error = led_by_others("d3", &before, &now).unwrap_err().to_string();
-            assert_eq!(error, complaint);
+            let error = check_new_leaders("d3", &before, &now).unwrap_err().to_string();
+            assert_eq!(error, expected);
         }
         let now = cluster(&[("shard-0", Some("d2"), 5), ("shard-1", None, 4)], 3);
         assert!(
-            led_by_others("d3", &before, &now).is_ok(),
+            check_new_leaders("d3", &before, &now).is_ok(),
             "groups that d3 did not lead are ignored"
         );
     }
@@ -195,20 +201,20 @@ mod tests {
         let of = |terms: [u64; 2], leader, votes| {
             let [control, shard] = terms;
             let groups = [("control", Some("d1"), control), ("shard-0", leader, shard)];
-            Standing::of("d3", &cluster(&groups, votes))
+            RaftRoles::of("d3", &cluster(&groups, votes))
         };
-        let (before, woken) = (of([2, 4], Some("d3"), 2), of([2, 5], Some("d2"), 2));
+        let (before, resumed) = (of([2, 4], Some("d3"), 2), of([2, 5], Some("d2"), 2));
         assert_eq!(
-            story("d3", &before, Some(&woken), &woken),
+            describe_roles("d3", &before, Some(&resumed), &resumed),
             "d3 led 1 session groups, which got other leaders; it kept its 2 votes; after resuming, it saw \
              the same term in the control group and later terms in 1 session groups"
         );
-        let (before, woken) = (of([2, 4], Some("d1"), 2), of([3, 4], Some("d1"), 1));
-        let told = story("d3", &before, Some(&woken), &woken);
-        assert!(told.starts_with("d3 led no session group; it kept 1 of its 2 votes"), "{told}");
+        let (before, resumed) = (of([2, 4], Some("d1"), 2), of([3, 4], Some("d1"), 1));
+        let text = describe_roles("d3", &before, Some(&resumed), &resumed);
+        assert!(text.starts_with("d3 led no session group; it kept 1 of its 2 votes"), "{text}");
         assert!(
-            told.ends_with("a later term in the control group and later terms in 0 session groups")
+            text.ends_with("a later term in the control group and later terms in 0 session groups")
         );
-        assert!(story("d3", &before, None, &woken).contains("its 2 votes is unknown"));
+        assert!(describe_roles("d3", &before, None, &resumed).contains("its 2 votes is unknown"));
     }
 }

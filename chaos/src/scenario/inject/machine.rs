@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::{Effect, End, Lasting, crash, planned};
+use super::{Effect, OngoingFault, Recovery, crash, planned};
 use crate::clock::{now_ms, parse_utc, unix_ms};
 use crate::lab::plan::{Site, director};
 use crate::lab::{clocks, cluster, disks, links, spawn};
@@ -12,10 +12,10 @@ use crate::scenario::run::Run;
 use crate::scenario::wait::until;
 
 /// How long a disk stays full or stalled (ms).
-const LASTS_MS: u64 = 12_000;
+const DURATION_MS: u64 = 12_000;
 /// How long to wait for a daemon to attempt a write. The wait covers the whole fault, because a daemon that exited
 /// in the last seconds would otherwise fail unnoticed.
-const WRITES: Duration = Duration::from_millis(LASTS_MS);
+const WRITE_TIMEOUT: Duration = Duration::from_millis(DURATION_MS);
 /// How far the clocks of two directors jump (s).
 const JUMPS: [i64; 2] = [-300, 420];
 
@@ -31,34 +31,36 @@ pub async fn disk_full(run: &mut Run, target: Site) -> Result<Effect> {
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
     let bytes = disks::fill(&run.plan, target)?;
     effect.done_ms = now_ms();
-    run.lasting =
-        Some(Lasting { until_ms: effect.begin_ms + LASTS_MS, end: End::MakeRoom(target) });
+    run.ongoing_fault = Some(OngoingFault {
+        until_ms: effect.begin_ms + DURATION_MS,
+        recovery: Recovery::FreeDisk(target),
+    });
     if bytes == 0 {
-        effect.missing.push("the disk was already full".into());
+        effect.problems.push("the disk was already full".into());
     }
-    let ended = until("the daemon exits", WRITES, async || {
+    let ended = until("the daemon exits", WRITE_TIMEOUT, async || {
         ensure!(!spawn::alive(pid), "the daemon is still running");
         Ok(())
     });
     if ended.await.is_ok() {
         effect.notes.push("the daemon exited, as expected when it cannot write".into());
-        crash::router_leaves(run, &[target], &mut effect).await;
+        crash::wait_for_withdrawal(run, &[target], &mut effect).await;
         return Ok(effect);
     }
     // Free the space now, because the daemon could otherwise exit unnoticed.
-    disks::empty(&run.plan, target)?;
-    run.lasting = None;
-    run.progress.say("the disk has free space again");
-    if says_no_space(run, target) {
+    disks::free_space(&run.plan, target)?;
+    run.ongoing_fault = None;
+    run.progress.println("the disk has free space again");
+    if logged_no_space(run, target) {
         effect.notes.push("the daemon kept running and logged the write error".into());
     } else {
-        effect.missing.push("the daemon did not detect the full disk".into());
+        effect.problems.push("the daemon did not detect the full disk".into());
     }
     Ok(effect)
 }
 
 /// Whether a daemon's log reports a full disk.
-fn says_no_space(run: &Run, site: Site) -> bool {
+fn logged_no_space(run: &Run, site: Site) -> bool {
     let log = std::fs::read_to_string(run.plan.file(&site.name(), "holdfastd.log"));
     log.is_ok_and(|text| text.contains("No space left"))
 }
@@ -69,24 +71,26 @@ pub async fn disk_stall(run: &mut Run, target: Site) -> Result<Effect> {
     let pid = cluster::daemon_pid(&run.plan, target).await?;
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
     disks::freeze(&run.plan, target).await?;
-    run.lasting =
-        Some(Lasting { until_ms: effect.begin_ms + LASTS_MS, end: End::Unfreeze(target) });
-    let waits = until("a thread blocks on the disk", WRITES, async || {
-        ensure!(spawn::waits_for_a_disk(pid), "no thread is blocked");
+    run.ongoing_fault = Some(OngoingFault {
+        until_ms: effect.begin_ms + DURATION_MS,
+        recovery: Recovery::Unfreeze(target),
+    });
+    let waits = until("a thread blocks on the disk", WRITE_TIMEOUT, async || {
+        ensure!(spawn::is_blocked_on_io(pid), "no thread is blocked");
         Ok(())
     });
     if waits.await.is_err() {
-        effect.missing.push("no thread of the daemon had to wait for its disk".into());
+        effect.problems.push("no thread of the daemon had to wait for its disk".into());
     }
-    links::hash_by(&run.plan, links::HashFields::WithoutProtocol).await?;
+    links::set_hash_fields(&run.plan, links::HashFields::WithoutProtocol).await?;
     effect.done_ms = now_ms();
     Ok(effect)
 }
 
 /// Restarts the daemon if it exited while the disk was full, as a service manager would.
-pub async fn room_again(run: &mut Run, target: Site) -> Result<()> {
+pub async fn restart_if_exited(run: &mut Run, target: Site) -> Result<()> {
     if cluster::daemon_pid(&run.plan, target).await.is_err() {
-        run.progress.say(&format!("{} is being restarted", target.name()));
+        run.progress.println(&format!("{} is being restarted", target.name()));
         cluster::start(&run.plan, target, None).await?;
         run.restarted.push(target);
     }
@@ -98,18 +102,18 @@ pub async fn clock_jump(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     let [first, _] = targets else { bail!("two directors are needed") };
     let begin_ms = now_ms();
     for (target, seconds) in targets.iter().zip(JUMPS) {
-        clocks::has_own(&run.plan, cluster::daemon_pid(&run.plan, *target).await?)?;
+        clocks::check_library_loaded(&run.plan, cluster::daemon_pid(&run.plan, *target).await?)?;
         clocks::set(&run.plan, *target, seconds)?;
     }
     let mut effect = planned::rolling_restart(run, &[*first]).await?;
     run.restarted.push(*first);
     effect.begin_ms = begin_ms;
-    match clock_in_log(run, *first) {
+    match log_clock_offset(run, *first) {
         Ok(off) if (off - JUMPS[0]).abs() < 120 => {}
         Ok(off) => {
-            effect.missing.push(format!("the log's clock offset is {off} s, not {} s", JUMPS[0]))
+            effect.problems.push(format!("the log's clock offset is {off} s, not {} s", JUMPS[0]))
         }
-        Err(error) => effect.missing.push(format!("the log has no timestamp: {error:#}")),
+        Err(error) => effect.problems.push(format!("the log has no timestamp: {error:#}")),
     }
     for (target, seconds) in targets.iter().zip(JUMPS) {
         effect.notes.push(format!("the clock of {} jumped by {seconds} s", target.name()));
@@ -118,7 +122,7 @@ pub async fn clock_jump(run: &mut Run, targets: &[Site]) -> Result<Effect> {
 }
 
 /// The offset of the last timestamp in a daemon's log from the real time (s).
-fn clock_in_log(run: &Run, site: Site) -> Result<i64> {
+fn log_clock_offset(run: &Run, site: Site) -> Result<i64> {
     let text = std::fs::read_to_string(run.plan.file(&site.name(), "holdfastd.log"))?;
     let stamp = text.lines().rev().find_map(stamp).context("no line begins with a time")?;
     Ok((stamp - unix_ms()) / 1000)
@@ -131,7 +135,7 @@ fn stamp(line: &str) -> Option<i64> {
 }
 
 /// Restores the clocks.
-pub fn right_the_clocks(run: &Run, targets: &[Site]) -> Result<()> {
+pub fn reset_clocks(run: &Run, targets: &[Site]) -> Result<()> {
     targets.iter().try_for_each(|target| clocks::set(&run.plan, *target, 0))
 }
 

@@ -19,13 +19,13 @@ use super::steps::StepName;
 use super::wait::until;
 use crate::admin;
 use crate::clock::now_ms;
-use crate::lab::cluster::{self, SETTLED};
+use crate::lab::cluster::{self, SETTLE_TIMEOUT};
 use crate::lab::plan::{Site, director};
 use crate::lab::{Plan, disks, links, spawn};
 use crate::router::monitor::History;
 
 /// How long a step may take to have its effect.
-const EFFECT: Duration = Duration::from_secs(30);
+const EFFECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The result of an injection.
 #[derive(Clone, Debug, Default)]
@@ -35,7 +35,7 @@ pub struct Effect {
     /// When it had taken effect.
     pub done_ms: u64,
     /// Reasons why the step did not take effect. Empty if it did.
-    pub missing: Vec<String>,
+    pub problems: Vec<String>,
     /// Additional notes for the report.
     pub notes: Vec<String>,
     /// How long the router took to move its routes.
@@ -48,21 +48,21 @@ pub struct Effect {
 
 /// An ongoing fault, with its end time and the action that ends it.
 #[derive(Clone, Debug)]
-pub struct Lasting {
+pub struct OngoingFault {
     until_ms: u64,
-    end: End,
+    recovery: Recovery,
 }
 
 #[derive(Clone, Debug)]
-enum End {
+enum Recovery {
     /// Resume a frozen process.
     Thaw(u32),
     /// Remove the router's drop rules.
-    Pass,
+    Unblock,
     /// Remove the relay that impairs the network. The value is its PID.
     BypassRelay(u32),
     /// Free the space on a disk.
-    MakeRoom(Site),
+    FreeDisk(Site),
     /// Unfreeze a disk.
     Unfreeze(Site),
 }
@@ -79,8 +79,8 @@ pub struct Victims {
 /// Prepares a step: creates machines for new directors, adds the backend that will be removed, or looks up the
 /// processes to crash.
 pub async fn prepare(run: &mut Run, step: StepName, targets: &[Site]) -> Result<()> {
-    if step.newcomers() > 0 {
-        planned::machines(run, targets).await?;
+    if step.added_directors() > 0 {
+        planned::create_machines(run, targets).await?;
     }
     if step == StepName::Reshuffle {
         backend::add(run).await?;
@@ -100,7 +100,7 @@ pub async fn choose(run: &Run, step: StepName) -> Result<Vec<Site>> {
     let count = match step {
         StepName::AddNode | StepName::AddThree => {
             let last = run.plan.directors.iter().max().copied().unwrap_or(0);
-            return Ok((1..=step.newcomers() as u8).map(|n| director(last + n)).collect());
+            return Ok((1..=step.added_directors() as u8).map(|n| director(last + n)).collect());
         }
         // The target must be drained. Without an earlier drain there is nothing to undo.
         StepName::UndrainNode => {
@@ -112,7 +112,7 @@ pub async fn choose(run: &Run, step: StepName) -> Result<Vec<Site>> {
         StepName::Reshuffle | StepName::BadLinks | StepName::BlockedLinks => 0,
         StepName::DrainTwo | StepName::OneWay | StepName::ClockJump => 2,
         StepName::DiskFull | StepName::DiskStall => return machine::with_own_disk(run),
-        StepName::KillWithLeader => return crash::with_leader(run, &serving).await,
+        StepName::KillWithLeader => return crash::choose_with_leader(run, &serving).await,
         StepName::FreezeFollower => return follower::choose(run, &serving).await,
         _ => 1,
     };
@@ -131,7 +131,7 @@ pub async fn inject(run: &mut Run, step: StepName, targets: &[Site]) -> Result<E
         StepName::RollingRestart => planned::rolling_restart(run, targets).await,
         StepName::Upgrade => release::upgrade(run, targets).await,
         StepName::Downgrade => release::downgrade(run, targets).await,
-        StepName::EndDaemon => planned::end(run, first(targets)?).await,
+        StepName::EndDaemon => planned::terminate(run, first(targets)?).await,
         StepName::KillDaemon | StepName::KillWithLeader | StepName::KillAll => {
             crash::kill(run, targets).await
         }
@@ -155,34 +155,34 @@ fn first(targets: &[Site]) -> Result<Site> {
 }
 
 /// Waits until the ongoing fault's end time and ends it. Does nothing if there is no such fault.
-pub async fn outlast(run: &mut Run) -> Result<()> {
-    let Some(Lasting { until_ms, end }) = run.lasting.take() else { return Ok(()) };
+pub async fn end_ongoing_fault(run: &mut Run) -> Result<()> {
+    let Some(OngoingFault { until_ms, recovery }) = run.ongoing_fault.take() else { return Ok(()) };
     while now_ms() < until_ms {
         let left = until_ms.saturating_sub(now_ms());
-        run.progress.now(&format!("the fault lasts for another {} s", left.div_ceil(1000)));
+        run.progress.set_status(&format!("the fault lasts for another {} s", left.div_ceil(1000)));
         tokio::time::sleep(Duration::from_millis(left.min(1_000))).await;
     }
-    match end {
-        End::Thaw(pid) => {
-            follower::last_look(run).await;
+    match recovery {
+        Recovery::Thaw(pid) => {
+            follower::record_final_roles(run).await;
             spawn::signal(pid, Signal::SIGCONT)?;
-            run.progress.say("the daemon was resumed");
+            run.progress.println("the daemon was resumed");
         }
-        End::Pass => {
-            links::pass(&run.plan).await?;
-            run.progress.say("the directors can reach each other again");
+        Recovery::Unblock => {
+            links::unblock(&run.plan).await?;
+            run.progress.println("the directors can reach each other again");
         }
-        End::BypassRelay(pid) => {
+        Recovery::BypassRelay(pid) => {
             network::bypass_relay(run, pid).await?;
-            run.progress.say("the network between the directors is restored");
+            run.progress.println("the network between the directors is restored");
         }
-        End::MakeRoom(site) => {
-            disks::empty(&run.plan, site)?;
-            run.progress.say("the disk has free space again");
+        Recovery::FreeDisk(site) => {
+            disks::free_space(&run.plan, site)?;
+            run.progress.println("the disk has free space again");
         }
-        End::Unfreeze(site) => {
+        Recovery::Unfreeze(site) => {
             disks::thaw(&run.plan, site).await?;
-            run.progress.say("the disk accepts writes again");
+            run.progress.println("the disk accepts writes again");
         }
     }
     Ok(())
@@ -201,25 +201,25 @@ pub async fn repair(
         | StepName::KillAll
         | StepName::DamageLog
         | StepName::EndDaemon => {
-            run.progress.say(&format!("{} being restarted", are(targets)));
+            run.progress.println(&format!("{} being restarted", names_with_verb(targets)));
             start_all(&run.plan, targets).await?;
         }
         StepName::LoseMachine => crash::replace_machine(run, first(targets)?).await?,
         StepName::DrainTwo => planned::undrain(run, targets).await.map(|_| ())?,
         StepName::Reshuffle => backend::remove(run, effect).await?,
         StepName::BadLinks | StepName::DiskStall => {
-            links::hash_by(&run.plan, links::HashFields::All).await?
+            links::set_hash_fields(&run.plan, links::HashFields::All).await?
         }
-        StepName::DiskFull => machine::room_again(run, first(targets)?).await?,
-        StepName::ClockJump => machine::right_the_clocks(run, targets)?,
+        StepName::DiskFull => machine::restart_if_exited(run, first(targets)?).await?,
+        StepName::ClockJump => machine::reset_clocks(run, targets)?,
         _ => {}
     }
-    cluster::settled(&run.plan, SETTLED).await?;
+    cluster::wait_until_settled(&run.plan, SETTLE_TIMEOUT).await?;
     if step == StepName::DamageLog {
-        crash::has_its_vote_back(run, first(targets)?, effect).await?;
+        crash::verify_log_recovery(run, first(targets)?, effect).await?;
     }
-    routes_agree(run).await?;
-    follower::tell(run, effect).await
+    wait_for_expected_routes(run).await?;
+    follower::report_roles(run, effect).await
 }
 
 /// Starts daemons at the same moment and waits until each answers.
@@ -241,23 +241,23 @@ pub fn names(sites: &[Site]) -> String {
     names.join(" and ")
 }
 
-fn are(sites: &[Site]) -> String {
+fn names_with_verb(sites: &[Site]) -> String {
     format!("{} {}", names(sites), if sites.len() == 1 { "is" } else { "are" })
 }
 
 /// Waits until the router sends every VIP to every director that should be serving.
-async fn routes_agree(run: &Run) -> Result<()> {
-    until("the router uses every director", EFFECT, async || {
+async fn wait_for_expected_routes(run: &Run) -> Result<()> {
+    until("the router uses every director", EFFECT_TIMEOUT, async || {
         let now = run.monitor.history().now();
         for vip in run.plan.vips() {
             let devices = now.get(&vip.to_string()).context("the router has no route to a VIP")?;
             for site in run.plan.directors() {
-                let wanted = !run.drained.contains(&site);
+                let should_serve = !run.drained.contains(&site);
                 ensure!(
-                    devices.contains(&site.name()) == wanted,
+                    devices.contains(&site.name()) == should_serve,
                     "{vip} is routed through {devices:?}, {} {} serve",
                     site.name(),
-                    if wanted { "should" } else { "should not" }
+                    if should_serve { "should" } else { "should not" }
                 );
             }
         }
@@ -271,14 +271,17 @@ fn vips(run: &Run) -> Vec<String> {
 }
 
 /// A director other than `targets` that can be queried during the step.
-fn any_other(run: &Run, targets: &[Site]) -> Site {
+fn other_director(run: &Run, targets: &[Site]) -> Site {
     let others = run.serving().find(|d| !targets.contains(d));
     others.or(run.plan.directors().find(|d| !targets.contains(d))).unwrap_or(director(1))
 }
 
 /// The cluster status as reported by a director other than `targets`.
-async fn ask(run: &Run, targets: &[Site]) -> Result<holdfast_schema::admin::ClusterStatus> {
-    let status = admin::status(&run.plan.admin_socket(any_other(run, targets))).await?;
+async fn cluster_status(
+    run: &Run,
+    targets: &[Site],
+) -> Result<holdfast_schema::admin::ClusterStatus> {
+    let status = admin::status(&run.plan.admin_socket(other_director(run, targets))).await?;
     status.cluster.context("the director is not in a cluster")
 }
 
@@ -296,14 +299,14 @@ fn moved_after(history: &History, targets: &[Site], begin_ms: u64) -> Option<u64
 }
 
 /// Waits until the router (no longer) sends VIPs to these directors.
-async fn router_follows(
+async fn wait_for_router(
     run: &Run,
     targets: &[Site],
     serves: bool,
     within: Duration,
     effect: &mut Effect,
 ) {
-    let shown = until("the router updates its routes", within, async || {
+    let result = until("the router updates its routes", within, async || {
         let history = run.monitor.history();
         let late: BTreeSet<String> = targets
             .iter()
@@ -315,8 +318,8 @@ async fn router_follows(
     })
     .await;
     effect.done_ms = now_ms();
-    if shown.is_err() {
-        effect.missing.push(format!(
+    if result.is_err() {
+        effect.problems.push(format!(
             "the router {} sends VIPs to {}",
             if serves { "never" } else { "still" },
             names(targets)

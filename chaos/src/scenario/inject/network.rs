@@ -7,9 +7,9 @@ use anyhow::{Result, bail, ensure};
 
 use nix::sys::signal::Signal;
 
-use super::{Effect, End, Lasting, moved_after, router_follows};
+use super::{Effect, OngoingFault, Recovery, moved_after, wait_for_router};
 use crate::clock::now_ms;
-use crate::command::{SOON, run_in};
+use crate::command::{DEFAULT_TIMEOUT, run_in};
 use crate::lab::plan::{PEER_PORT, Site};
 use crate::lab::spawn::{Priority, signal, spawn};
 use crate::lab::{links, relay};
@@ -17,18 +17,18 @@ use crate::scenario::run::Run;
 use crate::scenario::wait::until;
 
 /// The duration of a network fault (ms). It exceeds the time needed to declare a director down or cut off.
-const LASTS_MS: u64 = 12_000;
+const DURATION_MS: u64 = 12_000;
 /// Directors exchange at least one packet, which can be dropped, within this time.
 const HEARTBEAT: Duration = Duration::from_secs(5);
 /// A director that is cut off announces less preferred routes after 4 s.
-const ANNOUNCES_WORSE: Duration = Duration::from_secs(12);
+const DEPREFERENCE_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Drops peer traffic from the first target to the second.
 pub async fn one_way(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     let [from, to] = targets else { bail!("two directors are needed") };
     let rule = format!("ip saddr {} ip daddr {} udp dport {PEER_PORT}", from.addr(), to.addr());
-    let mut effect = drop_until_later(run, &[rule]).await?;
-    packets_are_dropped(run, &mut effect).await;
+    let mut effect = start_dropping(run, &[rule]).await?;
+    verify_drops(run, &mut effect).await;
     Ok(effect)
 }
 
@@ -36,44 +36,45 @@ pub async fn one_way(run: &mut Run, targets: &[Site]) -> Result<Effect> {
 pub async fn cut_off(run: &mut Run, target: Site) -> Result<Effect> {
     let addr = target.addr();
     let rules = ["saddr", "daddr"].map(|side| format!("ip {side} {addr} udp dport {PEER_PORT}"));
-    let mut effect = drop_until_later(run, &rules).await?;
-    packets_are_dropped(run, &mut effect).await;
-    router_follows(run, &[target], false, ANNOUNCES_WORSE, &mut effect).await;
+    let mut effect = start_dropping(run, &rules).await?;
+    verify_drops(run, &mut effect).await;
+    wait_for_router(run, &[target], false, DEPREFERENCE_TIMEOUT, &mut effect).await;
     effect.routes_moved_ms = moved_after(&run.monitor.history(), &[target], effect.begin_ms);
     Ok(effect)
 }
 
-async fn drop_until_later(run: &mut Run, rules: &[String]) -> Result<Effect> {
+async fn start_dropping(run: &mut Run, rules: &[String]) -> Result<Effect> {
     let begin_ms = now_ms();
     links::block(&run.plan, rules).await?;
-    run.lasting = Some(Lasting { until_ms: begin_ms + LASTS_MS, end: End::Pass });
+    run.ongoing_fault =
+        Some(OngoingFault { until_ms: begin_ms + DURATION_MS, recovery: Recovery::Unblock });
     Ok(Effect { begin_ms, done_ms: begin_ms, ..Effect::default() })
 }
 
 /// Verifies from the router's counters that packets were actually dropped.
-async fn packets_are_dropped(run: &Run, effect: &mut Effect) {
+async fn verify_drops(run: &Run, effect: &mut Effect) {
     let dropped = until("the router drops packets", HEARTBEAT, async || {
-        let dropped = links::blocked(&run.plan).await?;
+        let dropped = links::blocked_counts(&run.plan).await?;
         ensure!(!dropped.is_empty() && dropped.iter().all(|n| *n > 0), "{dropped:?}");
         Ok(())
     });
     if dropped.await.is_err() {
-        effect.missing.push("the router dropped no packet between the directors".into());
+        effect.problems.push("the router dropped no packet between the directors".into());
     }
     effect.done_ms = now_ms();
 }
 
 /// Drops all traffic between directors.
 pub async fn blocked_links(run: &mut Run) -> Result<Effect> {
-    let mut effect = drop_until_later(run, &[format!("udp dport {PEER_PORT}")]).await?;
-    packets_are_dropped(run, &mut effect).await;
+    let mut effect = start_dropping(run, &[format!("udp dport {PEER_PORT}")]).await?;
+    verify_drops(run, &mut effect).await;
     Ok(effect)
 }
 
 /// Delays, reorders and occasionally drops the traffic between directors. Most connections change director
 /// meanwhile, so there is a lot of such traffic.
 pub async fn bad_links(run: &mut Run) -> Result<Effect> {
-    links::peers_are_routed(&run.plan)?;
+    links::ensure_peers_routed(&run.plan)?;
     let directors: Vec<(String, Ipv4Addr, Ipv4Addr)> =
         run.plan.directors().map(|d| (d.name(), d.addr(), d.gateway())).collect();
     let pid = start_relay(run, &directors).await?;
@@ -82,30 +83,34 @@ pub async fn bad_links(run: &mut Run) -> Result<Effect> {
     for rules in relay::rules(&directors) {
         run_in(&router, &["nft", &rules]).await?;
     }
-    run.lasting =
-        Some(Lasting { until_ms: effect.begin_ms + LASTS_MS, end: End::BypassRelay(pid) });
+    run.ongoing_fault = Some(OngoingFault {
+        until_ms: effect.begin_ms + DURATION_MS,
+        recovery: Recovery::BypassRelay(pid),
+    });
     let used = until("the relay is used", HEARTBEAT, async || {
-        let shown = run_in(&router, &["nft", "list", "table", "ip", "relay"]).await?;
-        let flows = links::counters(&shown);
+        let output = run_in(&router, &["nft", "list", "table", "ip", "relay"]).await?;
+        let flows = links::counters(&output);
         ensure!(!flows.is_empty() && flows.iter().all(|n| *n > 0), "{flows:?}");
         Ok(())
     });
     if used.await.is_err() {
-        effect.missing.push("some traffic between directors did not pass through the relay".into());
+        effect
+            .problems
+            .push("some traffic between directors did not pass through the relay".into());
     }
-    links::hash_by(&run.plan, links::HashFields::WithoutProtocol).await?;
+    links::set_hash_fields(&run.plan, links::HashFields::WithoutProtocol).await?;
     effect.done_ms = now_ms();
     Ok(effect)
 }
 
 async fn start_relay(run: &Run, directors: &[(String, Ipv4Addr, Ipv4Addr)]) -> Result<u32> {
-    let me = std::env::current_exe()?.display().to_string();
+    let exe = std::env::current_exe()?.display().to_string();
     let list: Vec<String> = directors.iter().map(|(_, addr, _)| addr.to_string()).collect();
     let (list, log) = (list.join(","), run.plan.file("r1", "relay.log"));
-    let argv = [me.as_str(), "relay", "--directors", &list];
+    let argv = [exe.as_str(), "relay", "--directors", &list];
     std::fs::remove_file(&log).ok();
     let pid = spawn(&run.plan.router(), &argv, Priority::High, &log, &[]).await?;
-    until("the relay is ready", SOON, async || {
+    until("the relay is ready", DEFAULT_TIMEOUT, async || {
         ensure!(std::fs::read_to_string(&log)?.contains("ready"), "the relay has not started");
         Ok(())
     })

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 
-use super::{Effect, any_other, router_follows};
+use super::{Effect, other_director, wait_for_router};
 use crate::clock::now_ms;
 use crate::lab::cluster;
 use crate::lab::plan::{Plan, Site};
@@ -14,14 +14,14 @@ use crate::scenario::run::Run;
 use crate::scenario::wait::until;
 
 /// How long joining may take until the router shows it, for each newcomer.
-pub const JOIN: Duration = Duration::from_secs(30);
+pub const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long `node drain` may take.
-const DRAIN: Duration = Duration::from_secs(60);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a daemon may take to end.
-const STOP: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Creates the machines for new directors.
-pub async fn machines(run: &mut Run, newcomers: &[Site]) -> Result<()> {
+pub async fn create_machines(run: &mut Run, newcomers: &[Site]) -> Result<()> {
     for site in newcomers {
         run.plan.directors.push(site.number);
         run.plan.save()?;
@@ -35,7 +35,7 @@ pub async fn machines(run: &mut Run, newcomers: &[Site]) -> Result<()> {
 /// Joins the new directors concurrently.
 pub async fn add(run: &mut Run, newcomers: &[Site]) -> Result<Effect> {
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
-    let at = any_other(run, newcomers);
+    let at = other_director(run, newcomers);
     let mut starting = tokio::task::JoinSet::new();
     for site in newcomers.iter().copied() {
         let token = cluster::token(&run.plan, at, site).await?;
@@ -45,30 +45,30 @@ pub async fn add(run: &mut Run, newcomers: &[Site]) -> Result<Effect> {
     while let Some(started) = starting.join_next().await {
         started.context("starting a daemon")??;
     }
-    let within = JOIN * newcomers.len() as u32;
-    router_follows(run, newcomers, true, within, &mut effect).await;
+    let within = JOIN_TIMEOUT * newcomers.len() as u32;
+    wait_for_router(run, newcomers, true, within, &mut effect).await;
     Ok(effect)
 }
 
 /// Drains the targets concurrently.
 pub async fn drain(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
-    let at = any_other(run, targets);
+    let at = other_director(run, targets);
     let mut draining = tokio::task::JoinSet::new();
     for site in targets {
         let (plan, name) = (run.plan.clone(), site.name());
-        let within = DRAIN * targets.len() as u32;
+        let within = DRAIN_TIMEOUT * targets.len() as u32;
         draining.spawn_local(async move {
             cluster::holdfast_within(&plan, at, &["node", "drain", &name], within).await
         });
         run.drained.insert(*site);
     }
-    while let Some(said) = draining.join_next().await {
-        if let Err(error) = said.context("draining")? {
-            effect.missing.push(format!("a drain did not finish: {error:#}"));
+    while let Some(result) = draining.join_next().await {
+        if let Err(error) = result.context("draining")? {
+            effect.problems.push(format!("a drain did not finish: {error:#}"));
         }
     }
-    router_follows(run, targets, false, DRAIN, &mut effect).await;
+    wait_for_router(run, targets, false, DRAIN_TIMEOUT, &mut effect).await;
     Ok(effect)
 }
 
@@ -78,14 +78,14 @@ pub async fn undrain(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     for site in targets {
         if !run.drained.remove(site) {
             effect.done_ms = effect.begin_ms;
-            effect.missing.push(format!("{} was not drained before", site.name()));
+            effect.problems.push(format!("{} was not drained before", site.name()));
             return Ok(effect);
         }
         let name = site.name();
         let words = ["node", "undrain", &name];
-        cluster::holdfast(&run.plan, any_other(run, targets), &words).await?;
+        cluster::holdfast(&run.plan, other_director(run, targets), &words).await?;
     }
-    router_follows(run, targets, true, JOIN * targets.len() as u32, &mut effect).await;
+    wait_for_router(run, targets, true, JOIN_TIMEOUT * targets.len() as u32, &mut effect).await;
     Ok(effect)
 }
 
@@ -97,7 +97,7 @@ pub async fn rolling_restart(run: &mut Run, targets: &[Site]) -> Result<Effect> 
     for site in targets {
         restart(run, *site, &mut effect, |_| ()).await?;
     }
-    router_follows(run, targets, true, JOIN, &mut effect).await;
+    wait_for_router(run, targets, true, JOIN_TIMEOUT, &mut effect).await;
     Ok(effect)
 }
 
@@ -109,14 +109,14 @@ pub async fn restart(
     change: impl FnOnce(&mut Plan),
 ) -> Result<()> {
     let (name, only) = (site.name(), [site]);
-    run.progress.say(&format!("{name} is drained, restarted and undrained"));
-    let refused = drain_as_soon_as_possible(run, site).await?;
+    run.progress.println(&format!("{name} is drained, restarted and undrained"));
+    let refused = drain_with_retries(run, site).await?;
     if refused > 0 {
         effect.notes.push(format!("the drain of {name} was refused {refused} times at first"));
     }
     let pid = cluster::daemon_pid(&run.plan, site).await?;
     spawn::signal(pid, Signal::SIGTERM)?;
-    until("the daemon exits", STOP, async || {
+    until("the daemon exits", STOP_TIMEOUT, async || {
         ensure!(!spawn::alive(pid), "{name} is still running");
         Ok(())
     })
@@ -125,36 +125,38 @@ pub async fn restart(
     run.plan.save()?;
     cluster::start(&run.plan, site, None).await?;
     let undrain = ["node", "undrain", name.as_str()];
-    cluster::holdfast(&run.plan, any_other(run, &only), &undrain).await?;
+    cluster::holdfast(&run.plan, other_director(run, &only), &undrain).await?;
     Ok(())
 }
 
 /// Sends SIGTERM without draining first. The step has taken effect when the daemon has exited.
-pub async fn end(run: &mut Run, target: Site) -> Result<Effect> {
+pub async fn terminate(run: &mut Run, target: Site) -> Result<Effect> {
     let pid = cluster::daemon_pid(&run.plan, target).await?;
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
     spawn::signal(pid, Signal::SIGTERM)?;
-    super::crash::router_leaves(run, &[target], &mut effect).await;
-    if until("the daemon exits", STOP, async || {
+    super::crash::wait_for_withdrawal(run, &[target], &mut effect).await;
+    if until("the daemon exits", STOP_TIMEOUT, async || {
         ensure!(!spawn::alive(pid), "the daemon is still running");
         Ok(())
     })
     .await
     .is_err()
     {
-        effect.missing.push(format!("process {pid} did not exit after SIGTERM"));
+        effect.problems.push(format!("process {pid} did not exit after SIGTERM"));
     }
     effect.done_ms = now_ms();
     Ok(effect)
 }
 
 /// Retries the drain until it is accepted. Returns the number of refusals.
-async fn drain_as_soon_as_possible(run: &Run, site: Site) -> Result<u32> {
-    let (at, name) = (any_other(run, &[site]), site.name());
+async fn drain_with_retries(run: &Run, site: Site) -> Result<u32> {
+    let (at, name) = (other_director(run, &[site]), site.name());
     let mut refused = 0;
-    until("the drain is accepted", DRAIN, async || {
+    until("the drain is accepted", DRAIN_TIMEOUT, async || {
         let drain = ["node", "drain", name.as_str()];
-        cluster::holdfast_within(&run.plan, at, &drain, DRAIN).await.inspect_err(|_| refused += 1)
+        cluster::holdfast_within(&run.plan, at, &drain, DRAIN_TIMEOUT)
+            .await
+            .inspect_err(|_| refused += 1)
     })
     .await?;
     Ok(refused)

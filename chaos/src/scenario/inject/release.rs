@@ -3,8 +3,8 @@
 use anyhow::{Context, Result};
 use holdfast_schema::admin::ConfigDocument;
 
-use super::planned::{JOIN, restart};
-use super::{Effect, any_other, router_follows};
+use super::planned::{JOIN_TIMEOUT, restart};
+use super::{Effect, other_director, wait_for_router};
 use crate::clock::now_ms;
 use crate::lab::cluster;
 use crate::lab::plan::Site;
@@ -23,7 +23,7 @@ pub async fn upgrade(run: &mut Run, targets: &[Site]) -> Result<Effect> {
             cluster::holdfast(&run.plan, *site, &["cluster", "hold-format"]).await?;
         }
     }
-    ended(run, targets, &before, effect).await
+    finish(run, targets, &before, effect).await
 }
 
 /// Downgrades to the older release.
@@ -36,28 +36,29 @@ pub async fn downgrade(run: &mut Run, targets: &[Site]) -> Result<Effect> {
         })
         .await?;
     }
-    ended(run, targets, &before, effect).await
+    finish(run, targets, &before, effect).await
 }
 
 fn begin(targets: &[Site]) -> Effect {
     Effect { begin_ms: now_ms(), failed: targets.to_vec(), ..Effect::default() }
 }
 
-async fn ended(
+async fn finish(
     run: &Run,
     targets: &[Site],
     before: &ConfigDocument,
     mut effect: Effect,
 ) -> Result<Effect> {
-    router_follows(run, targets, true, JOIN, &mut effect).await;
+    wait_for_router(run, targets, true, JOIN_TIMEOUT, &mut effect).await;
     if configuration(run).await? != *before {
-        effect.missing.push("the configuration has changed".to_owned());
+        effect.problems.push("the configuration has changed".to_owned());
     }
     Ok(effect)
 }
 
 /// The configuration with its revision, as a director has it. (An older release does not write the newer keys.)
 async fn configuration(run: &Run) -> Result<ConfigDocument> {
-    let said = cluster::holdfast(&run.plan, any_other(run, &[]), &["config", "show"]).await?;
-    serde_json::from_str(&said).context("parsing the output of `holdfast config show`")
+    let output =
+        cluster::holdfast(&run.plan, other_director(run, &[]), &["config", "show"]).await?;
+    serde_json::from_str(&output).context("parsing the output of `holdfast config show`")
 }

@@ -25,7 +25,7 @@ pub struct LostConnection {
     pub backend: Option<String>,
     /// How it was lost.
     #[serde(rename = "how")]
-    pub how: How,
+    pub cause: LossCause,
     /// The error message.
     pub error: String,
     /// The OS error number.
@@ -42,13 +42,13 @@ pub struct LostConnection {
     pub director_after: Option<String>,
     /// Whether the loss is permitted.
     #[serde(rename = "excused")]
-    pub excused: bool,
+    pub permitted: bool,
 }
 
 /// How a connection can be lost.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum How {
+pub enum LossCause {
     /// The client received a reset.
     Reset,
     /// The connection was silent for too long, and was reset after it already counted as lost.

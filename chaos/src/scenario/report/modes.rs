@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::lab::modes::{self, FULL_NAT, WAYS};
+use crate::lab::modes::{self, FULL_NAT, MODE_VARIANTS};
 use crate::workload::record::Record;
 
 /// The eligible connections of one forwarding mode.
@@ -24,7 +24,7 @@ pub struct Modes(Vec<ModeReport>);
 
 impl Default for Modes {
     fn default() -> Modes {
-        let all = std::iter::once(FULL_NAT).chain(WAYS.iter().map(|way| way.name));
+        let all = std::iter::once(FULL_NAT).chain(MODE_VARIANTS.iter().map(|way| way.name));
         let none =
             |name: &str| ModeReport { mode: name.to_owned(), eligible: 0, taken_over: 0, lost: 0 };
         Modes(all.map(none).collect())
@@ -34,7 +34,7 @@ impl Default for Modes {
 impl Modes {
     /// Adds an eligible connection.
     pub fn count(&mut self, record: &Record, taken_over: bool, lost: bool) {
-        let (mode, eligible) = (modes::of(record.remote.ip()).to_owned(), 1);
+        let (mode, eligible) = (modes::name_for_vip(record.remote.ip()).to_owned(), 1);
         let (taken_over, lost) = (taken_over.into(), lost.into());
         self.add(&[ModeReport { mode, eligible, taken_over, lost }]);
     }
@@ -51,7 +51,7 @@ impl Modes {
     }
 
     /// Returns the counts of each mode, full NAT first. Empty if all connections used full NAT.
-    pub fn told(self) -> Vec<ModeReport> {
+    pub fn into_reports(self) -> Vec<ModeReport> {
         match self.0.iter().any(|of| of.mode != FULL_NAT && of.eligible > 0) {
             true => self.0,
             false => Vec::new(),
@@ -72,20 +72,20 @@ mod tests {
     fn connections_are_counted_by_vip_mode() {
         let mut modes = Modes::default();
         modes.count(&record("203.0.113.10:7001"), true, false);
-        assert!(modes.clone().told().is_empty(), "all connections use full NAT");
+        assert!(modes.clone().into_reports().is_empty(), "all connections use full NAT");
         modes.count(&record("203.0.113.13:7001"), true, true);
         modes.count(&record("203.0.113.13:7004"), false, false);
-        let told = modes.told();
+        let reports = modes.into_reports();
         let of = |mode| {
-            let of = told.iter().find(|of| of.mode == mode).unwrap();
+            let of = reports.iter().find(|of| of.mode == mode).unwrap();
             (of.eligible, of.taken_over, of.lost)
         };
         assert_eq!(of(FULL_NAT), (1, 1, 0));
         assert_eq!(of("dsr-l2"), (2, 1, 1));
         assert_eq!(of("dnat"), (0, 0, 0));
         let mut sum = Modes::default();
-        sum.add(&told);
-        sum.add(&told);
-        assert_eq!(sum.told()[0].eligible, 2);
+        sum.add(&reports);
+        sum.add(&reports);
+        assert_eq!(sum.into_reports()[0].eligible, 2);
     }
 }

@@ -9,7 +9,7 @@ pub struct StallPhases {
     /// The baseline before the first step. It has the same load, the same burst of young connections and about the
     /// same duration as a crash step, but no fault.
     #[serde(rename = "calm")]
-    pub calm: Phase,
+    pub baseline: Phase,
     /// Around each step, in the order of the steps.
     pub steps: Vec<StepStalls>,
 }
@@ -51,12 +51,12 @@ pub struct Distribution {
 }
 
 /// Larger values are clamped to this. No run takes a day.
-const MOST_MS: u64 = 86_400_000;
+const MAX_MS: u64 = 86_400_000;
 
 impl Distribution {
     /// Builds the distribution of `values`.
     pub fn of(values: impl IntoIterator<Item = u64>) -> Distribution {
-        let mut histogram = Histogram::<u64>::new_with_bounds(1, MOST_MS, 2)
+        let mut histogram = Histogram::<u64>::new_with_bounds(1, MAX_MS, 2)
             .expect("the histogram bounds are valid");
         let mut max_ms = 0;
         for value in values {
@@ -99,8 +99,8 @@ mod tests {
         assert!(many.buckets.len() < 1_200, "{}", many.buckets.len());
         for share in [0.25, 0.5, 0.99] {
             let exact = 10_000.0 * share;
-            let told = many.quantile(share) as f64;
-            assert!((told - exact).abs() <= exact / 100.0 + 1.0, "{share}: {told}");
+            let reported = many.quantile(share) as f64;
+            assert!((reported - exact).abs() <= exact / 100.0 + 1.0, "{share}: {reported}");
         }
     }
 

@@ -10,20 +10,20 @@ pub struct Timeline {
     /// How long an interval is; long runs have longer ones.
     pub every_ms: u64,
     /// Connections alive at the end of each interval, by kind.
-    pub alive: Vec<Alive>,
+    pub alive: Vec<AliveSeries>,
     /// How long connections were overdue in each interval.
     pub stalls: StallSeries,
     /// The injected faults and planned changes.
     pub faults: Vec<Fault>,
     /// The status history of each director.
-    pub directors: Vec<Lane>,
+    pub directors: Vec<DirectorHistory>,
     /// How busy the machine was.
-    pub busy: Busy,
+    pub busy: CpuUsage,
 }
 
 /// Connections of one kind, and how many were alive at the end of each interval.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Alive {
+pub struct AliveSeries {
     /// The kind.
     pub cohort: String,
     /// One number an interval.
@@ -57,28 +57,28 @@ pub struct Fault {
 
 /// The history of the status that a director reported during the run.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Lane {
+pub struct DirectorHistory {
     /// Its name.
     pub name: String,
     /// Each change, in order.
-    pub changes: Vec<Change>,
+    pub changes: Vec<StatusChange>,
     /// The number of changes that were dropped because the per-director limit was reached.
     pub unrecorded: u64,
 }
 
 /// A change of a director's status.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Change {
+pub struct StatusChange {
     /// When the change was observed.
     pub at_ms: u64,
     /// The new status, or `None` if the director did not reply.
     #[serde(rename = "said")]
-    pub said: Option<Said>,
+    pub status: Option<DirectorStatus>,
 }
 
 /// A director's report of its own state and of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Said {
+pub struct DirectorStatus {
     /// Its administrative state: `joining`, `active`, `draining`, `drained`.
     pub state: Option<String>,
     /// Whether it is ready to attract traffic.
@@ -105,7 +105,7 @@ pub struct Said {
 
 /// How busy the machine was.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Busy {
+pub struct CpuUsage {
     /// When the first interval begins.
     pub from_ms: u64,
     /// How long an interval is.

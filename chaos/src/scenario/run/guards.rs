@@ -9,7 +9,7 @@ use crate::admin::sum_of;
 use crate::command::{in_netns, run as tool};
 use crate::lab::plan::{METRICS_PORT, Site};
 use crate::scenario::inject::Effect;
-use crate::scenario::releases::{Reading, Since};
+use crate::scenario::releases::{Reading, ReleaseDelta};
 use crate::scenario::steps::StepName;
 
 impl Run {
@@ -24,9 +24,9 @@ impl Run {
     }
 
     async fn releases_of(&self, site: Site, moment: &str) -> Result<u64> {
-        let me = std::env::current_exe()?.display().to_string();
+        let exe = std::env::current_exe()?.display().to_string();
         let address = SocketAddr::from((site.addr(), METRICS_PORT)).to_string();
-        let argv = in_netns(&self.plan.router(), &[&me, "fetch", &address, "/metrics"]);
+        let argv = in_netns(&self.plan.router(), &[&exe, "fetch", &address, "/metrics"]);
         let text = tool(&argv).await?;
         std::fs::write(self.plan.file(&site.name(), &format!("{moment}.prom")), &text)?;
         let sum = sum_of(&text, "holdfast_guard_releases_total", Some("reason=\"command\""));
@@ -35,24 +35,24 @@ impl Run {
 
     /// Counts the releases since the last reading as unexpected, because no fault was active. They are attributed to
     /// the most recent step.
-    pub(super) async fn releases_until_now(&mut self, moment: &str) {
+    pub(super) async fn count_unexpected_releases(&mut self, moment: &str) {
         let mut reading = self.read_releases(moment).await;
         // A newcomer has a machine, but no daemon yet.
-        reading.retain(|site, now| now.is_some() || self.releases.knows(*site));
-        let Since { count, doubts } = self.releases.since(&reading, &[]);
-        let needless = count.values().sum::<u64>();
+        reading.retain(|site, now| now.is_some() || self.releases.has_reading(*site));
+        let ReleaseDelta { count, anomalies } = self.releases.update(&reading, &[]);
+        let unexpected = count.values().sum::<u64>();
         match self.facts.last_mut() {
-            None => self.releases_before += needless,
+            None => self.releases_before += unexpected,
             Some(facts) => {
-                facts.guard_releases += needless;
-                facts.missing.extend(doubts);
+                facts.guard_releases += unexpected;
+                facts.problems.extend(anomalies);
             }
         }
     }
 
     /// Takes the final reading at the end of the run.
-    pub async fn read_releases_to_the_end(&mut self) {
-        self.releases_until_now("end").await;
+    pub async fn read_final_releases(&mut self) {
+        self.count_unexpected_releases("end").await;
     }
 
     /// Counts the releases since the step began. Returns the unexpected ones and those caused by the fault.
@@ -67,8 +67,8 @@ impl Run {
             restarted.extend(targets);
         }
         let reading = self.read_releases(&format!("{}-after", step.name())).await;
-        let Since { mut count, doubts } = self.releases.since(&reading, &restarted);
-        effect.missing.extend(doubts);
+        let ReleaseDelta { mut count, anomalies } = self.releases.update(&reading, &restarted);
+        effect.problems.extend(anomalies);
         let frozen = matches!(step, StepName::HangDaemon | StepName::FreezeFollower);
         let hung = targets.iter().filter(|_| frozen).filter_map(|t| count.remove(t)).sum();
         (count.values().sum(), hung)

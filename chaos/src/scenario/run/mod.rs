@@ -1,7 +1,7 @@
 //! One run of the scenario on an existing lab: traffic, steps and measurements.
 
-mod before;
 mod guards;
+mod lead_up;
 mod queries;
 
 use std::collections::BTreeSet;
@@ -9,28 +9,28 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 
-use super::burst::{BEFORE_MS, Young};
+use super::burst::{BEFORE_MS, YoungLoad};
 use super::clients::Clients;
+use super::crash_spacing;
 use super::draws::Draw;
-use super::facts::Facts;
-use super::falls;
-use super::faults::what;
-use super::inject::follower::Frozen;
-use super::inject::{self, Effect, Lasting, Victims, names};
-use super::judge::{MARGIN_MS, Terms, judge_step, patience};
+use super::facts::StepFacts;
+use super::faults::description;
+use super::inject::follower::FrozenFollower;
+use super::inject::{self, Effect, OngoingFault, Victims, names};
 use super::progress::Progress;
 use super::releases::Releases;
-use super::report::{Age, Busy, Lane, StepReport};
+use super::report::{Age, CpuUsage, DirectorHistory, StepReport};
 use super::sampler::Sampler;
-use super::series::Calm;
+use super::series::Baseline;
 use super::steps::StepName;
+use super::verdict::{MARGIN_MS, RunParams, evaluate_step, silence_limits};
 use crate::clock::now_ms;
 use crate::lab::plan::{Plan, Site};
 use crate::lab::{backends, describe, prometheus};
 use crate::router::monitor::Monitor;
 use crate::router::paths;
 use crate::router::trace::{Moves, Trace};
-use crate::workload::messages::Look;
+use crate::workload::messages::ConnectionCounts;
 use crate::workload::queries::QueryLog;
 use crate::workload::record::{Cohort, LOST_AFTER_MS, Record};
 
@@ -39,17 +39,17 @@ const COHORTS: [(Cohort, u32); 4] =
     [(Cohort::Echo, 160), (Cohort::Drip, 60), (Cohort::Idle, 60), (Cohort::Udp, 60)];
 const DOWNLOADS: u32 = 20;
 /// How long the phase without faults is (ms): as long as `kill-daemon` takes until all has settled.
-const CALM_MS: u64 = 15_000;
+const BASELINE_MS: u64 = 15_000;
 /// Traffic comes up over this time (ms).
 const RAMP_MS: u64 = 2_000;
 /// The deadline for all traffic to be established.
-const COMING_UP_MS: u64 = 30_000;
+const TRAFFIC_TIMEOUT_MS: u64 = 30_000;
 /// The silence allowed when all daemons are killed (ms). Connections wait for the new daemons and then for their own
 /// next retransmission, which can double the delay.
-const PATIENCE_WITHOUT_DAEMONS_MS: u64 = 40_000;
+const KILL_ALL_SILENCE_LIMIT_MS: u64 = 40_000;
 /// Idle connections exchange data within this time after a fault (ms), so that they are taken over while their
 /// director is still down.
-const SPEAK_MS: u64 = 2_000;
+const WAKE_IDLE_MS: u64 = 2_000;
 
 /// The settings of a run.
 #[derive(Clone, Copy, Debug)]
@@ -64,7 +64,7 @@ pub struct Settings {
     pub replicate_after_ms: u64,
     /// How many young connections to open on failing directors, and how many must move for the run
     /// to be conclusive.
-    pub young: Young,
+    pub young: YoungLoad,
 }
 
 /// A run.
@@ -78,9 +78,9 @@ pub struct Run {
     /// The directors that are drained.
     pub drained: BTreeSet<Site>,
     /// A fault that goes on for a while.
-    pub lasting: Option<Lasting>,
+    pub ongoing_fault: Option<OngoingFault>,
     /// The follower that is frozen for a long time.
-    pub frozen: Option<Frozen>,
+    pub frozen: Option<FrozenFollower>,
     /// The processes that the next crash targets.
     pub victims: Victims,
     /// Directors whose daemons were restarted by a step that does not always restart them.
@@ -88,33 +88,33 @@ pub struct Run {
     settings: Settings,
     clients: Clients,
     began_ms: u64,
-    facts: Vec<Facts>,
+    facts: Vec<StepFacts>,
     releases: Releases,
     /// Releases before the first step.
     releases_before: u64,
     /// How long connections may be silent now.
     patience_ms: u64,
     sampler: Sampler,
-    calm: Calm,
+    baseline: Baseline,
     sends_queries: bool,
 }
 
 /// The data collected by a finished run.
-pub struct Ended {
+pub struct RunResults {
     /// The records of all connections.
     pub records: Vec<Record>,
     /// The DNS-like queries, if the run sent any.
     pub queries: Option<QueryLog>,
     /// What was measured of the steps.
-    pub facts: Vec<Facts>,
+    pub facts: Vec<StepFacts>,
     /// The parameters of the run.
-    pub terms: Terms,
+    pub params: RunParams,
     /// The phase without faults, before the first step.
-    pub calm: Calm,
+    pub baseline: Baseline,
     /// The status history of each director.
-    pub lanes: Vec<Lane>,
+    pub histories: Vec<DirectorHistory>,
     /// How busy the machine was.
-    pub busy: Busy,
+    pub busy: CpuUsage,
 }
 
 impl Run {
@@ -135,7 +135,7 @@ impl Run {
             progress,
             monitor,
             drained: BTreeSet::new(),
-            lasting: None,
+            ongoing_fault: None,
             frozen: None,
             victims: Victims::default(),
             restarted: Vec::new(),
@@ -147,12 +147,12 @@ impl Run {
             releases_before: 0,
             patience_ms: LOST_AFTER_MS,
             sampler,
-            calm: Calm::default(),
+            baseline: Baseline::default(),
             sends_queries: false,
         };
         // Guard releases during lab setup do not count for the run.
         let reading = run.read_releases("begin").await;
-        run.releases.since(&reading, &[]);
+        run.releases.update(&reading, &[]);
         run.open_traffic().await?;
         Ok(run)
     }
@@ -163,16 +163,16 @@ impl Run {
     }
 
     /// These directors in the order in which the step hits them, as the seed decides.
-    pub fn draw(&self, step: StepName, among: Vec<Site>) -> Vec<Site> {
+    pub fn draw(&self, step: StepName, candidates: Vec<Site>) -> Vec<Site> {
         let before = self.facts.iter().filter(|f| f.name == step).count();
-        Draw { seed: self.settings.seed, step, nth: before as u64 }.order(among)
+        Draw { seed: self.settings.seed, step, nth: before as u64 }.order(candidates)
     }
 
     async fn open_traffic(&mut self) -> Result<()> {
         let total: u32 = COHORTS.iter().map(|(_, count)| count).sum();
         let opened_ms = now_ms();
-        self.calm = Calm { opened_ms, from_ms: opened_ms, until_ms: opened_ms };
-        self.progress.say(&format!(
+        self.baseline = Baseline { opened_ms, from_ms: opened_ms, until_ms: opened_ms };
+        self.progress.println(&format!(
             "opening {total} connections, {DOWNLOADS} downloads for each step, \
              {} young connections a second",
             self.settings.young.per_second
@@ -181,37 +181,37 @@ impl Run {
             self.clients.open(cohort, count, RAMP_MS, None).await?;
         }
         self.clients.young(self.settings.young.per_second).await?;
-        let deadline = opened_ms + RAMP_MS + COMING_UP_MS;
+        let deadline = opened_ms + RAMP_MS + TRAFFIC_TIMEOUT_MS;
         loop {
-            let look = self.look(0, 0).await?;
-            if look.open >= u64::from(total) {
-                self.calm.from_ms = now_ms();
-                self.calm.until_ms = self.calm.from_ms;
+            let counts = self.counts(0, 0).await?;
+            if counts.open >= u64::from(total) {
+                self.baseline.from_ms = now_ms();
+                self.baseline.until_ms = self.baseline.from_ms;
                 return Ok(());
             }
-            if look.lost > 0 || now_ms() > deadline {
+            if counts.lost > 0 || now_ms() > deadline {
                 let (_, records) = self.clients.records().await?;
-                bail!("the traffic could not be established: {}", why_not_up(&records));
+                bail!("the traffic could not be established: {}", traffic_failure_reason(&records));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
     /// Runs the baseline: the load, burst of young connections and duration of a crash step, without the fault.
-    pub async fn calm(&mut self) -> Result<()> {
+    pub async fn run_baseline(&mut self) -> Result<()> {
         let text = format!(
             "baseline: {} s without a fault, with the same load and a burst of young connections",
-            CALM_MS / 1000
+            BASELINE_MS / 1000
         );
-        self.progress.say(&text);
+        self.progress.println(&text);
         self.begin_downloads().await?;
         self.burst(self.settings.young.burst, &[]).await?;
-        self.calm.from_ms = now_ms();
-        let there_ms = self.calm.from_ms.saturating_sub(self.old_ms());
-        self.all_exchange(there_ms, self.calm.from_ms, true).await?;
-        let left_ms = (self.calm.from_ms + CALM_MS).saturating_sub(now_ms());
+        self.baseline.from_ms = now_ms();
+        let open_at_ms = self.baseline.from_ms.saturating_sub(self.eligible_age_ms());
+        self.wait_for_exchanges(open_at_ms, self.baseline.from_ms, true).await?;
+        let left_ms = (self.baseline.from_ms + BASELINE_MS).saturating_sub(now_ms());
         self.watch_for(left_ms).await?;
-        self.calm.until_ms = now_ms();
+        self.baseline.until_ms = now_ms();
         Ok(())
     }
 
@@ -219,11 +219,11 @@ impl Run {
     async fn begin_downloads(&mut self) -> Result<()> {
         let file = backends::bulk_file(&self.plan);
         self.clients.open(Cohort::Bulk, DOWNLOADS, 500, Some(&file)).await?;
-        self.watch_for((self.old_ms() + 700).saturating_sub(BEFORE_MS)).await
+        self.watch_for((self.eligible_age_ms() + 700).saturating_sub(BEFORE_MS)).await
     }
 
     /// The age from which a crash must not cost a connection.
-    fn old_ms(&self) -> u64 {
+    fn eligible_age_ms(&self) -> u64 {
         self.settings.replicate_after_ms + MARGIN_MS
     }
 
@@ -231,69 +231,70 @@ impl Run {
     pub async fn step(&mut self, step: StepName) -> Result<()> {
         let targets = inject::choose(self, step).await?;
         let name = step.name();
-        let who = if targets.is_empty() { "the router".into() } else { names(&targets) };
-        self.progress.say(&format!("{name} on {who}: {}", what(step)));
+        let target_names = if targets.is_empty() { "the router".into() } else { names(&targets) };
+        self.progress.println(&format!("{name} on {target_names}: {}", description(step)));
         if step.is_crash() && step.restarts() {
             let directors: Vec<String> = targets.iter().map(|target| target.name()).collect();
-            let ms = falls::wait_ms(&self.facts, &directors, self.calm.opened_ms, now_ms());
+            let ms =
+                crash_spacing::wait_ms(&self.facts, &directors, self.baseline.opened_ms, now_ms());
             if ms > 0 {
                 self.progress
-                    .say(&format!("{name}: waiting until the daemons have run for a minute"));
+                    .println(&format!("{name}: waiting until the daemons have run for a minute"));
                 self.watch_for(ms).await?;
             }
         }
         if self.settings.inject {
             inject::prepare(self, step, &targets).await?;
             self.sampler.follow(&self.plan);
-            prometheus::follow(&self.plan)?;
+            prometheus::update_targets(&self.plan)?;
         }
         self.begin_downloads().await?;
-        self.releases_until_now(&format!("{name}-before")).await;
+        self.count_unexpected_releases(&format!("{name}-before")).await;
         self.patience_ms = patience_ms(step);
 
         let young = self.settings.young;
         let size = if step.is_crash() { young.burst } else { young.planned };
         let mut before = self.burst(size, &targets).await?;
         let vips: Vec<String> = self.plan.vips().iter().map(ToString::to_string).collect();
-        let mut trace = Trace::of(self.plan.router());
-        trace.about(self.clients.incoming(&before.flows));
-        trace.take(&before.paths, before.asked_ms);
+        let mut trace = Trace::new(self.plan.router());
+        trace.set_flows(self.clients.incoming(&before.flows));
+        trace.record_paths(&before.paths, before.queried_ms);
         // Do not trace during a crash, to leave the CPU to the directors that take the connections over.
         if !step.is_crash() {
             trace.follow(self.monitor.watcher(), vips.clone());
         }
-        let mut effect = self.injected(step, &targets).await?;
+        let mut effect = self.inject_if_enabled(step, &targets).await?;
         let routes = self.monitor.watcher();
-        let flows = self.clients.flows(before.asked_ms).await?;
+        let flows = self.clients.flows(before.queried_ms).await?;
         let after = self.clients.paths(&self.plan.router(), &flows).await?;
-        trace.about(self.clients.incoming(&flows));
+        trace.set_flows(self.clients.incoming(&flows));
         before.add(flows);
-        trace.take(&before.paths, effect.begin_ms);
-        trace.take(&after, effect.done_ms);
+        trace.record_paths(&before.paths, effect.begin_ms);
+        trace.record_paths(&after, effect.done_ms);
         if step.is_crash() {
             trace.follow(routes, vips.clone());
         }
-        if self.monitor.history().changed(before.asked_ms, effect.begin_ms) {
-            effect.missing.push("the router changed its routes just before the step".into());
+        if self.monitor.history().changed(before.queried_ms, effect.begin_ms) {
+            effect.problems.push("the router changed its routes just before the step".into());
         }
         // If no director is left to take them over, connections resume after the repair.
-        let alone = step.is_crash() && self.serving().all(|d| effect.failed.contains(&d));
-        if alone && step != StepName::KillAll {
+        let no_survivor = step.is_crash() && self.serving().all(|d| effect.failed.contains(&d));
+        if no_survivor && step != StepName::KillAll {
             effect.notes.push("no other director was serving".into());
         }
-        let mut facts = Facts {
+        let mut facts = StepFacts {
             name: step,
             directors: targets.iter().map(|t| t.name()).collect(),
             begin_ms: effect.begin_ms,
             done_ms: effect.done_ms,
             repaired_ms: effect.done_ms,
-            judged_ms: effect.done_ms,
-            missing: Vec::new(),
+            evaluated_ms: effect.done_ms,
+            problems: Vec::new(),
             notes: Vec::new(),
             routes_moved_ms: effect.routes_moved_ms,
             bfd_ms: effect.bfd_ms,
             failed: effect.failed.iter().map(|t| t.name()).collect(),
-            alone,
+            no_survivor,
             before: before.paths,
             after,
             moves: Moves::new(),
@@ -305,87 +306,97 @@ impl Run {
         let moved =
             effect.routes_moved_ms.map_or("did not move".into(), |ms| format!("moved in {ms} ms"));
         let changed = paths::changed(&facts.before, &facts.after).len();
-        self.progress.say(&format!("{name}: routes {moved}, {changed} paths changed"));
+        self.progress.println(&format!("{name}: routes {moved}, {changed} paths changed"));
 
         // Do not wait for connections that are too young to be guaranteed to survive a crash.
-        let old_ms = if step.is_planned() { 0 } else { self.old_ms() };
-        let there_ms = facts.begin_ms.saturating_sub(old_ms);
-        if !alone {
-            self.all_exchange(there_ms, facts.done_ms, true).await?;
+        let eligible_age_ms = if step.is_planned() { 0 } else { self.eligible_age_ms() };
+        let open_at_ms = facts.begin_ms.saturating_sub(eligible_age_ms);
+        if !no_survivor {
+            self.wait_for_exchanges(open_at_ms, facts.done_ms, true).await?;
         }
-        self.trace_newcomers(&mut trace).await?;
-        inject::outlast(self).await?;
-        self.trace_newcomers(&mut trace).await?;
+        self.trace_new_flows(&mut trace).await?;
+        inject::end_ongoing_fault(self).await?;
+        self.trace_new_flows(&mut trace).await?;
         if self.settings.inject
             && let Err(error) = inject::repair(self, step, &targets, &mut effect).await
         {
-            effect.missing.push(format!("the repair failed: {error:#}"));
+            effect.problems.push(format!("the repair failed: {error:#}"));
         }
         facts.repaired_ms = now_ms();
         // Idle connections exchange data in the next step or at the end of the run.
-        self.all_exchange(there_ms, facts.repaired_ms, alone).await?;
+        self.wait_for_exchanges(open_at_ms, facts.repaired_ms, no_survivor).await?;
         (facts.guard_releases, facts.guard_releases_injected) =
             self.releases_in_step(step, &targets, &mut effect).await;
-        facts.judged_ms = now_ms();
+        facts.evaluated_ms = now_ms();
         facts.routes_changed = self.monitor.history().changes_since(&vips, facts.begin_ms);
         match trace.moves() {
             Ok(moves) => facts.moves = moves,
             Err(error) => effect
-                .missing
+                .problems
                 .push(format!("the connections' paths could not be tracked: {error:#}")),
         }
-        (facts.missing, facts.notes) = (effect.missing, effect.notes);
-        self.tell(&facts).await?;
-        let broken = facts.missing.iter().find(|m| m.starts_with("the repair failed")).cloned();
+        (facts.problems, facts.notes) = (effect.problems, effect.notes);
+        self.print_step_result(&facts).await?;
+        let repair_error =
+            facts.problems.iter().find(|m| m.starts_with("the repair failed")).cloned();
         self.facts.push(facts);
-        match broken {
-            Some(why) => bail!("{name}: {why}"),
+        match repair_error {
+            Some(reason) => bail!("{name}: {reason}"),
             None => Ok(()),
         }
     }
 
-    async fn injected(&mut self, step: StepName, targets: &[Site]) -> Result<Effect> {
+    async fn inject_if_enabled(&mut self, step: StepName, targets: &[Site]) -> Result<Effect> {
         if self.settings.inject {
             return inject::inject(self, step, targets).await;
         }
         let begin_ms = now_ms();
-        let missing = vec!["nothing was injected (--no-inject)".into()];
-        Ok(Effect { begin_ms, done_ms: begin_ms, missing, ..Effect::default() })
+        let problems = vec!["nothing was injected (--no-inject)".into()];
+        Ok(Effect { begin_ms, done_ms: begin_ms, problems, ..Effect::default() })
     }
 
-    async fn look(&mut self, since_ms: u64, connected_before_ms: u64) -> Result<Look> {
-        self.clients.look(since_ms, connected_before_ms, self.patience_ms).await
+    async fn counts(
+        &mut self,
+        since_ms: u64,
+        connected_before_ms: u64,
+    ) -> Result<ConnectionCounts> {
+        self.clients.counts(since_ms, connected_before_ms, self.patience_ms).await
     }
 
     /// Watches the traffic for a while.
     async fn watch_for(&mut self, ms: u64) -> Result<()> {
         let until = now_ms() + ms;
         while now_ms() < until {
-            let look = self.look(0, 0).await?;
-            self.show(&look);
+            let counts = self.counts(0, 0).await?;
+            self.show_counts(&counts);
             let left = until.saturating_sub(now_ms()).min(500);
             tokio::time::sleep(Duration::from_millis(left)).await;
         }
         Ok(())
     }
 
-    fn show(&self, look: &Look) {
-        self.progress.now(&format!(
+    fn show_counts(&self, counts: &ConnectionCounts) {
+        self.progress.set_status(&format!(
             "{} connections open, {} lost, longest stall {} ms, {} young lost",
-            look.open, look.lost, look.overdue_ms, look.young_lost
+            counts.open, counts.lost, counts.overdue_ms, counts.young_lost
         ));
     }
 
     /// Waits until every connection that was open at `there_ms` has exchanged data since `since_ms` or is lost.
     /// If `idle` is set, idle connections are made to exchange data too.
-    async fn all_exchange(&mut self, there_ms: u64, since_ms: u64, idle: bool) -> Result<()> {
+    async fn wait_for_exchanges(
+        &mut self,
+        open_at_ms: u64,
+        since_ms: u64,
+        idle: bool,
+    ) -> Result<()> {
         if idle {
-            self.clients.speak(since_ms, SPEAK_MS).await?;
+            self.clients.wake_idle(since_ms, WAKE_IDLE_MS).await?;
         }
         loop {
-            let look = self.look(since_ms, there_ms).await?;
-            self.show(&look);
-            if look.pending.iter().all(|(cohort, _)| *cohort == Cohort::Idle && !idle) {
+            let counts = self.counts(since_ms, open_at_ms).await?;
+            self.show_counts(&counts);
+            if counts.pending.iter().all(|(cohort, _)| *cohort == Cohort::Idle && !idle) {
                 return Ok(());
             }
             // The loop terminates, because a connection that stays silent eventually counts as lost.
@@ -395,16 +406,16 @@ impl Run {
 
     /// Waits until downloads and young connections have ended and all other connections have exchanged data again.
     pub async fn wind_down(&mut self) -> Result<()> {
-        self.progress.say("finishing: waiting for the last downloads to end");
+        self.progress.println("finishing: waiting for the last downloads to end");
         self.clients.young(0).await?;
         let now = now_ms();
-        self.all_exchange(now, now, true).await?;
+        self.wait_for_exchanges(now, now, true).await?;
         let deadline = now_ms() + 90_000;
         let downloads_take_ms = backends::BULK_SIZE as u64 * 1000 / backends::BULK_RATE;
         loop {
-            let look = self.look(0, 0).await?;
-            self.show(&look);
-            if look.passing == 0 {
+            let counts = self.counts(0, 0).await?;
+            self.show_counts(&counts);
+            if counts.short_lived == 0 {
                 return Ok(());
             }
             if now_ms() > deadline {
@@ -422,17 +433,17 @@ impl Run {
     }
 
     /// Ends the run.
-    pub async fn end(mut self) -> Result<Ended> {
+    pub async fn end(mut self) -> Result<RunResults> {
         let (taken_ms, records) = self.clients.records().await?;
         let queries = if self.sends_queries { Some(self.clients.query_log().await?) } else { None };
         self.progress.end();
-        let (terms, calm) = (self.terms(taken_ms), self.calm);
-        let (lanes, busy) = self.sampler.seen();
-        Ok(Ended { records, queries, facts: self.facts, terms, calm, lanes, busy })
+        let (params, baseline) = (self.params(taken_ms), self.baseline);
+        let (histories, busy) = self.sampler.samples();
+        Ok(RunResults { records, queries, facts: self.facts, params, baseline, histories, busy })
     }
 
-    fn terms(&self, taken_ms: u64) -> Terms {
-        Terms {
+    fn params(&self, taken_ms: u64) -> RunParams {
+        RunParams {
             seed: self.settings.seed,
             replicate_after_ms: self.settings.replicate_after_ms,
             began_ms: self.began_ms,
@@ -442,22 +453,28 @@ impl Run {
         }
     }
 
-    async fn tell(&mut self, facts: &Facts) -> Result<()> {
+    async fn print_step_result(&mut self, facts: &StepFacts) -> Result<()> {
         let (taken_ms, records) = self.clients.records().await?;
         let alone = std::slice::from_ref(facts);
-        let report = judge_step(&records, facts, u64::MAX, &self.terms(taken_ms), &patience(alone));
+        let report = evaluate_step(
+            &records,
+            facts,
+            u64::MAX,
+            &self.params(taken_ms),
+            &silence_limits(alone),
+        );
         let eligible: u64 = report.cohorts.iter().map(|c| c.eligible).sum();
         let survived: u64 = report.cohorts.iter().map(|c| c.survived).sum();
-        self.progress.say(&format!(
+        self.progress.println(&format!(
             "{}: {survived} of {eligible} eligible connections survived, {} taken over, stall p99 {} ms{}",
             facts.name.name(),
             report.eligible_taken_over,
             report.stall_ms.p99,
             facts.name.stall_bound_ms().map_or(String::new(), |ms| format!(" (bound {ms} ms)"))
         ));
-        self.progress.say(&format!("  {}", young_ones(&report)));
+        self.progress.println(&format!("  {}", describe_young(&report)));
         for line in report.notes.iter().chain(&report.losses) {
-            self.progress.say(&format!("  {line}"));
+            self.progress.println(&format!("  {line}"));
         }
         Ok(())
     }
@@ -466,13 +483,13 @@ impl Run {
 /// How long connections may be silent in a step.
 fn patience_ms(step: StepName) -> u64 {
     match step {
-        StepName::KillAll => PATIENCE_WITHOUT_DAEMONS_MS,
+        StepName::KillAll => KILL_ALL_SILENCE_LIMIT_MS,
         _ => LOST_AFTER_MS,
     }
 }
 
 /// Describes the results of connections that are too young to be replicated.
-fn young_ones(report: &StepReport) -> String {
+fn describe_young(report: &StepReport) -> String {
     let ages = report.ages.iter().filter(|a| a.age != Age::Long);
     let each = ages.map(|a| {
         let (age, lost, moved_lost) = (a.age.name(), a.lost, a.moved_lost);
@@ -481,7 +498,7 @@ fn young_ones(report: &StepReport) -> String {
     each.collect::<Vec<_>>().join("; ")
 }
 
-fn why_not_up(records: &[Record]) -> String {
+fn traffic_failure_reason(records: &[Record]) -> String {
     let bad: Vec<&Record> =
         records.iter().filter(|r| r.connected_ms.is_none() || r.ended.is_some()).collect();
     let Some(first) = bad.iter().find(|r| r.cohort != Cohort::Young).or(bad.first()) else {
@@ -491,6 +508,6 @@ fn why_not_up(records: &[Record]) -> String {
         "{} connections are not open; the first is to {}: {}",
         bad.len(),
         first.remote,
-        first.loss()
+        first.loss_reason()
     )
 }

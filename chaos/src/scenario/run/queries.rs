@@ -8,21 +8,21 @@ use anyhow::{Context, Result, ensure};
 use super::Run;
 use crate::admin;
 use crate::lab::backends::GROUPS;
-use crate::lab::cluster::{self, SETTLED};
+use crate::lab::cluster::{self, SETTLE_TIMEOUT};
 use crate::scenario::queries::PER_SECOND;
 use crate::scenario::wait::until;
 
 const PORT: u16 = 53;
 /// The lab's UDP service is on the second VIP of each family.
-const VIP_PLACE: usize = 1;
+const VIP_INDEX: usize = 1;
 
 impl Run {
     /// Adds listeners configured as for DNS in front of the lab's UDP service, and starts to send queries.
     pub async fn begin_queries(&mut self) -> Result<()> {
-        self.progress.say(&format!("sending {PER_SECOND} DNS-like queries a second"));
+        self.progress.println(&format!("sending {PER_SECOND} DNS-like queries a second"));
         let [.., group] = GROUPS;
         let director = self.serving().next().context("no director serves")?;
-        let vips = self.plan.families.turns(VIP_PLACE);
+        let vips = self.plan.families.vip_rotation(VIP_INDEX);
         for vip in vips.iter().collect::<BTreeSet<_>>() {
             let name = if vip.is_ipv4() { "dns" } else { "dns6" };
             let command = format!(
@@ -34,7 +34,7 @@ impl Run {
         }
         let status = admin::status(&self.plan.admin_socket(director)).await?;
         let revision = status.cluster.context("the director is not in a cluster")?.revision;
-        until("every director has the DNS listeners", SETTLED, async || {
+        until("every director has the DNS listeners", SETTLE_TIMEOUT, async || {
             for site in self.plan.directors() {
                 let tables = admin::status(&self.plan.admin_socket(site)).await?.tables;
                 let current = tables.is_some_and(|tables| tables.revision >= revision);

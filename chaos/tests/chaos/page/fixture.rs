@@ -37,15 +37,15 @@ fn step(
         "cohorts": cohorts, "stall_ms": stalls(0, 200, 250), "slowest_opening_ms": 1_200, "losses": [], "ages": ages, "lost": lost})
 }
 
-fn lost(age: &str, how: &str, error: &str, excused: bool) -> Value {
+fn lost(age: &str, cause: &str, error: &str, permitted: bool) -> Value {
     json!({"id": 7, "kind": "echo", "age": age, "age_ms": 12_000, "client": "10.72.1.2:40000",
-        "vip": "203.0.113.10:7001", "backend": "b1", "how": how, "error": error, "errno": 104,
+        "vip": "203.0.113.10:7001", "backend": "b1", "how": cause, "error": error, "errno": 104,
         "at_ms": 12, "last_byte_ms": -230, "exchanges": 48, "director_before": "d1",
-        "director_after": "d2", "excused": excused})
+        "director_after": "d2", "excused": permitted})
 }
 
 const NONE: &str = "none may be lost";
-const SHOWN: &str = "any may be lost: their sessions may not be registered yet";
+const UNAVOIDABLE: &str = "any may be lost: their sessions may not be registered yet";
 
 fn add_node() -> Value {
     let ages = [age("long", NONE, [1_000, 300, 0, 0, 0]), age("young", NONE, [0, 0, 0, 0, 0])];
@@ -53,7 +53,8 @@ fn add_node() -> Value {
 }
 
 fn kill_daemon() -> Value {
-    let ages = [age("long", NONE, [400, 109, 2, 2, 1]), age("newborn", SHOWN, [60, 20, 1, 1, 0])];
+    let ages =
+        [age("long", NONE, [400, 109, 2, 2, 1]), age("newborn", UNAVOIDABLE, [60, 20, 1, 1, 0])];
     let lost = [
         lost("long", "reset", "connection reset by peer", false),
         lost("long", "silence", "no progress for 10 s beyond its gap", false),
@@ -137,12 +138,12 @@ pub fn matrix() -> Value {
 
 /// A real report of two matrix labs: ten faults on three directors, and six faults on two to six directors. As in
 /// reports from older versions, only some of the losses of `kill-all` are listed.
-pub fn of_a_lab() -> Value {
+pub fn real_matrix() -> Value {
     serde_json::from_str(include_str!("matrix.json")).unwrap()
 }
 
 /// The loss groups of a crash that lost most connections: cause, error message, count, and whether permitted.
-pub const MANY: [(&str, &str, usize, bool); 5] = [
+pub const LOSS_GROUPS: [(&str, &str, usize, bool); 5] = [
     ("reset", "exchanging: Connection reset by peer (os error 104)", 1, false),
     ("reset", "exchanging: Connection reset by peer (os error 104)", 899, true),
     ("silent-then-reset", "exchanging: Connection reset by peer (os error 104)", 300, true),
@@ -150,18 +151,18 @@ pub const MANY: [(&str, &str, usize, bool); 5] = [
     ("not-opened", "connecting: Connection timed out (os error 110)", 200, true),
 ];
 
-/// A report of a run with the losses in `MANY`.
+/// A report of a run with the losses in `LOSS_GROUPS`.
 pub fn many_lost() -> Value {
     let mut all = Vec::new();
-    for (how, error, count, excused) in MANY {
+    for (cause, error, count, permitted) in LOSS_GROUPS {
         for number in 0..count {
-            let mut one = lost("young", how, error, excused);
+            let mut one = lost("young", cause, error, permitted);
             one["id"] = (all.len() as u64).into();
             one["at_ms"] = (number as u64).into();
             all.push(one);
         }
     }
-    let mut young = age("young", SHOWN, [2_000, 1_900, 1_800, 1_800, 900]);
+    let mut young = age("young", UNAVOIDABLE, [2_000, 1_900, 1_800, 1_800, 900]);
     young["silent_reset"] = 300.into();
     young["not_spared"] = 1.into();
     young["excess"] = 1.into();
@@ -190,7 +191,7 @@ fn phase(from_ms: u64, until_ms: u64, buckets: &[(u64, u64)]) -> Value {
         "stalls": {"count": count, "max_ms": max_ms, "buckets": buckets}})
 }
 
-fn around() -> Value {
+fn step_stalls() -> Value {
     json!({
         "before": phase(9_000, 10_000, &[(0, 98), (14, 2)]),
         "during": phase(10_000, 16_000, &[(0, 70), (120, 20), (230, 9), (1_200, 1)]),
@@ -199,48 +200,48 @@ fn around() -> Value {
     })
 }
 
-fn said(
+fn status(
     state: &str,
-    shown: &str,
+    announcement: &str,
     leader: &str,
     term: u64,
     led: u32,
     revision: u64,
     hash: u64,
 ) -> Value {
-    json!({"state": state, "ready": shown == "announced", "announcement": shown, "leader": leader,
+    json!({"state": state, "ready": announcement == "announced", "announcement": announcement, "leader": leader,
         "term": term, "shards_led": led, "shard_terms": term * 16, "revision": revision,
         "health_version": 3, "table_hash": hash, "planned": []})
 }
 
 fn directors() -> Value {
-    let mut draining = said("draining", "worse", "d2", 3, 0, 5, 7);
-    let mut leading = said("active", "announced", "d2", 3, 16, 5, 8);
-    for said in [&mut draining, &mut leading] {
-        said["planned"] = json!(["drain d1"]);
+    let mut draining = status("draining", "worse", "d2", 3, 0, 5, 7);
+    let mut leading = status("active", "announced", "d2", 3, 16, 5, 8);
+    for status in [&mut draining, &mut leading] {
+        status["planned"] = json!(["drain d1"]);
     }
-    let lane =
+    let history =
         |name: &str, changes: Value| json!({"name": name, "changes": changes, "unrecorded": 0});
     json!([
-        lane(
+        history(
             "d1",
             json!([
                 {"at_ms": 1_800, "said": null},
-                {"at_ms": 2_000, "said": said("active", "announced", "d1", 2, 16, 4, 6)},
+                {"at_ms": 2_000, "said": status("active", "announced", "d1", 2, 16, 4, 6)},
                 {"at_ms": 10_000, "said": null},
-                {"at_ms": 13_000, "said": said("active", "withdrawn", "d2", 3, 0, 5, 7)},
-                {"at_ms": 14_000, "said": said("active", "announced", "d2", 3, 0, 5, 7)},
+                {"at_ms": 13_000, "said": status("active", "withdrawn", "d2", 3, 0, 5, 7)},
+                {"at_ms": 14_000, "said": status("active", "announced", "d2", 3, 0, 5, 7)},
                 {"at_ms": 20_000, "said": draining},
-                {"at_ms": 22_000, "said": said("drained", "withdrawn", "d2", 3, 0, 5, 7)},
+                {"at_ms": 22_000, "said": status("drained", "withdrawn", "d2", 3, 0, 5, 7)},
             ])
         ),
-        lane(
+        history(
             "d2",
             json!([
-                {"at_ms": 2_000, "said": said("active", "announced", "d1", 2, 0, 4, 6)},
-                {"at_ms": 10_400, "said": said("active", "announced", "d2", 3, 16, 5, 8)},
+                {"at_ms": 2_000, "said": status("active", "announced", "d1", 2, 0, 4, 6)},
+                {"at_ms": 10_400, "said": status("active", "announced", "d2", 3, 16, 5, 8)},
             {"at_ms": 20_000, "said": leading},
-            {"at_ms": 22_000, "said": said("active", "announced", "d2", 3, 16, 5, 8)},
+            {"at_ms": 22_000, "said": status("active", "announced", "d2", 3, 16, 5, 8)},
             ])
         ),
     ])
@@ -283,7 +284,7 @@ pub fn report() -> Value {
         },
         "stalls": {
             "calm": phase(3_000, 5_000, &[(0, 90), (12, 10)]),
-            "steps": [around(), around()],
+            "steps": [step_stalls(), step_stalls()],
         },
     })
 }

@@ -17,8 +17,8 @@ const DEADLINE: Duration = Duration::from_secs(600);
 static BROWSER: Mutex<()> = Mutex::new(());
 
 /// What a browser saw of a page.
-struct Seen {
-    /// What [`LOOK`] found.
+struct Inspection {
+    /// What [`INSPECT_SCRIPT`] found.
     found: Value,
     /// The browser's console output.
     console: Vec<String>,
@@ -26,7 +26,7 @@ struct Seen {
 
 /// A script that inspects the page: each plot's shapes and positions, the numbers in the tables, and the values that
 /// the page displays under the pointer.
-const LOOK: &str = r#"<script>addEventListener("load", () => {
+const INSPECT_SCRIPT: &str = r#"<script>addEventListener("load", () => {
   const plots = [...document.querySelectorAll("svg.plot")].map((plot) => {
     const box = plot.viewBox.baseVal, on = plot.getBoundingClientRect();
     const shapes = {}, outside = [];
@@ -74,10 +74,10 @@ const LOOK: &str = r#"<script>addEventListener("load", () => {
 });</script>"#;
 
 /// Opens a page in Chromium, which is killed if it does not exit by itself.
-fn open(page: &str, dir: &Path, width: u32) -> Seen {
-    let _alone = BROWSER.lock().unwrap_or_else(PoisonError::into_inner);
+fn open(page: &str, dir: &Path, width: u32) -> Inspection {
+    let _lock = BROWSER.lock().unwrap_or_else(PoisonError::into_inner);
     let file = dir.join("looked-at.html");
-    std::fs::write(&file, page.replace("</body>", &format!("{LOOK}</body>"))).unwrap();
+    std::fs::write(&file, page.replace("</body>", &format!("{INSPECT_SCRIPT}</body>"))).unwrap();
     let stdout = dir.join("dom");
     let stderr = dir.join("complaints");
     let mut browser = Command::new("chromium")
@@ -101,14 +101,16 @@ fn open(page: &str, dir: &Path, width: u32) -> Seen {
         std::thread::sleep(Duration::from_millis(20));
     }
     let dom = std::fs::read_to_string(stdout).unwrap();
-    let complaints = std::fs::read_to_string(stderr).unwrap();
-    let console = complaints.lines().filter(|l| l.contains("CONSOLE")).map(str::to_owned).collect();
-    let look = dom.split_once("<pre id=\"look\">").and_then(|(_, rest)| rest.split_once("</pre>"));
-    let look = look.map(|(json, _)| json.replace("&lt;", "<").replace("&gt;", ">"));
-    let found = look.map(|json| serde_json::from_str(&json.replace("&amp;", "&")).unwrap());
-    Seen {
+    let browser_log = std::fs::read_to_string(stderr).unwrap();
+    let console =
+        browser_log.lines().filter(|l| l.contains("CONSOLE")).map(str::to_owned).collect();
+    let result =
+        dom.split_once("<pre id=\"look\">").and_then(|(_, rest)| rest.split_once("</pre>"));
+    let result = result.map(|(json, _)| json.replace("&lt;", "<").replace("&gt;", ">"));
+    let found = result.map(|json| serde_json::from_str(&json.replace("&amp;", "&")).unwrap());
+    Inspection {
         found: found
-            .unwrap_or_else(|| panic!("the inspection script produced no result: {complaints}")),
+            .unwrap_or_else(|| panic!("the inspection script produced no result: {browser_log}")),
         console,
     }
 }
@@ -123,7 +125,7 @@ fn page_of(report: &Value, dir: &Path) -> String {
 }
 
 /// Expands passed runs and permitted losses, which are collapsed by default. Hidden elements have no coordinates.
-fn unfolded(page: &str) -> String {
+fn expanded(page: &str) -> String {
     page.replace("<details class=\"run\"", "<details open class=\"run\"")
         .replace("<details class=\"losses\">", "<details open class=\"losses\">")
 }
@@ -134,26 +136,31 @@ fn texts(row: &Value) -> Vec<String> {
 }
 
 /// The CSS classes expected in a timeline and in a step's stall plot.
-type Shown = [&'static str; 2];
+type ExpectedClasses = [&'static str; 2];
 /// A run in which everything happens.
-const EVERYTHING: Shown = [
+const EVERYTHING: ExpectedClasses = [
     "kind stall-max stall-p99 fault fault-now fault-name announced silent withdrawn differs plan election \
      busy axis",
     "q-calm q-before q-during q-moved q-after aim grid",
 ];
 /// A run in which some steps have no stall target.
-const WITHOUT_AIMS: Shown = [EVERYTHING[0], "q-calm q-before q-during q-moved q-after grid"];
+const WITHOUT_TARGETS: ExpectedClasses =
+    [EVERYTHING[0], "q-calm q-before q-during q-moved q-after grid"];
 /// A real run, in which all directors' tables agree and some steps move no connections.
-const OF_A_LAB: Shown = [
+const REAL_RUN: ExpectedClasses = [
     "kind stall-max stall-p99 fault fault-now fault-name announced withdrawn plan busy axis",
     "q-calm q-before q-during q-after grid",
 ];
 
 /// Asserts that every plot exists, shows the expected classes and draws nothing outside its area. Each run has a
 /// timeline and one stall plot per step. `steps` gives the number of steps of each run.
-fn whole(seen: &Seen, steps: &[usize], [timeline, stalls]: Shown) {
-    assert_eq!(seen.console, [] as [&str; 0]);
-    let plots = seen.found["plots"].as_array().unwrap();
+fn assert_plots_complete(
+    inspection: &Inspection,
+    steps: &[usize],
+    [timeline, stalls]: ExpectedClasses,
+) {
+    assert_eq!(inspection.console, [] as [&str; 0]);
+    let plots = inspection.found["plots"].as_array().unwrap();
     let kinds: Vec<&str> = plots.iter().map(|p| p["kind"].as_str().unwrap()).collect();
     let of_run = |steps: &usize| [&["timeline"][..], &["stalls"].repeat(*steps)].concat();
     assert_eq!(kinds, steps.iter().flat_map(of_run).collect::<Vec<_>>());
@@ -166,13 +173,16 @@ fn whole(seen: &Seen, steps: &[usize], [timeline, stalls]: Shown) {
             assert!(plot["shapes"][class].as_u64() > Some(0), "no {class} in {plot}");
         }
     }
-    assert_eq!(seen.found["elsewhere"], serde_json::json!([]), "the page is self-contained");
-    assert_eq!(seen.found["scrolls"], false, "wide parts scroll by themselves, the page does not");
+    assert_eq!(inspection.found["elsewhere"], serde_json::json!([]), "the page is self-contained");
+    assert_eq!(
+        inspection.found["scrolls"], false,
+        "wide parts scroll by themselves, the page does not"
+    );
 }
 
 /// Asserts that the tables of class `table` contain `rows`.
-fn has_rows(seen: &Seen, table: &str, rows: fixture::Rows) {
-    let found = seen.found["rows"].as_array().unwrap();
+fn assert_rows(inspection: &Inspection, table: &str, rows: fixture::Rows) {
+    let found = inspection.found["rows"].as_array().unwrap();
     for (fault, cohort, cells) in rows {
         let row = found.iter().find(|row| {
             row["table"].as_str().unwrap().ends_with(table)
@@ -190,16 +200,16 @@ fn has_rows(seen: &Seen, table: &str, rows: fixture::Rows) {
 fn a_browser_shows_every_plot_and_the_numbers_of_the_report() {
     let dir = tempfile::tempdir().unwrap();
     let page = page_of(&fixture::report(), dir.path());
-    let seen = open(&page, dir.path(), 1280);
-    whole(&seen, &[2], EVERYTHING);
-    let found = &seen.found;
+    let inspection = open(&page, dir.path(), 1280);
+    assert_plots_complete(&inspection, &[2], EVERYTHING);
+    let found = &inspection.found;
     let heading = found["heading"].as_str().unwrap();
     assert!(heading.contains("FAIL"), "{heading}");
     assert!(heading.contains("2 of 1,400 connections that had to survive were lost"), "{heading}");
     let allowed = "1 more were lost, which is permitted: 1 in kill-daemon. 1 could not be opened in kill-daemon.";
     assert!(heading.ends_with(allowed), "{heading}");
-    has_rows(&seen, "survivors", fixture::AGES);
-    has_rows(&seen, "kinds", fixture::KINDS);
+    assert_rows(&inspection, "survivors", fixture::AGES);
+    assert_rows(&inspection, "kinds", fixture::KINDS);
     let text = found["text"].as_str().unwrap();
     for part in [
         "3 lost; 1 reset, 2 silence; 1 not opened",
@@ -220,18 +230,18 @@ fn a_browser_shows_every_plot_and_the_numbers_of_the_report() {
 #[test]
 fn a_narrow_window_shows_the_same() {
     let dir = tempfile::tempdir().unwrap();
-    let seen = open(&page_of(&fixture::report(), dir.path()), dir.path(), 800);
-    whole(&seen, &[2], EVERYTHING);
+    let inspection = open(&page_of(&fixture::report(), dir.path()), dir.path(), 800);
+    assert_plots_complete(&inspection, &[2], EVERYTHING);
 }
 
 #[test]
 fn a_matrix_has_all_its_runs_and_their_sum() {
     let dir = tempfile::tempdir().unwrap();
     let page = page_of(&fixture::matrix(), dir.path());
-    let seen = open(&unfolded(&page), dir.path(), 1280);
-    whole(&seen, &[2, 2], EVERYTHING);
-    has_rows(&seen, "survivors", fixture::MATRIX);
-    let text = seen.found["text"].as_str().unwrap();
+    let inspection = open(&expanded(&page), dir.path(), 1280);
+    assert_plots_complete(&inspection, &[2, 2], EVERYTHING);
+    assert_rows(&inspection, "survivors", fixture::MATRIX);
+    let text = inspection.found["text"].as_str().unwrap();
     for part in [
         "lab three, seed 8",
         "took effect in 2 of 2 runs",
@@ -248,24 +258,24 @@ fn a_matrix_has_all_its_runs_and_their_sum() {
 #[test]
 fn real_matrix_is_drawn_completely() {
     let dir = tempfile::tempdir().unwrap();
-    let report = fixture::of_a_lab();
-    let page = unfolded(&page_of(&report, dir.path()));
+    let report = fixture::real_matrix();
+    let page = expanded(&page_of(&report, dir.path()));
     for width in [1280, 800] {
-        let seen = open(&page, dir.path(), width);
-        whole(&seen, &[10, 6], OF_A_LAB);
-        let rows = seen.found["rows"].as_array().unwrap();
+        let inspection = open(&page, dir.path(), width);
+        assert_plots_complete(&inspection, &[10, 6], REAL_RUN);
+        let rows = inspection.found["rows"].as_array().unwrap();
         let number = |cell: &Value| cell.as_str().unwrap().replace(',', "").parse::<u64>().ok();
         for step in
             report["runs"].as_array().unwrap().iter().flat_map(|r| r["steps"].as_array().unwrap())
         {
             for age in step["ages"].as_array().unwrap().iter().filter(|a| a["eligible"] != 0) {
-                let of_it: Vec<&Value> = rows
+                let matching: Vec<&Value> = rows
                     .iter()
                     .filter(|r| r["table"].as_str().unwrap().ends_with("survivors"))
                     .filter(|r| r["fault"] == step["name"] && r["cohort"] == age["age"])
                     .collect();
-                assert_eq!(of_it.len(), 2, "in the sum of all seeds, and in the run: {age}");
-                for row in of_it {
+                assert_eq!(matching.len(), 2, "in the sum of all seeds, and in the run: {age}");
+                for row in matching {
                     for (cell, name) in ["eligible", "moved", "survived", "lost"].iter().enumerate()
                     {
                         assert_eq!(
@@ -277,7 +287,7 @@ fn real_matrix_is_drawn_completely() {
                 }
             }
         }
-        let text = seen.found["text"].as_str().unwrap();
+        let text = inspection.found["text"].as_str().unwrap();
         for part in [
             "1,636 lost; of the 20 listed: 20 silence; 1 not opened",
             "and 1,617 more that this report does not list",
@@ -295,21 +305,25 @@ fn two_thousand_losses_are_listed_in_collapsed_groups() {
     let page = page_of(&fixture::many_lost(), dir.path());
     assert!(page.len() < 1_000_000, "{} bytes", page.len());
     let began = Instant::now();
-    let seen = open(&page, dir.path(), 1280);
+    let inspection = open(&page, dir.path(), 1280);
     println!("opened within {:?}", began.elapsed());
-    whole(&seen, &[2], WITHOUT_AIMS);
-    let fates = seen.found["fates"].as_array().unwrap();
-    assert_eq!(fates.len(), fixture::MANY.len());
-    for (fate, (how, error, count, excused)) in fates.iter().zip(fixture::MANY) {
-        let standing = if excused { "excused" } else { "held" };
-        assert_eq!((&fate["how"], &fate["standing"]), (&how.into(), &standing.into()));
-        assert_eq!((&fate["fault"], &fate["rows"]), (&"kill-all".into(), &count.into()));
-        let summary = fate["summary"].as_str().unwrap();
-        assert!(summary.starts_with(&format!("{count} {how} {error}")), "{summary}");
+    assert_plots_complete(&inspection, &[2], WITHOUT_TARGETS);
+    let groups = inspection.found["fates"].as_array().unwrap();
+    assert_eq!(groups.len(), fixture::LOSS_GROUPS.len());
+    for (group, (cause, error, count, permitted)) in groups.iter().zip(fixture::LOSS_GROUPS) {
+        let classification = if permitted { "excused" } else { "held" };
+        assert_eq!((&group["how"], &group["standing"]), (&cause.into(), &classification.into()));
+        assert_eq!((&group["fault"], &group["rows"]), (&"kill-all".into(), &count.into()));
+        let summary = group["summary"].as_str().unwrap();
+        assert!(summary.starts_with(&format!("{count} {cause} {error}")), "{summary}");
         // Collapsed groups do not slow down opening the page.
-        assert_eq!(fate["shown"], if excused { 0.into() } else { Value::from(count) }, "{summary}");
+        assert_eq!(
+            group["shown"],
+            if permitted { 0.into() } else { Value::from(count) },
+            "{summary}"
+        );
     }
-    let text = seen.found["text"].as_str().unwrap();
+    let text = inspection.found["text"].as_str().unwrap();
     let sum = "1,800 lost; 900 reset, 300 silent-then-reset, 600 silence; 200 not opened";
     assert!(text.contains(sum), "{text}");
     assert!(!text.contains("does not list"), "{text}");
@@ -333,9 +347,12 @@ fn hostile_text_stays_text() {
     report["timeline"]["faults"][0]["target"] = bad.into();
     report["timeline"]["directors"][0]["name"] = bad.into();
     report["timeline"]["directors"][0]["changes"][1]["said"]["leader"] = bad.into();
-    let seen = open(&page_of(&report, dir.path()), dir.path(), 1280);
-    assert_eq!(seen.console, [] as [&str; 0]);
-    assert!(seen.found["text"].as_str().unwrap().contains(bad), "the text is shown literally");
+    let inspection = open(&page_of(&report, dir.path()), dir.path(), 1280);
+    assert_eq!(inspection.console, [] as [&str; 0]);
+    assert!(
+        inspection.found["text"].as_str().unwrap().contains(bad),
+        "the text is shown literally"
+    );
 }
 
 #[test]
@@ -344,9 +361,9 @@ fn aborted_run_has_a_page() {
     let report = serde_json::json!({
         "verdict": "unknown", "reason": "the run was aborted: no lab", "seed": 1, "took_ms": 5, "steps": [],
     });
-    let seen = open(&page_of(&report, dir.path()), dir.path(), 1280);
-    assert_eq!(seen.console, [] as [&str; 0]);
-    assert!(seen.found["text"].as_str().unwrap().contains("the run was aborted: no lab"));
+    let inspection = open(&page_of(&report, dir.path()), dir.path(), 1280);
+    assert_eq!(inspection.console, [] as [&str; 0]);
+    assert!(inspection.found["text"].as_str().unwrap().contains("the run was aborted: no lab"));
 }
 
 /// The checks above can fail.
@@ -356,9 +373,13 @@ fn checks_detect_broken_page() {
     let page = page_of(&fixture::report(), dir.path());
     let wrong = r#"<svg class="plot" viewBox="0 0 10 10"><path class="lost" d="M50 50H60"/></svg>
         <script>noSuchFunction()</script>"#;
-    let seen = open(&page.replace("</main>", &format!("{wrong}</main>")), dir.path(), 1280);
-    assert!(seen.console.iter().any(|line| line.contains("noSuchFunction")), "{:?}", seen.console);
-    let plots = seen.found["plots"].as_array().unwrap();
+    let inspection = open(&page.replace("</main>", &format!("{wrong}</main>")), dir.path(), 1280);
+    assert!(
+        inspection.console.iter().any(|line| line.contains("noSuchFunction")),
+        "{:?}",
+        inspection.console
+    );
+    let plots = inspection.found["plots"].as_array().unwrap();
     assert_eq!(plots.last().unwrap()["outside"].as_array().unwrap().len(), 1);
 }
 
@@ -369,7 +390,7 @@ fn invalid_report_is_rejected() {
     std::fs::write(&file, "{}").unwrap();
     let refused = Command::new(CHAOS).arg("html").arg(&file).output().unwrap();
     assert!(!refused.status.success());
-    let said = String::from_utf8_lossy(&refused.stderr);
-    assert!(said.contains("report.json is not a report of a run"), "{said}");
+    let stderr = String::from_utf8_lossy(&refused.stderr);
+    assert!(stderr.contains("report.json is not a report of a run"), "{stderr}");
     assert!(!dir.path().join("report.html").exists());
 }

@@ -19,7 +19,7 @@ use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId, MemberState, P
 use holdfast_schema::config::{ClusterSpec, parse_cluster, reference::EXAMPLE_CLUSTER};
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{
-    ForwardingMode, HalfSeen, Incarnation, SessionFlags, SessionRecord,
+    DirectionState, ForwardingMode, Incarnation, SessionFlags, SessionRecord,
 };
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -27,13 +27,13 @@ use tempfile::TempDir;
 
 /// A recorded request.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct Request {
     pub method: String,
     pub path: String,
     pub body: Value,
 }
 
-impl Seen {
+impl Request {
     pub fn line(&self) -> String {
         format!("{} {}", self.method, self.path)
     }
@@ -44,7 +44,7 @@ pub enum Reply {
     Json(u16, Value),
     Text(u16, &'static str),
     /// The connection is closed without an answer.
-    Silence,
+    Disconnect,
 }
 
 pub fn ok(body: &impl Serialize) -> Reply {
@@ -61,19 +61,19 @@ pub fn done(revision: u64, message: &str) -> Reply {
 }
 
 /// A fake director.
-pub struct Fake {
+pub struct FakeDirector {
     dir: TempDir,
-    seen: Arc<Mutex<Vec<Seen>>>,
+    requests: Arc<Mutex<Vec<Request>>>,
     stop: Arc<AtomicBool>,
     server: Option<JoinHandle<()>>,
 }
 
-impl Fake {
-    pub fn start(answer: impl Fn(&Seen) -> Reply + Send + 'static) -> Fake {
+impl FakeDirector {
+    pub fn start(respond: impl Fn(&Request) -> Reply + Send + 'static) -> FakeDirector {
         let dir = tempfile::tempdir().unwrap();
         let listener = UnixListener::bind(dir.path().join("admin.sock")).unwrap();
-        let (seen, stop) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(false)));
-        let (log, ended) = (seen.clone(), stop.clone());
+        let (requests, stop) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(false)));
+        let (log, ended) = (requests.clone(), stop.clone());
         let server = std::thread::spawn(move || {
             for stream in listener.incoming() {
                 if ended.load(Ordering::SeqCst) {
@@ -83,35 +83,35 @@ impl Fake {
                 let Some(request) = read(&stream) else { continue };
                 // Log the request before responding, so that it is in the log once the command has the response.
                 log.lock().unwrap().push(request.clone());
-                write(&stream, answer(&request));
+                write(&stream, respond(&request));
             }
         });
-        Fake { dir, seen, stop, server: Some(server) }
+        FakeDirector { dir, requests, stop, server: Some(server) }
     }
 
     /// Starts a fake director that gives the same response to every request.
-    pub fn always(reply: impl Fn() -> Reply + Send + 'static) -> Fake {
-        Fake::start(move |_| reply())
+    pub fn always(reply: impl Fn() -> Reply + Send + 'static) -> FakeDirector {
+        FakeDirector::start(move |_| reply())
     }
 
     pub fn socket(&self) -> PathBuf {
         self.dir.path().join("admin.sock")
     }
 
-    pub fn seen(&self) -> Vec<Seen> {
-        self.seen.lock().unwrap().clone()
+    pub fn requests(&self) -> Vec<Request> {
+        self.requests.lock().unwrap().clone()
     }
 
-    pub fn lines(&self) -> Vec<String> {
-        self.seen().iter().map(Seen::line).collect()
+    pub fn request_lines(&self) -> Vec<String> {
+        self.requests().iter().map(Request::line).collect()
     }
 
     /// Runs `holdfast` against this fake director.
-    pub fn run(&self, args: &[&str]) -> Ran {
+    pub fn run(&self, args: &[&str]) -> CommandOutput {
         run(&self.socket(), args)
     }
 
-    pub fn json(&self, args: &[&str]) -> Ran {
+    pub fn json(&self, args: &[&str]) -> CommandOutput {
         run(&self.socket(), &[&["--output", "json"], args].concat())
     }
 
@@ -123,18 +123,18 @@ impl Fake {
     /// Waits until the command has sent this request.
     pub fn wait_for(&self, line: &str) {
         let deadline = Instant::now() + Duration::from_secs(20);
-        while !self.lines().iter().any(|l| l == line) {
+        while !self.request_lines().iter().any(|l| l == line) {
             assert!(
                 Instant::now() < deadline,
                 "{line} was not requested; received {:?}",
-                self.lines()
+                self.request_lines()
             );
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 }
 
-impl Drop for Fake {
+impl Drop for FakeDirector {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::SeqCst);
         let _ = UnixStream::connect(self.socket());
@@ -144,7 +144,7 @@ impl Drop for Fake {
     }
 }
 
-fn read(stream: &UnixStream) -> Option<Seen> {
+fn read(stream: &UnixStream) -> Option<Request> {
     let mut reader = BufReader::new(stream);
     let mut line = String::new();
     reader.read_line(&mut line).ok()?;
@@ -164,14 +164,14 @@ fn read(stream: &UnixStream) -> Option<Seen> {
     }
     let mut body = vec![0; length];
     reader.read_exact(&mut body).ok()?;
-    Some(Seen { method, path, body: serde_json::from_slice(&body).unwrap_or(Value::Null) })
+    Some(Request { method, path, body: serde_json::from_slice(&body).unwrap_or(Value::Null) })
 }
 
 fn write(mut stream: &UnixStream, reply: Reply) {
     let (status, body) = match reply {
         Reply::Json(status, json) => (status, json.to_string()),
         Reply::Text(status, text) => (status, text.to_owned()),
-        Reply::Silence => return,
+        Reply::Disconnect => return,
     };
     let length = body.len();
     let head =
@@ -181,13 +181,13 @@ fn write(mut stream: &UnixStream, reply: Reply) {
 
 /// The exit code and output of a command.
 #[derive(Debug)]
-pub struct Ran {
+pub struct CommandOutput {
     pub code: i32,
     pub out: String,
     pub err: String,
 }
 
-impl Ran {
+impl CommandOutput {
     /// Asserts success with nothing on standard error, and returns standard output.
     #[track_caller]
     pub fn ok(self) -> String {
@@ -215,20 +215,20 @@ pub fn command(socket: &Path, args: &[&str]) -> std::process::Command {
     command
 }
 
-pub fn run(socket: &Path, args: &[&str]) -> Ran {
+pub fn run(socket: &Path, args: &[&str]) -> CommandOutput {
     let mut command = assert_cmd::Command::from_std(command(socket, args));
-    ran(command.timeout(Duration::from_secs(60)).output().unwrap())
+    command_output(command.timeout(Duration::from_secs(60)).output().unwrap())
 }
 
-pub fn run_with_input(socket: &Path, args: &[&str], input: &str) -> Ran {
+pub fn run_with_input(socket: &Path, args: &[&str], input: &str) -> CommandOutput {
     let mut command = assert_cmd::Command::from_std(command(socket, args));
-    ran(command.write_stdin(input).timeout(Duration::from_secs(60)).output().unwrap())
+    command_output(command.write_stdin(input).timeout(Duration::from_secs(60)).output().unwrap())
 }
 
-pub fn ran(output: std::process::Output) -> Ran {
+pub fn command_output(output: std::process::Output) -> CommandOutput {
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
     let code = output.status.code().unwrap_or(-1);
-    Ran { code, out: text(output.stdout), err: text(output.stderr) }
+    CommandOutput { code, out: text(output.stdout), err: text(output.stderr) }
 }
 
 /// The example from the configuration reference: listener `web`, and group `web` with two backends.
@@ -238,14 +238,14 @@ pub fn example() -> ClusterSpec {
 
 /// A fake director that stores a configuration and rejects writes with a wrong revision. It also reports a conflict for
 /// the first `conflicts` writes.
-pub fn with_config(spec: ClusterSpec, conflicts: u32) -> Fake {
+pub fn with_config(spec: ClusterSpec, conflicts: u32) -> FakeDirector {
     let state = Mutex::new((7u64, serde_json::to_value(spec).unwrap(), conflicts));
-    Fake::start(move |seen| {
+    FakeDirector::start(move |request| {
         let (revision, spec, conflicts) = &mut *state.lock().unwrap();
-        match seen.line().as_str() {
+        match request.line().as_str() {
             "GET /v1/config" => ok(&json!({ "revision": *revision, "spec": *spec })),
             "PUT /v1/config" => {
-                let expected = seen.body["expected_revision"].as_u64();
+                let expected = request.body["expected_revision"].as_u64();
                 if *conflicts > 0 {
                     *conflicts -= 1;
                     *revision += 1;
@@ -255,7 +255,7 @@ pub fn with_config(spec: ClusterSpec, conflicts: u32) -> Fake {
                     return error(ErrorCode::RevisionConflict, &message, "read it again");
                 }
                 *revision += 1;
-                *spec = seen.body["spec"].clone();
+                *spec = request.body["spec"].clone();
                 done(*revision, "configuration replaced")
             }
             other => error(ErrorCode::NotFound, &format!("the admin API has no `{other}`"), ""),
@@ -373,8 +373,8 @@ pub fn session(port: u16) -> SessionEntry {
         idle_timeout_ms: 900_000,
         isn_delta: 0,
         timestamp_delta: 0,
-        client: HalfSeen { age_ms: 1_500, seq: 1, ack: 1 },
-        backend_seen: HalfSeen { age_ms: 250, seq: 1, ack: 1 },
+        client: DirectionState { age_ms: 1_500, seq: 1, ack: 1 },
+        backend_seen: DirectionState { age_ms: 250, seq: 1, ack: 1 },
     };
     SessionEntry {
         record,

@@ -3,7 +3,7 @@
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 /// The result of a run.
-pub(super) struct Ran {
+pub(super) struct RunResult {
     /// `XDP_DROP` and so on.
     pub(super) verdict: u32,
     /// The resulting frame, including any bytes that the program prepended.
@@ -14,7 +14,7 @@ pub(super) struct Ran {
 
 /// Runs a program `times` times on the same buffer (`BPF_PROG_TEST_RUN`).
 #[allow(unsafe_code)]
-pub(super) fn run(program: BorrowedFd<'_>, frame: &[u8], times: u32) -> Ran {
+pub(super) fn run(program: BorrowedFd<'_>, frame: &[u8], times: u32) -> RunResult {
     #[repr(C)]
     #[derive(Default)]
     struct Attributes {
@@ -51,5 +51,5 @@ pub(super) fn run(program: BorrowedFd<'_>, frame: &[u8], times: u32) -> Ran {
     };
     assert_eq!(result, 0, "{}", std::io::Error::last_os_error());
     out.truncate(attributes.size_out as usize);
-    Ran { verdict: attributes.verdict, frame: out, ns: attributes.duration }
+    RunResult { verdict: attributes.verdict, frame: out, ns: attributes.duration }
 }

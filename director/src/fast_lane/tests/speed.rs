@@ -4,7 +4,7 @@ use aya::programs::Xdp;
 use aya::{Ebpf, EbpfLoader};
 
 use super::*;
-use crate::xdp::share;
+use crate::xdp::map_shared_array;
 
 static PROGRAM: &[u8] =
     aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/fast_lane_bench.bpf.o"));
@@ -36,42 +36,43 @@ fn load(ebpf: &mut Ebpf, name: &str) -> std::os::fd::OwnedFd {
 
 #[test]
 #[ignore = "a benchmark"]
-fn ns_a_packet() {
+fn ns_per_packet() {
     if !privileged() {
         return;
     }
     let mut rng = SmallRng::seed_from_u64(1);
     for sessions in [1_000u32, 100_000, 1_000_000] {
         let setup = FastLane::setup(sessions, 2_048, KEY, true);
-        let processors = aya::util::nr_cpus().unwrap();
+        let cpus = aya::util::nr_cpus().unwrap();
         let mut ebpf = EbpfLoader::new()
             .override_global("setup", &setup, true)
             .override_global("sessions", &sessions, true)
             .map_max_entries("lines", setup[4] + 1)
-            .map_max_entries("tallies", processors as u32)
-            .map_max_entries("accounts", (processors * ACCOUNTS) as u32)
+            .map_max_entries("tallies", cpus as u32)
+            .map_max_entries("accounts", (cpus * COUNTER_SLOTS) as u32)
             .load(PROGRAM)
             .unwrap();
-        let memory = Memory::of(&setup, processors, |name, words| share(&ebpf, name, words));
-        let lane = FastLane::new(memory.unwrap(), setup);
-        let hop = NextHop { src_mac: STATION, dst_mac: [1; 6], mtu: 1_500 };
-        lane.set_hops(1, [hop].iter());
-        lane.set_generation(1);
-        lane.renew(monotonic_ns() / 1_000_000 + 3_600_000);
+        let memory =
+            Memory::allocate(&setup, cpus, |name, words| map_shared_array(&ebpf, name, words));
+        let fast_lane = FastLane::new(memory.unwrap(), setup);
+        let hop = NextHop { src_mac: MAC, dst_mac: [1; 6], mtu: 1_500 };
+        fast_lane.set_hops(1, [hop].iter());
+        fast_lane.set_generation(1);
+        fast_lane.renew_lease(monotonic_ns() / 1_000_000 + 3_600_000);
         let mut entered = 0;
         for n in 0..sessions {
             for side in 0..2 {
-                let way = Way {
+                let spec = FlowEntrySpec {
                     key: packet_key(n, side),
                     other: packet_key(n, 1 - side),
-                    prefaced: false,
+                    has_proxy_header: false,
                     from_backend: side == 1,
                     hop: (0, 1),
-                    account: Account(1 + (n % 1_000) as u16),
-                    news: News { seen_ms: 0, numbers: (7, 9) },
-                    clear: true,
+                    counter_slot: CounterSlot(1 + (n % 1_000) as u16),
+                    last_packet: LastPacket { seen_ms: 0, seq_ack: (7, 9) },
+                    none_in_flight: true,
                 };
-                entered += u32::from(lane.enter(&way).is_some());
+                entered += u32::from(fast_lane.insert(&spec).is_some());
             }
         }
         assert!(entered > sessions / 100 * 199, "{entered} directions of {sessions} sessions");
@@ -80,7 +81,8 @@ fn ns_a_packet() {
         let mut rounds: Vec<[u32; 2]> = (0..5)
             .map(|_| [&made, &forwarded].map(|program| run(program.as_fd(), &packet, TIMES).ns))
             .collect();
-        let before = lane.forwarded().to_backend_packets + lane.forwarded().to_client_packets;
+        let before =
+            fast_lane.forwarded().to_backend_packets + fast_lane.forwarded().to_client_packets;
         assert!(before > u64::from(TIMES) * 5 / 100 * 99, "{before} packets were forwarded");
         rounds.sort_by_key(|[made, forwarded]| forwarded.saturating_sub(*made));
         let [made, forwarded] = rounds[2];

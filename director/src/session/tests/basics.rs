@@ -10,24 +10,27 @@ use super::*;
 fn both_directions_lead_to_the_session() {
     let (table, _handle) = table(4);
     let slot = table.open(new_session(1, 1, OPENED), 50).unwrap();
-    assert_eq!(found(&table, &key(1)), Some((slot, Side::Client)));
-    assert_eq!(found(&table, &reply(1)), Some((slot, Side::Backend)));
-    assert_eq!(found(&table, &key(2)), None);
-    assert_eq!(found(&table, &key(1).reversed()), None);
+    assert_eq!(lookup_slot(&table, &key(1)), Some((slot, Side::Client)));
+    assert_eq!(lookup_slot(&table, &reply(1)), Some((slot, Side::Backend)));
+    assert_eq!(lookup_slot(&table, &key(2)), None);
+    assert_eq!(lookup_slot(&table, &key(1).reversed()), None);
     let session = table.session(slot);
     assert_eq!((session.key(), session.reply()), (key(1), reply(1)));
     assert_eq!((session.listener(), session.backend()), (ListenerId(1), BackendId(1)));
     assert_eq!((session.mode(), session.owner()), (ForwardingMode::FullNat, ME));
     assert_eq!((session.created_ms(), session.idle_timeout_ms()), (50, 900_000));
     assert_eq!(session.flags(), OPENED);
-    assert_eq!(session.numbers(Side::Client), Some((8, 0)));
-    assert_eq!(session.numbers(Side::Backend), None);
+    assert_eq!(session.seq_numbers(Side::Client), Some((8, 0)));
+    assert_eq!(session.seq_numbers(Side::Backend), None);
     session.touch(Side::Backend, 60, 21, 22);
-    assert_eq!(session.numbers(Side::Backend), Some((21, 22)));
-    let said = session.describe(100);
-    assert_eq!((said.client.age_ms, said.backend_seen.age_ms, said.created_age_ms), (50, 40, 50));
-    assert_eq!(said.incarnation.creator, ME);
-    assert_eq!(said.incarnation.counter >> 32, 1, "the director's boot count");
+    assert_eq!(session.seq_numbers(Side::Backend), Some((21, 22)));
+    let described = session.describe(100);
+    assert_eq!(
+        (described.client.age_ms, described.backend_seen.age_ms, described.created_age_ms),
+        (50, 40, 50)
+    );
+    assert_eq!(described.incarnation.creator, ME);
+    assert_eq!(described.incarnation.counter >> 32, 1, "the director's boot count");
     assert!(table.verify(slot, Side::Client, &key(1)).is_some());
     assert!(table.verify(slot, Side::Backend, &key(1)).is_none());
 }
@@ -38,8 +41,8 @@ fn open_with_taken_key_fails_cleanly() {
     let slot = table.open(new_session(1, 1, OPENED), 0).unwrap();
     assert_eq!(table.open(new_session(1, 2, OPENED), 0), Err(OpenError::Exists(slot)));
     assert_eq!(table.open(new_session(2, 1, OPENED), 0), Err(OpenError::ReplyTaken));
-    assert_eq!(found(&table, &reply(2)), None);
-    assert_eq!(found(&table, &key(2)), None);
+    assert_eq!(lookup_slot(&table, &reply(2)), None);
+    assert_eq!(lookup_slot(&table, &key(2)), None);
     let stats = table.stats();
     assert_eq!((stats.sessions, stats.half_open, stats.unreplicated), (1, 1, 1));
     assert_eq!(table.class_used(&reply(1)), 1);
@@ -88,7 +91,7 @@ fn half_open_sessions_have_a_pool_of_their_own() {
     table.session(slots[0]).set_flags(established());
     assert_eq!(table.stats().half_open, 2);
     assert!(table.open(new_session(9, 9, OPENED), 0).is_ok());
-    assert_eq!((table.stats().half_open, table.stats().gave_way), (3, 0));
+    assert_eq!((table.stats().half_open, table.stats().half_open_evicted), (3, 0));
     // A reset alone does not release the quota, or a SYN followed by a RST would bypass the pool.
     table.session(slots[1]).set_flags(SessionFlags::RESET);
     assert_eq!(table.stats().half_open, 3);
@@ -109,7 +112,7 @@ fn half_open_sessions_get_a_quarter_of_a_port_class() {
     table.session(slots[5]).set_flags(established());
     assert!(table.open(next(), 0).is_ok());
     assert_eq!(table.class_used(&reply(0)), quarter + 2);
-    assert_eq!(table.stats().gave_way, 0);
+    assert_eq!(table.stats().half_open_evicted, 0);
     assert!(table.open(new_session(1_003, local(901), OPENED), 0).is_ok());
     assert_eq!(table.class_used(&reply(0)), quarter + 2, "one session was evicted");
 }
@@ -119,11 +122,11 @@ fn syn_on_closing_session_opens_newer_incarnation() {
     let (table, _handle) = table(8);
     let old = table.open(new_session(1, 1, established()), 0).unwrap();
     table.session(old).set_flags(SessionFlags::RESET);
-    let again = NewSession { replaces: Some(old), stamp: 5, ..new_session(1, 2, OPENED) };
-    let new = table.open(again, 10).unwrap();
-    assert_eq!(found(&table, &key(1)), Some((new, Side::Client)));
+    let reopened = NewSession { replaces: Some(old), stamp: 5, ..new_session(1, 2, OPENED) };
+    let new = table.open(reopened, 10).unwrap();
+    assert_eq!(lookup_slot(&table, &key(1)), Some((new, Side::Client)));
     assert!(table.session(new).incarnation() > table.session(old).incarnation());
-    assert_eq!(found(&table, &reply(1)), None, "a reset leaves no TIME_WAIT");
+    assert_eq!(lookup_slot(&table, &reply(1)), None, "a reset leaves no TIME_WAIT");
     assert_eq!(table.stats().sessions, 1);
 }
 
@@ -133,25 +136,27 @@ fn syn_on_closing_session_opens_newer_incarnation() {
 fn retried_replacement_still_gets_newer_incarnation() {
     let (table, _handle) = table(64);
     let reset = established().with(SessionFlags::RESET);
-    let said = record(1, 1, 5_000, reset);
-    table.created(&said);
-    let (old, _) = found(&table, &key(1)).unwrap();
+    let remote = record(1, 1, 5_000, reset);
+    table.created(&remote);
+    let (old, _) = lookup_slot(&table, &key(1)).unwrap();
     let packed = |key| PackedKey::new(&key);
-    let local = (2..60).find(|n| table.l2.apart(&packed(key(1)), &packed(reply(*n)))).unwrap();
-    let again = || NewSession { replaces: Some(old), ..new_session(1, local, OPENED) };
-    for changing in [reply(local), key(1)] {
+    let local = (2..60)
+        .find(|n| table.l2.in_different_shards(&packed(key(1)), &packed(reply(*n))))
+        .unwrap();
+    let reopened = || NewSession { replaces: Some(old), ..new_session(1, local, OPENED) };
+    for locked_key in [reply(local), key(1)] {
         // The keys can be looked up, but not changed.
-        let held = table.l2.hold_reading(&packed(changing));
-        assert_eq!(table.open(again(), 10), Err(OpenError::Contended));
+        let held = table.l2.hold_read_lock(&packed(locked_key));
+        assert_eq!(table.open(reopened(), 10), Err(OpenError::Contended));
         drop(held);
-        assert_eq!(found(&table, &key(1)), Some((old, Side::Client)));
-        assert_eq!(found(&table, &reply(local)), None);
+        assert_eq!(lookup_slot(&table, &key(1)), Some((old, Side::Client)));
+        assert_eq!(lookup_slot(&table, &reply(local)), None);
         assert_eq!((table.sessions(), table.stats().half_open), (1, 0));
     }
-    let new = table.open(again(), 10).unwrap();
-    assert_eq!(found(&table, &key(1)), Some((new, Side::Client)));
-    assert_eq!(found(&table, &reply(1)), None);
-    assert!(table.session(new).incarnation() > said.incarnation);
+    let new = table.open(reopened(), 10).unwrap();
+    assert_eq!(lookup_slot(&table, &key(1)), Some((new, Side::Client)));
+    assert_eq!(lookup_slot(&table, &reply(1)), None);
+    assert!(table.session(new).incarnation() > remote.incarnation);
     assert_eq!((table.sessions(), table.stats().superseded), (1, 1));
 }
 
@@ -161,16 +166,16 @@ fn contended_open_fails_without_leaking() {
     let old = table.open(new_session(1, 1, established()), 0).unwrap();
     table.session(old).set_flags(SessionFlags::RESET);
     for held in [key(1), reply(2)] {
-        let held = table.l2.hold(&PackedKey::new(&held));
-        let again = NewSession { replaces: Some(old), ..new_session(1, 2, OPENED) };
-        assert_eq!(table.open(again, 10), Err(OpenError::Contended));
+        let held = table.l2.hold_write_lock(&PackedKey::new(&held));
+        let reopened = NewSession { replaces: Some(old), ..new_session(1, 2, OPENED) };
+        assert_eq!(table.open(reopened, 10), Err(OpenError::Contended));
         drop(held);
-        assert_eq!(found(&table, &key(1)), Some((old, Side::Client)));
+        assert_eq!(lookup_slot(&table, &key(1)), Some((old, Side::Client)));
     }
     let stats = table.stats();
     assert_eq!((stats.sessions, stats.half_open, stats.freed), (1, 0, 0));
-    let again = NewSession { replaces: Some(old), ..new_session(1, 2, OPENED) };
-    assert!(table.open(again, 10).is_ok(), "the second slot was not leaked");
+    let reopened = NewSession { replaces: Some(old), ..new_session(1, 2, OPENED) };
+    assert!(table.open(reopened, 10).is_ok(), "the second slot was not leaked");
 }
 
 #[test]
@@ -181,10 +186,10 @@ fn port_stays_reserved_if_backend_closed_first() {
         .with(SessionFlags::BACKEND_FIN)
         .with(SessionFlags::BACKEND_CLOSED_FIRST);
     table.session(old).set_flags(fins);
-    let again = NewSession { replaces: Some(old), ..new_session(1, 2, OPENED) };
-    let new = table.open(again, 10).unwrap();
-    assert_eq!(found(&table, &key(1)), Some((new, Side::Client)));
-    assert_eq!(found(&table, &reply(1)), Some((old, Side::Backend)));
+    let reopened = NewSession { replaces: Some(old), ..new_session(1, 2, OPENED) };
+    let new = table.open(reopened, 10).unwrap();
+    assert_eq!(lookup_slot(&table, &key(1)), Some((new, Side::Client)));
+    assert_eq!(lookup_slot(&table, &reply(1)), Some((old, Side::Backend)));
     assert!(
         table.verify(old, Side::Client, &key(1)).is_none(),
         "a cached entry must not match the detached session"
@@ -236,14 +241,14 @@ fn operators_can_list_and_remove() {
         table.open(new_session(n, n, established()), 0).unwrap();
     }
     let mut seen = 0;
-    table.for_each(5, |said, replicated| {
+    table.for_each(5, |described, replicated| {
         assert!(!replicated);
-        assert_eq!(said.created_age_ms, 5);
+        assert_eq!(described.created_age_ms, 5);
         seen += 1;
     });
     assert_eq!(seen, 4);
     assert_eq!(table.remove_where(|session| session.key() == key(2)), 1);
-    assert_eq!(found(&table, &key(2)), None);
+    assert_eq!(lookup_slot(&table, &key(2)), None);
     assert_eq!(table.stats().sessions, 3);
 }
 
@@ -259,9 +264,9 @@ fn reused_slot_reports_no_stale_backend_numbers() {
     handle.quiescent();
     let slot = table.open(new_session(3, 3, OPENED), 20).unwrap();
     assert_eq!(slot, before);
-    let said = table.session(slot).describe(30);
+    let described = table.session(slot).describe(30);
     assert_eq!(
-        (said.backend_seen.age_ms, said.backend_seen.seq, said.backend_seen.ack),
+        (described.backend_seen.age_ms, described.backend_seen.seq, described.backend_seen.ack),
         (10, 0, 0)
     );
 }
@@ -271,7 +276,7 @@ fn probe_age_tolerates_bursts_and_clock_skew() {
     let (table, _handle) = table(4);
     let slot = table.open(new_session(1, 1, OPENED), 0).unwrap();
     let session = table.session(slot);
-    let since = |now| [false, true].map(|twice| session.not_denied_for_ms(twice, now));
+    let since = |now| [false, true].map(|twice| session.undenied_probe_age_ms(twice, now));
     assert_eq!(since(9_000), [None, None]);
     session.note_probed(6_400);
     assert_eq!(since(6_399), [Some(0), None], "noted by a worker whose clock is ahead");

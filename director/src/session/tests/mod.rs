@@ -1,21 +1,21 @@
 //! Tests of the session table as a whole.
 
 mod basics;
-mod expiring;
-mod flooding;
-mod flushing;
-#[cfg(not(feature = "loom"))]
-mod former;
-mod lasting;
-mod model;
+mod flush;
+mod forced_removal;
+mod idle_expiry;
+mod lifetimes;
 #[cfg(feature = "loom")]
-pub(super) mod models;
-mod reborn;
-mod refusing;
-mod removing;
-mod sinking;
+pub(super) mod loom_models;
+mod port_reuse;
+mod reference_model;
+mod refused_records;
+#[cfg(not(feature = "loom"))]
+mod restart_recovery;
+mod store_sink;
 mod stress;
-mod sweeping;
+mod sweep;
+mod syn_flood;
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
 use holdfast_schema::config::ReplicateAfter;
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 use holdfast_schema::session::{
-    ForwardingMode, HalfSeen, Incarnation, SessionFlags, SessionRecord,
+    DirectionState, ForwardingMode, Incarnation, SessionFlags, SessionRecord,
 };
 
 use super::{Lookup, NewSession, SessionTable, Side, Slot, WorkerHandle};
@@ -81,7 +81,7 @@ fn new_session(n: u32, local: u32, flags: SessionFlags) -> NewSession {
 
 /// Another director's record of the `n`th flow.
 fn record(n: u32, local: u32, stamp: u64, flags: SessionFlags) -> SessionRecord {
-    let seen = HalfSeen { age_ms: 100, seq: 11, ack: 12 };
+    let seen = DirectionState { age_ms: 100, seq: 11, ack: 12 };
     SessionRecord {
         key: key(n),
         reply: reply(local),
@@ -107,7 +107,7 @@ fn table(max_sessions: u32) -> (Arc<SessionTable>, WorkerHandle) {
     (table, handle)
 }
 
-fn found(table: &SessionTable, key: &FlowKey) -> Option<(Slot, Side)> {
+fn lookup_slot(table: &SessionTable, key: &FlowKey) -> Option<(Slot, Side)> {
     match table.lookup(key) {
         Lookup::Found(slot, side) => Some((slot, side)),
         Lookup::Absent => None,

@@ -165,7 +165,7 @@ fn a_slot_never_changes_its_session_under_a_worker() {
                 break; // a thread failed, and the scope will report its panic
             }
             out.clear();
-            let policy = SweepPolicy { flush: true, ..SweepPolicy::CALM };
+            let policy = SweepPolicy { flush: true, ..SweepPolicy::STEADY };
             sweeper.step(&shared.table, &forwarding, 1, &policy, 100, &mut out);
             std::thread::yield_now();
         }
@@ -177,20 +177,20 @@ fn a_slot_never_changes_its_session_under_a_worker() {
     // Nothing leaked: all sessions can be removed and all slots come back.
     let table = &shared.table;
     // Otherwise the sweep would insert the refused records again.
-    table.refused.lock().forget(|_| true);
+    table.refused.lock().remove_where(|_| true);
     table.remove_where(|_| true);
     assert_eq!(table.sessions(), 0);
     assert_eq!(table.unreplicated(), 0);
     assert_eq!(table.stats().half_open, 0);
     // The sweep finishes what workers left undone. Each round ends one epoch.
     let mut sweeper = Sweeper::new(table);
-    let policy = SweepPolicy::CALM;
+    let policy = SweepPolicy::STEADY;
     for _ in 0..4 {
         sweeper.step(table, &forwarding, 1, &policy, 1_000, &mut Vec::new());
     }
     assert_eq!(table.sessions(), 0, "removed sessions reappeared");
     for n in 0..FLOWS {
-        assert_eq!(found(table, &key(n)), None);
+        assert_eq!(lookup_slot(table, &key(n)), None);
         for turn in 0..4 {
             assert_eq!(table.class_used(&reply(n + FLOWS * turn)), 0);
         }

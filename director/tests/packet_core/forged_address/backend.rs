@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use etherparse::{Ipv4Header, Ipv6FragmentHeader, Ipv6Header};
 use holdfast_schema::flow::Protocol;
 
-use crate::families::{Sent, write};
+use crate::dual_stack::{PacketSpec, write};
 use crate::support::packet::{ACK, FIN, RST, SYN};
 
 pub(super) const URG: u8 = 0x20;
@@ -84,7 +84,7 @@ impl Backend {
         Backend { cookies, ..Backend::default() }
     }
 
-    pub(super) fn forget(&mut self) {
+    pub(super) fn clear(&mut self) {
         *self = Backend::new(self.cookies);
     }
 
@@ -130,7 +130,7 @@ impl Backend {
 
     fn reply(&self, tcp: (u8, u32, u32)) -> Option<Vec<u8>> {
         let (dst, src) = self.last?;
-        Some(write(&Sent { src, dst, protocol: Protocol::Tcp, tcp, payload: b"" }))
+        Some(write(&PacketSpec { src, dst, protocol: Protocol::Tcp, tcp, payload: b"" }))
     }
 
     /// The source and the TCP bytes of a frame for `address`, once its packet is complete.
@@ -172,11 +172,11 @@ impl Backend {
     fn record_options(&mut self, mut options: &[u8]) {
         while let [kind @ 1..=255, rest @ ..] = options {
             let len = if *kind == 1 { 1 } else { rest.first().map_or(1, |len| usize::from(*len)) };
-            let (option, behind) = options.split_at(len.clamp(1, options.len()));
+            let (option, remaining) = options.split_at(len.clamp(1, options.len()));
             if *kind == 254 {
                 self.toa_options.push(option.to_vec());
             }
-            options = behind;
+            options = remaining;
         }
     }
 
@@ -189,16 +189,16 @@ impl Backend {
         let (header, payload) = tcp.split_at_checked(usize::from(tcp[12] >> 4) * 4)?;
         self.record_options(header.get(20..)?);
         self.last = Some((peer, address));
-        let is = |bits: u8| flags & bits != 0;
+        let has_flag = |bits: u8| flags & bits != 0;
         if !self.connections.contains_key(&peer) {
-            if is(RST) || !is(SYN | ACK) {
+            if has_flag(RST) || !has_flag(SYN | ACK) {
                 return None;
             }
-            if !is(ACK) {
+            if !has_flag(ACK) {
                 return self.accept(peer, seq.wrapping_add(1), payload);
             }
             let class = ack.wrapping_sub(self.cookie_for(seq)).wrapping_add(2);
-            if !self.cookies || is(SYN) || class >= MSS_CLASSES {
+            if !self.cookies || has_flag(SYN) || class >= MSS_CLASSES {
                 return self.reply((RST, ack, 0));
             }
             self.connections
@@ -206,27 +206,27 @@ impl Backend {
         }
         let connection = self.connections.get_mut(&peer).unwrap();
         let expected = connection.expected();
-        if is(RST) && seq == expected {
+        if has_flag(RST) && seq == expected {
             self.end(peer);
             return None;
         }
-        if is(SYN) && !connection.established {
+        if has_flag(SYN) && !connection.established {
             let tcp = (SYN | ACK, connection.next.wrapping_sub(1), connection.first);
             return self.reply(tcp);
         }
         let end = seq.wrapping_add(payload.len() as u32);
         let acceptable = end.wrapping_sub(expected) < WINDOW
-            && is(ACK)
-            && !is(SYN | RST)
+            && has_flag(ACK)
+            && !has_flag(SYN | RST)
             && connection.next.wrapping_sub(ack) <= u32::from(connection.established);
         if acceptable {
             connection.established = true;
             let urgent = seq.wrapping_add(short(18).saturating_sub(1).into());
-            if is(URG) && urgent.wrapping_sub(expected) < WINDOW {
+            if has_flag(URG) && urgent.wrapping_sub(expected) < WINDOW {
                 connection.urgent.push(urgent.wrapping_sub(connection.first));
             }
             connection.store(seq, payload);
-            if is(FIN) && !connection.has_fin() {
+            if has_flag(FIN) && !connection.has_fin() {
                 connection.fin_at = Some(end.wrapping_sub(connection.first));
             }
             let last_ack =

@@ -32,11 +32,11 @@ impl Authority {
     }
 }
 
-/// Starts a server that answers every request for the facts with `answer`.
-async fn director(
+/// Starts a server that answers every request for the facts with `response`.
+async fn start_director(
     authority: &Authority,
     purpose: ExtendedKeyUsagePurpose,
-    answer: &'static str,
+    response: &'static str,
 ) -> SocketAddr {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut roots = RootCertStore::empty();
@@ -62,7 +62,7 @@ async fn director(
             let mut request = vec![0; 4096];
             let n = stream.read(&mut request).await.unwrap_or(0);
             if request[..n].starts_with(b"GET /v1/backend-facts HTTP/1.1\r\n") {
-                let _ = stream.write_all(answer.as_bytes()).await;
+                let _ = stream.write_all(response.as_bytes()).await;
             }
             let _ = stream.shutdown().await;
         }
@@ -88,25 +88,35 @@ async fn facts_come_from_first_valid_director() {
         addresses: vec![
             closed,
             // A director of another cluster, and a backend that poses as a director.
-            director(&other, server.clone(), FACTS).await,
-            director(&ours, ExtendedKeyUsagePurpose::ClientAuth, FACTS).await,
-            director(&ours, server.clone(), "HTTP/1.1 503 No\r\ncontent-length: 4\r\n\r\nlate")
-                .await,
+            start_director(&other, server.clone(), FACTS).await,
+            start_director(&ours, ExtendedKeyUsagePurpose::ClientAuth, FACTS).await,
+            start_director(
+                &ours,
+                server.clone(),
+                "HTTP/1.1 503 No\r\ncontent-length: 4\r\n\r\nlate",
+            )
+            .await,
         ],
         certificate: path("certificate", &certificate),
         key: path("key", &key),
         ca: path("ca", &ours.pem),
     };
-    let error = ask(&directors).await.unwrap_err().to_string();
+    let error = fetch_from_directors(&directors).await.unwrap_err().to_string();
     assert!(error.contains("Connection refused") && error.contains("503"), "{error}");
     assert_eq!(error.matches("invalid peer certificate").count(), 2, "{error}");
 
-    directors.addresses.push(director(&ours, server, FACTS).await);
-    assert_eq!(ask(&directors).await.unwrap().revision, 9);
+    directors.addresses.push(start_director(&ours, server, FACTS).await);
+    assert_eq!(fetch_from_directors(&directors).await.unwrap().revision, 9);
 
     directors.key = path("key", &ours.sign(ExtendedKeyUsagePurpose::ClientAuth).1);
-    let error = ask(&directors).await.unwrap_err().to_string();
+    let error = fetch_from_directors(&directors).await.unwrap_err().to_string();
     assert!(error.contains("does not match the key"), "{error}");
     directors.ca = path("ca", "nothing");
-    assert!(ask(&directors).await.unwrap_err().to_string().contains("contains no PEM certificate"));
+    assert!(
+        fetch_from_directors(&directors)
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("contains no PEM certificate")
+    );
 }

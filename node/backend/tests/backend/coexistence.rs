@@ -19,9 +19,9 @@ fn assert_tunnel_works(world: &World, client_port: u16) {
     assert_eq!(Connection::open(&mut world.port(), &ipip, from, to, &[]).mss, 1396);
 }
 
-fn assert_check(world: &World, expected_code: i32, part: &str) {
-    let (code, output, errors) = world.ask(&["check"]);
-    assert!(code == expected_code && output.contains(part), "{output}{errors}");
+fn assert_check(world: &World, expected_code: i32, fragment: &str) {
+    let (code, output, errors) = world.run_command(&["check"]);
+    assert!(code == expected_code && output.contains(fragment), "{output}{errors}");
 }
 
 #[test]
@@ -68,11 +68,12 @@ fn ingress_qdisc_works_with_tcx_or_is_refused() {
     world.shell(&format!(
         "tc qdisc add dev b0 ingress && tc filter add dev b0 ingress {ACCEPT_ALL}"
     ));
-    let look = |world: &World| world.shell("tc qdisc show dev b0; tc filter show dev b0 ingress");
-    let before = look(&world);
+    let tc_state =
+        |world: &World| world.shell("tc qdisc show dev b0; tc filter show dev b0 ingress");
+    let before = tc_state(&world);
     world.write_config("tcx = false");
     assert_check(&world, 1, "`b0` has the qdisc `ingress`");
-    let (code, _, errors) = world.ask(&["run"]);
+    let (code, _, errors) = world.run_command(&["run"]);
     assert!(code == 1 && errors.contains("tc qdisc add dev b0 clsact"), "{errors}");
 
     world.write_config("");
@@ -80,7 +81,7 @@ fn ingress_qdisc_works_with_tcx_or_is_refused() {
     world.serve();
     assert_tunnel_works(&world, 2000);
     assert_eq!(world.status()["interfaces"], json!({ "b0": ["in", "out"] }));
-    assert_eq!(look(&world), before);
+    assert_eq!(tc_state(&world), before);
 }
 
 #[test]

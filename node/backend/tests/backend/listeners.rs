@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::replies::ask;
+use crate::replies::send_request;
 use crate::support::client::{Connection, Wrap};
 use crate::support::server::{DUAL_PORT, IPV4_PORT};
 use crate::support::world::{BACKEND4, CLIENT4, CLIENT6, DIRECTOR4, VIP4, VIP6, World, wait_for};
@@ -22,7 +22,7 @@ fn with(mut listener: Value, key: &str, value: impl Into<Value>) -> Value {
 
 fn write_facts(world: &World, listeners: &[Value]) {
     let groups = json!({ "here": [at(BACKEND4, 80)], "elsewhere": [at(OTHER_BACKEND, 80)], "gue-port": [at(BACKEND4, 6080)] });
-    world.write_these_facts(
+    world.write_facts_json(
         &json!({ "directors": [DIRECTOR4], "vips": listeners, "groups": groups }),
     );
 }
@@ -37,7 +37,7 @@ fn check_names_a_foreign_source_address_for_dnat() {
     write_facts(&world, &[listener(VIP4, 80, "dnat", "here")]);
     let route = |source: &str| {
         world.shell(&format!("ip route replace {VIP4} via {DIRECTOR4} src {source}"));
-        world.ask(&["check"])
+        world.run_command(&["check"])
     };
     world.shell("ip address add 10.2.0.9/32 dev b0");
     let (code, output, _) = route("10.2.0.9");
@@ -52,7 +52,7 @@ fn backend_holds_only_vips_of_its_groups() {
     let mut world = World::new();
     let foreign = listener(VIP6, 80, "dsr-tunnel", "elsewhere");
     write_facts(&world, std::slice::from_ref(&foreign));
-    let (code, output, _) = world.ask(&["check"]);
+    let (code, output, _) = world.run_command(&["check"]);
     assert!(code == 1 && output.contains("no address of this machine is a backend"), "{output}");
 
     write_facts(&world, &[listener(VIP4, 80, "dsr-tunnel", "here"), foreign]);
@@ -82,8 +82,8 @@ fn connections_outlive_change_of_mode_or_group() {
     let mut direct =
         Connection::open(&mut port, &plain, at(CLIENT6, 2000), at(VIP6, DUAL_PORT), &[]);
     let mut use_both = || {
-        tunnelled.ask(&mut port, &ipip);
-        direct.ask(&mut port, &plain);
+        tunnelled.query_peer(&mut port, &ipip);
+        direct.query_peer(&mut port, &plain);
     };
     use_both();
 
@@ -96,10 +96,10 @@ fn connections_outlive_change_of_mode_or_group() {
 
     // Traffic keeps both VIPs for longer than the timeout, and they are released once it stops.
     facts(&world, changed, 2000);
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     wait_for("five seconds of traffic", || {
         use_both();
-        (begun.elapsed().as_secs() >= 5).then_some(())
+        (started.elapsed().as_secs() >= 5).then_some(())
     });
     assert_eq!(world.status()["held-vips"], json!([VIP4, VIP6]));
     wait_for_status(&world, "held-vips", &json!([]));
@@ -150,8 +150,8 @@ fn full_nat_listener_at_gue_port_turns_gue_off() {
         &[tunnelled, with(listener(VIP6, 53, "full-nat", "gue-port"), "protocol", "udp")],
     );
     wait_for_status(&world, "tunnels", &json!(["ipip", "gre"]));
-    let (code, output, _) = world.ask(&["check"]);
+    let (code, output, _) = world.run_command(&["check"]);
     assert!(code == 1 && output.contains("forwards to UDP port 6080"), "{output}");
     let vip = at(VIP4, IPV4_PORT);
-    assert_eq!(ask(&mut world.port(), &ipip, at(CLIENT4, 5000), vip), vip);
+    assert_eq!(send_request(&mut world.port(), &ipip, at(CLIENT4, 5000), vip), vip);
 }

@@ -2,7 +2,7 @@
 //! ethtool.
 
 mod coexistence;
-mod life;
+mod lifecycle;
 mod listeners;
 mod replies;
 mod support;

@@ -7,7 +7,7 @@ use etherparse::{IpNumber, Ipv4Header};
 use crate::support::client::{Port, Wrap};
 use crate::support::server::{DUAL_PORT, IPV4_PORT};
 use crate::support::tunnel::{datagram, header};
-use crate::support::world::{BACKEND4, BACKEND6, CLIENT4, CLIENT6, PATIENCE, VIP4, VIP6, World};
+use crate::support::world::{BACKEND4, BACKEND6, CLIENT4, CLIENT6, TIMEOUT, VIP4, VIP6, World};
 use crate::support::{at, ipip, plain};
 
 fn request(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
@@ -45,13 +45,11 @@ fn fragments(from: SocketAddr, to: SocketAddr) -> [Vec<u8>; 2] {
 }
 
 fn reply_source(port: &mut Port, client: SocketAddr) -> SocketAddr {
-    port.receive(PATIENCE, |reply| reply.tcp.is_none() && reply.to == client)
-        .expect("no reply")
-        .from
+    port.receive(TIMEOUT, |reply| reply.tcp.is_none() && reply.to == client).expect("no reply").from
 }
 
 /// Sends a small request and returns the source of the reply.
-pub fn ask(port: &mut Port, wrap: Wrap, from: SocketAddr, to: SocketAddr) -> SocketAddr {
+pub fn send_request(port: &mut Port, wrap: Wrap, from: SocketAddr, to: SocketAddr) -> SocketAddr {
     port.send(&wrap(datagram((from.ip(), from.port()), (to.ip(), to.port()), b"?")));
     reply_source(port, from)
 }
@@ -73,8 +71,8 @@ fn reply_comes_from_the_requested_address() {
                     port.send(&wrap(fragments(client, vip)[index].clone()));
                 }
                 assert_eq!(reply_source(&mut port, client), vip, "fragments in order {order:?}");
-                assert_eq!(ask(&mut port, &plain, client, own), own);
-                assert_eq!(ask(&mut port, wrap, client, vip), vip);
+                assert_eq!(send_request(&mut port, &plain, client, own), own);
+                assert_eq!(send_request(&mut port, wrap, client, vip), vip);
                 for fragment in fragments(client, own) {
                     port.send(&fragment);
                 }
@@ -90,5 +88,5 @@ fn server_in_container_replies_from_vip() {
     world.start();
     world.serve_in_container();
     let vip = at(VIP4, IPV4_PORT);
-    assert_eq!(ask(&mut world.port(), &ipip, at(CLIENT4, 5000), vip), vip);
+    assert_eq!(send_request(&mut world.port(), &ipip, at(CLIENT4, 5000), vip), vip);
 }

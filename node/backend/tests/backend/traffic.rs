@@ -7,7 +7,7 @@ use etherparse::IpNumber;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::support::client::{Answer, Connection, Port};
+use crate::support::client::{Connection, Port, Reply};
 use crate::support::server::{DUAL_PORT, IPV4_PORT};
 use crate::support::tunnel::{KINDS, Kind, datagram, header, wrap};
 use crate::support::world::{
@@ -21,10 +21,10 @@ const TOA6: [u8; 20] =
     [254, 20, 0x30, 0x3a, 0x20, 0x01, 0x0d, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x77];
 
 /// The server's view of a connection that is opened from a LIP or another address.
-fn seen(port: &mut Port, from: SocketAddr, to: SocketAddr, options: &[u8]) -> String {
+fn server_view(port: &mut Port, from: SocketAddr, to: SocketAddr, options: &[u8]) -> String {
     let mut connection = Connection::open(port, &plain, from, to, options);
     connection.acknowledge(port, &plain);
-    connection.ask(port, &plain)
+    connection.query_peer(port, &plain)
 }
 
 #[test]
@@ -36,24 +36,24 @@ fn servers_see_their_clients() {
     world.serve();
     let mut port = world.port();
 
-    let text = seen(&mut port, at("10.50.0.1", 2001), at(BACKEND4, IPV4_PORT), &TOA4);
+    let text = server_view(&mut port, at("10.50.0.1", 2001), at(BACKEND4, IPV4_PORT), &TOA4);
     let kgwttm = format!("0200303ac6336407{}", "0".repeat(24));
     let client = "198.51.100.7:12346";
     assert_eq!(text, format!("accept={client};peer={client};1345={kgwttm};4096=error 92"));
 
     // An IPv4 socket cannot return an IPv6 peer, so applications have to use getsockopt().
     let address6 = "20010db8000000000000000000000077";
-    let text = seen(&mut port, at("10.50.0.1", 2002), at(BACKEND4, IPV4_PORT), &TOA6);
+    let text = server_view(&mut port, at("10.50.0.1", 2002), at(BACKEND4, IPV4_PORT), &TOA6);
     let (lip, dpvs) = ("10.50.0.1:2002", format!("{address6}303a0000"));
     assert_eq!(text, format!("accept={lip};peer={lip};1345=0a00303a{address6};4096={dpvs}"));
 
-    let text = seen(&mut port, at("10.50.0.1", 2003), at(BACKEND4, DUAL_PORT), &TOA4);
+    let text = server_view(&mut port, at("10.50.0.1", 2003), at(BACKEND4, DUAL_PORT), &TOA4);
     assert!(
         text.starts_with("accept=[::ffff:198.51.100.7]:12346;peer=[::ffff:198.51.100.7]:12346;"),
         "{text}"
     );
     for (lip, backend) in [("10.50.0.1", BACKEND4), ("fd50::1", BACKEND6)] {
-        let text = seen(&mut port, at(lip, 2004), at(backend, DUAL_PORT), &TOA6);
+        let text = server_view(&mut port, at(lip, 2004), at(backend, DUAL_PORT), &TOA6);
         assert!(
             text.starts_with("accept=[2001:db8::77]:12346;peer=[2001:db8::77]:12346;"),
             "{text}"
@@ -63,7 +63,8 @@ fn servers_see_their_clients() {
     // The handshake's last segment was lost: data completes it.
     let (from, to) = (at("10.50.0.1", 2005), at(BACKEND4, IPV4_PORT));
     let options = [&[1, 1][..], &TOA4, &[1, 1]].concat();
-    let text = Connection::open(&mut port, &plain, from, to, &options).ask(&mut port, &plain);
+    let text =
+        Connection::open(&mut port, &plain, from, to, &options).query_peer(&mut port, &plain);
     assert!(text.starts_with("accept=198.51.100.7:12346;"), "{text}");
 
     assert_eq!(world.counter("connections.known"), 6);
@@ -85,12 +86,14 @@ fn toa_is_trusted_only_from_lips() {
             .into_iter()
             .enumerate()
     {
-        let text = seen(&mut port, at(from, 3000), at(backend, DUAL_PORT), &TOA4);
-        let itself =
+        let text = server_view(&mut port, at(from, 3000), at(backend, DUAL_PORT), &TOA4);
+        let own_address =
             if from.contains(':') { format!("[{from}]") } else { format!("[::ffff:{from}]") };
         assert_eq!(
             text,
-            format!("accept={itself}:3000;peer={itself}:3000;1345=error 92;4096=error 92")
+            format!(
+                "accept={own_address}:3000;peer={own_address}:3000;1345=error 92;4096=error 92"
+            )
         );
         assert_eq!(world.counter("connections.refused"), n as u64 + 1);
     }
@@ -99,8 +102,12 @@ fn toa_is_trusted_only_from_lips() {
         .into_iter()
         .enumerate()
     {
-        let text =
-            seen(&mut port, at("10.50.0.1", 3001 + n as u16), at(BACKEND4, IPV4_PORT), options);
+        let text = server_view(
+            &mut port,
+            at("10.50.0.1", 3001 + n as u16),
+            at(BACKEND4, IPV4_PORT),
+            options,
+        );
         assert!(text.starts_with("accept=10.50.0.1:"), "{options:?}: {text}");
         assert_eq!(world.counter("connections.unknown"), n as u64 + 1);
     }
@@ -116,7 +123,7 @@ fn toa_counts_only_in_a_full_nat_handshake() {
     for (lip, vip) in [("10.50.0.1", VIP4), ("fd50::1", VIP6)] {
         let mut connection =
             Connection::open(&mut port, &ipip, at(lip, 3100), at(vip, DUAL_PORT), &TOA4);
-        let text = connection.ask(&mut port, &ipip);
+        let text = connection.query_peer(&mut port, &ipip);
         assert!(text.contains(&format!("{lip}]:3100;peer=")), "{text}");
     }
     assert_eq!(world.counter("connections.refused"), 2);
@@ -131,7 +138,7 @@ fn toa_counts_only_in_a_full_nat_handshake() {
         let mut connection = Connection::open(&mut port, &plain, from, to, options);
         connection.acknowledge(&mut port, &plain);
         connection.set_options(&forged);
-        let text = connection.ask(&mut port, &plain);
+        let text = connection.query_peer(&mut port, &plain);
         assert!(text.starts_with(&format!("accept={peer};peer={peer};")), "{text}");
     }
 }
@@ -157,14 +164,14 @@ fn tunnels_of_every_kind_and_family_are_decapsulated() {
     for kind in KINDS {
         for (from, to, client, vip) in families() {
             number += 1;
-            let what = format!("{kind:?} {from} {vip}");
+            let case = format!("{kind:?} {from} {vip}");
             let tunnel = |packet: Vec<u8>| wrap(kind, from, to, 0, &packet);
             let (client, server) = (at(client, number), at(vip, DUAL_PORT));
             let mut connection = Connection::open(&mut port, &tunnel, client, server, &[]);
             // 1500 bytes, minus 64 for the largest tunnel overhead, minus the IP and TCP headers.
-            assert_eq!(connection.mss, if vip == VIP4 { 1396 } else { 1376 }, "{what}");
-            let text = connection.ask(&mut port, &tunnel);
-            assert!(text.contains(&format!("{}]:{number};peer=", client.ip())), "{what}: {text}");
+            assert_eq!(connection.mss, if vip == VIP4 { 1396 } else { 1376 }, "{case}");
+            let text = connection.query_peer(&mut port, &tunnel);
+            assert!(text.contains(&format!("{}]:{number};peer=", client.ip())), "{case}: {text}");
 
             // UDP replies come from the VIP, although the servers are not configured for it.
             for to in [DUAL_PORT, IPV4_PORT] {
@@ -173,9 +180,9 @@ fn tunnels_of_every_kind_and_family_are_decapsulated() {
                 }
                 let (from, to) = ((client.ip(), number), (ip(vip), to));
                 port.send(&tunnel(datagram(from, to, b"?")));
-                let meant = |answer: &Answer| answer.tcp.is_none() && answer.to == client;
-                let answer = port.receive(Duration::from_secs(5), meant).expect(&what);
-                assert_eq!(answer.from, SocketAddr::from(to), "{what}");
+                let is_match = |reply: &Reply| reply.tcp.is_none() && reply.to == client;
+                let reply = port.receive(Duration::from_secs(5), is_match).expect(&case);
+                assert_eq!(reply.from, SocketAddr::from(to), "{case}");
             }
         }
     }
@@ -196,9 +203,9 @@ fn only_directors_packets_for_vips_are_decapsulated() {
     let mut port = world.port();
     let inner = |vip| datagram((ip(CLIENT4), 5000), (ip(vip), IPV4_PORT), b"?");
     let (director, backend) = (ip(DIRECTOR4), ip(BACKEND4));
-    let whole = wrap(Kind::Gre, director, backend, 0, &inner(VIP4));
+    let valid = wrap(Kind::Gre, director, backend, 0, &inner(VIP4));
     let changed = |at: usize, to: u8| {
-        let mut packet = whole.clone();
+        let mut packet = valid.clone();
         packet[at] = to;
         // The outer header's checksum, as the sender would have it.
         packet[10] = 0;
@@ -222,7 +229,7 @@ fn only_directors_packets_for_vips_are_decapsulated() {
         (changed(6, 0x20), "fragment"),
         (changed(20, 0x40), "malformed"),
         (changed(24, 0x65), "malformed"),
-        (whole[..30].to_vec(), "malformed"),
+        (valid[..30].to_vec(), "malformed"),
         (wrap(Kind::Gue0, director, backend, 0, b"\x60"), "malformed"),
     ] {
         let name = format!("tunnel_refused.{reason}");
@@ -230,9 +237,9 @@ fn only_directors_packets_for_vips_are_decapsulated() {
         port.send(&packet);
         wait_for(reason, || (world.counter(&name) == before + 1).then_some(()));
     }
-    let udp = |answer: &Answer| answer.tcp.is_none() && answer.to.port() == 5000;
+    let udp = |reply: &Reply| reply.tcp.is_none() && reply.to.port() == 5000;
     assert_eq!(port.receive(Duration::from_millis(100), udp), None);
-    port.send(&whole);
+    port.send(&valid);
     assert!(
         port.receive(Duration::from_secs(5), udp).is_some(),
         "the unmodified packet must be answered"
@@ -258,10 +265,10 @@ fn outer_congestion_mark_is_copied_to_inner_header() {
         let inner = |class| {
             [header(client.0, server.0, IpNumber::UDP, class, body.len()), body.to_vec()].concat()
         };
-        let answer = |answer: &Answer| answer.tcp.is_none() && answer.to == client.into();
+        let is_reply = |is_reply: &Reply| is_reply.tcp.is_none() && is_reply.to == client.into();
 
         port.send(&wrap(Kind::Gre, from, to, 3, &inner(2)));
-        assert!(port.receive(Duration::from_secs(5), answer).is_some(), "{from} {vip}");
+        assert!(port.receive(Duration::from_secs(5), is_reply).is_some(), "{from} {vip}");
         assert_eq!(marked(&world), n as u64 + 1, "{from} {vip}");
         // If the inner packet is not ECN-capable, it has to be dropped instead.
         port.send(&wrap(Kind::Gre, from, to, 3, &inner(0)));
@@ -291,7 +298,7 @@ fn only_complete_toa_among_random_options_counts() {
         options.splice(..0, vec![1; options.len().next_multiple_of(4) - options.len()]);
 
         let lip = at("10.50.0.1", number);
-        let text = seen(&mut port, lip, at(BACKEND4, IPV4_PORT), &options);
+        let text = server_view(&mut port, lip, at(BACKEND4, IPV4_PORT), &options);
         let client = if kept == TOA4.len() { at(CLIENT4, 12346) } else { lip };
         assert!(text.starts_with(&format!("accept={client};")), "{options:?}: {text}");
     }
@@ -303,12 +310,12 @@ fn corrupted_tunnel_packets_are_handled_safely() {
     world.start();
     world.serve();
     let mut random = StdRng::seed_from_u64(2);
-    let mut send_damaged = |strangers: bool| {
+    let mut send_damaged = |from_attacker: bool| {
         let mut port = world.port();
         for _ in 0..10_000 {
             let (director, to, client, vip) = families()[random.random_range(0..4)];
-            let (stranger, outer) = if to.is_ipv4() { ("10.2.0.9", 20) } else { ("fd51::1", 40) };
-            let from = if strangers { ip(stranger) } else { director };
+            let (attacker, outer) = if to.is_ipv4() { ("10.2.0.9", 20) } else { ("fd51::1", 40) };
+            let from = if from_attacker { ip(attacker) } else { director };
             let inner = datagram((ip(client), 7000), (ip(vip), DUAL_PORT), b"?");
             let kind = KINDS[random.random_range(0..KINDS.len())];
             let mut packet = wrap(kind, from, to, random.random(), &inner);
@@ -320,10 +327,10 @@ fn corrupted_tunnel_packets_are_handled_safely() {
             port.send(&packet);
         }
     };
-    let unpacked =
+    let decapsulated =
         || ["ipip", "gre", "gue"].map(|kind| world.counter(&format!("tunnel_packets.{kind}")));
     send_damaged(true);
-    assert_eq!(unpacked(), [0; 3]);
+    assert_eq!(decapsulated(), [0; 3]);
     send_damaged(false);
     for reason in ["not_director", "not_vip", "malformed"] {
         assert!(world.counter(&format!("tunnel_refused.{reason}")) > 0, "{reason}");
@@ -331,6 +338,7 @@ fn corrupted_tunnel_packets_are_handled_safely() {
     let mut port = world.port();
     let tunnel = |packet: Vec<u8>| wrap(Kind::Gre, ip(DIRECTOR4), ip(BACKEND4), 0, &packet);
     let (client, server) = (at(CLIENT4, 7001), at(VIP4, IPV4_PORT));
-    let text = Connection::open(&mut port, &tunnel, client, server, &[]).ask(&mut port, &tunnel);
+    let text =
+        Connection::open(&mut port, &tunnel, client, server, &[]).query_peer(&mut port, &tunnel);
     assert!(text.starts_with(&format!("accept={client};")), "{text}");
 }

@@ -3,22 +3,22 @@
 //! | method and path | body | response |
 //! |---|---|---|
 //! | `GET /v1/status` | | [`Status`] |
-//! | `POST /v1/cluster/init` | [`InitRequest`] | [`Done`] |
-//! | `PUT /v1/cluster/format` | [`HoldRequest`] | [`Done`] |
-//! | `POST /v1/cluster/authority` | | [`Done`] |
+//! | `POST /v1/cluster/init` | [`InitRequest`] | [`ChangeResponse`] |
+//! | `PUT /v1/cluster/format` | [`HoldRequest`] | [`ChangeResponse`] |
+//! | `POST /v1/cluster/authority` | | [`ChangeResponse`] |
 //! | `GET /v1/cluster/recover` | | [`RecoveryPlan`] |
-//! | `POST /v1/cluster/recover` | [`RecoverRequest`] | [`Done`] |
-//! | `POST /v1/cluster/backup` | [`BackupRequest`] | [`BackupMade`] |
-//! | `POST /v1/cluster/restore` | [`RestoreRequest`] | [`Restored`] |
+//! | `POST /v1/cluster/recover` | [`RecoverRequest`] | [`ChangeResponse`] |
+//! | `POST /v1/cluster/backup` | [`BackupRequest`] | [`BackupResponse`] |
+//! | `POST /v1/cluster/restore` | [`RestoreRequest`] | [`RestoreResponse`] |
 //! | `POST /v1/cluster/backend-certificates` | [`CertificateRequest`] | [`BackendCertificate`] |
 //! | `POST /v1/nodes` | [`NodeAddRequest`] | [`NodeAdded`] |
 //! | `POST /v1/nodes/NAME/drain` | [`ForceRequest`] | [`DrainStatus`] (202: the drain continues in the background) |
 //! | `GET /v1/nodes/NAME/drain` | | [`DrainStatus`] |
-//! | `POST /v1/nodes/NAME/undrain` | | [`Done`] |
-//! | `DELETE /v1/nodes/NAME` | [`ForceRequest`] | [`Done`] |
+//! | `POST /v1/nodes/NAME/undrain` | | [`ChangeResponse`] |
+//! | `DELETE /v1/nodes/NAME` | [`ForceRequest`] | [`ChangeResponse`] |
 //! | `GET /v1/config` | | [`ConfigDocument`] |
-//! | `PUT /v1/config` | [`ConfigChange`] | [`Done`] |
-//! | `POST /v1/config/check` | [`ConfigChange`] | [`Done`], or the error that `PUT` would return; changes nothing |
+//! | `PUT /v1/config` | [`ConfigChange`] | [`ChangeResponse`] |
+//! | `POST /v1/config/check` | [`ConfigChange`] | [`ChangeResponse`], or the error that `PUT` would return; changes nothing |
 //! | `GET /v1/sessions?client=&vip=&backend=&state=&limit=` ([`SessionQuery`]) | | [`SessionList`], of all live directors |
 //! | `GET /v1/sessions/count?client=&vip=&backend=&state=` ([`SessionQuery`]) | | [`SessionCount`] |
 //!
@@ -39,7 +39,8 @@ pub use query::{
     DEFAULT_SESSION_LIMIT, Endpoint, EndpointError, MAX_SESSION_LIMIT, SESSION_STATES, SessionQuery,
 };
 pub use recovery::{
-    BackupMade, BackupRequest, Blob, RecoverRequest, RecoveryPlan, RestoreRequest, Restored, Secret,
+    BackupRequest, BackupResponse, Blob, RecoverRequest, RecoveryPlan, RestoreRequest,
+    RestoreResponse, Secret,
 };
 use serde::{Deserialize, Serialize};
 
@@ -118,7 +119,7 @@ impl ErrorCode {
 
 /// Response to a successful change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Done {
+pub struct ChangeResponse {
     /// Configuration revision after the change.
     pub revision: u64,
     /// What was done, in a sentence.

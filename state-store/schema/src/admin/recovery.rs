@@ -72,7 +72,7 @@ pub struct BackupRequest {
 
 /// A backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct BackupMade {
+pub struct BackupResponse {
     /// The cluster's id.
     pub cluster_id: String,
     /// The configuration revision in the backup.
@@ -94,7 +94,7 @@ pub struct RestoreRequest {
 
 /// Response after a cluster was restored.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Restored {
+pub struct RestoreResponse {
     /// The cluster's id.
     pub cluster_id: String,
     /// Its configuration revision.

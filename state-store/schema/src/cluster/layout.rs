@@ -21,7 +21,7 @@ impl ClusterState {
 impl Encode for ClusterState {
     fn encode<E: Encoder>(&self, to: &mut E) -> Result<(), EncodeError> {
         let layout = self.layout();
-        layout::mark(layout, to)?;
+        layout::write_marker(layout, to)?;
         self.cluster_id.encode(to)?;
         self.bucket_key.encode(to)?;
         self.shards.encode(to)?;
@@ -51,7 +51,7 @@ bincode::impl_borrow_decode!(ClusterState);
 
 impl<Context> Decode<Context> for ClusterState {
     fn decode<D: Decoder<Context = Context>>(from: &mut D) -> Result<Self, DecodeError> {
-        let (layout, cluster_id) = layout::begin(Format::THIRD, "the cluster's state", from)?;
+        let (layout, cluster_id) = layout::read_header(Format::THIRD, "the cluster's state", from)?;
         let mut cluster = ClusterState {
             cluster_id,
             bucket_key: Decode::decode(from)?,

@@ -10,7 +10,7 @@ use super::spec::{
     BackendSpec, ClusterSpec, GroupSpec, HealthCheck, HealthSpec, ListenerSpec, NewUdp,
     ReplicateAfter, UnknownSession,
 };
-use super::validate::{Place, SpecError, validate, warnings};
+use super::validate::{Location, SpecError, validate, warnings};
 use super::{ClientAddress, ListenerOptions, Tunnel};
 use crate::flow::Protocol;
 use crate::session::{ForwardingMode, default_idle_timeout_ms};
@@ -37,9 +37,9 @@ pub fn check_cluster(text: &str, file: &str) -> Result<CheckedCluster, ConfigErr
         let mut reader = Reader::default();
         reader.cluster(top);
         // Skip validation after a syntax error: items that seem to be missing may follow the error.
-        let rules = if top.report.is_broken() { Vec::new() } else { validate(&reader.spec) };
-        for error in rules.into_iter().filter(|error| !reader.is_echo(error)) {
-            top.report.wrong(&reader.span(&error), error.text(), error.hint);
+        let rules = if top.report.has_syntax_error() { Vec::new() } else { validate(&reader.spec) };
+        for error in rules.into_iter().filter(|error| !reader.is_follow_up_error(error)) {
+            top.report.invalid(&reader.span(&error), error.text(), error.hint);
         }
         let warnings = warnings(&reader.spec)
             .into_iter()
@@ -54,7 +54,7 @@ pub fn check_cluster(text: &str, file: &str) -> Result<CheckedCluster, ConfigErr
 #[derive(Default)]
 struct Reader {
     spec: ClusterSpec,
-    spans: HashMap<Place, Range<usize>>,
+    spans: HashMap<Location, Range<usize>>,
     revision: Option<u64>,
     unnamed_group: bool,
     unread_pool: bool,
@@ -62,14 +62,14 @@ struct Reader {
 
 impl Reader {
     fn span(&self, error: &SpecError) -> Range<usize> {
-        self.spans.get(&error.place).cloned().unwrap_or(0..0)
+        self.spans.get(&error.location).cloned().unwrap_or(0..0)
     }
 
     /// Whether a rule is violated only because of a parse error that has already been reported.
-    fn is_echo(&self, error: &SpecError) -> bool {
-        match error.place {
-            Place::Listener(_, "group") => self.unnamed_group,
-            Place::Cluster("lip-pool") => self.unread_pool,
+    fn is_follow_up_error(&self, error: &SpecError) -> bool {
+        match error.location {
+            Location::Listener(_, "group") => self.unnamed_group,
+            Location::Cluster("lip-pool") => self.unread_pool,
             _ => false,
         }
     }
@@ -79,27 +79,27 @@ impl Reader {
         self.revision = top.integer("revision").map(u64::from);
         let before = top.report.count();
         for (prefix, span) in top.prefixes("lip-pool").unwrap_or_default() {
-            self.spans.insert(Place::LipPool(self.spec.lip_pool.len()), span);
+            self.spans.insert(Location::LipPool(self.spec.lip_pool.len()), span);
             self.spec.lip_pool.push(prefix);
         }
         self.unread_pool = top.report.count() > before;
-        self.spans.insert(Place::Cluster("lip-pool"), top.span_of("lip-pool"));
+        self.spans.insert(Location::Cluster("lip-pool"), top.span_of("lip-pool"));
         let lips = top.integer("lips-per-director").and_then(|n| u16::try_from(n).ok());
         self.spec.lips_per_director = lips.unwrap_or(self.spec.lips_per_director);
         let key = "lips-per-director";
-        self.spans.insert(Place::Cluster(key), top.span_of(key));
+        self.spans.insert(Location::Cluster(key), top.span_of(key));
         for key in ["listener", "group"] {
-            self.spans.insert(Place::Cluster(key), top.span_of(key));
+            self.spans.insert(Location::Cluster(key), top.span_of(key));
         }
         for table in top.tables("listener") {
-            if let Some(listener) = complete(&table, listener) {
-                let at = self.spec.listeners.len();
+            if let Some(listener) = read_complete(&table, listener) {
+                let index = self.spec.listeners.len();
                 for key in ["name", "vip", "port", "protocol", "group", "mode"].into_iter().chain([
                     "replicate-after",
                     "idle-timeout",
                     "client-address",
                 ]) {
-                    self.spans.insert(Place::Listener(at, key), table.span_of(key));
+                    self.spans.insert(Location::Listener(index, key), table.span_of(key));
                 }
                 self.spec.listeners.push(listener);
             }
@@ -112,9 +112,9 @@ impl Reader {
     fn group(&mut self, table: &Table<'_, '_>) {
         let name = table.name("name");
         table.one_of("kind");
-        let at = self.spec.groups.len();
+        let index = self.spec.groups.len();
         for key in ["name", "health", "backend"] {
-            self.spans.insert(Place::Group(at, key), table.span_of(key));
+            self.spans.insert(Location::Group(index, key), table.span_of(key));
         }
         let health = match table.table("health") {
             Some(health_table) => {
@@ -122,18 +122,18 @@ impl Reader {
                     .into_iter()
                     .chain(["status"])
                 {
-                    self.spans.insert(Place::Group(at, key), health_table.span_of(key));
+                    self.spans.insert(Location::Group(index, key), health_table.span_of(key));
                 }
-                complete(&health_table, health)
+                read_complete(&health_table, health)
             }
             None => None,
         };
         let mut backends = Vec::new();
         for backend_table in table.tables("backend") {
-            if let Some(backend) = complete(&backend_table, backend) {
+            if let Some(backend) = read_complete(&backend_table, backend) {
                 for key in ["name", "address", "weight"] {
-                    let place = Place::Backend(at, backends.len(), key);
-                    self.spans.insert(place, backend_table.span_of(key));
+                    let location = Location::Backend(index, backends.len(), key);
+                    self.spans.insert(location, backend_table.span_of(key));
                 }
                 backends.push(backend);
             }
@@ -151,7 +151,10 @@ impl Reader {
 }
 
 /// Runs `read` on the table. Returns `None` if it reported an error.
-fn complete<T>(table: &Table<'_, '_>, read: impl FnOnce(&Table<'_, '_>) -> Option<T>) -> Option<T> {
+fn read_complete<T>(
+    table: &Table<'_, '_>,
+    read: impl FnOnce(&Table<'_, '_>) -> Option<T>,
+) -> Option<T> {
     let before = table.report.count();
     let read = read(table);
     table.finish();
@@ -188,19 +191,19 @@ fn listener(table: &Table<'_, '_>) -> Option<ListenerSpec> {
     let options = options(table);
     let protocol = protocol?;
     if mode != Some(ForwardingMode::DsrTunnel) && table.has("tunnel") {
-        table.wrong("tunnel", "has no effect without mode = \"dsr-tunnel\"", "omit it");
+        table.invalid("tunnel", "has no effect without mode = \"dsr-tunnel\"", "omit it");
     }
     for key in ["client-address", "mss", "reset-dead-after"] {
         if protocol == Protocol::Udp && table.has(key) {
-            table.wrong(key, "has no effect with protocol = \"udp\"", "omit it");
+            table.invalid(key, "has no effect with protocol = \"udp\"", "omit it");
         }
     }
     if protocol == Protocol::Tcp && table.has("new-udp") {
-        table.wrong("new-udp", "has no effect with protocol = \"tcp\"", "omit it");
+        table.invalid("new-udp", "has no effect with protocol = \"tcp\"", "omit it");
     }
     if protocol == Protocol::Udp && unknown_session == Some(UnknownSession::Reset) {
         let hint = "UDP has no resets; omit it";
-        table.wrong("unknown-session", "cannot be \"reset\" with protocol = \"udp\"", hint);
+        table.invalid("unknown-session", "cannot be \"reset\" with protocol = \"udp\"", hint);
     }
     Some(ListenerSpec {
         name: name?,
@@ -250,14 +253,14 @@ fn health(table: &Table<'_, '_>) -> Option<HealthSpec> {
     let (path, host) = (table.text("path"), table.text("host"));
     let status = table.integer("status").and_then(|n| u16::try_from(n).ok());
     let kind = kind?;
-    let meaningless: &[&str] = match kind {
+    let inapplicable: &[&str] = match kind {
         "tcp" => &["path", "host", "status"],
         "none" => &["port", "path", "host", "status"],
         _ => &[],
     };
-    for key in meaningless.iter().filter(|key| table.has(key)) {
+    for key in inapplicable.iter().filter(|key| table.has(key)) {
         let hint = if *key == "port" { "omit it" } else { "did you mean type = \"http\"?" };
-        table.wrong(key, &format!("has no effect with type = \"{kind}\""), hint);
+        table.invalid(key, &format!("has no effect with type = \"{kind}\""), hint);
     }
     let interval_ms = interval_ms?;
     Some(HealthSpec {

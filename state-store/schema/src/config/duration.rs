@@ -32,13 +32,13 @@ pub fn parse_millis(text: &str) -> Result<u32, DurationError> {
     }
     while !rest.is_empty() {
         let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
-        let (number, behind) = rest.split_at(digits);
-        let letters = behind.bytes().take_while(u8::is_ascii_alphabetic).count();
-        let (unit, behind) = behind.split_at(letters);
+        let (number, tail) = rest.split_at(digits);
+        let letters = tail.bytes().take_while(u8::is_ascii_alphabetic).count();
+        let (unit, tail) = tail.split_at(letters);
         if number.is_empty() {
             return Err(DurationError::Syntax);
         }
-        if unit.is_empty() && behind.is_empty() && number.len() == text.len() {
+        if unit.is_empty() && tail.is_empty() && number.len() == text.len() {
             return Err(DurationError::Unit(number.to_owned()));
         }
         let millis = UNITS.iter().find(|(_, name)| *name == unit).map(|(millis, _)| *millis);
@@ -49,7 +49,7 @@ pub fn parse_millis(text: &str) -> Result<u32, DurationError> {
             .checked_mul(u64::from(millis))
             .and_then(|part| total.checked_add(part))
             .ok_or(DurationError::TooLong)?;
-        (rest, last_unit) = (behind, millis);
+        (rest, last_unit) = (tail, millis);
     }
     u32::try_from(total).map_err(|_| DurationError::TooLong)
 }

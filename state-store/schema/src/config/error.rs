@@ -46,17 +46,17 @@ impl fmt::Display for ConfigError {
 pub struct ConfigErrors(pub Vec<ConfigError>);
 
 /// Errors beyond this number are counted but not shown.
-const MOST_SHOWN: usize = 100;
+const MAX_ERRORS_SHOWN: usize = 100;
 
 impl fmt::Display for ConfigErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (i, error) in self.0.iter().take(MOST_SHOWN).enumerate() {
+        for (i, error) in self.0.iter().take(MAX_ERRORS_SHOWN).enumerate() {
             if i > 0 {
                 writeln!(f)?;
             }
             error.fmt(f)?;
         }
-        match self.0.len().saturating_sub(MOST_SHOWN) {
+        match self.0.len().saturating_sub(MAX_ERRORS_SHOWN) {
             0 => Ok(()),
             more => write!(f, "\n... and {more} more"),
         }
@@ -64,7 +64,7 @@ impl fmt::Display for ConfigErrors {
 }
 
 /// Longer lines are not quoted.
-const MOST_LINE_BYTES: usize = 160;
+const MAX_QUOTED_LINE_BYTES: usize = 160;
 
 /// Characters are counted in advance for blocks of this many bytes, so that a column in a long line is cheap to find.
 const BLOCK: usize = 256;
@@ -131,7 +131,7 @@ impl<'t> Source<'t> {
         let column = 1 + chars(start, span.start.min(end));
         let width = chars(span.start.min(end), span.end.min(end)).max(1);
         // Control characters would move the marks (tabs) or the terminal (escapes).
-        let quoted = if line_text.len() > MOST_LINE_BYTES { "" } else { line_text };
+        let quoted = if line_text.len() > MAX_QUOTED_LINE_BYTES { "" } else { line_text };
         let shown: String = quoted.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
         let source = if shown.trim().is_empty() { String::new() } else { shown };
         ConfigError {

@@ -5,11 +5,11 @@ use std::net::IpAddr;
 
 use super::ClientAddress;
 use super::spec::{BackendSpec, GroupSpec, ListenerSpec};
-use super::validate::{Place, Rules};
+use super::validate::{Location, Validator};
 use crate::session::ForwardingMode;
 
 /// Whether an address is a usable unicast address.
-pub(super) fn unicast(address: IpAddr) -> bool {
+pub(super) fn is_unicast(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(a) => {
             // 0.0.0.0/8 and 240.0.0.0/4: RFC 6890 section 2.2.2.
@@ -33,75 +33,75 @@ impl fmt::Display for FullName<'_> {
     }
 }
 
-impl Rules<'_> {
+impl Validator<'_> {
     /// Checks a listener's options against its mode.
-    pub(super) fn forwarding(&mut self, at: usize, listener: &ListenerSpec) {
+    pub(super) fn check_forwarding(&mut self, index: usize, listener: &ListenerSpec) {
         let (name, mode) = (&listener.name, listener.mode);
         if listener.options.client_address != ClientAddress::None && mode != ForwardingMode::FullNat
         {
             let message =
                 format!("listener \"{name}\" has `client-address`, but not mode \"full-nat\"");
             let hint = "omit the key: in the other modes backends already see the client's address";
-            self.add(Place::Listener(at, "client-address"), message, hint);
+            self.add(Location::Listener(index, "client-address"), message, hint);
         }
     }
 
     /// Checks the backends of a listener against its mode.
-    pub(super) fn backends_fit(&mut self, listener: &ListenerSpec) {
+    pub(super) fn check_backends(&mut self, listener: &ListenerSpec) {
         let (spec, name) = (self.spec, &listener.name);
         let translates = matches!(listener.mode, ForwardingMode::FullNat | ForwardingMode::Dnat);
         let groups = spec.groups.iter().enumerate().filter(|(_, g)| g.name == listener.group);
-        for (group_at, group) in groups {
-            for (nth, backend) in group.backends.iter().enumerate() {
-                let place = Place::Backend(group_at, nth, "address");
-                let full = FullName(group, backend);
+        for (group_index, group) in groups {
+            for (backend_index, backend) in group.backends.iter().enumerate() {
+                let location = Location::Backend(group_index, backend_index, "address");
+                let full_name = FullName(group, backend);
                 if !translates && backend.address.port() != listener.port {
                     let message = format!(
-                        "backend \"{full}\" is {}, but listener \"{name}\" does not change the port {}",
+                        "backend \"{full_name}\" is {}, but listener \"{name}\" does not change the port {}",
                         backend.address, listener.port
                     );
                     let hint = "packets reach the backend as the client sent them: give both the same port";
-                    self.add(place, message, hint);
+                    self.add(location, message, hint);
                 }
-                self.families(place, &full, backend, listener);
+                self.check_families(location, &full_name, backend, listener);
             }
         }
     }
 
     /// Whether packets of the client's family can reach this backend.
-    fn families(
+    fn check_families(
         &mut self,
-        place: Place,
-        full: &FullName<'_>,
+        location: Location,
+        full_name: &FullName<'_>,
         backend: &BackendSpec,
         listener: &ListenerSpec,
     ) {
         let (name, ip) = (&listener.name, backend.address.ip());
-        let differ = ip.is_ipv4() != listener.vip.is_ipv4();
+        let families_differ = ip.is_ipv4() != listener.vip.is_ipv4();
         match listener.mode {
             ForwardingMode::FullNat | ForwardingMode::DsrTunnel => {
                 let mut pool = self.spec.lip_pool.iter();
-                let lacks = !pool.any(|p| p.address().is_ipv4() == ip.is_ipv4());
-                if lacks && !self.spec.lip_pool.is_empty() {
+                let pool_lacks_family = !pool.any(|p| p.address().is_ipv4() == ip.is_ipv4());
+                if pool_lacks_family && !self.spec.lip_pool.is_empty() {
                     let family = if ip.is_ipv4() { "IPv4" } else { "IPv6" };
                     let message = format!(
-                        "backend \"{full}\" is {}, but `lip-pool` has no {family} prefix",
+                        "backend \"{full_name}\" is {}, but `lip-pool` has no {family} prefix",
                         backend.address
                     );
                     self.add(
-                        place,
+                        location,
                         message,
                         "packets to a backend come from a LIP of the same address family: add such a prefix",
                     );
                 }
             }
-            ForwardingMode::Dnat | ForwardingMode::DsrL2 if differ => {
+            ForwardingMode::Dnat | ForwardingMode::DsrL2 if families_differ => {
                 let message = format!(
-                    "backend \"{full}\" is {}, and listener \"{name}\" has VIP {}: this mode keeps the client's \
+                    "backend \"{full_name}\" is {}, and listener \"{name}\" has VIP {}: this mode keeps the client's \
                      address, which is of the other family",
                     backend.address, listener.vip
                 );
-                self.add(place, message, "use mode \"full-nat\" or \"dsr-tunnel\"");
+                self.add(location, message, "use mode \"full-nat\" or \"dsr-tunnel\"");
             }
             _ => {}
         }

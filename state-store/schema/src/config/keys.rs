@@ -17,7 +17,7 @@ pub struct Section {
     /// Its keys.
     pub keys: &'static [Key],
     /// Keys that are recognised but not supported.
-    pub refused: &'static [Refused],
+    pub unsupported: &'static [Unsupported],
 }
 
 /// One key.
@@ -30,7 +30,7 @@ pub struct Key {
     /// The behaviour when the key is absent.
     pub presence: Presence,
     /// Description for the reference.
-    pub meaning: &'static str,
+    pub description: &'static str,
 }
 
 /// The type and range of a value.
@@ -49,7 +49,7 @@ pub enum Kind {
     /// A duration (ms) or `"never"`.
     MillisOrNever(RangeInclusive<u32>),
     /// One of the words in the first list. The second list has words that are recognised but not supported yet.
-    OneOf(&'static [&'static str], &'static [Refused]),
+    OneOf(&'static [&'static str], &'static [Unsupported]),
     /// An IP address.
     Address,
     /// `ADDRESS:PORT`.
@@ -79,15 +79,15 @@ pub enum Presence {
 
 /// A key or value that is recognised but not supported.
 #[derive(Debug)]
-pub struct Refused {
+pub struct Unsupported {
     /// The key or value.
     pub name: &'static str,
     /// A sentence that suggests an alternative.
-    pub instead: &'static str,
+    pub hint: &'static str,
 }
 
-const NOT_YET_DEFAULT_GROUP: &str = "only `default` groups are supported";
-const NOT_YET_MAGLEV: &str = "only `maglev` is supported";
+const ONLY_DEFAULT_GROUPS: &str = "only `default` groups are supported";
+const ONLY_MAGLEV: &str = "only `maglev` is supported";
 const CLIENT_ADDRESS: &str = "set `client-address` on the listener";
 
 /// A node file: the settings of one machine.
@@ -99,52 +99,52 @@ pub static NODE: Section = Section {
             name: "kind",
             kind: Kind::OneOf(&["node"], &[]),
             presence: Presence::Required,
-            meaning: "The kind of file. Write this key first.",
+            description: "The kind of file. Write this key first.",
         },
         Key {
             name: "id",
             kind: Kind::Name,
             presence: Presence::Required,
-            meaning: "The director's name, unique in the cluster: the NAME of `holdfast node add NAME`.",
+            description: "The director's name, unique in the cluster: the NAME of `holdfast node add NAME`.",
         },
         Key {
             name: "peer-address",
             kind: Kind::Socket,
             presence: Presence::Required,
-            meaning: "The address on which this director listens for the other directors (QUIC over UDP).",
+            description: "The address on which this director listens for the other directors (QUIC over UDP).",
         },
         Key {
             name: "interface",
             kind: Kind::Interface,
             presence: Presence::Required,
-            meaning: "The interface that carries VIP and LIP traffic. The XDP program is attached to it.",
+            description: "The interface that carries VIP and LIP traffic. The XDP program is attached to it.",
         },
         Key {
             name: "second-interface",
             kind: Kind::Interface,
             presence: Presence::Absent("only `interface` is used"),
-            meaning: "A second interface that carries VIP and LIP traffic, for example towards the backends. Packets \
+            description: "A second interface that carries VIP and LIP traffic, for example towards the backends. Packets \
                       leave through the interface of their route.",
         },
         Key {
             name: "data-dir",
             kind: Kind::Path,
             presence: Presence::Default("\"/var/lib/holdfast\""),
-            meaning: "The directory for the director's identity, Raft log and checkpoints. Never copy it to another \
+            description: "The directory for the director's identity, Raft log and checkpoints. Never copy it to another \
                       machine.",
         },
         Key {
             name: "workers",
             kind: Kind::Integer(limits::WORKERS),
             presence: Presence::Default("1"),
-            meaning: "The number of receive queues of `interface` that have a worker, each with one thread and one \
+            description: "The number of receive queues of `interface` that have a worker, each with one thread and one \
                       AF_XDP socket. The same number applies to `second-interface`.",
         },
         Key {
             name: "xdp-mode",
             kind: Kind::OneOf(&["auto", "native", "skb"], &[]),
             presence: Presence::Default("\"auto\""),
-            meaning: "How the XDP program is attached. `auto`: in native mode if the driver supports it, otherwise in \
+            description: "How the XDP program is attached. `auto`: in native mode if the driver supports it, otherwise in \
                       SKB mode. `native`: in native mode; the daemon does not start if that fails. `skb`: in SKB \
                       mode.",
         },
@@ -152,34 +152,34 @@ pub static NODE: Section = Section {
             name: "fast-lane",
             kind: Kind::Bool,
             presence: Presence::Default("true"),
-            meaning: "Whether the XDP program forwards packets of established sessions by itself. With `false`, \
+            description: "Whether the XDP program forwards packets of established sessions by itself. With `false`, \
                       workers forward every packet.",
         },
         Key {
             name: "admin-socket",
             kind: Kind::Path,
             presence: Presence::Default("\"/run/holdfast/admin.sock\""),
-            meaning: "The unix socket of the admin API, to which `holdfast` connects. Any user who can open it has \
+            description: "The unix socket of the admin API, to which `holdfast` connects. Any user who can open it has \
                       full control of the cluster.",
         },
         Key {
             name: "metrics-address",
             kind: Kind::Socket,
             presence: Presence::Absent("no metrics are served"),
-            meaning: "The address on which Prometheus metrics are served over HTTP, at `/metrics`.",
+            description: "The address on which Prometheus metrics are served over HTTP, at `/metrics`.",
         },
         Key {
             name: "backends-address",
             kind: Kind::Socket,
             presence: Presence::Absent("backends cannot fetch this information"),
-            meaning: "The address from which `holdfast-backend` fetches the cluster's addresses and listeners over \
+            description: "The address from which `holdfast-backend` fetches the cluster's addresses and listeners over \
                       HTTPS. Clients need a certificate from `holdfast cluster backend-certificate`.",
         },
         Key {
             name: "max-sessions",
             kind: Kind::Integer(limits::MAX_SESSIONS),
             presence: Presence::Default("1000000"),
-            meaning: "The maximum number of sessions on this director, including those replicated from other \
+            description: "The maximum number of sessions on this director, including those replicated from other \
                       directors. The session table and the fast lane are allocated for this number at startup, and \
                       each replicated session uses additional memory; see [memory](performance.md#memory).",
         },
@@ -187,7 +187,7 @@ pub static NODE: Section = Section {
             name: "max-young-sessions",
             kind: Kind::Integer(limits::MAX_YOUNG_SESSIONS),
             presence: Presence::Absent("a quarter of `max-sessions`"),
-            meaning: "The maximum number of young (not yet replicated) sessions that this director holds as a witness \
+            description: "The maximum number of young (not yet replicated) sessions that this director holds as a witness \
                       for other directors. Each uses about 500 bytes, allocated on demand. At the limit the director \
                       rejects new sessions, and for a while its \"no such session\" answers are not authoritative.",
         },
@@ -195,7 +195,7 @@ pub static NODE: Section = Section {
             name: "asks-per-second",
             kind: Kind::Integer(limits::ASKS_PER_SECOND),
             presence: Presence::Default("20000"),
-            meaning: "The maximum number of queries per second that this director sends for packets of unknown \
+            description: "The maximum number of queries per second that this director sends for packets of unknown \
                       sessions. Above the limit, such packets are dropped and counted. Known sessions are not \
                       affected.",
         },
@@ -203,19 +203,19 @@ pub static NODE: Section = Section {
             name: "asks-per-second-and-prefix",
             kind: Kind::Integer(limits::ASKS_PER_SECOND),
             presence: Presence::Default("5000"),
-            meaning: "The maximum number of these queries per second for the clients in one /24.",
+            description: "The maximum number of these queries per second for the clients in one /24.",
         },
         Key {
             name: "guard-timeout",
             kind: Kind::Millis(limits::GUARD_TIMEOUT_MS),
             presence: Presence::Default("\"50ms\""),
-            meaning: "How long the control loop or a worker may be unresponsive before the guard withdraws the routes.",
+            description: "How long the control loop or a worker may be unresponsive before the guard withdraws the routes.",
         },
         Key {
             name: "udp-ask",
             kind: Kind::Millis(limits::UDP_ASK_MS),
             presence: Presence::Default("\"10s\""),
-            meaning: "For this long after a membership or announcement change, the director queries the other \
+            description: "For this long after a membership or announcement change, the director queries the other \
                       directors before it selects a backend for an unknown UDP flow. It stops early for a listener \
                       whose queries find no sessions.",
         },
@@ -223,10 +223,10 @@ pub static NODE: Section = Section {
             name: "announce",
             kind: Kind::Table(&ANNOUNCE),
             presence: Presence::Absent("nothing is announced; the director attracts no traffic"),
-            meaning: "How routes are announced.",
+            description: "How routes are announced.",
         },
     ],
-    refused: &[],
+    unsupported: &[],
 };
 
 /// `[announce]` of a node file.
@@ -239,30 +239,30 @@ pub static ANNOUNCE: Section = Section {
             name: "bird-socket",
             kind: Kind::Path,
             presence: Presence::Default("\"/run/bird/bird.ctl\""),
-            meaning: "BIRD's control socket.",
+            description: "BIRD's control socket.",
         },
         Key {
             name: "device",
             kind: Kind::Interface,
             presence: Presence::Default("\"hf0\""),
-            meaning: "The name of the TUN device. When the process that holds it dies, the kernel removes the device \
+            description: "The name of the TUN device. When the process that holds it dies, the kernel removes the device \
                       and its routes.",
         },
         Key {
             name: "table",
             kind: Kind::Integer(limits::ROUTING_TABLE),
             presence: Presence::Default("4242"),
-            meaning: "The routing table from which BIRD imports the routes.",
+            description: "The routing table from which BIRD imports the routes.",
         },
         Key {
             name: "blackhole-table",
             kind: Kind::Integer(limits::ROUTING_TABLE),
             presence: Presence::Default("4243"),
-            meaning: "The routing table for the blackhole routes that prevent the kernel from responding to packets \
+            description: "The routing table for the blackhole routes that prevent the kernel from responding to packets \
                       for VIPs and LIPs.",
         },
     ],
-    refused: &[],
+    unsupported: &[],
 };
 
 /// A cluster file: what the cluster serves.
@@ -274,13 +274,13 @@ pub static CLUSTER: Section = Section {
             name: "kind",
             kind: Kind::OneOf(&["cluster"], &[]),
             presence: Presence::Required,
-            meaning: "The kind of file. Write this key first.",
+            description: "The kind of file. Write this key first.",
         },
         Key {
             name: "revision",
             kind: Kind::Integer(limits::REVISION),
             presence: Presence::Absent("the file applies to any revision"),
-            meaning: "The configuration revision that the file was made from; `holdfast config show` writes it. \
+            description: "The configuration revision that the file was made from; `holdfast config show` writes it. \
                       `holdfast apply` refuses the file when the configuration has changed since, unless `--overwrite` \
                       is given.",
         },
@@ -288,7 +288,7 @@ pub static CLUSTER: Section = Section {
             name: "lip-pool",
             kind: Kind::Prefixes,
             presence: Presence::Default("[]"),
-            meaning: "The prefixes from which LIPs are allocated. Only Holdfast may announce routes for them, and they \
+            description: "The prefixes from which LIPs are allocated. Only Holdfast may announce routes for them, and they \
                       must not lie in a subnet that a director is connected to. The pool has at most 65,536 addresses, \
                       so an IPv6 prefix must be /112 or longer. Required if there is a listener.",
         },
@@ -296,22 +296,22 @@ pub static CLUSTER: Section = Section {
             name: "lips-per-director",
             kind: Kind::Integer(limits::LIPS_PER_DIRECTOR),
             presence: Presence::Default("2"),
-            meaning: "The number of LIPs for each director. One LIP supports about 64,000 sessions to each backend.",
+            description: "The number of LIPs for each director. One LIP supports about 64,000 sessions to each backend.",
         },
         Key {
             name: "listener",
             kind: Kind::Tables(&LISTENER),
             presence: Presence::Absent("no listeners"),
-            meaning: "The listeners.",
+            description: "The listeners.",
         },
         Key {
             name: "group",
             kind: Kind::Tables(&GROUP),
             presence: Presence::Absent("no groups"),
-            meaning: "The server groups.",
+            description: "The server groups.",
         },
     ],
-    refused: &[],
+    unsupported: &[],
 };
 
 /// `[[listener]]` of a cluster file.
@@ -323,38 +323,38 @@ pub static LISTENER: Section = Section {
             name: "name",
             kind: Kind::Name,
             presence: Presence::Required,
-            meaning: "The listener's name, unique among the listeners.",
+            description: "The listener's name, unique among the listeners.",
         },
         Key {
             name: "vip",
             kind: Kind::Address,
             presence: Presence::Required,
-            meaning: "The virtual IP that clients connect to. It must not lie in the LIP pool, or in a subnet that a \
+            description: "The virtual IP that clients connect to. It must not lie in the LIP pool, or in a subnet that a \
                       director is connected to.",
         },
         Key {
             name: "port",
             kind: Kind::Integer(limits::PORT),
             presence: Presence::Required,
-            meaning: "The port that clients connect to.",
+            description: "The port that clients connect to.",
         },
         Key {
             name: "protocol",
             kind: Kind::OneOf(&["tcp", "udp"], &[]),
             presence: Presence::Default("\"tcp\""),
-            meaning: "The transport protocol.",
+            description: "The transport protocol.",
         },
         Key {
             name: "group",
             kind: Kind::Name,
             presence: Presence::Required,
-            meaning: "The server group whose backends receive the sessions.",
+            description: "The server group whose backends receive the sessions.",
         },
         Key {
             name: "mode",
             kind: Kind::OneOf(&["full-nat", "dnat", "dsr-l2", "dsr-tunnel"], &[]),
             presence: Presence::Default("\"full-nat\""),
-            meaning: "How packets reach the backends. `full-nat`: the source is rewritten to a LIP and the destination \
+            description: "How packets reach the backends. `full-nat`: the source is rewritten to a LIP and the destination \
                       to the backend. `dnat`: only the destination is rewritten, and replies must return through a \
                       director. `dsr-l2`: only the destination MAC address is rewritten. `dsr-tunnel`: the whole \
                       packet is sent through a tunnel. In both `dsr` modes, backends reply directly to clients. See \
@@ -365,21 +365,21 @@ pub static LISTENER: Section = Section {
             kind: Kind::OneOf(
                 &["maglev"],
                 &[
-                    Refused { name: "round-robin", instead: NOT_YET_MAGLEV },
-                    Refused { name: "weighted-round-robin", instead: NOT_YET_MAGLEV },
-                    Refused { name: "least-connections", instead: NOT_YET_MAGLEV },
-                    Refused { name: "random", instead: NOT_YET_MAGLEV },
-                    Refused { name: "source-hash", instead: NOT_YET_MAGLEV },
+                    Unsupported { name: "round-robin", hint: ONLY_MAGLEV },
+                    Unsupported { name: "weighted-round-robin", hint: ONLY_MAGLEV },
+                    Unsupported { name: "least-connections", hint: ONLY_MAGLEV },
+                    Unsupported { name: "random", hint: ONLY_MAGLEV },
+                    Unsupported { name: "source-hash", hint: ONLY_MAGLEV },
                 ],
             ),
             presence: Presence::Default("\"maglev\""),
-            meaning: "How the backend for a new session is selected. `maglev`: weighted consistent hashing.",
+            description: "How the backend for a new session is selected. `maglev`: weighted consistent hashing.",
         },
         Key {
             name: "replicate-after",
             kind: Kind::MillisOrNever(limits::REPLICATE_AFTER_MS),
             presence: Presence::Default("\"3s\""),
-            meaning: "The age at which an established session is replicated, so that it survives its director. 0 \
+            description: "The age at which an established session is replicated, so that it survives its director. 0 \
                       replicates immediately. `\"never\"` disables replication, which suits DNS-like UDP; such \
                       sessions end when their director is drained or fails.",
         },
@@ -387,7 +387,7 @@ pub static LISTENER: Section = Section {
             name: "idle-timeout",
             kind: Kind::Millis(limits::IDLE_TIMEOUT_MS),
             presence: Presence::Absent("`\"15m\"` for TCP, `\"2m\"` for UDP"),
-            meaning: "How long an established session may be idle. After this time a UDP flow expires, and both ends \
+            description: "How long an established session may be idle. After this time a UDP flow expires, and both ends \
                       of a TCP connection are probed. If both respond, the session is kept; if one is gone, the other \
                       receives a reset. This can be delayed by up to a quarter of the timeout plus eight seconds. The \
                       timeout restarts if the session's director stops, and no session expires while there is no \
@@ -397,7 +397,7 @@ pub static LISTENER: Section = Section {
             name: "unknown-session",
             kind: Kind::OneOf(&["reset", "drop"], &[]),
             presence: Presence::Absent("`\"reset\"` for TCP; UDP supports only `\"drop\"`"),
-            meaning: "The action for a TCP packet whose session exists on no director: send a RST, or drop the packet \
+            description: "The action for a TCP packet whose session exists on no director: send a RST, or drop the packet \
                       silently. The RST is sent only after all directors have denied the session twice, at least 150 \
                       ms apart, because the record of a new session may still be in transit.",
         },
@@ -405,7 +405,7 @@ pub static LISTENER: Section = Section {
             name: "new-udp",
             kind: Kind::OneOf(&["schedule", "ask"], &[]),
             presence: Presence::Default("\"schedule\""),
-            meaning: "The action for the first datagram of an unknown UDP flow. `schedule`: select a backend \
+            description: "The action for the first datagram of an unknown UDP flow. `schedule`: select a backend \
                       immediately. `ask`: query the other directors first, and select a backend if no answer arrives \
                       within 20 ms. UDP only.",
         },
@@ -413,14 +413,14 @@ pub static LISTENER: Section = Section {
             name: "tunnel",
             kind: Kind::OneOf(&["ipip", "gre", "gue"], &[]),
             presence: Presence::Absent("`\"ipip\"`; only mode `dsr-tunnel` uses a tunnel"),
-            meaning: "The tunnel to the backends. With `gue`, the packet directly follows a UDP header with \
+            description: "The tunnel to the backends. With `gue`, the packet directly follows a UDP header with \
                       destination port 6080, and the UDP source port spreads sessions over network paths.",
         },
         Key {
             name: "client-address",
             kind: Kind::OneOf(&["none", "toa", "proxy-v2"], &[]),
             presence: Presence::Default("\"none\""),
-            meaning: "How the client's address is passed to backends, which otherwise see only a LIP. `toa`: in TCP \
+            description: "How the client's address is passed to backends, which otherwise see only a LIP. `toa`: in TCP \
                       option 254, which `holdfast-backend` reads. `proxy-v2`: in a PROXY protocol header before the \
                       client's data; the server must expect this header. TCP only.",
         },
@@ -428,7 +428,7 @@ pub static LISTENER: Section = Section {
             name: "mss",
             kind: Kind::Integer(limits::MSS),
             presence: Presence::Absent("the announced values are not changed"),
-            meaning: "Largest TCP segment that client and backend may announce to each other, in bytes. TCP only. With \
+            description: "Largest TCP segment that client and backend may announce to each other, in bytes. TCP only. With \
                       `dsr-l2` and `dsr-tunnel`, `holdfast-backend` applies it to the backend's SYN-ACK, which \
                       directors do not see.",
         },
@@ -436,7 +436,7 @@ pub static LISTENER: Section = Section {
             name: "reset-dead-after",
             kind: Kind::MillisOrNever(limits::RESET_DEAD_MS),
             presence: Presence::Default("\"never\""),
-            meaning: "The delay before clients of established TCP connections are reset, so that they reconnect, after \
+            description: "The delay before clients of established TCP connections are reset, so that they reconnect, after \
                       health checks have marked their backend unhealthy. With `\"never\"` they are not reset, because \
                       a server that fails its check may still serve existing connections. TCP only.",
         },
@@ -444,13 +444,13 @@ pub static LISTENER: Section = Section {
             name: "fast-lane",
             kind: Kind::Bool,
             presence: Presence::Default("true"),
-            meaning: "Whether the XDP program may forward packets of established sessions by itself.",
+            description: "Whether the XDP program may forward packets of established sessions by itself.",
         },
     ],
-    refused: &[
-        Refused { name: "toa", instead: CLIENT_ADDRESS },
-        Refused { name: "uoa", instead: CLIENT_ADDRESS },
-        Refused { name: "proxy-protocol", instead: CLIENT_ADDRESS },
+    unsupported: &[
+        Unsupported { name: "toa", hint: CLIENT_ADDRESS },
+        Unsupported { name: "uoa", hint: CLIENT_ADDRESS },
+        Unsupported { name: "proxy-protocol", hint: CLIENT_ADDRESS },
     ],
 };
 
@@ -463,34 +463,34 @@ pub static GROUP: Section = Section {
             name: "name",
             kind: Kind::Name,
             presence: Presence::Required,
-            meaning: "The group's name, unique among the groups.",
+            description: "The group's name, unique among the groups.",
         },
         Key {
             name: "kind",
             kind: Kind::OneOf(
                 &["default"],
                 &[
-                    Refused { name: "virtual", instead: NOT_YET_DEFAULT_GROUP },
-                    Refused { name: "primary-backup", instead: NOT_YET_DEFAULT_GROUP },
+                    Unsupported { name: "virtual", hint: ONLY_DEFAULT_GROUPS },
+                    Unsupported { name: "primary-backup", hint: ONLY_DEFAULT_GROUPS },
                 ],
             ),
             presence: Presence::Default("\"default\""),
-            meaning: "`default`: sessions are spread over all healthy backends by weight.",
+            description: "`default`: sessions are spread over all healthy backends by weight.",
         },
         Key {
             name: "health",
             kind: Kind::Table(&HEALTH),
             presence: Presence::Default("{ type = \"tcp\" }"),
-            meaning: "How the backends are checked.",
+            description: "How the backends are checked.",
         },
         Key {
             name: "backend",
             kind: Kind::Tables(&BACKEND),
             presence: Presence::Absent("no backends: its listeners drop new sessions"),
-            meaning: "The backends.",
+            description: "The backends.",
         },
     ],
-    refused: &[],
+    unsupported: &[],
 };
 
 /// `health` of a group.
@@ -504,71 +504,74 @@ pub static HEALTH: Section = Section {
             kind: Kind::OneOf(
                 &["tcp", "http", "none"],
                 &[
-                    Refused {
+                    Unsupported {
                         name: "https",
-                        instead: "only `tcp`, `http` and `none` are supported",
+                        hint: "only `tcp`, `http` and `none` are supported",
                     },
-                    Refused { name: "udp", instead: "only `tcp`, `http` and `none` are supported" },
-                    Refused {
+                    Unsupported {
+                        name: "udp",
+                        hint: "only `tcp`, `http` and `none` are supported",
+                    },
+                    Unsupported {
                         name: "icmp",
-                        instead: "only `tcp`, `http` and `none` are supported",
+                        hint: "only `tcp`, `http` and `none` are supported",
                     },
                 ],
             ),
             presence: Presence::Required,
-            meaning: "The kind of check. `tcp`: passes if a connection can be opened. `http`: passes if `GET path` \
+            description: "The kind of check. `tcp`: passes if a connection can be opened. `http`: passes if `GET path` \
                       returns the expected status. `none`: the backend is always healthy.",
         },
         Key {
             name: "interval",
             kind: Kind::Millis(limits::HEALTH_INTERVAL_MS),
             presence: Presence::Default("\"2s\""),
-            meaning: "Time between two checks of a backend.",
+            description: "Time between two checks of a backend.",
         },
         Key {
             name: "timeout",
             kind: Kind::Millis(limits::HEALTH_TIMEOUT_MS),
             presence: Presence::Absent("`\"1s\"`, or `interval` if that is shorter"),
-            meaning: "The time after which a check counts as failed. It must not exceed `interval`.",
+            description: "The time after which a check counts as failed. It must not exceed `interval`.",
         },
         Key {
             name: "rise",
             kind: Kind::Integer(limits::HEALTH_COUNT),
             presence: Presence::Default("2"),
-            meaning: "Successes in a row that make a backend healthy.",
+            description: "Successes in a row that make a backend healthy.",
         },
         Key {
             name: "fall",
             kind: Kind::Integer(limits::HEALTH_COUNT),
             presence: Presence::Default("3"),
-            meaning: "Failures in a row that make a backend unhealthy.",
+            description: "Failures in a row that make a backend unhealthy.",
         },
         Key {
             name: "port",
             kind: Kind::Integer(limits::PORT),
             presence: Presence::Absent("the backend's own port"),
-            meaning: "The port to check (`tcp`, `http`).",
+            description: "The port to check (`tcp`, `http`).",
         },
         Key {
             name: "path",
             kind: Kind::Text,
             presence: Presence::Absent("`\"/\"`"),
-            meaning: "The request path (`http`).",
+            description: "The request path (`http`).",
         },
         Key {
             name: "host",
             kind: Kind::Text,
             presence: Presence::Absent("the backend's address"),
-            meaning: "The `Host` header (`http`).",
+            description: "The `Host` header (`http`).",
         },
         Key {
             name: "status",
             kind: Kind::Integer(limits::HTTP_STATUS),
             presence: Presence::Absent("any 2xx or 3xx"),
-            meaning: "The expected status (`http`).",
+            description: "The expected status (`http`).",
         },
     ],
-    refused: &[],
+    unsupported: &[],
 };
 
 /// `[[group.backend]]` of a cluster file.
@@ -580,30 +583,30 @@ pub static BACKEND: Section = Section {
             name: "name",
             kind: Kind::Name,
             presence: Presence::Required,
-            meaning: "The backend's name, unique within the group. A backend whose address changes is treated as a new \
+            description: "The backend's name, unique within the group. A backend whose address changes is treated as a new \
                       backend.",
         },
         Key {
             name: "address",
             kind: Kind::Socket,
             presence: Presence::Required,
-            meaning: "The backend's address and port.",
+            description: "The backend's address and port.",
         },
         Key {
             name: "weight",
             kind: Kind::Integer(limits::WEIGHT),
             presence: Presence::Default("100"),
-            meaning: "The backend's share of new sessions, relative to the other backends of the group. With 0 it \
+            description: "The backend's share of new sessions, relative to the other backends of the group. With 0 it \
                       receives none.",
         },
         Key {
             name: "drain",
             kind: Kind::Bool,
             presence: Presence::Default("false"),
-            meaning: "If `true`, the backend receives no new sessions. Existing sessions continue.",
+            description: "If `true`, the backend receives no new sessions. Existing sessions continue.",
         },
     ],
-    refused: &[Refused { name: "proxy-protocol", instead: CLIENT_ADDRESS }],
+    unsupported: &[Unsupported { name: "proxy-protocol", hint: CLIENT_ADDRESS }],
 };
 
 impl Section {

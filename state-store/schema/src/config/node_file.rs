@@ -19,7 +19,7 @@ fn node(top: &Table<'_, '_>) -> Option<NodeSpec> {
     let interface = top.interface("interface");
     let second_interface = top.interface("second-interface");
     if second_interface.is_some() && second_interface == interface {
-        top.wrong(
+        top.invalid(
             "second-interface",
             "is the same as `interface`",
             "omit it if there is only one interface",
@@ -59,7 +59,7 @@ fn node(top: &Table<'_, '_>) -> Option<NodeSpec> {
         max_sessions: max_sessions?,
         asks_per_second: asks_per_second?,
         asks_per_second_and_prefix: asks_per_second_and_prefix?,
-        max_young_sessions: max_young_sessions.or(max_sessions.map(|most| most / 4))?,
+        max_young_sessions: max_young_sessions.or(max_sessions.map(|max| max / 4))?,
         announce,
         guard_timeout_ms: guard_timeout_ms?,
         udp_ask_ms: udp_ask_ms?,
@@ -70,20 +70,24 @@ fn announce(table: &Table<'_, '_>, interfaces: [Option<&str>; 2]) -> Option<Anno
     let bird_socket = socket_path(table, "bird-socket");
     let device = table.interface("device");
     if device.is_some() && interfaces.contains(&device.as_deref()) {
-        table.wrong("device", "is an interface that carries the traffic", "choose an unused name");
+        table.invalid(
+            "device",
+            "is an interface that carries the traffic",
+            "choose an unused name",
+        );
     }
     let routing_table = |key| {
         let number = table.integer(key)?;
         if (253..=255).contains(&number) {
             let message = format!("is {number}, one of the kernel's own tables");
-            table.wrong(key, &message, "choose an unused table, such as 4242");
+            table.invalid(key, &message, "choose an unused table, such as 4242");
         }
         Some(number)
     };
     let (announced, blackhole) = (routing_table("table"), routing_table("blackhole-table"));
     if announced.is_some() && announced == blackhole {
         let hint = "BIRD would announce the blackholes; give them another table";
-        table.wrong("blackhole-table", "is the same as `table`", hint);
+        table.invalid("blackhole-table", "is the same as `table`", hint);
     }
     table.finish();
     Some(AnnounceSpec {
@@ -96,10 +100,11 @@ fn announce(table: &Table<'_, '_>, interfaces: [Option<&str>; 2]) -> Option<Anno
 
 fn socket_path(table: &Table<'_, '_>, key: &str) -> Option<std::path::PathBuf> {
     let path = table.path(key)?;
-    let (long, most) = (path.as_os_str().len(), limits::SOCKET_PATH_BYTES);
-    if long > most {
-        let message = format!("is {long} bytes long; the path of a unix socket has {most} at most");
-        table.wrong(key, &message, "use a shorter path");
+    let (length, max) = (path.as_os_str().len(), limits::SOCKET_PATH_BYTES);
+    if length > max {
+        let message =
+            format!("is {length} bytes long; the path of a unix socket has {max} at most");
+        table.invalid(key, &message, "use a shorter path");
     }
     Some(path)
 }
@@ -108,7 +113,7 @@ fn peer_reachable(top: &Table<'_, '_>, address: &SocketAddr) -> bool {
     let ip = address.ip();
     if ip.is_unspecified() || ip.is_multicast() {
         let message = format!("is {address}, which no other director can send to");
-        top.wrong(
+        top.invalid(
             "peer-address",
             &message,
             "use an address of this machine that the other directors can reach",

@@ -75,7 +75,7 @@ impl ListenerSpec {
 impl Encode for ListenerSpec {
     fn encode<E: Encoder>(&self, to: &mut E) -> Result<(), EncodeError> {
         let layout = self.layout();
-        layout::mark(layout, to)?;
+        layout::write_marker(layout, to)?;
         self.name.encode(to)?;
         self.vip.encode(to)?;
         self.port.encode(to)?;
@@ -97,7 +97,7 @@ bincode::impl_borrow_decode!(ListenerSpec);
 
 impl<Context> Decode<Context> for ListenerSpec {
     fn decode<D: Decoder<Context = Context>>(from: &mut D) -> Result<Self, DecodeError> {
-        let (layout, name) = layout::begin(Format::THIRD, "a listener", from)?;
+        let (layout, name) = layout::read_header(Format::THIRD, "a listener", from)?;
         let mut listener = ListenerSpec {
             name,
             vip: Decode::decode(from)?,

@@ -15,7 +15,7 @@ use super::keys::{self, Key, Kind, Presence};
 use super::text::{Lookalike, lookalike};
 use super::values::{
     Problem, check_name, duration, in_range, list, parse_address, parse_socket, problem, string,
-    what,
+    type_name,
 };
 use super::{closest, limits};
 use crate::prefix::Prefix;
@@ -82,7 +82,7 @@ pub(super) fn read_file<T>(
     kind: FileKind,
     body: impl FnOnce(&Table<'_, '_>) -> Option<T>,
 ) -> Result<T, ConfigErrors> {
-    let report = Report { source: Source::new(file, text), found: RefCell::default() };
+    let report = Report { source: Source::new(file, text), errors: RefCell::default() };
     if text.len() > limits::FILE_BYTES {
         let message = format!(
             "the file has {} bytes; a configuration may have at most {}",
@@ -110,7 +110,7 @@ pub(super) fn read_file<T>(
     let read = body(&top);
     top.finish();
     match read {
-        Some(read) if report.found.borrow().is_empty() => Ok(read),
+        Some(read) if report.errors.borrow().is_empty() => Ok(read),
         _ => Err(report.finish()),
     }
 }
@@ -128,7 +128,7 @@ enum Class {
 /// Collects the errors of one file.
 pub(super) struct Report<'t> {
     source: Source<'t>,
-    found: RefCell<Vec<(usize, Class, ConfigError)>>,
+    errors: RefCell<Vec<(usize, Class, ConfigError)>>,
 }
 
 impl Report<'_> {
@@ -137,12 +137,12 @@ impl Report<'_> {
     fn syntax(&self, span: &Range<usize>, message: &str, lookalikes: &mut HashMap<usize, bool>) {
         let (start, line) = self.source.line_at(span.start);
         let explained = lookalikes.entry(start).or_insert_with(|| {
-            let Some(Lookalike { at, found, name, instead }) = lookalike(line) else {
+            let Some(Lookalike { at, found, name, hint }) = lookalike(line) else {
                 return false;
             };
             let span = start + at..start + at + found.len_utf8();
             let message = format!("TOML: there is {name} (U+{:04X}) here", u32::from(found));
-            self.add(&span, Class::Syntax, message, instead);
+            self.add(&span, Class::Syntax, message, hint);
             true
         });
         if !*explained {
@@ -151,22 +151,22 @@ impl Report<'_> {
     }
 
     /// Whether there was a syntax error, in which case parts of the file may not have been parsed.
-    pub(super) fn is_broken(&self) -> bool {
-        self.found.borrow().iter().any(|(_, class, _)| *class == Class::Syntax)
+    pub(super) fn has_syntax_error(&self) -> bool {
+        self.errors.borrow().iter().any(|(_, class, _)| *class == Class::Syntax)
     }
 
     fn add(&self, span: &Range<usize>, class: Class, message: String, hint: impl Into<String>) {
         let error = self.source.error(span, message, hint.into());
-        self.found.borrow_mut().push((span.start, class, error));
+        self.errors.borrow_mut().push((span.start, class, error));
     }
 
     /// How many errors there are so far.
     pub(super) fn count(&self) -> usize {
-        self.found.borrow().len()
+        self.errors.borrow().len()
     }
 
     /// Reports an invalid value.
-    pub(super) fn wrong(&self, span: &Range<usize>, message: String, hint: impl Into<String>) {
+    pub(super) fn invalid(&self, span: &Range<usize>, message: String, hint: impl Into<String>) {
         self.add(span, Class::Value, message, hint);
     }
 
@@ -176,19 +176,19 @@ impl Report<'_> {
     }
 
     fn finish(self) -> ConfigErrors {
-        let mut found = self.found.into_inner();
-        let broken: HashSet<usize> =
-            found.iter().filter(|(_, c, _)| *c == Class::Syntax).map(|(_, _, e)| e.line).collect();
-        if !broken.is_empty() {
+        let mut errors = self.errors.into_inner();
+        let syntax_error_lines: HashSet<usize> =
+            errors.iter().filter(|(_, c, _)| *c == Class::Syntax).map(|(_, _, e)| e.line).collect();
+        if !syntax_error_lines.is_empty() {
             // A syntax error can hide keys, so drop "missing key" errors, and value errors on the same line.
-            found.retain(|(_, class, error)| match class {
+            errors.retain(|(_, class, error)| match class {
                 Class::Syntax => true,
                 Class::Missing => false,
-                Class::Value => !broken.contains(&error.line),
+                Class::Value => !syntax_error_lines.contains(&error.line),
             });
         }
-        found.sort_by_key(|(at, _, _)| *at);
-        ConfigErrors(found.into_iter().map(|(_, _, error)| error).collect())
+        errors.sort_by_key(|(at, _, _)| *at);
+        ConfigErrors(errors.into_iter().map(|(_, _, error)| error).collect())
     }
 }
 
@@ -199,9 +199,9 @@ pub(super) struct Table<'r, 'd> {
     span: Range<usize>,
     section: &'static keys::Section,
     /// The table's description in error messages: ` in [[listener]] "web"`.
-    place: String,
+    context: String,
     /// Bitmap of the keys that have been read, by position. Debug builds assert that all keys are read.
-    asked: Cell<u64>,
+    keys_read: Cell<u64>,
 }
 
 impl<'r, 'd> Table<'r, 'd> {
@@ -210,15 +210,17 @@ impl<'r, 'd> Table<'r, 'd> {
         table: &'d DeTable<'d>,
         span: Range<usize>,
         section: &'static keys::Section,
-        inside: String,
+        parent_context: String,
     ) -> Table<'r, 'd> {
         let name = table.get("name").and_then(|name| name.get_ref().as_str());
-        let place = match (section.title, name) {
+        let context = match (section.title, name) {
             ("", _) => String::new(),
-            (title, Some(name)) => format!(" in {title} \"{}\"{inside}", name.escape_debug()),
-            (title, None) => format!(" in {title}{inside}"),
+            (title, Some(name)) => {
+                format!(" in {title} \"{}\"{parent_context}", name.escape_debug())
+            }
+            (title, None) => format!(" in {title}{parent_context}"),
         };
-        let this = Table { report, table, span, section, place, asked: Cell::new(0) };
+        let this = Table { report, table, span, section, context, keys_read: Cell::new(0) };
         this.refuse_unknown_keys();
         this
     }
@@ -229,26 +231,26 @@ impl<'r, 'd> Table<'r, 'd> {
             if self.section.key(name).is_some() {
                 continue;
             }
-            let place = &self.place;
-            if let Some(refused) = self.section.refused.iter().find(|r| r.name == name) {
-                let message = format!("`{name}`{place} is not a key");
-                self.report.wrong(&key.span(), message, refused.instead);
+            let context = &self.context;
+            if let Some(refused) = self.section.unsupported.iter().find(|r| r.name == name) {
+                let message = format!("`{name}`{context} is not a key");
+                self.report.invalid(&key.span(), message, refused.hint);
                 continue;
             }
             let known = || self.section.keys.iter().map(|key| key.name);
             let hint = match closest(name, known()) {
-                Some(meant) => format!("did you mean `{meant}`?"),
+                Some(suggestion) => format!("did you mean `{suggestion}`?"),
                 None => format!("the keys here are {}", list(known())),
             };
-            let message = format!("unknown key `{}`{place}", name.escape_debug());
-            self.report.wrong(&key.span(), message, hint);
+            let message = format!("unknown key `{}`{context}", name.escape_debug());
+            self.report.invalid(&key.span(), message, hint);
         }
     }
 
     /// Asserts that every key of the section was read, because an unread key would be ignored silently.
     pub(super) fn finish(&self) {
         debug_assert_eq!(
-            self.asked.get(),
+            self.keys_read.get(),
             (1u64 << self.section.keys.len()) - 1,
             "a key of {:?} is in the key table, but nothing reads it",
             self.section.title
@@ -258,7 +260,7 @@ impl<'r, 'd> Table<'r, 'd> {
     fn key(&self, name: &str) -> &'static Key {
         let at = self.section.keys.iter().position(|key| key.name == name);
         let at = at.expect("the key must be in the key table");
-        self.asked.set(self.asked.get() | 1 << at);
+        self.keys_read.set(self.keys_read.get() | 1 << at);
         &self.section.keys[at]
     }
 
@@ -273,18 +275,18 @@ impl<'r, 'd> Table<'r, 'd> {
     }
 
     /// Reports that the value of a key conflicts with other keys.
-    pub(super) fn wrong(&self, name: &str, message: &str, hint: impl Into<String>) {
-        let message = format!("`{name}`{} {message}", self.place);
-        self.report.wrong(&self.span_of(name), message, hint);
+    pub(super) fn invalid(&self, name: &str, message: &str, hint: impl Into<String>) {
+        let message = format!("`{name}`{} {message}", self.context);
+        self.report.invalid(&self.span_of(name), message, hint);
     }
 
     fn missing(&self, key: &Key) {
-        let message = format!("`{}` is missing{}", key.name, self.place);
+        let message = format!("`{}` is missing{}", key.name, self.context);
         let example = match key.name {
             "kind" => {
                 "the first line must give the kind of file: kind = \"node\" or kind = \"cluster\""
             }
-            _ => key.meaning,
+            _ => key.description,
         };
         self.report.add(&self.span, Class::Missing, message, example);
     }
@@ -299,8 +301,8 @@ impl<'r, 'd> Table<'r, 'd> {
             match read(value.get_ref(), key) {
                 Ok(read) => return Some(read),
                 Err(p) => {
-                    let message = format!("`{name}`{} {}", self.place, p.message);
-                    self.report.wrong(&value.span(), message, p.hint);
+                    let message = format!("`{name}`{} {}", self.context, p.message);
+                    self.report.invalid(&value.span(), message, p.hint);
                 }
             }
             return None;
@@ -335,7 +337,7 @@ impl<'r, 'd> Table<'r, 'd> {
         self.value(name, |value, _| {
             value.as_bool().ok_or_else(|| {
                 problem(
-                    format!("must be true or false, not {}", what(value)),
+                    format!("must be true or false, not {}", type_name(value)),
                     "write it without quotes",
                 )
             })
@@ -347,16 +349,16 @@ impl<'r, 'd> Table<'r, 'd> {
             let Kind::Integer(range) = &key.kind else {
                 unreachable!("{} is not an integer key", key.name)
             };
-            let must = || format!("a whole number from {} to {}", range.start(), range.end());
+            let expected = || format!("a whole number from {} to {}", range.start(), range.end());
             let number = value.as_integer().ok_or_else(|| {
                 let hint = match value.as_str() {
                     Some(text) if text.parse::<u32>().is_ok() => "write it without quotes",
                     _ => "",
                 };
-                problem(format!("must be {}, not {}", must(), what(value)), hint)
+                problem(format!("must be {}, not {}", expected(), type_name(value)), hint)
             })?;
             in_range(number, range)
-                .ok_or_else(|| problem(format!("is {number}; it must be {}", must()), ""))
+                .ok_or_else(|| problem(format!("is {number}; it must be {}", expected()), ""))
         })
     }
 
@@ -413,9 +415,9 @@ impl<'r, 'd> Table<'r, 'd> {
         self.value(name, |value, _| {
             let text = string(value)?;
             let bad = |c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control();
-            let most = limits::INTERFACE_CHARS;
+            let max = limits::INTERFACE_CHARS;
             if text.is_empty()
-                || text.len() > most
+                || text.len() > max
                 || text.contains(bad)
                 || text == "."
                 || text == ".."
@@ -424,7 +426,7 @@ impl<'r, 'd> Table<'r, 'd> {
                     "is \"{}\", which is not the name of an interface",
                     text.escape_debug()
                 );
-                return Err(problem(message, format!("1 to {most} bytes, as `ip link` shows it")));
+                return Err(problem(message, format!("1 to {max} bytes, as `ip link` shows it")));
             }
             Ok(text.to_owned())
         })
@@ -439,8 +441,8 @@ impl<'r, 'd> Table<'r, 'd> {
                 Some(text) => format!("in brackets: {name} = [\"{}\"]", text.escape_debug()),
                 None => format!("for example {name} = [\"198.51.100.0/28\"]"),
             };
-            let message = format!("must be a list of prefixes, not {}", what(value.get_ref()));
-            self.wrong(name, &message, hint);
+            let message = format!("must be a list of prefixes, not {}", type_name(value.get_ref()));
+            self.invalid(name, &message, hint);
             return None;
         };
         let mut prefixes = Vec::new();
@@ -456,8 +458,8 @@ impl<'r, 'd> Table<'r, 'd> {
             match read {
                 Ok(prefix) => prefixes.push((prefix, item.span())),
                 Err(p) => {
-                    let message = format!("`{name}`{} {}", self.place, p.message);
-                    self.report.wrong(&item.span(), message, p.hint);
+                    let message = format!("`{name}`{} {}", self.context, p.message);
+                    self.report.invalid(&item.span(), message, p.hint);
                 }
             }
         }
@@ -472,11 +474,11 @@ impl<'r, 'd> Table<'r, 'd> {
         let value = self.table.get(name)?;
         match value.get_ref().as_table() {
             Some(table) => {
-                Some(Table::new(self.report, table, value.span(), section, self.place.clone()))
+                Some(Table::new(self.report, table, value.span(), section, self.context.clone()))
             }
             None => {
-                let message = format!("must be a table, not {}", what(value.get_ref()));
-                self.wrong(name, &message, format!("write {}", section.title));
+                let message = format!("must be a table, not {}", type_name(value.get_ref()));
+                self.invalid(name, &message, format!("write {}", section.title));
                 None
             }
         }
@@ -489,8 +491,8 @@ impl<'r, 'd> Table<'r, 'd> {
         };
         let Some(value) = self.table.get(name) else { return Vec::new() };
         let Some(items) = value.get_ref().as_array() else {
-            let message = format!("must be a list of tables, not {}", what(value.get_ref()));
-            self.wrong(name, &message, format!("write {} with double brackets", section.title));
+            let message = format!("must be a list of tables, not {}", type_name(value.get_ref()));
+            self.invalid(name, &message, format!("write {} with double brackets", section.title));
             return Vec::new();
         };
         let mut tables = Vec::new();
@@ -501,14 +503,14 @@ impl<'r, 'd> Table<'r, 'd> {
                     table,
                     item.span(),
                     section,
-                    self.place.clone(),
+                    self.context.clone(),
                 )),
                 None => {
                     let message = format!(
                         "`{name}` must be a list of tables, not of {}",
-                        what(item.get_ref())
+                        type_name(item.get_ref())
                     );
-                    self.report.wrong(&item.span(), message, format!("write {}", section.title));
+                    self.report.invalid(&item.span(), message, format!("write {}", section.title));
                 }
             }
         }

@@ -89,21 +89,21 @@ fn print(out: &mut String, section: &Section) {
             key.name,
             kind(&key.kind),
             absent(key),
-            key.meaning
+            key.description
         );
     }
-    let mut later: Vec<String> =
-        section.refused.iter().map(|r| format!("`{}`: {}", r.name, r.instead)).collect();
+    let mut unsupported: Vec<String> =
+        section.unsupported.iter().map(|r| format!("`{}`: {}", r.name, r.hint)).collect();
     for key in section.keys {
         if let Kind::OneOf(_, refused) = key.kind {
-            later.extend(
-                refused.iter().map(|r| format!("`{} = \"{}\"`: {}", key.name, r.name, r.instead)),
+            unsupported.extend(
+                refused.iter().map(|r| format!("`{} = \"{}\"`: {}", key.name, r.name, r.hint)),
             );
         }
     }
-    if !later.is_empty() {
+    if !unsupported.is_empty() {
         let _ = writeln!(out, "\nRecognised but not supported:\n");
-        for line in later {
+        for line in unsupported {
             let _ = writeln!(out, "- {line}.");
         }
     }

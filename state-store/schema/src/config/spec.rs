@@ -32,13 +32,13 @@ impl ClusterSpec {
     }
 
     /// The oldest format whose members support every feature that this configuration uses.
-    pub fn needs(&self) -> Format {
-        let six = |ip: &IpAddr| ip.is_ipv6();
+    pub fn required_format(&self) -> Format {
+        let is_ipv6 = |ip: &IpAddr| ip.is_ipv6();
         let backends = self.groups.iter().flat_map(|g| &g.backends);
-        let new = self.lip_pool.iter().any(|prefix| six(&prefix.address()))
-            || backends.map(|b| b.address.ip()).any(|ip| six(&ip))
-            || self.listeners.iter().any(|l| six(&l.vip) || l.mode != ForwardingMode::FullNat);
-        if new { Format::THIRD } else { self.layout() }
+        let needs_format_3 = self.lip_pool.iter().any(|prefix| is_ipv6(&prefix.address()))
+            || backends.map(|b| b.address.ip()).any(|ip| is_ipv6(&ip))
+            || self.listeners.iter().any(|l| is_ipv6(&l.vip) || l.mode != ForwardingMode::FullNat);
+        if needs_format_3 { Format::THIRD } else { self.layout() }
     }
 }
 

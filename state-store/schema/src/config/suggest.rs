@@ -5,10 +5,10 @@
 /// Similarity is measured by the optimal string alignment distance (insertions, deletions, substitutions and swaps of
 /// adjacent characters), which may be at most a third of the longer word's length. Case is ignored, and `_` equals `-`.
 pub fn closest<'c>(given: &str, candidates: impl IntoIterator<Item = &'c str>) -> Option<&'c str> {
-    let given = plain(given);
+    let given = normalize(given);
     candidates
         .into_iter()
-        .map(|candidate| (strsim::osa_distance(&given, &plain(candidate)), candidate))
+        .map(|candidate| (strsim::osa_distance(&given, &normalize(candidate)), candidate))
         .filter(|(distance, candidate)| {
             *distance * 3 <= given.chars().count().max(candidate.chars().count()).max(3)
         })
@@ -17,12 +17,12 @@ pub fn closest<'c>(given: &str, candidates: impl IntoIterator<Item = &'c str>) -
 }
 
 /// Lists names for a hint: `there is only d1`, `there are d1, d2`.
-pub fn there_are(names: &[&str]) -> String {
+pub fn list_existing(names: &[&str]) -> String {
     let verb = if names.len() == 1 { "is only" } else { "are" };
     format!("there {verb} {}", names.join(", "))
 }
 
-fn plain(word: &str) -> String {
+fn normalize(word: &str) -> String {
     // Truncate, because the comparison is quadratic and no key is this long.
     word.chars().take(64).map(|c| if c == '_' { '-' } else { c.to_ascii_lowercase() }).collect()
 }

@@ -24,12 +24,12 @@ impl TextError {
 /// The text of a file.
 pub fn decode(bytes: Vec<u8>) -> Result<String, TextError> {
     // With or without a byte order mark, every other byte of plain text in UTF-16 is zero.
-    let wide = match bytes.as_slice() {
+    let is_utf16 = match bytes.as_slice() {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => true,
         [first, second, ..] => (*first == 0) != (*second == 0),
         _ => false,
     };
-    if wide {
+    if is_utf16 {
         return Err(TextError { line: None, message: "the file is UTF-16 text, not UTF-8" });
     }
     String::from_utf8(bytes).map_err(|error| {
@@ -49,7 +49,7 @@ pub(super) struct Lookalike {
     /// Its name.
     pub name: &'static str,
     /// What to type instead.
-    pub instead: &'static str,
+    pub hint: &'static str,
 }
 
 /// The first lookalike character in a line, outside straight quotes and comments. Such characters come from web pages
@@ -63,8 +63,8 @@ pub(super) fn lookalike(line: &str) -> Option<Lookalike> {
             (Some(open), _) if open == found => quote = None,
             (Some(_), _) => {}
             (None, _) => {
-                if let Some((name, instead)) = explain(found) {
-                    return Some(Lookalike { at, found, name, instead });
+                if let Some((name, hint)) = explain(found) {
+                    return Some(Lookalike { at, found, name, hint });
                 }
             }
         }

@@ -8,7 +8,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
-use super::forwarding::unicast;
+use super::forwarding::is_unicast;
 use super::spec::{ClusterSpec, GroupSpec, HealthCheck, ListenerSpec, ReplicateAfter};
 use super::values::check_name;
 use super::{closest, format_millis, limits};
@@ -18,16 +18,16 @@ use crate::session::ForwardingMode;
 
 /// Searches whose cost is the product of two list lengths stop once this many errors are known. The configuration
 /// is refused either way.
-const ENOUGH_ERRORS: usize = 1_000;
+const ERROR_CUTOFF: usize = 1_000;
 
 /// Only this many unknown group names get a suggestion: each is compared with every group.
-const MOST_SUGGESTIONS: usize = 100;
+const MAX_SUGGESTIONS: usize = 100;
 
 /// A rule that the configuration breaks.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SpecError {
     /// The location of the error.
-    pub place: Place,
+    pub location: Location,
     /// What is wrong, naming every object involved.
     pub message: String,
     /// What to do about it; may be empty.
@@ -40,13 +40,13 @@ impl SpecError {
     /// The message to display. The wording of `message` itself must not change: in clusters at format 1 it is part of
     /// the replicated state, which must be identical on all releases.
     pub fn text(&self) -> String {
-        let plain = [
+        let rewordings = [
             ("not there yet", "not supported yet"),
             (" at the most are of use", " at most can be used"),
             (" at the most", " at most"),
             ("which nobody can be reached at", "which is not a usable address"),
         ];
-        plain.iter().fold(self.message.clone(), |text, (old, new)| text.replace(old, new))
+        rewordings.iter().fold(self.message.clone(), |text, (old, new)| text.replace(old, new))
     }
 }
 
@@ -58,7 +58,7 @@ impl fmt::Display for SpecError {
 
 /// A location in a [`ClusterSpec`], by index. The string is the key's name in the file.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Place {
+pub enum Location {
     /// A top-level key.
     Cluster(&'static str),
     /// A prefix of the LIP pool.
@@ -78,38 +78,42 @@ pub fn validate(spec: &ClusterSpec) -> Vec<SpecError> {
 
 /// Every rule that the configuration breaks in a cluster of this format.
 pub fn validate_for(spec: &ClusterSpec, format: Format) -> Vec<SpecError> {
-    let mut rules = Rules { spec, format, errors: Vec::new() };
-    rules.sizes();
-    let within_limits = rules.errors.is_empty();
-    rules.pool();
-    rules.listeners(within_limits);
-    rules.groups();
-    rules.errors
+    let mut validator = Validator { spec, format, errors: Vec::new() };
+    validator.check_sizes();
+    let within_limits = validator.errors.is_empty();
+    validator.check_pool();
+    validator.check_listeners(within_limits);
+    validator.check_groups();
+    validator.errors
 }
 
 /// Settings that are valid but probably unintended.
 pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
-    let mut rules = Rules { spec, format: Format::NEWEST, errors: Vec::new() };
+    let mut validator = Validator { spec, format: Format::NEWEST, errors: Vec::new() };
     let only_udp = only_udp(spec);
-    for (at, group) in spec.groups.iter().enumerate() {
+    for (index, group) in spec.groups.iter().enumerate() {
         let name = &group.name;
-        let takes = |b: &super::BackendSpec| b.weight > 0 && !b.draining;
+        let accepts_sessions = |b: &super::BackendSpec| b.weight > 0 && !b.draining;
         if group.backends.is_empty() {
-            rules.add(
-                Place::Group(at, "name"),
+            validator.add(
+                Location::Group(index, "name"),
                 format!("group \"{name}\" has no backends"),
                 "new sessions of its listeners are dropped",
             );
-        } else if !group.backends.iter().any(takes) {
-            rules.add(
-                Place::Group(at, "name"),
+        } else if !group.backends.iter().any(accepts_sessions) {
+            validator.add(
+                Location::Group(index, "name"),
                 format!("every backend of group \"{name}\" has weight 0 or is draining"),
                 "new sessions of its listeners are dropped",
             );
         }
         if !only_udp.contains_key(name.as_str()) {
             let message = format!("no listener uses group \"{name}\"");
-            rules.add(Place::Group(at, "name"), message, "use it in a listener, or remove it");
+            validator.add(
+                Location::Group(index, "name"),
+                message,
+                "use it in a listener, or remove it",
+            );
         } else if matches!(group.health.check, HealthCheck::Tcp { port: None })
             && only_udp.get(name.as_str()) == Some(&true)
         {
@@ -117,10 +121,10 @@ pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
                 "group \"{name}\" serves UDP only, but is checked by TCP connections to the same port"
             );
             let hint = "set a port that accepts TCP: health = { type = \"tcp\", port = ... }, or type = \"none\"";
-            rules.add(Place::Group(at, "health"), message, hint);
+            validator.add(Location::Group(index, "health"), message, hint);
         }
     }
-    rules.errors
+    validator.errors
 }
 
 /// For each group name that a listener uses, whether all its listeners are UDP.
@@ -133,51 +137,63 @@ fn only_udp(spec: &ClusterSpec) -> HashMap<&str, bool> {
     groups
 }
 
-pub(super) struct Rules<'s> {
+pub(super) struct Validator<'s> {
     pub(super) spec: &'s ClusterSpec,
     format: Format,
     errors: Vec<SpecError>,
 }
 
-impl Rules<'_> {
+impl Validator<'_> {
     /// Whether the cluster's format is older than 3, so that its members may not support the features of format 3.
-    fn is_before_third(&self) -> bool {
+    fn is_before_format_3(&self) -> bool {
         self.format < Format::THIRD
     }
 
-    pub(super) fn add(&mut self, place: Place, message: String, hint: impl Into<String>) {
-        self.errors.push(SpecError { place, message, hint: hint.into(), unsupported: false });
+    pub(super) fn add(&mut self, location: Location, message: String, hint: impl Into<String>) {
+        self.errors.push(SpecError { location, message, hint: hint.into(), unsupported: false });
     }
 
-    fn not_yet(&mut self, place: Place, message: String, hint: &str) {
-        self.errors.push(SpecError { place, message, hint: hint.to_owned(), unsupported: true });
+    fn add_unsupported(&mut self, location: Location, message: String, hint: &str) {
+        self.errors.push(SpecError { location, message, hint: hint.to_owned(), unsupported: true });
     }
 
-    fn name(&mut self, place: Place, what: &str, name: &str) {
+    fn name(&mut self, location: Location, subject: &str, name: &str) {
         if let Err(message) = check_name(name) {
-            self.add(place, format!("the name of {what} {message}"), "for example `web-1`");
+            self.add(location, format!("the name of {subject} {message}"), "for example `web-1`");
         }
     }
 
-    fn millis(&mut self, place: Place, what: String, value: u32, range: &RangeInclusive<u32>) {
+    fn millis(
+        &mut self,
+        location: Location,
+        subject: String,
+        value: u32,
+        range: &RangeInclusive<u32>,
+    ) {
         if !range.contains(&value) {
             let shown = format_millis;
             let (from, to) = (shown(*range.start()), shown(*range.end()));
-            let message = format!("{what} is {}; it must be from {from} to {to}", shown(value));
-            self.add(place, message, "");
+            let message = format!("{subject} is {}; it must be from {from} to {to}", shown(value));
+            self.add(location, message, "");
         }
     }
 
-    fn number(&mut self, place: Place, what: String, value: u32, range: &RangeInclusive<u32>) {
+    fn number(
+        &mut self,
+        location: Location,
+        subject: String,
+        value: u32,
+        range: &RangeInclusive<u32>,
+    ) {
         if !range.contains(&value) {
             let (from, to) = (range.start(), range.end());
-            self.add(place, format!("{what} is {value}; it must be from {from} to {to}"), "");
+            self.add(location, format!("{subject} is {value}; it must be from {from} to {to}"), "");
         }
     }
 
-    fn sizes(&mut self) {
+    fn check_sizes(&mut self) {
         let backends = self.spec.groups.iter().map(|g| g.backends.len()).sum();
-        for (key, what, count, most) in [
+        for (key, subject, count, max) in [
             ("listener", "listeners", self.spec.listeners.len(), limits::LISTENERS),
             ("group", "groups", self.spec.groups.len(), limits::GROUPS),
             ("group", "backends in all groups", backends, limits::BACKENDS),
@@ -188,214 +204,235 @@ impl Rules<'_> {
                 limits::POOL_PREFIXES,
             ),
         ] {
-            if count > most {
-                let message = format!("{count} {what}; a cluster has {most} at the most");
-                self.add(Place::Cluster(key), message, "spread them over several clusters");
+            if count > max {
+                let message = format!("{count} {subject}; a cluster has {max} at the most");
+                self.add(Location::Cluster(key), message, "spread them over several clusters");
             }
         }
     }
 
-    fn pool(&mut self) {
+    fn check_pool(&mut self) {
         let spec = self.spec;
         let lips = u32::from(spec.lips_per_director);
-        let place = Place::Cluster("lips-per-director");
-        self.number(place, "`lips-per-director`".into(), lips, &limits::LIPS_PER_DIRECTOR);
+        let location = Location::Cluster("lips-per-director");
+        self.number(location, "`lips-per-director`".into(), lips, &limits::LIPS_PER_DIRECTOR);
         let mut size = 0u64;
-        for (at, prefix) in spec.lip_pool.iter().enumerate() {
+        for (index, prefix) in spec.lip_pool.iter().enumerate() {
             size = size.saturating_add(prefix.size());
-            if self.is_before_third() && !prefix.address().is_ipv4() {
+            if self.is_before_format_3() && !prefix.address().is_ipv4() {
                 let message = format!("`lip-pool` holds {prefix}; IPv6 is not there yet");
-                self.not_yet(Place::LipPool(at), message, "use IPv4 prefixes for now");
-            } else if !unicast(prefix.address()) || prefix.length() == 0 {
+                self.add_unsupported(
+                    Location::LipPool(index),
+                    message,
+                    "use IPv4 prefixes for now",
+                );
+            } else if !is_unicast(prefix.address()) || prefix.length() == 0 {
                 let message = format!("`lip-pool` holds {prefix}, which are not unicast addresses");
-                self.add(Place::LipPool(at), message, "for example \"198.51.100.0/28\"");
+                self.add(Location::LipPool(index), message, "for example \"198.51.100.0/28\"");
             }
-            for other in spec.lip_pool.iter().take(at.min(limits::POOL_PREFIXES)) {
+            for other in spec.lip_pool.iter().take(index.min(limits::POOL_PREFIXES)) {
                 if prefix.overlaps(other) {
                     let message = format!("`lip-pool` holds {prefix} and {other}, which overlap");
-                    self.add(Place::LipPool(at), message, "keep the larger one");
+                    self.add(Location::LipPool(index), message, "keep the larger one");
                 }
             }
         }
-        let place = Place::Cluster("lip-pool");
+        let location = Location::Cluster("lip-pool");
         if size > limits::POOL_ADDRESSES {
-            let most = limits::POOL_ADDRESSES;
-            let message = format!("`lip-pool` has {size} addresses; {most} at the most are of use");
-            self.add(place, message, "use longer prefixes");
-        } else if size == 0 && self.needs_lips().next().is_some() {
+            let max = limits::POOL_ADDRESSES;
+            let message = format!("`lip-pool` has {size} addresses; {max} at the most are of use");
+            self.add(location, message, "use longer prefixes");
+        } else if size == 0 && self.listeners_needing_lips().next().is_some() {
             let message = "`lip-pool` is empty, but full-nat listeners need LIPs".to_owned();
-            self.add(place, message, "for example lip-pool = [\"198.51.100.0/28\"]");
+            self.add(location, message, "for example lip-pool = [\"198.51.100.0/28\"]");
         } else if size > 0 && size < u64::from(lips) {
             let message =
                 format!("`lip-pool` has {size} addresses; one director alone needs {lips}");
-            self.add(place, message, "use a shorter prefix, or fewer `lips-per-director`");
+            self.add(location, message, "use a shorter prefix, or fewer `lips-per-director`");
         }
     }
 
     /// The listeners that use a LIP as source address, either in place of the client's address or for a tunnel.
-    fn needs_lips(&self) -> impl Iterator<Item = &ListenerSpec> {
-        let before = self.is_before_third();
+    fn listeners_needing_lips(&self) -> impl Iterator<Item = &ListenerSpec> {
+        let before = self.is_before_format_3();
         let needs = |mode| matches!(mode, ForwardingMode::FullNat | ForwardingMode::DsrTunnel);
         self.spec.listeners.iter().filter(move |l| before || needs(l.mode))
     }
 
-    fn pool_holding(&self, address: IpAddr) -> Option<crate::prefix::Prefix> {
+    fn pool_prefix_containing(&self, address: IpAddr) -> Option<crate::prefix::Prefix> {
         let pool = self.spec.lip_pool.iter().take(limits::POOL_PREFIXES);
         pool.copied().find(|prefix| prefix.contains(address))
     }
 
-    fn listeners(&mut self, within_limits: bool) {
+    fn check_listeners(&mut self, within_limits: bool) {
         let spec = self.spec;
         let groups: HashSet<&str> = spec.groups.iter().map(|g| g.name.as_str()).collect();
         let mut names = HashSet::new();
-        let mut suggestions = 0..MOST_SUGGESTIONS;
-        let mut fronts: HashMap<(IpAddr, u16, Protocol), &str> = HashMap::new();
-        for (at, listener) in spec.listeners.iter().enumerate() {
+        let mut suggestions = 0..MAX_SUGGESTIONS;
+        let mut endpoints: HashMap<(IpAddr, u16, Protocol), &str> = HashMap::new();
+        for (index, listener) in spec.listeners.iter().enumerate() {
             let ListenerSpec { name, vip, port, protocol, group, .. } = listener;
-            let place = |key| Place::Listener(at, key);
-            self.name(place("name"), "a listener", name);
+            let location = |key| Location::Listener(index, key);
+            self.name(location("name"), "a listener", name);
             if !names.insert(name) {
                 let message = format!("two listeners are called \"{name}\"");
-                self.add(place("name"), message, "listener names must be unique");
+                self.add(location("name"), message, "listener names must be unique");
             }
-            self.vip(at, listener);
-            let what = format!("the port of listener \"{name}\"");
-            self.number(place("port"), what, u32::from(*port), &limits::PORT);
-            if let Some(other) = fronts.insert((*vip, *port, *protocol), name) {
-                let front = SocketAddr::new(*vip, *port);
+            self.check_vip(index, listener);
+            let subject = format!("the port of listener \"{name}\"");
+            self.number(location("port"), subject, u32::from(*port), &limits::PORT);
+            if let Some(other) = endpoints.insert((*vip, *port, *protocol), name) {
+                let endpoint = SocketAddr::new(*vip, *port);
                 let message =
-                    format!("listeners \"{other}\" and \"{name}\" are both {protocol} {front}");
-                self.add(place("port"), message, "give one of them another VIP, port or protocol");
+                    format!("listeners \"{other}\" and \"{name}\" are both {protocol} {endpoint}");
+                self.add(
+                    location("port"),
+                    message,
+                    "give one of them another VIP, port or protocol",
+                );
             }
             if !groups.contains(group.as_str()) {
                 let message =
                     format!("listener \"{name}\" sends to group \"{group}\", which does not exist");
                 let candidates = spec.groups.iter().take(limits::GROUPS).map(|g| g.name.as_str());
                 let hint = match suggestions.next().and_then(|_| closest(group, candidates)) {
-                    Some(meant) => format!("did you mean \"{meant}\"?"),
+                    Some(suggestion) => format!("did you mean \"{suggestion}\"?"),
                     None => "add a [[group]] of this name".to_owned(),
                 };
-                self.add(place("group"), message, hint);
+                self.add(location("group"), message, hint);
             }
-            if !self.is_before_third() {
-                self.forwarding(at, listener);
-                if within_limits && self.errors.len() < ENOUGH_ERRORS {
-                    self.backends_fit(listener);
+            if !self.is_before_format_3() {
+                self.check_forwarding(index, listener);
+                if within_limits && self.errors.len() < ERROR_CUTOFF {
+                    self.check_backends(listener);
                 }
             }
-            if self.is_before_third() && listener.mode != ForwardingMode::FullNat {
+            if self.is_before_format_3() && listener.mode != ForwardingMode::FullNat {
                 let mode = match listener.mode {
                     ForwardingMode::Dnat => "dnat",
                     ForwardingMode::DsrL2 => "dsr-l2",
                     _ => "dsr-tunnel",
                 };
                 let message = format!("mode \"{mode}\" of listener \"{name}\" is not there yet");
-                self.not_yet(place("mode"), message, "only `full-nat` is supported");
+                self.add_unsupported(location("mode"), message, "only `full-nat` is supported");
             }
             if let ReplicateAfter::Millis(millis) = listener.replicate_after {
-                let what = format!("`replicate-after` of listener \"{name}\"");
-                self.millis(place("replicate-after"), what, millis, &limits::REPLICATE_AFTER_MS);
+                let subject = format!("`replicate-after` of listener \"{name}\"");
+                self.millis(
+                    location("replicate-after"),
+                    subject,
+                    millis,
+                    &limits::REPLICATE_AFTER_MS,
+                );
             }
-            let what = format!("`idle-timeout` of listener \"{name}\"");
+            let subject = format!("`idle-timeout` of listener \"{name}\"");
             let idle = listener.idle_timeout_ms;
-            self.millis(place("idle-timeout"), what, idle, &limits::IDLE_TIMEOUT_MS);
+            self.millis(location("idle-timeout"), subject, idle, &limits::IDLE_TIMEOUT_MS);
         }
     }
 
-    fn vip(&mut self, at: usize, listener: &ListenerSpec) {
+    fn check_vip(&mut self, index: usize, listener: &ListenerSpec) {
         let ListenerSpec { name, vip, .. } = listener;
-        let place = Place::Listener(at, "vip");
-        if self.is_before_third() && !vip.is_ipv4() {
+        let location = Location::Listener(index, "vip");
+        if self.is_before_format_3() && !vip.is_ipv4() {
             let message =
                 format!("VIP {vip} of listener \"{name}\": IPv6 listeners are not there yet");
-            self.not_yet(place, message, "use an IPv4 VIP for now");
-        } else if !unicast(*vip) {
+            self.add_unsupported(location, message, "use an IPv4 VIP for now");
+        } else if !is_unicast(*vip) {
             let message = format!("VIP {vip} of listener \"{name}\" is not a unicast address");
-            self.add(place, message, "for example \"203.0.113.10\"");
-        } else if let Some(prefix) = self.pool_holding(*vip) {
+            self.add(location, message, "for example \"203.0.113.10\"");
+        } else if let Some(prefix) = self.pool_prefix_containing(*vip) {
             let message =
                 format!("VIP {vip} of listener \"{name}\" lies in the LIP pool ({prefix})");
-            self.add(place, message, "VIPs and LIPs must be different addresses: move one of them");
+            self.add(
+                location,
+                message,
+                "VIPs and LIPs must be different addresses: move one of them",
+            );
         }
     }
 
-    fn groups(&mut self) {
+    fn check_groups(&mut self) {
         let spec = self.spec;
         let only_udp = only_udp(spec);
         let vips: HashSet<IpAddr> = spec.listeners.iter().map(|l| l.vip).collect();
         let mut names = HashSet::new();
-        for (at, group) in spec.groups.iter().enumerate() {
+        for (index, group) in spec.groups.iter().enumerate() {
             let name = &group.name;
-            self.name(Place::Group(at, "name"), "a group", name);
+            self.name(Location::Group(index, "name"), "a group", name);
             if !names.insert(name) {
                 let message = format!("two groups are called \"{name}\"");
-                self.add(Place::Group(at, "name"), message, "group names must be unique");
+                self.add(Location::Group(index, "name"), message, "group names must be unique");
             }
-            self.health(at, group, only_udp.get(name.as_str()) == Some(&true));
+            self.check_health(index, group, only_udp.get(name.as_str()) == Some(&true));
             let mut backends = HashSet::new();
             let mut addresses: HashMap<SocketAddr, &str> = HashMap::new();
-            for (nth, backend) in group.backends.iter().enumerate() {
-                let place = |key| Place::Backend(at, nth, key);
-                let full = format!("{name}/{}", backend.name);
-                self.name(place("name"), "a backend", &backend.name);
+            for (backend_index, backend) in group.backends.iter().enumerate() {
+                let location = |key| Location::Backend(index, backend_index, key);
+                let full_name = format!("{name}/{}", backend.name);
+                self.name(location("name"), "a backend", &backend.name);
                 if !backends.insert(&backend.name) {
-                    let message = format!("two backends are called \"{full}\"");
-                    self.add(place("name"), message, "backend names must be unique within a group");
+                    let message = format!("two backends are called \"{full_name}\"");
+                    self.add(
+                        location("name"),
+                        message,
+                        "backend names must be unique within a group",
+                    );
                 }
                 if let Some(other) = addresses.insert(backend.address, &backend.name) {
                     let message = format!(
-                        "backends \"{name}/{other}\" and \"{full}\" are both {}",
+                        "backends \"{name}/{other}\" and \"{full_name}\" are both {}",
                         backend.address
                     );
-                    self.add(place("address"), message, "use one backend with a larger weight");
+                    self.add(location("address"), message, "use one backend with a larger weight");
                 }
-                self.backend_address(place("address"), &full, backend.address, &vips);
-                let what = format!("the weight of backend \"{full}\"");
+                self.check_backend_address(location("address"), &full_name, backend.address, &vips);
+                let subject = format!("the weight of backend \"{full_name}\"");
                 let weight = u32::from(backend.weight);
-                self.number(place("weight"), what, weight, &limits::WEIGHT);
+                self.number(location("weight"), subject, weight, &limits::WEIGHT);
             }
         }
     }
 
-    fn backend_address(
+    fn check_backend_address(
         &mut self,
-        place: Place,
+        location: Location,
         name: &str,
         address: SocketAddr,
         vips: &HashSet<IpAddr>,
     ) {
         let ip = address.ip();
-        if self.is_before_third() && !ip.is_ipv4() {
+        if self.is_before_format_3() && !ip.is_ipv4() {
             let message =
                 format!("backend \"{name}\" is {address}; IPv6 backends are not there yet");
-            self.not_yet(place, message, "use an IPv4 address for now");
-        } else if !unicast(ip) || address.port() == 0 {
+            self.add_unsupported(location, message, "use an IPv4 address for now");
+        } else if !is_unicast(ip) || address.port() == 0 {
             let message =
                 format!("backend \"{name}\" is {address}, which nobody can be reached at");
-            self.add(place, message, "use a unicast address and a port from 1 to 65535");
+            self.add(location, message, "use a unicast address and a port from 1 to 65535");
         } else if vips.contains(&ip) {
             let message = format!("backend \"{name}\" is {address}, but {ip} is a VIP");
-            self.add(place, message, "its packets would come back to the directors");
-        } else if let Some(prefix) = self.pool_holding(ip) {
+            self.add(location, message, "its packets would come back to the directors");
+        } else if let Some(prefix) = self.pool_prefix_containing(ip) {
             let message =
                 format!("backend \"{name}\" is {address}, inside the LIP pool ({prefix})");
-            self.add(place, message, "its packets would come back to the directors");
+            self.add(location, message, "its packets would come back to the directors");
         }
     }
 
-    fn health(&mut self, at: usize, group: &GroupSpec, only_udp: bool) {
-        let place = |key| Place::Group(at, key);
+    fn check_health(&mut self, index: usize, group: &GroupSpec, only_udp: bool) {
+        let location = |key| Location::Group(index, key);
         let (health, name) = (&group.health, &group.name);
-        let what = |key: &str| format!("health `{key}` of group \"{name}\"");
+        let subject = |key: &str| format!("health `{key}` of group \"{name}\"");
         self.millis(
-            place("interval"),
-            what("interval"),
+            location("interval"),
+            subject("interval"),
             health.interval_ms,
             &limits::HEALTH_INTERVAL_MS,
         );
         self.millis(
-            place("timeout"),
-            what("timeout"),
+            location("timeout"),
+            subject("timeout"),
             health.timeout_ms,
             &limits::HEALTH_TIMEOUT_MS,
         );
@@ -403,38 +440,53 @@ impl Rules<'_> {
             let (timeout, interval) = (health.timeout_ms, health.interval_ms);
             let message = format!(
                 "{} ({}) is longer than its `interval` ({})",
-                what("timeout"),
+                subject("timeout"),
                 format_millis(timeout),
                 format_millis(interval)
             );
-            self.add(place("timeout"), message, "a check must end before the next one begins");
+            self.add(location("timeout"), message, "a check must end before the next one begins");
         }
-        self.number(place("rise"), what("rise"), u32::from(health.rise), &limits::HEALTH_COUNT);
-        self.number(place("fall"), what("fall"), u32::from(health.fall), &limits::HEALTH_COUNT);
+        self.number(
+            location("rise"),
+            subject("rise"),
+            u32::from(health.rise),
+            &limits::HEALTH_COUNT,
+        );
+        self.number(
+            location("fall"),
+            subject("fall"),
+            u32::from(health.fall),
+            &limits::HEALTH_COUNT,
+        );
         if let HealthCheck::Tcp { port: Some(0) } | HealthCheck::Http { port: Some(0), .. } =
             health.check
         {
-            self.add(place("port"), format!("{} is 0", what("port")), "use 1 to 65535");
+            self.add(location("port"), format!("{} is 0", subject("port")), "use 1 to 65535");
         }
         let HealthCheck::Http { port, path, host, status } = &health.check else { return };
         // A value must not be able to terminate the request line or a header (RFC 9112 section 11).
         let bad = |c: char| c.is_control() || c.is_whitespace() || !c.is_ascii();
         if !path.starts_with('/') || path.contains(bad) {
-            let message = format!("{} is \"{}\"", what("path"), path.escape_debug());
-            self.add(place("path"), message, "it must begin with `/` and contain no spaces");
+            let message = format!("{} is \"{}\"", subject("path"), path.escape_debug());
+            self.add(location("path"), message, "it must begin with `/` and contain no spaces");
         }
         if let Some(host) = host.as_deref().filter(|host| host.is_empty() || host.contains(bad)) {
-            let message = format!("{} is \"{}\"", what("host"), host.escape_debug());
-            self.add(place("host"), message, "write a host name");
+            let message = format!("{} is \"{}\"", subject("host"), host.escape_debug());
+            self.add(location("host"), message, "write a host name");
         }
         if let Some(status) = status {
-            self.number(place("status"), what("status"), u32::from(*status), &limits::HTTP_STATUS);
+            self.number(
+                location("status"),
+                subject("status"),
+                u32::from(*status),
+                &limits::HTTP_STATUS,
+            );
         }
         if port.is_none() && only_udp {
             let message = format!(
                 "group \"{name}\" serves UDP only, but is checked by HTTP on the same port"
             );
-            self.add(place("health"), message, "set `port` to a port that serves HTTP");
+            self.add(location("health"), message, "set `port` to a port that serves HTTP");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use toml::de::{DeInteger, DeValue};
 
-use super::keys::{Key, Kind, Refused};
+use super::keys::{Key, Kind, Unsupported};
 use super::{DurationError, closest, format_millis, limits, parse_millis};
 
 /// Why a value is invalid. The message follows the key's name: `port` ... is 0; it must be 1 to 65535.
@@ -14,8 +14,8 @@ pub(super) struct Problem {
     pub(super) hint: String,
 }
 
-impl From<WordError> for Problem {
-    fn from(WordError { message, hint }: WordError) -> Problem {
+impl From<ValueError> for Problem {
+    fn from(ValueError { message, hint }: ValueError) -> Problem {
         Problem { message, hint }
     }
 }
@@ -26,9 +26,9 @@ pub(super) fn problem(message: impl Into<String>, hint: impl Into<String>) -> Pr
 
 /// Checks that a name is valid.
 pub fn check_name(name: &str) -> Result<(), String> {
-    let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-    let begins = name.chars().next().is_some_and(|c| c.is_ascii_alphanumeric());
-    if begins && name.chars().all(fits) && name.len() <= limits::NAME_CHARS {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
+    let valid_start = name.chars().next().is_some_and(|c| c.is_ascii_alphanumeric());
+    if valid_start && name.chars().all(is_allowed) && name.len() <= limits::NAME_CHARS {
         return Ok(());
     }
     Err(format!(
@@ -40,11 +40,11 @@ pub fn check_name(name: &str) -> Result<(), String> {
 
 pub(super) fn string<'v>(value: &'v DeValue<'_>) -> Result<&'v str, Problem> {
     value.as_str().ok_or_else(|| {
-        problem(format!("must be a string, not {}", what(value)), "write it in quotes")
+        problem(format!("must be a string, not {}", type_name(value)), "write it in quotes")
     })
 }
 
-pub(super) fn what(value: &DeValue<'_>) -> &'static str {
+pub(super) fn type_name(value: &DeValue<'_>) -> &'static str {
     match value {
         DeValue::String(_) => "a string",
         DeValue::Integer(_) => "a whole number",
@@ -71,28 +71,28 @@ pub(super) fn duration(value: &DeValue<'_>, range: &RangeInclusive<u32>) -> Resu
         DeValue::String(text) => match parse_millis(text) {
             Ok(millis) => millis,
             Err(DurationError::TooLong) => {
-                return Err(problem(format!("is {text}; {}", from_to(range)), ""));
+                return Err(problem(format!("is {text}; {}", range_message(range)), ""));
             }
             Err(e) => return Err(problem(format!("is \"{}\": {e}", text.escape_debug()), "")),
         },
         other => {
-            let message = format!("must be a duration, not {}", what(other));
+            let message = format!("must be a duration, not {}", type_name(other));
             return Err(problem(message, "for example \"3s\" or \"500ms\""));
         }
     };
     if range.contains(&millis) {
         return Ok(millis);
     }
-    Err(problem(format!("is {}; {}", format_millis(millis), from_to(range)), ""))
+    Err(problem(format!("is {}; {}", format_millis(millis), range_message(range)), ""))
 }
 
-fn from_to(range: &RangeInclusive<u32>) -> String {
+fn range_message(range: &RangeInclusive<u32>) -> String {
     let (from, to) = (format_millis(*range.start()), format_millis(*range.end()));
     format!("it must be from {from} to {to}")
 }
 
 /// Parses an IP address. The error includes a hint.
-pub fn parse_address(text: &str) -> Result<IpAddr, WordError> {
+pub fn parse_address(text: &str) -> Result<IpAddr, ValueError> {
     text.parse().map_err(|_| {
         let hint = match text.split_once('/') {
             Some((address, _)) if address.parse::<IpAddr>().is_ok() => {
@@ -101,24 +101,24 @@ pub fn parse_address(text: &str) -> Result<IpAddr, WordError> {
             _ => "for example \"203.0.113.10\"".to_owned(),
         };
         let message = format!("is \"{}\", which is not an IP address", text.escape_debug());
-        WordError { message, hint }
+        ValueError { message, hint }
     })
 }
 
 /// A hint on how to write this IPv6 address with a port. Its last group may have been intended as the port.
 fn bracketed(text: &str) -> String {
-    let parted = text.rsplit_once(':').and_then(|(ip, port)| {
+    let alternative = text.rsplit_once(':').and_then(|(ip, port)| {
         let (ip, port) = (ip.parse::<Ipv6Addr>().ok()?, port.parse::<u16>().ok()?);
         Some(format!(", or \"[{ip}]:{port}\""))
     });
     format!(
         "put the address in brackets and add the port: \"[{text}]:8080\"{}",
-        parted.unwrap_or_default()
+        alternative.unwrap_or_default()
     )
 }
 
 /// Parses `ADDRESS:PORT`. The error includes a hint.
-pub fn parse_socket(text: &str) -> Result<SocketAddr, WordError> {
+pub fn parse_socket(text: &str) -> Result<SocketAddr, ValueError> {
     let read: SocketAddr = text.parse().map_err(|_| {
         let hint = match text.parse::<IpAddr>() {
             Ok(IpAddr::V6(_)) => bracketed(text),
@@ -128,11 +128,11 @@ pub fn parse_socket(text: &str) -> Result<SocketAddr, WordError> {
             }
         };
         let message = format!("is \"{}\", which is not ADDRESS:PORT", text.escape_debug());
-        WordError { message, hint }
+        ValueError { message, hint }
     })?;
     if read.port() == 0 {
         let message = format!("is \"{read}\"; port 0 cannot be used");
-        return Err(WordError { message, hint: "use 1 to 65535".to_owned() });
+        return Err(ValueError { message, hint: "use 1 to 65535".to_owned() });
     }
     Ok(read)
 }
@@ -143,7 +143,7 @@ pub(super) fn list<'w>(words: impl Iterator<Item = &'w str>) -> String {
 
 /// Why a word is not a valid value for a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct WordError {
+pub struct ValueError {
     /// The text that follows the key's name: `cannot be "tpc"`.
     pub message: String,
     /// What to write instead.
@@ -152,24 +152,24 @@ pub struct WordError {
 
 impl Key {
     /// Returns the word if it is a valid value for this key ([`Kind::OneOf`]).
-    pub fn word(&self, text: &str) -> Result<&'static str, WordError> {
+    pub fn word(&self, text: &str) -> Result<&'static str, ValueError> {
         let Kind::OneOf(words, refused) = &self.kind else {
             let message = "does not take a keyword".to_owned();
-            return Err(WordError { message, hint: String::new() });
+            return Err(ValueError { message, hint: String::new() });
         };
         if let Some(word) = words.iter().find(|word| **word == text) {
             return Ok(*word);
         }
-        if let Some(Refused { instead, .. }) = refused.iter().find(|r| r.name == text) {
+        if let Some(Unsupported { hint, .. }) = refused.iter().find(|r| r.name == text) {
             let message = format!("= \"{text}\" is not supported yet");
-            return Err(WordError { message, hint: (*instead).to_owned() });
+            return Err(ValueError { message, hint: (*hint).to_owned() });
         }
         let all = || words.iter().copied();
         let hint = match closest(text, all()) {
-            Some(meant) => format!("did you mean \"{meant}\"?"),
+            Some(suggestion) => format!("did you mean \"{suggestion}\"?"),
             None => format!("it can be {}", list(all())),
         };
-        Err(WordError { message: format!("cannot be \"{}\"", text.escape_debug()), hint })
+        Err(ValueError { message: format!("cannot be \"{}\"", text.escape_debug()), hint })
     }
 
     /// Parses a duration for this key, in milliseconds. `None` stands for `never`.
@@ -181,7 +181,7 @@ impl Key {
         };
         match parse_millis(text) {
             Ok(millis) if range.contains(&millis) => Ok(Some(millis)),
-            Ok(_) | Err(DurationError::TooLong) => Err(from_to(range)),
+            Ok(_) | Err(DurationError::TooLong) => Err(range_message(range)),
             Err(e) => Err(e.to_string()),
         }
     }

@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-fn top() -> PathBuf {
+fn repo_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
 fn read(path: impl AsRef<Path>) -> String {
-    let path = top().join(path);
+    let path = repo_root().join(path);
     std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
 }
 
@@ -51,7 +51,7 @@ fn routes() -> BTreeSet<String> {
 
 #[test]
 fn promised_names_still_exist() {
-    let mut there = routes();
+    let mut existing = routes();
     // Compare flags without their value names, and metrics with their types and labels.
     let bare = |row: String| match row.split_once(": --") {
         Some((command, flag)) => {
@@ -66,20 +66,21 @@ fn promised_names_still_exist() {
         Some(format!("{command}: --{long}"))
     };
     let commands = rows("cli.md", 1);
-    there.extend(commands.iter().filter_map(long).map(bare));
-    there.extend(commands.into_iter().map(bare));
-    there.extend(rows("configuration.md", 1));
-    there.extend(rows("metrics.md", 3));
+    existing.extend(commands.iter().filter_map(long).map(bare));
+    existing.extend(commands.into_iter().map(bare));
+    existing.extend(rows("configuration.md", 1));
+    existing.extend(rows("metrics.md", 3));
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/promised");
     let mut releases = 0;
     for file in std::fs::read_dir(folder).unwrap() {
         let promised = std::fs::read_to_string(file.unwrap().path()).unwrap();
         assert!(promised.lines().count() > 250, "the list of promised names is incomplete");
-        let gone: Vec<&str> = promised.lines().filter(|line| !there.contains(*line)).collect();
+        let missing: Vec<&str> =
+            promised.lines().filter(|line| !existing.contains(*line)).collect();
         assert!(
-            gone.is_empty(),
+            missing.is_empty(),
             "names promised in docs/compatibility.md are missing:\n{}",
-            gone.join("\n")
+            missing.join("\n")
         );
         releases += 1;
     }

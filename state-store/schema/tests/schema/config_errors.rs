@@ -161,7 +161,7 @@ fn modes_that_do_not_fit_their_backends_are_refused() {
     assert_eq!(parse_cluster(&six(""), "c.toml").map(|_| ()), Ok(()), "full NAT allows any family");
     assert!(parse_cluster(&six("mode = \"dsr-tunnel\""), "c.toml").is_ok());
     let pool = six("").replace("198.51.100.0/28", "2001:db8:9::/124");
-    for (text, says) in [
+    for (text, expected) in [
         (
             six("mode = \"dnat\""),
             "this mode keeps the client's address, which is of the other family",
@@ -181,20 +181,20 @@ fn modes_that_do_not_fit_their_backends_are_refused() {
         (pool, "but `lip-pool` has no IPv4 prefix"),
     ] {
         let errors = cluster_errors(&text);
-        assert!(errors.contains(says), "{errors}");
+        assert!(errors.contains(expected), "{errors}");
     }
 }
 
 #[test]
 fn recognised_but_unsupported_names_are_rejected() {
-    for (line, name, why) in [
+    for (line, name, reason) in [
         ("scheduler = \"least-connections\"", "least-connections", "is not supported yet"),
         ("toa = true", "toa", "is not a key"),
         ("proxy-protocol = \"v2\"", "proxy-protocol", "is not a key"),
     ] {
         let errors = parse_cluster(&listener_with(line), "c.toml").unwrap_err();
         assert_eq!(errors.0.len(), 1, "{errors}");
-        assert!(errors.0[0].message.contains(why), "{errors}");
+        assert!(errors.0[0].message.contains(reason), "{errors}");
         assert!(errors.0[0].message.contains(name), "{errors}");
         assert_eq!(errors.0[0].line, 8);
     }
@@ -481,14 +481,14 @@ fn files_full_of_errors_are_checked_about_as_fast_as_others() {
     // Baseline: a tenth of the entries, whose only error is that there are too many.
     let tenth = (0..COUNT / 10).map(|i| pair(i, &format!("g{i}"), "")).collect();
     let allowed = 40 * (check(tenth).1 + 2);
-    for (what, body) in [
+    for (case, body) in [
         ("unknown groups", many(&|i| pair(i, &format!("h{i}"), ""))),
         ("no-break spaces", many(&|i| pair(i, "g0", "weight\u{a0}= 1\ndrain =\u{a0}true"))),
         ("syntax and values", many(&|i| pair(i, "g0", "weight = x\ndrain = 7"))),
         ("one long line", format!("group = [{}]", many(&|_| "{ name = 7, colour = 1 }, ".into()))),
     ] {
         let (errors, ticks) = check(body);
-        assert!(errors >= COUNT, "{what}: {errors} errors");
-        assert!(ticks <= allowed, "{what}: {ticks} ticks, {allowed} are allowed");
+        assert!(errors >= COUNT, "{case}: {errors} errors");
+        assert!(ticks <= allowed, "{case}: {ticks} ticks, {allowed} are allowed");
     }
 }

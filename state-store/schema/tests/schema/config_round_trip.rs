@@ -152,8 +152,8 @@ proptest! {
         cut in 0usize..700,
         insert in "\\PC{0,4}",
     ) {
-        let soup: String = picks.concat();
-        let mut texts = vec![soup.clone(), format!("kind = \"cluster\"\n{soup}"), format!("kind = \"node\"\n{soup}")];
+        let random_text: String = picks.concat();
+        let mut texts = vec![random_text.clone(), format!("kind = \"cluster\"\n{random_text}"), format!("kind = \"node\"\n{random_text}")];
         for example in [reference::EXAMPLE_CLUSTER, reference::EXAMPLE_NODE] {
             let at = (0..=cut.min(example.len())).rev().find(|at| example.is_char_boundary(*at)).unwrap_or(0);
             texts.push(format!("{}{insert}{}", &example[..at], &example[at..]));

@@ -7,13 +7,13 @@ use holdfast_schema::config::{FileKind, kind_of, parse_cluster, parse_node, refe
 #[test]
 fn the_reference_has_not_drifted() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/configuration.md");
-    let wanted = reference::markdown();
+    let expected = reference::markdown();
     if std::env::var_os("HOLDFAST_WRITE_DOCS").is_some() {
-        std::fs::write(&path, &wanted).expect("docs/configuration.md can be written");
+        std::fs::write(&path, &expected).expect("docs/configuration.md can be written");
     }
     let found = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
-        found == wanted,
+        found == expected,
         "docs/configuration.md does not match the key table; regenerate it with \
          HOLDFAST_WRITE_DOCS=1 cargo test -p holdfast-schema reference"
     );

@@ -11,9 +11,9 @@ use holdfast_schema::format::Format;
 use crate::pki::sha256;
 
 /// A random number generator that yields the same sequence in every run and every release (splitmix64).
-pub(crate) struct Dice(pub u64);
+pub(crate) struct SplitMix64(pub u64);
 
-impl Dice {
+impl SplitMix64 {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -21,9 +21,9 @@ impl Dice {
         z ^ (z >> 31)
     }
 
-    /// A number below `most`.
-    pub fn below(&mut self, most: u64) -> u64 {
-        self.next() % most
+    /// A number below `bound`.
+    pub fn below(&mut self, bound: u64) -> u64 {
+        self.next() % bound
     }
 
     /// True with a probability of one in `times`.
@@ -39,9 +39,9 @@ impl Dice {
 
 /// A running checksum over a sequence of events.
 #[derive(Default)]
-pub(crate) struct Sum([u8; 32]);
+pub(crate) struct Checksum([u8; 32]);
 
-impl Sum {
+impl Checksum {
     /// Adds the next event.
     pub fn add(&mut self, bytes: &[u8]) {
         self.0 = sha256(&[&self.0[..], bytes].concat());
@@ -50,7 +50,7 @@ impl Sum {
 
 /// Compares a history's checksum with the stored checksum. If `HOLDFAST_WRITE_FRAMES` is set and the format is the
 /// newest, the stored checksum is overwritten first.
-pub(crate) fn compare(format: u16, name: &str, sum: &Sum) {
+pub(crate) fn compare(format: u16, name: &str, sum: &Checksum) {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/frames");
     let file = folder.join(format!("{format}/{name}.sum"));
     let mut text = String::new();

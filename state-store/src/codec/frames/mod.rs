@@ -13,47 +13,47 @@ use std::path::PathBuf;
 use holdfast_schema::format::Format;
 
 use super::{Framed, Kind, decode, encode, layout};
-use values::At;
+use values::Samples;
 
 trait Value: Framed + PartialEq + Debug + 'static {}
 impl<T: Framed + PartialEq + Debug + 'static> Value for T {}
 
 /// Decodes bytes and describes how the result differs from the expected value, if it does.
-type Judge = dyn Fn(&[u8]) -> Option<String>;
+type Verifier = dyn Fn(&[u8]) -> Option<String>;
 
 /// The frame of one value.
 pub(crate) struct Frame {
     name: &'static str,
     bytes: Vec<u8>,
-    judge: Box<Judge>,
+    verify: Box<Verifier>,
 }
 
 impl Frame {
     fn of<T: Value>(name: &'static str, value: T) -> Frame {
         let bytes = encode(&value);
-        let judge = move |stored: &[u8]| match decode::<T>(stored) {
+        let verify = move |stored: &[u8]| match decode::<T>(stored) {
             Ok(read) if read == value => None,
             Ok(read) => Some(format!("decodes to {read:?}, expected {value:?}")),
             Err(error) => Some(error.to_string()),
         };
-        Frame { name, bytes, judge: Box::new(judge) }
+        Frame { name, bytes, verify: Box::new(verify) }
     }
 }
 
 /// The frames of one kind by name, as a file holds them.
-type Stored = BTreeMap<String, Vec<u8>>;
+type Fixtures = BTreeMap<String, Vec<u8>>;
 
 fn file(format: u16, kind: Kind) -> PathBuf {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/frames");
     folder.join(format!("{format}/{kind:?}.hex"))
 }
 
-fn read(format: u16, kind: Kind) -> Stored {
-    let mut stored = Stored::new();
+fn read(format: u16, kind: Kind) -> Fixtures {
+    let mut stored = Fixtures::new();
     let mut name = String::new();
     for line in std::fs::read_to_string(file(format, kind)).unwrap_or_default().lines() {
         match line.strip_suffix(':') {
-            Some(of) => name = of.to_owned(),
+            Some(label) => name = label.to_owned(),
             None => {
                 let byte = |at| u8::from_str_radix(&line[at..at + 2], 16).expect("hex digits");
                 let bytes = (0..line.len()).step_by(2).map(byte);
@@ -64,7 +64,7 @@ fn read(format: u16, kind: Kind) -> Stored {
     stored
 }
 
-fn write(format: u16, kind: Kind, frames: &Stored) {
+fn write(format: u16, kind: Kind, frames: &Fixtures) {
     let (file, mut text) = (file(format, kind), String::new());
     for (name, bytes) in frames {
         text += &format!("{name}:\n");
@@ -85,10 +85,10 @@ fn write(format: u16, kind: Kind, frames: &Stored) {
 
 #[test]
 fn frames_match_fixtures_of_every_format() {
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     for format in 1..=Format::NEWEST.0 {
-        for kind in At(format).kinds() {
-            let frames = At(format).frames(kind);
+        for kind in Samples(format).kinds() {
+            let frames = Samples(format).frames(kind);
             let (older, own): (Vec<_>, Vec<_>) =
                 frames.iter().partition(|frame| layout(&frame.bytes) < Some(format));
             if format == Format::NEWEST.0 && std::env::var_os("HOLDFAST_WRITE_FRAMES").is_some() {
@@ -102,33 +102,33 @@ fn frames_match_fixtures_of_every_format() {
                     Some(bytes) if bytes != frame.bytes => {
                         Some("is encoded differently from its fixture".to_owned())
                     }
-                    Some(bytes) => (frame.judge)(&bytes),
+                    Some(bytes) => (frame.verify)(&bytes),
                 };
-                wrong.extend(
+                problems.extend(
                     problem.map(|p| format!("format {format}, {kind:?} {}: {p}", frame.name)),
                 );
             }
             // A frame that claims an older layout must match the bytes that the older release wrote.
             for frame in older {
-                let said = layout(&frame.bytes).unwrap_or_default();
-                if read(said, kind).get(frame.name) != Some(&frame.bytes) {
-                    wrong.push(format!(
-                        "{kind:?} {} contains data of format {format}, but `Framed::layout` returns {said}",
+                let claimed = layout(&frame.bytes).unwrap_or_default();
+                if read(claimed, kind).get(frame.name) != Some(&frame.bytes) {
+                    problems.push(format!(
+                        "{kind:?} {} contains data of format {format}, but `Framed::layout` returns {claimed}",
                         frame.name
                     ));
                 }
             }
-            let left = stored
+            let obsolete = stored
                 .keys()
                 .map(|name| format!("format {format}, {kind:?} {name} is no longer written"));
-            wrong.extend(left);
+            problems.extend(obsolete);
         }
     }
     assert!(
-        wrong.is_empty(),
+        problems.is_empty(),
         "{}\nA released format must never change: use a newer layout for new data (src/codec/mod.rs). If no release \
          writes the newest format yet, HOLDFAST_WRITE_FRAMES=1 regenerates its fixtures.",
-        wrong.join("\n")
+        problems.join("\n")
     );
 }
 
@@ -139,14 +139,14 @@ fn corrupted_frames_do_not_panic() {
     use proptest::sample::Index;
     use proptest::test_runner::{Config, TestRunner};
 
-    let newest = At(Format::NEWEST.0);
+    let newest = Samples(Format::NEWEST.0);
     let frames: Vec<Frame> =
         newest.kinds().into_iter().flat_map(|kind| newest.frames(kind)).collect();
     let changes = proptest::collection::vec((any::<Index>(), any::<u8>()), 1..6);
     let damage = (any::<Index>(), changes, proptest::option::weighted(0.3, any::<Index>()));
     let mut runner = TestRunner::new(Config::with_cases(5_000));
-    let outcome = runner.run(&damage, |(which, changes, cut)| {
-        let frame = which.get(&frames);
+    let outcome = runner.run(&damage, |(frame_index, changes, cut)| {
+        let frame = frame_index.get(&frames);
         let mut bytes = frame.bytes.clone();
         for (at, value) in changes {
             let at = at.index(bytes.len());
@@ -159,7 +159,7 @@ fn corrupted_frames_do_not_panic() {
                 bytes[4..8].copy_from_slice(&(length as u32).to_le_bytes());
             }
         }
-        let _ = (frame.judge)(&bytes);
+        let _ = (frame.verify)(&bytes);
         Ok(())
     });
     outcome.unwrap();

@@ -33,8 +33,8 @@ macro_rules! each {
 
 /// Extracts the variant name from a pattern: `Miss` from `Request::Miss { .. }`.
 fn name(pattern: &'static str) -> &'static str {
-    let behind = pattern.rsplit("::").next().unwrap_or(pattern);
-    behind.split(|c: char| !c.is_alphanumeric()).next().unwrap_or(behind)
+    let last_segment = pattern.rsplit("::").next().unwrap_or(pattern);
+    last_segment.split(|c: char| !c.is_alphanumeric()).next().unwrap_or(last_segment)
 }
 
 fn values<T>(named: Vec<(&'static str, T)>) -> Vec<T> {
@@ -42,11 +42,11 @@ fn values<T>(named: Vec<(&'static str, T)>) -> Vec<T> {
 }
 
 /// A range as long as the longest of several lists, so that every value of every list is used.
-fn turns<const N: usize>(lengths: [usize; N]) -> std::ops::Range<usize> {
+fn covering_range<const N: usize>(lengths: [usize; N]) -> std::ops::Range<usize> {
     0..lengths.into_iter().max().unwrap_or_default()
 }
 
-fn turn<T: Clone>(list: &[T], n: usize) -> T {
+fn nth_wrapping<T: Clone>(list: &[T], n: usize) -> T {
     list[n % list.len()].clone()
 }
 
@@ -60,9 +60,9 @@ fn socket(n: u8) -> SocketAddr {
 mod cluster;
 
 /// Generates the values that a cluster at this format can have.
-pub struct At(pub u16);
+pub struct Samples(pub u16);
 
-impl At {
+impl Samples {
     /// All frame kinds in this format.
     pub fn kinds(&self) -> Vec<Kind> {
         values(each!(self.0, Kind {
@@ -110,16 +110,18 @@ impl At {
                 message: vec![9, 10],
                 length: 11,
             }),
-            Kind::JoinAsk => one(self.join_ask()),
+            Kind::JoinAsk => one(self.join_request()),
             Kind::JoinAnswer => all(self.join_answers()),
             Kind::Register => one(Register {
                 epoch: 1,
                 incarnation: 2,
-                number: 3,
-                told: Some(4),
+                sequence: 3,
+                synced_from: Some(4),
                 records: self.sessions(),
             }),
-            Kind::Registration => one(Registration { twins: self.sessions(), resync: Some(5) }),
+            Kind::Registration => {
+                one(Registration { duplicates: self.sessions(), resync: Some(5) })
+            }
             Kind::ShardEntry => {
                 one(ShardEntry { elapsed_ms: 12, batches: vec![vec![13], vec![14, 15]] })
             }
@@ -136,20 +138,20 @@ impl At {
                 frames
             }
             Kind::StoredSession => {
-                let record = turn(&self.sessions(), 0);
+                let record = nth_wrapping(&self.sessions(), 0);
                 one(StoredSession { record, created_ms: -16, client_ms: 17, backend_ms: 18 })
             }
             Kind::ShardMeta => one(ShardMeta { clock_ms: 19 }),
             Kind::ControlRecord => one(ControlRecord {
                 cluster: self.cluster(),
                 shards: vec![
-                    ShardForm { generation: 1, first: ReplicaId(2) },
-                    ShardForm { generation: 3, first: ReplicaId(4) },
+                    ShardGeneration { generation: 1, first_voter: ReplicaId(2) },
+                    ShardGeneration { generation: 3, first_voter: ReplicaId(4) },
                 ],
-                forced: vec![ForcedAct {
+                forced: vec![ForcedOperation {
                     revision: 5,
                     membership_epoch: 6,
-                    act: "remove d4".into(),
+                    operation: "remove d4".into(),
                     reason: "its machine burnt".into(),
                 }],
             }),
@@ -179,8 +181,9 @@ impl At {
                 one(MachineImage { records: vec![(vec![26], vec![27, 28]), (vec![29], vec![])] })
             }
             Kind::Tombs => {
-                let tomb = |n| Tomb { incarnation: self.incarnation(n), flags: SessionFlags(0x2f) };
-                one(Tombs { tombs: vec![tomb(1), tomb(2)] })
+                let tombstone =
+                    |n| Tombstone { incarnation: self.incarnation(n), flags: SessionFlags(0x2f) };
+                one(Tombs { tombstones: vec![tombstone(1), tombstone(2)] })
             }
         }
     }
@@ -204,17 +207,19 @@ impl At {
             1 Request::Barrier { .. } => Request::Barrier { shards: vec![3, 4] },
             1 Request::Applied => Request::Applied,
             1 Request::Forms => Request::Forms,
-            1 Request::Join(_) => Request::Join(Box::new(self.join_ask())),
+            1 Request::Join(_) => Request::Join(Box::new(self.join_request())),
             1 Request::Node { .. } => Request::Node { body: vec![5, 6] },
         })
     }
 
     fn responses(&self) -> Vec<(&'static str, Response)> {
-        let (outcome, join) = (turn(&self.outcomes(), 0), turn(&values(self.join_answers()), 0));
-        let form = Form { generation: 1, applied: 2, voters: vec![3, 4], outgoing: vec![5] };
+        let (outcome, join) =
+            (nth_wrapping(&self.outcomes(), 0), nth_wrapping(&values(self.join_answers()), 0));
+        let form =
+            ReplicaConfig { generation: 1, applied: 2, voters: vec![3, 4], outgoing: vec![5] };
         each!(self.0, Response {
-            1 Response::Found(_) => Response::Found(Box::new(turn(&self.sessions(), 1))),
-            1 Response::No { .. } => Response::No { as_leader: true, as_home: false },
+            1 Response::Found(_) => Response::Found(Box::new(nth_wrapping(&self.sessions(), 1))),
+            1 Response::No { .. } => Response::No { as_leader: true, as_witness: false },
             1 Response::DontKnow => Response::DontKnow,
             1 Response::Outcome(_) => Response::Outcome(outcome),
             1 Response::NotLeader(_) => Response::NotLeader(Some(DirectorId(6))),
@@ -227,7 +232,7 @@ impl At {
         })
     }
 
-    fn join_ask(&self) -> JoinAsk {
+    fn join_request(&self) -> JoinAsk {
         JoinAsk {
             request: RequestId(1 << 100 | 2),
             name: "d7".into(),
@@ -258,11 +263,11 @@ impl At {
 
     /// The entries other than commands. Each command has its own frame.
     fn entries(&self) -> Vec<(&'static str, ControlEntry)> {
-        let command = turn(&values(self.commands()), 0);
+        let command = nth_wrapping(&values(self.commands()), 0);
         let mut entries = each!(self.0, ControlEntry {
             1 ControlEntry::Command(_) => ControlEntry::Command(Box::new(self.proposal(command))),
             1 ControlEntry::Reform { .. } => {
-                ControlEntry::Reform { shard: 6, ends: 7, voter: DirectorId(8) }
+                ControlEntry::Reform { shard: 6, old_generation: 7, voter: DirectorId(8) }
             },
         });
         entries.retain(|(_, entry)| !matches!(entry, ControlEntry::Command(_)));
@@ -324,9 +329,9 @@ impl At {
     }
 
     fn changes(&self) -> Vec<(&'static str, SessionChange)> {
-        let half = |n| HalfSeen { age_ms: n, seq: n + 1, ack: n + 2 };
+        let half = |n| DirectionState { age_ms: n, seq: n + 1, ack: n + 2 };
         each!(self.0, SessionChange {
-            1 SessionChange::Create(_) => SessionChange::Create(turn(&self.sessions(), 0)),
+            1 SessionChange::Create(_) => SessionChange::Create(nth_wrapping(&self.sessions(), 0)),
             1 SessionChange::Update(_) => SessionChange::Update(SessionUpdate {
                 key: self.key(1),
                 incarnation: self.incarnation(2),
@@ -346,7 +351,7 @@ impl At {
 
     fn key(&self, n: u8) -> FlowKey {
         let protocols = self.protocols();
-        FlowKey::new(turn(&protocols, usize::from(n)), socket(n), socket(n + 2))
+        FlowKey::new(nth_wrapping(&protocols, usize::from(n)), socket(n), socket(n + 2))
     }
 
     fn incarnation(&self, n: u32) -> Incarnation {
@@ -366,18 +371,18 @@ impl At {
                 generation: i + 4,
                 listener: ListenerId(i + 5),
                 backend: BackendId(i + 6),
-                mode: turn(&modes, n),
+                mode: nth_wrapping(&modes, n),
                 owner: DirectorId(i + 7),
                 flags: SessionFlags(i as u16 + 8),
                 created_age_ms: i + 9,
                 idle_timeout_ms: i + 10,
                 isn_delta: i + 11,
                 timestamp_delta: i + 12,
-                client: HalfSeen { age_ms: i + 13, seq: i + 14, ack: i + 15 },
-                backend_seen: HalfSeen { age_ms: i + 16, seq: i + 17, ack: i + 18 },
+                client: DirectionState { age_ms: i + 13, seq: i + 14, ack: i + 15 },
+                backend_seen: DirectionState { age_ms: i + 16, seq: i + 17, ack: i + 18 },
             }
         };
-        turns([modes.len(), self.protocols().len()]).map(session).collect()
+        covering_range([modes.len(), self.protocols().len()]).map(session).collect()
     }
 
     fn protocols(&self) -> Vec<Protocol> {

@@ -26,7 +26,7 @@ fn configuration_against_stale_revision_is_refused() {
     cluster.configure(spec()).unwrap();
     assert_eq!(cluster.record.cluster.revision, 2);
     let stale = ControlCommand::Configure { expected: 1, spec: Box::new(spec()), force: None };
-    let message = cluster.refused(RefusalCode::RevisionConflict, stale);
+    let message = cluster.expect_refused(RefusalCode::RevisionConflict, stale);
     assert_eq!(message, "the configuration is at revision 2, the change was made against 1");
 }
 
@@ -102,10 +102,10 @@ fn features_of_newer_format_are_refused() {
         }),
         ("IPv6 is not there yet", |s| s.lip_pool.push("2001:db8:9::/124".parse().unwrap())),
     ];
-    for (says, change) in changes {
+    for (expected_text, change) in changes {
         let mut spec = spec();
         change(&mut spec);
-        assert_eq!(spec.needs(), Format::THIRD, "{says}");
+        assert_eq!(spec.required_format(), Format::THIRD, "{expected_text}");
         let mut cluster = Cluster::of(3);
         let expected = cluster.record.cluster.revision;
         let command = ControlCommand::Configure { expected, spec: Box::new(spec), force: None };
@@ -113,10 +113,10 @@ fn features_of_newer_format_are_refused() {
         let refusal = objection(&cluster.record.cluster, &command).unwrap();
         assert!(refusal.message.contains("needs format 3"), "{}", refusal.message);
         cluster.record.cluster.format = Format::FIRST;
-        match cluster.say_as(900, command) {
+        match cluster.apply_with_id(900, command) {
             ControlOutcome::Refused(refusal) => {
                 assert_eq!(refusal.code, RefusalCode::Unsupported);
-                assert!(refusal.message.contains(says), "{}", refusal.message);
+                assert!(refusal.message.contains(expected_text), "{}", refusal.message);
             }
             done => panic!("{done:?}"),
         }
@@ -145,10 +145,10 @@ fn backend_on_a_director_is_refused_for_direct_return() {
     if let ControlCommand::Join { connected, .. } = &mut joining {
         *connected = own;
     }
-    let message = cluster.refused(RefusalCode::Invalid, joining.clone());
+    let message = cluster.expect_refused(RefusalCode::Invalid, joining.clone());
     assert!(message.contains(expected), "{message}");
     cluster.configure(with_mode(ForwardingMode::FullNat)).unwrap();
-    cluster.done(joining);
+    cluster.expect_done(joining);
     for mode in [ForwardingMode::DsrL2, ForwardingMode::DsrTunnel] {
         let message = cluster.configure(with_mode(mode)).unwrap_err().message;
         assert!(message.contains(expected), "{message}");
@@ -196,9 +196,9 @@ fn lips_are_stable_and_leave_through_quarantine() {
     assert_eq!(lips(&cluster, 2), ["10.99.0.2", "10.99.0.3"]);
     cluster.join(3).unwrap();
     assert_eq!(lips(&cluster, 3), ["10.99.0.4", "10.99.0.5"]);
-    cluster.done(state(2, MemberState::Draining));
-    cluster.done(state(2, MemberState::Drained));
-    cluster.done(remove(2));
+    cluster.expect_done(state(2, MemberState::Draining));
+    cluster.expect_done(state(2, MemberState::Drained));
+    cluster.expect_done(remove(2));
     let quarantined: Vec<String> = cluster
         .record
         .cluster
@@ -210,10 +210,10 @@ fn lips_are_stable_and_leave_through_quarantine() {
     assert_eq!(quarantined, ["10.99.0.2", "10.99.0.3"]);
     assert_eq!(lips(&cluster, 1), ["10.99.0.0", "10.99.0.1"], "other directors keep their LIPs");
     let lip = "10.99.0.2".parse().unwrap();
-    cluster.done(ControlCommand::ReleaseLip { lip });
-    cluster.refused(RefusalCode::Precondition, ControlCommand::ReleaseLip { lip });
-    let nowhere = "10.1.1.1".parse().unwrap();
-    cluster.refused(RefusalCode::NotFound, ControlCommand::ReleaseLip { lip: nowhere });
+    cluster.expect_done(ControlCommand::ReleaseLip { lip });
+    cluster.expect_refused(RefusalCode::Precondition, ControlCommand::ReleaseLip { lip });
+    let unknown_lip = "10.1.1.1".parse().unwrap();
+    cluster.expect_refused(RefusalCode::NotFound, ControlCommand::ReleaseLip { lip: unknown_lip });
     // After a change of pool, the old addresses are quarantined because they may still have sessions.
     cluster.configure(ClusterSpec { lip_pool: pool("10.98.0.0/28"), ..spec() }).unwrap();
     assert_eq!(lips(&cluster, 1), ["10.98.0.0", "10.98.0.1"]);
@@ -260,7 +260,7 @@ fn replicas_validate_configuration_only_in_first_format() {
         cluster.record.cluster.format = format;
         let expected = cluster.record.cluster.revision;
         let spec = Box::new(wrong.clone());
-        cluster.say_as(900, ControlCommand::Configure { expected, spec, force: None })
+        cluster.apply_with_id(900, ControlCommand::Configure { expected, spec, force: None })
     };
     assert!(matches!(propose(Format::FIRST), ControlOutcome::Refused(_)));
     // The leader has validated it by the rules of its release, and no replica may decide differently.

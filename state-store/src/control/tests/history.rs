@@ -8,27 +8,27 @@ use holdfast_schema::format::Format;
 
 use super::*;
 use crate::codec;
-use crate::codec::frames::history::{Dice, Sum, compare};
-use crate::codec::frames::values::At;
+use crate::codec::frames::history::{Checksum, SplitMix64, compare};
+use crate::codec::frames::values::Samples;
 use crate::codec::wire::Response;
 
 /// How many entries a history has.
 const ENTRIES: usize = 6_000;
 
-fn director(dice: &mut Dice, cluster: &ClusterState) -> DirectorId {
+fn director(rng: &mut SplitMix64, cluster: &ClusterState) -> DirectorId {
     let known: Vec<_> = cluster.members.keys().copied().collect();
-    if dice.once_in(12) { DirectorId(dice.below(40) as u32) } else { dice.pick(&known) }
+    if rng.once_in(12) { DirectorId(rng.below(40) as u32) } else { rng.pick(&known) }
 }
 
-fn reason(dice: &mut Dice) -> Option<String> {
-    dice.once_in(3).then(|| format!("reason {}", dice.below(9)))
+fn reason(rng: &mut SplitMix64) -> Option<String> {
+    rng.once_in(3).then(|| format!("reason {}", rng.below(9)))
 }
 
-fn prefixes(dice: &mut Dice, n: u8) -> Vec<Prefix> {
+fn prefixes(rng: &mut SplitMix64, n: u8) -> Vec<Prefix> {
     let odd = ["10.99.0.0/30", "203.0.113.0/24", "10.9.0.0/24", "2001:db8::/32"];
     let mut prefixes = connected(n);
-    if dice.once_in(6) {
-        prefixes.push(dice.pick(&odd).parse().unwrap());
+    if rng.once_in(6) {
+        prefixes.push(rng.pick(&odd).parse().unwrap());
     }
     prefixes
 }
@@ -41,7 +41,7 @@ const MODES: [ForwardingMode; 4] = [
 ];
 
 /// A valid configuration with a few random changes, some of which break a rule.
-fn configuration(dice: &mut Dice) -> ClusterSpec {
+fn configuration(rng: &mut SplitMix64) -> ClusterSpec {
     let mut spec = spec();
     let names = ["web", "db", "mail", "b1", "", "no name", "a.b"];
     let pools = ["10.99.0.0/28", "10.99.0.0/26", "10.99.0.32/27", "10.99.0.0/29", "10.0.2.0/28"];
@@ -49,73 +49,72 @@ fn configuration(dice: &mut Dice) -> ClusterSpec {
     let vips = ["203.0.113.10", "203.0.113.11", "203.0.113.12"];
     let odd_vips = ["10.99.0.3", "2001:db8::1", "224.0.0.5", "127.0.0.1", "10.0.3.9", "0.0.0.1"];
     let millis = [0, 1, 50, 99, 100, 1_000, 3_000, 60_000, 700_000_000];
-    for _ in 0..dice.below(5) {
-        let listener = dice.below(spec.listeners.len() as u64) as usize;
-        let group = dice.below(spec.groups.len() as u64) as usize;
+    for _ in 0..rng.below(5) {
+        let listener = rng.below(spec.listeners.len() as u64) as usize;
+        let group = rng.below(spec.groups.len() as u64) as usize;
         let (front, back) = (&mut spec.listeners[listener], &mut spec.groups[group]);
-        match dice.below(30) {
-            0 => spec.lip_pool = vec![dice.pick(&pools).parse().unwrap()],
-            1 => spec.lip_pool.push(dice.pick(&pools).parse().unwrap()),
-            2 if dice.once_in(3) => spec.lip_pool.push(dice.pick(&odd_pools).parse().unwrap()),
-            3 => spec.lips_per_director = dice.pick(&[1, 1, 2, 3, 0, 65]),
+        match rng.below(30) {
+            0 => spec.lip_pool = vec![rng.pick(&pools).parse().unwrap()],
+            1 => spec.lip_pool.push(rng.pick(&pools).parse().unwrap()),
+            2 if rng.once_in(3) => spec.lip_pool.push(rng.pick(&odd_pools).parse().unwrap()),
+            3 => spec.lips_per_director = rng.pick(&[1, 1, 2, 3, 0, 65]),
             4 | 5 => {
                 let mut another = front.clone();
-                another.port = 81 + dice.below(5) as u16;
-                another.name = format!("l{}", dice.below(6));
+                another.port = 81 + rng.below(5) as u16;
+                another.name = format!("l{}", rng.below(6));
                 spec.listeners.push(another);
             }
             6 | 7 => {
                 let mut another = back.clone();
-                another.name = dice.pick(&names).into();
+                another.name = rng.pick(&names).into();
                 spec.groups.push(another);
             }
-            8 => front.name = dice.pick(&names).into(),
-            9 => front.vip = dice.pick(&vips).parse().unwrap(),
-            10 => front.vip = dice.pick(&odd_vips).parse().unwrap(),
-            11 => front.port = dice.pick(&[0, 80, 81, 443]),
-            12 => front.protocol = dice.pick(&[Protocol::Tcp, Protocol::Udp]),
-            13 => front.mode = dice.pick(&MODES),
-            14 => front.group = dice.pick(&names).into(),
-            15 => front.replicate_after = ReplicateAfter::Millis(dice.pick(&millis)),
+            8 => front.name = rng.pick(&names).into(),
+            9 => front.vip = rng.pick(&vips).parse().unwrap(),
+            10 => front.vip = rng.pick(&odd_vips).parse().unwrap(),
+            11 => front.port = rng.pick(&[0, 80, 81, 443]),
+            12 => front.protocol = rng.pick(&[Protocol::Tcp, Protocol::Udp]),
+            13 => front.mode = rng.pick(&MODES),
+            14 => front.group = rng.pick(&names).into(),
+            15 => front.replicate_after = ReplicateAfter::Millis(rng.pick(&millis)),
             16 => front.replicate_after = ReplicateAfter::Never,
-            17 => front.idle_timeout_ms = dice.pick(&millis),
+            17 => front.idle_timeout_ms = rng.pick(&millis),
             18 => front.unknown_session = UnknownSession::Drop,
             19 => front.new_udp = NewUdp::Ask,
-            20 => back.name = dice.pick(&names).into(),
+            20 => back.name = rng.pick(&names).into(),
             21 => back.health.check = HealthCheck::None,
             22 => {
-                back.health.check = HealthCheck::Tcp { port: dice.pick(&[None, Some(0), Some(81)]) }
+                back.health.check = HealthCheck::Tcp { port: rng.pick(&[None, Some(0), Some(81)]) }
             }
             23 => {
                 back.health.check = HealthCheck::Http {
-                    port: dice.pick(&[None, Some(0), Some(82)]),
-                    path: dice.pick(&["/", "/health", "health", "/a b", "/\n"]).into(),
-                    host: dice.pick(&[
+                    port: rng.pick(&[None, Some(0), Some(82)]),
+                    path: rng.pick(&["/", "/health", "health", "/a b", "/\n"]).into(),
+                    host: rng.pick(&[
                         None,
                         Some("web".into()),
                         Some("".into()),
                         Some("a b".into()),
                     ]),
-                    status: dice.pick(&[None, Some(200), Some(99), Some(600)]),
+                    status: rng.pick(&[None, Some(200), Some(99), Some(600)]),
                 }
             }
-            24 => back.health.interval_ms = dice.pick(&millis),
-            25 => back.health.timeout_ms = dice.pick(&millis),
+            24 => back.health.interval_ms = rng.pick(&millis),
+            25 => back.health.timeout_ms = rng.pick(&millis),
             26 => {
-                (back.health.rise, back.health.fall) =
-                    dice.pick(&[(1, 1), (5, 7), (0, 3), (3, 101)])
+                (back.health.rise, back.health.fall) = rng.pick(&[(1, 1), (5, 7), (0, 3), (3, 101)])
             }
             27 | 28 => {
-                let n = dice.below(9) as u8;
+                let n = rng.below(9) as u8;
                 back.backends.push(BackendSpec {
                     name: format!("b{n}"),
                     address: SocketAddr::from(([10, 9, 0, n], 80 * u16::from(n % 4))),
-                    weight: dice.pick(&[0, 1, 7, 1_000, 1_001]),
-                    draining: dice.once_in(2),
+                    weight: rng.pick(&[0, 1, 7, 1_000, 1_001]),
+                    draining: rng.once_in(2),
                 });
             }
             _ => {
-                let backend = dice.below(back.backends.len() as u64 + 1) as usize;
+                let backend = rng.below(back.backends.len() as u64 + 1) as usize;
                 back.backends.truncate(backend);
             }
         }
@@ -124,89 +123,86 @@ fn configuration(dice: &mut Dice) -> ClusterSpec {
 }
 
 /// Generates a random command with this name. Every new [`ControlCommand`] needs a case here.
-fn draw(name: &str, dice: &mut Dice, cluster: &ClusterState) -> ControlCommand {
-    let n = dice.below(9) as u8 + 1;
+fn draw(name: &str, rng: &mut SplitMix64, cluster: &ClusterState) -> ControlCommand {
+    let n = rng.below(9) as u8 + 1;
     let states =
         [MemberState::Joining, MemberState::Active, MemberState::Draining, MemberState::Drained];
     match name {
         "Configure" => ControlCommand::Configure {
-            expected: cluster.revision - u64::from(dice.once_in(10)),
-            spec: Box::new(configuration(dice)),
-            force: reason(dice),
+            expected: cluster.revision - u64::from(rng.once_in(10)),
+            spec: Box::new(configuration(rng)),
+            force: reason(rng),
         },
         "IssueToken" => ControlCommand::IssueToken {
-            name: dice.pick(&[
+            name: rng.pick(&[
                 format!("d{n}"),
                 format!("d{n}"),
                 format!("d{n}"),
                 "d 1".into(),
                 "".into(),
             ]),
-            slot: JoinSlot { secret_hash: [n; 32], expires_at_s: 100 + dice.below(50) },
-            now_s: dice.below(120),
+            slot: JoinSlot { secret_hash: [n; 32], expires_at_s: 100 + rng.below(50) },
+            now_s: rng.below(120),
         },
         "Join" => {
             let open: Vec<_> =
                 cluster.tokens.keys().filter_map(|name| name[1..].parse().ok()).collect();
-            let n = if open.is_empty() || dice.once_in(6) { n } else { dice.pick(&open) };
+            let n = if open.is_empty() || rng.once_in(6) { n } else { rng.pick(&open) };
             ControlCommand::Join {
                 name: format!("d{n}"),
-                secret_hash: [if dice.once_in(9) { 0 } else { n }; 32],
-                address: address(if dice.once_in(9) { 1 } else { n }),
-                key_fingerprint: [if dice.once_in(9) { 1 } else { n }; 32],
-                connected: prefixes(dice, n),
+                secret_hash: [if rng.once_in(9) { 0 } else { n }; 32],
+                address: address(if rng.once_in(9) { 1 } else { n }),
+                key_fingerprint: [if rng.once_in(9) { 1 } else { n }; 32],
+                connected: prefixes(rng, n),
             }
         }
         "Started" => {
-            let director = director(dice, cluster);
+            let director = director(rng, cluster);
             ControlCommand::Started {
                 director,
-                address: address(if dice.once_in(9) { n } else { director.0 as u8 }),
-                unclean: dice.once_in(2),
-                amnesiac: dice.once_in(3),
-                connected: prefixes(dice, director.0 as u8),
+                address: address(if rng.once_in(9) { n } else { director.0 as u8 }),
+                unclean: rng.once_in(2),
+                amnesiac: rng.once_in(3),
+                connected: prefixes(rng, director.0 as u8),
             }
         }
         "SetDown" => {
-            let director = director(dice, cluster);
+            let director = director(rng, cluster);
             let incarnation = cluster.members.get(&director).map_or(1, |m| m.incarnation);
-            let incarnation = incarnation - u64::from(dice.once_in(5));
-            ControlCommand::SetDown { director, incarnation, down: dice.once_in(2) }
+            let incarnation = incarnation - u64::from(rng.once_in(5));
+            ControlCommand::SetDown { director, incarnation, down: rng.once_in(2) }
         }
         "SetState" => ControlCommand::SetState {
-            director: director(dice, cluster),
-            state: dice.pick(&states),
-            force: reason(dice),
+            director: director(rng, cluster),
+            state: rng.pick(&states),
+            force: reason(rng),
         },
         "BeginPlanned" => ControlCommand::BeginPlanned {
-            director: director(dice, cluster),
-            kind: dice.pick(&[PlannedKind::Join, PlannedKind::Drain, PlannedKind::Undrain]),
+            director: director(rng, cluster),
+            kind: rng.pick(&[PlannedKind::Join, PlannedKind::Drain, PlannedKind::Undrain]),
         },
         "EndPlanned" => {
-            ControlCommand::EndPlanned { id: cluster.next.planned.saturating_sub(dice.below(6)) }
+            ControlCommand::EndPlanned { id: cluster.next.planned.saturating_sub(rng.below(6)) }
         }
-        "Remove" if cluster.members.len() < 4 => draw("Join", dice, cluster),
-        "Remove" => {
-            ControlCommand::Remove { director: director(dice, cluster), force: reason(dice) }
-        }
+        "Remove" if cluster.members.len() < 4 => draw("Join", rng, cluster),
+        "Remove" => ControlCommand::Remove { director: director(rng, cluster), force: reason(rng) },
         "ReleaseLip" => {
             let lips: Vec<_> = cluster.lips.keys().copied().collect();
-            let known = !lips.is_empty() && !dice.once_in(8);
-            let lip = if known { dice.pick(&lips) } else { "10.99.0.77".parse().unwrap() };
+            let known = !lips.is_empty() && !rng.once_in(8);
+            let lip = if known { rng.pick(&lips) } else { "10.99.0.77".parse().unwrap() };
             ControlCommand::ReleaseLip { lip }
         }
         "Proceed" => ControlCommand::Proceed {
-            director: director(dice, cluster),
-            from: dice.pick(&states),
-            to: dice.pick(&states),
+            director: director(rng, cluster),
+            from: rng.pick(&states),
+            to: rng.pick(&states),
         },
         "RaiseFormat" => {
-            ControlCommand::RaiseFormat { to: Format(dice.below(3) as u16), next_director: 1 }
+            ControlCommand::RaiseFormat { to: Format(rng.below(3) as u16), next_director: 1 }
         }
-        "TakeSeat" => ControlCommand::TakeSeat {
-            director: director(dice, cluster),
-            seat: dice.below(9) as u32,
-        },
+        "TakeSeat" => {
+            ControlCommand::TakeSeat { director: director(rng, cluster), seat: rng.below(9) as u32 }
+        }
         "ReplaceAuthority" => {
             ControlCommand::ReplaceAuthority { certificate: format!("c{n}"), key: format!("k{n}") }
         }
@@ -215,7 +211,7 @@ fn draw(name: &str, dice: &mut Dice, cluster: &ClusterState) -> ControlCommand {
 }
 
 /// Removes the text of a refusal. Nothing depends on it, so it may change between releases.
-fn without_words(outcome: ControlOutcome) -> ControlOutcome {
+fn without_text(outcome: ControlOutcome) -> ControlOutcome {
     match outcome {
         ControlOutcome::Refused(Refusal { code, .. }) => {
             ControlOutcome::Refused(Refusal { code, message: String::new(), hint: String::new() })
@@ -227,24 +223,24 @@ fn without_words(outcome: ControlOutcome) -> ControlOutcome {
 #[test]
 fn the_same_commands_do_the_same_in_every_release() {
     for format in 1..=Format::NEWEST.0 {
-        let (mut dice, mut sum) = (Dice(7), Sum::default());
+        let (mut rng, mut sum) = (SplitMix64(7), Checksum::default());
         let mut record = Cluster::new().record;
         record.cluster.format = Format(format);
-        let names: Vec<_> = At(format).commands().into_iter().map(|(name, _)| name).collect();
+        let names: Vec<_> = Samples(format).commands().into_iter().map(|(name, _)| name).collect();
         let mut done = BTreeSet::new();
         for n in 0..ENTRIES {
-            let name = dice.pick(&names);
-            let command = draw(name, &mut dice, &record.cluster);
+            let name = rng.pick(&names);
+            let command = draw(name, &mut rng, &record.cluster);
             // Some request IDs are repeated, possibly with a different command.
-            let request = RequestId(n as u128 - u128::from(dice.once_in(20) && n > 0));
-            let entry = match dice.once_in(40) {
+            let request = RequestId(n as u128 - u128::from(rng.once_in(20) && n > 0));
+            let entry = match rng.once_in(40) {
                 true => ControlEntry::Reform {
-                    shard: dice.below(6) as u16,
-                    ends: dice.below(4) as u32 + 1,
-                    voter: director(&mut dice, &record.cluster),
+                    shard: rng.below(6) as u16,
+                    old_generation: rng.below(4) as u32 + 1,
+                    voter: director(&mut rng, &record.cluster),
                 },
                 false => {
-                    let incarnation = dice.below(n as u64 / 8 + 3);
+                    let incarnation = rng.below(n as u64 / 8 + 3);
                     ControlEntry::Command(Box::new(Proposal { request, command, incarnation }))
                 }
             };
@@ -252,7 +248,7 @@ fn the_same_commands_do_the_same_in_every_release() {
             if matches!(applied.outcome, ControlOutcome::Done { .. }) {
                 done.insert(name);
             }
-            let outcome = without_words(applied.outcome);
+            let outcome = without_text(applied.outcome);
             sum.add(&codec::encode(&Response::Outcome(outcome)));
             sum.add(&[u8::from(applied.repeated), u8::from(applied.request.is_some())]);
         }
@@ -262,7 +258,7 @@ fn the_same_commands_do_the_same_in_every_release() {
             "every command must succeed at least once: {done:?} of {names:?}"
         );
         let requests = std::mem::take(&mut record.cluster.requests).into_iter();
-        record.cluster.requests = requests.map(|(id, o)| (id, without_words(o))).collect();
+        record.cluster.requests = requests.map(|(id, o)| (id, without_text(o))).collect();
         sum.add(&codec::encode(&record));
         compare(format, "control", &sum);
     }

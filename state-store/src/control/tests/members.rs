@@ -2,12 +2,12 @@ use holdfast_schema::cluster::{PlannedKind, ReplicaId};
 
 use super::*;
 
-fn started(n: u32, amnesiac: bool, at: SocketAddr) -> ControlCommand {
+fn started(n: u32, sessions_lost: bool, at: SocketAddr) -> ControlCommand {
     ControlCommand::Started {
         director: DirectorId(n),
         address: at,
         unclean: true,
-        amnesiac,
+        amnesiac: sessions_lost,
         connected: connected(n as u8),
     }
 }
@@ -23,20 +23,20 @@ fn join_token_works_only_once() {
         key_fingerprint: [2; 32],
         connected: vec![],
     };
-    let text = cluster.refused(RefusalCode::NotAllowed, wrong);
+    let text = cluster.expect_refused(RefusalCode::NotAllowed, wrong);
     assert_eq!(text, "the join token for d2 is wrong or was replaced by a newer one");
-    assert_eq!(cluster.done(join(2)), Some(2));
-    let text = cluster.refused(RefusalCode::NotAllowed, join(2));
+    assert_eq!(cluster.expect_done(join(2)), Some(2));
+    let text = cluster.expect_refused(RefusalCode::NotAllowed, join(2));
     assert_eq!(text, "the join token for d2 was used already, or never issued");
-    let text = cluster.refused(RefusalCode::NotAllowed, join(3));
+    let text = cluster.expect_refused(RefusalCode::NotAllowed, join(3));
     assert!(text.contains("never issued"), "{text}");
     let slot = JoinSlot { secret_hash: [1; 32], expires_at_s: 1 };
     let name = "d1".to_owned();
     let again = ControlCommand::IssueToken { name, slot: slot.clone(), now_s: 0 };
-    let text = cluster.refused(RefusalCode::Exists, again);
+    let text = cluster.expect_refused(RefusalCode::Exists, again);
     assert!(text.contains("d1 is already in the cluster"), "{text}");
     let bad = ControlCommand::IssueToken { name: "a b".into(), slot, now_s: 0 };
-    cluster.refused(RefusalCode::Invalid, bad);
+    cluster.expect_refused(RefusalCode::Invalid, bad);
 }
 
 #[test]
@@ -47,38 +47,42 @@ fn slots_that_expired_make_room() {
         slot: JoinSlot { secret_hash: [1; 32], expires_at_s: 100 },
         now_s,
     };
-    (0..256).for_each(|n| assert_eq!(cluster.done(issue(n, 50)), None));
-    let text = cluster.refused(RefusalCode::Precondition, issue(300, 99));
+    (0..256).for_each(|n| assert_eq!(cluster.expect_done(issue(n, 50)), None));
+    let text = cluster.expect_refused(RefusalCode::Precondition, issue(300, 99));
     assert!(text.contains("256 join tokens are open already"), "{text}");
-    cluster.done(issue(7, 99));
+    cluster.expect_done(issue(7, 99));
     assert_eq!(cluster.record.cluster.tokens.len(), 256);
     let slot = JoinSlot { secret_hash: [1; 32], expires_at_s: 200 };
-    cluster.done(ControlCommand::IssueToken { name: "x300".into(), slot, now_s: 100 });
+    cluster.expect_done(ControlCommand::IssueToken { name: "x300".into(), slot, now_s: 100 });
     assert_eq!(cluster.record.cluster.tokens.keys().collect::<Vec<_>>(), ["x300"]);
 }
 
 #[test]
 fn join_without_open_slot_is_refused_before_proposal() {
     let mut cluster = Cluster::new();
-    let judge = |cluster: &Cluster, secret: u8, now_s: u64, key: u8| {
+    let try_admit = |cluster: &Cluster, secret: u8, now_s: u64, key: u8| {
         admit(&cluster.record.cluster, "d2", &[secret; 32], now_s, || Some([key; 32]))
             .map_err(|refusal| refusal.message)
     };
     let never = Err("the join token for d2 was used already, or never issued".to_owned());
-    assert_eq!(judge(&cluster, 2, 50, 2), never);
+    assert_eq!(try_admit(&cluster, 2, 50, 2), never);
     cluster.issue(2);
     let wrong = "the join token for d2 is wrong or was replaced by a newer one";
-    assert_eq!(judge(&cluster, 9, 50, 2), Err(wrong.to_owned()));
+    assert_eq!(try_admit(&cluster, 9, 50, 2), Err(wrong.to_owned()));
     let late = "the join token for d2 expired 5 s ago";
-    assert_eq!(judge(&cluster, 2, 105, 2), Err(late.to_owned()));
-    assert_eq!(judge(&cluster, 2, 50, 2), Ok(Admission::Open));
-    cluster.done(join(2));
+    assert_eq!(try_admit(&cluster, 2, 105, 2), Err(late.to_owned()));
+    assert_eq!(try_admit(&cluster, 2, 50, 2), Ok(Admission::Open));
+    cluster.expect_done(join(2));
     cluster.record.cluster.tokens.clear();
     // The reply to its join was lost. The director is recognised by its key alone.
-    assert_eq!(judge(&cluster, 9, 200, 2), Ok(Admission::Again(DirectorId(2))));
-    assert_eq!(judge(&cluster, 2, 50, 3), never);
-    cluster.say_with(started(2, false, address(2)), 2).unwrap();
-    assert_eq!(judge(&cluster, 2, 50, 2), never, "a director that has restarted cannot join again");
+    assert_eq!(try_admit(&cluster, 9, 200, 2), Ok(Admission::Retry(DirectorId(2))));
+    assert_eq!(try_admit(&cluster, 2, 50, 3), never);
+    cluster.propose_with_incarnation(started(2, false, address(2)), 2).unwrap();
+    assert_eq!(
+        try_admit(&cluster, 2, 50, 2),
+        never,
+        "a director that has restarted cannot join again"
+    );
 }
 
 #[test]
@@ -98,26 +102,31 @@ fn join_with_conflicting_address_key_or_subnet_is_refused() {
         }
     };
     let taken = with(|at, _, _| *at = address(2));
-    assert!(cluster.refused(RefusalCode::Exists, taken).contains("d2 is already at"));
+    assert!(cluster.expect_refused(RefusalCode::Exists, taken).contains("d2 is already at"));
     let copied = with(|_, key, _| *key = [2; 32]);
-    assert!(cluster.refused(RefusalCode::NotAllowed, copied).contains("d2 has the same key"));
+    assert!(
+        cluster.expect_refused(RefusalCode::NotAllowed, copied).contains("d2 has the same key")
+    );
     let inside = with(|_, _, nets| nets.push("203.0.113.0/24".parse().unwrap()));
-    let text = cluster.refused(RefusalCode::Invalid, inside);
+    let text = cluster.expect_refused(RefusalCode::Invalid, inside);
     assert!(text.contains("VIP 203.0.113.10 lies in 203.0.113.0/24"), "{text}");
     assert!(text.contains("director d3"), "{text}");
     // The slot is still open after all that.
-    cluster.done(join(3));
+    cluster.expect_done(join(3));
 }
 
 #[test]
 fn restart_is_recorded_and_amnesia_gets_new_replica_id() {
     let mut cluster = Cluster::of(3);
-    cluster.down(2);
-    assert_eq!(cluster.say_with(started(2, false, address(9)), 2).unwrap(), Some(2));
+    cluster.set_down(2);
+    assert_eq!(
+        cluster.propose_with_incarnation(started(2, false, address(9)), 2).unwrap(),
+        Some(2)
+    );
     let member = &cluster.record.cluster.members[&DirectorId(2)];
     assert_eq!((member.incarnation, member.down, member.unclean), (2, false, true));
     assert_eq!((member.address, member.replica), (address(9), ReplicaId(2)));
-    assert_eq!(cluster.say_with(started(2, true, address(9)), 3).unwrap(), Some(4));
+    assert_eq!(cluster.propose_with_incarnation(started(2, true, address(9)), 3).unwrap(), Some(4));
     assert_eq!(cluster.record.cluster.members[&DirectorId(2)].replica, ReplicaId(4));
     assert_eq!(cluster.join(4).unwrap(), 4);
     assert_eq!(cluster.record.cluster.members[&DirectorId(4)].replica, ReplicaId(5));
@@ -126,16 +135,17 @@ fn restart_is_recorded_and_amnesia_gets_new_replica_id() {
 #[test]
 fn a_copied_or_restored_disk_is_refused() {
     let mut cluster = Cluster::of(2);
-    cluster.say_with(started(2, false, address(2)), 5).unwrap();
+    cluster.propose_with_incarnation(started(2, false, address(2)), 5).unwrap();
     for stale in [5, 4] {
-        let refusal = cluster.say_with(started(2, false, address(2)), stale).unwrap_err();
+        let refusal =
+            cluster.propose_with_incarnation(started(2, false, address(2)), stale).unwrap_err();
         assert_eq!(refusal.code, RefusalCode::NotAllowed);
         assert!(refusal.message.contains("has started 5 times"), "{}", refusal.message);
         assert!(refusal.message.contains("is a copy or an old state"), "{}", refusal.message);
     }
-    let refusal = cluster.say_with(started(2, false, address(1)), 6).unwrap_err();
+    let refusal = cluster.propose_with_incarnation(started(2, false, address(1)), 6).unwrap_err();
     assert_eq!(refusal.code, RefusalCode::Exists, "the founder's address");
-    let refusal = cluster.say_with(started(7, false, address(7)), 1).unwrap_err();
+    let refusal = cluster.propose_with_incarnation(started(7, false, address(7)), 1).unwrap_err();
     assert_eq!(refusal.code, RefusalCode::NotFound);
 }
 
@@ -144,26 +154,26 @@ fn set_down_checks_incarnation_and_keeps_planned_changes() {
     let mut cluster = Cluster::of(2);
     let director = DirectorId(2);
     let epoch = |c: &Cluster| c.record.cluster.membership_epoch;
-    let (before, say) = (epoch(&cluster), |incarnation, down| ControlCommand::SetDown {
+    let (before, set_down) = (epoch(&cluster), |incarnation, down| ControlCommand::SetDown {
         director,
         incarnation,
         down,
     });
-    cluster.done(say(9, true));
+    cluster.expect_done(set_down(9, true));
     assert_eq!(epoch(&cluster), before, "a command for another incarnation is ignored");
     let planned = ControlCommand::BeginPlanned { director, kind: PlannedKind::Join };
-    let number = cluster.done(planned.clone());
-    assert_eq!(cluster.done(planned), number, "a repeated command returns the same ID");
+    let number = cluster.expect_done(planned.clone());
+    assert_eq!(cluster.expect_done(planned), number, "a repeated command returns the same ID");
     assert!(cluster.record.cluster.change_planned());
-    cluster.done(say(1, true));
+    cluster.expect_done(set_down(1, true));
     assert_eq!(epoch(&cluster), before + 1);
     assert!(cluster.record.cluster.members[&director].down);
     assert!(cluster.record.cluster.change_planned(), "its planned change is ended later");
-    cluster.done(say(1, true));
+    cluster.expect_done(set_down(1, true));
     assert_eq!(epoch(&cluster), before + 1, "a repeated command changes nothing");
-    cluster.done(say(1, false));
+    cluster.expect_done(set_down(1, false));
     assert!(!cluster.record.cluster.members[&director].down);
-    cluster.done(ControlCommand::EndPlanned { id: number.unwrap() });
+    cluster.expect_done(ControlCommand::EndPlanned { id: number.unwrap() });
     assert!(!cluster.record.cluster.change_planned());
 }
 
@@ -171,26 +181,26 @@ fn set_down_checks_incarnation_and_keeps_planned_changes() {
 fn last_serving_director_cannot_drain() {
     let mut cluster = Cluster::of(2);
     cluster.configure(spec()).unwrap();
-    cluster.done(state(2, MemberState::Draining));
-    let text = cluster.refused(RefusalCode::Precondition, state(1, MemberState::Draining));
+    cluster.expect_done(state(2, MemberState::Draining));
+    let text = cluster.expect_refused(RefusalCode::Precondition, state(1, MemberState::Draining));
     assert_eq!(
         text,
         "director d1 is the last serving director: none of the 2 members would be left to announce \
          203.0.113.10"
     );
     let mut cluster = Cluster::of(2);
-    cluster.down(2);
-    let text = cluster.refused(RefusalCode::Precondition, state(1, MemberState::Draining));
+    cluster.set_down(2);
+    let text = cluster.expect_refused(RefusalCode::Precondition, state(1, MemberState::Draining));
     assert!(text.contains("announce any VIP"), "a down director is not serving: {text}");
     let forced = ControlCommand::SetState {
         director: DirectorId(1),
         state: MemberState::Draining,
         force: Some("the rack moves".into()),
     };
-    cluster.done(forced);
+    cluster.expect_done(forced);
     let act = &cluster.record.forced[0];
     assert_eq!(
-        (act.act.as_str(), act.reason.as_str()),
+        (act.operation.as_str(), act.reason.as_str()),
         ("director 1 to Draining", "the rack moves")
     );
 }
@@ -198,12 +208,12 @@ fn last_serving_director_cannot_drain() {
 #[test]
 fn states_follow_their_order() {
     let mut cluster = Cluster::of(3);
-    let text = cluster.refused(RefusalCode::Precondition, state(2, MemberState::Drained));
+    let text = cluster.expect_refused(RefusalCode::Precondition, state(2, MemberState::Drained));
     assert_eq!(text, "director d2 cannot go from active to drained");
     for to in [MemberState::Draining, MemberState::Drained, MemberState::Active] {
-        cluster.done(state(2, to));
+        cluster.expect_done(state(2, to));
     }
-    cluster.refused(RefusalCode::NotFound, state(9, MemberState::Active));
+    cluster.expect_refused(RefusalCode::NotFound, state(9, MemberState::Active));
     assert!(cluster.record.forced.is_empty(), "nothing needed force");
 }
 
@@ -213,39 +223,39 @@ fn late_proceed_does_not_undo_a_drain() {
     let mut cluster = Cluster::of(3);
     let director = DirectorId(2);
     let proceed = |from, to| ControlCommand::Proceed { director, from, to };
-    let serves = proceed(MemberState::Joining, MemberState::Active);
+    let activate = proceed(MemberState::Joining, MemberState::Active);
     let now = |cluster: &Cluster| cluster.record.cluster.members[&director].state;
-    cluster.done(serves.clone());
-    cluster.done(state(2, MemberState::Draining));
-    let text = cluster.refused(RefusalCode::Precondition, serves.clone());
+    cluster.expect_done(activate.clone());
+    cluster.expect_done(state(2, MemberState::Draining));
+    let text = cluster.expect_refused(RefusalCode::Precondition, activate.clone());
     assert_eq!(text, "director d2 is now draining, so it cannot go from joining to active");
     let drained = proceed(MemberState::Draining, MemberState::Drained);
-    cluster.done(drained.clone());
-    cluster.refused(RefusalCode::Precondition, serves.clone());
+    cluster.expect_done(drained.clone());
+    cluster.expect_refused(RefusalCode::Precondition, activate.clone());
     assert_eq!(now(&cluster), MemberState::Drained);
     // It joins again.
-    cluster.done(state(2, MemberState::Joining));
-    cluster.refused(RefusalCode::Precondition, drained);
-    cluster.done(serves);
+    cluster.expect_done(state(2, MemberState::Joining));
+    cluster.expect_refused(RefusalCode::Precondition, drained);
+    cluster.expect_done(activate);
     assert_eq!(now(&cluster), MemberState::Active);
 }
 
 #[test]
 fn removal_needs_drain_and_spares_last_member() {
     let mut lone = Cluster::new();
-    let text = lone.refused(RefusalCode::Precondition, remove(1));
+    let text = lone.expect_refused(RefusalCode::Precondition, remove(1));
     assert!(text.contains("removing it would leave no voter"), "{text}");
     let forced = ControlCommand::Remove { director: DirectorId(1), force: Some("yes".into()) };
-    lone.refused(RefusalCode::Precondition, forced);
+    lone.expect_refused(RefusalCode::Precondition, forced);
 
     let mut cluster = Cluster::of(3);
-    cluster.down(3);
+    cluster.set_down(3);
     // The director is not drained, so removing it needs force.
-    let text = cluster.refused(RefusalCode::Precondition, remove(3));
+    let text = cluster.expect_refused(RefusalCode::Precondition, remove(3));
     assert_eq!(text, "director d3 is active, not drained");
     let lost = ControlCommand::Remove { director: DirectorId(3), force: Some("burnt".into()) };
-    cluster.done(lost);
-    assert_eq!(cluster.record.forced[0].act, "remove d3");
+    cluster.expect_done(lost);
+    assert_eq!(cluster.record.forced[0].operation, "remove d3");
     assert!(!cluster.record.cluster.members.contains_key(&DirectorId(3)));
     assert_eq!(cluster.join(3).unwrap(), 4, "a name can be reused, but an ID cannot");
 }

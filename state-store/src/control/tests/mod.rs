@@ -22,7 +22,7 @@ use holdfast_schema::flow::Protocol;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;
 
-use super::{Admission, Founding, admit, apply, found, objection};
+use super::{Admission, InitParams, admit, apply, init_cluster, objection};
 use crate::codec::disk::ControlRecord;
 use crate::codec::wire::{ControlEntry, Proposal};
 
@@ -42,7 +42,7 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub fn new() -> Cluster {
-        let record = found(Founding {
+        let record = init_cluster(InitParams {
             cluster_id: "0123456789abcdef0123456789abcdef".into(),
             bucket_key: BucketKey([7; 16]),
             shards: 4,
@@ -61,16 +61,16 @@ impl Cluster {
         let mut cluster = Cluster::new();
         for n in 2..=members {
             let id = cluster.join(n).expect("joins");
-            cluster.done(state(id as u32, MemberState::Active));
+            cluster.expect_done(state(id as u32, MemberState::Active));
         }
         cluster
     }
 
-    pub fn say_as(&mut self, request: u128, command: ControlCommand) -> ControlOutcome {
-        self.start_as(request, command, 0)
+    pub fn apply_with_id(&mut self, request: u128, command: ControlCommand) -> ControlOutcome {
+        self.apply_proposal(request, command, 0)
     }
 
-    pub fn start_as(
+    pub fn apply_proposal(
         &mut self,
         request: u128,
         command: ControlCommand,
@@ -80,13 +80,13 @@ impl Cluster {
         apply(&mut self.record, &ControlEntry::Command(Box::new(proposal))).outcome
     }
 
-    pub fn say(&mut self, command: ControlCommand) -> Result<Option<u64>, Refusal> {
-        self.say_with(command, 0)
+    pub fn propose(&mut self, command: ControlCommand) -> Result<Option<u64>, Refusal> {
+        self.propose_with_incarnation(command, 0)
     }
 
     /// Applies a command as a leader would, validating it first. Asserts that a refusal changes nothing but the list of
     /// requests.
-    pub fn say_with(
+    pub fn propose_with_incarnation(
         &mut self,
         command: ControlCommand,
         incarnation: u64,
@@ -96,7 +96,7 @@ impl Cluster {
         }
         self.next += 1;
         let before = self.record.clone();
-        match self.start_as(self.next, command, incarnation) {
+        match self.apply_proposal(self.next, command, incarnation) {
             ControlOutcome::Done { number, .. } => Ok(number),
             ControlOutcome::Refused(refusal) => {
                 let mut after = self.record.clone();
@@ -107,35 +107,35 @@ impl Cluster {
         }
     }
 
-    pub fn done(&mut self, command: ControlCommand) -> Option<u64> {
-        self.say(command).unwrap()
+    pub fn expect_done(&mut self, command: ControlCommand) -> Option<u64> {
+        self.propose(command).unwrap()
     }
 
-    pub fn refused(&mut self, code: RefusalCode, command: ControlCommand) -> String {
-        let refusal = self.say(command).expect_err("refused");
+    pub fn expect_refused(&mut self, code: RefusalCode, command: ControlCommand) -> String {
+        let refusal = self.propose(command).expect_err("refused");
         assert_eq!(refusal.code, code, "{}", refusal.message);
         refusal.message
     }
 
     pub fn issue(&mut self, n: u8) {
         let slot = JoinSlot { secret_hash: [n; 32], expires_at_s: 100 };
-        self.done(ControlCommand::IssueToken { name: format!("d{n}"), slot, now_s: 0 });
+        self.expect_done(ControlCommand::IssueToken { name: format!("d{n}"), slot, now_s: 0 });
     }
 
     pub fn join(&mut self, n: u8) -> Result<u64, Refusal> {
         self.issue(n);
-        self.say(join(n)).map(|number| number.unwrap())
+        self.propose(join(n)).map(|number| number.unwrap())
     }
 
     pub fn configure(&mut self, spec: ClusterSpec) -> Result<Option<u64>, Refusal> {
         let expected = self.record.cluster.revision;
-        self.say(ControlCommand::Configure { expected, spec: Box::new(spec), force: None })
+        self.propose(ControlCommand::Configure { expected, spec: Box::new(spec), force: None })
     }
 
-    pub fn down(&mut self, n: u32) {
+    pub fn set_down(&mut self, n: u32) {
         let director = DirectorId(n);
         let incarnation = self.record.cluster.members[&director].incarnation;
-        self.done(ControlCommand::SetDown { director, incarnation, down: true });
+        self.expect_done(ControlCommand::SetDown { director, incarnation, down: true });
     }
 }
 

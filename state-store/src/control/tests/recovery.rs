@@ -6,91 +6,107 @@ use std::time::{Duration, Instant};
 use holdfast_schema::format::Format;
 
 use super::*;
-use crate::control::recovery::{Standing, Survey, Turn, begin_again, next_number, recover, vacate};
+use crate::control::recovery::{
+    RecoveryLease, RecoveryReport, Survey, next_director_id, recover, remove_all_members,
+    restore_with_founder,
+};
 
 /// The report of a director in a group of `voters`, whose log ends at entry `last`.
-fn standing(id: u32, voters: &[u64], last: u64, hears: &[u32]) -> Standing {
-    Standing {
+fn report(id: u32, voters: &[u64], last: u64, live_peers: &[u32]) -> RecoveryReport {
+    RecoveryReport {
         log: (1, 3, last),
         leader: None,
-        hears: hears.iter().map(|id| DirectorId(*id)).collect::<BTreeSet<_>>(),
+        live_peers: live_peers.iter().map(|id| DirectorId(*id)).collect::<BTreeSet<_>>(),
         replica: u64::from(id),
         voters: vec![voters.to_vec()],
-        turn: None,
+        lease_holder: None,
     }
 }
 
 const FIVE: [u64; 5] = [1, 2, 3, 4, 5];
 
 /// The result of the recovery check on director 4 of five, given this report from director 5.
-fn judge(own: Standing, fifth: Option<Standing>, lost: &[&str]) -> Result<Vec<DirectorId>, String> {
+fn check(
+    own: RecoveryReport,
+    fifth: Option<RecoveryReport>,
+    lost: &[&str],
+) -> Result<Vec<DirectorId>, String> {
     let cluster = Cluster::of(5).record.cluster;
     let others: BTreeMap<_, _> = fifth.into_iter().map(|s| (DirectorId(5), s)).collect();
     let survey = Survey { cluster: &cluster, me: DirectorId(4), own: &own, others: &others };
     let lost: Vec<String> = lost.iter().map(|name| (*name).to_owned()).collect();
-    survey.judge(&lost).map_err(|r| format!("{} ({})", r.message, r.hint))
+    survey.validate(&lost).map_err(|r| format!("{} ({})", r.message, r.hint))
 }
 
 #[test]
 fn recovery_needs_lost_silent_and_others_responding() {
-    let own = || standing(4, &FIVE, 9, &[5]);
-    let fifth = || Some(standing(5, &FIVE, 9, &[4]));
+    let own = || report(4, &FIVE, 9, &[5]);
+    let fifth = || Some(report(5, &FIVE, 9, &[4]));
     let dead = ["d1", "d2", "d3"];
-    assert_eq!(judge(own(), fifth(), &dead), Ok([1, 2, 3].map(DirectorId).to_vec()));
+    assert_eq!(check(own(), fifth(), &dead), Ok([1, 2, 3].map(DirectorId).to_vec()));
 
-    let refused = |own, fifth, lost: &[&str], words: &[&str]| {
-        let said = judge(own, fifth, lost).unwrap_err();
-        assert!(words.iter().all(|word| said.contains(word)), "{said}");
+    let refused = |own, fifth, lost: &[&str], fragments: &[&str]| {
+        let message = check(own, fifth, lost).unwrap_err();
+        assert!(fragments.iter().all(|fragment| message.contains(fragment)), "{message}");
     };
     refused(own(), fifth(), &["d1", "d2", "d9"], &["there is no director `d9`", "d1, d2"]);
     refused(own(), fifth(), &["d4"], &["d4 received this command"]);
     refused(own(), fifth(), &["d1", "d2"], &["no answer from d3", "name it with --lost"]);
     refused(own(), fifth(), &["d1", "d2", "d3", "d5"], &["d5 is not lost: it is responding"]);
-    let hears = Some(standing(5, &FIVE, 9, &[4, 2]));
-    refused(own(), hears, &dead, &["d2 is not lost: director d5 receives its heartbeats"]);
-    let newer = Some(standing(5, &FIVE, 10, &[4]));
+    let sees_d2 = Some(report(5, &FIVE, 9, &[4, 2]));
+    refused(own(), sees_d2, &dead, &["d2 is not lost: director d5 receives its heartbeats"]);
+    let newer = Some(report(5, &FIVE, 10, &[4]));
     refused(
         own(),
         newer,
         &dead,
         &["d5 has a newer control log", "entry 10 of term 3", "command on director d5"],
     );
-    let mut empty = standing(4, &FIVE, 9, &[5]);
+    let mut empty = report(4, &FIVE, 9, &[5]);
     empty.voters.clear();
-    let survey_of = |own: &Standing| {
+    let survey_of = |own: &RecoveryReport| {
         let (cluster, others) = (Cluster::of(5).record.cluster, BTreeMap::new());
-        Survey { cluster: &cluster, me: DirectorId(4), own, others: &others }.empty_handed()
+        Survey { cluster: &cluster, me: DirectorId(4), own, others: &others }
+            .directors_without_log()
     };
     assert_eq!((survey_of(&empty), survey_of(&own())), (vec!["d4".to_owned()], vec![]));
     refused(empty, fifth(), &dead, &["d4 has lost its control log", "cluster init --from"]);
-    let busy = Standing { turn: Some(DirectorId(5)), ..standing(5, &FIVE, 9, &[4]) };
+    let busy = RecoveryReport { lease_holder: Some(DirectorId(5)), ..report(5, &FIVE, 9, &[4]) };
     refused(own(), Some(busy), &dead, &["d5 is about to recover"]);
 }
 
 #[test]
 fn recovery_is_refused_while_a_majority_responds() {
-    let fifth = Standing { leader: Some(DirectorId(1)), ..standing(5, &FIVE, 9, &[]) };
-    let said = judge(standing(4, &FIVE, 9, &[]), Some(fifth), &["d1", "d2", "d3"]).unwrap_err();
-    assert!(said.contains("d5 follows its leader d1") && said.contains("node remove"), "{said}");
+    let fifth = RecoveryReport { leader: Some(DirectorId(1)), ..report(5, &FIVE, 9, &[]) };
+    let message = check(report(4, &FIVE, 9, &[]), Some(fifth), &["d1", "d2", "d3"]).unwrap_err();
+    assert!(
+        message.contains("d5 follows its leader d1") && message.contains("node remove"),
+        "{message}"
+    );
     // Two of these three voters respond, so they are about to elect a leader.
     let three = [3, 4, 5];
-    let (own, fifth) = (standing(4, &three, 9, &[]), standing(5, &three, 9, &[]));
-    let said = judge(own, Some(fifth), &["d1", "d2", "d3"]).unwrap_err();
-    assert!(said.contains("a majority of the control group's 3 voters is responding"), "{said}");
+    let (own, fifth) = (report(4, &three, 9, &[]), report(5, &three, 9, &[]));
+    let message = check(own, Some(fifth), &["d1", "d2", "d3"]).unwrap_err();
+    assert!(
+        message.contains("a majority of the control group's 3 voters is responding"),
+        "{message}"
+    );
     // Each half of a joint configuration needs its own majority.
-    let joint =
-        |id| Standing { voters: vec![three.to_vec(), FIVE.to_vec()], ..standing(id, &[], 9, &[]) };
-    assert!(judge(joint(4), Some(joint(5)), &["d1", "d2", "d3"]).is_ok());
+    let joint = |id| RecoveryReport {
+        voters: vec![three.to_vec(), FIVE.to_vec()],
+        ..report(id, &[], 9, &[])
+    };
+    assert!(check(joint(4), Some(joint(5)), &["d1", "d2", "d3"]).is_ok());
 }
 
 #[test]
 fn only_one_director_may_recover_at_a_time() {
-    let (mut turn, now) = (Turn::default(), Instant::now());
+    let (mut lease, now) = (RecoveryLease::default(), Instant::now());
     let [first, second] = [1, 2].map(DirectorId);
-    assert_eq!(turn.ask(first, now), first);
-    assert_eq!(turn.ask(second, now), first);
-    assert_eq!(turn.ask(first, now), first);
-    assert_eq!(turn.ask(second, now + Duration::from_secs(31)), second);
+    assert_eq!(lease.acquire(first, now), first);
+    assert_eq!(lease.acquire(second, now), first);
+    assert_eq!(lease.acquire(first, now), first);
+    assert_eq!(lease.acquire(second, now + Duration::from_secs(31)), second);
 }
 
 #[test]
@@ -118,7 +134,7 @@ fn recovery_applies_possibly_committed_entries() {
     assert_eq!(after.lips.values().filter(|a| a.quarantined).count(), 4);
     assert!(after.next.director > before.cluster.next.director + 100);
     let act = forced.last().unwrap();
-    assert!(act.act.contains("generation 2 without d2, d3"), "{act:?}");
+    assert!(act.operation.contains("generation 2 without d2, d3"), "{act:?}");
     assert_eq!(act.reason, "burnt down");
 
     let mut gone = before;
@@ -137,10 +153,10 @@ fn restored_cluster_has_new_ids_and_free_lips() {
     cluster.issue(4);
     let before = cluster.record.clone();
     let record = &mut cluster.record;
-    assert_eq!(vacate(record), ["d1", "d2", "d3"]);
-    let me = next_number(record);
+    assert_eq!(remove_all_members(record), ["d1", "d2", "d3"]);
+    let me = next_director_id(record);
     assert!(me.0 > before.cluster.next.director + 100);
-    begin_again(
+    restore_with_founder(
         record,
         crate::control::founder(me, "d1".into(), address(1), [9; 32], connected(1)),
     );
@@ -158,5 +174,5 @@ fn restored_cluster_has_new_ids_and_free_lips() {
     assert!(new.tokens.is_empty(), "old tokens name removed directors");
     assert_eq!((new.control.generation, new.control.first), (2, u64::from(me.0)));
     let first = new.members[&me].replica;
-    assert!(record.shards.iter().all(|form| (form.generation, form.first) == (2, first)));
+    assert!(record.shards.iter().all(|form| (form.generation, form.first_voter) == (2, first)));
 }

@@ -14,41 +14,41 @@ fn pair(first: Identity, second: Identity) -> (Node, Node) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pinned_key_is_accepted_despite_expiry_or_issuer() {
-    let (paper, before) = (Paper::new(), Paper::new());
+    let (ca, other_ca) = (TestCa::new(), TestCa::new());
     // One certificate has expired, and another is from the cluster's previous CA.
     let year = Duration::from_secs(365 * 24 * 60 * 60);
-    let ended = paper.identity_of(1, SystemTime::now() - year);
-    let former = Paper::of(paper.authority.cluster()).identity(2);
-    let nodes = [Node::start(ended), Node::start(former), Node::start(paper.identity(3))];
+    let expired = ca.identity_issued_at(1, SystemTime::now() - year);
+    let former = TestCa::of(ca.authority.cluster()).identity(2);
+    let nodes = [Node::start(expired), Node::start(former), Node::start(ca.identity(3))];
     let all: Vec<&Node> = nodes.iter().collect();
     introduce(&all);
     all_connected(&all).await;
 
     // A certificate of another cluster is refused even if its key is pinned.
-    let foreign = Node::start(before.identity(4));
+    let foreign = Node::start(other_ca.identity(4));
     introduce(&[&nodes[2], &foreign]);
     until("the error message", || foreign.error_to(3).contains("is for cluster")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forged_certificate_is_refused() {
-    let paper = Paper::new();
-    let (honest, member) = (Node::start(paper.identity(1)), paper.identity(2));
+    let ca = TestCa::new();
+    let (honest, member) = (Node::start(ca.identity(1)), ca.identity(2));
     let mut info = honest.info.clone();
     (info.id, info.key_fingerprint) = (id(2), member.fingerprint());
     honest.network.set_members(&[honest.info.clone(), info]);
     // The right name, in one case even signed by the cluster's CA, as an attacker with the CA's key could do.
-    for forger in [Paper::of(paper.authority.cluster()).identity(2), paper.identity(2)] {
-        let connection = dial(&careless(Some(&forger), &paper), &honest, &paper).await;
+    for forger in [TestCa::of(ca.authority.cluster()).identity(2), ca.identity(2)] {
+        let connection = dial(&raw_endpoint(Some(&forger), &ca), &honest, &ca).await;
         let reason = connection.closed().await.to_string();
         assert!(reason.contains("not the one pinned for director 2"), "{reason}");
     }
     // The right certificate, but a different private key.
-    let key = rustls::crypto::ring::sign::any_ecdsa_type(&paper.identity(2).key()).unwrap();
-    let shown = rustls::sign::CertifiedKey::new(member.chain(), key);
-    let mut client = careless_client(None, &paper);
-    client.client_auth_cert_resolver = Arc::new(rustls::sign::SingleCertAndKey::from(shown));
-    let connection = dial(&endpoint(client), &honest, &paper).await;
+    let key = rustls::crypto::ring::sign::any_ecdsa_type(&ca.identity(2).key()).unwrap();
+    let presented = rustls::sign::CertifiedKey::new(member.chain(), key);
+    let mut client = raw_client_config(None, &ca);
+    client.client_auth_cert_resolver = Arc::new(rustls::sign::SingleCertAndKey::from(presented));
+    let connection = dial(&endpoint(client), &honest, &ca).await;
     let text = crate::peer::error::describe(&connection.closed().await);
     assert!(text.contains("rejected the TLS handshake"), "{text}");
     assert_eq!(honest.network.metrics().accepted.load(Ordering::Relaxed), 0);
@@ -56,11 +56,11 @@ async fn forged_certificate_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_that_is_not_pinned_is_refused_by_both_sides() {
-    let paper = Paper::new();
-    let (honest, other) = pair(paper.identity(1), paper.identity(2));
+    let ca = TestCa::new();
+    let (honest, other) = pair(ca.identity(1), ca.identity(2));
     // The member list pins a different key for the second director, although its certificate is valid.
     let mut listed = other.info.clone();
-    listed.key_fingerprint = paper.identity(2).fingerprint();
+    listed.key_fingerprint = ca.identity(2).fingerprint();
     honest.network.set_members(&[honest.info.clone(), listed]);
     other.network.set_members(&[honest.info.clone(), other.info.clone()]);
     // The failure is counted on both the outgoing and the incoming connections.
@@ -76,8 +76,8 @@ async fn a_key_that_is_not_pinned_is_refused_by_both_sides() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn non_member_is_refused_until_added() {
-    let paper = Paper::new();
-    let (first, second) = pair(paper.identity(1), paper.identity(2));
+    let ca = TestCa::new();
+    let (first, second) = pair(ca.identity(1), ca.identity(2));
     second.network.set_members(&[first.info.clone(), second.info.clone()]);
     until("refusals", || first.failures(HandshakeFailure::NotAMember) > 0).await;
     until("the refusal to reach the dialer", || second.error_to(1).contains("member list")).await;
@@ -87,23 +87,23 @@ async fn non_member_is_refused_until_added() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_certificate_for_another_cluster_or_director_is_refused() {
-    let paper = Paper::new();
-    let node = Node::start(paper.identity(1));
-    let member = paper.identity(2);
+    let ca = TestCa::new();
+    let node = Node::start(ca.identity(1));
+    let member = ca.identity(2);
     let mut info = node.info.clone();
     (info.id, info.key_fingerprint) = (id(2), member.fingerprint());
     node.network.set_members(&[node.info.clone(), info]);
     // Signed by the same CA, but for a different cluster ID.
-    let ca = (paper.authority.certificate_pem(), paper.authority.key_pem());
-    let foreign = Authority::load(ca.0, &ca.1, ClusterId::random()).unwrap();
-    let foreign = careless(Some(&Paper { authority: foreign }.identity(2)), &paper);
-    let connection = dial(&foreign, &node, &paper).await;
+    let ca_pem = (ca.authority.certificate_pem(), ca.authority.key_pem());
+    let foreign = Authority::load(ca_pem.0, &ca_pem.1, ClusterId::random()).unwrap();
+    let foreign = raw_endpoint(Some(&TestCa { authority: foreign }.identity(2)), &ca);
+    let connection = dial(&foreign, &node, &ca).await;
     let reason = connection.closed().await.to_string();
     assert!(reason.contains("cluster"), "{reason}");
     until("the failure counter", || node.failures(HandshakeFailure::WrongName) == 1).await;
     // A member whose hello names another director.
-    let liar = careless(Some(&member), &paper);
-    let connection = dial(&liar, &node, &paper).await;
+    let impostor = raw_endpoint(Some(&member), &ca);
+    let connection = dial(&impostor, &node, &ca).await;
     let hello = wire::Hello { director: id(3), purpose: wire::Purpose::Control };
     let (mut send, _recv) = connection.open_bi().await.unwrap();
     send.write_all(&[kind::HELLO]).await.unwrap();
@@ -115,11 +115,11 @@ async fn a_certificate_for_another_cluster_or_director_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peer_connection_without_certificate_is_refused() {
-    let paper = Paper::new();
-    let node = Node::start(paper.identity(1));
-    let endpoint = careless(None, &paper);
+    let ca = TestCa::new();
+    let node = Node::start(ca.identity(1));
+    let endpoint = raw_endpoint(None, &ca);
     // TLS itself succeeds: the refusal comes after it.
-    let connection = dial(&endpoint, &node, &paper).await;
+    let connection = dial(&endpoint, &node, &ca).await;
     let reason = connection.closed().await.to_string();
     assert!(reason.contains("no certificate"), "{reason}");
     until("the failure counter", || node.failures(HandshakeFailure::NoCertificate) == 1).await;
@@ -127,15 +127,15 @@ async fn peer_connection_without_certificate_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn protocol_violation_closes_the_connection() {
-    let paper = Paper::new();
-    let node = Node::start(paper.identity(1));
-    let member = paper.identity(2);
+    let ca = TestCa::new();
+    let node = Node::start(ca.identity(1));
+    let member = ca.identity(2);
     let mut info = node.info.clone();
     (info.id, info.key_fingerprint) = (id(2), member.fingerprint());
     node.network.set_members(&[node.info.clone(), info]);
-    let endpoint = careless(Some(&member), &paper);
-    let say_hello = async || {
-        let connection = dial(&endpoint, &node, &paper).await;
+    let endpoint = raw_endpoint(Some(&member), &ca);
+    let send_hello = async || {
+        let connection = dial(&endpoint, &node, &ca).await;
         let hello = wire::Hello { director: id(2), purpose: wire::Purpose::Log };
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
         send.write_all(&[&[kind::HELLO], hello.encode().as_slice()].concat()).await.unwrap();
@@ -149,14 +149,14 @@ async fn protocol_violation_closes_the_connection() {
         vec![77],
         vec![kind::HEARTBEAT, 0],
     ] {
-        let connection = say_hello().await;
+        let connection = send_hello().await;
         let mut stream = connection.open_uni().await.unwrap();
         stream.write_all(&bytes).await.unwrap();
         let reason = connection.closed().await.to_string();
         assert!(reason.contains("closed by peer"), "{bytes:?}: {reason}");
     }
     // A truncated request is not passed to the handler.
-    let connection = say_hello().await;
+    let connection = send_hello().await;
     let (mut send, mut recv) = connection.open_bi().await.unwrap();
     send.write_all(&[kind::REQUEST, 0, 0, 99, 0, 0, 0, 0, 9, b'x']).await.unwrap();
     send.finish().unwrap();
@@ -166,23 +166,23 @@ async fn protocol_violation_closes_the_connection() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_member_is_disconnected_at_once() {
-    let (_paper, nodes) = connected(3).await;
+    let (_ca, nodes) = connected(3).await;
     until("accepted connections", || {
         nodes[0].network.metrics().accepted.load(Ordering::Relaxed) >= 4
     })
     .await;
-    let left: Vec<PeerInfo> = nodes[..2].iter().map(|n| n.info.clone()).collect();
-    nodes[0].network.set_members(&left);
+    let remaining: Vec<PeerInfo> = nodes[..2].iter().map(|n| n.info.clone()).collect();
+    nodes[0].network.set_members(&remaining);
     assert!(nodes[0].network.metrics().revoked.load(Ordering::Relaxed) >= 2);
     assert!(!nodes[0].connected_to(3));
     // The removed member is notified and cannot reconnect.
     until("the removed member to disconnect", || !nodes[2].connected_to(1)).await;
     until("the removed member to be refused", || nodes[2].error_to(1).contains("member list"))
         .await;
-    let before = nodes[0].recorder.messages.lock().len();
-    nodes[2].network.send(id(1), Lane::Control, "still there?".into());
-    nodes[1].network.send(id(1), Lane::Control, "I am".into());
-    until("the remaining member's message", || nodes[0].recorder.messages.lock().len() > before)
+    let other_ca = nodes[0].recorder.messages.lock().len();
+    nodes[2].network.send(id(1), TrafficClass::Control, "still there?".into());
+    nodes[1].network.send(id(1), TrafficClass::Control, "I am".into());
+    until("the remaining member's message", || nodes[0].recorder.messages.lock().len() > other_ca)
         .await;
     assert!(nodes[0].recorder.messages.lock().iter().all(|(from, ..)| *from != id(3)));
     // The other connections are unaffected.
@@ -190,11 +190,11 @@ async fn removed_member_is_disconnected_at_once() {
 }
 
 /// An endpoint that presents this certificate, or none, and trusts the cluster of `trusted`.
-fn careless(identity: Option<&Identity>, trusted: &Paper) -> quinn::Endpoint {
-    endpoint(careless_client(identity, trusted))
+fn raw_endpoint(identity: Option<&Identity>, trusted: &TestCa) -> quinn::Endpoint {
+    endpoint(raw_client_config(identity, trusted))
 }
 
-fn careless_client(identity: Option<&Identity>, trusted: &Paper) -> rustls::ClientConfig {
+fn raw_client_config(identity: Option<&Identity>, trusted: &TestCa) -> rustls::ClientConfig {
     let probe = trusted.identity(99);
     let builder = rustls::ClientConfig::builder_with_provider(tls::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -215,28 +215,28 @@ fn endpoint(client: rustls::ClientConfig) -> quinn::Endpoint {
     endpoint
 }
 
-async fn dial(endpoint: &quinn::Endpoint, to: &Node, paper: &Paper) -> quinn::Connection {
-    let name = director_name(to.info.id, paper.authority.cluster());
+async fn dial(endpoint: &quinn::Endpoint, to: &Node, ca: &TestCa) -> quinn::Connection {
+    let name = director_name(to.info.id, ca.authority.cluster());
     endpoint.connect(to.info.address, &name).unwrap().await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn successor_at_peer_address_reports_removal() {
-    let paper = Paper::new();
-    let (successor, old) = pair(paper.identity(9), paper.identity(2));
+    let ca = TestCa::new();
+    let (successor, old) = pair(ca.identity(9), ca.identity(2));
     successor.network.set_members(std::slice::from_ref(&successor.info));
-    successor.network.set_numbers_given(id(10));
+    successor.network.set_next_director_id(id(10));
     // The old director dials director 1, but the cluster has been restored at that address with director 9.
-    let key_fingerprint = paper.identity(1).fingerprint();
+    let key_fingerprint = ca.identity(1).fingerprint();
     let first = PeerInfo { id: id(1), key_fingerprint, ..successor.info.clone() };
     let known = [first, old.info.clone()];
     old.network.set_members(&known);
     // It ignores the report while it does not know which IDs are allocated, and if the reporter's ID is not new.
     until("refusals", || old.failures(HandshakeFailure::KeyNotPinned) > 1).await;
-    old.network.set_numbers_given(id(10));
+    old.network.set_next_director_id(id(10));
     let refused = old.failures(HandshakeFailure::KeyNotPinned);
     until("more refusals", || old.failures(HandshakeFailure::KeyNotPinned) > refused + 1).await;
     assert_eq!(*old.recorder.removed.lock(), []);
-    old.network.set_numbers_given(id(3));
+    old.network.set_next_director_id(id(3));
     until("the removal report", || *old.recorder.removed.lock() == [id(9)]).await;
 }

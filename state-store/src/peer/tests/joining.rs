@@ -5,19 +5,19 @@ use std::sync::atomic::Ordering;
 use super::*;
 use crate::pki::JoinToken;
 
-pub(super) fn token(paper: &Paper, addresses: &[SocketAddr]) -> JoinToken {
-    let authority = &paper.authority;
+pub(super) fn token(ca: &TestCa, addresses: &[SocketAddr]) -> JoinToken {
+    let authority = &ca.authority;
     let addresses = addresses.iter().copied();
     JoinToken::new(authority.cluster(), authority.fingerprint(), "d9", addresses).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_joiner_is_answered_by_the_right_cluster() {
-    let paper = Paper::new();
-    let node = Node::start(paper.identity(1));
-    let token = token(&paper, &[node.info.address]);
+    let ca = TestCa::new();
+    let node = Node::start(ca.identity(1));
+    let token = token(&ca, &[node.info.address]);
     let request = Bytes::from(vec![b'r'; 5_000]);
-    let answer = join(&token, request.clone(), PATIENCE).await.unwrap();
+    let answer = join(&token, request.clone(), TIMEOUT).await.unwrap();
     assert_eq!(answer, [b"welcome ".as_slice(), &request].concat());
     assert_eq!(*node.recorder.joins.lock(), [request]);
     assert_eq!(node.network.metrics().joins.load(Ordering::Relaxed), 1);
@@ -25,11 +25,11 @@ async fn a_joiner_is_answered_by_the_right_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn joiner_trusts_only_the_cluster_in_its_token() {
-    let paper = Paper::new();
-    let node = Node::start(paper.identity(1));
-    let good = token(&paper, &[node.info.address]);
+    let ca = TestCa::new();
+    let node = Node::start(ca.identity(1));
+    let good = token(&ca, &[node.info.address]);
     let try_token = async |token: &JoinToken| {
-        join(token, "secret".into(), PATIENCE).await.unwrap_err().to_string()
+        join(token, "secret".into(), TIMEOUT).await.unwrap_err().to_string()
     };
     // Another authority; the same authority under another cluster id.
     let mut wrong = good.clone();
@@ -42,11 +42,11 @@ async fn joiner_trusts_only_the_cluster_in_its_token() {
     let error = try_token(&wrong).await;
     assert!(error.contains("certificate"), "{error}");
     // A server that presents the right CA certificate, although that CA did not sign its own certificate.
-    let forged = Paper::of(paper.authority.cluster());
+    let forged = TestCa::of(ca.authority.cluster());
     let key = DirectorKey::generate().unwrap();
     let issued = forged.authority.sign(&key.request().unwrap(), id(1), SystemTime::now()).unwrap();
     let end = issued.chain_pem.find("-----END CERTIFICATE-----").unwrap() + 26;
-    let chain = format!("{}{}", &issued.chain_pem[..end], paper.authority.certificate_pem());
+    let chain = format!("{}{}", &issued.chain_pem[..end], ca.authority.certificate_pem());
     let impostor = Node::start(Identity::new(&key, &chain).unwrap());
     let mut wrong = good.clone();
     wrong.addresses = vec![impostor.info.address];
@@ -58,50 +58,50 @@ async fn joiner_trusts_only_the_cluster_in_its_token() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_address_is_tried_and_failures_are_reported() {
-    let paper = Paper::new();
-    let node = Node::start(paper.identity(1));
+    let ca = TestCa::new();
+    let node = Node::start(ca.identity(1));
     // A bound socket that never answers.
     let silent = std::net::UdpSocket::bind(LOOPBACK).unwrap();
     let silent = silent.local_addr().map(|address| (silent, address)).unwrap();
-    let strange = Node::start(Paper::new().identity(1));
-    let addresses = [silent.1, strange.info.address, node.info.address];
-    let answer = join(&token(&paper, &addresses), "r".into(), PATIENCE).await.unwrap();
+    let foreign = Node::start(TestCa::new().identity(1));
+    let addresses = [silent.1, foreign.info.address, node.info.address];
+    let answer = join(&token(&ca, &addresses), "r".into(), TIMEOUT).await.unwrap();
     assert_eq!(answer, "welcome r");
-    let error = join(&token(&paper, &addresses[..2]), "r".into(), PATIENCE).await.unwrap_err();
+    let error = join(&token(&ca, &addresses[..2]), "r".into(), TIMEOUT).await.unwrap_err();
     let JoinError::Unreachable(failures) = &error else { panic!("{error}") };
     let failed: Vec<SocketAddr> = failures.iter().map(|(address, _)| *address).collect();
     assert_eq!(failed, addresses[..2]);
-    let error = join(&token(&paper, &addresses), vec![0; 70_000].into(), PATIENCE).await;
+    let error = join(&token(&ca, &addresses), vec![0; 70_000].into(), TIMEOUT).await;
     assert!(matches!(error, Err(JoinError::TooLarge { .. })));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn joiners_are_limited_in_rate() {
-    let paper = Paper::new();
-    let node = Node::start_with(paper.identity(1), LOOPBACK, Recorder::new(), |config| {
+    let ca = TestCa::new();
+    let node = Node::start_with(ca.identity(1), LOOPBACK, Recorder::new(), |config| {
         config.limits.joins_per_s = 1;
     });
-    let token = token(&paper, &[node.info.address]);
-    assert!(join(&token, "r".into(), PATIENCE).await.is_ok());
-    let error = join(&token, "r".into(), PATIENCE).await.unwrap_err().to_string();
+    let token = token(&ca, &[node.info.address]);
+    assert!(join(&token, "r".into(), TIMEOUT).await.is_ok());
+    let error = join(&token, "r".into(), TIMEOUT).await.unwrap_err().to_string();
     assert!(error.contains("try again"), "{error}");
     assert!(node.failures(HandshakeFailure::Busy) > 0);
     // A request succeeds again a moment later.
     let since = Instant::now();
-    while join(&token, "r".into(), PATIENCE).await.is_err() {
-        assert!(since.elapsed() < PATIENCE);
+    while join(&token, "r".into(), TIMEOUT).await.is_err() {
+        assert!(since.elapsed() < TIMEOUT);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn join_connection_allows_only_a_join_request() {
-    let paper = Paper::new();
-    let node = Node::start(paper.identity(1));
+    let ca = TestCa::new();
+    let node = Node::start(ca.identity(1));
     let mut endpoint = quinn::Endpoint::client(LOOPBACK).unwrap();
-    let authority = &paper.authority;
+    let authority = &ca.authority;
     let (cluster, key) = (authority.cluster(), authority.fingerprint());
-    let verifier = verify::OfToken { cluster, authority: key };
-    let config = tls::stranger(Arc::new(verifier)).unwrap();
+    let verifier = verify::ClusterVerifier { cluster, authority: key };
+    let config = tls::anonymous_client(Arc::new(verifier)).unwrap();
     endpoint.set_default_client_config(config);
     let name = crate::pki::director_name(id(1), authority.cluster());
     let connection = endpoint.connect(node.info.address, &name).unwrap().await.unwrap();

@@ -3,7 +3,7 @@
 mod admission;
 mod delivery;
 mod joining;
-mod life;
+mod lifecycle;
 mod snapshots;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -22,13 +22,13 @@ use crate::pki::{Authority, ClusterId, DirectorKey};
 const LOOPBACK: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 /// A generous timeout that allows for a heavily loaded machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Waits until `done` returns true.
-pub(crate) async fn until(what: &str, mut done: impl FnMut() -> bool) {
+pub(crate) async fn until(description: &str, mut done: impl FnMut() -> bool) {
     let since = Instant::now();
     while !done() {
-        assert!(since.elapsed() < PATIENCE, "timed out waiting for {what}");
+        assert!(since.elapsed() < TIMEOUT, "timed out waiting for {description}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -38,28 +38,28 @@ fn id(n: u32) -> DirectorId {
 }
 
 /// A cluster's CA, for issuing test identities.
-struct Paper {
+struct TestCa {
     authority: Authority,
 }
 
-impl Paper {
-    fn new() -> Paper {
-        Paper::of(ClusterId::random())
+impl TestCa {
+    fn new() -> TestCa {
+        TestCa::of(ClusterId::random())
     }
 
-    fn of(cluster: ClusterId) -> Paper {
-        Paper { authority: Authority::create(cluster, SystemTime::now()).unwrap() }
+    fn of(cluster: ClusterId) -> TestCa {
+        TestCa { authority: Authority::create(cluster, SystemTime::now()).unwrap() }
     }
 
     fn identity(&self, director: u32) -> Identity {
-        self.identity_of(director, SystemTime::now())
+        self.identity_issued_at(director, SystemTime::now())
     }
 
-    /// An identity whose certificate was issued at `then`.
-    fn identity_of(&self, director: u32, then: SystemTime) -> Identity {
+    /// An identity whose certificate was issued at `issued_at`.
+    fn identity_issued_at(&self, director: u32, issued_at: SystemTime) -> Identity {
         let key = DirectorKey::generate().unwrap();
         let request = key.request().unwrap();
-        let issued = self.authority.sign(&request, id(director), then).unwrap();
+        let issued = self.authority.sign(&request, id(director), issued_at).unwrap();
         Identity::new(&key, &issued.chain_pem).unwrap()
     }
 }
@@ -67,7 +67,7 @@ impl Paper {
 /// What a recorder does with a snapshot.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum OnSnapshot {
-    Take,
+    Accept,
     Refuse,
 }
 
@@ -76,7 +76,7 @@ type Snapshot = (DirectorId, Bytes, Result<Vec<u8>, String>);
 
 /// Records everything that arrives.
 struct Recorder {
-    messages: Mutex<Vec<(DirectorId, Lane, Bytes)>>,
+    messages: Mutex<Vec<(DirectorId, TrafficClass, Bytes)>>,
     heartbeats: Mutex<Vec<(DirectorId, u64, Bytes)>>,
     snapshots: Mutex<Vec<Snapshot>>,
     joins: Mutex<Vec<Bytes>>,
@@ -87,7 +87,7 @@ struct Recorder {
 
 impl Recorder {
     fn new() -> Arc<Recorder> {
-        Recorder::with(OnSnapshot::Take)
+        Recorder::with(OnSnapshot::Accept)
     }
 
     fn with(on_snapshot: OnSnapshot) -> Arc<Recorder> {
@@ -103,11 +103,11 @@ impl Recorder {
 }
 
 /// A recorder's handler. It echoes each request with a `re` prefix, except `never`, which it leaves unanswered.
-struct Ears(Arc<Recorder>);
+struct RecordingHandler(Arc<Recorder>);
 
-impl Inbound for Ears {
-    fn message(&self, from: DirectorId, lane: Lane, message: Bytes) {
-        self.0.messages.lock().push((from, lane, message));
+impl Inbound for RecordingHandler {
+    fn message(&self, from: DirectorId, class: TrafficClass, message: Bytes) {
+        self.0.messages.lock().push((from, class, message));
     }
 
     fn request(&self, from: DirectorId, request: Bytes) -> BoxFuture<'static, Bytes> {
@@ -185,7 +185,7 @@ impl Node {
         config.incarnation = 1;
         adjust(&mut config);
         let incarnation = config.incarnation;
-        let network = Network::bind(config, Arc::new(Ears(recorder.clone()))).unwrap();
+        let network = Network::bind(config, Arc::new(RecordingHandler(recorder.clone()))).unwrap();
         let info = PeerInfo {
             id: director,
             name: format!("d{director}"),
@@ -210,7 +210,7 @@ impl Node {
         self.network.metrics().handshake_failures(reason)
     }
 
-    fn heard_from(&self, other: u32) -> usize {
+    fn heartbeats_from(&self, other: u32) -> usize {
         self.recorder.heartbeats.lock().iter().filter(|(from, ..)| *from == id(other)).count()
     }
 }
@@ -222,12 +222,12 @@ fn introduce(nodes: &[&Node]) {
 }
 
 /// `count` nodes that are connected, numbered from 1.
-async fn connected(count: u32) -> (Paper, Vec<Node>) {
-    let paper = Paper::new();
-    let nodes: Vec<Node> = (1..=count).map(|n| Node::start(paper.identity(n))).collect();
+async fn connected(count: u32) -> (TestCa, Vec<Node>) {
+    let ca = TestCa::new();
+    let nodes: Vec<Node> = (1..=count).map(|n| Node::start(ca.identity(n))).collect();
     introduce(&nodes.iter().collect::<Vec<_>>());
     all_connected(&nodes.iter().collect::<Vec<_>>()).await;
-    (paper, nodes)
+    (ca, nodes)
 }
 
 async fn all_connected(nodes: &[&Node]) {

@@ -16,32 +16,34 @@ use tokio::sync::oneshot;
 
 use crate::codec;
 use crate::codec::wire::{RaftBatch, SnapshotHeader};
-use crate::liveness::Judgement;
+use crate::liveness::Decision;
 use crate::membership::MemberView;
 use crate::metrics::Metrics;
-use crate::peer::{Lane, PeerInfo, PeerLiveness};
+use crate::peer::{PeerInfo, PeerLiveness, TrafficClass};
 use crate::raft::machine::{Dirty, Machine, Records};
-use crate::raft::{DriverConfig, Group, Handle, Input, Place, Routes, Running, Surroundings};
-use crate::raft::{bootstrap, found_empty, inputs, start, stored_place};
+use crate::raft::{
+    DriverConfig, DriverThread, Environment, Group, Handle, Input, ReplicaKey, Routes,
+};
+use crate::raft::{bootstrap, create_empty, inputs, start, stored_replica};
 use crate::storage::Database;
 use crate::storage::gate::Gate;
 use crate::store::types::Limits;
 use crate::transport::Transport;
 
 pub const GROUP: u16 = 3;
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What was applied, by index. Shared with the test.
 pub type Applied = Arc<Mutex<BTreeMap<u64, Vec<u8>>>>;
 
 /// Remembers every entry.
 #[derive(Default)]
-pub struct Memory {
+pub struct MemoryMachine {
     pub applied: Applied,
     pub members: Arc<Mutex<Vec<MemberView>>>,
     pub attached: Arc<AtomicBool>,
     /// The generation and first replica that `form` returns.
-    pub form: Arc<Mutex<Option<(u32, u64)>>>,
+    pub target_generation: Arc<Mutex<Option<(u32, u64)>>>,
     pub dirty: Vec<u64>,
     pub replaced: bool,
     /// A clock (ms) that advances whenever the machine builds an image or sends its state to a sink.
@@ -51,15 +53,15 @@ pub struct Memory {
 /// How far (ms) each of those operations advances the `slow` clock.
 pub const SLOW_MS: u64 = 300;
 
-impl Memory {
-    fn take_long(&self) {
+impl MemoryMachine {
+    fn simulate_delay(&self) {
         if let Some(clock) = &self.slow {
             clock.fetch_add(SLOW_MS, Ordering::Relaxed);
         }
     }
 }
 
-impl Machine for Memory {
+impl Machine for MemoryMachine {
     fn apply(&mut self, index: u64, data: &[u8]) -> Result<(), String> {
         self.applied.lock().insert(index, data.to_vec());
         self.dirty.push(index);
@@ -73,7 +75,7 @@ impl Machine for Memory {
         Dirty { replaced: std::mem::take(&mut self.replaced), records: records.collect() }
     }
     fn image(&self) -> Records {
-        self.take_long();
+        self.simulate_delay();
         self.applied.lock().iter().map(|(i, d)| (i.to_be_bytes().to_vec(), d.clone())).collect()
     }
     fn install(&mut self, records: Records) -> Result<(), String> {
@@ -83,25 +85,25 @@ impl Machine for Memory {
         self.replaced = true;
         Ok(())
     }
-    fn attached(&mut self) -> bool {
-        self.take_long();
+    fn sync_sink(&mut self) -> bool {
+        self.simulate_delay();
         self.attached.store(true, Ordering::Relaxed);
         true
     }
-    fn as_leader(&mut self, _: u64) -> Vec<Vec<u8>> {
+    fn leader_proposals(&mut self, _: u64) -> Vec<Vec<u8>> {
         Vec::new()
     }
-    fn wrap(&mut self, _: u64, batches: Vec<Vec<u8>>) -> Vec<u8> {
+    fn build_entry(&mut self, _: u64, batches: Vec<Vec<u8>>) -> Vec<u8> {
         let mut entry = b"no-op".to_vec();
         entry.extend(batches.concat());
         entry
     }
-    fn acceptable(&self, _: &[u8]) -> bool {
+    fn is_valid_batch(&self, _: &[u8]) -> bool {
         true
     }
     fn role_changed(&mut self) {}
-    fn form(&self) -> Option<(u32, u64)> {
-        *self.form.lock()
+    fn target_generation(&self) -> Option<(u32, u64)> {
+        *self.target_generation.lock()
     }
     fn carry_over(&mut self) {
         self.applied.lock().clear();
@@ -124,18 +126,18 @@ pub struct Net {
 }
 
 impl Net {
-    fn loses(&self) -> bool {
+    fn drops_message(&self) -> bool {
         rand::random_range(0..100) < self.loss.load(Ordering::Relaxed)
     }
 
     fn watch(&self, m: &Message) {
-        let (promise, to) = match m.get_msg_type() {
+        let (is_vote, to) = match m.get_msg_type() {
             MessageType::MsgRequestVote => (true, m.from),
             MessageType::MsgRequestVoteResponse if !m.reject => (true, m.to),
             MessageType::MsgAppend | MessageType::MsgHeartbeat => (false, m.from),
             _ => return,
         };
-        if promise {
+        if is_vote {
             let first = *self.votes.lock().entry((m.from, m.term)).or_insert(to);
             assert_eq!(first, to, "replica {} voted twice in term {}", m.from, m.term);
         } else {
@@ -145,13 +147,13 @@ impl Net {
     }
 }
 
-struct End {
+struct LabTransport {
     me: DirectorId,
     net: Weak<Net>,
 }
 
-impl Transport for End {
-    fn send(&self, to: DirectorId, _: Lane, message: Bytes) {
+impl Transport for LabTransport {
+    fn send(&self, to: DirectorId, _: TrafficClass, message: Bytes) {
         let Some(net) = self.net.upgrade() else { return };
         let mut batch: RaftBatch = codec::decode(&message).unwrap();
         for envelope in &batch.messages {
@@ -159,21 +161,21 @@ impl Transport for End {
             m.merge_from_bytes(&envelope.message).unwrap();
             net.watch(&m);
         }
-        batch.messages.retain(|_| !net.loses());
+        batch.messages.retain(|_| !net.drops_message());
         if let Some(handle) = net.nodes.lock().get(&to) {
-            handle.say(Input::Raft(self.me, batch.messages));
+            handle.send(Input::Raft(self.me, batch.messages));
         }
     }
     fn request(
         &self,
         _: DirectorId,
-        _: Lane,
+        _: TrafficClass,
         _: Bytes,
         _: Duration,
     ) -> BoxFuture<'static, Result<Bytes, String>> {
         unreachable!("drivers send no requests")
     }
-    fn crowded(&self, _: DirectorId, _: Lane) -> bool {
+    fn is_congested(&self, _: DirectorId, _: TrafficClass) -> bool {
         false
     }
 
@@ -186,19 +188,19 @@ impl Transport for End {
         let header: SnapshotHeader = codec::decode(&header).unwrap();
         let mut m = Box::<Message>::default();
         m.merge_from_bytes(&header.message).unwrap();
-        let net = self.net.upgrade().filter(|net| !net.loses());
+        let net = self.net.upgrade().filter(|net| !net.drops_message());
         let handle = net.and_then(|net| net.nodes.lock().get(&to).cloned());
-        let said =
-            handle.is_some_and(|h| h.say(Input::Snapshot(self.me, header.address, m, image)));
-        Box::pin(std::future::ready(said.then_some(()).ok_or_else(|| "gone".to_owned())))
+        let sent =
+            handle.is_some_and(|h| h.send(Input::Snapshot(self.me, header.address, m, image)));
+        Box::pin(std::future::ready(sent.then_some(()).ok_or_else(|| "gone".to_owned())))
     }
     fn set_members(&self, _: &[PeerInfo]) {}
-    fn set_numbers_given(&self, _: DirectorId) {}
+    fn set_next_director_id(&self, _: DirectorId) {}
     fn set_incarnation(&self, _: u64) {}
     fn liveness(&self) -> Vec<PeerLiveness> {
         Vec::new()
     }
-    fn judge(&self) -> Vec<Judgement> {
+    fn evaluate_liveness(&self) -> Vec<Decision> {
         Vec::new()
     }
     fn close(&self) -> BoxFuture<'static, ()> {
@@ -220,7 +222,7 @@ pub struct Node {
     pub replica: u64,
     pub db: Database,
     pub applied: Applied,
-    pub running: Running,
+    pub running: DriverThread,
 }
 
 pub struct Lab {
@@ -250,7 +252,7 @@ impl Lab {
             dirs: (0..replicas).map(|_| tempfile::tempdir().unwrap()).collect(),
             runtime,
         };
-        lab.all_serve();
+        lab.set_all_serving();
         lab
     }
 
@@ -258,18 +260,18 @@ impl Lab {
     pub fn voters(replicas: u64) -> Lab {
         let mut lab = Lab::idle(replicas);
         (1..=replicas).for_each(|replica| lab.start(replica));
-        lab.all_vote();
+        lab.wait_for_voters();
         lab
     }
 
     /// Marks all members as live and serving.
-    pub fn all_serve(&self) {
+    pub fn set_all_serving(&self) {
         let member = |replica| MemberView { replica, live: true, serving: true };
         *self.members.lock() = (1..=self.dirs.len() as u64).map(member).collect();
     }
 
     /// Waits until all replicas are voters.
-    pub fn all_vote(&self) {
+    pub fn wait_for_voters(&self) {
         self.until("all are voters", |lab| {
             lab.nodes.iter().all(|n| {
                 let conf = n.running.states[0].conf();
@@ -292,31 +294,31 @@ impl Lab {
         attached: Arc<AtomicBool>,
     ) {
         let db = Database::open(self.dirs[replica as usize - 1].path()).unwrap();
-        let place = Place { group: GROUP, generation: 1, replica };
-        if stored_place(&db, GROUP).unwrap().is_none() {
+        let replica_key = ReplicaKey { group: GROUP, generation: 1, replica };
+        if stored_replica(&db, GROUP).unwrap().is_none() {
             match replica {
-                1 => bootstrap(&db, place, &Records::new()).unwrap(),
-                _ => found_empty(&db, place).unwrap(),
+                1 => bootstrap(&db, replica_key, &Records::new()).unwrap(),
+                _ => create_empty(&db, replica_key).unwrap(),
             }
         }
         let applied = Applied::default();
         let metrics = self.metrics(replica).clone();
         let load = |records| {
-            let mut machine = Memory {
+            let mut machine = MemoryMachine {
                 applied: applied.clone(),
                 attached,
                 members: self.members.clone(),
-                ..Memory::default()
+                ..MemoryMachine::default()
             };
             machine.install(records).map(|()| machine)
         };
         let config = config(metrics.clone());
-        let group = Group::open(&db, place, &config, load).unwrap();
+        let group = Group::open(&db, replica_key, &config, load).unwrap();
         let me = DirectorId(replica as u32);
-        let transport = Arc::new(End { me, net: Arc::downgrade(&self.net) });
+        let transport = Arc::new(LabTransport { me, net: Arc::downgrade(&self.net) });
         let runtime = self.runtime.handle().clone();
-        let around = Surroundings { db: db.clone(), transport, runtime };
-        let running = start(config, vec![group], around, routes, None, inputs).unwrap();
+        let environment = Environment { db: db.clone(), transport, runtime };
+        let running = start(config, vec![group], environment, routes, None, inputs).unwrap();
         self.net.nodes.lock().insert(me, running.handle.clone());
         self.nodes.push(Node { replica, db, applied, running });
     }
@@ -330,10 +332,10 @@ impl Lab {
         node.db.gate.set(Gate::Broken);
     }
 
-    pub fn until(&self, what: &str, done: impl Fn(&Lab) -> bool) {
-        let begun = Instant::now();
+    pub fn until(&self, description: &str, done: impl Fn(&Lab) -> bool) {
+        let started = Instant::now();
         while !done(self) {
-            assert!(begun.elapsed() < PATIENCE, "timed out waiting for: {what}");
+            assert!(started.elapsed() < TIMEOUT, "timed out waiting for: {description}");
             for node in &self.nodes {
                 assert_eq!(node.running.states[0].halted(), None, "replica {}", node.replica);
             }
@@ -349,8 +351,8 @@ impl Lab {
         &self.metrics[replica as usize - 1]
     }
 
-    pub fn leads(&self, replica: u64) -> bool {
-        self.node(replica).running.states[0].progress().leads
+    pub fn is_leader(&self, replica: u64) -> bool {
+        self.node(replica).running.states[0].progress().is_leader
     }
 
     /// Waits until all replicas agree on a leader, and returns it.
@@ -361,7 +363,7 @@ impl Lab {
             (lab.nodes.iter().all(same) && lab.nodes.iter().any(|n| n.replica == leader))
                 .then_some(leader)
         };
-        self.until("a leader", |lab| known(lab).is_some_and(|l| lab.leads(l)));
+        self.until("a leader", |lab| known(lab).is_some_and(|l| lab.is_leader(l)));
         known(self).unwrap_or_else(|| self.leader())
     }
 
@@ -372,28 +374,28 @@ impl Lab {
             let mut data = self.proposed.to_be_bytes().to_vec();
             data.resize(200, 7);
             let (reply, _) = oneshot::channel();
-            self.node(replica).running.handle.say(Input::Propose(GROUP, data, reply));
+            self.node(replica).running.handle.send(Input::Propose(GROUP, data, reply));
         }
     }
 
     /// Proposes until all replicas have applied an entry. It retries because a leadership transfer may be in progress.
-    pub fn goes_on(&mut self) {
-        let begun = Instant::now();
+    pub fn wait_for_progress(&mut self) {
+        let started = Instant::now();
         loop {
             let leader = self.leader();
             self.propose(leader, 1);
             let (last, tried) = (self.proposed, Instant::now());
             while tried.elapsed() < Duration::from_secs(2) {
-                if self.nodes.iter().all(|n| Lab::has(n, last)) {
+                if self.nodes.iter().all(|n| Lab::has_applied(n, last)) {
                     return;
                 }
                 std::thread::sleep(Duration::from_millis(2));
             }
-            assert!(begun.elapsed() < PATIENCE, "the group makes no progress");
+            assert!(started.elapsed() < TIMEOUT, "the group makes no progress");
         }
     }
 
-    pub fn has(node: &Node, number: u64) -> bool {
+    pub fn has_applied(node: &Node, number: u64) -> bool {
         node.applied.lock().values().any(|d| d.starts_with(&number.to_be_bytes()))
     }
 

@@ -2,7 +2,7 @@
 
 pub mod lab;
 mod recover;
-mod turns;
+mod slow_work;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,12 +18,12 @@ use rand::{Rng, SeedableRng};
 use super::disk::Job;
 use super::log::Log;
 use super::machine::Records;
-use super::{DriverConfig, ELECTION_TICKS, Group, Input, Place, Routes};
-use super::{bootstrap, found_empty, inputs};
+use super::{DriverConfig, ELECTION_TICKS, Group, Input, ReplicaKey, Routes};
+use super::{bootstrap, create_empty, inputs};
 use crate::codec::disk::GroupMeta;
 use crate::storage::gate::Gate;
 use crate::storage::{self, Batch, Database, Tag};
-use lab::{GROUP, Lab, Memory};
+use lab::{GROUP, Lab, MemoryMachine};
 
 /// Rounds of faults.
 const ROUNDS: u32 = 100;
@@ -37,21 +37,21 @@ fn stall(of_leader: bool) {
     let terms = lab.terms();
     lab.propose(leader, 10);
     lab.node(stalled).db.gate.set(Gate::Stalled);
-    let begun = Instant::now();
-    while begun.elapsed() < Duration::from_secs(2) {
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_secs(2) {
         lab.propose(leader, 1);
         let last = lab.proposed;
         lab.until("applied by the others", |lab| {
-            lab.nodes.iter().filter(|n| n.replica != stalled).all(|n| Lab::has(n, last))
+            lab.nodes.iter().filter(|n| n.replica != stalled).all(|n| Lab::has_applied(n, last))
         });
         std::thread::sleep(Duration::from_millis(5));
         assert_eq!(lab.terms(), terms, "no election may take place");
     }
     let last = lab.proposed;
-    assert!(!Lab::has(lab.node(stalled), last), "not applied before it is written");
+    assert!(!Lab::has_applied(lab.node(stalled), last), "not applied before it is written");
     lab.node(stalled).db.gate.set(Gate::Open);
     lab.until("applied by all", |lab| {
-        lab.nodes.iter().all(|n| (1..=last).all(|number| Lab::has(n, number)))
+        lab.nodes.iter().all(|n| (1..=last).all(|number| Lab::has_applied(n, number)))
     });
     assert_eq!((lab.terms(), lab.leader()), (terms, leader));
     let slow = lab.metrics(stalled).slow_writes.load(Ordering::Relaxed);
@@ -69,7 +69,7 @@ fn stalled_follower_disk_causes_no_election() {
 }
 
 /// Collects the entries that any replica has applied. They count as acknowledged and must never be lost or changed.
-fn note(lab: &Lab, acknowledged: &mut BTreeMap<u64, Vec<u8>>) {
+fn collect_acknowledged(lab: &Lab, acknowledged: &mut BTreeMap<u64, Vec<u8>>) {
     for node in &lab.nodes {
         for (index, data) in node.applied.lock().iter() {
             let first = acknowledged.entry(*index).or_insert_with(|| data.clone());
@@ -91,26 +91,29 @@ fn crash_loses_no_acknowledged_entry_or_vote() {
         };
         lab.propose(leader, 50);
         let last = lab.proposed;
-        lab.until("applied", |lab| lab.nodes.iter().any(|n| Lab::has(n, last)));
+        lab.until("applied", |lab| lab.nodes.iter().any(|n| Lab::has_applied(n, last)));
         victims.iter().for_each(|v| lab.node(*v).db.gate.set(Gate::Stalled));
         lab.propose(leader, 50);
         let last = lab.proposed;
         if victims.len() == 1 {
             lab.until("applied by the others", |lab| {
-                lab.nodes.iter().filter(|n| n.replica != victims[0]).all(|n| Lab::has(n, last))
+                lab.nodes
+                    .iter()
+                    .filter(|n| n.replica != victims[0])
+                    .all(|n| Lab::has_applied(n, last))
             });
         }
-        note(&lab, &mut acknowledged);
+        collect_acknowledged(&lab, &mut acknowledged);
         victims.iter().for_each(|v| lab.crash(*v));
         victims.into_iter().for_each(|v| lab.start(v));
-        lab.goes_on();
+        lab.wait_for_progress();
         lab.until("all applied", |lab| {
             lab.nodes.iter().all(|n| {
                 let applied = n.applied.lock();
                 acknowledged.keys().all(|i| applied.contains_key(i))
             })
         });
-        note(&lab, &mut acknowledged);
+        collect_acknowledged(&lab, &mut acknowledged);
     }
     let checkpoints = |replica| lab.metrics(replica).checkpoints.load(Ordering::Relaxed);
     assert!((1..=3).any(|replica| checkpoints(replica) > 0), "the test must include checkpoints");
@@ -120,10 +123,10 @@ fn crash_loses_no_acknowledged_entry_or_vote() {
 fn replica_missing_acknowledged_entries_halts() {
     let dir = tempfile::tempdir().unwrap();
     let db = Database::open(dir.path()).unwrap();
-    let place = Place { group: GROUP, generation: 1, replica: 2 };
-    found_empty(&db, place).unwrap();
-    let load = |_| Ok(Memory::default());
-    let mut group = Group::open(&db, place, &lab::config(Arc::default()), load).unwrap();
+    let replica_key = ReplicaKey { group: GROUP, generation: 1, replica: 2 };
+    create_empty(&db, replica_key).unwrap();
+    let load = |_| Ok(MemoryMachine::default());
+    let mut group = Group::open(&db, replica_key, &lab::config(Arc::default()), load).unwrap();
     let heartbeat = |term, commit| {
         let mut message = Message { from: 1, to: 2, term, commit, ..Message::default() };
         message.set_msg_type(MessageType::MsgHeartbeat);
@@ -131,9 +134,9 @@ fn replica_missing_acknowledged_entries_halts() {
     };
     group.step(heartbeat(3, 0));
     group.step(heartbeat(2, 5));
-    assert!(!group.halted(), "a stale leader's heartbeat must be ignored");
+    assert!(!group.is_halted(), "a stale leader's heartbeat must be ignored");
     group.step(heartbeat(3, 5));
-    assert!(group.halted() && group.state().forgetful());
+    assert!(group.is_halted() && group.state().has_lost_entries());
 }
 
 #[test]
@@ -142,20 +145,22 @@ fn sole_voter_is_silent_until_vote_is_written() {
     lab.start(1);
     // The replica campaigns on a tick, so the disk stalls before that.
     lab.node(1).db.gate.set(Gate::Stalled);
-    lab.until("the replica is elected", |lab| lab.leads(1));
-    let begun = Instant::now();
+    lab.until("the replica is elected", |lab| lab.is_leader(1));
+    let started = Instant::now();
     lab.propose(1, 1);
-    while begun.elapsed() < Duration::from_millis(300) {
+    while started.elapsed() < Duration::from_millis(300) {
         assert!(lab.net.leaders.lock().is_empty(), "the leader must not send messages yet");
-        assert!(!Lab::has(lab.node(1), 1), "nothing is applied before the vote is written");
+        assert!(!Lab::has_applied(lab.node(1), 1), "nothing is applied before the vote is written");
         std::thread::sleep(Duration::from_millis(5));
     }
     lab.node(1).db.gate.set(Gate::Open);
-    lab.until("the entry is applied", |lab| Lab::has(lab.node(1), 1));
+    lab.until("the entry is applied", |lab| Lab::has_applied(lab.node(1), 1));
     let syncs = lab.metrics(1).synced_writes.load(Ordering::Relaxed);
     assert!(syncs > 0, "the vote must be synced even though entries are not");
     (2..=3).for_each(|replica| lab.start(replica));
-    lab.until("all replicas have the entry", |lab| lab.nodes.iter().all(|n| Lab::has(n, 1)));
+    lab.until("all replicas have the entry", |lab| {
+        lab.nodes.iter().all(|n| Lab::has_applied(n, 1))
+    });
 }
 
 #[test]
@@ -164,18 +169,18 @@ fn leader_with_hung_disk_transfers_leadership() {
     let leader = lab.leader();
     lab.node(leader).db.gate.set(Gate::Stalled);
     lab.propose(leader, 10);
-    lab.until("another replica leads", |lab| (1..=3).any(|r| r != leader && lab.leads(r)));
-    let heir = (1..=3).find(|r| *r != leader && lab.leads(*r)).unwrap();
-    lab.propose(heir, 1);
+    lab.until("another replica leads", |lab| (1..=3).any(|r| r != leader && lab.is_leader(r)));
+    let successor = (1..=3).find(|r| *r != leader && lab.is_leader(*r)).unwrap();
+    lab.propose(successor, 1);
     let last = lab.proposed;
     let others = |lab: &Lab, number| {
-        lab.nodes.iter().filter(|n| n.replica != leader).all(|n| Lab::has(n, number))
+        lab.nodes.iter().filter(|n| n.replica != leader).all(|n| Lab::has_applied(n, number))
     };
     lab.until("the other replicas apply the entry", |lab| others(lab, last));
     assert!((1..=last).all(|number| others(&lab, number)), "the old leader's entries must survive");
     lab.node(leader).db.gate.set(Gate::Open);
     lab.until("all replicas have all entries", |lab| {
-        lab.nodes.iter().all(|n| (1..=last).all(|number| Lab::has(n, number)))
+        lab.nodes.iter().all(|n| (1..=last).all(|number| Lab::has_applied(n, number)))
     });
 }
 
@@ -187,7 +192,7 @@ fn commit_index_is_written_with_each_entry() {
     for _ in 0..5 {
         lab.propose(leader, 1);
         let last = lab.proposed;
-        lab.until("applied by all", |lab| lab.nodes.iter().all(|n| Lab::has(n, last)));
+        lab.until("applied by all", |lab| lab.nodes.iter().all(|n| Lab::has_applied(n, last)));
     }
     let node = lab.node(follower);
     let indexes: Vec<u64> = node.applied.lock().keys().copied().collect();
@@ -238,9 +243,9 @@ fn updates_bypass_a_full_input_queue() {
     let mut lab = Lab::idle(2);
     let attached = Arc::new(AtomicBool::new(false));
     let (handle, queue) = inputs(lab.metrics(1));
-    while handle.say(Input::Fed) {}
-    handle.attached();
-    handle.members(|| Routes::from([(2, DirectorId(2))]));
+    while handle.send(Input::FeedReady) {}
+    handle.notify_attached();
+    handle.set_members(|| Routes::from([(2, DirectorId(2))]));
     // The driver starts without routes, so it can send only if the membership update reaches it.
     lab.start_with(1, Routes::new(), (handle, queue), attached.clone());
     lab.until("a message to the other replica", |lab| !lab.net.leaders.lock().is_empty());
@@ -251,11 +256,12 @@ fn updates_bypass_a_full_input_queue() {
 fn election_timeouts_derive_from_the_seed() {
     let dir = tempfile::tempdir().unwrap();
     let db = Database::open(dir.path()).unwrap();
-    let place = Place { group: GROUP, generation: 1, replica: 2 };
-    found_empty(&db, place).unwrap();
+    let replica_key = ReplicaKey { group: GROUP, generation: 1, replica: 2 };
+    create_empty(&db, replica_key).unwrap();
     let timeouts = |seed: u64| -> Vec<usize> {
         let config = DriverConfig { seed, ..lab::config(Default::default()) };
-        let mut group = Group::open(&db, place, &config, |_| Ok(Memory::default())).unwrap();
+        let mut group =
+            Group::open(&db, replica_key, &config, |_| Ok(MemoryMachine::default())).unwrap();
         let mut timeout = |term| {
             // raft-rs draws one of its own.
             group.raw.raft.become_follower(term, 0);
@@ -275,17 +281,17 @@ fn election_timeouts_derive_from_the_seed() {
 fn sole_voter_campaigns_only_after_pending_writes() {
     let dir = tempfile::tempdir().unwrap();
     let db = Database::open(dir.path()).unwrap();
-    let place = Place { group: GROUP, generation: 1, replica: 1 };
-    bootstrap(&db, place, &Records::new()).unwrap();
-    let load = |_| Ok(Memory::default());
-    let mut group = Group::open(&db, place, &lab::config(Default::default()), load).unwrap();
+    let replica_key = ReplicaKey { group: GROUP, generation: 1, replica: 1 };
+    bootstrap(&db, replica_key, &Records::new()).unwrap();
+    let load = |_| Ok(MemoryMachine::default());
+    let mut group = Group::open(&db, replica_key, &lab::config(Default::default()), load).unwrap();
     group.inflight.add(1, true, false, Vec::new());
-    for (outgoing, alone) in [(vec![], true), (vec![1], true), (vec![1, 2], false)] {
+    for (outgoing, is_sole_voter) in [(vec![], true), (vec![1], true), (vec![1, 2], false)] {
         let conf = ConfState { voters_outgoing: outgoing, ..ConfState::from((vec![1], vec![2])) };
         group.raw.mut_store().set_conf(conf);
-        assert_eq!((group.alone(), group.may_campaign()), (alone, !alone));
+        assert_eq!((group.is_sole_voter(), group.may_campaign()), (is_sole_voter, !is_sole_voter));
     }
-    group.inflight.written(1);
+    group.inflight.mark_written(1);
     group.inflight.take_done();
     group.raw.mut_store().set_conf(ConfState::from((vec![1], vec![2])));
     assert!(group.may_campaign());
@@ -310,24 +316,24 @@ fn replicas_agree_under_random_faults() {
                 lab.start(replica);
             }
             0 | 1 => lab.node(replica).db.gate.set(Gate::Stalled),
-            2 => assert!(lab.node(replica).running.handle.say(Input::Resign)),
+            2 => assert!(lab.node(replica).running.handle.send(Input::Resign)),
             3 => lab.members.lock()[at].live ^= true,
             4 => lab.members.lock()[at].serving ^= true,
-            5 => lab.all_serve(),
+            5 => lab.set_all_serving(),
             _ => lab.node(replica).db.gate.set(Gate::Open),
         }
         let entries = random.random_range(0..20);
-        let leaders: Vec<u64> = (1..=5).filter(|replica| lab.leads(*replica)).collect();
+        let leaders: Vec<u64> = (1..=5).filter(|replica| lab.is_leader(*replica)).collect();
         leaders.into_iter().for_each(|leader| lab.propose(leader, entries));
-        note(&lab, &mut acknowledged);
+        collect_acknowledged(&lab, &mut acknowledged);
         std::thread::sleep(Duration::from_millis(random.random_range(0..100)));
     }
     lab.net.loss.store(0, Ordering::Relaxed);
     lab.nodes.iter().for_each(|n| n.db.gate.set(Gate::Open));
-    lab.all_serve();
-    lab.goes_on();
-    lab.all_vote();
-    note(&lab, &mut acknowledged);
+    lab.set_all_serving();
+    lab.wait_for_progress();
+    lab.wait_for_voters();
+    collect_acknowledged(&lab, &mut acknowledged);
     for node in &lab.nodes {
         let applied = node.applied.lock();
         let lost: Vec<&u64> = acknowledged.keys().filter(|i| !applied.contains_key(i)).collect();

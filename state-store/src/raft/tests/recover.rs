@@ -15,8 +15,8 @@ use crate::codec::disk::{ControlRecord, GroupMeta};
 use crate::codec::wire::{Address, ControlEntry, Proposal, RaftEnvelope};
 use crate::control::recovery::recover;
 use crate::control::tests::Cluster;
-use crate::peer::Lane;
-use crate::raft::{Driver, Group, Input, Peers, Place, Rebuild, Routes, stored_place};
+use crate::peer::TrafficClass;
+use crate::raft::{Driver, Group, Input, Peers, Rebuild, ReplicaKey, Routes, stored_replica};
 use crate::simulation::SimulatedDisk;
 use crate::storage::{self, Batch, Tag};
 use crate::store::machines::{ControlMachine, control_record, control_records};
@@ -25,10 +25,10 @@ use holdfast_schema::cluster::{ControlCommand, JoinSlot, RequestId};
 
 const ME: u64 = 1;
 
-struct Nobody;
+struct NoPeers;
 
-impl Peers for Nobody {
-    fn send(&self, _: DirectorId, _: Lane, _: Bytes) {}
+impl Peers for NoPeers {
+    fn send(&self, _: DirectorId, _: TrafficClass, _: Bytes) {}
     fn send_snapshot(&self, _: DirectorId, _: Address, _: Bytes, _: Bytes) {}
 }
 
@@ -67,15 +67,15 @@ fn disk() -> SimulatedDisk {
 /// Opens the control group as the daemon does at start.
 fn start(disk: &SimulatedDisk) -> (Driver<ControlMachine>, Arc<Published>) {
     let (db, published) = (disk.database(), Arc::<Published>::default());
-    let place = stored_place(&db, Address::CONTROL).unwrap().unwrap();
+    let replica_key = stored_replica(&db, Address::CONTROL).unwrap().unwrap();
     let config = lab::config(Arc::default());
-    let shown = published.clone();
-    let load = |records| ControlMachine::load(records, shown);
-    let group = Group::open(&db, place, &config, load).unwrap();
+    let machine_published = published.clone();
+    let load = |records| ControlMachine::load(records, machine_published);
+    let group = Group::open(&db, replica_key, &config, load).unwrap();
     let routes = Routes::from([1, 2, 3].map(|n| (n, DirectorId(n as u32))));
-    let end = disk.begin();
-    let peers = Arc::new(Nobody);
-    (Driver::new(config, vec![group], end, peers, routes, None, Duration::ZERO), published)
+    let disk_queue = disk.start_process();
+    let peers = Arc::new(NoPeers);
+    (Driver::new(config, vec![group], disk_queue, peers, routes, None, Duration::ZERO), published)
 }
 
 fn rebuild() -> Rebuild {
@@ -93,50 +93,52 @@ fn stored(disk: &SimulatedDisk) -> (u32, ControlRecord) {
     let db = disk.database();
     let key = storage::key(Address::CONTROL, Tag::Record, b"cluster");
     let record = codec::decode(&db.get(&key).unwrap().unwrap()).unwrap();
-    (stored_place(&db, Address::CONTROL).unwrap().unwrap().generation, record)
+    (stored_replica(&db, Address::CONTROL).unwrap().unwrap().generation, record)
 }
 
 /// Runs the driver for a few simulated seconds, and returns whether it then leads.
-fn leads(driver: &mut Driver<ControlMachine>, disk: &SimulatedDisk) -> bool {
+fn becomes_leader(driver: &mut Driver<ControlMachine>, disk: &SimulatedDisk) -> bool {
     for ms in (0..5_000).step_by(10) {
         driver.poll(Duration::from_millis(ms)).unwrap();
         while disk.write_next() {}
     }
-    driver.states()[0].progress().leads
+    driver.states()[0].progress().is_leader
 }
 
 #[test]
 fn a_crash_leaves_the_old_generation_or_the_new_one() {
     let disk = disk();
     let (mut driver, _) = start(&disk);
-    assert!(!leads(&mut driver, &disk), "the other voters are gone");
+    assert!(!becomes_leader(&mut driver, &disk), "the other voters are gone");
     // The disk fails during the recovery. The driver stops, and the next start finds the old state.
     let before = stored(&disk);
     disk.fail(Some("no space left"));
     let (reply, mut answer) = oneshot::channel();
     let input = Input::Recover(Address::CONTROL, rebuild(), reply);
-    driver.take(input, Duration::from_secs(5)).unwrap_err();
+    driver.handle_input(input, Duration::from_secs(5)).unwrap_err();
     assert!(answer.try_recv().is_err(), "success must not be reported");
     disk.fail(None);
-    disk.lose_machine(0);
+    disk.crash_machine(0);
     assert_eq!(stored(&disk), before);
 
     let (mut driver, published) = start(&disk);
     let (reply, mut answer) = oneshot::channel();
-    driver.take(Input::Recover(Address::CONTROL, rebuild(), reply), Duration::ZERO).unwrap();
+    driver
+        .handle_input(Input::Recover(Address::CONTROL, rebuild(), reply), Duration::ZERO)
+        .unwrap();
     answer.try_recv().unwrap().unwrap();
     assert_eq!(published.view().unwrap().cluster.members.len(), 1);
     // The machine dies before anything else is written.
-    disk.lose_machine(0);
+    disk.crash_machine(0);
     let (generation, record) = stored(&disk);
     assert_eq!((generation, record.cluster.control.generation), (2, 2));
     assert!(record.cluster.tokens.contains_key("d4"), "the unapplied entry must be included");
     let (mut driver, _) = start(&disk);
-    assert!(leads(&mut driver, &disk));
+    assert!(becomes_leader(&mut driver, &disk));
     assert!(driver.states()[0].progress().term > 4, "the term must keep increasing");
     let (reply, mut answer) = oneshot::channel();
     driver
-        .take(Input::Recover(Address::CONTROL, rebuild(), reply), Duration::from_secs(5))
+        .handle_input(Input::Recover(Address::CONTROL, rebuild(), reply), Duration::from_secs(5))
         .unwrap();
     assert!(answer.try_recv().unwrap().unwrap_err().contains("has a leader"));
 }
@@ -145,17 +147,19 @@ fn a_crash_leaves_the_old_generation_or_the_new_one() {
 fn a_replica_follows_members_to_newer_generations_only() {
     let disk = disk();
     let (mut driver, _) = start(&disk);
-    let mut hear = |director: u32, generation, to| {
+    let mut deliver = |director: u32, generation, to| {
         let from = u64::from(director);
         let address = Address { group: Address::CONTROL, generation, from, to };
         let message = RaftEnvelope { address, message: Vec::new() };
-        driver.take(Input::Raft(DirectorId(director), vec![message]), Duration::ZERO).unwrap();
-        stored_place(&disk.database(), Address::CONTROL).unwrap().unwrap()
+        driver
+            .handle_input(Input::Raft(DirectorId(director), vec![message]), Duration::ZERO)
+            .unwrap();
+        stored_replica(&disk.database(), Address::CONTROL).unwrap().unwrap()
     };
-    let place = |generation| Place { group: Address::CONTROL, generation, replica: ME };
-    assert_eq!(hear(9, 2, ME), place(1), "from a non-member");
-    assert_eq!(hear(2, 2, 7), place(1), "for another replica");
-    assert_eq!(hear(2, 3, ME), place(3));
-    assert_eq!(hear(2, 2, ME), place(3), "an older generation");
-    assert!(!leads(&mut driver, &disk), "the replica waits for a snapshot");
+    let replica_key = |generation| ReplicaKey { group: Address::CONTROL, generation, replica: ME };
+    assert_eq!(deliver(9, 2, ME), replica_key(1), "from a non-member");
+    assert_eq!(deliver(2, 2, 7), replica_key(1), "for another replica");
+    assert_eq!(deliver(2, 3, ME), replica_key(3));
+    assert_eq!(deliver(2, 2, ME), replica_key(3), "an older generation");
+    assert!(!becomes_leader(&mut driver, &disk), "the replica waits for a snapshot");
 }

@@ -8,10 +8,10 @@ use crate::codec::wire::{ControlEntry, Proposal};
 use crate::control::tests::Cluster;
 use crate::simulation::{ControlMachine, Published, control_records, control_routes};
 
-const PLACE: Place = Place { group: Address::CONTROL, generation: 1, replica: 1 };
+const REPLICA: ReplicaKey = ReplicaKey { group: Address::CONTROL, generation: 1, replica: 1 };
 
 /// The only director of a cluster.
-struct Alone {
+struct SoleDirector {
     disk: SimulatedDisk,
     driver: Driver<ControlMachine>,
     published: Arc<Published>,
@@ -29,8 +29,8 @@ fn commands() -> [ControlCommand; 4] {
     ]
 }
 
-impl Alone {
-    fn start(disk: &SimulatedDisk, now: Duration) -> Alone {
+impl SoleDirector {
+    fn start(disk: &SimulatedDisk, now: Duration) -> SoleDirector {
         let published = Arc::<Published>::default();
         let config = DriverConfig {
             name: "control",
@@ -40,25 +40,26 @@ impl Alone {
             limits: Limits { log_bytes: 1, ..Limits::default() },
             seed: 1,
         };
-        let shown = published.clone();
-        let load = |records| ControlMachine::load(records, shown);
-        let group = Group::open(&disk.database(), PLACE, &config, load).unwrap();
-        let (out, routes) = (Arc::<Out>::default(), control_routes(&published));
-        let driver = Driver::new(config, vec![group], disk.begin(), out, routes, None, now);
-        Alone { disk: disk.clone(), driver, published, now }
+        let machine_published = published.clone();
+        let load = |records| ControlMachine::load(records, machine_published);
+        let group = Group::open(&disk.database(), REPLICA, &config, load).unwrap();
+        let (peers, routes) = (Arc::<TestPeers>::default(), control_routes(&published));
+        let driver =
+            Driver::new(config, vec![group], disk.start_process(), peers, routes, None, now);
+        SoleDirector { disk: disk.clone(), driver, published, now }
     }
 
     /// Proposes a command and waits for the outcome. Returns false if the budget of `writes` runs out first, which is
     /// where the machine crashes.
-    fn say(&mut self, request: u128, command: ControlCommand, writes: &mut usize) -> bool {
+    fn propose(&mut self, request: u128, command: ControlCommand, writes: &mut usize) -> bool {
         let mut outcome = self.published.wait_for(RequestId(request));
         let proposal = Proposal { request: RequestId(request), command, incarnation: 0 };
         let mut entry = Some(codec::encode(&ControlEntry::Command(Box::new(proposal))));
-        let (begun, mut settled) = (self.now, None);
+        let (started, mut settled) = (self.now, None);
         // Run for one more second after the outcome, in which the driver may write a checkpoint.
         while settled.is_none_or(|at| self.now < at + Duration::from_secs(1)) {
             assert!(
-                self.now < begun + Duration::from_secs(60),
+                self.now < started + Duration::from_secs(60),
                 "timed out waiting for the outcome"
             );
             if settled.is_none() && outcome.try_recv().is_ok() {
@@ -70,15 +71,15 @@ impl Alone {
                 }
                 *writes -= 1;
                 self.disk.write_next();
-                self.driver.take(Input::Written, self.now).unwrap();
-            } else if self.driver.states()[0].progress().leads
+                self.driver.handle_input(Input::Written, self.now).unwrap();
+            } else if self.driver.states()[0].progress().is_leader
                 && let Some(entry) = entry.take()
             {
                 let (reply, _) = oneshot::channel();
                 let propose = Input::Propose(Address::CONTROL, entry, reply);
-                self.driver.take(propose, self.now).unwrap();
+                self.driver.handle_input(propose, self.now).unwrap();
             } else {
-                self.now = self.now.max(self.driver.next());
+                self.now = self.now.max(self.driver.next_deadline());
             }
             self.driver.poll(self.now).unwrap();
         }
@@ -89,18 +90,18 @@ impl Alone {
 #[test]
 fn crash_during_switch_leaves_old_or_new_format() {
     let (mut stops, mut old, mut new) = (0, 0, 0);
-    let mut all = usize::MAX;
+    let mut unlimited = usize::MAX;
     for stop in 0.. {
         // How many of the unsynced writes happen to survive.
-        for left in 0.. {
+        for surviving in 0.. {
             let mut record = Cluster::new().record;
             record.cluster.format = Format::FIRST;
             let disk = SimulatedDisk::new();
-            bootstrap(&disk.database(), PLACE, &control_records(&record)).unwrap();
+            bootstrap(&disk.database(), REPLICA, &control_records(&record)).unwrap();
             let (mut writes, mut acknowledged) = (stop, 0);
-            let mut alone = Alone::start(&disk, Duration::ZERO);
+            let mut director = SoleDirector::start(&disk, Duration::ZERO);
             for (n, command) in commands().into_iter().enumerate() {
-                if !alone.say(n as u128, command, &mut writes) {
+                if !director.propose(n as u128, command, &mut writes) {
                     break;
                 }
                 acknowledged += 1;
@@ -109,18 +110,18 @@ fn crash_during_switch_leaves_old_or_new_format() {
                 assert!(stops > 8 && old > 0 && new > 0, "{stops} stops, {old} old, {new} new");
                 return;
             }
-            if left > disk.unsynced() {
+            if surviving > disk.unsynced() {
                 break;
             }
             stops += 1;
-            let now = alone.now;
-            drop(alone);
-            disk.lose_machine(left);
+            let now = director.now;
+            drop(director);
+            disk.crash_machine(surviving);
 
-            let mut alone = Alone::start(&disk, now);
+            let mut director = SoleDirector::start(&disk, now);
             let probe = ControlCommand::EndPlanned { id: 99 };
-            assert!(alone.say(1 << 64, probe, &mut all));
-            let cluster = alone.published.view().unwrap().cluster.clone();
+            assert!(director.propose(1 << 64, probe, &mut unlimited));
+            let cluster = director.published.view().unwrap().cluster.clone();
             let done = [
                 !cluster.planned.is_empty(),
                 cluster.format == Format::SECOND,
@@ -137,9 +138,9 @@ fn crash_during_switch_leaves_old_or_new_format() {
             }
             // The cluster continues from there.
             for (n, command) in commands().into_iter().enumerate().skip(kept) {
-                assert!(alone.say(n as u128, command, &mut all));
+                assert!(director.propose(n as u128, command, &mut unlimited));
             }
-            let cluster = alone.published.view().unwrap().cluster.clone();
+            let cluster = director.published.view().unwrap().cluster.clone();
             assert_eq!((cluster.format, cluster.planned.len()), (Format::SECOND, 2));
         }
     }

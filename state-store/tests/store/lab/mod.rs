@@ -12,8 +12,8 @@ use holdfast_schema::cluster::{
 };
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{
-    ForwardingMode, HalfSeen, Incarnation, Known, SessionChange, SessionFlags, SessionRecord,
-    SessionSink, SessionUpdate,
+    DirectionState, ForwardingMode, Incarnation, SessionChange, SessionFlags, SessionLookup,
+    SessionRecord, SessionSink, SessionUpdate,
 };
 use holdfast_state_store::memory::MemoryNetwork;
 use holdfast_state_store::{PeerCalls, Store, StoreConfig, StoreError};
@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 pub const SHARDS: u16 = 4;
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A session table that stores everything that the store delivers.
 #[derive(Default)]
@@ -50,18 +50,18 @@ impl Table {
 impl SessionSink for Table {
     fn created(&self, record: &SessionRecord) {
         let mut sessions = self.sessions.lock();
-        let newer = sessions.get(&record.key).is_none_or(|kept| {
-            kept.incarnation == record.incarnation || record.prevails_over(kept)
+        let newer = sessions.get(&record.key).is_none_or(|stored| {
+            stored.incarnation == record.incarnation || record.supersedes(stored)
         });
         if newer {
             sessions.insert(record.key, record.clone());
         }
     }
     fn updated(&self, update: &SessionUpdate) {
-        if let Some(kept) = self.sessions.lock().get_mut(&update.key)
-            && kept.incarnation == update.incarnation
+        if let Some(stored) = self.sessions.lock().get_mut(&update.key)
+            && stored.incarnation == update.incarnation
         {
-            kept.flags = kept.flags.with(update.flags);
+            stored.flags = stored.flags.with(update.flags);
         }
     }
     fn expired(&self, key: &FlowKey, incarnation: &Incarnation) {
@@ -73,20 +73,20 @@ impl SessionSink for Table {
         sessions.retain(|_, r| self.shard(r) != Some(shard));
         sessions.extend(records.iter().map(|r| (r.key, r.clone())));
     }
-    fn twin(&self, first: &SessionRecord) {
+    fn duplicate_found(&self, first: &SessionRecord) {
         let mut sessions = self.sessions.lock();
         if let Some(own) = sessions.get_mut(&first.key)
             && own.incarnation.isn == first.incarnation.isn
             && !own.flags.established()
-            && first.prevails_over(own)
+            && first.supersedes(own)
         {
             *own = first.clone();
         }
     }
-    fn find(&self, key: &FlowKey) -> Known {
+    fn find(&self, key: &FlowKey) -> SessionLookup {
         let sessions = self.sessions.lock();
         let found = sessions.values().find(|r| r.key == *key || r.reply == *key);
-        found.map_or(Known::Nobody, |r| Known::Session(Box::new(r.clone())))
+        found.map_or(SessionLookup::NotFound, |r| SessionLookup::Session(Box::new(r.clone())))
     }
 }
 
@@ -169,7 +169,7 @@ impl Lab {
         config: StoreConfig,
         echo: Arc<Echo>,
     ) -> Result<Node, StoreError> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         let store = loop {
             match Store::open_with(config.clone(), Arc::new(self.network.clone())).await {
                 // Pending requests of the previous run keep the database open until they complete or time out.
@@ -195,7 +195,7 @@ impl Lab {
     }
 
     pub async fn control(&self, command: ControlCommand) -> ControlOutcome {
-        let outcome = self.nodes[0].store.control(command, PATIENCE).await.unwrap();
+        let outcome = self.nodes[0].store.control(command, TIMEOUT).await.unwrap();
         assert!(matches!(outcome, ControlOutcome::Done { .. }), "{outcome:?}");
         outcome
     }
@@ -218,8 +218,8 @@ impl Lab {
         .await;
     }
 
-    pub async fn until(&self, what: &str, done: impl Fn() -> bool) {
-        let until = Instant::now() + PATIENCE;
+    pub async fn until(&self, condition: &str, done: impl Fn() -> bool) {
+        let until = Instant::now() + TIMEOUT;
         while !done() {
             if Instant::now() > until {
                 let seen: Vec<String> = self
@@ -235,7 +235,7 @@ impl Lab {
                         )
                     })
                     .collect();
-                panic!("timed out waiting for: {what}\n{}", seen.join("\n"));
+                panic!("timed out waiting for: {condition}\n{}", seen.join("\n"));
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -290,7 +290,7 @@ pub fn record(n: u16, owner: DirectorId) -> SessionRecord {
     let flags = SessionFlags::CLIENT_OPENED
         .with(SessionFlags::BACKEND_ANSWERED)
         .with(SessionFlags::ESTABLISHED);
-    let half = HalfSeen { age_ms: 0, seq: 1, ack: 1 };
+    let half = DirectionState { age_ms: 0, seq: 1, ack: 1 };
     SessionRecord {
         key: key(n),
         reply: key(n).reversed(),
@@ -321,14 +321,14 @@ pub struct Owner {
 impl Owner {
     pub fn of(node: &Node) -> Owner {
         let (store, young) = (node.store.clone(), Arc::<Mutex<Vec<SessionRecord>>>::default());
-        let (telling, known) = (store.clone(), young.clone());
+        let (task_store, task_young) = (store.clone(), young.clone());
         let task = tokio::spawn(async move {
             loop {
                 tokio::time::sleep(Duration::from_millis(1)).await;
-                let Some(registrar) = telling.registrar() else { continue };
-                if registrar.begins_walk() {
-                    let all = known.lock().clone();
-                    registrar.walked(&all, true);
+                let Some(registrar) = task_store.registrar() else { continue };
+                if registrar.begin_walk_if_due() {
+                    let all = task_young.lock().clone();
+                    registrar.on_walked(&all, true);
                 }
                 registrar.send(false);
             }
@@ -344,7 +344,7 @@ impl Owner {
     pub fn open(&self, record: SessionRecord) {
         self.young.lock().push(record.clone());
         self.table.sessions.lock().insert(record.key, record.clone());
-        self.store.registrar().expect("a member").opened(&[record]);
+        self.store.registrar().expect("a member").on_opened(&[record]);
     }
 
     /// Stops sending registrations.

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use holdfast_node::announce::flush::{self, Question};
+use holdfast_node::announce::flush::{self, FlushQuery};
 use holdfast_node::announce::machine::Stage;
 use holdfast_node::announce::view;
 use holdfast_node::peers::{SUMMARY_LIFETIME_MS, Summary};
 use holdfast_schema::cluster::{ClusterState, ControlCommand, DirectorId};
 use holdfast_schema::format::Format;
-use holdfast_state_store::liveness::{Committed, Verdict};
+use holdfast_state_store::liveness::{CommittedMember, Verdict};
 
 use super::{Effects, Process};
 use crate::director::announcer;
@@ -23,82 +23,82 @@ const ANNOUNCE_US: u64 = 20_000;
 
 impl Process {
     /// Applies the current membership. Returns whether the witnesses of a young session stored here have changed.
-    pub(super) fn join_members(&mut self, now_ms: u64) -> bool {
-        let members = self.cluster.members.values().map(|m| Committed {
+    pub(super) fn apply_membership(&mut self, now_ms: u64) -> bool {
+        let members = self.cluster.members.values().map(|m| CommittedMember {
             director: m.id,
             incarnation: m.incarnation,
             down: m.down,
         });
         self.liveness.set_members(now_ms, members);
-        self.young.membership(now_ms, &self.cluster)
+        self.young.apply_membership(now_ms, &self.cluster)
     }
 
-    pub(super) fn beat(&mut self, now_us: u64, out: &mut Effects) {
+    pub(super) fn send_heartbeats(&mut self, now_us: u64, out: &mut Effects) {
         let now_ms = now_us / 1_000;
         let others = || self.cluster.members.keys().copied().filter(|id| *id != self.me);
-        if now_us >= self.due.heartbeat_us && self.share.announced() {
+        if now_us >= self.due.heartbeat_us && self.store.is_start_recorded() {
             self.due.heartbeat_us = now_us + HEARTBEAT_US;
             self.liveness.advance(now_ms);
             self.sequence += 1;
             let (incarnation, sequence) = (self.incarnation, self.sequence);
             let views = self.liveness.views(now_ms);
-            let beat = Message::Heartbeat { incarnation, sequence, views };
-            out.messages.extend(others().map(|to| (to, beat.clone())));
+            let heartbeat = Message::Heartbeat { incarnation, sequence, views };
+            out.messages.extend(others().map(|to| (to, heartbeat.clone())));
         }
         if now_us >= self.due.summary_us {
             self.due.summary_us = now_us + SUMMARY_US;
             let (revision, hash) = (self.tables.revision, self.tables.hash);
             let summary = self.announcer.summary(self.incarnation, revision, hash);
-            let summary = Arc::new(Summary { reads: self.reads, ..summary });
+            let summary = Arc::new(Summary { reads: self.max_format, ..summary });
             out.messages.extend(others().map(|to| (to, Message::Summary(summary.clone()))));
         }
     }
 
     /// Runs the periodic duties of the control group's leader.
-    pub(super) fn judge(&mut self, now_us: u64) {
+    pub(super) fn run_leader_duties(&mut self, now_us: u64) {
         let now_ms = now_us / 1_000;
         if now_us >= self.due.planned_us {
             self.due.planned_us = now_us + PLANNED_US;
             let overdue = self.planned.overdue(&self.cluster, now_ms);
-            if self.share.leads_control() {
+            if self.store.leads_control() {
                 for id in overdue {
-                    self.share.control(now_us, ControlCommand::EndPlanned { id });
+                    self.store.submit_command(now_us, ControlCommand::EndPlanned { id });
                 }
             }
         }
-        if now_us >= self.due.format_us && self.reads > Format::FIRST {
+        if now_us >= self.due.format_us && self.max_format > Format::FIRST {
             self.due.format_us = now_us + FORMAT_US;
-            self.go_over(now_us);
+            self.raise_format(now_us);
         }
-        if !self.share.leads_control() {
+        if !self.store.leads_control() {
             return;
         }
-        for judged in self.liveness.judge(now_ms) {
+        for change in self.liveness.evaluate(now_ms) {
             let command = ControlCommand::SetDown {
-                director: judged.director,
-                incarnation: judged.incarnation,
-                down: judged.verdict == Verdict::Down,
+                director: change.director,
+                incarnation: change.incarnation,
+                down: change.verdict == Verdict::Down,
             };
-            self.share.control(now_us, command);
+            self.store.submit_command(now_us, command);
         }
     }
 
     /// Raises the cluster's format once all members have been able to read the newer one for a while.
-    fn go_over(&mut self, now_us: u64) {
-        let Process { ripening, cluster, summaries, without, me, reads, .. } = self;
+    fn raise_format(&mut self, now_us: u64) {
+        let Process { format_upgrade, cluster, summaries, without, me, max_format, .. } = self;
         let now_ms = now_us / 1_000;
-        ripening.hear(cluster, now_ms, |id| {
-            if id == *me || *without == Some(Without::Readers) {
-                return Some(*reads);
+        format_upgrade.observe(cluster, now_ms, |id| {
+            if id == *me || *without == Some(Without::FormatCheck) {
+                return Some(*max_format);
             }
             let (at_ms, summary) = summaries.get(&id)?;
             (now_ms < at_ms + SUMMARY_LIFETIME_MS).then_some(summary.reads)
         });
-        if self.share.leads_control()
-            && let Some(to) = self.ripening.due(&self.cluster, now_ms)
+        if self.store.leads_control()
+            && let Some(to) = self.format_upgrade.due(&self.cluster, now_ms)
         {
             let next_director = self.cluster.next.director;
-            self.share.control(now_us, ControlCommand::RaiseFormat { to, next_director });
+            self.store.submit_command(now_us, ControlCommand::RaiseFormat { to, next_director });
         }
     }
 
@@ -114,46 +114,46 @@ impl Process {
             let (at_ms, summary) = self.summaries.get(&id)?;
             (now_ms < at_ms + SUMMARY_LIFETIME_MS).then(|| summary.clone())
         };
-        let before = self.announcer.wish();
-        let outputs = self.announcer.turn(announcer::Around {
+        let before = self.announcer.desired_routes();
+        let outputs = self.announcer.turn(announcer::Inputs {
             now_ms,
             me: self.me,
             cluster: &self.cluster,
-            quorum: self.share.has_quorum(),
-            caught_up: self.share.caught_up(),
-            local: if behind { vec!["configuration".to_owned()] } else { Vec::new() },
+            quorum: self.store.has_quorum(),
+            caught_up: self.store.caught_up(),
+            local_reasons: if behind { vec!["configuration".to_owned()] } else { Vec::new() },
             flushed: self.flush.done(),
-            votes: self.share.votes(),
+            votes: self.store.votes(),
             counters: &counters,
             unreplicated: self.table.unreplicated(),
             summaries: &summaries,
         });
-        self.flush.want(outputs.flush);
-        let around = flush::Around {
+        self.flush.set_target(outputs.flush);
+        let context = flush::FlushInputs {
             now_ms,
             others: &others(self.me, &self.cluster),
-            flushed_here: outputs.flush.is_some_and(|id| self.has_flushed(id)),
-            applied: &self.share.applied(),
-            barrier: self.share.barrier(),
+            flushed_locally: outputs.flush.is_some_and(|id| self.has_flushed(id)),
+            applied: &self.store.applied(),
+            barrier: self.store.barrier(),
         };
-        let ask = |to, question| {
-            let message = match question {
-                Question::Flushed(planned) => Message::Flush(planned),
-                Question::Applied => Message::Applied,
+        let ask = |to, query| {
+            let message = match query {
+                FlushQuery::Flushed(planned) => Message::Flush(planned),
+                FlushQuery::Applied => Message::GetApplied,
             };
             out.messages.push((to, message));
         };
-        if self.flush.turn(&around, ask) {
-            self.share.begin_barrier();
+        if self.flush.step(&context, ask) {
+            self.store.begin_barrier();
         }
-        for ask in outputs.asks {
-            self.share.control(now_us, view::command(self.me, ask));
+        for ask in outputs.requests {
+            self.store.submit_command(now_us, view::command(self.me, ask));
         }
-        if outputs.wish != before {
+        if outputs.desired != before {
             self.changed_ms = now_ms;
-            out.wish = Some(outputs.wish);
+            out.desired_routes = Some(outputs.desired);
         }
-        let stage = self.announcer.stage().word();
+        let stage = self.announcer.stage().name();
         if stage != self.stage {
             self.stage = stage;
             out.stage = Some(stage);
@@ -161,12 +161,12 @@ impl Process {
     }
 
     /// Records that the guard has withdrawn the routes. The director returns to service like a joining one.
-    pub fn fall(&mut self, now_us: u64) {
-        self.announcer.fell(now_us / 1_000, "the guard withdrew the routes");
+    pub fn on_routes_withdrawn(&mut self, now_us: u64) {
+        self.announcer.on_withdrawn(now_us / 1_000, "the guard released the routes");
     }
 
     /// Whether the director is in service.
-    pub fn serves(&self) -> bool {
+    pub fn is_serving(&self) -> bool {
         *self.announcer.stage() == Stage::Serving
     }
 }

@@ -1,39 +1,39 @@
 //! A running daemon: the real cores, and the glue that replaces their I/O shells.
 
-mod asking;
 mod member;
+mod queries;
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use holdfast_director::core::Counters;
-use holdfast_director::session::{Former, SessionTable};
+use holdfast_director::session::{PreviousSlab, SessionTable};
 use holdfast_director::tables::{ForwardingTables, NextHop, NextHops};
+use holdfast_node::announce::desired::DesiredLevels;
 use holdfast_node::announce::flush::Flush;
-use holdfast_node::announce::wish::Wish;
-use holdfast_node::caution::confines;
 use holdfast_node::peers::Summary;
 use holdfast_node::planned::Watch;
+use holdfast_node::precautions::is_confined;
 use holdfast_node::sessions::flushes::Flushes;
 use holdfast_node::sessions::pass::{self, Pass};
 use holdfast_schema::cluster::{ClusterState, ControlCommand, DirectorId, PlannedChange};
 use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::{SessionChange, SessionSink};
-use holdfast_state_store::control::format::Ripening;
+use holdfast_state_store::control::format::FormatSwitch;
 use holdfast_state_store::liveness::{Liveness, Timing};
 use parking_lot::Mutex;
 
 use crate::director::announcer::Announcer;
-use crate::director::asking::Questions;
 use crate::director::frame::{ROUTER_MAC, backend_mac, mac};
 use crate::director::message::Message;
-use crate::director::packets::{MAX_SESSIONS, Packets, Sent};
-use crate::director::share::{Disks, Share, Which};
-use crate::director::sink::{Seen, Watched};
+use crate::director::packets::{MAX_SESSIONS, PacketOutcome, PacketPath};
+use crate::director::queries::PendingQueries;
+use crate::director::sink::{CountingSink, StoreEvents};
+use crate::director::store::{Disks, DriverKind, SimStore};
 use crate::director::young::YoungSessions;
-use crate::plan::way::name;
+use crate::plan::forwarding::canonical_ip;
 use crate::plan::{Without, cluster};
 
 /// Interval (us) between turns.
@@ -50,17 +50,17 @@ const UDP_ASK_MS: u64 = 10_000;
 
 /// How long (ms) all members must have been able to read a newer format. A tenth of the daemon's value, because a
 /// run is short.
-const RIPENS_MS: u64 = 6_000;
+const FORMAT_DELAY_MS: u64 = 6_000;
 
 /// The outputs of a process, which the world acts on.
 #[derive(Default)]
 pub struct Effects {
     /// The outcomes of packets.
-    pub sent: Vec<Sent>,
+    pub sent: Vec<PacketOutcome>,
     /// Messages to other directors.
     pub messages: Vec<(DirectorId, Message)>,
     /// The new desired routes, if they changed.
-    pub wish: Option<Wish>,
+    pub desired_routes: Option<DesiredLevels>,
     /// The new announcement stage, if it changed.
     pub stage: Option<&'static str>,
     /// Revision, health version and hash of new forwarding tables.
@@ -72,9 +72,9 @@ pub struct Effects {
     /// A planned change has ended.
     pub planned_ended: bool,
     /// The witnesses of a bucket changed while a previous witness stored young sessions.
-    pub homes_changed: bool,
+    pub witnesses_changed: bool,
     /// New write jobs for the disks.
-    pub writes: Vec<Which>,
+    pub writes: Vec<DriverKind>,
 }
 
 /// The outcome of a miss.
@@ -87,11 +87,11 @@ pub enum Miss {
     /// There was no authoritative answer.
     Unknown,
     /// There was no authoritative answer, only because a member is down.
-    SomebodyDown,
+    MemberDown,
 }
 
 /// The parameters with which a process starts.
-pub struct Birth {
+pub struct StartParams {
     /// The director's ID.
     pub me: DirectorId,
     /// The number of times that the director has started.
@@ -111,7 +111,7 @@ pub struct Birth {
     /// The shared memory of the previous process.
     pub memory: Option<OwnedFd>,
     /// The newest format that its release can read.
-    pub reads: Format,
+    pub max_format: Format,
     /// The mechanism that is disabled, if any.
     pub without: Option<Without>,
 }
@@ -138,15 +138,15 @@ pub struct Process {
     /// The session table.
     pub table: Arc<SessionTable>,
     /// Counts of rare notifications from the store.
-    pub told: Arc<Seen>,
+    pub store_events: Arc<StoreEvents>,
     /// The forwarding tables.
     pub tables: Arc<ForwardingTables>,
-    packets: Packets,
-    pass: Pass,
+    packets: PacketPath,
+    sweep_pass: Pass,
     flushes: Mutex<Flushes>,
     /// The local replicas of the store.
-    pub share: Share,
-    questions: Questions,
+    pub store: SimStore,
+    queries: PendingQueries,
     /// Registrar and witness store for young sessions.
     pub young: YoungSessions,
     /// Number of jobs in flight on each disk.
@@ -157,13 +157,13 @@ pub struct Process {
     pub announcer: Announcer,
     flush: Flush,
     planned: Watch,
-    reads: Format,
-    ripening: Ripening,
+    max_format: Format,
+    format_upgrade: FormatSwitch,
     summaries: BTreeMap<DirectorId, (u64, Arc<Summary>)>,
     cluster: Arc<ClusterState>,
     seen: Option<(u64, Vec<u64>)>,
     changed_ms: u64,
-    born_ms: u64,
+    started_ms: u64,
     last_turn_us: u64,
     due: Due,
     stage: &'static str,
@@ -171,77 +171,81 @@ pub struct Process {
 
 /// Every host is reached through the router, except backends on the directors' subnet.
 fn next_hops(me: DirectorId, cluster: &ClusterState) -> Arc<NextHops> {
-    let by = |dst_mac| Some(NextHop { src_mac: mac(me.0), dst_mac, mtu: 9_000 });
-    let all = ["0.0.0.0/0", "::/0"].map(|all| (all.parse().expect("valid prefix"), by(ROUTER_MAC)));
+    let hop_via = |dst_mac| Some(NextHop { src_mac: mac(me.0), dst_mac, mtu: 9_000 });
+    let all =
+        ["0.0.0.0/0", "::/0"].map(|all| (all.parse().expect("valid prefix"), hop_via(ROUTER_MAC)));
     let connected = cluster.members.get(&me).map_or(&[][..], |member| &member.connected);
     let backends = cluster.groups.values().flat_map(|group| &group.backends);
     let addresses = backends.map(|(_, backend)| backend.spec.address.ip());
     let near = addresses.filter(|ip| connected.iter().any(|prefix| prefix.contains(*ip)));
     let near = near.filter_map(|ip| {
-        let backend = cluster::backend_at(name(ip))?;
-        Some((Prefix::host(ip), by(backend_mac(backend))))
+        let backend = cluster::backend_at(canonical_ip(ip))?;
+        Some((Prefix::host(ip), hop_via(backend_mac(backend))))
     });
     Arc::new(NextHops::new(near.chain(all).collect()))
 }
 
 impl Process {
     /// Starts a process. `now_us` is on the machine's own clock.
-    pub fn start(birth: Birth, now_us: u64) -> Process {
-        let Birth { me, incarnation, .. } = birth;
+    pub fn start(params: StartParams, now_us: u64) -> Process {
+        let StartParams { me, incarnation, .. } = params;
         let now_ms = now_us / 1_000;
         let table = Arc::new(SessionTable::seeded(
             MAX_SESSIONS,
             MAX_SESSIONS / 4,
             me,
             incarnation,
-            birth.seed,
+            params.seed,
         ));
         table.tick(now_ms);
-        match birth.without {
-            Some(Without::Veto) => table.set_without_veto(),
-            Some(Without::Incarnations) => table.set_without_incarnations(),
-            Some(Without::Twins) => table.set_without_twins(),
-            Some(Without::Leaving) => table.set_without_leaving(),
+        match params.without {
+            Some(Without::ExpiryCancellation) => table.disable_expiry_cancellation(),
+            Some(Without::Incarnations) => table.disable_incarnation_check(),
+            Some(Without::DuplicateDetection) => table.disable_duplicate_check(),
+            Some(Without::FastLaneRemoval) => table.disable_fast_lane_removal(),
             _ => {}
         }
-        let noted = birth.disks.identity.borrow().cluster.clone();
-        let cluster = noted.expect("a member has a saved cluster state");
+        let saved = params.disks.identity.borrow().cluster.clone();
+        let cluster = saved.expect("a member has a saved cluster state");
         let tables =
             ForwardingTables::build(&cluster, me, &|_| true, next_hops(me, &cluster), None);
         tables.ports().set_incarnation(incarnation);
         let (key, shards) = tables.cluster_keys();
         table.set_cluster(key, shards);
         table.configure(tables.configured());
-        let former =
-            birth.memory.map(|memory| Former::open(memory).expect("memory has the current layout"));
+        let previous = params
+            .memory
+            .map(|memory| PreviousSlab::open(memory).expect("memory has the current layout"));
         // A director that has crashed too often starts with an empty table.
-        let taken_over = former.map_or(0, |former| table.take_over(&former, now_ms).unwrap_or(0));
-        let young = YoungSessions::new(me, incarnation, &table, &cluster, birth.without);
-        let watched = Watched::new(&table, tables.cluster_keys());
-        let seen = watched.seen.clone();
-        let sink = (Arc::new(watched) as Arc<dyn SessionSink>, young.keeper());
-        let Birth { disks, seed, unclean, without, .. } = birth;
-        let share = Share::start(me, disks, sink, seed, unclean, without, now_us);
-        let mut packets = Packets::new(&table, birth.workers, birth.seed, birth.unix_ms_at_zero);
-        packets.set_without_giving_way(without == Some(Without::GivingWay));
-        if birth.fast_lane {
-            packets.open_lane();
+        let taken_over =
+            previous.map_or(0, |previous| table.recover_from(&previous, now_ms).unwrap_or(0));
+        let young = YoungSessions::new(me, incarnation, &table, &cluster, params.without);
+        let watched = CountingSink::new(&table, tables.cluster_keys());
+        let seen = watched.events.clone();
+        let sink = (Arc::new(watched) as Arc<dyn SessionSink>, young.witness_store());
+        let StartParams { disks, seed, unclean, without, .. } = params;
+        let store = SimStore::start(me, disks, sink, seed, unclean, without, now_us);
+        let mut packets =
+            PacketPath::new(&table, params.workers, params.seed, params.unix_ms_at_zero);
+        packets.set_without_eviction(without == Some(Without::Eviction));
+        if params.fast_lane {
+            packets.enable_fast_lane();
         }
-        if matches!(birth.without, Some(Without::Numbers | Without::Leaving)) {
-            packets.lane().set_blind();
+        if matches!(params.without, Some(Without::SequenceCheck | Without::FastLaneRemoval)) {
+            packets.fast_lane().disable_sequence_check();
         }
-        packets.lane().prepare(&tables);
-        packets.lane().follow(&tables);
+        packets.fast_lane().prepare(&tables);
+        packets.fast_lane().activate(&tables);
         let mut process = Process {
             me,
             incarnation,
-            without: birth.without,
+            without: params.without,
             taken_over,
-            pass: Pass::new(&table),
+            sweep_pass: Pass::new(&table),
             flushes: Mutex::default(),
             packets,
-            share,
-            questions: Questions::default(),
+            store,
+            queries: PendingQueries::default(),
             young,
             writing: [0; 2],
             liveness: Liveness::new(me, Timing::default(), now_ms),
@@ -249,27 +253,27 @@ impl Process {
             announcer: Announcer::new(now_ms),
             flush: Flush::default(),
             planned: Watch::default(),
-            reads: birth.reads,
-            ripening: Ripening::within(RIPENS_MS),
+            max_format: params.max_format,
+            format_upgrade: FormatSwitch::with_delay(FORMAT_DELAY_MS),
             summaries: BTreeMap::new(),
             seen: None,
             changed_ms: now_ms,
-            born_ms: now_ms,
+            started_ms: now_ms,
             last_turn_us: now_us,
             due: Due::default(),
             stage: "down",
             tables: Arc::new(tables),
             cluster,
             table,
-            told: seen,
+            store_events: seen,
         };
-        process.join_members(now_ms);
+        process.apply_membership(now_ms);
         process
     }
 
     /// Receives a frame, which is forwarded at once or queued. Returns false if the receive queue is full.
-    pub fn arrive(&mut self, now_us: u64, frame: Vec<u8>, out: &mut Effects) -> bool {
-        self.packets.arrive(now_us / 1_000, frame, |sent| out.sent.push(sent))
+    pub fn receive(&mut self, now_us: u64, frame: Vec<u8>, out: &mut Effects) -> bool {
+        self.packets.receive(now_us / 1_000, frame, |sent| out.sent.push(sent))
     }
 
     /// Lets the workers process their receive queues.
@@ -283,89 +287,95 @@ impl Process {
 
     fn take_opened(&mut self, now_us: u64) {
         let Process { packets, young, .. } = self;
-        packets.opened(|slot| young.opened(now_us / 1_000, slot));
+        packets.drain_opened(|slot| young.register_opened(now_us / 1_000, slot));
     }
 
     fn poll(&mut self, now_us: u64, out: &mut Effects) {
-        let mut asked = Vec::new();
+        let mut due_queries = Vec::new();
         self.packets.turn(
             &self.tables,
             now_us * 1_000,
             |sent| out.sent.push(sent),
-            |worker, question| asked.push((worker, question)),
+            |worker, query| due_queries.push((worker, query)),
         );
-        for (worker, question) in asked {
-            let question = self.as_sent(question);
-            let whom = self.whom(now_us / 1_000, &question);
-            self.questions.ask(now_us, self.me, worker, question, whom);
+        for (worker, query) in due_queries {
+            let query = self.outgoing_query(query);
+            let recipients = self.recipients(now_us / 1_000, &query);
+            self.queries.start(now_us, self.me, worker, query, recipients);
         }
-        self.go_on_asking(now_us, out);
+        self.poll_queries(now_us, out);
     }
 
-    /// The delay (us) until the next turn, at most `most_us`.
-    pub fn next_in_us(&self, now_us: u64, most_us: u64) -> u64 {
-        let store = self.share.next_us().saturating_sub(now_us).max(BUSY_US / 4);
-        let asking = self.questions.wake_us().map(|at| at.saturating_sub(now_us).max(100));
+    /// The delay (us) until the next turn, at most `max_us`.
+    pub fn next_in_us(&self, now_us: u64, max_us: u64) -> u64 {
+        let store = self.store.next_us().saturating_sub(now_us).max(BUSY_US / 4);
+        let query_us = self.queries.wake_us().map(|at| at.saturating_sub(now_us).max(100));
         let parked = (self.packets.parked() > 0).then_some(BUSY_US);
-        let young = self.young.waits().then_some(2 * BUSY_US);
-        [asking, parked, young].into_iter().flatten().fold(most_us.min(store), u64::min)
+        let young = self.young.has_pending().then_some(2 * BUSY_US);
+        [query_us, parked, young].into_iter().flatten().fold(max_us.min(store), u64::min)
     }
 
     /// Handles a message from another director.
-    pub fn hear(&mut self, now_us: u64, from: DirectorId, message: Message, out: &mut Effects) {
+    pub fn handle_message(
+        &mut self,
+        now_us: u64,
+        from: DirectorId,
+        message: Message,
+        out: &mut Effects,
+    ) {
         let now_ms = now_us / 1_000;
         match message {
             Message::Heartbeat { incarnation, sequence, views } => {
-                self.liveness.heard(now_ms, from, incarnation, sequence, &views);
+                self.liveness.on_heartbeat(now_ms, from, incarnation, sequence, &views);
             }
-            Message::Ask { id, key, tag } => self.asked(now_us, from, id, (key, tag), out),
+            Message::Query { id, key, tag } => self.handle_query(now_us, from, id, (key, tag), out),
             Message::Answer { id, answer } => {
-                self.questions.answer(now_us, from, id, answer);
-                self.go_on_asking(now_us, out);
+                self.queries.answer(now_us, from, id, answer);
+                self.poll_queries(now_us, out);
             }
             Message::Register(batch) => {
-                self.young.register(now_ms, from, batch, &mut out.messages);
+                self.young.handle_register(now_ms, from, batch, &mut out.messages);
             }
-            Message::Registration(answer) => self.young.answered(now_ms, from, &answer),
-            Message::Store(mail) => self.share.hear(now_us, from, mail),
+            Message::Registration(answer) => self.young.handle_reply(now_ms, from, &answer),
+            Message::Store(mail) => self.store.handle_message(now_us, from, mail),
             Message::Flush(planned) => {
                 let done = self.has_flushed(planned);
                 out.messages.push((from, Message::Flushed(planned, done)));
             }
-            Message::Flushed(planned, yes) => self.flush.flushed(from, planned, yes),
-            Message::Applied => {
-                out.messages.push((from, Message::AppliedTo(self.share.applied())));
+            Message::Flushed(planned, flushed) => self.flush.flushed(from, planned, flushed),
+            Message::GetApplied => {
+                out.messages.push((from, Message::AppliedIndexes(self.store.applied())));
             }
-            Message::AppliedTo(applied) => self.flush.applied(from, &applied),
+            Message::AppliedIndexes(applied) => self.flush.applied(from, &applied),
             Message::Summary(summary) => drop(self.summaries.insert(from, (now_ms, summary))),
         }
-        self.hand_out(now_us, out);
+        self.collect_outputs(now_us, out);
     }
 
     /// Completes the next job of a disk.
-    pub fn written(&mut self, now_us: u64, which: Which, out: &mut Effects) {
-        let writing = &mut self.writing[which as usize];
+    pub fn complete_write(&mut self, now_us: u64, kind: DriverKind, out: &mut Effects) {
+        let writing = &mut self.writing[kind as usize];
         *writing = writing.saturating_sub(1);
-        self.share.written(which, now_us);
-        self.hand_out(now_us, out);
+        self.store.complete_write(kind, now_us);
+        self.collect_outputs(now_us, out);
     }
 
     /// Collects the store's outgoing messages and disk writes.
-    fn hand_out(&mut self, now_us: u64, out: &mut Effects) {
-        self.tell_confirmed(now_us, out);
-        self.share.post(now_us, &mut out.messages);
-        for which in [Which::Control, Which::Sessions] {
-            let outstanding = self.share.outstanding(which);
-            let writing = &mut self.writing[which as usize];
+    fn collect_outputs(&mut self, now_us: u64, out: &mut Effects) {
+        self.answer_confirmed(now_us, out);
+        self.store.drain_outbox(now_us, &mut out.messages);
+        for kind in [DriverKind::Control, DriverKind::Sessions] {
+            let outstanding = self.store.outstanding(kind);
+            let writing = &mut self.writing[kind as usize];
             for _ in *writing..outstanding {
-                out.writes.push(which);
+                out.writes.push(kind);
             }
             *writing = outstanding.max(*writing);
         }
     }
 
     /// Milliseconds since the last change that moved flows or owners.
-    fn calm_for_ms(&self, now_ms: u64) -> u64 {
+    fn stable_for_ms(&self, now_ms: u64) -> u64 {
         match self.cluster.change_planned() {
             true => 0,
             false => now_ms.saturating_sub(self.changed_ms),
@@ -378,45 +388,45 @@ impl Process {
         if now_us.saturating_sub(self.last_turn_us) > STALL_US {
             out.stalled = true;
             self.packets.discard();
-            self.announcer.fell(now_ms, "stalled");
-            out.wish = Some(Wish::default());
+            self.announcer.on_withdrawn(now_ms, "stalled");
+            out.desired_routes = Some(DesiredLevels::default());
         }
         self.last_turn_us = now_us;
         self.poll(now_us, out);
-        self.share.turn(now_us, &mut out.messages);
+        self.store.turn(now_us, &mut out.messages);
         self.young.turn(now_ms, &mut out.messages);
         if now_us >= self.due.sweep_us {
             self.due.sweep_us = now_us + TURN_US;
-            self.follow(now_us, out);
-            self.beat(now_us, out);
+            self.apply_cluster_state(now_us, out);
+            self.send_heartbeats(now_us, out);
             self.sweep(now_us, out);
-            self.judge(now_us);
+            self.run_leader_duties(now_us);
             self.announce(now_us, out);
         }
-        self.hand_out(now_us, out);
+        self.collect_outputs(now_us, out);
     }
 
     /// Applies the latest cluster state.
-    fn follow(&mut self, now_us: u64, out: &mut Effects) {
+    fn apply_cluster_state(&mut self, now_us: u64, out: &mut Effects) {
         let now_ms = now_us / 1_000;
-        let cluster = self.share.cluster().clone();
+        let cluster = self.store.cluster().clone();
         let seen = (cluster.membership_epoch, cluster.planned.iter().map(|p| p.id).collect());
         if self.seen.as_ref() != Some(&seen) {
             self.changed_ms = now_ms;
             self.seen = Some(seen);
         }
-        self.packets.set_udp_ask(self.calm_for_ms(now_ms) < UDP_ASK_MS);
-        let up_ms = now_ms - self.born_ms;
-        let confined = confines(&cluster, self.me, self.incarnation, up_ms);
+        self.packets.set_udp_ask(self.stable_for_ms(now_ms) < UDP_ASK_MS);
+        let up_ms = now_ms - self.started_ms;
+        let confined = is_confined(&cluster, self.me, self.incarnation, up_ms);
         self.tables.ports().set_confined(confined);
         self.table.set_confined(confined);
         if Arc::ptr_eq(&cluster, &self.cluster) {
             return;
         }
-        let over = |p: &PlannedChange| !cluster.planned.iter().any(|now| now.id == p.id);
-        out.planned_ended = self.cluster.planned.iter().any(over);
+        let has_ended = |p: &PlannedChange| !cluster.planned.iter().any(|now| now.id == p.id);
+        out.planned_ended = self.cluster.planned.iter().any(has_ended);
         self.cluster = cluster;
-        out.homes_changed = self.join_members(now_ms);
+        out.witnesses_changed = self.apply_membership(now_ms);
         let tables = ForwardingTables::build(
             &self.cluster,
             self.me,
@@ -425,8 +435,8 @@ impl Process {
             Some(&self.tables),
         );
         out.tables = Some((tables.revision, tables.health_version, tables.hash));
-        self.packets.lane().prepare(&tables);
-        self.packets.lane().follow(&tables);
+        self.packets.fast_lane().prepare(&tables);
+        self.packets.fast_lane().activate(&tables);
         self.tables = Arc::new(tables);
         self.table.configure(self.tables.configured());
     }
@@ -436,31 +446,32 @@ impl Process {
     }
 
     fn sweep(&mut self, now_us: u64, out: &mut Effects) {
-        let Process { share, without, young, cluster, .. } = self;
-        let silent = *without == Some(Without::Replication);
+        let Process { store, without, young, cluster, .. } = self;
+        let skip_proposals = *without == Some(Without::Replication);
         for orphan in young.orphans(now_us / 1_000) {
             let shard = cluster.shards.shard(orphan.bucket(&cluster.bucket_key));
             // If the store has no room, the orphans are returned again later.
-            let _ = silent || share.propose(now_us, shard, vec![SessionChange::Create(orphan)]);
+            let _ =
+                skip_proposals || store.propose(now_us, shard, vec![SessionChange::Create(orphan)]);
         }
-        let leads = share.shards_led();
-        let around = pass::Around {
+        let leads = store.shards_led();
+        let context = pass::StepInputs {
             now_ms: now_us / 1_000,
             interval_ms: TURN_US / 1_000,
             cluster,
             tables: &self.tables,
-            quorum: share.shards_with_quorum(),
+            quorum: store.shards_with_quorum(),
             leads: &leads,
             flush: cluster.change_planned() && *without != Some(Without::Flush),
             flushes: &self.flushes,
         };
-        let wanted = self.pass.step(&self.table, &around, |shard, changes| {
-            silent || share.propose(now_us, shard, changes.to_vec())
+        let requests = self.sweep_pass.step(&self.table, &context, |shard, changes| {
+            skip_proposals || store.propose(now_us, shard, changes.to_vec())
         });
-        if wanted.all {
-            share.tell_all(now_us);
+        if requests.resync {
+            store.resync_all(now_us);
         }
-        for probe in wanted.probes {
+        for probe in requests.probes {
             let sent = |sent| out.sent.push(sent);
             self.packets.probe(&self.tables, now_us * 1_000, &probe, sent);
         }
@@ -477,29 +488,29 @@ impl Process {
     }
 
     /// The session state that remains in this process, as counts with names.
-    pub fn remains(&self, now_ms: u64) -> Vec<(u64, &'static str)> {
+    pub fn remaining_state(&self, now_ms: u64) -> Vec<(u64, &'static str)> {
         let stats = self.table.stats();
-        let (changes, confirming) = self.share.waiting();
-        let mut remains = vec![
+        let (changes, confirming) = self.store.waiting();
+        let mut remaining_state = vec![
             (u64::from(stats.sessions), "sessions"),
             (u64::from(stats.half_open), "half-open sessions"),
             (stats.unreplicated, "unreplicated sessions"),
             (u64::from(self.parked()), "waiting packets"),
-            (self.questions.pending() as u64, "pending queries"),
+            (self.queries.pending() as u64, "pending queries"),
             (confirming, "queries that wait for a quorum"),
-            (self.share.sessions(), "sessions in the store"),
+            (self.store.sessions(), "sessions in the store"),
             (changes, "changes that wait for the store"),
-            (u64::from(self.pass.behind()), "sweep steps that wait for room in the store"),
-            (self.young.kept(now_ms), "witness entries"),
+            (u64::from(self.sweep_pass.behind()), "sweep steps that wait for room in the store"),
+            (self.young.stored(now_ms), "witness entries"),
             (self.young.queued(), "pending registrations"),
         ];
-        remains.retain(|(count, _)| *count > 0);
-        if remains.is_empty() {
+        remaining_state.retain(|(count, _)| *count > 0);
+        if remaining_state.is_empty() {
             // These take longer to count, and are never zero while sessions exist.
-            remains.extend(self.table.leftovers().named());
-            remains.retain(|(count, _)| *count > 0);
+            remaining_state.extend(self.table.held_resources().named());
+            remaining_state.retain(|(count, _)| *count > 0);
         }
-        remains
+        remaining_state
     }
 
     /// Updates the wall clock.
@@ -508,8 +519,8 @@ impl Process {
     }
 
     /// Submits an operator's command through this director.
-    pub fn operate(&mut self, now_us: u64, command: ControlCommand) {
-        self.share.control(now_us, command);
+    pub fn submit_command(&mut self, now_us: u64, command: ControlCommand) {
+        self.store.submit_command(now_us, command);
     }
 
     /// The cluster state that this process uses.

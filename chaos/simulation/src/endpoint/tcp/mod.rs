@@ -25,7 +25,7 @@ pub struct TcpConfig {
     /// First retransmission of a SYN or SYN-ACK.
     pub retransmit_syn_us: u64,
     /// Longest interval between retransmissions.
-    pub retransmit_most_us: u64,
+    pub retransmit_max_us: u64,
     /// How long a connection attempt goes on without an answer.
     pub give_up_syn_us: u64,
     /// How long unacknowledged data is retransmitted.
@@ -45,7 +45,7 @@ impl Default for TcpConfig {
             window: 65_535,
             retransmit_us: 200_000,
             retransmit_syn_us: 1_000_000,
-            retransmit_most_us: 60_000_000,
+            retransmit_max_us: 60_000_000,
             give_up_syn_us: 60_000_000,
             give_up_us: 120_000_000,
             time_wait_us: 60_000_000,
@@ -169,7 +169,7 @@ impl Tcp {
             recover: 0,
             timer: Retransmission::new(
                 config.retransmit_syn_us,
-                config.retransmit_most_us,
+                config.retransmit_max_us,
                 config.give_up_syn_us,
             ),
             peer_isn: 0,
@@ -367,10 +367,10 @@ impl Tcp {
         }
         match self.timer.expire(now_us) {
             Expiry::NotDue => {}
-            Expiry::Again => {
+            Expiry::Retransmit => {
                 self.recover = self.unsent;
                 self.duplicate_acks = 0;
-                self.send_again(out);
+                self.retransmit(out);
             }
             Expiry::GiveUp => {
                 self.signals.push_back(Signal::TimedOut(self.state));
@@ -386,7 +386,7 @@ impl Tcp {
     }
 
     /// Retransmits the first unacknowledged segment.
-    fn send_again(&mut self, out: &mut Vec<Vec<u8>>) {
+    fn retransmit(&mut self, out: &mut Vec<Vec<u8>>) {
         if matches!(self.state, State::SynSent | State::SynReceived) {
             self.send_syn(out);
             return;

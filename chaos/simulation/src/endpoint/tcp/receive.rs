@@ -19,8 +19,8 @@ impl Tcp {
     #[must_use]
     pub fn reopens(&self, syn: &Segment<'_>) -> bool {
         let opens = Flags(syn.flags.0 & 0x17) == Flags::SYN;
-        let behind = self.peer_position(syn.seq) - self.received.next();
-        self.state == State::TimeWait && opens && behind >= 0
+        let distance = self.peer_position(syn.seq) - self.received.next();
+        self.state == State::TimeWait && opens && distance >= 0
     }
 
     pub(super) fn learn_syn(&mut self, syn: &Segment<'_>) {
@@ -35,7 +35,7 @@ impl Tcp {
         let flags = segment.flags;
         let acks_syn = flags.has(Flags::ACK) && segment.ack == self.seq(1);
         if flags.has(Flags::ACK) && !acks_syn {
-            out.extend(segment.refusal().map(|reset| reset.encode(&[])));
+            out.extend(segment.reset_reply().map(|reset| reset.encode(&[])));
         } else if flags.has(Flags::RST) {
             // A reset that does not acknowledge the SYN could be forged.
             if acks_syn {
@@ -55,7 +55,7 @@ impl Tcp {
         self.state = if self.fin.is_some() { State::FinWait1 } else { State::Established };
         self.timer = crate::endpoint::timers::Retransmission::new(
             self.config.retransmit_us,
-            self.config.retransmit_most_us,
+            self.config.retransmit_max_us,
             self.config.give_up_us,
         );
         self.timer.progress(now_us, self.unsent > self.unacked);
@@ -120,17 +120,17 @@ impl Tcp {
             }
             return;
         }
-        if !flags.has(Flags::ACK) || !self.take_ack(now_us, segment, out) {
+        if !flags.has(Flags::ACK) || !self.process_ack(now_us, segment, out) {
             return;
         }
         if matches!(self.state, State::TimeWait | State::Closed) {
             return;
         }
-        self.take_data(now_us, at, segment);
+        self.process_data(now_us, at, segment);
     }
 
     /// Processes the acknowledgement number. Returns false if the segment must be dropped.
-    fn take_ack(&mut self, now_us: u64, segment: &Segment<'_>, out: &mut Vec<Vec<u8>>) -> bool {
+    fn process_ack(&mut self, now_us: u64, segment: &Segment<'_>, out: &mut Vec<Vec<u8>>) -> bool {
         let acked = self.position(segment.ack);
         if self.state == State::SynReceived {
             self.unacked = 1;
@@ -149,29 +149,29 @@ impl Tcp {
             self.duplicate_acks = 0;
             self.timer.progress(now_us, self.unsent > self.unacked);
             if self.unacked < self.recover {
-                self.send_again(out);
+                self.retransmit(out);
             }
             if self.fin.is_some_and(|fin| acked > fin) {
-                self.own_end_acknowledged(now_us);
+                self.on_fin_acknowledged(now_us);
             }
         } else if acked == self.unacked && self.unsent > self.unacked && segment.is_empty() {
             self.duplicate_acks += 1;
             if self.duplicate_acks == 3 && self.unacked >= self.recover {
                 self.recover = self.unsent;
-                self.send_again(out);
+                self.retransmit(out);
             }
         }
         true
     }
 
-    fn take_data(&mut self, now_us: u64, at: i64, segment: &Segment<'_>) {
+    fn process_data(&mut self, now_us: u64, at: i64, segment: &Segment<'_>) {
         let fin = segment.flags.has(Flags::FIN);
         if segment.payload.is_empty() && !fin {
             return;
         }
         let finished = self.received.finished();
         let limit = self.received.next() + i64::from(self.config.window);
-        self.received.take(at, segment.payload, fin, limit);
+        self.received.insert(at, segment.payload, fin, limit);
         self.ack_due = true;
         if self.received.finished() && !finished {
             self.signals.push_back(Signal::PeerClosed);
@@ -184,7 +184,7 @@ impl Tcp {
         }
     }
 
-    fn own_end_acknowledged(&mut self, now_us: u64) {
+    fn on_fin_acknowledged(&mut self, now_us: u64) {
         match self.state {
             State::FinWait1 => self.state = State::FinWait2,
             State::Closing => self.begin_time_wait(now_us),
@@ -206,19 +206,19 @@ impl Tcp {
     }
 
     /// Ends the connection for good.
-    fn end(&mut self, why: Signal) {
+    fn end(&mut self, reason: Signal) {
         self.state = State::Closed;
         self.timer.progress(0, false);
         self.time_wait_until_us = None;
-        self.signals.push_back(why);
+        self.signals.push_back(reason);
     }
 
     /// Sends an acknowledgement with the exact numbers, unless one was sent a moment ago.
     fn challenge(&mut self, now_us: u64, out: &mut Vec<Vec<u8>>) {
-        let free = self
+        let allowed = self
             .last_challenge_us
             .is_none_or(|at| now_us.saturating_sub(at) >= self.config.challenge_us);
-        if free {
+        if allowed {
             self.last_challenge_us = Some(now_us);
             self.send_ack(out);
         }
@@ -236,6 +236,6 @@ impl Tcp {
     }
 }
 
-fn nearest(position: i64, its_seq: u32, seq: u32) -> i64 {
-    position + i64::from(seq.wrapping_sub(its_seq) as i32)
+fn nearest(position: i64, position_seq: u32, seq: u32) -> i64 {
+    position + i64::from(seq.wrapping_sub(position_seq) as i32)
 }

@@ -1,7 +1,7 @@
 //! On a lossy network, all data arrives, every connection ends, and no false fault is reported.
 
 use super::*;
-use crate::endpoint::{Setting, Target, Transport};
+use crate::endpoint::{PlanParams, Target, Transport};
 
 fn target(address: &str, port: u16, transport: Transport) -> Target {
     let address = std::net::SocketAddr::new(address.parse().unwrap(), port);
@@ -16,8 +16,8 @@ fn world(seed: u64) -> (Network, Vec<u16>) {
         true => ("2001:db8::10", "2001:db8:1::1", "2001:db8:1::2"),
         false => (CLIENT, BACKEND, "198.51.100.2"),
     };
-    let mut network = Network::bad(seed);
-    let setting = Setting {
+    let mut network = Network::lossy(seed);
+    let setting = PlanParams {
         address: client.parse().unwrap(),
         targets: vec![
             target(first, 80, Transport::Tcp),
@@ -27,8 +27,8 @@ fn world(seed: u64) -> (Network, Vec<u16>) {
         connections: 12,
         first_id: seed << 16,
         begin_us: (0, 3_000_000),
-        tcp: TcpConfig { retransmit_most_us: 5_000_000, ..TcpConfig::default() },
-        patience_us: 300_000_000,
+        tcp: TcpConfig { retransmit_max_us: 5_000_000, ..TcpConfig::default() },
+        stall_timeout_us: 300_000_000,
     };
     let plan = ClientPlan::draw(&setting, seed);
     let ports = plan.connections.iter().filter_map(|plan| {
@@ -36,21 +36,21 @@ fn world(seed: u64) -> (Network, Vec<u16>) {
         let gives_up = ending.client_resets() || ending == Ending::Vanish;
         gives_up.then_some(plan.dialogue.client.port())
     });
-    let give_up = ports.collect();
+    let abandoned = ports.collect();
     network.add_client(plan, seed);
     for (identity, address) in [(1, first), (2, second)] {
         network.add_backend(backend_config(identity, address), seed);
     }
-    (network, give_up)
+    (network, abandoned)
 }
 
 #[test]
 fn all_data_arrive_and_every_connection_ends() {
-    let mut marks: BTreeMap<String, u64> = BTreeMap::new();
+    let mut counts: BTreeMap<String, u64> = BTreeMap::new();
     for seed in 0..200 {
-        let (mut network, give_up) = world(seed);
+        let (mut network, abandoned) = world(seed);
         network.run(HOUR_US);
-        assert_eq!(network.faults(), [""; 0], "seed {seed}:\n{}", network.story());
+        assert_eq!(network.faults(), [""; 0], "seed {seed}:\n{}", network.trace());
         let mut closed = 0;
         for host in network.hosts.values() {
             let (summary, open) = match host {
@@ -58,7 +58,7 @@ fn all_data_arrive_and_every_connection_ends() {
                 Host::Backend(backend) => (backend.summary(), backend.open()),
             };
             assert_eq!(summary.opened, summary.ended() + open.len() as u64, "seed {seed}");
-            assert!(open.iter().all(|open| give_up.contains(&open.remote.port())), "{open:?}");
+            assert!(open.iter().all(|open| abandoned.contains(&open.remote.port())), "{open:?}");
             assert_eq!(summary.reset + summary.timed_out + summary.forgotten, 0);
             if matches!(host, Host::Client(_)) {
                 assert_eq!((summary.opened, open.len()), (12, 0), "seed {seed}");
@@ -72,7 +72,7 @@ fn all_data_arrive_and_every_connection_ends() {
         for event in network.events.iter().filter(|event| event.local.ip() == clients) {
             let name = format!("{:?}", event.kind);
             let name = name.split([' ', '(']).next().unwrap_or("").to_owned();
-            *marks.entry(name).or_default() += 1;
+            *counts.entry(name).or_default() += 1;
             let Some(id) = event.connection else { continue };
             match event.kind {
                 EventKind::Delivered { number, .. } => {
@@ -92,7 +92,7 @@ fn all_data_arrive_and_every_connection_ends() {
             if event.local.ip() != clients {
                 let name = format!("backend {:?}", event.kind);
                 let name = name.split(['{', '(']).next().unwrap_or("").trim().to_owned();
-                *marks.entry(name).or_default() += 1;
+                *counts.entry(name).or_default() += 1;
             }
         }
     }
@@ -111,33 +111,33 @@ fn all_data_arrive_and_every_connection_ends() {
         "backend Late",
         "backend SynOnLiving",
     ] {
-        assert!(marks.contains_key(name), "{name} never happened: {marks:#?}");
+        assert!(counts.contains_key(name), "{name} never happened: {counts:#?}");
     }
 }
 
 #[test]
 fn same_seed_gives_same_events() {
     for seed in [3, 4] {
-        let stories = [(); 2].map(|()| {
+        let traces = [(); 2].map(|()| {
             let (mut network, _) = world(seed);
             network.run(HOUR_US);
-            network.story()
+            network.trace()
         });
-        assert_eq!(stories[0], stories[1]);
+        assert_eq!(traces[0], traces[1]);
     }
 }
 
 #[test]
 fn leaving_client_finishes_open_connections() {
-    let (mut network, give_up) = world(6);
+    let (mut network, abandoned) = world(6);
     network.run(2_000_000);
     let now_us = network.now_us;
-    network.client(CLIENT).leave(now_us);
+    network.client(CLIENT).finish(now_us);
     network.run(HOUR_US);
-    assert_eq!(network.faults(), [""; 0], "{}", network.story());
+    assert_eq!(network.faults(), [""; 0], "{}", network.trace());
     let summary = network.client(CLIENT).summary();
     assert!(summary.opened > 3 && summary.opened == summary.ended(), "{summary:?}");
     assert!(network.client(CLIENT).open().is_empty());
     let open = network.backend(BACKEND).open();
-    assert!(open.iter().all(|open| give_up.contains(&open.remote.port())), "{open:?}");
+    assert!(open.iter().all(|open| abandoned.contains(&open.remote.port())), "{open:?}");
 }

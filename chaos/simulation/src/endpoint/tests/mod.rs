@@ -1,10 +1,10 @@
 //! Hosts on a bad network.
 
+mod detection;
 mod encoding;
 mod hostile;
 mod lossy;
 mod nat;
-mod noticing;
 mod segments;
 
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ struct Network {
     count: u64,
     rng: Rng,
     loss: u64,
-    doubles: u64,
+    duplication: u64,
     delay_us: (u64, u64),
     packets: BTreeMap<(u64, u64), Vec<u8>>,
     hosts: BTreeMap<IpAddr, Host>,
@@ -46,7 +46,7 @@ impl Network {
             count: 0,
             rng: Rng::new(seed, "network"),
             loss: 0,
-            doubles: 0,
+            duplication: 0,
             delay_us: (100, 100),
             packets: BTreeMap::new(),
             hosts: BTreeMap::new(),
@@ -56,11 +56,11 @@ impl Network {
     }
 
     /// A network with random delays and random rates (per thousand packets) of loss and duplication.
-    fn bad(seed: u64) -> Network {
+    fn lossy(seed: u64) -> Network {
         let mut rng = Rng::new(seed, "badness");
         let mut network = Network::new(seed);
         network.loss = rng.below(150);
-        network.doubles = rng.below(100);
+        network.duplication = rng.below(100);
         network.delay_us = (rng.between(10, 500), rng.between(500, 60_000));
         network
     }
@@ -93,7 +93,7 @@ impl Network {
                 if self.rng.chance(self.loss, 1_000) {
                     continue;
                 }
-                let copies = if self.rng.chance(self.doubles, 1_000) { 2 } else { 1 };
+                let copies = if self.rng.chance(self.duplication, 1_000) { 2 } else { 1 };
                 for _ in 0..copies {
                     let delay_us = self.rng.between(self.delay_us.0, self.delay_us.1);
                     self.count += 1;
@@ -145,12 +145,12 @@ impl Network {
         faults.map(|event| event.to_string()).collect()
     }
 
-    fn has(&self, is: impl Fn(&EventKind) -> bool) -> bool {
-        self.events.iter().any(|event| is(&event.kind))
+    fn has(&self, predicate: impl Fn(&EventKind) -> bool) -> bool {
+        self.events.iter().any(|event| predicate(&event.kind))
     }
 
     /// All events as text, for assertion messages.
-    fn story(&self) -> String {
+    fn trace(&self) -> String {
         self.events.iter().map(|event| format!("{event}\n")).collect()
     }
 }
@@ -196,7 +196,7 @@ fn client_plan(connections: Vec<ConnectionPlan>) -> ClientPlan {
         address: CLIENT.parse().unwrap(),
         connections,
         tcp: TcpConfig::default(),
-        patience_us: 200_000_000,
+        stall_timeout_us: 200_000_000,
     }
 }
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use super::*;
 use crate::endpoint::segment::{Flags, Segment};
-use crate::endpoint::{Setting, Target, Transport, datagram::Datagram, packet};
+use crate::endpoint::{PlanParams, Target, Transport, datagram::Datagram, packet};
 
 const VIP: &str = "203.0.113.1";
 const LIP: &str = "10.0.0.1";
@@ -12,16 +12,16 @@ const BACKENDS: [&str; 2] = ["198.51.100.1", "198.51.100.2"];
 
 /// How the translator passes on the client's address.
 #[derive(Clone, Copy, PartialEq)]
-enum Tells {
+enum AddressMode {
     Nothing,
     Address,
     WrongAddress,
-    /// Like [`Tells::Address`], but does not reduce the MSS to make room for the option.
-    LeavesSize,
+    /// Like [`AddressMode::Address`], but does not reduce the MSS to make room for the option.
+    AddressWithoutMssClamp,
 }
 
 /// Full NAT. The local port is the client's port, so replies can be translated without a table.
-fn translate(tells: Tells) -> OnPath {
+fn translate(mode: AddressMode) -> OnPath {
     let (vip, lip): (IpAddr, IpAddr) = (VIP.parse().unwrap(), LIP.parse().unwrap());
     let map = move |src: SocketAddr, dst: SocketAddr| {
         if dst.ip() == vip {
@@ -41,17 +41,18 @@ fn translate(tells: Tells) -> OnPath {
         }
         let mut segment = Segment::parse(&ip).unwrap();
         let (src, dst) = map(segment.src, segment.dst);
-        if tells != Tells::Nothing {
+        if mode != AddressMode::Nothing {
             segment.toa = None; // remove the client's forged option
         }
-        if tells != Tells::Nothing && segment.dst.ip() == vip && !segment.flags.has(Flags::SYN) {
-            let mut told = segment.src;
-            if tells == Tells::WrongAddress {
-                told.set_port(told.port() + 1);
+        if mode != AddressMode::Nothing && segment.dst.ip() == vip && !segment.flags.has(Flags::SYN)
+        {
+            let mut reported = segment.src;
+            if mode == AddressMode::WrongAddress {
+                reported.set_port(reported.port() + 1);
             }
-            segment.toa = Some(told);
+            segment.toa = Some(reported);
         }
-        if tells != Tells::LeavesSize {
+        if mode != AddressMode::AddressWithoutMssClamp {
             segment.mss = segment.mss.map(|mss| mss - 8);
         }
         (segment.src, segment.dst) = (src, dst);
@@ -59,38 +60,38 @@ fn translate(tells: Tells) -> OnPath {
     })
 }
 
-fn world(seed: u64, tells: Tells, expects_address: bool) -> Network {
+fn world(seed: u64, mode: AddressMode, expects_address: bool) -> Network {
     let target = |port, transport| Target {
         address: SocketAddr::new(VIP.parse().unwrap(), port),
         transport,
         idle_timeout_us: 2_000_000,
     };
-    let setting = Setting {
+    let setting = PlanParams {
         address: CLIENT.parse().unwrap(),
         targets: vec![target(80, Transport::Tcp), target(53, Transport::Udp)],
         connections: 20,
         first_id: 100,
         begin_us: (0, 1_000_000),
-        tcp: TcpConfig { retransmit_most_us: 5_000_000, ..TcpConfig::default() },
-        patience_us: 300_000_000,
+        tcp: TcpConfig { retransmit_max_us: 5_000_000, ..TcpConfig::default() },
+        stall_timeout_us: 300_000_000,
     };
-    let mut network = Network::bad(seed);
+    let mut network = Network::lossy(seed);
     network.add_client(ClientPlan::draw(&setting, seed), seed);
     for (identity, address) in (1..).zip(BACKENDS) {
         let config = BackendConfig { expects_address, ..backend_config(identity, address) };
         network.add_backend(config, seed);
     }
-    network.on_path = translate(tells);
+    network.on_path = translate(mode);
     network
 }
 
 #[test]
 fn full_nat_causes_no_faults() {
     for seed in 0..40 {
-        for (tells, expects) in [(Tells::Nothing, false), (Tells::Address, true)] {
-            let mut network = world(seed, tells, expects);
+        for (mode, expects) in [(AddressMode::Nothing, false), (AddressMode::Address, true)] {
+            let mut network = world(seed, mode, expects);
             network.run(HOUR_US);
-            assert_eq!(network.faults(), [""; 0], "seed {seed}:\n{}", network.story());
+            assert_eq!(network.faults(), [""; 0], "seed {seed}:\n{}", network.trace());
             assert_eq!(network.client(CLIENT).open(), []);
         }
     }
@@ -100,15 +101,15 @@ fn full_nat_causes_no_faults() {
 fn missing_wrong_and_forged_addresses_are_noticed() {
     let missing = |kind: &EventKind| *kind == EventKind::AddressMissing;
     let wrong = |kind: &EventKind| matches!(kind, EventKind::AddressWrong { .. });
-    let mut network = world(1, Tells::Nothing, true);
+    let mut network = world(1, AddressMode::Nothing, true);
     network.run(HOUR_US);
-    assert!(network.has(missing), "{}", network.story());
-    let mut network = world(1, Tells::WrongAddress, true);
+    assert!(network.has(missing), "{}", network.trace());
+    let mut network = world(1, AddressMode::WrongAddress, true);
     network.run(HOUR_US);
-    assert!(network.has(wrong) && !network.has(missing), "{}", network.story());
+    assert!(network.has(wrong) && !network.has(missing), "{}", network.trace());
     // Some clients forge an address, which reaches the backend unless the translator removes it.
     let forged = (0..10).any(|seed| {
-        let mut network = world(seed, Tells::Nothing, true);
+        let mut network = world(seed, AddressMode::Nothing, true);
         network.run(HOUR_US);
         network.has(wrong)
     });
@@ -119,7 +120,7 @@ fn missing_wrong_and_forged_addresses_are_noticed() {
 fn segments_that_became_too_long_are_noticed() {
     let too_big = EventKind::Damaged(packet::Damage::TooBig);
     let noticed = (0..10).any(|seed| {
-        let mut network = world(seed, Tells::LeavesSize, true);
+        let mut network = world(seed, AddressMode::AddressWithoutMssClamp, true);
         network.run(HOUR_US);
         network.has(|kind| *kind == too_big)
     });

@@ -17,7 +17,7 @@ fn parse(packet: &[u8]) -> Segment<'_> {
 }
 
 /// Delivers packets and returns the replies.
-fn hand(to: &mut Tcp, packets: &[Vec<u8>]) -> Packets {
+fn deliver(to: &mut Tcp, packets: &[Vec<u8>]) -> Packets {
     let mut out = Vec::new();
     for packet in packets {
         to.receive(1_000_000, &parse(packet), &mut out);
@@ -27,10 +27,10 @@ fn hand(to: &mut Tcp, packets: &[Vec<u8>]) -> Packets {
 }
 
 /// Exchanges packets until neither end replies. `b` receives `packets` first.
-fn settle(a: &mut Tcp, b: &mut Tcp, mut packets: Packets) {
+fn exchange(a: &mut Tcp, b: &mut Tcp, mut packets: Packets) {
     while !packets.is_empty() {
-        packets = hand(b, &packets);
-        packets = hand(a, &packets);
+        packets = deliver(b, &packets);
+        packets = deliver(a, &packets);
     }
 }
 
@@ -51,9 +51,9 @@ fn pair() -> (Tcp, Tcp) {
     let mut a = Tcp::connect(&config, sockets(), 0xffff_fffe, 0, &mut out);
     let syn = out.remove(0);
     let mut b = Tcp::accept(&config, &parse(&syn), 0xffff_ffff, 0, &mut out);
-    let out = hand(&mut a, &out);
-    settle(&mut b, &mut a, Vec::new());
-    assert_eq!(hand(&mut b, &out), Packets::new());
+    let out = deliver(&mut a, &out);
+    exchange(&mut b, &mut a, Vec::new());
+    assert_eq!(deliver(&mut b, &out), Packets::new());
     for tcp in [&mut a, &mut b] {
         assert_eq!((signals(tcp), tcp.state()), (vec![Signal::Connected], State::Established));
     }
@@ -71,9 +71,9 @@ fn forged(to: &Tcp, flags: Flags, seq_off: i32, ack_off: i32) -> Vec<u8> {
 }
 
 /// Delivers a segment built by `forged` and returns the replies.
-fn poke(to: &mut Tcp, flags: Flags, seq_off: i32, ack_off: i32) -> Packets {
+fn inject(to: &mut Tcp, flags: Flags, seq_off: i32, ack_off: i32) -> Packets {
     let packet = forged(to, flags, seq_off, ack_off);
-    hand(to, &[packet])
+    deliver(to, &[packet])
 }
 
 /// Asserts that the only reply is a bare ACK with the current sequence and acknowledgement numbers.
@@ -88,7 +88,7 @@ fn assert_exact(of: &Tcp, answers: &Packets) {
 fn reset_needs_exact_sequence_number() {
     let (mut a, _) = pair();
     for (offset, challenged) in [(-1, false), (70_000, false), (-70_000, false), (1, true)] {
-        let answers = poke(&mut a, Flags::RST, offset, 0);
+        let answers = inject(&mut a, Flags::RST, offset, 0);
         assert_eq!(signals(&mut a), [Signal::ResetIgnored], "{offset}");
         if challenged {
             assert_exact(&a, &answers);
@@ -97,7 +97,7 @@ fn reset_needs_exact_sequence_number() {
         }
     }
     let (mut a, _) = pair();
-    assert_eq!(poke(&mut a, Flags::RST, 0, 0), Packets::new());
+    assert_eq!(inject(&mut a, Flags::RST, 0, 0), Packets::new());
     assert_eq!((signals(&mut a), a.state()), (vec![Signal::Reset], State::Closed));
 }
 
@@ -121,13 +121,13 @@ fn a_syn_is_challenged_and_an_old_bare_ack_answered_exactly() {
     let (mut a, mut b) = pair();
     a.write(&[7; 5_000]);
     let packets = flush(&mut a);
-    settle(&mut a, &mut b, packets);
-    let answers = poke(&mut b, Flags::SYN, 500, 0);
+    exchange(&mut a, &mut b, packets);
+    let answers = inject(&mut b, Flags::SYN, 500, 0);
     assert_exact(&b, &answers);
     assert_eq!(signals(&mut b).len(), 1);
     assert_eq!(b.state(), State::Established);
     let (mut a, _) = pair();
-    let answers = poke(&mut a, Flags::ACK, -1, 0);
+    let answers = inject(&mut a, Flags::ACK, -1, 0);
     assert_exact(&a, &answers);
     assert_eq!(signals(&mut a), []);
 }
@@ -136,7 +136,7 @@ fn a_syn_is_challenged_and_an_old_bare_ack_answered_exactly() {
 fn ack_of_unsent_data_is_challenged() {
     for ack_off in [1, 5_000, -70_000] {
         let (mut a, _) = pair();
-        let answers = poke(&mut a, Flags::ACK, 0, ack_off);
+        let answers = inject(&mut a, Flags::ACK, 0, ack_off);
         assert_exact(&a, &answers);
     }
 }
@@ -146,13 +146,13 @@ fn segment_without_connection_gets_standard_reset() {
     let (from, to) = sockets();
     let mut segment = Segment::bare(from, to, Flags::ACK);
     (segment.seq, segment.ack, segment.payload) = (10, 20, b"data");
-    let reset = segment.refusal().unwrap();
+    let reset = segment.reset_reply().unwrap();
     assert_eq!((reset.flags, reset.seq, reset.src), (Flags::RST, 20, to));
     segment.flags = Flags::SYN;
-    let reset = segment.refusal().unwrap();
+    let reset = segment.reset_reply().unwrap();
     assert_eq!((reset.flags, reset.seq, reset.ack), (Flags::RST.with(Flags::ACK), 0, 15));
     segment.flags = Flags::RST;
-    assert_eq!(segment.refusal(), None);
+    assert_eq!(segment.reset_reply(), None);
 }
 
 #[test]
@@ -160,16 +160,16 @@ fn a_half_closed_connection_still_carries_data() {
     let (mut a, mut b) = pair();
     a.close();
     let packets = flush(&mut a);
-    settle(&mut a, &mut b, packets);
+    exchange(&mut a, &mut b, packets);
     assert_eq!((a.state(), b.state()), (State::FinWait2, State::CloseWait));
     assert_eq!(signals(&mut b), [Signal::PeerClosed]);
     b.write(&[1; 9_000]);
     let packets = flush(&mut b);
-    settle(&mut b, &mut a, packets);
+    exchange(&mut b, &mut a, packets);
     assert_eq!(a.read(), [1; 9_000]);
     b.close();
     let packets = flush(&mut b);
-    settle(&mut b, &mut a, packets);
+    exchange(&mut b, &mut a, packets);
     assert_eq!((a.state(), b.state()), (State::TimeWait, State::Closed));
     assert_eq!(signals(&mut a), [Signal::PeerClosed, Signal::Closed]);
     assert_eq!(signals(&mut b), [Signal::Closed]);
@@ -181,10 +181,10 @@ fn both_may_close_at_once() {
     a.close();
     b.close();
     let (from_a, from_b) = (flush(&mut a), flush(&mut b));
-    let (from_a, from_b) = (hand(&mut a, &from_b), hand(&mut b, &from_a));
+    let (from_a, from_b) = (deliver(&mut a, &from_b), deliver(&mut b, &from_a));
     assert_eq!((a.state(), b.state()), (State::Closing, State::Closing));
-    hand(&mut a, &from_b);
-    hand(&mut b, &from_a);
+    deliver(&mut a, &from_b);
+    deliver(&mut b, &from_a);
     for tcp in [&mut a, &mut b] {
         assert_eq!(tcp.state(), State::TimeWait);
         assert_eq!(signals(tcp), [Signal::PeerClosed, Signal::Closed]);
@@ -199,20 +199,20 @@ fn time_wait_reopens_only_for_higher_sequence_number() {
     let (mut a, mut b) = pair();
     b.close();
     let packets = flush(&mut b);
-    settle(&mut b, &mut a, packets);
+    exchange(&mut b, &mut a, packets);
     a.close();
     let packets = flush(&mut a);
-    settle(&mut a, &mut b, packets);
+    exchange(&mut a, &mut b, packets);
     assert_eq!(b.state(), State::TimeWait);
     assert!(b.reopens(&parse(&forged(&b, Flags::SYN, 0, 0))));
     assert!(!b.reopens(&parse(&forged(&b, Flags::SYN, -1, 0))));
     assert!(!b.reopens(&parse(&forged(&b, Flags::SYN.with(Flags::ACK), 5, 0))));
     signals(&mut b);
-    let answers = poke(&mut b, Flags::SYN, -1, 0);
+    let answers = inject(&mut b, Flags::SYN, -1, 0);
     assert_exact(&b, &answers);
     assert_eq!(signals(&mut b), []);
     // The client retransmits its FIN because the ACK was lost.
-    let answers = poke(&mut b, Flags::FIN.with(Flags::ACK), -1, 0);
+    let answers = inject(&mut b, Flags::FIN.with(Flags::ACK), -1, 0);
     assert_exact(&b, &answers);
 }
 
@@ -223,10 +223,10 @@ fn three_duplicate_acks_trigger_fast_retransmit() {
     let mut packets = flush(&mut a);
     assert_eq!(packets.len(), 6);
     packets.remove(1);
-    let acks = hand(&mut b, &packets);
-    let again = hand(&mut a, &acks);
+    let acks = deliver(&mut b, &packets);
+    let again = deliver(&mut a, &acks);
     assert_eq!(again.len(), 1);
-    settle(&mut a, &mut b, again);
+    exchange(&mut a, &mut b, again);
     assert_eq!(b.read(), vec![3; 1_460 * 6]);
     assert!(a.all_acknowledged());
 }
@@ -237,11 +237,11 @@ fn new_syn_clears_stale_backend_connection() {
     let (_, mut b) = pair();
     let mut syn = Vec::new();
     let mut a = Tcp::connect(&TcpConfig::default(), sockets(), 77_777, 0, &mut syn);
-    let challenge = hand(&mut b, &syn);
+    let challenge = deliver(&mut b, &syn);
     assert_exact(&b, &challenge);
-    let reset = hand(&mut a, &challenge);
+    let reset = deliver(&mut a, &challenge);
     assert!(parse(&reset[0]).flags.has(Flags::RST));
     assert_eq!(a.state(), State::SynSent);
-    hand(&mut b, &reset);
+    deliver(&mut b, &reset);
     assert_eq!(b.state(), State::Closed);
 }

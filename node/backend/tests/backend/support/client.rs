@@ -12,14 +12,14 @@ use nix::sys::socket::{
 };
 use nix::sys::time::{TimeVal, TimeValLike};
 
-use super::world::PATIENCE;
+use super::world::TIMEOUT;
 
 /// One end of a link.
 pub struct Port(File);
 
 /// A packet received from the backend.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Answer {
+pub struct Reply {
     pub from: SocketAddr,
     pub to: SocketAddr,
     /// TCP: sequence and acknowledgement number, SYN, RST, options.
@@ -30,7 +30,7 @@ pub struct Answer {
 /// Encapsulates a packet, or returns it unchanged.
 pub type Wrap<'w> = &'w dyn Fn(Vec<u8>) -> Vec<u8>;
 
-fn parse(frame: &[u8]) -> Option<Answer> {
+fn parse(frame: &[u8]) -> Option<Reply> {
     let packet = SlicedPacket::from_ethernet(frame).ok()?;
     let ip = packet.net?;
     let (from, to): (IpAddr, IpAddr) = match (ip.ipv4_ref(), ip.ipv6_ref()) {
@@ -55,7 +55,7 @@ fn parse(frame: &[u8]) -> Option<Answer> {
         }
         _ => return None,
     };
-    Some(Answer { from: (from, ports.0).into(), to: (to, ports.1).into(), tcp, payload })
+    Some(Reply { from: (from, ports.0).into(), to: (to, ports.1).into(), tcp, payload })
 }
 
 impl Port {
@@ -89,22 +89,22 @@ impl Port {
         self.0.write_all(&[&head, &ether_type.to_be_bytes()[..], packet].concat()).unwrap();
     }
 
-    /// The next packet from the backend that matches `is_meant`, or `None` if none arrives within `patience`.
+    /// The next packet from the backend that matches `is_meant`, or `None` if none arrives within `timeout`.
     pub fn receive(
         &mut self,
-        patience: std::time::Duration,
-        is_meant: impl Fn(&Answer) -> bool,
-    ) -> Option<Answer> {
-        let begun = Instant::now();
+        timeout: std::time::Duration,
+        is_match: impl Fn(&Reply) -> bool,
+    ) -> Option<Reply> {
+        let started = Instant::now();
         let mut frame = [0; 65536];
-        while begun.elapsed() < patience {
+        while started.elapsed() < timeout {
             let Ok(n) = self.0.read(&mut frame) else { continue };
             // The socket also receives the frames that this end has sent.
             if frame[6..12] != [2, 0, 0, 0, 0, 2] {
                 continue;
             }
-            if let Some(answer) = parse(&frame[..n]).filter(&is_meant) {
-                return Some(answer);
+            if let Some(reply) = parse(&frame[..n]).filter(&is_match) {
+                return Some(reply);
             }
         }
         None
@@ -115,11 +115,11 @@ impl Port {
 pub struct Connection {
     from: SocketAddr,
     to: SocketAddr,
-    next: u32,
-    seen: u32,
+    next_seq: u32,
+    next_ack: u32,
     /// The MSS in the backend's SYN-ACK.
     pub mss: u16,
-    opening: Vec<u8>,
+    next_options: Vec<u8>,
 }
 
 impl Connection {
@@ -131,16 +131,22 @@ impl Connection {
         to: SocketAddr,
         options: &[u8],
     ) -> Connection {
-        let mut connection =
-            Connection { from, to, next: 1000, seen: 0, mss: 0, opening: options.to_vec() };
+        let mut connection = Connection {
+            from,
+            to,
+            next_seq: 1000,
+            next_ack: 0,
+            mss: 0,
+            next_options: options.to_vec(),
+        };
         port.send(&wrap(connection.segment(true, &[2, 4, 0x05, 0xb4], &[])));
-        let answer = connection.receive(port).expect("no SYN-ACK");
-        let (seq, ack, syn, reset, options) = answer.tcp.unwrap();
+        let reply = connection.receive(port).expect("no SYN-ACK");
+        let (seq, ack, syn, reset, options) = reply.tcp.unwrap();
         assert!(syn && !reset && ack == 1001, "expected a SYN-ACK for the SYN");
         assert_eq!(options[..2], [2, 4], "the MSS is the first option");
         connection.mss = u16::from_be_bytes([options[2], options[3]]);
-        connection.next = 1001;
-        connection.seen = seq.wrapping_add(1);
+        connection.next_seq = 1001;
+        connection.next_ack = seq.wrapping_add(1);
         connection
     }
 
@@ -150,43 +156,43 @@ impl Connection {
             (IpAddr::V6(a), IpAddr::V6(b)) => PacketBuilder::ipv6(a.octets(), b.octets(), 64),
             _ => panic!("the address families differ"),
         };
-        let tcp = builder.tcp(self.from.port(), self.to.port(), self.next, 60_000);
-        let tcp = if syn { tcp.syn() } else { tcp.ack(self.seen).psh() };
+        let tcp = builder.tcp(self.from.port(), self.to.port(), self.next_seq, 60_000);
+        let tcp = if syn { tcp.syn() } else { tcp.ack(self.next_ack).psh() };
         let mut bytes = Vec::new();
         tcp.options_raw(options).unwrap().write(&mut bytes, payload).unwrap();
         bytes
     }
 
-    fn receive(&self, port: &mut Port) -> Option<Answer> {
-        port.receive(PATIENCE, |answer| {
-            answer.tcp.is_some() && answer.from == self.to && answer.to == self.from
+    fn receive(&self, port: &mut Port) -> Option<Reply> {
+        port.receive(TIMEOUT, |reply| {
+            reply.tcp.is_some() && reply.from == self.to && reply.to == self.from
         })
     }
 
     /// Sets the options of the next segment.
     pub fn set_options(&mut self, options: &[u8]) {
-        self.opening = options.to_vec();
+        self.next_options = options.to_vec();
     }
 
     /// Completes the handshake without data.
     pub fn acknowledge(&mut self, port: &mut Port, wrap: Wrap) {
-        let options = std::mem::take(&mut self.opening);
+        let options = std::mem::take(&mut self.next_options);
         port.send(&wrap(self.segment(false, &options, &[])));
     }
 
     /// Sends a byte and returns the server's report of the client address that it sees.
-    pub fn ask(&mut self, port: &mut Port, wrap: Wrap) -> String {
-        let options = std::mem::take(&mut self.opening);
+    pub fn query_peer(&mut self, port: &mut Port, wrap: Wrap) -> String {
+        let options = std::mem::take(&mut self.next_options);
         port.send(&wrap(self.segment(false, &options, b"?")));
-        self.next += 1;
+        self.next_seq += 1;
         loop {
-            let answer = self.receive(port).expect("no answer");
-            let (seq, _, _, reset, _) = answer.tcp.unwrap();
+            let reply = self.receive(port).expect("no answer");
+            let (seq, _, _, reset, _) = reply.tcp.unwrap();
             assert!(!reset, "the connection was reset");
-            if !answer.payload.is_empty() && seq == self.seen {
-                self.seen = seq.wrapping_add(answer.payload.len() as u32);
+            if !reply.payload.is_empty() && seq == self.next_ack {
+                self.next_ack = seq.wrapping_add(reply.payload.len() as u32);
                 port.send(&wrap(self.segment(false, &[], &[])));
-                return String::from_utf8(answer.payload).unwrap();
+                return String::from_utf8(reply.payload).unwrap();
             }
         }
     }

@@ -52,10 +52,10 @@ pub fn header(from: IpAddr, to: IpAddr, protocol: IpNumber, class: u8, length: u
 
 /// The packet in a tunnel of this kind between two addresses.
 pub fn wrap(kind: Kind, from: IpAddr, to: IpAddr, class: u8, packet: &[u8]) -> Vec<u8> {
-    let four = packet[0] >> 4 == 4;
-    let inner = if four { IpNumber::IPV4 } else { IpNumber::IPV6 };
-    let ether_type = if four { EtherType::IPV4 } else { EtherType::IPV6 }.0.to_be_bytes();
-    let (protocol, between) = match kind {
+    let is_ipv4 = packet[0] >> 4 == 4;
+    let inner = if is_ipv4 { IpNumber::IPV4 } else { IpNumber::IPV6 };
+    let ether_type = if is_ipv4 { EtherType::IPV4 } else { EtherType::IPV6 }.0.to_be_bytes();
+    let (protocol, tunnel_header) = match kind {
         Kind::Ipip => (inner, vec![]),
         Kind::Gre => (IpNumber::GRE, [&[0, 0], &ether_type[..]].concat()),
         Kind::GreLong => (
@@ -69,7 +69,7 @@ pub fn wrap(kind: Kind, from: IpAddr, to: IpAddr, class: u8, packet: &[u8]) -> V
             [&[3, inner.0, 0, 0][..], &[10, 2, 0, 2, 10, 2, 0, 3, 0, 0, 0, 1]].concat(),
         ),
     };
-    let mut rest = [&between, packet].concat();
+    let mut rest = [&tunnel_header, packet].concat();
     if protocol == IpNumber::UDP {
         let length = (rest.len() as u16 + 8).to_be_bytes();
         let udp = [&40_001u16.to_be_bytes()[..], &6080u16.to_be_bytes(), &length, &[0; 2]].concat();

@@ -22,7 +22,7 @@ pub const VIP4: &str = "203.0.113.10";
 pub const VIP6: &str = "2001:db8:1::10";
 const CONTAINER4: &str = "172.17.0.2";
 /// The time limit for every wait.
-pub const PATIENCE: Duration = Duration::from_secs(10);
+pub const TIMEOUT: Duration = Duration::from_secs(10);
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_holdfast-backend");
 
@@ -46,19 +46,19 @@ fn run(command: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Polls until `ask` returns a value.
-pub fn wait_for<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
+/// Polls until `run_command` returns a value.
+pub fn wait_for<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let started = Instant::now();
     loop {
-        if let Some(answer) = ask() {
-            return answer;
+        if let Some(value) = poll() {
+            return value;
         }
-        assert!(begun.elapsed() < PATIENCE, "timed out waiting for {what}");
+        assert!(started.elapsed() < TIMEOUT, "timed out waiting for {description}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
-pub fn end(child: &mut Child) {
+pub fn terminate(child: &mut Child) {
     run(&format!("kill {}", child.id()));
     child.wait().unwrap();
 }
@@ -113,7 +113,7 @@ impl World {
     /// The usual facts; all VIPs are served in this mode.
     pub fn write_facts(&self, mode: &str) {
         let vip = |address: &str, protocol: &str| json!({ "address": address, "protocol": protocol, "port": 80, "mode": mode });
-        self.write_these_facts(&json!({
+        self.write_facts_json(&json!({
             "revision": 1,
             "lips": ["10.50.0.0/24", "fd50::/64"],
             "directors": [DIRECTOR4, DIRECTOR6],
@@ -121,17 +121,17 @@ impl World {
         }));
     }
 
-    pub fn write_these_facts(&self, facts: &Value) {
+    pub fn write_facts_json(&self, facts: &Value) {
         let path = self.folder.path().join("facts.json");
         let new = path.with_extension("new");
         fs::write(&new, facts.to_string()).unwrap();
         fs::rename(new, path).unwrap();
     }
 
-    /// Writes the basic configuration, followed by the lines in `more`.
-    pub fn write_config(&self, more: &str) {
+    /// Writes the basic configuration, followed by the lines in `extra`.
+    pub fn write_config(&self, extra: &str) {
         let text = format!(
-            "facts = \"{}\"\npins = \"{}\"\ncgroup = \"{}\"\nrefresh-seconds = 1\n{more}\n",
+            "facts = \"{}\"\npins = \"{}\"\ncgroup = \"{}\"\nrefresh-seconds = 1\n{extra}\n",
             self.folder.path().join("facts.json").display(),
             self.pins().display(),
             self.cgroup.display(),
@@ -164,7 +164,7 @@ impl World {
     }
 
     /// Runs the binary to completion. Returns its exit code, stdout and stderr.
-    pub fn ask(&self, arguments: &[&str]) -> (i32, String, String) {
+    pub fn run_command(&self, arguments: &[&str]) -> (i32, String, String) {
         // Use a timeout, because a daemon that wrongly starts would run forever.
         let mut command = self.on_backend(Path::new("timeout"));
         command.args(["20", PROGRAM, "--config"]).arg(self.config()).args(arguments);
@@ -175,7 +175,7 @@ impl World {
 
     /// `status --json`.
     pub fn status(&self) -> Value {
-        let (code, output, errors) = self.ask(&["status", "--json"]);
+        let (code, output, errors) = self.run_command(&["status", "--json"]);
         assert_eq!(code, 0, "{errors}");
         serde_json::from_str(&output).unwrap()
     }
@@ -196,8 +196,8 @@ impl World {
         self.agent = Some(child);
         let mut message = [0; 64];
         wait_for("the daemon", || {
-            let ended = self.agent.as_mut().unwrap().try_wait().unwrap();
-            assert_eq!(ended, None, "the daemon exited");
+            let exit_status = self.agent.as_mut().unwrap().try_wait().unwrap();
+            assert_eq!(exit_status, None, "the daemon exited");
             listener.recv(&mut message).ok()
         });
         assert!(message.starts_with(b"READY=1"));
@@ -208,7 +208,7 @@ impl World {
     }
 
     pub fn stop(&mut self) {
-        end(self.agent.as_mut().unwrap());
+        terminate(self.agent.as_mut().unwrap());
         self.agent = None;
     }
 
@@ -245,15 +245,16 @@ impl World {
     fn serve_in(&mut self, namespace: &str) {
         let mut command = self.in_namespace(namespace, &std::env::current_exe().unwrap());
         command.args(["--exact", "support::server::serve", "--ignored", "--nocapture"]);
-        let child = command.env(super::server::ASKED, "1").stdout(Stdio::piped()).spawn().unwrap();
+        let child =
+            command.env(super::server::SERVE_VARIABLE, "1").stdout(Stdio::piped()).spawn().unwrap();
         self.servers.push(child);
         let stdout = self.servers.last_mut().unwrap().stdout.as_mut().unwrap();
-        let mut said = String::new();
-        while !said.contains(super::server::READY) {
+        let mut output = String::new();
+        while !output.contains(super::server::READY) {
             let mut byte = [0; 64];
             let n = stdout.read(&mut byte).unwrap();
-            assert!(n > 0, "the server exited: {said}");
-            said.push_str(&String::from_utf8_lossy(&byte[..n]));
+            assert!(n > 0, "the server exited: {output}");
+            output.push_str(&String::from_utf8_lossy(&byte[..n]));
         }
     }
 

@@ -5,9 +5,9 @@ use holdfast_schema::cluster::*;
 use holdfast_schema::config::*;
 use holdfast_schema::format::Format;
 
-use super::{At, name, socket, turn, turns, values};
+use super::{Samples, covering_range, name, nth_wrapping, socket, values};
 
-impl At {
+impl Samples {
     pub(super) fn spec(&self) -> ClusterSpec {
         ClusterSpec {
             lip_pool: vec!["10.99.0.0/28".parse().unwrap(), "2001:db8:9::/64".parse().unwrap()],
@@ -44,17 +44,17 @@ impl At {
             name: format!("l{n}"),
             vip: socket(n as u8).ip(),
             port: 80 + n as u16,
-            protocol: turn(&protocols, n),
-            mode: turn(&modes, n),
+            protocol: nth_wrapping(&protocols, n),
+            mode: nth_wrapping(&modes, n),
             group: format!("g{n}"),
-            replicate_after: turn(&replicate, n),
+            replicate_after: nth_wrapping(&replicate, n),
             idle_timeout_ms: 900_000 + n as u32,
             // These fields are adjacent, so offset their variants to make a swap detectable.
-            unknown_session: turn(&unknown, n),
-            new_udp: turn(&new_udp, n + 1),
-            options: turn(&options, n),
+            unknown_session: nth_wrapping(&unknown, n),
+            new_udp: nth_wrapping(&new_udp, n + 1),
+            options: nth_wrapping(&options, n),
         };
-        turns(lengths).map(listener).collect()
+        covering_range(lengths).map(listener).collect()
     }
 
     fn options(&self) -> Vec<ListenerOptions> {
@@ -74,11 +74,11 @@ impl At {
         let option = |n: usize| ListenerOptions {
             fast_lane: n % 2 == 1,
             reset_dead_after_ms: n.is_multiple_of(2).then_some(30_000),
-            tunnel: turn(&tunnels, n),
-            client_address: turn(&addresses, n),
+            tunnel: nth_wrapping(&tunnels, n),
+            client_address: nth_wrapping(&addresses, n),
             mss: n.is_multiple_of(2).then_some(1_400),
         };
-        turns([tunnels.len(), addresses.len()]).map(option).collect()
+        covering_range([tunnels.len(), addresses.len()]).map(option).collect()
     }
 
     fn groups(&self) -> Vec<GroupSpec> {
@@ -212,10 +212,10 @@ impl At {
         }
     }
 
-    fn control(&self) -> ControlForm {
+    fn control(&self) -> ControlFormation {
         match self.0 {
-            1 => ControlForm::default(),
-            _ => ControlForm { generation: 2, first: 3, seats: [(DirectorId(4), 5)].into() },
+            1 => ControlFormation::default(),
+            _ => ControlFormation { generation: 2, first: 3, seats: [(DirectorId(4), 5)].into() },
         }
     }
 }

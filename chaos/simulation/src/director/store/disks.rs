@@ -1,0 +1,113 @@
+//! The state that survives a process: its disks, and the identity stored on them.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_state_store::codec::disk::ControlRecord;
+use holdfast_state_store::codec::wire::Address;
+use holdfast_state_store::simulation::{
+    Records, ReplicaKey, SimulatedDisk, bootstrap, control_records, create_empty,
+};
+
+use super::DriverKind;
+
+/// A director's identity, written through to the disk.
+#[derive(Clone, Default)]
+pub struct Identity {
+    /// The number of times that the director has started.
+    pub incarnation: u64,
+    /// Its replica ID in the session groups, or 0 while it waits for a new one.
+    pub replica: u64,
+    /// The generation of each shard.
+    pub generations: Vec<u32>,
+    /// The last saved cluster state.
+    pub cluster: Option<Arc<ClusterState>>,
+    /// Whether the last run shut down cleanly.
+    pub clean: bool,
+    /// Whether it has lost its session data but kept its replica ID. This happens only in a negative control.
+    pub lost_data: bool,
+}
+
+/// The disks of a director, which survive its process.
+#[derive(Clone)]
+pub struct Disks {
+    /// The director's identity.
+    pub identity: Rc<RefCell<Identity>>,
+    /// The control group's disk.
+    pub control: SimulatedDisk,
+    /// The session groups' disk.
+    pub sessions: SimulatedDisk,
+    /// Whether both disks are stalled.
+    pub stalled: Rc<Cell<bool>>,
+}
+
+impl Disks {
+    /// The disks of a member that has not started yet. The first director founds the groups.
+    pub fn new(me: DirectorId, record: &ControlRecord) -> Disks {
+        let (control, sessions) = (SimulatedDisk::new(), SimulatedDisk::new());
+        let is_founder = me.0 == 1;
+        let place = |group, replica| ReplicaKey { group, generation: 1, replica };
+        let initialize = |disk: &SimulatedDisk, place, records: &Records| match is_founder {
+            true => bootstrap(&disk.database(), place, records),
+            false => create_empty(&disk.database(), place),
+        };
+        let replica = record.cluster.members[&me].replica.0;
+        let written = initialize(
+            &control,
+            place(Address::CONTROL, u64::from(me.0)),
+            &control_records(record),
+        );
+        written.expect("writing to an empty disk succeeds");
+        for shard in 0..record.cluster.shard_count {
+            initialize(&sessions, place(shard, replica), &Records::new())
+                .expect("writing to an empty disk succeeds");
+        }
+        let identity = Identity {
+            incarnation: 1,
+            replica,
+            generations: vec![1; usize::from(record.cluster.shard_count)],
+            cluster: Some(Arc::new(record.cluster.clone())),
+            clean: true,
+            lost_data: false,
+        };
+        Disks {
+            identity: Rc::new(RefCell::new(identity)),
+            control,
+            sessions,
+            stalled: Rc::default(),
+        }
+    }
+
+    /// Selects one of the two disks.
+    pub fn of(&self, kind: DriverKind) -> &SimulatedDisk {
+        match kind {
+            DriverKind::Control => &self.control,
+            DriverKind::Sessions => &self.sessions,
+        }
+    }
+
+    /// Simulates a crash of the process.
+    pub fn lose_process(&self) {
+        self.control.crash_process();
+        self.sessions.crash_process();
+    }
+
+    /// Simulates a crash of the machine. Of the unsynced batches, `surviving` survive. The session data can no longer be
+    /// trusted and is discarded.
+    pub fn lose_machine(&self, surviving: usize, new_replica_id: bool) {
+        self.control.crash_machine(surviving);
+        self.lose_sessions(new_replica_id);
+    }
+
+    /// Discards the session data, which can no longer be trusted.
+    pub fn lose_sessions(&self, new_replica_id: bool) {
+        self.sessions.replace();
+        let mut identity = self.identity.borrow_mut();
+        identity.lost_data |= !new_replica_id;
+        if new_replica_id {
+            identity.replica = 0;
+        }
+    }
+}

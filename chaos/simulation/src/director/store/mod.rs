@@ -1,0 +1,502 @@
+//! A director's part of the store: the real drivers of the control group and of the session groups
+//! on simulated disks, and a replacement for the store's I/O shell.
+
+mod barrier;
+mod commands;
+mod confirmations;
+mod disks;
+mod stalls;
+mod status;
+mod store_message;
+mod survey;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_schema::bucket::ShardId;
+use holdfast_schema::cluster::{
+    ClusterState, ControlCommand, ControlOutcome, DirectorId, ReplicaId,
+};
+use holdfast_schema::session::{SessionChange, SessionSink};
+use holdfast_state_store::codec::disk::ShardGeneration;
+use holdfast_state_store::codec::wire::Address;
+use holdfast_state_store::metrics::Metrics;
+use holdfast_state_store::simulation::{
+    ControlMachine, Driver, DriverConfig, Feed, Group, GroupState, Input, Published, ReplicaKey,
+    ShardContext, ShardMachine, View, control_routes, create_empty, message, session_routes,
+    snapshot, stored_replica,
+};
+use holdfast_state_store::witness::WitnessStore;
+use holdfast_state_store::{Limits, StoreError};
+use parking_lot::{Mutex, RwLock};
+
+use super::message::Message;
+use crate::plan::Without;
+use barrier::Barriers;
+use commands::Commands;
+use confirmations::PendingConfirmation;
+pub use disks::{Disks, Identity};
+use stalls::Stalls;
+use store_message::Outbox;
+pub use store_message::StoreMessage;
+use survey::SurveyState;
+
+/// Log size in bytes at which a session group writes a checkpoint and truncates its log. It is small, so that
+/// followers need snapshots after an absence.
+const LOG_BYTES: u64 = 24_000;
+
+/// Timeout (us) for the transfer of a snapshot.
+const SNAPSHOT_US: u64 = 5_000_000;
+
+/// Selects one of the two Raft drivers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum DriverKind {
+    /// The control group's driver.
+    Control,
+    /// The session groups' driver.
+    Sessions,
+}
+
+/// The store of one process.
+pub struct SimStore {
+    me: DirectorId,
+    disks: Disks,
+    out: Arc<Outbox>,
+    published: Arc<Published>,
+    metrics: Arc<Metrics>,
+    feed: Arc<Feed>,
+    seed: u64,
+    without: Option<Without>,
+    sink: Arc<dyn SessionSink>,
+    witness_store: Arc<Mutex<WitnessStore>>,
+    control: Driver<ControlMachine>,
+    sessions: Option<Driver<ShardMachine>>,
+    states: Vec<Arc<GroupState>>,
+    view: Option<Arc<View>>,
+    cluster: Arc<ClusterState>,
+    commands: Commands,
+    /// The request that records this start, until it is recorded.
+    start: Option<ControlCommand>,
+    start_recorded: bool,
+    barriers: Barriers,
+    confirmations: Vec<PendingConfirmation>,
+    /// Snapshots that are neither acknowledged nor timed out.
+    snapshots_in_flight: Vec<(u64, Address)>,
+    /// Number of times that the director got a new replica ID because the previous replica's data was lost.
+    pub new_replica_ids: u64,
+    survey_state: SurveyState,
+    stalls: Stalls,
+    /// The driver that had a fatal error, if any, and the reason.
+    failed: Option<(DriverKind, String)>,
+}
+
+fn limits() -> Limits {
+    Limits { log_bytes: LOG_BYTES, ..Limits::default() }
+}
+
+fn to_duration(now_us: u64) -> Duration {
+    Duration::from_micros(now_us)
+}
+
+impl SimStore {
+    /// Starts the store from the contents of the disks.
+    pub fn start(
+        me: DirectorId,
+        disks: Disks,
+        (sink, witness_store): (Arc<dyn SessionSink>, Arc<Mutex<WitnessStore>>),
+        seed: u64,
+        unclean: bool,
+        without: Option<Without>,
+        now_us: u64,
+    ) -> SimStore {
+        let published = Arc::new(Published::default());
+        let metrics = Arc::new(Metrics::default());
+        let identity = disks.identity.borrow().clone();
+        let cluster = identity.cluster.clone().expect("a member has a saved cluster state");
+        let form = |generation: &u32| ShardGeneration {
+            generation: *generation,
+            first_voter: ReplicaId(0),
+        };
+        published.publish(View {
+            cluster: cluster.clone(),
+            shards: identity.generations.iter().map(form).collect(),
+            ca_key: String::new(),
+        });
+        let place = ReplicaKey { group: Address::CONTROL, generation: 1, replica: u64::from(me.0) };
+        let config = config("control", true, &metrics, seed);
+        let load = {
+            let published = published.clone();
+            move |records| ControlMachine::load(records, published)
+        };
+        let group = Group::open(&disks.control.database(), place, &config, load);
+        let group = group.expect("the control group's replica is on the disk");
+        let out = Arc::new(Outbox::default());
+        let control = Driver::new(
+            config,
+            vec![group],
+            disks.control.start_process(),
+            out.clone(),
+            control_routes(&published),
+            None,
+            to_duration(now_us),
+        );
+        let started = ControlCommand::Started {
+            director: me,
+            address: cluster.members[&me].address,
+            unclean,
+            amnesiac: identity.replica == 0,
+            connected: cluster.members[&me].connected.clone(),
+        };
+        let shards = identity.generations.len() as u16;
+        let mut store = SimStore {
+            me,
+            out,
+            metrics,
+            seed,
+            without,
+            sink,
+            witness_store,
+            control,
+            sessions: None,
+            states: Vec::new(),
+            view: published.view(),
+            feed: Arc::new(Feed::new(shards, &limits())),
+            commands: Commands::new(me, seed),
+            start: Some(started),
+            start_recorded: false,
+            barriers: Barriers::default(),
+            confirmations: Vec::new(),
+            snapshots_in_flight: Vec::new(),
+            new_replica_ids: 0,
+            survey_state: SurveyState::default(),
+            stalls: Stalls::default(),
+            failed: None,
+            published,
+            cluster,
+            disks,
+        };
+        store.states = store.control.states();
+        if identity.replica != 0 {
+            store.start_sessions(now_us);
+        }
+        store
+    }
+
+    /// Starts the session groups with the replica ID from the identity.
+    fn start_sessions(&mut self, now_us: u64) {
+        if let Err(reason) = self.open_sessions(now_us) {
+            self.failed.get_or_insert((DriverKind::Sessions, reason.to_string()));
+        }
+    }
+
+    fn open_sessions(&mut self, now_us: u64) -> Result<(), StoreError> {
+        let identity = self.disks.identity.borrow().clone();
+        let db = self.disks.sessions.database();
+        let config = config("sessions", false, &self.metrics, self.seed ^ 1);
+        let context = ShardContext {
+            published: self.published.clone(),
+            sink: Arc::new(RwLock::new(Some(self.sink.clone()))),
+            witness_store: self.witness_store.clone(),
+            feed: self.feed.clone(),
+            metrics: self.metrics.clone(),
+        };
+        let mut groups = Vec::new();
+        for (shard, generation) in identity.generations.iter().enumerate() {
+            let group = shard as u16;
+            let stored = stored_replica(&db, group)?.filter(|p| p.replica == identity.replica);
+            let new = ReplicaKey { group, generation: *generation, replica: identity.replica };
+            if stored.is_none() {
+                create_empty(&db, new)?;
+            }
+            let place = stored.unwrap_or(new);
+            let context = context.clone();
+            let mixed = self.without == Some(Without::Incarnations);
+            let load = move |records| {
+                let mut machine = ShardMachine::load(group, records, context)?;
+                if mixed {
+                    machine.set_without_incarnations();
+                }
+                Ok(machine)
+            };
+            groups.push(Group::open(&db, place, &config, load)?);
+        }
+        let driver = Driver::new(
+            config,
+            groups,
+            self.disks.sessions.start_process(),
+            self.out.clone(),
+            session_routes(&self.published),
+            Some(self.feed.clone()),
+            to_duration(now_us),
+        );
+        self.states.truncate(1);
+        self.states.extend(driver.states());
+        self.sessions = Some(driver);
+        Ok(())
+    }
+
+    /// Submits a command to the control group and retries until it takes effect or times out.
+    pub fn submit_command(&mut self, now_us: u64, command: ControlCommand) {
+        self.commands.submit(now_us, command, 0, &self.published);
+    }
+
+    /// Proposes changes. Returns false if the queue is full.
+    pub fn propose(&mut self, now_us: u64, shard: ShardId, changes: Vec<SessionChange>) -> bool {
+        match self.feed.push(shard.0, changes) {
+            Ok(must_notify) => {
+                if must_notify {
+                    self.handle_input(DriverKind::Sessions, Input::FeedReady, now_us);
+                }
+                true
+            }
+            Err(_) => false,
+        }
+    }
+
+    /// Resyncs the session table with the full contents of the groups.
+    pub fn resync_all(&mut self, now_us: u64) {
+        self.handle_input(DriverKind::Sessions, Input::SinkAttached, now_us);
+        self.poll(DriverKind::Sessions, now_us);
+    }
+
+    /// Jobs that the disks have not written yet.
+    pub fn outstanding(&self, kind: DriverKind) -> usize {
+        self.disks.of(kind).outstanding()
+    }
+
+    /// Completes the next job of a disk.
+    pub fn complete_write(&mut self, kind: DriverKind, now_us: u64) {
+        if self.disks.of(kind).write_next() {
+            self.handle_input(kind, Input::Written, now_us);
+            self.poll(kind, now_us);
+        }
+    }
+
+    fn handle_input(&mut self, kind: DriverKind, input: Input, now_us: u64) {
+        let Some(input) = self.stalls.admit(kind, input) else { return };
+        let taken = match (kind, &mut self.sessions) {
+            (DriverKind::Control, _) => self.control.handle_input(input, to_duration(now_us)),
+            (DriverKind::Sessions, Some(driver)) => driver.handle_input(input, to_duration(now_us)),
+            (DriverKind::Sessions, None) => Ok(true),
+        };
+        if let Err(reason) = taken {
+            self.failed.get_or_insert((kind, reason));
+        }
+        self.stalls.update(kind, &self.disks);
+    }
+
+    fn poll(&mut self, kind: DriverKind, now_us: u64) {
+        if self.stalls.is_blocked(kind) {
+            return;
+        }
+        let polled = match (kind, &mut self.sessions) {
+            (DriverKind::Control, _) => self.control.poll(to_duration(now_us)),
+            (DriverKind::Sessions, Some(driver)) => driver.poll(to_duration(now_us)),
+            (DriverKind::Sessions, None) => Ok(()),
+        };
+        if let Err(reason) = polled {
+            self.failed.get_or_insert((kind, reason));
+        }
+        // Simulated disks never lose completed writes.
+        if let Some(replica) = self.states.iter().find(|state| state.has_lost_entries()) {
+            panic!("{}", replica.halted().unwrap_or_default());
+        }
+        self.stalls.update(kind, &self.disks);
+    }
+
+    /// The time (us) by which the store must be polled again.
+    pub fn next_us(&self) -> u64 {
+        let sessions = self.sessions.as_ref().map(Driver::next_deadline);
+        let control = Some(self.control.next_deadline())
+            .filter(|_| !self.stalls.is_blocked(DriverKind::Control));
+        let sessions = sessions.filter(|_| !self.stalls.is_blocked(DriverKind::Sessions));
+        let next = [control, sessions].into_iter().flatten().min();
+        let waits = !self.confirmations.is_empty() || self.barriers.is_waiting();
+        // Polling early is pointless while the disk is stalled.
+        let waits = waits && !self.disks.stalled.get();
+        if waits { 0 } else { next.map_or(u64::MAX, |next| next.as_micros() as u64) }
+    }
+
+    /// Handles a message from another director.
+    pub fn handle_message(&mut self, now_us: u64, from: DirectorId, store_message: StoreMessage) {
+        match store_message {
+            StoreMessage::Message(_, bytes) => {
+                let Ok(Some(arrived)) = message(from, &bytes) else { return };
+                for (kind, input) in [
+                    (DriverKind::Control, arrived.control),
+                    (DriverKind::Sessions, arrived.sessions),
+                ] {
+                    if let Some(input) = input {
+                        self.handle_input(kind, input, now_us);
+                        self.poll(kind, now_us);
+                    }
+                }
+            }
+            StoreMessage::Snapshot(address, header, image) => {
+                let Ok((group, input)) = snapshot(from, &header, image) else { return };
+                let kind = match group {
+                    Address::CONTROL => DriverKind::Control,
+                    _ => DriverKind::Sessions,
+                };
+                self.handle_input(kind, input, now_us);
+                self.poll(kind, now_us);
+                self.out.push(from, StoreMessage::SnapshotAck(address));
+            }
+            StoreMessage::SnapshotAck(address) => self.snapshot_sent(now_us, address, true),
+            StoreMessage::Command(proposal) => {
+                if self.leads_control() {
+                    self.handle_input(DriverKind::Control, commands::entry(*proposal), now_us);
+                    self.poll(DriverKind::Control, now_us);
+                }
+            }
+            StoreMessage::Barrier(round, shards) => {
+                for shard in shards {
+                    if let Some(input) = self.barriers.commit_for(from, round, shard) {
+                        self.handle_input(DriverKind::Sessions, input, now_us);
+                    }
+                }
+                self.poll(DriverKind::Sessions, now_us);
+            }
+            StoreMessage::BarrierAt(round, shard, index) => {
+                self.barriers.record_index(round, shard, index)
+            }
+            StoreMessage::GetReplicaConfigs => {
+                self.out.push(from, StoreMessage::ReplicaConfigs(self.replica_configs()))
+            }
+            StoreMessage::ReplicaConfigs(configs) => self.record_replica_configs(from, configs),
+        }
+    }
+
+    fn snapshot_sent(&mut self, now_us: u64, address: Address, ok: bool) {
+        let before = self.snapshots_in_flight.len();
+        self.snapshots_in_flight.retain(|(_, of)| *of != address);
+        if before == self.snapshots_in_flight.len() {
+            return;
+        }
+        let kind = match address.group {
+            Address::CONTROL => DriverKind::Control,
+            _ => DriverKind::Sessions,
+        };
+        self.handle_input(kind, Input::SnapshotSent(address, ok), now_us);
+    }
+
+    /// Begins to commit a no-op through every shard.
+    pub fn begin_barrier(&mut self) {
+        self.barriers.begin(self.states.len() - 1);
+    }
+
+    /// The indexes of the no-ops, once all are committed.
+    pub fn barrier(&self) -> Option<Vec<u64>> {
+        self.barriers.indexes_if_complete()
+    }
+
+    /// Runs the work that is due and collects the outgoing messages.
+    pub fn turn(&mut self, now_us: u64, out: &mut Vec<(DirectorId, Message)>) {
+        self.resume_after_stall(now_us);
+        for kind in [DriverKind::Control, DriverKind::Sessions] {
+            let next = match (kind, &self.sessions) {
+                (DriverKind::Control, _) => self.control.next_deadline(),
+                (DriverKind::Sessions, Some(driver)) => driver.next_deadline(),
+                (DriverKind::Sessions, None) => continue,
+            };
+            if next <= to_duration(now_us) {
+                self.poll(kind, now_us);
+            }
+        }
+        self.apply_cluster_state(now_us);
+        self.record_start(now_us);
+        let leader = self.control_leader();
+        if let Some(input) = self.commands.turn(now_us, self.me, leader, &self.cluster, &self.out) {
+            for input in input {
+                self.handle_input(DriverKind::Control, input, now_us);
+            }
+            self.poll(DriverKind::Control, now_us);
+        }
+        self.poll_barriers(now_us);
+        self.survey(now_us);
+        let late = |(at, _): &&(u64, Address)| *at + SNAPSHOT_US <= now_us;
+        let late: Vec<Address> =
+            self.snapshots_in_flight.iter().filter(late).map(|(_, a)| *a).collect();
+        for address in late {
+            self.snapshot_sent(now_us, address, false);
+        }
+        self.count_leadership_transfers();
+        self.drain_outbox(now_us, out);
+    }
+
+    /// Collects the outgoing messages.
+    pub fn drain_outbox(&mut self, now_us: u64, out: &mut Vec<(DirectorId, Message)>) {
+        for (to, store_message) in self.out.take() {
+            if let StoreMessage::Snapshot(address, ..) = &store_message {
+                self.snapshots_in_flight.push((now_us, *address));
+            }
+            out.push((to, Message::Store(store_message)));
+        }
+    }
+
+    /// Applies the latest cluster state.
+    fn apply_cluster_state(&mut self, now_us: u64) {
+        let Some(view) = self.published.view() else { return };
+        if self.view.as_ref().is_some_and(|seen| Arc::ptr_eq(seen, &view)) {
+            return;
+        }
+        self.cluster = view.cluster.clone();
+        {
+            let mut identity = self.disks.identity.borrow_mut();
+            identity.cluster = Some(view.cluster.clone());
+            identity.generations = view.shards.iter().map(|form| form.generation).collect();
+        }
+        self.view = Some(view);
+        let control = Input::Members(Arc::new(control_routes(&self.published)));
+        self.handle_input(DriverKind::Control, control, now_us);
+        let sessions = Input::Members(Arc::new(session_routes(&self.published)));
+        self.handle_input(DriverKind::Sessions, sessions, now_us);
+    }
+
+    /// Records this start in the control group and adopts the replica ID that the group assigns.
+    fn record_start(&mut self, now_us: u64) {
+        if let Some(command) = self.start.take() {
+            let incarnation = self.disks.identity.borrow().incarnation;
+            self.commands.submit_start(now_us, command, incarnation, &self.published);
+        }
+        let Some(outcome) = self.commands.start_outcome() else { return };
+        match outcome {
+            ControlOutcome::Done { number, .. } => {
+                self.start_recorded = true;
+                let number = number.unwrap_or_default();
+                let before =
+                    std::mem::replace(&mut self.disks.identity.borrow_mut().replica, number);
+                self.new_replica_ids += u64::from(before == 0 && number != 0);
+                if self.sessions.is_none() {
+                    self.start_sessions(now_us);
+                }
+            }
+            ControlOutcome::Refused(refusal) => {
+                self.failed.get_or_insert((DriverKind::Control, refusal.message));
+            }
+        }
+    }
+
+    fn poll_barriers(&mut self, now_us: u64) {
+        self.barriers.collect_committed(&self.out);
+        for shard in self.barriers.missing(now_us) {
+            let Some(leader) = self.leader_of(ShardId(shard)) else { continue };
+            if leader == self.me {
+                let input = self.barriers.commit(shard);
+                self.handle_input(DriverKind::Sessions, input, now_us);
+                self.poll(DriverKind::Sessions, now_us);
+            } else {
+                self.out.push(leader, StoreMessage::Barrier(self.barriers.round(), vec![shard]));
+            }
+        }
+    }
+}
+
+fn config(
+    name: &'static str,
+    sync_entries: bool,
+    metrics: &Arc<Metrics>,
+    seed: u64,
+) -> DriverConfig {
+    DriverConfig { name, sync_entries, metrics: metrics.clone(), limits: limits(), seed }
+}

@@ -1,0 +1,110 @@
+//! Read-only accessors for the state of a director's store.
+
+use std::sync::Arc;
+
+use holdfast_schema::bucket::{ShardId, ShardSet};
+use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_state_store::simulation::GroupState;
+
+use super::{DriverKind, SimStore};
+
+impl SimStore {
+    /// The cluster as applied here.
+    pub fn cluster(&self) -> &Arc<ClusterState> {
+        &self.cluster
+    }
+
+    /// The driver that had a fatal error, if any, and the reason.
+    pub fn failed(&self) -> Option<&(DriverKind, String)> {
+        self.failed.as_ref()
+    }
+
+    /// Whether this director is in contact with a leader of every group.
+    pub fn has_quorum(&self) -> bool {
+        self.sessions.is_some() && self.states.iter().all(|s| s.has_leader())
+    }
+
+    /// The shards with whose leader this director is in contact.
+    pub fn shards_with_quorum(&self) -> ShardSet {
+        if self.sessions.is_none() {
+            return ShardSet::NONE;
+        }
+        // The control group is the first.
+        let led = (0u16..).zip(&self.states[1..]).filter(|(_, state)| state.has_leader());
+        led.map(|(shard, _)| ShardId(shard)).collect()
+    }
+
+    /// Whether this director leads the control group.
+    pub fn leads_control(&self) -> bool {
+        self.states[0].progress().is_leader
+    }
+
+    /// The leader of the control group, as known here.
+    pub fn control_leader(&self) -> Option<DirectorId> {
+        let leader = self.states[0].progress().leader;
+        (leader != 0).then_some(DirectorId(leader as u32))
+    }
+
+    /// Whether this start is recorded in the control group.
+    pub fn is_start_recorded(&self) -> bool {
+        self.start_recorded
+    }
+
+    /// Checks that this director has caught up with every group since it started. The error gives the reason if not.
+    pub fn caught_up(&self) -> Result<(), String> {
+        if self.sessions.is_none() {
+            return Err("waiting for a new replica ID".to_owned());
+        }
+        if !self.start_recorded {
+            return Err("this start is not recorded yet".to_owned());
+        }
+        match self.states.iter().position(|state| !state.caught_up()) {
+            Some(group) => Err(format!("group {group} has not caught up")),
+            None => Ok(()),
+        }
+    }
+
+    /// In how many groups this director votes.
+    pub fn votes(&self) -> u32 {
+        let votes = |state: &&Arc<GroupState>| {
+            let conf = state.conf();
+            conf.voters.contains(&state.replica())
+                || conf.voters_outgoing.contains(&state.replica())
+        };
+        self.states.iter().filter(votes).count() as u32
+    }
+
+    /// The shards that this director leads.
+    pub fn shards_led(&self) -> Vec<ShardId> {
+        let led = |(n, state): (usize, &Arc<GroupState>)| {
+            state.progress().is_leader.then_some(ShardId(n as u16))
+        };
+        self.states.iter().skip(1).enumerate().filter_map(led).collect()
+    }
+
+    /// How far each shard has been applied here.
+    pub fn applied(&self) -> Vec<u64> {
+        self.states.iter().skip(1).map(|state| state.progress().applied).collect()
+    }
+
+    /// Number of stored sessions.
+    pub fn sessions(&self) -> u64 {
+        self.states.iter().skip(1).map(|state| state.progress().sessions).sum()
+    }
+
+    /// The numbers of changes that wait to be proposed and of queries that wait for a quorum's confirmation.
+    pub fn waiting(&self) -> (u64, u64) {
+        (self.feed.waiting() as u64, self.confirmations.len() as u64)
+    }
+
+    /// The leader of a shard, as known here.
+    pub fn leader_of(&self, shard: ShardId) -> Option<DirectorId> {
+        let state = self.states.get(usize::from(shard.0) + 1)?;
+        self.view.as_ref()?.director_of(state.progress().leader)
+    }
+
+    /// Whether the local replica of a shard has caught up, so that its "no such session" answer is meaningful.
+    pub fn is_shard_caught_up(&self, shard: ShardId) -> bool {
+        self.states.get(usize::from(shard.0) + 1).is_some_and(|s| s.caught_up())
+    }
+}

@@ -1,0 +1,55 @@
+//! Messages between the stores of different directors.
+
+use bytes::Bytes;
+use holdfast_schema::cluster::DirectorId;
+use holdfast_state_store::codec::wire::{Address, Proposal, ReplicaConfig};
+use holdfast_state_store::peer::TrafficClass;
+use holdfast_state_store::simulation::Peers;
+use parking_lot::Mutex;
+
+/// A message of the store.
+#[derive(Clone, Debug)]
+pub enum StoreMessage {
+    /// Raft messages, or changes for a leader.
+    Message(TrafficClass, Bytes),
+    /// A snapshot: replica address, header and image.
+    Snapshot(Address, Bytes, Bytes),
+    /// Acknowledges a snapshot.
+    SnapshotAck(Address),
+    /// A command for the control group's leader.
+    Command(Box<Proposal>),
+    /// Commit no-ops through these shards.
+    Barrier(u64, Vec<u16>),
+    /// The index of one committed no-op: round, shard and index.
+    BarrierAt(u64, u16, u64),
+    /// Asks for the configuration of the recipient's replicas.
+    GetReplicaConfigs,
+    /// The reply to `GetReplicaConfigs`.
+    ReplicaConfigs(Vec<ReplicaConfig>),
+}
+
+/// The queue of outgoing messages.
+#[derive(Default)]
+pub struct Outbox(Mutex<Vec<(DirectorId, StoreMessage)>>);
+
+impl Outbox {
+    /// Queues a message.
+    pub fn push(&self, to: DirectorId, message: StoreMessage) {
+        self.0.lock().push((to, message));
+    }
+
+    /// Removes and returns all queued messages.
+    pub fn take(&self) -> Vec<(DirectorId, StoreMessage)> {
+        std::mem::take(&mut *self.0.lock())
+    }
+}
+
+impl Peers for Outbox {
+    fn send(&self, to: DirectorId, class: TrafficClass, message: Bytes) {
+        self.push(to, StoreMessage::Message(class, message));
+    }
+
+    fn send_snapshot(&self, to: DirectorId, address: Address, header: Bytes, image: Bytes) {
+        self.push(to, StoreMessage::Snapshot(address, header, image));
+    }
+}

@@ -1,0 +1,142 @@
+//! Simulated attackers. One floods the listener with SYNs. The other forges segments of connections whose addresses
+//! and ports it has.
+//!
+//! Replies to a flood reach no host. The other rules check that clients are still served and that no connection is
+//! lost. Only one loss is permitted: a flood can evict a half-open session before its client confirms it
+//! ([`Cause::Flooded`](super::losses::Cause::Flooded)).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr};
+
+use super::coverage::CoveragePoint;
+use super::oracle::{Fingerprint, fingerprint};
+use super::{Event, World};
+use crate::director::Director;
+use crate::endpoint::segment::{Flags, Segment};
+use crate::endpoint::{ConnectionId, EventKind};
+use crate::plan::{Fault, forwarding};
+use crate::rng::Rng;
+
+/// Sequence numbers this close to a connection's initial one could be valid by chance. They would be correct guesses,
+/// so they are not forged.
+const NEAR: u32 = 1 << 20;
+
+/// A connection that has been established for this long (us) has settled its sequence numbers despite any early loss.
+const QUIET_US: u64 = 1_000_000;
+
+/// The state of all attackers.
+pub(super) struct Attackers {
+    rng: Rng,
+    /// Number of active floods. `flooded` is whether there has ever been one.
+    floods: u32,
+    flooded: bool,
+    /// The sequence and acknowledgement numbers of all forged segments.
+    forged: BTreeSet<(u32, u32)>,
+    /// When (us) each connection was first seen established at its client.
+    seen_us: BTreeMap<ConnectionId, u64>,
+}
+
+impl Attackers {
+    pub(super) fn new(seed: u64) -> Attackers {
+        let (forged, seen_us) = (BTreeSet::new(), BTreeMap::new());
+        let rng = Rng::new(seed, "strangers");
+        Attackers { rng, floods: 0, flooded: false, forged, seen_us }
+    }
+
+    /// Whether a packet is forged, before or after a director has rewritten it.
+    pub(super) fn is_forged(&self, packet: &[u8]) -> bool {
+        !self.forged.is_empty()
+            && matches!(fingerprint(packet), Fingerprint::Segment(seq, ack, ..) if self.forged.contains(&(seq, ack)))
+    }
+
+    /// Whether an endpoint's event was caused by a forged segment.
+    pub(super) fn caused(&self, event: &EventKind) -> bool {
+        matches!(event, EventKind::Misrouted(stray) if self.forged.contains(&(stray.seq, stray.ack)))
+    }
+}
+
+impl World {
+    /// Starts or ends an attack.
+    pub(super) fn set_attack(&mut self, n: usize, begin: bool) {
+        let fault = &self.plan.faults[n].fault;
+        match (fault, begin) {
+            (Fault::Flood(_), true) => self.attackers.floods += 1,
+            (Fault::Flood(_), false) => self.attackers.floods -= 1,
+            _ => {}
+        }
+        self.attackers.flooded |= self.attackers.floods > 0;
+        if begin {
+            self.queue.after(0, Event::Attack(n));
+        }
+    }
+
+    /// Sends an attacker's next packet and schedules the one after it.
+    pub(super) fn attack(&mut self, n: usize) {
+        let planned = &self.plan.faults[n];
+        if self.queue.now_us() >= planned.until_us {
+            return;
+        }
+        let (packet, interval_us) = match planned.fault {
+            Fault::Flood(interval_us) => (Some(self.flood()), interval_us),
+            Fault::Forge(interval_us) => (self.forge(), interval_us),
+            _ => return,
+        };
+        self.send_from_host(packet.into_iter().collect());
+        self.queue.after(interval_us, Event::Attack(n));
+    }
+
+    fn flood(&mut self) -> Vec<u8> {
+        let rng = &mut self.attackers.rng;
+        let name = Ipv4Addr::from_bits(100 << 24 | rng.below(1 << 24) as u32);
+        let address = self.plan.forwarding.clients.address(name);
+        let src = SocketAddr::from((address, rng.between(1_024, 65_535) as u16));
+        let seq = rng.draw() as u32;
+        let syn = Segment::bare(src, self.plan.forwarding.tcp(), Flags::SYN);
+        Segment { seq, window: 65_535, mss: Some(1_460), ..syn }.encode(&[])
+    }
+
+    /// Forges a segment of a connection that has been established for a while.
+    fn forge(&mut self) -> Option<Vec<u8>> {
+        let now_us = self.queue.now_us();
+        let Attackers { rng, seen_us, .. } = &mut self.attackers;
+        let open = self.hosts.established();
+        seen_us.retain(|id, _| open.iter().any(|(open_id, _)| open_id == id));
+        let since_us = |(id, _): &(ConnectionId, _)| *seen_us.entry(*id).or_insert(now_us);
+        let since_us: Vec<u64> = open.iter().map(since_us).collect();
+        let long = since_us.iter().zip(open).filter(|(since, _)| now_us >= *since + QUIET_US);
+        let quiet: Vec<SocketAddr> = long.map(|(_, (_, at))| at).collect();
+        let client = *rng.pick(&quiet)?;
+        let (seq, ack) = (rng.draw() as u32, rng.draw() as u32);
+        let kinds: [(Flags, &[u8]); 4] = [
+            (Flags::ACK.with(Flags::PSH), b"anything"),
+            (Flags::ACK.with(Flags::FIN), &[]),
+            (Flags::RST, &[]),
+            (Flags::RST.with(Flags::ACK), &[]),
+        ];
+        let (flags, payload) = *rng.pick(&kinds)?;
+        let first = self.oracle.latest(forwarding::encode_socket(client))?;
+        if seq.wrapping_sub(first).wrapping_add(NEAR) < 2 * NEAR {
+            return None;
+        }
+        self.attackers.forged.insert((seq, ack));
+        let segment = Segment::bare(client, self.plan.forwarding.tcp(), flags);
+        Some(Segment { seq, ack, window: 65_535, payload, ..segment }.encode(&[]))
+    }
+
+    /// Whether a flood has left a witness without room for live sessions.
+    pub(super) fn witnesses_are_flooded(&self) -> bool {
+        let now_us = self.queue.now_us();
+        let unsure = |d: &Director| {
+            let local_ms = d.clock.local_us(now_us) / 1_000;
+            d.process.as_deref().is_some_and(|p| p.young.is_unsure(local_ms))
+        };
+        self.attackers.flooded && self.directors.iter().any(unsure)
+    }
+
+    /// Records that a client has connected.
+    pub(super) fn note_served(&mut self) {
+        let flooded = |d: &Director| d.process.as_deref().is_some_and(|p| p.table.is_flooded());
+        let flooded = self.attackers.floods > 0 && self.directors.iter().any(flooded);
+        self.coverage.reach(CoveragePoint::ServedInFlood, u64::from(flooded));
+    }
+}

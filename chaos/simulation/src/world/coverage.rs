@@ -1,0 +1,363 @@
+//! Coverage points: counters that show that rare code paths were reached.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::director::process::Process;
+
+/// A coverage point. The seeds of a soak run must together reach these.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum CoveragePoint {
+    /// A director did not have a packet's session, and another director returned it.
+    MissFound,
+    /// A query was denied with authority.
+    MissDenied,
+    /// A query ended without an authoritative answer.
+    AuthorityWithheld,
+    /// Two directors saw the same SYN, and one of the duplicate sessions yielded.
+    DuplicateSession,
+    /// A director cancelled the store's expiry of a session that was still active there.
+    ExpiryCancelled,
+    /// The deletion of an old incarnation of a key arrived when the table held a newer one.
+    LateDelete,
+    /// A session was adopted from another director.
+    Adopted,
+    /// A newer session took the key of an older one.
+    Superseded,
+    /// The witnesses of a bucket changed while it had young sessions.
+    WitnessChange,
+    /// An installed snapshot lacked a live session.
+    SnapshotLacksLiveSession,
+    /// A snapshot was installed.
+    Snapshot,
+    /// A director was stalled and discarded the packets in its rings.
+    Stalled,
+    /// A planned change ended.
+    PlannedChange,
+    /// A drain completed.
+    Drained,
+    /// A director rejoined with a new replica ID.
+    NewReplica,
+    /// A client's key was used again while an older session of it lingered.
+    KeyReused,
+    /// A packet matched a possibly stale record, and the director queried others to revalidate it.
+    Revalidated,
+    /// A packet of a session was forwarded by a director that did not create it.
+    Takeover,
+    /// The store expired a session that was open on a director.
+    Expired,
+    /// A director died with an open session whose client had used the same port before.
+    DeathAfterReuse,
+    /// A director died with the only record of a connection that had ended.
+    RecordOutlived,
+    /// A witness died with the only copy of a session whose owner had died before.
+    LastWitnessDied,
+    /// A backend lost a connection that its client had already given up and replaced with a new one.
+    LateBackendLoss,
+    /// In a stable cluster, an unknown session was not denied because a member that may have had it was down.
+    DownNotDenied,
+    /// A director started while a planned change of its own was under way.
+    StartInPlannedChange,
+    /// A daemon exited because its disk was full.
+    DiskFull,
+    /// A director could not restart because its disk was full.
+    StartOnFullDisk,
+    /// A daemon exited after a failed write and discarded its sessions.
+    WriteFailed,
+    /// A shard that had permanently lost the majority of its voters was re-created.
+    ShardRecreated,
+    /// The router dropped all of a client's packets for a whole idle timeout, and its session expired.
+    ExpiredUnserved,
+    /// A director transferred the leadership of a group because its disk did not respond.
+    LeadershipTransferred,
+    /// The link between two directors was cut for long, but neither was declared down because others reached both.
+    CutPairStayedUp,
+    /// A heartbeat, a request or an answer between directors overtook an earlier one.
+    MessageReordered,
+    /// Messages between directors were delayed by a stalled stream and then arrived.
+    StreamDelayed,
+    /// A client's segment matched an open record of an earlier use of its port, and caused a query.
+    StaleOpenRecord,
+    /// Like `StaleOpenRecord`, but the earlier connection was closed.
+    StaleClosedRecord,
+    /// Like `StaleClosedRecord`, and the earlier connection's last packet was seen only milliseconds before.
+    RecentlyClosedRecord,
+    /// Like `StaleOpenRecord`, but the earlier connection was half-closed and was active only milliseconds before.
+    RecentlyHalfClosedRecord,
+    /// A client's segment matched a record of an earlier use of its port that the same director had created before it
+    /// restarted.
+    RecordFromPreviousStart,
+    /// A client's segment was dropped instead of being forwarded by the record of an earlier use of its port.
+    StaleRecordRejected,
+    /// A client's segment matched a duplicate session, not the one whose SYN-ACK the client had accepted.
+    WrongDuplicate,
+    /// A connection was well past its handshake when it reached a director whose record was still half-open.
+    HalfOpenRecordBehind,
+    /// A SYN was forwarded to a backend by the record of an earlier use of its port.
+    SynViaStaleRecord,
+    /// The SYN-ACK of a reused port matched an open record of the previous connection.
+    SynAckOnOpenRecord,
+    /// The SYN-ACK of a reused port matched a closed record of the previous connection.
+    SynAckOnClosedRecord,
+    /// An owner died before it reported a session's latest activity, and the next packet arrived after the idle
+    /// timeout as the other directors counted it.
+    UnreportedActivityLost,
+    /// A director without a quorum kept a half-open session beyond its timeout, while others had it as established.
+    HalfOpenKept,
+    /// A witness had an expired duplicate of a session that it opened itself.
+    ExpiredDuplicate,
+    /// A restarted director opened a session before the cluster had recorded its start.
+    OpenedBeforeStartRecorded,
+    /// One end of an expired connection answered a probe as idle, and the connection continued.
+    ResumedAfterIdleProbe,
+    /// A client's packet was dropped because all queried directors denied its session, and the connection continued.
+    ResumedAfterDenial,
+    /// A director began to attract clients while it lacked another director's record, but that connection had ended.
+    LackedOnlyEndedSessions,
+    /// A backend's parked packet was answered with a reset.
+    BackendResetInPlace,
+    /// A young session was lost with its director because a stalled stream kept it from its witnesses.
+    WitnessesStalled,
+    /// All directors were upgraded, and then the cluster switched to the newest format.
+    NewFormat,
+    /// The fast lane forwarded a packet.
+    FastLane,
+    /// A process took over sessions that only its predecessor had.
+    InheritedSessions,
+    /// A half-open session was evicted in favour of a new connection.
+    HalfOpenEvicted,
+    /// A client connected during a SYN flood that had filled a director with half-open sessions.
+    ServedInFlood,
+    /// A director forwarded a forged segment of a connection.
+    ForgedSegment,
+    /// With direct server return, a client moved to another director in the middle of its connection.
+    DirectTakeover,
+    /// With DNAT, a reply passed through a different director than the client's packets.
+    ReplyViaOtherDirector,
+    /// One direction of a connection advanced past 4 GiB, and the connection closed cleanly.
+    Past4Gib,
+}
+
+impl CoveragePoint {
+    /// All coverage points.
+    pub const ALL: [CoveragePoint; 63] = [
+        CoveragePoint::MissFound,
+        CoveragePoint::MissDenied,
+        CoveragePoint::AuthorityWithheld,
+        CoveragePoint::DuplicateSession,
+        CoveragePoint::ExpiryCancelled,
+        CoveragePoint::LateDelete,
+        CoveragePoint::Adopted,
+        CoveragePoint::Superseded,
+        CoveragePoint::WitnessChange,
+        CoveragePoint::SnapshotLacksLiveSession,
+        CoveragePoint::Snapshot,
+        CoveragePoint::Stalled,
+        CoveragePoint::PlannedChange,
+        CoveragePoint::Drained,
+        CoveragePoint::NewReplica,
+        CoveragePoint::KeyReused,
+        CoveragePoint::Revalidated,
+        CoveragePoint::Takeover,
+        CoveragePoint::Expired,
+        CoveragePoint::DeathAfterReuse,
+        CoveragePoint::RecordOutlived,
+        CoveragePoint::LastWitnessDied,
+        CoveragePoint::LateBackendLoss,
+        CoveragePoint::DownNotDenied,
+        CoveragePoint::StartInPlannedChange,
+        CoveragePoint::DiskFull,
+        CoveragePoint::StartOnFullDisk,
+        CoveragePoint::WriteFailed,
+        CoveragePoint::ShardRecreated,
+        CoveragePoint::ExpiredUnserved,
+        CoveragePoint::LeadershipTransferred,
+        CoveragePoint::CutPairStayedUp,
+        CoveragePoint::MessageReordered,
+        CoveragePoint::StreamDelayed,
+        CoveragePoint::StaleOpenRecord,
+        CoveragePoint::StaleClosedRecord,
+        CoveragePoint::RecordFromPreviousStart,
+        CoveragePoint::StaleRecordRejected,
+        CoveragePoint::RecentlyClosedRecord,
+        CoveragePoint::RecentlyHalfClosedRecord,
+        CoveragePoint::WrongDuplicate,
+        CoveragePoint::HalfOpenRecordBehind,
+        CoveragePoint::SynViaStaleRecord,
+        CoveragePoint::SynAckOnOpenRecord,
+        CoveragePoint::SynAckOnClosedRecord,
+        CoveragePoint::UnreportedActivityLost,
+        CoveragePoint::HalfOpenKept,
+        CoveragePoint::ExpiredDuplicate,
+        CoveragePoint::OpenedBeforeStartRecorded,
+        CoveragePoint::ResumedAfterIdleProbe,
+        CoveragePoint::ResumedAfterDenial,
+        CoveragePoint::LackedOnlyEndedSessions,
+        CoveragePoint::BackendResetInPlace,
+        CoveragePoint::WitnessesStalled,
+        CoveragePoint::NewFormat,
+        CoveragePoint::FastLane,
+        CoveragePoint::InheritedSessions,
+        CoveragePoint::HalfOpenEvicted,
+        CoveragePoint::ServedInFlood,
+        CoveragePoint::ForgedSegment,
+        CoveragePoint::DirectTakeover,
+        CoveragePoint::ReplyViaOtherDirector,
+        CoveragePoint::Past4Gib,
+    ];
+
+    /// Coverage points that a few hundred seeds may miss. Regression tests reach them.
+    pub const RARE: &[CoveragePoint] = &[
+        CoveragePoint::LastWitnessDied,
+        CoveragePoint::LateBackendLoss,
+        CoveragePoint::StartOnFullDisk,
+        CoveragePoint::ExpiredUnserved,
+        CoveragePoint::RecordFromPreviousStart,
+        CoveragePoint::RecentlyClosedRecord,
+        CoveragePoint::RecentlyHalfClosedRecord,
+        CoveragePoint::WrongDuplicate,
+        CoveragePoint::HalfOpenRecordBehind,
+        CoveragePoint::HalfOpenKept,
+        CoveragePoint::ExpiredDuplicate,
+        CoveragePoint::OpenedBeforeStartRecorded,
+        CoveragePoint::ResumedAfterIdleProbe,
+    ];
+
+    /// Coverage points that hardly one seed in ten thousand reaches. Regression tests must reach them.
+    pub const TEST_ONLY: &[CoveragePoint] = &[
+        CoveragePoint::LackedOnlyEndedSessions,
+        CoveragePoint::BackendResetInPlace,
+        CoveragePoint::WitnessesStalled,
+        CoveragePoint::ResumedAfterDenial,
+        CoveragePoint::Past4Gib,
+    ];
+
+    /// The coverage points that `seeds` seeds must reach together.
+    pub fn required(seeds: u64) -> impl Iterator<Item = CoveragePoint> {
+        let rare = |point: &CoveragePoint| CoveragePoint::RARE.contains(point);
+        let reachable = CoveragePoint::ALL
+            .into_iter()
+            .filter(|point| !CoveragePoint::TEST_ONLY.contains(point));
+        reachable.filter(move |point| seeds >= RARE_SEEDS || !rare(point))
+    }
+
+    /// Looks a coverage point up by name.
+    pub fn from_name(name: &str) -> Option<CoveragePoint> {
+        CoveragePoint::ALL.into_iter().find(|point| format!("{point:?}") == name)
+    }
+}
+
+/// With at least this many seeds, the rare coverage points are required too.
+const RARE_SEEDS: u64 = 10_000;
+
+/// How often each coverage point was reached.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Coverage(BTreeMap<CoveragePoint, u64>);
+
+impl Coverage {
+    /// Adds `times` to the count of a coverage point.
+    pub fn reach(&mut self, point: CoveragePoint, times: u64) {
+        if times > 0 {
+            *self.0.entry(point).or_default() += times;
+        }
+    }
+
+    /// How often a coverage point was reached.
+    pub fn count(&self, point: CoveragePoint) -> u64 {
+        self.0.get(&point).copied().unwrap_or(0)
+    }
+
+    /// Adds the counters of a process. Called when the process dies or the run ends.
+    pub(super) fn collect(&mut self, process: &Process) {
+        let stats = process.table.stats();
+        self.reach(CoveragePoint::Adopted, stats.adopted);
+        self.reach(CoveragePoint::ExpiryCancelled, stats.expiries_cancelled);
+        self.reach(CoveragePoint::Superseded, stats.superseded);
+        self.reach(CoveragePoint::HalfOpenEvicted, stats.half_open_evicted);
+        self.reach(
+            CoveragePoint::DuplicateSession,
+            stats.duplicates_adopted + stats.duplicates_rejected,
+        );
+        let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
+        self.reach(CoveragePoint::Expired, load(&process.store_events.expired));
+        self.reach(CoveragePoint::LateDelete, load(&process.store_events.late));
+        self.reach(
+            CoveragePoint::SnapshotLacksLiveSession,
+            load(&process.store_events.missing_live),
+        );
+        self.reach(CoveragePoint::Snapshot, load(&process.store_events.snapshots));
+        self.reach(CoveragePoint::NewReplica, process.store.new_replica_ids);
+        self.reach(CoveragePoint::ExpiredDuplicate, process.young.expired_duplicates);
+        self.reach(CoveragePoint::LeadershipTransferred, process.store.leadership_transfers());
+    }
+
+    /// Adds the counts of another run.
+    pub fn add(&mut self, other: &Coverage) {
+        other.0.iter().for_each(|(point, times)| self.reach(*point, *times));
+    }
+}
+
+impl Coverage {
+    /// Formats all coverage points and their counts as a table.
+    pub fn table(&self) -> String {
+        let line =
+            |point: &CoveragePoint| format!("{:>22}  {}", format!("{point:?}"), self.count(*point));
+        CoveragePoint::ALL.iter().map(line).collect::<Vec<_>>().join("\n")
+    }
+
+    /// Formats the reached coverage points and their counts on one line.
+    pub fn reached(&self) -> String {
+        let one = |(point, times): (&CoveragePoint, &u64)| format!("{point:?} {times}");
+        format!("reached: {}", self.0.iter().map(one).collect::<Vec<_>>().join(", "))
+    }
+
+    /// The coverage points that `seeds` seeds should have reached but did not.
+    pub fn missed(&self, seeds: u64) -> Vec<CoveragePoint> {
+        CoveragePoint::required(seeds).filter(|point| self.count(*point) == 0).collect()
+    }
+
+    /// Describes whether all coverage points required of `seeds` seeds were reached.
+    pub fn verdict(&self, seeds: u64) -> String {
+        let (missed, required) = (self.missed(seeds), CoveragePoint::required(seeds).count());
+        let rare = match seeds < RARE_SEEDS {
+            true => format!("; {:?} are required from {RARE_SEEDS} seeds on", CoveragePoint::RARE),
+            false => String::new(),
+        };
+        match missed.is_empty() {
+            true => format!(
+                "all coverage points reached ({required} of {} are required{rare})",
+                CoveragePoint::ALL.len()
+            ),
+            false => {
+                format!("coverage points not reached: {missed:?} ({required} are required{rare})")
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rare_points_are_required_with_many_seeds() {
+        let mut coverage = Coverage::default();
+        CoveragePoint::required(1).for_each(|point| coverage.reach(point, 1));
+        assert!(coverage.missed(RARE_SEEDS - 1).is_empty());
+        assert!(coverage.verdict(RARE_SEEDS - 1).starts_with("all coverage points reached"));
+        assert_eq!(coverage.missed(RARE_SEEDS), CoveragePoint::RARE);
+        assert!(coverage.verdict(RARE_SEEDS).starts_with("coverage points not reached: ["));
+        CoveragePoint::RARE.iter().for_each(|point| coverage.reach(*point, 1));
+        assert!(coverage.verdict(RARE_SEEDS).starts_with("all coverage points reached"));
+        let others = CoveragePoint::RARE.len() + CoveragePoint::TEST_ONLY.len();
+        assert_eq!(Coverage::default().missed(1).len(), CoveragePoint::ALL.len() - others);
+    }
+
+    #[test]
+    fn coverage_point_is_found_by_name() {
+        for point in CoveragePoint::ALL {
+            assert_eq!(CoveragePoint::from_name(&format!("{point:?}")), Some(point));
+        }
+        assert_eq!(CoveragePoint::from_name("Nothing"), None);
+    }
+}

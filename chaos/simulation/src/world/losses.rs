@@ -1,0 +1,518 @@
+//! Permitted losses: their causes, the affected connections, and their counts.
+//!
+//! A loss is permitted for a connection whose session is or was held by only one director that could not pass it on,
+//! and only while that remains true. Only the loss of the connection can be permitted: never a wrong backend, corrupt
+//! data, or a reset while some director has the session. (A session that has expired everywhere stays lost even if a
+//! director later learns it from an old log.)
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_schema::session::{SessionRecord, SessionSink};
+
+use super::World;
+use super::coverage::CoveragePoint;
+use super::trace::FlowId;
+use super::trace_event::Location;
+use super::unreachable::{Holders, Outages, UnreachableSessions};
+use crate::director::Director;
+use crate::endpoint::{ConnectionId, EventKind};
+use crate::plan::forwarding;
+
+/// After this time (us) without contact, the other directors may have declared a director down.
+const DECLARED_DOWN_US: u64 = 900_000;
+
+/// The time (us) that a session may take to reach a witness. `CATCH_UP_US` is the time that a witness may take to
+/// catch up, through a full resync, after it was unreachable.
+const REGISTRATION_US: u64 = 500_000;
+const CATCH_UP_US: u64 = 3_000_000;
+
+/// The time (us) that a client may take to retry once its session is reachable again.
+const RETRY_US: u64 = 3_000_000;
+
+/// Interval (us) between searches for sessions that only one director has.
+const SCAN_US: u64 = 100_000;
+
+/// The reason why a loss is permitted.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum Cause {
+    /// The last director that had the session died before it could pass the session on.
+    Orphaned,
+    /// The only director that has the session is partitioned or frozen, and could not pass it on.
+    Stranded,
+    /// No director announced the address, either recently or for so long that the session expired.
+    Unserved,
+    /// A flood evicted the half-open session of a TCP connection before its client confirmed it.
+    Flooded,
+    /// Until the session expired, its packets reached only directors that could not query any director that had it.
+    Unreachable,
+}
+
+/// How an endpoint loses its connection.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum Loss {
+    /// It was reset.
+    Reset,
+    /// The other end did not respond.
+    TimedOut,
+    /// Expected data did not arrive.
+    Stalled,
+}
+
+impl Loss {
+    /// The kind of loss that an event reports. `None` for other events, including worse faults.
+    pub fn of(kind: &EventKind) -> Option<Loss> {
+        match kind {
+            EventKind::Reset { .. } | EventKind::Refused => Some(Loss::Reset),
+            EventKind::TimedOut { .. } => Some(Loss::TimedOut),
+            EventKind::Stalled => Some(Loss::Stalled),
+            _ => None,
+        }
+    }
+}
+
+/// Counts of permitted losses by cause and kind.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct LossCounts(BTreeMap<(Cause, Loss), u64>);
+
+impl LossCounts {
+    fn count(&mut self, cause: Cause, loss: Loss) {
+        *self.0.entry((cause, loss)).or_default() += 1;
+    }
+
+    /// How often a loss had this cause.
+    pub fn total(&self, cause: Cause) -> u64 {
+        self.0.iter().filter(|((of, _), _)| *of == cause).map(|(_, times)| times).sum()
+    }
+
+    /// Iterates over the count of each cause and kind.
+    pub fn iter(&self) -> impl Iterator<Item = ((Cause, Loss), u64)> {
+        self.0.iter().map(|(key, times)| (*key, *times))
+    }
+
+    /// Creates a count of `total` losses of one cause and kind.
+    #[cfg(test)]
+    pub(crate) fn for_test(cause: Cause, loss: Loss, times: u64) -> LossCounts {
+        LossCounts([((cause, loss), times)].into())
+    }
+}
+
+/// Tracks which connections are currently permitted to be lost.
+#[derive(Default)]
+pub(super) struct LossTracker {
+    causes: BTreeMap<FlowId, Cause>,
+    /// When (us) a client's packet last found no director.
+    unserved: BTreeMap<FlowId, u64>,
+    /// Tracks for how long all packets of a connection have found no director.
+    outages: Outages,
+    /// Tracks for how long a connection's packets have reached only directors that could not find its session.
+    unreachable: UnreachableSessions,
+    /// When (us) a segment was last dropped as unknown during a flood.
+    unanswered: BTreeMap<FlowId, (u64, Cause)>,
+    /// Connections with a permitted loss at one end, and its cause. The other end may then lose them too.
+    lost: BTreeMap<FlowId, Cause>,
+    /// The client socket of each connection. `current` is the latest connection of each socket.
+    flows: BTreeMap<ConnectionId, FlowId>,
+    current: BTreeMap<FlowId, ConnectionId>,
+    /// Connections whose client has reported a permitted loss. The backend may lose them at any later time, even after
+    /// the client has reused the socket.
+    lost_at_client: BTreeSet<ConnectionId>,
+    /// Since when (us) each director has been able to reach each other one without interruption.
+    reachable_since_us: BTreeMap<(u32, u32), u64>,
+    /// When (us) each director was last searched for sessions that only it has.
+    scanned_us: BTreeMap<u32, u64>,
+    /// The permitted losses that have occurred.
+    pub(super) counts: LossCounts,
+}
+
+impl LossTracker {
+    /// Permits the loss of this connection.
+    pub(super) fn permit(&mut self, flow: FlowId, cause: Cause) {
+        self.causes.insert(flow, cause);
+    }
+
+    /// Like `permit`, but keeps an earlier cause. Returns whether there was none.
+    pub(super) fn permit_if_first(&mut self, flow: FlowId, cause: Cause) -> bool {
+        let first = !self.causes.contains_key(&flow);
+        if first {
+            self.permit(flow, cause);
+        }
+        first
+    }
+
+    /// Records that the router had no director for a packet of this client.
+    pub(super) fn unserved(&mut self, flow: FlowId, now_us: u64) {
+        self.unserved.insert(flow, now_us);
+        self.outages.unserved(flow);
+    }
+
+    /// A packet of a connection is lost on its way to the router or to a director.
+    pub(super) fn lost_elsewhere(&mut self, flow: FlowId) {
+        self.outages.lost_elsewhere(flow);
+    }
+
+    /// Records that a director received a packet of a connection with the idle timeout `idle_us`. Returns whether the
+    /// session may have expired legitimately since the previous packet.
+    pub(super) fn received(&mut self, flow: FlowId, now_us: u64, idle_us: u64) -> bool {
+        self.outages.received(flow, now_us, idle_us)
+    }
+
+    /// Records that a packet reached a director that does not have its session. `idle_us` is the idle timeout.
+    pub(super) fn unreachable(
+        &mut self,
+        flow: FlowId,
+        now_us: u64,
+        idle_us: u64,
+        holders: Holders,
+    ) {
+        self.unreachable.dropped(flow, now_us, idle_us, holders);
+    }
+
+    /// Records that a packet of a connection was forwarded to its backend.
+    pub(super) fn forwarded(&mut self, flow: FlowId) {
+        self.unreachable.forwarded(flow);
+    }
+
+    /// A segment of this flow was dropped as unknown while a flood had filled the witnesses.
+    pub(super) fn flooded(&mut self, flow: FlowId, now_us: u64) {
+        self.unanswered.insert(flow, (now_us, Cause::Flooded));
+    }
+
+    /// A new connection begins.
+    pub(super) fn begin(&mut self, flow: FlowId, connection: Option<ConnectionId>) {
+        if let Some(id) = connection {
+            self.flows.insert(id, flow);
+            self.current.insert(flow, id);
+        }
+        self.causes.remove(&flow);
+        self.unserved.remove(&flow);
+        self.outages.begin(flow);
+        self.unreachable.begin(flow);
+        self.unanswered.remove(&flow);
+        self.lost.remove(&flow);
+    }
+
+    /// The client socket that opened a connection.
+    pub(super) fn flow_of(&self, connection: ConnectionId) -> Option<FlowId> {
+        self.flows.get(&connection).copied()
+    }
+
+    /// Whether a backend may lose an earlier connection of this client socket, which it may if the client has lost it.
+    /// `None` if `connection` is the socket's current connection or is unknown.
+    fn is_earlier_loss_permitted(
+        &self,
+        flow: FlowId,
+        connection: Option<ConnectionId>,
+    ) -> Option<bool> {
+        let id = connection?;
+        let current = self.current.get(&flow)?;
+        (*current != id).then(|| self.lost_at_client.contains(&id))
+    }
+
+    /// Whether the loss of a connection is permitted, whether or not it has occurred.
+    pub(super) fn is_permitted(&self, flow: FlowId) -> bool {
+        self.causes.contains_key(&flow) || self.lost.contains_key(&flow)
+    }
+
+    /// Decides whether a loss is permitted, and counts it if so. `known` is whether any director has the session, and
+    /// `idle_us` is its idle timeout.
+    fn check_loss(
+        &mut self,
+        now_us: u64,
+        flow: FlowId,
+        loss: Loss,
+        known: bool,
+        idle_us: u64,
+    ) -> bool {
+        if self.lost.contains_key(&flow) {
+            return true;
+        }
+        let since_us = self.unserved.get(&flow).map(|at| now_us - at);
+        // A session expires while it is unserved. If service resumes earlier, the connection continues.
+        let min_us = if loss == Loss::Reset { idle_us } else { 0 };
+        let unserved = since_us.filter(|since| *since < min_us + 2 * RETRY_US);
+        let recent = |(at, _): &&(u64, Cause)| now_us - at < 2 * RETRY_US && loss != Loss::Reset;
+        let unanswered = self.unanswered.get(&flow).filter(recent);
+        let cause = self.causes.get(&flow).copied();
+        let cause = cause.or(unserved.map(|_| Cause::Unserved));
+        let cause = cause.or(unanswered.map(|(_, cause)| *cause));
+        let cause = cause.filter(|_| loss != Loss::Reset || !known);
+        // The backend has been notified of the end, so a director that relearns the session cannot revive it.
+        let unreachable = self.unreachable.expired(flow).then_some(Cause::Unreachable);
+        let Some(cause) = cause.or(unreachable) else { return false };
+        self.counts.count(cause, loss);
+        self.lost.insert(flow, cause);
+        true
+    }
+}
+
+/// The client's socket.
+pub(super) fn client(record: &SessionRecord) -> FlowId {
+    forwarding::encode_socket(record.key.source())
+}
+
+/// Whether a record is neither expired nor closing.
+pub(super) fn is_open(record: &SessionRecord) -> bool {
+    record.idle_ms() < record.idle_limit_ms() && !record.flags.closing()
+}
+
+impl World {
+    /// Updates which directors can reach each other. Call it after any event that may change that.
+    pub(super) fn update_links(&mut self) {
+        let now_us = self.queue.now_us();
+        for a in 1..=self.plan.directors {
+            for b in (1..=self.plan.directors).filter(|b| *b != a) {
+                let runs = |id: u32| self.directors[id as usize - 1].is_running();
+                match runs(a) && runs(b) && self.peers.is_connected(a, b) {
+                    true => drop(self.losses.reachable_since_us.entry((a, b)).or_insert(now_us)),
+                    false => drop(self.losses.reachable_since_us.remove(&(a, b))),
+                }
+            }
+        }
+    }
+
+    /// Since when (us) a director has been frozen or cut off from the quorum, if it is.
+    fn isolated_since(&self, director: &Director) -> Option<u64> {
+        [director.frozen_since, director.cut_since].into_iter().flatten().min()
+    }
+
+    /// Whether a director has been able to reach a witness of its session for long enough to register it.
+    fn could_register(&self, id: u32, record: &SessionRecord) -> bool {
+        let now_us = self.queue.now_us();
+        let director = &self.directors[id as usize - 1];
+        let Some(process) = director.process.as_deref() else { return false };
+        let cluster = process.cluster();
+        let bucket = holdfast_state_store::witness::bucket_of(cluster, &record.key);
+        let local_ms = director.clock.local_us(now_us) / 1_000;
+        let witnesses = process.young.witnesses_of(local_ms, bucket);
+        let age_us = u64::from(record.created_age_ms) * 1_000;
+        let was_reachable = |witness: u32| {
+            let since_us = self.losses.reachable_since_us.get(&(id, witness));
+            let for_us = since_us.map_or(0, |since| now_us - since);
+            age_us > REGISTRATION_US && for_us > age_us.min(CATCH_UP_US)
+        };
+        witnesses
+            .iter()
+            .filter(|witness| witness.0 != id)
+            .take(2)
+            .any(|witness| was_reachable(witness.0))
+    }
+
+    /// Whether another director that can be queried has the session.
+    fn known_by_others(&self, id: u32, record: &SessionRecord) -> bool {
+        let now_us = self.queue.now_us();
+        let is_isolated =
+            |d: &Director| self.isolated_since(d).is_some_and(|at| now_us > at + DECLARED_DOWN_US);
+        let others = self.directors.iter().filter(|d| d.id != id && !d.dead && !is_isolated(d));
+        let mut processes = others.filter_map(|d| d.process.as_deref().map(|p| (d, p)));
+        processes.any(|(director, process)| {
+            let local_ms = director.clock.local_us(now_us) / 1_000;
+            let same = process.table.find(&record.key).session();
+            same.is_some_and(|same| same.incarnation == record.incarnation)
+                || process.young.has_session(local_ms, process.cluster(), record)
+        })
+    }
+
+    /// Permits the loss of sessions that only this director has, because it could reach none of their witnesses and has
+    /// been frozen or cut off from the majority for so long that the others continue without it. Such sessions work
+    /// while the router sends their packets here, and are unknown wherever it moves them.
+    pub(super) fn permit_stranded(&mut self, id: u32) {
+        let now_us = self.queue.now_us();
+        let director = &self.directors[id as usize - 1];
+        let scanned_us = self.losses.scanned_us.get(&id).copied().unwrap_or(0);
+        let since_us = self.isolated_since(director).unwrap_or(now_us);
+        let frozen = director.frozen_since.is_some();
+        if now_us < since_us + DECLARED_DOWN_US || (now_us < scanned_us + SCAN_US && !frozen) {
+            return;
+        }
+        let Some(process) = director.process.as_deref() else { return };
+        let mut records = Vec::new();
+        process.table.for_each(director.clock.local_us(now_us) / 1_000, |record, _| {
+            if is_open(record) {
+                records.push(record.clone());
+            }
+        });
+        self.losses.scanned_us.insert(id, now_us);
+        self.note_half_open(id);
+        for record in records {
+            let flow = client(&record);
+            if !self.could_register(id, &record) && !self.known_by_others(id, &record) {
+                self.losses.permit(flow, Cause::Stranded);
+            }
+        }
+    }
+
+    /// Revokes the permission to lose a session once a director that has it has been reachable by the others for long
+    /// enough that the client has found it.
+    pub(super) fn revoke_permitted_losses(&mut self) {
+        if self.losses.causes.is_empty() {
+            return;
+        }
+        let now_us = self.queue.now_us();
+        let mut known = BTreeSet::new();
+        for director in
+            self.directors.iter().filter(|d| d.is_running() && self.isolated_since(d).is_none())
+        {
+            let others = self.directors.iter().filter(|d| d.id != director.id && d.is_running());
+            let long = |since: &u64| now_us > since + CATCH_UP_US + RETRY_US;
+            let within = |d: &Director| {
+                self.losses.reachable_since_us.get(&(director.id, d.id)).is_some_and(long)
+            };
+            let mut others = others.peekable();
+            let Some(process) = director.process.as_deref() else { continue };
+            if others.peek().is_none() || !others.all(within) {
+                continue;
+            }
+            process.table.for_each(director.clock.local_us(now_us) / 1_000, |record, _| {
+                let flow = client(record);
+                if is_open(record) && self.oracle.may_be_accepted(flow, record) {
+                    known.insert(flow);
+                }
+            });
+        }
+        self.losses.causes.retain(|flow, _| !known.contains(flow));
+    }
+
+    /// Whether the loss of a connection is permitted. A reset by a director that lacks the session is not permitted
+    /// while another director has it.
+    pub(super) fn permits_loss(
+        &mut self,
+        location: Location,
+        flow: FlowId,
+        connection: Option<ConnectionId>,
+        loss: Loss,
+    ) -> bool {
+        let at_client = matches!(location, Location::Client(_));
+        if !at_client
+            && let Some(lost_at_client) = self.losses.is_earlier_loss_permitted(flow, connection)
+        {
+            self.coverage.reach(CoveragePoint::LateBackendLoss, u64::from(lost_at_client));
+            return lost_at_client;
+        }
+        let (now_us, known) = (self.queue.now_us(), self.is_known(flow));
+        let idle_us =
+            u64::from(self.plan.idle_timeout_ms.max(self.plan.udp_idle_timeout_ms)) * 1_000;
+        let permits_loss = self.losses.check_loss(now_us, flow, loss, known, idle_us);
+        self.losses.lost_at_client.extend(connection.filter(|_| at_client && permits_loss));
+        permits_loss
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const IDLE_US: u64 = 4_000_000;
+
+    fn check_loss(tracker: &mut LossTracker, loss: Loss, known: bool) -> bool {
+        tracker.check_loss(20_000_000, 7, loss, known, IDLE_US)
+    }
+
+    #[test]
+    fn loss_without_cause_is_not_permitted() {
+        for loss in [Loss::Reset, Loss::TimedOut, Loss::Stalled] {
+            assert!(!check_loss(&mut LossTracker::default(), loss, false));
+        }
+    }
+
+    #[test]
+    fn reset_is_permitted_only_for_unknown_session() {
+        let mut tracker = LossTracker::default();
+        tracker.permit(7, Cause::Stranded);
+        assert!(!check_loss(&mut tracker, Loss::Reset, true));
+        assert!(check_loss(&mut tracker, Loss::Reset, false));
+        // The other end's loss is permitted too, but is not counted again.
+        assert!(check_loss(&mut tracker, Loss::Reset, true));
+        assert_eq!(tracker.counts.0, [((Cause::Stranded, Loss::Reset), 1)].into());
+        tracker.begin(7, None);
+        assert!(
+            !check_loss(&mut tracker, Loss::Reset, false),
+            "a new connection has no permitted loss"
+        );
+    }
+
+    #[test]
+    fn backend_may_lose_earlier_connection_only_after_client() {
+        let mut tracker = LossTracker::default();
+        let (first, second) = (ConnectionId(1), ConnectionId(2));
+        tracker.begin(7, Some(first));
+        assert_eq!(
+            tracker.is_earlier_loss_permitted(7, Some(first)),
+            None,
+            "the connection is still the current one"
+        );
+        tracker.begin(7, Some(second));
+        assert_eq!(
+            tracker.is_earlier_loss_permitted(7, Some(first)),
+            Some(false),
+            "the client has not lost the connection"
+        );
+        tracker.lost_at_client.insert(first);
+        assert_eq!(tracker.is_earlier_loss_permitted(7, Some(first)), Some(true));
+        assert_eq!(tracker.is_earlier_loss_permitted(7, Some(second)), None);
+        assert_eq!(tracker.is_earlier_loss_permitted(7, None), None);
+        assert_eq!((tracker.flow_of(first), tracker.flow_of(ConnectionId(3))), (Some(7), None));
+    }
+
+    #[test]
+    fn corruption_and_backend_change_are_not_losses() {
+        let fault = EventKind::Corrupt { offset: 0, belongs_to: None };
+        assert_eq!(Loss::of(&fault), None);
+        assert_eq!(Loss::of(&EventKind::BackendChanged { from: 1, to: 2 }), None);
+        assert_eq!(Loss::of(&EventKind::Stalled), Some(Loss::Stalled));
+    }
+
+    #[test]
+    fn recent_drop_in_a_flood_permits_a_timeout() {
+        let mut tracker = LossTracker::default();
+        tracker.flooded(7, 13_000_000);
+        assert!(!check_loss(&mut tracker, Loss::TimedOut, false), "the client had time to retry");
+        tracker.flooded(7, 19_000_000);
+        assert!(!check_loss(&mut tracker, Loss::Reset, false), "a flood never permits a reset");
+        assert!(check_loss(&mut tracker, Loss::TimedOut, false));
+        assert_eq!(tracker.counts.total(Cause::Flooded), 1);
+    }
+
+    #[test]
+    fn unreachable_expired_session_stays_lost_when_relearned() {
+        let mut tracker = LossTracker::default();
+        tracker.unreachable(7, 1_000_000, IDLE_US, Holders::CutOff);
+        assert!(
+            !check_loss(&mut tracker, Loss::Reset, true)
+                && !check_loss(&mut tracker, Loss::Reset, false)
+        );
+        tracker.unreachable(7, 9_000_000, IDLE_US, Holders::Absent);
+        assert!(check_loss(&mut tracker, Loss::Reset, true));
+        assert_eq!(tracker.counts.0, [((Cause::Unreachable, Loss::Reset), 1)].into());
+        tracker.begin(7, None);
+        assert!(
+            !check_loss(&mut tracker, Loss::TimedOut, false),
+            "a new connection has no permitted loss"
+        );
+    }
+
+    #[test]
+    fn grant_first_keeps_existing_cause() {
+        let mut tracker = LossTracker::default();
+        assert!(tracker.permit_if_first(7, Cause::Unserved) && tracker.is_permitted(7));
+        tracker.permit(7, Cause::Orphaned);
+        assert!(!tracker.permit_if_first(7, Cause::Unserved));
+        assert!(check_loss(&mut tracker, Loss::TimedOut, false));
+        assert_eq!(tracker.counts.0, [((Cause::Orphaned, Loss::TimedOut), 1)].into());
+        tracker.begin(7, None);
+        assert!(
+            !check_loss(&mut tracker, Loss::TimedOut, false),
+            "a new connection has no permitted loss"
+        );
+    }
+
+    #[test]
+    fn unserved_client_may_lose_connection_for_limited_time() {
+        let mut tracker = LossTracker::default();
+        tracker.unserved(7, 13_000_000);
+        assert!(!check_loss(&mut tracker, Loss::TimedOut, false), "the client had time to retry");
+        assert!(check_loss(&mut tracker, Loss::Reset, false), "the session expired while unserved");
+        let mut tracker = LossTracker::default();
+        tracker.unserved(7, 19_000_000);
+        assert!(check_loss(&mut tracker, Loss::TimedOut, true));
+    }
+}

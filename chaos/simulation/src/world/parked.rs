@@ -1,0 +1,174 @@
+//! Tracks parked packets. Each packet that a director releases must be one of them, and is released only once.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use holdfast_schema::config::ClientAddress;
+
+use super::oracle::{Fingerprint, fingerprint};
+use super::trace::FlowId;
+use crate::director::frame;
+use crate::endpoint::segment::Flags;
+use crate::plan::forwarding::Family;
+use crate::plan::{Plan, cluster};
+
+/// The most packets tracked per director. This exceeds the capacity of all its waiting rooms.
+const MAX_PARKED: usize = 256;
+
+/// The packets parked at each director, each with whether the director may already have answered it.
+#[derive(Default)]
+pub(super) struct ParkedPackets {
+    at: BTreeMap<u32, VecDeque<(Vec<u8>, bool)>>,
+    /// The length of the PROXY header, which shifts the sequence numbers of the client's data.
+    header: Option<u32>,
+}
+
+/// Whether `now` is the rewritten form of `before`.
+fn is_rewrite_of(before: &[u8], now: &[u8], header: Option<u32>) -> bool {
+    let (before, now) = (fingerprint(before), fingerprint(now));
+    let (
+        Fingerprint::Segment(seq, ack, flags, data),
+        Fingerprint::Segment(new_seq, new_ack, new_flags, new_data),
+    ) = (&before, &now)
+    else {
+        return before == now;
+    };
+    let Some(header) = header.filter(|_| !Flags(*flags).has(Flags::SYN)) else {
+        return before == now;
+    };
+    let longer = (new_data.len() - new_data.len().min(data.len())) as u32;
+    flags == new_flags
+        && new_data.ends_with(data)
+        && [0, header].contains(&longer)
+        && [0, header].contains(&new_seq.wrapping_sub(*seq))
+        && ack.wrapping_sub(*new_ack) <= header
+}
+
+/// Whether `answer` resets the backend that sent `packet`, with the sequence number it expects (RFC 9293 section 3.5.2).
+fn resets_backend(answer: &[u8], packet: &[u8]) -> bool {
+    let (Some((lip, to, _)), Some((from, dst, _))) = (frame::tuple(answer), frame::tuple(packet))
+    else {
+        return false;
+    };
+    let (Fingerprint::Segment(seq, _, reset, _), Fingerprint::Segment(_, ack, flags, _)) =
+        (fingerprint(answer), fingerprint(packet))
+    else {
+        return false;
+    };
+    cluster::backend_at(*to.ip()).is_some()
+        && (to, lip) == (from, dst)
+        && (Flags(reset).has(Flags::RST) && Flags(flags).has(Flags::ACK) && seq == ack)
+}
+
+impl ParkedPackets {
+    /// Creates an empty tracker.
+    pub(super) fn new(plan: &Plan) -> ParkedPackets {
+        let length = if plan.forwarding.clients == Family::V6 { 52 } else { 28 };
+        let header = (plan.client_address == ClientAddress::ProxyV2).then_some(length);
+        ParkedPackets { header, ..ParkedPackets::default() }
+    }
+
+    /// Records that a director parked a packet.
+    pub(super) fn park(&mut self, id: u32, packet: Vec<u8>) {
+        let waiting = self.at.entry(id).or_default();
+        waiting.push_back((packet, false));
+        if waiting.len() > MAX_PARKED {
+            waiting.pop_front();
+        }
+    }
+
+    /// Removes and returns the parked packet that was rewritten to `now`.
+    pub(super) fn release(&mut self, id: u32, now: &[u8]) -> Option<Vec<u8>> {
+        let header = self.header;
+        let waiting = self.at.get_mut(&id)?;
+        // Prefer an unanswered copy: the packet may have arrived again after the first copy was answered.
+        let same = |(before, _): &(Vec<u8>, bool)| is_rewrite_of(before, now, header);
+        let open = waiting.iter().position(|waits| !waits.1 && same(waits));
+        let at = open.or_else(|| waiting.iter().position(same))?;
+        waiting.remove(at).map(|(before, _)| before)
+    }
+
+    /// Records that a director sent a packet of its own on this client's connection: a reset, or a probe to the
+    /// backend. It may replace the oldest parked packet, which is marked as answered. Returns whether it is a reset in
+    /// response to a backend's packet.
+    pub(super) fn answered_in_place(&mut self, id: u32, flow: FlowId, answer: &[u8]) -> bool {
+        let Some(waiting) = self.at.get_mut(&id) else { return false };
+        let first = |predicate: &dyn Fn(&[u8]) -> bool| {
+            waiting.iter().position(|(before, answered)| !answered && predicate(before))
+        };
+        let backends = first(&|before| resets_backend(answer, before));
+        let from_client = |before: &[u8]| {
+            frame::tuple(before).is_some_and(|(src, ..)| frame::encode_socket(&src) == flow)
+        };
+        if let Some(at) = backends.or_else(|| first(&from_client)) {
+            waiting[at].1 = true;
+        }
+        backends.is_some()
+    }
+
+    /// The packets that a director has parked and has not yet sent, answered or dropped.
+    pub(super) fn at(&self, id: u32) -> impl Iterator<Item = &[u8]> {
+        let waiting = self.at.get(&id).into_iter().flatten();
+        waiting.filter(|(_, answered)| !answered).map(|(packet, _)| packet.as_slice())
+    }
+
+    /// Discards the packets parked at a director.
+    pub(super) fn forget(&mut self, id: u32) {
+        self.at.remove(&id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::endpoint::segment::Segment;
+
+    const ACK: Flags = Flags::ACK;
+
+    #[test]
+    fn backend_reset_answers_its_parked_packet() {
+        let segment = |src: &str, dst: &str, seq: u32, flags: Flags| {
+            let (src, dst) = (src.parse().unwrap(), dst.parse().unwrap());
+            Segment { seq, ack: 9, ..Segment::bare(src, dst, flags) }.encode(&[])
+        };
+        let (client, vip) = ("198.51.100.1:1000", "203.0.113.10:80");
+        let (local, backend) = ("10.9.0.1:1063", "10.1.0.1:8080");
+        let flow = frame::encode_socket(&client.parse().unwrap());
+        let mut waiting = ParkedPackets::default();
+        for (src, dst) in [(client, vip), (backend, local)] {
+            waiting.park(1, segment(src, dst, 7, ACK));
+        }
+        let (reset, other) = (Flags::RST, "10.9.0.1:1064");
+        assert!(!waiting.answered_in_place(1, flow, &segment(other, backend, 9, reset)));
+        let left = |waiting: &ParkedPackets| waiting.at(1).map(<[u8]>::to_vec).collect::<Vec<_>>();
+        assert_eq!(
+            left(&waiting),
+            [segment(backend, local, 7, ACK)],
+            "the client's packet counts as answered"
+        );
+        for (seq, flags) in [(9, ACK), (8, reset)] {
+            assert!(!waiting.answered_in_place(1, flow, &segment(local, backend, seq, flags)));
+        }
+        assert_eq!(
+            left(&waiting).len(),
+            1,
+            "a probe or a reset with a wrong number answers nothing"
+        );
+        assert!(waiting.answered_in_place(1, flow, &segment(local, backend, 9, reset)));
+        assert_eq!(left(&waiting).len(), 0);
+    }
+
+    #[test]
+    fn parked_packet_is_released_once() {
+        let datagram = |client: &str, payload: &[u8]| {
+            let (src, dst) = (client.parse().unwrap(), "203.0.113.10:53".parse().unwrap());
+            crate::endpoint::datagram::Datagram { src, dst, payload }.encode()
+        };
+        let mut waiting = ParkedPackets::default();
+        waiting.park(1, datagram("198.51.100.1:1000", b"one"));
+        let rewritten = datagram("10.9.0.1:4000", b"one");
+        assert!(waiting.release(1, &datagram("10.9.0.1:4000", b"two")).is_none());
+        assert!(waiting.release(2, &rewritten).is_none(), "parked at another director");
+        assert_eq!(waiting.release(1, &rewritten), Some(datagram("198.51.100.1:1000", b"one")));
+        assert!(waiting.release(1, &rewritten).is_none(), "already released");
+    }
+}

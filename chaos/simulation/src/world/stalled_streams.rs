@@ -1,0 +1,179 @@
+//! Witnesses that receive no registrations because a stream between directors is stalled.
+//!
+//! Two streams can have this effect. First, registrations travel on the control stream from the director to the
+//! witness. Second, a restarted director sends no heartbeats until it has received the log entry that records its
+//! start, which travels on the leader's log stream. If that stream is stalled, the director is declared down and
+//! receives no more registrations. A stall of any other stream permits no loss.
+//!
+//! The loss of a young session is permitted if all its witnesses are affected, the stream stalled before the
+//! registration was due, and the stream is still stalled or resumed more recently than a registration may take.
+
+use holdfast_schema::cluster::DirectorId;
+use holdfast_schema::session::SessionRecord;
+use holdfast_state_store::witness::bucket_of;
+
+use super::World;
+use super::orphans::REGISTRATION_MS;
+use crate::director::process::Process;
+use crate::plan::Stream;
+
+/// The time (us) that a session may take to reach its witnesses.
+const REGISTRATION_US: u64 = REGISTRATION_MS * 1_000;
+
+impl World {
+    /// Whether no witness could receive a session of this director, whose process has just ended.
+    pub(super) fn witnesses_are_stalled(
+        &self,
+        id: u32,
+        process: &Process,
+        record: &SessionRecord,
+    ) -> bool {
+        let now_us = self.queue.now_us();
+        let age_us = u64::from(record.created_age_ms) * 1_000;
+        let deadline_us = now_us.saturating_sub(age_us) + REGISTRATION_US;
+        let local_us = self.directors[id as usize - 1].clock.local_us(now_us);
+        let bucket = bucket_of(process.cluster(), &record.key);
+        let witnesses = process.young.witnesses_of(local_us / 1_000, bucket);
+        let witnesses: Vec<u32> =
+            witnesses.iter().map(|witness| witness.0).filter(|witness| *witness != id).collect();
+        let unrecorded = |witness: u32| self.is_start_unrecorded(witness, process, deadline_us);
+        let control_stalled =
+            |witness: u32| self.was_stalled((id, witness, Stream::Control), deadline_us);
+        match witnesses.is_empty() {
+            // A director that has no witness could have registered the session with any other director.
+            true => (1..=self.plan.directors).filter(|other| *other != id).all(unrecorded),
+            false => witnesses
+                .into_iter()
+                .take(2)
+                .all(|witness| control_stalled(witness) || unrecorded(witness)),
+        }
+    }
+
+    /// Whether a witness received no registrations because the entry that records its start is stalled or has only
+    /// just arrived. It receives them regardless until `process`, which has just ended, sees it declared down.
+    fn is_start_unrecorded(&self, witness: u32, process: &Process, deadline_us: u64) -> bool {
+        let Some(leader) = process.store.control_leader() else { return false };
+        let stream = (leader.0, witness, Stream::Log);
+        let members = &process.cluster().members;
+        let waited = match self.directors[witness as usize - 1].recorded_us {
+            None => members.get(&DirectorId(witness)).is_some_and(|m| m.down),
+            // If the entry arrived before the stream resumed, this stream did not delay it.
+            Some(recorded_us) => {
+                let resumed_us = self.peers.stall_period(stream).and_then(|(_, until_us)| until_us);
+                resumed_us.is_some_and(|resumed_us| resumed_us <= recorded_us)
+            }
+        };
+        waited && self.was_stalled(stream, deadline_us)
+    }
+
+    /// Whether a stream stalled before the registration deadline `told_us`, and is still stalled or has just resumed.
+    fn was_stalled(&self, stream: (u32, u32, Stream), deadline_us: u64) -> bool {
+        let now_us = self.queue.now_us();
+        self.peers.stall_period(stream).is_some_and(|(from_us, until_us)| {
+            from_us < deadline_us
+                && until_us.is_none_or(|until_us| now_us < until_us + REGISTRATION_US)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::orphans::Death;
+    use super::*;
+    use crate::director::Director;
+    use crate::plan::{Fault, Plan, PlannedFault};
+    use crate::world::coverage::CoveragePoint;
+
+    const S: u64 = 1_000_000;
+
+    /// Kills the first of two directors after these faults, in several worlds. Returns the number of young sessions
+    /// that could not be registered, and asserts that no other session is lost.
+    fn unregistered(faults: &[(u64, u64, Fault)], death_us: u64) -> u64 {
+        let two =
+            (1..).map(Plan::fault_free).filter(|plan| plan.directors == 2 && plan.founding == 2);
+        let unregistered = two.take(4).map(|plan| {
+            let planned = |(at_us, until_us, fault): &(u64, u64, Fault)| PlannedFault {
+                at_us: *at_us,
+                until_us: *until_us,
+                fault: fault.clone(),
+            };
+            let faults = faults.iter().map(planned).collect();
+            let mut world = World::new(Plan { faults, replicate_after_ms: 20_000, ..plan });
+            world.begin();
+            while world.step(death_us) {}
+            world.kill(1, Death::Process);
+            assert!(world.violations.is_empty(), "{:?}", world.violations);
+            world.coverage.count(CoveragePoint::WitnessesStalled)
+        });
+        unregistered.sum()
+    }
+
+    #[test]
+    fn stalled_control_stream_prevents_registration() {
+        let stall = |until_us, stream| [(12 * S, until_us, Fault::StallStream(1, 2, stream))];
+        assert!(unregistered(&stall(20 * S, Stream::Control), 14 * S) > 0);
+        assert_eq!(unregistered(&stall(13 * S, Stream::Control), 14 * S), 0, "the stall has ended");
+        assert_eq!(
+            unregistered(&stall(20 * S, Stream::Log), 14 * S),
+            0,
+            "registrations use another stream"
+        );
+    }
+
+    #[test]
+    fn director_with_unconfirmed_start_is_not_a_witness() {
+        let restart = (12 * S, 13 * S, Fault::Kill(2));
+        let stall = (12 * S, 20 * S, Fault::StallStream(1, 2, Stream::Log));
+        assert!(unregistered(&[restart.clone(), stall], 18 * S) > 0);
+        assert_eq!(unregistered(&[restart], 18 * S), 0, "the start is recorded");
+    }
+
+    /// Restarts a follower among three directors at 12 s, while the log stream to it from the leader or from the third
+    /// director stalls until 17 s. Returns `is_start_unrecorded` for the follower as if the leader died at `now_us`.
+    fn unrecorded(of_leader: bool, now_us: u64) -> bool {
+        let three = |plan: &Plan| plan.directors == 3 && plan.founding == 3;
+        let mut world = World::new(
+            (1..).map(Plan::fault_free).find(three).expect("some seed has three directors"),
+        );
+        world.begin();
+        while world.step(12 * S) {}
+        let leads = |d: &&Director| d.process.as_deref().is_some_and(|p| p.store.leads_control());
+        let leader = world.directors.iter().find(leads).expect("the control group has a leader").id;
+        let others: Vec<u32> = (1..=3).filter(|id| *id != leader).collect();
+        let (witness, third) = (others[0], others[1]);
+        let from = if of_leader { leader } else { third };
+        let fault = Fault::StallStream(from, witness, Stream::Log);
+        world.plan.faults.push(PlannedFault { at_us: 12 * S, until_us: 17 * S, fault });
+        world.begin_fault(0);
+        world.kill(witness, Death::Process);
+        world.start(witness);
+        while world.step(now_us) {}
+        let process = world.directors[leader as usize - 1]
+            .process
+            .as_deref()
+            .expect("the director is running");
+        world.is_start_unrecorded(witness, process, now_us)
+    }
+
+    #[test]
+    fn only_leader_log_stall_delays_start_record() {
+        assert!(!unrecorded(true, 14 * S), "the follower is not declared down yet");
+        assert!(unrecorded(true, 17 * S - S / 2));
+        assert!(unrecorded(true, 17 * S + S / 4), "the entry has only just arrived");
+        assert!(!unrecorded(true, 18 * S), "there has been time to register since");
+        for now_us in [14 * S, 17 * S - S / 2, 17 * S + S / 4] {
+            assert!(!unrecorded(false, now_us), "the stalled stream is not the leader's");
+        }
+    }
+
+    #[test]
+    fn stall_after_registration_deadline_permits_no_loss() {
+        let mut world = World::new(Plan::fault_free(1));
+        let stream = (1, 2, Stream::Control);
+        world.peers.stall(0, 3 * S, stream);
+        assert!(world.was_stalled(stream, 3 * S + 1));
+        assert!(!world.was_stalled(stream, 3 * S));
+        assert!(!world.was_stalled((2, 1, Stream::Control), 3 * S + 1), "the opposite direction");
+        assert!(!world.was_stalled((1, 2, Stream::Log), 3 * S + 1), "another stream");
+    }
+}

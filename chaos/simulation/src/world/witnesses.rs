@@ -1,0 +1,104 @@
+//! Sessions that are lost when their last witness dies after their owner.
+//!
+//! A witness stores sessions only in memory. With a quorum, it hands the sessions of dead directors to their shards.
+//! Without one it cannot, and they are lost if it dies. That loss is permitted, unless the witness had time to prevent
+//! it.
+
+use holdfast_schema::cluster::DirectorId;
+use holdfast_schema::session::{SessionLookup, SessionRecord, SessionSink};
+
+use super::World;
+use super::coverage::CoveragePoint;
+use super::losses::Cause;
+use super::orphans::{PROMOTION_MS, may_be_connected};
+use super::rules::Rule;
+use crate::plan::forwarding;
+
+/// Whether two records were opened by the same SYN.
+pub(super) fn same_opening(a: &SessionRecord, b: &SessionRecord) -> bool {
+    a.key == b.key && a.incarnation.isn == b.incarnation.isn
+}
+
+/// For how long (ms) after the owner ended a witness could have handed a session over. `contact_periods` lists the witness's
+/// periods of contact with the quorum.
+fn handover_ms(ended_us: u64, contact: &[(u64, u64)]) -> u64 {
+    let overlap_us = |(from, until): &(u64, u64)| until.saturating_sub(ended_us.max(*from));
+    contact.iter().map(overlap_us).sum::<u64>() / 1_000
+}
+
+impl World {
+    /// Checks the sessions that a dead director stored as a witness but did not have in its table. Each comes with the
+    /// director and incarnation that registered it.
+    pub(super) fn check_witness_death(
+        &mut self,
+        id: u32,
+        witnessed: Vec<(SessionRecord, (DirectorId, u64))>,
+    ) {
+        let used = self.hosts.sockets();
+        let quorum_ms = u64::from(self.quorum_for_ms());
+        // The director is dead, so its last period of contact has ended too.
+        let contact = self.directors[id as usize - 1].contact_periods.clone();
+        for (record, (owner, boot_count)) in witnessed {
+            // If the owner still runs, it dropped the session itself: the session was displaced or had ended.
+            let owner = self.directors.iter().find(|d| d.id == owner.0);
+            let Some(ended_us) = owner.and_then(|d| d.ended_us.get(&boot_count)).copied() else {
+                continue;
+            };
+            let flow = forwarding::encode_socket(record.key.source());
+            let open = may_be_connected(&record)
+                && !record.flags.closing()
+                && record.idle_ms() < record.idle_limit_ms();
+            let is_active = used.contains(&record.key.source())
+                && self.oracle.is_latest_connection(flow, &record)
+                && !self.is_superseded(id, &record);
+            if !open || !is_active || self.opening_known_elsewhere(id, &record) {
+                continue;
+            }
+            self.coverage.reach(CoveragePoint::LastWitnessDied, 1);
+            let handover_ms = handover_ms(ended_us, &contact);
+            if handover_ms <= PROMOTION_MS.into() {
+                self.losses.permit(flow, Cause::Orphaned);
+            } else if record.flags.established() && quorum_ms > PROMOTION_MS.into() {
+                let description = format!(
+                    "witness {id} died after it had {handover_ms} ms to hand over {} (age {} ms)",
+                    record.key, record.created_age_ms
+                );
+                self.violate(Rule::YoungSessionSurvives, description, Some(flow));
+            }
+        }
+    }
+
+    /// Whether another director, even a frozen one, has a session that was opened by the same SYN.
+    fn opening_known_elsewhere(&self, id: u32, record: &SessionRecord) -> bool {
+        let now_us = self.queue.now_us();
+        let others = self.directors.iter().filter(|d| d.id != id && !d.dead);
+        let mut processes = others.filter_map(|d| d.process.as_deref().map(|p| (d, p)));
+        processes.any(|(director, process)| {
+            let local_ms = director.clock.local_us(now_us) / 1_000;
+            process.young.has_session_of_same_syn(local_ms, process.cluster(), record)
+                || match process.table.find(&record.key) {
+                    SessionLookup::Session(other) => same_opening(&other, record),
+                    // The lookup is inconclusive, so assume that the director has the session.
+                    SessionLookup::Inconclusive => true,
+                    SessionLookup::NotFound => false,
+                }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn handover_time_needs_quorum_and_dead_owner() {
+        let contact = |periods: &[(u64, u64)]| {
+            let us = |(from, until): &(u64, u64)| (from * 1_000_000, until * 1_000_000);
+            handover_ms(5_000_000, &periods.iter().map(us).collect::<Vec<_>>())
+        };
+        assert_eq!(contact(&[(1, 9)]), 4_000, "counted from the owner's death");
+        assert_eq!(contact(&[(8, 9)]), 1_000, "counted from contact with the quorum");
+        assert_eq!(contact(&[(1, 4)]), 0, "contact ended before the owner died");
+        assert_eq!(contact(&[(1, 8), (9, 10), (14, 16)]), 6_000, "periods of contact add up");
+    }
+}

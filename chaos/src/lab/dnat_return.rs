@@ -1,0 +1,94 @@
+//! The return path of mode `dnat`: a backend replies to the client's own address, and the router diverts these replies
+//! to the directors (docs/dnat.md).
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+
+use super::backends::{ECHO_PORT, UDP_PORT};
+use super::bird;
+use super::plan::{LIP_POOL, Plan};
+use crate::admin;
+use crate::command::{DEFAULT_TIMEOUT, ip_batch, run};
+use crate::scenario::wait::until;
+
+/// The routing table for backend replies.
+const TABLE: &str = "100";
+/// The prefix of all directors.
+const DIRECTORS: &str = "10.71.0.0/16";
+/// The prefix of all backends.
+const BACKENDS: &str = "10.73.0.0/16";
+
+/// The part of the router's BIRD configuration that fills the table; there is none before the cluster has LIPs.
+pub fn config_file(plan: &Plan) -> PathBuf {
+    plan.file("r1", "answers.conf")
+}
+
+/// Routes replies to the current directors. A director that joins later receives replies once it announces one of
+/// their LIPs.
+pub async fn route_replies(plan: &Plan) -> Result<()> {
+    let first = plan.directors().next().context("the lab has no director")?;
+    let status = admin::status(&plan.admin_socket(first)).await?;
+    let nodes = status.cluster.context("the director is not in a cluster")?.nodes;
+    let lips = nodes.iter().map(|node| {
+        let lip = node.lips.iter().find(|lip| !lip.contains(':'));
+        Ok(lip.with_context(|| format!("{} has no IPv4 LIP", node.name))?.as_str())
+    });
+    std::fs::write(config_file(plan), bird_config(&lips.collect::<Result<Vec<_>>>()?))?;
+    let router = plan.router();
+    ip_batch(Some(&router), &rules()).await?;
+    bird::reconfigure_router(plan).await?;
+    until("replies have a next hop through each director", DEFAULT_TIMEOUT, async || {
+        let output = run(&["ip", "-n", &router, "route", "show", "table", TABLE]).await?;
+        let next_hops = output.matches(" dev d").count();
+        ensure!(next_hops == plan.directors.len(), "{next_hops} next hops: {output}");
+        Ok(())
+    })
+    .await
+}
+
+/// A default route through one LIP of each director. A director that takes over a LIP also receives its replies.
+fn bird_config(lips: &[&str]) -> String {
+    let each = lips.iter().map(|lip| {
+        format!(
+            "protocol static {{ ipv4 {{ table answers; }}; igp table master4; route 0.0.0.0/0 recursive {lip}; }}\n"
+        )
+    });
+    let kernel = format!(
+        "protocol kernel {{ merge paths on limit 16; kernel table {TABLE}; \
+         ipv4 {{ table answers; import none; export all; }}; }}\n"
+    );
+    std::iter::once("ipv4 table answers;\n".to_owned()).chain(each).chain([kernel]).collect()
+}
+
+/// The policy routing rules. Backend traffic to directors and LIPs still uses the main table.
+fn rules() -> String {
+    // Without a route in this table, a reply would go straight to the client, whose reset would end the connection.
+    let mut rules = format!("route add blackhole 0.0.0.0/0 table {TABLE} metric 4000\n");
+    for to in [DIRECTORS, LIP_POOL] {
+        rules += &format!("rule add priority 100 to {to} lookup main\n");
+    }
+    for (protocol, port) in [("tcp", ECHO_PORT), ("udp", UDP_PORT)] {
+        rules += &format!(
+            "rule add priority 101 from {BACKENDS} ipproto {protocol} sport {port} lookup {TABLE}\n"
+        );
+    }
+    rules
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_schema::prefix::Prefix;
+
+    use super::super::plan::{backend, client, director};
+    use super::*;
+
+    #[test]
+    fn prefixes_distinguish_directors_from_backends() {
+        let has = |prefix: &str, site: super::super::plan::Site| {
+            prefix.parse::<Prefix>().unwrap().contains(site.addr().into())
+        };
+        assert!(has(DIRECTORS, director(16)) && has(BACKENDS, backend(32)));
+        assert!(!has(DIRECTORS, backend(1)) && !has(BACKENDS, client(1)));
+    }
+}

@@ -1,0 +1,51 @@
+//! A daemon that crashes twice in a row, each time within a minute of its start, restarts with empty session tables,
+//! because the tables may have caused the crashes (docs/internals/replication.md). The matrix does not test that case, so it
+//! delays the second crash until the daemon has run for long enough.
+
+use super::facts::StepFacts;
+
+/// The uptime after which a crash is not attributed to the session tables, plus a margin (ms).
+const MIN_UPTIME_MS: u64 = 62_000;
+
+/// How long (ms) the next crash of these directors has to wait, if their first daemons had all started at `began_ms`.
+pub fn wait_ms(facts: &[StepFacts], directors: &[String], began_ms: u64, now_ms: u64) -> u64 {
+    let wait = |director: &String| {
+        let (mut started_ms, mut crashed_early) = (began_ms, false);
+        let is_restarting_crash = |of: &&StepFacts| of.name.is_crash() && of.name.restarts();
+        for crash in
+            facts.iter().filter(is_restarting_crash).filter(|of| of.failed.contains(director))
+        {
+            crashed_early = crash.begin_ms < started_ms + MIN_UPTIME_MS;
+            started_ms = crash.repaired_ms;
+        }
+        if crashed_early { (started_ms + MIN_UPTIME_MS).saturating_sub(now_ms) } else { 0 }
+    };
+    directors.iter().map(wait).max().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scenario::steps::StepName;
+
+    #[test]
+    fn second_consecutive_crash_is_delayed() {
+        let crash = |name, failed: &str, begin_ms, repaired_ms| StepFacts {
+            failed: [failed.to_owned()].into(),
+            repaired_ms,
+            ..StepFacts::for_test(name, begin_ms)
+        };
+        let wait =
+            |facts: &[StepFacts], now_ms| wait_ms(facts, &["d1".into(), "d2".into()], 0, now_ms);
+        let early = crash(StepName::KillDaemon, "d2", 40_000, 45_000);
+        assert_eq!(wait(&[], 30_000), 0);
+        assert_eq!(wait(std::slice::from_ref(&early), 60_000), 45_000 + MIN_UPTIME_MS - 60_000);
+        assert_eq!(wait(std::slice::from_ref(&early), 120_000), 0);
+        assert_eq!(wait(&[crash(StepName::KillDaemon, "d3", 40_000, 45_000)], 60_000), 0);
+        assert_eq!(wait(&[crash(StepName::HangDaemon, "d2", 40_000, 45_000)], 60_000), 0);
+        // The first daemon had run for long enough.
+        assert_eq!(wait(&[crash(StepName::KillDaemon, "d2", 90_000, 95_000)], 99_000), 0);
+        let late = crash(StepName::DamageLog, "d2", 200_000, 205_000);
+        assert_eq!(wait(&[early, late], 210_000), 0);
+    }
+}

@@ -1,0 +1,94 @@
+//! The lead-up to a step: opens young connections and queries the router for their paths. The paths of connections
+//! opened later are queried too.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::Result;
+
+use super::Run;
+use crate::clock::now_ms;
+use crate::lab::backends::ECHO_PORT;
+use crate::lab::plan::Site;
+use crate::router::paths::Paths;
+use crate::router::trace::Trace;
+use crate::scenario::burst::{self, BEFORE_MS, BurstSize, DURATION_MS};
+use crate::scenario::clients::Flows;
+use crate::workload::record::Transport;
+
+/// The final preparations must be done this long before the fault (ms).
+const FINAL_QUERY_MS: u64 = 150;
+
+/// The router's choices of path before a step.
+pub struct PathsBefore {
+    /// When the path queries started (ms).
+    pub queried_ms: u64,
+    /// The connections known to exist.
+    pub flows: Flows,
+    /// The paths of these connections.
+    pub paths: Paths,
+    /// The director for each port from which a connection will be opened.
+    ports: BTreeMap<SocketAddr, String>,
+}
+
+impl PathsBefore {
+    /// Adds the connections whose path is known from their port. Returns the flows that still need a path query.
+    pub fn add(&mut self, flows: Flows) -> Flows {
+        let mut rest = Flows::new();
+        for (client, flow) in flows {
+            // The reserved ports are TCP ports. A UDP flow may use the same port number.
+            let young = flow.transport == Transport::Tcp && flow.remote.port() == ECHO_PORT;
+            match self.ports.get(&flow.local).filter(|_| young) {
+                Some(director) => {
+                    self.paths.insert(flow.id, director.clone());
+                }
+                None if self.paths.contains_key(&flow.id) => {}
+                None => rest.push((client, flow)),
+            }
+        }
+        rest
+    }
+}
+
+impl Run {
+    /// Opens a burst of young connections and returns when it is time for the fault.
+    pub async fn burst(&mut self, size: BurstSize, targets: &[Site]) -> Result<PathsBefore> {
+        let router = self.plan.router();
+        let serving: BTreeSet<String> = self.serving().map(|d| d.name()).collect();
+        let hit: BTreeSet<String> =
+            targets.iter().map(|t| t.name()).filter(|name| serving.contains(name)).collect();
+        let count = size.candidates(hit.len(), serving.len());
+        let queried_ms = now_ms();
+        let mut ports = self.clients.reserve(&router, count).await?;
+        if let Some(count) = burst::retry_count(&ports, &hit, size) {
+            ports = self.clients.reserve(&router, count).await?;
+        }
+        let chosen = burst::pick(ports, &hit, size);
+        let flows = self.clients.flows(now_ms()).await?;
+        let mut before = PathsBefore {
+            queried_ms,
+            flows: Flows::new(),
+            paths: self.clients.paths(&router, &flows).await?,
+            ports: chosen.iter().map(|p| (p.local, p.director.clone())).collect(),
+        };
+        let begin_ms = now_ms();
+        self.clients.burst(&chosen, DURATION_MS).await?;
+        let until_ms = begin_ms + BEFORE_MS;
+        self.watch_for(until_ms.saturating_sub(now_ms() + FINAL_QUERY_MS)).await?;
+        // Only a few connections have been opened from other ports since then.
+        before.flows = self.clients.flows(begin_ms).await?;
+        let unknown = before.add(before.flows.clone());
+        before.paths.extend(self.clients.paths(&router, &unknown).await?);
+        let rest = until_ms.saturating_sub(now_ms());
+        tokio::time::sleep(Duration::from_millis(rest)).await;
+        Ok(before)
+    }
+
+    /// Queries the paths of newly opened connections, so that a later move can be detected.
+    pub(super) async fn trace_new_flows(&mut self, trace: &mut Trace) -> Result<()> {
+        let flows = self.clients.flows(now_ms()).await?;
+        trace.set_flows(self.clients.incoming(&flows));
+        trace.query_new_flows().await
+    }
+}

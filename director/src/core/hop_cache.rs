@@ -1,0 +1,56 @@
+//! Caches next hops during a batch. A batch has few destinations, so this saves most longest-prefix matches.
+
+use holdfast_schema::flow::Addr;
+
+use super::BatchContext;
+use crate::tables::NextHop;
+
+const ENTRIES: usize = 64;
+
+#[derive(Clone, Copy)]
+struct Entry {
+    dst: [u8; 4],
+    /// The batch in which this was looked up.
+    batch: u32,
+    hop: NextHop,
+}
+
+/// The next hops found during one batch. They are not kept longer, because the tables may change between batches.
+pub(super) struct HopCache {
+    entries: [Entry; ENTRIES],
+    batch: u32,
+}
+
+impl HopCache {
+    pub(super) fn new() -> HopCache {
+        let hop = NextHop { src_mac: [0; 6], dst_mac: [0; 6], mtu: 0 };
+        HopCache { entries: [Entry { dst: [0; 4], batch: 0, hop }; ENTRIES], batch: 1 }
+    }
+
+    /// Starts a new batch, which invalidates all entries.
+    pub(super) fn invalidate(&mut self) {
+        self.batch = self.batch.wrapping_add(1);
+        if self.batch == 0 {
+            // The batch counter has wrapped, so an old entry could look current.
+            *self = HopCache::new();
+        }
+    }
+
+    /// The next hop towards `addr`, whose IPv4 bytes are `dst`.
+    #[inline]
+    pub(super) fn get(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        addr: &Addr,
+        dst: [u8; 4],
+    ) -> Option<NextHop> {
+        // Fibonacci hashing spreads adjacent addresses over different entries.
+        let hash = u32::from_be_bytes(dst).wrapping_mul(0x9e37_79b9) >> 26;
+        let entry = self.entries.get_mut(hash as usize % ENTRIES)?;
+        if entry.dst != dst || entry.batch != self.batch {
+            let hop = ctx.tables.next_hop(addr)?;
+            *entry = Entry { dst, batch: self.batch, hop };
+        }
+        Some(entry.hop)
+    }
+}

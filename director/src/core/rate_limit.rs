@@ -1,0 +1,199 @@
+//! Token buckets, which limit the average rate and the burst size of an action.
+
+use ahash::RandomState;
+use holdfast_schema::cluster::ListenerId;
+use holdfast_schema::flow::Addr;
+
+/// A rate with a burst, as the generic cell rate algorithm needs it (ITU-T I.371).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Rate {
+    interval_ns: u64,
+    burst_ns: u64,
+}
+
+impl Rate {
+    /// An average of `per_second` tokens per second, with bursts of up to `burst`. Both are raised to at least 1.
+    pub fn new(per_second: u32, burst: u32) -> Rate {
+        let interval_ns = 1_000_000_000 / u64::from(per_second.max(1));
+        Rate { interval_ns, burst_ns: interval_ns * u64::from(burst.max(1)) }
+    }
+}
+
+/// A token bucket, stored as the time at which it will be full again. It takes eight bytes, so arrays are cheap.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TokenBucket {
+    full_at_ns: u64,
+}
+
+impl TokenBucket {
+    /// Whether a token is available.
+    #[inline]
+    fn has_token(&self, rate: &Rate, now_ns: u64) -> bool {
+        self.full_at_ns.max(now_ns) + rate.interval_ns - now_ns <= rate.burst_ns
+    }
+
+    /// Takes a token even if none is available.
+    #[inline]
+    fn charge(&mut self, rate: &Rate, now_ns: u64) {
+        self.full_at_ns = self.full_at_ns.max(now_ns) + rate.interval_ns;
+    }
+
+    /// Takes a token if there is one.
+    #[inline]
+    pub fn take(&mut self, rate: &Rate, now_ns: u64) -> bool {
+        let available = self.has_token(rate, now_ns);
+        if available {
+            self.charge(rate, now_ns);
+        }
+        available
+    }
+}
+
+/// Why a query is not allowed now.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum BudgetError {
+    /// The whole budget is used up.
+    Overall,
+    /// The source's prefix has used up its share.
+    Prefix,
+}
+
+/// The number of prefix buckets. Prefixes that hash to the same bucket share its tokens.
+const PREFIX_BUCKETS: usize = 4096;
+
+/// The query budget: one overall bucket, and one bucket per source prefix (/24, or /56 in IPv6).
+#[derive(Debug)]
+pub struct PrefixBudget {
+    overall_rate: Rate,
+    prefix_rate: Rate,
+    overall: TokenBucket,
+    prefixes: Box<[TokenBucket; PREFIX_BUCKETS]>,
+    hasher: RandomState,
+}
+
+impl PrefixBudget {
+    /// Creates a budget with full buckets.
+    pub fn new(overall_rate: Rate, prefix_rate: Rate, hasher: RandomState) -> PrefixBudget {
+        PrefixBudget {
+            overall_rate,
+            prefix_rate,
+            overall: TokenBucket::default(),
+            prefixes: Box::new([TokenBucket::default(); PREFIX_BUCKETS]),
+            hasher,
+        }
+    }
+
+    /// Whether at least half of the overall burst is still available.
+    pub fn is_half_full(&self, now_ns: u64) -> bool {
+        self.overall.full_at_ns.saturating_sub(now_ns) <= self.overall_rate.burst_ns / 2
+    }
+
+    /// Takes a token from both buckets, or from neither. Without `source`, only the overall bucket applies. That is
+    /// meant for backends: they are few and trusted, and a LIP that moves to this director causes a burst of queries.
+    pub fn take(&mut self, source: Option<&Addr>, now_ns: u64) -> Result<(), BudgetError> {
+        let prefix = source.and_then(|addr| {
+            let number = u128::from_be_bytes(addr.0);
+            let prefix = number >> if addr.is_v4() { 8 } else { 72 };
+            let index = self.hasher.hash_one(prefix) as usize % PREFIX_BUCKETS;
+            self.prefixes.get_mut(index)
+        });
+        if let Some(bucket) = &prefix
+            && !bucket.has_token(&self.prefix_rate, now_ns)
+        {
+            return Err(BudgetError::Prefix);
+        }
+        if !self.overall.take(&self.overall_rate, now_ns) {
+            return Err(BudgetError::Overall);
+        }
+        if let Some(bucket) = prefix {
+            bucket.charge(&self.prefix_rate, now_ns);
+        }
+        Ok(())
+    }
+}
+
+/// The number of listener buckets. Listeners that hash to the same bucket share its tokens.
+const LISTENER_BUCKETS: usize = 1024;
+
+/// How many futile queries one successful query pays for.
+const FOUND_CREDIT: u64 = 16;
+
+/// Limits the queries about UDP flows that find no session, listener by listener.
+///
+/// After a change in the cluster, an unknown datagram may belong to a young session of another director. On a listener
+/// such as DNS nearly all datagrams start new flows, and a query for each of them would overload the cluster. So only
+/// the outcome of a query is charged: a listener whose flows are found keeps querying, and one whose flows are new
+/// soon stops, without affecting other listeners.
+#[derive(Debug)]
+pub struct UdpQueryBudget {
+    rate: Rate,
+    listeners: Box<[TokenBucket; LISTENER_BUCKETS]>,
+}
+
+impl UdpQueryBudget {
+    /// Creates a budget with full buckets.
+    pub fn new(rate: Rate) -> UdpQueryBudget {
+        UdpQueryBudget { rate, listeners: Box::new([TokenBucket::default(); LISTENER_BUCKETS]) }
+    }
+
+    /// Whether a flow of this listener is worth a query.
+    pub fn allows(&self, listener: ListenerId, now_ns: u64) -> bool {
+        let bucket = self.listeners.get(listener.0 as usize % LISTENER_BUCKETS);
+        bucket.is_some_and(|bucket| bucket.has_token(&self.rate, now_ns))
+    }
+
+    /// Records the outcome of a query. Queries that were in flight can overdraw the bucket, by one burst at most.
+    pub fn record(&mut self, listener: ListenerId, found: bool, now_ns: u64) {
+        let Some(bucket) = self.listeners.get_mut(listener.0 as usize % LISTENER_BUCKETS) else {
+            return;
+        };
+        if found {
+            bucket.full_at_ns =
+                bucket.full_at_ns.saturating_sub(FOUND_CREDIT * self.rate.interval_ns);
+        } else {
+            bucket.charge(&self.rate, now_ns);
+            bucket.full_at_ns = bucket.full_at_ns.min(now_ns + 2 * self.rate.burst_ns);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bucket_allows_burst_then_limits_rate() {
+        let rate = Rate::new(1000, 3);
+        let mut bucket = TokenBucket::default();
+        let start = 5_000_000_000;
+        let taken =
+            |bucket: &mut TokenBucket, now| (0..10).filter(|_| bucket.take(&rate, now)).count();
+        assert_eq!(taken(&mut bucket, start), 3);
+        assert_eq!(taken(&mut bucket, start + 999_999), 0);
+        assert_eq!(taken(&mut bucket, start + 1_000_000), 1);
+        assert_eq!(taken(&mut bucket, start + 60_000_000_000), 3);
+    }
+
+    #[test]
+    fn one_prefix_cannot_exhaust_the_budget() {
+        let hasher = RandomState::with_seeds(1, 2, 3, 4);
+        let mut budget = PrefixBudget::new(Rate::new(10, 10), Rate::new(4, 4), hasher);
+        for host in 0..4 {
+            assert_eq!(budget.take(Some(&Addr::from_v4_octets([192, 0, 2, host])), 0), Ok(()));
+        }
+        assert_eq!(
+            budget.take(Some(&Addr::from_v4_octets([192, 0, 2, 200])), 0),
+            Err(BudgetError::Prefix)
+        );
+        for host in 0..4 {
+            assert_eq!(budget.take(Some(&Addr::from_v4_octets([198, 51, 100, host])), 0), Ok(()));
+        }
+        assert_eq!(budget.take(None, 0), Ok(()));
+        assert_eq!(budget.take(None, 0), Ok(()));
+        assert_eq!(budget.take(None, 0), Err(BudgetError::Overall));
+        assert_eq!(
+            budget.take(Some(&Addr::from_v4_octets([203, 0, 113, 1])), 0),
+            Err(BudgetError::Overall)
+        );
+    }
+}

@@ -1,0 +1,89 @@
+//! Counts sessions by listener and backend.
+#![forbid(unsafe_code)]
+
+use holdfast_schema::flow::Protocol;
+use holdfast_schema::session::SessionFlags;
+
+use super::record::{Record, TIME_BASE_MS, state};
+use super::stats::count;
+use super::table::SessionTable;
+use super::{Side, Slot};
+use crate::counter_slots::{CounterSlot, CounterSlots, Failure, PairTotals, Totals};
+use crate::tables::ConfiguredIds;
+
+/// The gauges that count a session.
+#[derive(Clone, Copy)]
+struct Gauges {
+    owned: bool,
+    replicated: bool,
+    unreplicated: bool,
+}
+
+impl Gauges {
+    fn from_state(bits: u64) -> Gauges {
+        let open = bits & (state::DETACHED | state::DEAD | state::EXPIRING) == 0
+            && !SessionFlags((bits & state::FLAGS) as u16).closing();
+        let owned = open && bits & state::OWNED != 0;
+        let replicated = open && bits & state::ACKED != 0;
+        Gauges { owned, replicated, unreplicated: owned && !replicated }
+    }
+}
+
+impl SessionTable {
+    /// The counters by listener and backend, and the sums for sessions that got no counter slot.
+    pub fn counter_values(&self) -> (Vec<PairTotals>, Totals) {
+        self.counter_slots.read()
+    }
+
+    #[inline]
+    pub(crate) fn counter_slots(&self) -> &CounterSlots {
+        &self.counter_slots
+    }
+
+    /// The counter slot of a session.
+    #[inline]
+    pub(crate) fn counter_slot(&self, slot: Slot) -> CounterSlot {
+        self.record(slot).counter_slot()
+    }
+
+    pub(super) fn count_opened(&self, slot: Slot) {
+        count(&self.counts.opened);
+        self.counter_slots.count_opened(self.counter_slot(slot));
+    }
+
+    /// Updates the gauges after a session's state has changed.
+    #[inline]
+    pub(super) fn count_session(&self, record: Record<'_>, old: u64, new: u64) {
+        let (old, new) = (Gauges::from_state(old), Gauges::from_state(new));
+        if new.owned != old.owned {
+            self.counter_slots.adjust_sessions(record.counter_slot(), new.owned);
+        }
+        if new.replicated != old.replicated {
+            self.counter_slots.adjust_replicated(record.counter_slot(), new.replicated);
+        }
+        if new.unreplicated != old.unreplicated {
+            self.counter_slots.adjust_unreplicated(record.counter_slot(), new.unreplicated);
+        }
+    }
+
+    /// Counts a failed connection if a session that just timed out was never established. Only the owner counts it.
+    pub(super) fn count_if_failed(&self, slot: Slot) {
+        let record = self.record(slot);
+        let (bits, flags) = (record.get(super::record::word::STATE), record.flags());
+        if bits & state::OWNED == 0
+            || flags.established()
+            || flags.closing()
+            || record.key(Side::Client).unpack().protocol != Protocol::Tcp
+        {
+            return;
+        }
+        // With direct server return, no director sees the backend's answer.
+        let answered = flags.has(SessionFlags::BACKEND_ANSWERED) || record.mode().is_direct();
+        let reason = if answered { Failure::Unfinished } else { Failure::Unanswered };
+        self.counter_slots.count_failure(record.counter_slot(), reason);
+    }
+
+    pub(super) fn release_counter_slots(&self, configured: &ConfiguredIds) {
+        self.counter_slots.close(configured, self.now() - TIME_BASE_MS);
+    }
+}

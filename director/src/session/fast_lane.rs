@@ -1,0 +1,207 @@
+//! Adds sessions to the fast lane and removes them.
+//!
+//! One bit of the state word marks a session as eligible for the fast lane ([`state::FAST_LANE_ELIGIBLE`]). It is computed from the
+//! other bits in [`derive`](super::transition) and nowhere else. A worker that forwards a packet of an eligible session
+//! enters the session. Any state change that ends the eligibility removes the session in the same call.
+//!
+//! While a session is in the fast lane, its flow entries hold the time and sequence numbers of its last packets.
+//! [`SessionTable::collect_activity`] copies them into the record before the record is used.
+#![forbid(unsafe_code)]
+
+use std::sync::Arc;
+
+use holdfast_schema::flow::{FlowKey, Protocol};
+use holdfast_schema::session::SessionFlags;
+
+use super::record::{Record, TIME_BASE_MS, half, high, low, pack, side_offset, state, word};
+use super::sync::{Ordering, fence};
+use super::table::SessionTable;
+use super::{Lookup, Side, Slot};
+use crate::fast_lane::{FastLane, FlowEntrySpec, LastPacket};
+use crate::tables::ForwardingTables;
+
+/// Both directions of a session, the client's first.
+const SIDES: [Side; 2] = [Side::Client, Side::Backend];
+
+impl SessionTable {
+    /// Attaches the fast lane to the table. Call it only once.
+    pub fn set_fast_lane(&self, fast_lane: Arc<FastLane>) {
+        self.counter_slots.add(fast_lane.traffic().clone());
+        let _ = self.fast_lane.set(fast_lane);
+    }
+
+    /// The fast lane, if there is one.
+    #[inline]
+    pub fn fast_lane(&self) -> Option<&FastLane> {
+        self.fast_lane.get().map(Arc::as_ref)
+    }
+
+    /// Whether a flow's session is in the fast lane.
+    pub fn is_in_fast_lane(&self, key: &FlowKey) -> bool {
+        matches!(self.lookup(key), Lookup::Found(slot, _) if self.fast_lane_status(slot).1)
+    }
+
+    /// Returns whether a session is eligible but not yet in the fast lane, and whether it is in the fast lane.
+    #[inline]
+    pub(crate) fn fast_lane_status(&self, slot: Slot) -> (bool, bool) {
+        let bits = self.record(slot).get(word::STATE);
+        let fast_lane_bits = bits & (state::FAST_LANE_ELIGIBLE | state::IN_FAST_LANE);
+        (fast_lane_bits == state::FAST_LANE_ELIGIBLE, fast_lane_bits & state::IN_FAST_LANE != 0)
+    }
+
+    /// Whether to enter an eligible session after a worker has forwarded one of its packets. A UDP flow is entered only
+    /// on the second such packet, because many flows end with their first reply.
+    #[inline]
+    pub(crate) fn should_enter_fast_lane(&self, slot: Slot, protocol: Protocol) -> bool {
+        protocol == Protocol::Tcp || self.record(slot).note_eligible_packet()
+    }
+
+    /// Enters a session into the fast lane. `hops` has the next hop for each side, and `silent` is a side that cannot
+    /// have sent anything yet. Only workers may call this, because they keep the slot from being reused meanwhile.
+    #[cold]
+    pub(crate) fn enter_fast_lane(&self, slot: Slot, hops: [(u16, u32); 2], silent: Option<Side>) {
+        let (record, Some(fast_lane)) = (self.record(slot), self.fast_lane()) else { return };
+        if !record.mark_in_fast_lane() {
+            return;
+        }
+        let keys = SIDES.map(|side| record.key(side).unpack());
+        let proxy_header = self.session(slot).flags().has(SessionFlags::PROXY_HEADER);
+        let enter = |at: usize| {
+            let first = side_offset(SIDES[at]);
+            // Use the local time only: packets that other directors reported must not count as seen here.
+            let (seen_locally, (_, numbers)) =
+                (record.get(first + half::LOCAL), record.latest_observation(first));
+            let activity = LastPacket {
+                seen_ms: seen_locally.saturating_sub(TIME_BASE_MS),
+                seq_ack: (high(numbers), low(numbers)),
+            };
+            let direction = FlowEntrySpec {
+                key: keys[at],
+                other: keys[1 - at],
+                from_backend: at == 1,
+                has_proxy_header: proxy_header,
+                hop: hops[at],
+                counter_slot: record.counter_slot(),
+                last_packet: activity,
+                none_in_flight: silent == Some(SIDES[at]),
+            };
+            fast_lane.insert(&direction).map_or(0, |entry| entry + 1)
+        };
+        // A direction that gets no flow entry is still forwarded by the worker.
+        let before = record.0[word::FLOW_ENTRIES].swap(pack(enter(0), enter(1)), Ordering::AcqRel);
+        self.remove_flow_entries(record, before);
+        // Pairs with the fence in `leave_fast_lane`: either it sees the flow entries, or its state change is seen here.
+        fence(Ordering::SeqCst);
+        if record.get(word::STATE) & state::IN_FAST_LANE == 0 {
+            self.leave_fast_lane(record);
+        }
+    }
+
+    /// Removes a session's flow entries. The caller has already cleared `IN_FAST_LANE` in the state word.
+    pub(super) fn leave_fast_lane(&self, record: Record<'_>) {
+        #[cfg(feature = "simulation")]
+        if self.fast_lane_removal_disabled.load(std::sync::atomic::Ordering::Relaxed) {
+            return;
+        }
+        fence(Ordering::SeqCst);
+        self.remove_flow_entries(record, record.0[word::FLOW_ENTRIES].swap(0, Ordering::AcqRel));
+    }
+
+    /// Keeps sessions in the fast lane even when they are no longer eligible.
+    #[cfg(feature = "simulation")]
+    pub fn disable_fast_lane_removal(&self) {
+        self.fast_lane_removal_disabled.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    /// Temporarily removes a session from the fast lane, so that a worker sees its packets or updates its next hops.
+    #[cold]
+    pub(crate) fn pause_fast_lane(&self, slot: Slot) {
+        let record = self.record(slot);
+        record.clear_in_fast_lane();
+        self.leave_fast_lane(record);
+    }
+
+    /// Removes a session with a dead backend from the fast lane if a worker can help its client. Workers move UDP
+    /// flows to another backend, and reset connections that their listener has given up.
+    #[cold]
+    pub(super) fn pause_if_backend_dead(&self, tables: &ForwardingTables, slot: Slot, now_ms: u64) {
+        let session = self.session(slot);
+        let backend = session.backend();
+        let should_pause = match session.key().protocol {
+            Protocol::Udp => tables.is_dead(backend),
+            Protocol::Tcp => tables.resets_dead_backend(session.listener(), backend, now_ms),
+        };
+        if should_pause {
+            self.pause_fast_lane(slot);
+        }
+    }
+
+    fn remove_flow_entries(&self, record: Record<'_>, entries: u64) {
+        let Some(fast_lane) = self.fast_lane().filter(|_| entries != 0) else { return };
+        for (side, entry) in SIDES.into_iter().zip([high(entries), low(entries)]) {
+            if let Some(entry) = entry.checked_sub(1) {
+                merge_activity(record, side, fast_lane.remove(entry));
+            }
+        }
+    }
+
+    /// Copies the times and sequence numbers from a session's flow entries into its record.
+    #[inline]
+    pub(super) fn collect_activity(&self, record: Record<'_>) {
+        if record.get(word::STATE) & state::IN_FAST_LANE != 0 {
+            self.collect_from_fast_lane(record);
+        }
+    }
+
+    #[cold]
+    fn collect_from_fast_lane(&self, record: Record<'_>) {
+        let Some(fast_lane) = self.fast_lane() else { return };
+        let entries = record.0[word::FLOW_ENTRIES].load(Ordering::Acquire);
+        let activity = [high(entries), low(entries)]
+            .map(|entry| entry.checked_sub(1).map(|l| fast_lane.last_packet(l)));
+        // If the session left meanwhile, the entries may be another session's. Leaving has then updated the record.
+        fence(Ordering::Acquire);
+        if record.get(word::FLOW_ENTRIES) == entries {
+            for (side, activity) in SIDES.into_iter().zip(activity) {
+                merge_activity(record, side, activity.unwrap_or_default());
+            }
+        }
+    }
+
+    /// Like `collect_activity`, by slot. For a worker that is processing a packet of the session.
+    #[cold]
+    pub(crate) fn collect_slot_activity(&self, slot: Slot) {
+        self.collect_activity(self.record(slot));
+    }
+
+    /// Copies what a worker has recorded of a direction into its flow entry. Returns false if the session should be
+    /// entered again, usually because its next hops are not of this generation.
+    #[cold]
+    pub(crate) fn update_flow_entry(&self, slot: Slot, side: Side, generation: u32) -> bool {
+        let (record, Some(fast_lane)) = (self.record(slot), self.fast_lane()) else { return true };
+        let entries = record.0[word::FLOW_ENTRIES].load(Ordering::Acquire);
+        let entry = if side == Side::Client { high(entries) } else { low(entries) };
+        let first = side_offset(side);
+        let Some(entry) = entry.checked_sub(1) else {
+            // This direction got no flow entry. One may be free by now, so retry on one packet in a few hundred.
+            return record.get(first + half::LOCAL) & 0xff != u64::from(slot.0) & 0xff;
+        };
+        let numbers = record.get(first + half::LOCAL_SEQ_ACK);
+        let seen_ms = record.get(first + half::LOCAL).saturating_sub(TIME_BASE_MS);
+        fast_lane.set_last_packet(
+            entry,
+            &LastPacket { seen_ms, seq_ack: (high(numbers), low(numbers)) },
+        );
+        fast_lane.has_generation(entry, generation)
+    }
+}
+
+/// Copies a flow entry's time and sequence numbers into a record, unless the record's are newer.
+fn merge_activity(record: Record<'_>, side: Side, activity: LastPacket) {
+    let first = side_offset(side);
+    let seen_at = activity.seen_ms + TIME_BASE_MS;
+    if activity.seen_ms != 0 && seen_at >= record.get(first + half::LOCAL) {
+        record.put(first + half::LOCAL_SEQ_ACK, pack(activity.seq_ack.0, activity.seq_ack.1));
+        record.put(first + half::LOCAL, seen_at);
+    }
+}

@@ -1,0 +1,189 @@
+//! L1: one worker's flow table. No locks, no allocation after start, lookups in batches.
+//!
+//! The cache uses open addressing. Each bucket is one cache line with eight entries. An entry holds a tag (32 bits of
+//! the key's hash), a side and a slot. The key itself is in the slab, where it is compared in full. That comparison
+//! also detects entries whose session is gone, which are then dropped. An evicted entry costs one lookup in L2.
+#![forbid(unsafe_code)]
+
+use ahash::RandomState;
+use holdfast_schema::flow::FlowKey;
+
+use super::key::PackedKey;
+use super::memory_hints::{prefer_huge_pages, prefetch};
+use super::record::word;
+use super::table::SessionTable;
+use super::{Side, Slot, record::side_offset};
+
+const BUCKET_ENTRIES: usize = 8;
+
+/// How many lookups are in flight together.
+const BATCH: usize = 32;
+
+const SIDE: u64 = 1 << 31;
+const SLOT: u64 = SIDE - 1;
+
+/// The counters of a [`FlowCache`] since its creation.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct CacheStats {
+    /// Lookups that found their session.
+    pub hits: u64,
+    /// Lookups that found nothing.
+    pub misses: u64,
+    /// Entries dropped because their session was gone.
+    pub stale: u64,
+    /// Entries evicted to make room for another.
+    pub evicted: u64,
+}
+
+/// One worker's index of the sessions it forwards.
+pub struct FlowCache {
+    hasher: RandomState,
+    entries: Vec<u64>,
+    /// Entries to skip so that buckets begin on a cache line.
+    align_offset: usize,
+    /// The number of buckets, which is a power of two, minus one.
+    mask: usize,
+    victim: usize,
+    stats: CacheStats,
+}
+
+fn entry(hash: u64, slot: Slot, side: Side) -> u64 {
+    let side = if side == Side::Backend { SIDE } else { 0 };
+    // Slot + 1, so that an entry is never zero, which means empty.
+    hash & !u64::from(u32::MAX) | side | (u64::from(slot.0 + 1) & SLOT)
+}
+
+fn target(entry: u64) -> (Slot, Side) {
+    let side = if entry & SIDE == 0 { Side::Client } else { Side::Backend };
+    (Slot(((entry & SLOT) as u32).wrapping_sub(1)), side)
+}
+
+impl FlowCache {
+    /// Creates a cache with four entries per session, twice what both directions need. The seed must be random in
+    /// production, because clients choose their ports.
+    pub fn new(max_sessions: u32, seed: u64) -> FlowCache {
+        let buckets = (max_sessions as usize * 4 / BUCKET_ENTRIES).next_power_of_two().max(16);
+        let entries = vec![0u64; (buckets + 1) * BUCKET_ENTRIES];
+        prefer_huge_pages(&entries);
+        let align_offset = entries.as_ptr().align_offset(64).min(BUCKET_ENTRIES);
+        FlowCache {
+            hasher: RandomState::with_seeds(
+                seed,
+                !seed,
+                seed.rotate_left(32),
+                0x686f_6c64_6661_7374,
+            ),
+            entries,
+            align_offset,
+            mask: buckets - 1,
+            victim: 0,
+            stats: CacheStats::default(),
+        }
+    }
+
+    /// The cache's counters.
+    pub fn stats(&self) -> CacheStats {
+        self.stats
+    }
+
+    #[inline]
+    fn bucket(&self, hash: u64) -> &[u64] {
+        let first = self.align_offset + (hash as usize & self.mask) * BUCKET_ENTRIES;
+        self.entries.get(first..first + BUCKET_ENTRIES).unwrap_or(&[])
+    }
+
+    #[inline]
+    fn bucket_mut(&mut self, hash: u64) -> &mut [u64] {
+        let first = self.align_offset + (hash as usize & self.mask) * BUCKET_ENTRIES;
+        self.entries.get_mut(first..first + BUCKET_ENTRIES).unwrap_or(&mut [])
+    }
+
+    /// Looks up a batch of keys. `out` should be as long as `keys`; any excess is ignored.
+    ///
+    /// The worker must be online in the table's quiescence protocol. The results are valid until its next quiescent
+    /// point.
+    pub fn lookup_batch(
+        &mut self,
+        table: &SessionTable,
+        keys: &[FlowKey],
+        out: &mut [Option<(Slot, Side)>],
+    ) {
+        debug_assert_eq!(keys.len(), out.len());
+        for (keys, out) in keys.chunks(BATCH).zip(out.chunks_mut(BATCH)) {
+            self.lookup_chunk(table, keys, out);
+        }
+    }
+
+    fn lookup_chunk(
+        &mut self,
+        table: &SessionTable,
+        keys: &[FlowKey],
+        out: &mut [Option<(Slot, Side)>],
+    ) {
+        // Three passes, so that the cache misses of all keys overlap: bucket, record, comparison.
+        let mut work = [(0u64, PackedKey([0; 5])); BATCH];
+        for ((hash, packed), key) in work.iter_mut().zip(keys) {
+            *packed = PackedKey::new(key);
+            *hash = self.hasher.hash_one(*packed);
+            if let Some(first) = self.bucket(*hash).first() {
+                prefetch(first);
+            }
+        }
+        let work = &work[..keys.len().min(BATCH)];
+        for (hash, _) in work {
+            if let Some(found) = self.bucket(*hash).iter().find(|e| (*e ^ hash) >> 32 == 0) {
+                let (slot, side) = target(*found);
+                let words = table.record(slot).0;
+                prefetch(&words[word::VERSION]);
+                prefetch(&words[word::REPLY]);
+                prefetch(&words[side_offset(side)]);
+            }
+        }
+        for ((hash, packed), out) in work.iter().zip(out) {
+            *out = self.find(table, *hash, packed);
+        }
+    }
+
+    #[inline]
+    fn find(&mut self, table: &SessionTable, hash: u64, key: &PackedKey) -> Option<(Slot, Side)> {
+        let mut stale = 0;
+        let mut found = None;
+        for entry in self.bucket_mut(hash) {
+            if *entry == 0 || (*entry ^ hash) >> 32 != 0 {
+                continue;
+            }
+            let (slot, side) = target(*entry);
+            if table.matches(slot, side, key) {
+                found = Some((slot, side));
+                break;
+            }
+            // The entry's session is gone. Once in four billion times the tag is another key's, but a cache may drop
+            // that entry, too.
+            *entry = 0;
+            stale += 1;
+        }
+        self.stats.stale += stale;
+        match found {
+            Some(_) => self.stats.hits += 1,
+            None => self.stats.misses += 1,
+        }
+        found
+    }
+
+    /// Caches the slot and side of a key.
+    pub fn insert(&mut self, key: &FlowKey, slot: Slot, side: Side) {
+        let hash = self.hasher.hash_one(PackedKey::new(key));
+        let new = entry(hash, slot, side);
+        let victim = self.victim % BUCKET_ENTRIES;
+        let bucket = self.bucket_mut(hash);
+        let same_tag = bucket.iter().position(|e| *e != 0 && (*e ^ hash) >> 32 == 0);
+        let position = same_tag.or_else(|| bucket.iter().position(|e| *e == 0));
+        if let Some(cell) = bucket.get_mut(position.unwrap_or(victim)) {
+            *cell = new;
+        }
+        if position.is_none() {
+            self.victim = self.victim.wrapping_add(1);
+            self.stats.evicted += 1;
+        }
+    }
+}

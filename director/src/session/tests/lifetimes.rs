@@ -1,0 +1,364 @@
+//! Tests of how long half-open and closed sessions are kept, and which sessions wait for a quorum.
+
+use holdfast_schema::bucket::{ShardId, ShardSet};
+use holdfast_schema::session::{
+    CLOSE_LINGER_MS, HALF_OPEN_LINGER_MS, SessionFlags, SessionSink, SessionUpdate,
+    TIME_WAIT_LINGER_MS,
+};
+
+use super::super::{SweepPolicy, Sweeper};
+use super::sweep::{Bench, FLUSH, NO_QUORUM, STEADY};
+use super::*;
+
+#[test]
+fn half_open_sessions_time_out() {
+    let mut bench = Bench::new();
+    let slot = bench.open(1, OPENED, 0);
+    let table = bench.table.clone();
+    table.session(slot).touch(Side::Client, 1_000, 8, 0);
+    let limit = u64::from(HALF_OPEN_LINGER_MS);
+    bench.pass(limit, STEADY);
+    assert_eq!(bench.progress.freed, 0, "the SYN was repeated");
+    bench.pass(limit + 1_000, STEADY);
+    assert_eq!(bench.progress.freed, 1);
+    assert_eq!((table.stats().half_open, table.unreplicated()), (0, 0));
+    bench.worker.quiescent();
+    assert_eq!(table.reclaim(10), 1, "the slot is reclaimed");
+}
+
+#[test]
+fn unreplicated_session_awaits_quorum_while_room_remains() {
+    let mut bench = Bench::new();
+    bench.open(1, established(), 0);
+    // Without a quorum it cannot be proposed, and another director may have taken it over unnoticed.
+    assert_eq!(bench.pass(4_000, NO_QUORUM), []);
+    assert_eq!(bench.progress.unreplicated, 1);
+    bench.pass(2_000_000, NO_QUORUM);
+    assert_eq!(bench.progress.freed, 0);
+    for n in 2..224 {
+        bench.open(n, established(), 2_000_000);
+    }
+    bench.pass(2_001_000, NO_QUORUM);
+    assert_eq!(bench.progress.freed, 0);
+    bench.open(300, established(), 2_000_000);
+    bench.pass(2_002_000, NO_QUORUM);
+    assert_eq!(bench.progress.freed, 1, "new sessions need the room");
+    assert_eq!(bench.table.sessions(), 223);
+}
+
+/// Otherwise a thousand short connections per second would use up the ports to their backend.
+#[test]
+fn closed_sessions_are_evicted_for_new_ones() {
+    let closed = established()
+        .with(SessionFlags::CLIENT_FIN)
+        .with(SessionFlags::BACKEND_FIN)
+        .with(SessionFlags::BACKEND_CLOSED_FIRST);
+    let linger_ms = u64::from(CLOSE_LINGER_MS);
+    // First the table fills up, then one port class.
+    for (capacity, sessions, step) in [(256, 230, 1), (4_096, 510, 64)] {
+        let (table, worker) = super::table(capacity);
+        let mut bench = Bench { table, worker, ..Bench::new() };
+        bench.sweeper = Sweeper::new(&bench.table);
+        let first_half = sessions / 2;
+        for n in 0..first_half {
+            bench.open(n * step, closed, 0);
+        }
+        bench.pass(linger_ms, STEADY);
+        assert_eq!(bench.progress.freed, 0, "there is room");
+        for n in first_half..sessions {
+            bench.open(n * step, closed, linger_ms + 1);
+        }
+        bench.pass(linger_ms + 2, STEADY);
+        assert_eq!(bench.progress.freed, 0, "closed sessions are checked every two seconds");
+        bench.pass(linger_ms + 2_000, STEADY);
+        assert_eq!(bench.progress.freed, 7, "only enough sessions to make room are freed");
+        bench.pass(linger_ms + 4_000, STEADY);
+        assert_eq!(bench.progress.freed, 0);
+        bench.pass(u64::from(TIME_WAIT_LINGER_MS), STEADY);
+        assert_eq!(bench.progress.freed as u32, first_half - 7);
+    }
+}
+
+/// After an unclean shutdown, new sessions may use only half of the ports.
+#[test]
+fn confined_ports_evict_closed_sessions_sooner() {
+    let closed = established()
+        .with(SessionFlags::CLIENT_FIN)
+        .with(SessionFlags::BACKEND_FIN)
+        .with(SessionFlags::BACKEND_CLOSED_FIRST);
+    let (table, worker) = super::table(4_096);
+    let mut bench = Bench { table, worker, ..Bench::new() };
+    bench.sweeper = Sweeper::new(&bench.table);
+    for n in 0..260 {
+        bench.open(n * 64, closed, 0);
+    }
+    let linger_ms = u64::from(CLOSE_LINGER_MS);
+    bench.pass(linger_ms, STEADY);
+    assert_eq!(bench.progress.freed, 0);
+    bench.table.set_confined(true);
+    bench.pass(linger_ms + 2_000, STEADY);
+    assert_eq!(bench.progress.freed, 9, "only enough sessions to make room are freed");
+}
+
+/// Other directors keep the session just as long, and would send the next session's packets to the old client.
+#[test]
+fn stored_closed_session_is_not_evicted() {
+    let closed = SessionFlags::CLIENT_FIN
+        .with(SessionFlags::BACKEND_FIN)
+        .with(SessionFlags::BACKEND_CLOSED_FIRST);
+    let mut bench = Bench::new();
+    let table = bench.table.clone();
+    let (kept, replaced) = (bench.replicated(1), bench.replicated(2));
+    for slot in [kept, replaced] {
+        table.session(slot).touch(Side::Backend, 10_000, 1, 1);
+        table.session(slot).set_flags(closed);
+    }
+    // The second session's client has already opened a new connection.
+    table
+        .open(NewSession { replaces: Some(replaced), ..new_session(2, 3, OPENED) }, 10_001)
+        .unwrap();
+    for n in 10..250 {
+        bench.open(n, established(), 10_000);
+    }
+    let end = 10_000 + u64::from(TIME_WAIT_LINGER_MS);
+    bench.pass(end - 1, STEADY);
+    assert!(
+        [1, 2].iter().all(|n| lookup_slot(&table, &reply(*n)).is_some()),
+        "other directors still have it"
+    );
+    bench.pass(end, STEADY);
+    assert_eq!(lookup_slot(&table, &reply(2)), None);
+}
+
+/// No director sees whether the backend has closed too, so it may still be sending.
+#[test]
+fn closed_dsr_session_is_not_evicted() {
+    let mut bench = Bench::new();
+    let closed = established()
+        .with(SessionFlags::CLIENT_FIN)
+        .with(SessionFlags::BACKEND_FIN)
+        .with(SessionFlags::BACKEND_CLOSED_FIRST);
+    for n in 0..250 {
+        let new = NewSession { mode: ForwardingMode::DsrL2, ..new_session(n, n, closed) };
+        bench.table.open(new, 0).unwrap();
+    }
+    bench.pass(u64::from(TIME_WAIT_LINGER_MS) - 1, STEADY);
+    assert_eq!(bench.progress.freed, 0);
+    bench.pass(u64::from(TIME_WAIT_LINGER_MS), STEADY);
+    // The others may be half-closed, and stay while the table is less than half full.
+    assert_eq!(bench.table.sessions(), bench.table.stats().capacity / 2 - 1);
+}
+
+#[test]
+fn without_quorum_only_closed_sessions_expire() {
+    let mut bench = Bench::new();
+    let open = bench.replicated(1);
+    let closing = bench.replicated(2);
+    let table = bench.table.clone();
+    table.session(open).touch(Side::Client, 3_500, 1, 1);
+    table.session(closing).set_flags(
+        SessionFlags::CLIENT_FIN
+            .with(SessionFlags::BACKEND_FIN)
+            .with(SessionFlags::BACKEND_CLOSED_FIRST),
+    );
+    let updates = bench.updates(3_600, STEADY);
+    table.updated(&updates[0]);
+    assert_eq!(bench.pass(4_000, NO_QUORUM), [], "nothing is proposed");
+    bench.pass(u64::from(TIME_WAIT_LINGER_MS) - 1, NO_QUORUM);
+    assert_eq!(table.stats().sessions, 2);
+    // One extra millisecond, because the ages in its own create passed through the store.
+    bench.pass(u64::from(TIME_WAIT_LINGER_MS) + 1, NO_QUORUM);
+    assert_eq!(table.stats().sessions, 1);
+    bench.pass(2_000_000, NO_QUORUM);
+    assert_eq!(table.stats().sessions, 1, "the connection waits for the store");
+    // The quorum is back, so the pending update is sent.
+    assert_eq!(bench.updates(2_002_000, STEADY).len(), 1);
+}
+
+/// Otherwise the store would still have the session as open when the quorum returns, and answer queries accordingly.
+#[test]
+fn unreported_close_waits_for_quorum() {
+    let mut bench = Bench::new();
+    let slot = bench.replicated(1);
+    let table = bench.table.clone();
+    table.session(slot).set_flags(SessionFlags::RESET);
+    assert_eq!(bench.pass(2_000_000, NO_QUORUM), []);
+    assert_eq!(table.sessions(), 1);
+    let updates = bench.updates(2_001_000, STEADY);
+    assert!(updates[0].flags.has(SessionFlags::RESET));
+    table.updated(&updates[0]);
+    assert_eq!(bench.pass(2_002_000, STEADY), []);
+    // Normally the store would expire it. Without a quorum, the director frees it itself.
+    bench.pass(2_003_000, NO_QUORUM);
+    assert_eq!(table.sessions(), 0);
+}
+
+/// It may have been established elsewhere before this director was partitioned.
+#[test]
+fn stored_half_open_session_waits_for_quorum() {
+    let mut bench = Bench::new();
+    bench.table.tick(1_000);
+    bench.table.created(&record(1, 1, 1_000, OPENED));
+    bench.open(2, OPENED, 1_000);
+    let creates = bench.creates(1_001, FLUSH);
+    bench.table.created(&creates[0]);
+    let table = bench.table.clone();
+    assert_eq!(bench.pass(2_000_000, NO_QUORUM), []);
+    for remote in [record(1, 1, 1_000, OPENED), creates[0].clone()] {
+        table.updated(&SessionUpdate {
+            key: remote.key,
+            incarnation: remote.incarnation,
+            from: OTHER,
+            owner: OTHER,
+            flags: established(),
+            client: Some(DirectionState { age_ms: 9_000, seq: 1, ack: 1 }),
+            backend_seen: None,
+        });
+        assert_eq!(table.find(&remote.key).session().unwrap().flags, established());
+    }
+}
+
+#[test]
+fn sessions_awaiting_quorum_yield_to_new_ones() {
+    let end = |bench: &mut Bench, n| {
+        let slot = bench.replicated(n);
+        bench.table.session(slot).set_flags(SessionFlags::RESET);
+    };
+    // The table fills up.
+    let mut bench = Bench::new();
+    end(&mut bench, 1);
+    for n in 2..224 {
+        bench.open(n, established(), 2_000_000);
+    }
+    bench.pass(2_000_001, NO_QUORUM);
+    assert_eq!(bench.table.sessions(), 223);
+    bench.open(300, established(), 2_000_000);
+    bench.pass(2_000_002, NO_QUORUM);
+    assert_eq!(bench.table.sessions(), 223, "the closed session was freed");
+
+    // The session's port class fills up.
+    let (table, worker) = table(4_096);
+    let mut bench = Bench { table, worker, ..Bench::new() };
+    bench.sweeper = Sweeper::new(&bench.table);
+    end(&mut bench, 64);
+    for n in 2..504 {
+        bench.open(n * 64, established(), 2_000_000);
+    }
+    bench.pass(2_000_001, NO_QUORUM);
+    assert_eq!(bench.table.class_used(&reply(64)), 503);
+    bench.open(504 * 64, established(), 2_000_000);
+    bench.pass(2_000_002, NO_QUORUM);
+    assert_eq!(bench.table.class_used(&reply(64)), 503);
+
+    // Sessions time out without ever having been replicated, as all flows of a busy UDP service would.
+    let (table, worker) = super::table(4_096);
+    let mut bench = Bench { table, worker, ..Bench::new() };
+    bench.sweeper = Sweeper::new(&bench.table);
+    for n in 1..504 {
+        bench.open(n * 64, established(), 0);
+    }
+    bench.pass(2_000_001, NO_QUORUM);
+    assert_eq!(bench.table.class_used(&reply(64)), 503, "there is room");
+    bench.open(504 * 64, established(), 2_000_000);
+    bench.pass(2_000_002, NO_QUORUM);
+    assert_eq!(bench.table.class_used(&reply(64)), 503);
+
+    // The half-open pool fills up, and then the class's half-open quota.
+    for (step, sessions, limit) in [(1, 256, 128), (64, 4_096, 126)] {
+        let (table, worker) = super::table(sessions);
+        let mut bench = Bench { table, worker, ..Bench::new() };
+        bench.sweeper = Sweeper::new(&bench.table);
+        bench.open(step, OPENED, 0);
+        let creates = bench.creates(1, FLUSH);
+        bench.table.created(&creates[0]);
+        for n in 2..limit {
+            bench.open(n * step, OPENED, 2_000_000);
+        }
+        bench.pass(2_000_001, NO_QUORUM);
+        assert_eq!(bench.table.sessions(), limit - 1, "{step}");
+        bench.open(limit * step, OPENED, 2_000_000);
+        bench.pass(2_000_002, NO_QUORUM);
+        assert_eq!(bench.table.stats().half_open, limit - 1, "{step}");
+    }
+}
+
+#[test]
+fn session_lost_by_store_eventually_expires() {
+    let mut bench = Bench::new();
+    bench.replicated(1);
+    let table = bench.table.clone();
+    let (limit, more) = (900_000, 600_000);
+    // When the quorum returns, the wait for the store starts again.
+    bench.pass(10_000_000, NO_QUORUM);
+    bench.pass(20_000_000, STEADY);
+    bench.pass(20_000_000 + limit + more - 1, STEADY);
+    assert_eq!(table.sessions(), 1);
+    bench.pass(20_000_000 + limit + more + 250_000, STEADY);
+    assert_eq!(table.stats().expired, 1);
+}
+
+/// The shard of the first session, and the number of a session in another shard.
+fn shard_and_other_session(bench: &Bench) -> (ShardId, u32) {
+    let shard = |n: u32| bench.forwarding.shard(Bucket::of_local_port(reply(n).dst_port));
+    (shard(1), (2..64).find(|n| shard(*n) != shard(1)).unwrap())
+}
+
+/// Opens the first session and `other`, and checks that under the policy `policy` only `other` is proposed.
+fn assert_only_other_is_proposed(
+    bench: &mut Bench,
+    other: u32,
+    policy: SweepPolicy<'_>,
+) -> [Slot; 2] {
+    let flush = SweepPolicy { flush: true, ..policy };
+    let table = bench.table.clone();
+    let slots = [1, other].map(|n| bench.open(n, established(), 0));
+    // New sessions are proposed only to the available shard, both by age and in a flush.
+    let created =
+        |records: Vec<SessionRecord>| records.into_iter().map(|r| r.key).collect::<Vec<_>>();
+    assert_eq!(created(bench.creates(3_000, policy)), [key(other)]);
+    assert_eq!(created(bench.creates(4_000, flush)), [key(other)]);
+    let creates = bench.creates(5_000, STEADY);
+    assert_eq!(creates.len(), 2);
+    creates.iter().for_each(|record| table.created(record));
+    // The same holds for refreshes, without which the store would expire the session.
+    slots.iter().for_each(|slot| table.session(*slot).touch(Side::Client, 6_000, 1, 1));
+    let updates = bench.updates(300_000, policy);
+    assert_eq!(updates.iter().map(|u| u.key).collect::<Vec<_>>(), [key(other)]);
+    slots
+}
+
+#[test]
+fn full_shard_does_not_delay_other_shards() {
+    let mut bench = Bench::new();
+    let (shard, other) = shard_and_other_session(&bench);
+    let full = SweepPolicy { full: ShardSet::NONE.with(shard), ..STEADY };
+    let [slot, _] = assert_only_other_is_proposed(&mut bench, other, full);
+    assert_eq!(bench.pass(300_999, full), []);
+    // Neither the refresh nor the close is lost.
+    let updates = bench.updates(301_000, STEADY);
+    assert_eq!(updates.iter().map(|u| u.key).collect::<Vec<_>>(), [key(1)]);
+    bench.table.session(slot).set_flags(SessionFlags::RESET);
+    assert_eq!(bench.pass(302_000, full), []);
+    assert_eq!(bench.updates(303_000, STEADY).len(), 1);
+    assert_eq!(bench.table.sessions(), 2);
+}
+
+#[test]
+fn shard_without_quorum_does_not_affect_others() {
+    let mut bench = Bench::new();
+    let (shard, other) = shard_and_other_session(&bench);
+    let policy = SweepPolicy { quorum: ShardSet::ALL.without(shard), ..STEADY };
+    let slots = assert_only_other_is_proposed(&mut bench, other, policy);
+    let table = bench.table.clone();
+    // A closed session is freed locally only if its shard has no leader to expire it.
+    let ended = SessionFlags::CLIENT_FIN
+        .with(SessionFlags::BACKEND_FIN)
+        .with(SessionFlags::BACKEND_CLOSED_FIRST);
+    slots.iter().for_each(|slot| table.session(*slot).set_flags(ended));
+    let updates = bench.updates(301_000, STEADY);
+    assert_eq!(updates.len(), 2);
+    updates.iter().for_each(|update| table.updated(update));
+    bench.pass(301_000 + 2 * u64::from(TIME_WAIT_LINGER_MS), policy);
+    assert_eq!(bench.progress.freed, 1);
+    assert!(table.find(&key(other)).session().is_some(), "the store decides when it expires");
+}

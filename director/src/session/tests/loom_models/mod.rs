@@ -1,0 +1,116 @@
+//! Models for loom: every order in which the loads and stores of two threads may take effect on weakly
+//! ordered memory, with a bounded number of preemptions.
+//!
+//! - `slab`: records, versions and epochs by themselves.
+//! - `index`: [`SessionTable`] with its real L2 ([`Index`](super::super::index::Index)).
+//! - `flow_cache`: the real L1 ([`FlowCache`]) over such a table.
+//! - `duplicate`: a session that is replaced by its duplicate.
+//!
+//! loom cannot instrument dashmap, so [`mock_dashmap`] replaces it with one list behind a lock made of loom's atomics. The code
+//! around it is the production code: trying or waiting for the lock, comparing keys in the slab, and removing the
+//! entries of freed sessions. Counters, and locks that are never held across a step of the protocol, are ordinary
+//! ones, whose orderings are not explored.
+//!
+//! The models have limits. loom lets a load see any earlier store that it may legally see, but never a later one. So no
+//! model fails without the release in `WorkerHandle::quiescent` and the acquire in `Epochs::passed`, which keep reads
+//! of a record from seeing the next session's words. A model also has few sessions, two threads and a bounded number of
+//! preemptions. `tests/stress.rs` has many of each, but covers only the orders that happen to occur.
+
+mod duplicate;
+mod flow_cache;
+mod index;
+pub(in crate::session) mod mock_dashmap;
+mod slab;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use loom::model::Builder;
+
+use super::super::{FlowCache, OpenError};
+use super::*;
+
+/// The maximum number of steps in one execution. Opening a session alone takes about a hundred.
+const STEPS: usize = 20_000;
+
+/// The maximum number of preemptions in one execution. One is needed to start, and one more for each point at which the
+/// other thread must run next.
+const PREEMPTIONS: usize = 4;
+
+/// Runs a model in all orders.
+fn check(model: impl Fn() + Sync + Send + 'static) {
+    let mut builder = Builder::new();
+    builder.preemption_bound = Some(PREEMPTIONS);
+    builder.max_branches = STEPS;
+    builder.check(model);
+}
+
+/// A coverage point: records whether any execution reached a condition. A model verifies only the cases it reaches.
+#[derive(Clone, Default)]
+struct CoveragePoint(Arc<AtomicBool>);
+
+impl CoveragePoint {
+    fn reached_if(&self, condition: bool) {
+        self.0.fetch_or(condition, Ordering::Relaxed);
+    }
+
+    fn assert_reached(&self) {
+        assert!(self.0.load(Ordering::Relaxed), "no execution reached the coverage point");
+    }
+}
+
+/// A table with the same hashes in every execution, and a worker handle for it.
+fn table_of(max_sessions: u32) -> (Arc<SessionTable>, WorkerHandle) {
+    let table = Arc::new(SessionTable::seeded(max_sessions, max_sessions, ME, 1, 7));
+    let worker = table.register_worker();
+    (table, worker)
+}
+
+/// The idle timeout of the `n`th flow.
+fn idle(n: u32) -> u32 {
+    60_000 + n
+}
+
+/// The session of the `n`th flow. Its keys, backend and idle timeout all encode `n`.
+fn flow(n: u32) -> NewSession {
+    let new = new_session(n, n, established());
+    NewSession { backend: BackendId(n), idle_timeout_ms: idle(n), ..new }
+}
+
+/// Removes the first flow, and opens the second if the slot can be reused by then. Returns whether it was opened.
+fn replace_first_flow(table: &SessionTable, slot: Slot) -> bool {
+    assert!(table.remove(slot, &key(1)));
+    // Reclaim twice, because the first call only starts the epoch.
+    table.reclaim(1);
+    table.reclaim(1);
+    table.open(flow(2), 1).is_ok()
+}
+
+/// Panics unless the slot holds one consistent session with the client key of flow `client`, built like those of
+/// `flow`. Returns the session's number.
+fn check_consistent(table: &SessionTable, slot: Slot, client: u32) -> u32 {
+    let read_flow = || {
+        let session = table.session(slot);
+        let n = session.backend().0;
+        assert_eq!(session.key(), key(client));
+        assert_eq!(session.idle_timeout_ms(), idle(n));
+        assert_eq!(session.reply(), reply(n));
+        n
+    };
+    let n = read_flow();
+    assert_eq!(n, read_flow(), "the session changed while the worker held it");
+    n
+}
+
+/// Looks up a key while no other thread is running. The first lookup finishes any deferred unlink.
+fn lookup_settled(table: &SessionTable, key: &FlowKey) -> Option<Slot> {
+    table.lookup(key);
+    lookup_slot(table, key).map(|(slot, _)| slot)
+}
+
+/// Waits until slots of ended sessions can be used again.
+fn wait_for_reclaim(table: &SessionTable, worker: &WorkerHandle) {
+    while table.reclaim(8) == 0 {
+        worker.quiescent();
+    }
+}

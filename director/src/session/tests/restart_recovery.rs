@@ -1,0 +1,99 @@
+//! Tests of recovering sessions from the memory of a director's previous process.
+
+use holdfast_schema::bucket::{BucketKey, ShardTable};
+use holdfast_schema::session::SessionSink;
+
+use super::*;
+use crate::session::{PreviousSlab, RecoveryError};
+
+const KEY: BucketKey = BucketKey([7; 16]);
+
+/// The table of a process that starts at `now_ms`.
+fn start_process(me: DirectorId, now_ms: u64) -> Arc<SessionTable> {
+    let table = SessionTable::new(64, 64, me, 1);
+    table.tick(now_ms);
+    table.set_cluster(&KEY, &ShardTable::spread(16));
+    Arc::new(table)
+}
+
+/// The memory that a process leaves behind.
+fn slab_of(table: &SessionTable) -> PreviousSlab {
+    PreviousSlab::open(table.memory().try_clone_to_owned().unwrap()).unwrap()
+}
+
+/// The next process's table, and the number of sessions that it recovered.
+fn restart(
+    before: &SessionTable,
+    now_ms: u64,
+) -> (Arc<SessionTable>, Result<usize, RecoveryError>) {
+    let table = start_process(ME, now_ms);
+    let recovered = table.recover_from(&slab_of(before), now_ms);
+    (table, recovered)
+}
+
+#[test]
+fn young_sessions_outlive_their_process() {
+    let table = start_process(ME, 1_000);
+    let young = table.open(new_session(1, 1, OPENED), 1_000).unwrap();
+    table.session(young).touch(Side::Backend, 1_010, 500, 8);
+    table.session(young).set_flags(established());
+    let mut never = new_session(2, 2, established());
+    never.replicate_after = ReplicateAfter::Never;
+    table.open(never, 1_000).unwrap();
+    let stored = record(3, 3, 900, established());
+    table.created(&stored);
+    let (next, recovered) = restart(&table, 3_000);
+    assert_eq!(recovered.unwrap(), 2, "the third session comes from the store");
+    let Lookup::Found(slot, Side::Backend) = next.lookup(&reply(1)) else {
+        panic!("not recovered")
+    };
+    let session = next.session(slot);
+    assert_eq!(session.key(), key(1));
+    assert_eq!(
+        (session.flags(), session.seq_numbers(Side::Backend)),
+        (established(), Some((500, 8)))
+    );
+    assert_eq!(next.lookup(&key(3)), Lookup::Absent);
+    // The first session is registered with its witnesses and later proposed. The second is never replicated.
+    assert!(next.young_record(slot, 3_000).is_some());
+    let Lookup::Found(never, _) = next.lookup(&key(2)) else { panic!("not recovered") };
+    assert!(next.young_record(never, 3_000).is_none());
+}
+
+#[test]
+fn ended_or_half_written_sessions_are_skipped() {
+    let table = start_process(ME, 1_000);
+    let [half, idle, freed] =
+        [1, 2, 3].map(|n| table.open(new_session(n, n, OPENED), 1_000).unwrap());
+    assert!(table.remove(freed, &key(3)));
+    table.record(half).begin_write();
+    table.session(idle).touch(Side::Client, 1_500, 8, 0);
+    assert_eq!(restart(&table, 31_499).1.unwrap(), 1);
+    assert_eq!(restart(&table, 31_500).1.unwrap(), 0, "half-open for 30 s");
+}
+
+#[test]
+fn foreign_memory_is_rejected() {
+    let table = start_process(OTHER, 1_000);
+    table.open(new_session(1, 1, OPENED), 1_000).unwrap();
+    assert!(matches!(restart(&table, 1_000).1, Err(RecoveryError::Foreign)));
+    // This table's header was never written.
+    let headerless = SessionTable::new(64, 64, ME, 1);
+    let fd = headerless.memory().try_clone_to_owned().unwrap();
+    assert!(matches!(PreviousSlab::open(fd), Err(RecoveryError::Layout)));
+}
+
+#[test]
+fn two_early_crashes_discard_the_memory() {
+    let first = start_process(ME, 0);
+    first.open(new_session(1, 1, established()), 0).unwrap();
+    let (second, recovered) = restart(&first, 59_000);
+    assert_eq!(recovered.unwrap(), 1);
+    let (third, recovered) = restart(&second, 60_000);
+    assert!(matches!(recovered, Err(RecoveryError::CrashLoop)));
+    assert_eq!(third.sessions(), 0);
+    // A crash after a long uptime is not attributed to the memory, and a clean shutdown is not a crash.
+    assert_eq!(restart(&second, 59_000 + 60_000).1.unwrap(), 1);
+    second.mark_clean_shutdown();
+    assert_eq!(restart(&second, 60_000).1.unwrap(), 1);
+}

@@ -1,0 +1,506 @@
+//! Tests of the sweep. Each test plays the store, and chooses which proposals to confirm.
+
+use holdfast_schema::bucket::{ShardId, ShardSet};
+use holdfast_schema::session::{
+    CLOSE_LINGER_MS, SessionChange, SessionFlags, SessionSink, SessionUpdate, TIME_WAIT_LINGER_MS,
+};
+
+use super::super::index::Wait;
+use super::super::key::PackedKey;
+use super::super::{OpenError, SweepPolicy, SweepProgress, Sweeper};
+use super::*;
+use crate::tables::{ForwardingTables, fixture};
+
+pub(super) const STEADY: SweepPolicy<'static> = SweepPolicy::STEADY;
+pub(super) const FLUSH: SweepPolicy<'static> = SweepPolicy { flush: true, ..STEADY };
+pub(super) const NO_QUORUM: SweepPolicy<'static> = SweepPolicy { quorum: ShardSet::NONE, ..STEADY };
+pub(super) const OTHER_GONE: SweepPolicy<'static> = SweepPolicy { departed: &[OTHER], ..STEADY };
+
+/// A table with its worker, sweeper and forwarding tables.
+pub(super) struct Bench {
+    pub(super) table: Arc<SessionTable>,
+    pub(super) worker: WorkerHandle,
+    pub(super) sweeper: Sweeper,
+    pub(super) forwarding: ForwardingTables,
+    pub(super) progress: SweepProgress,
+}
+
+impl Bench {
+    pub(super) fn new() -> Bench {
+        let (table, worker) = table(256);
+        let sweeper = Sweeper::new(&table);
+        let forwarding = fixture::tables(&fixture::cluster(&[1, 1]), ME.0);
+        Bench { table, worker, sweeper, forwarding, progress: SweepProgress::default() }
+    }
+
+    /// One whole pass.
+    pub(super) fn pass(
+        &mut self,
+        now_ms: u64,
+        policy: SweepPolicy<'_>,
+    ) -> Vec<(ShardId, SessionChange)> {
+        let mut out = Vec::new();
+        self.worker.quiescent();
+        self.progress =
+            self.sweeper.step(&self.table, &self.forwarding, now_ms, &policy, 1_000, &mut out);
+        assert!(self.progress.pass_complete);
+        out
+    }
+
+    pub(super) fn creates(&mut self, now_ms: u64, policy: SweepPolicy<'_>) -> Vec<SessionRecord> {
+        let all = self.pass(now_ms, policy).into_iter();
+        all.map(|(_, change)| match change {
+            SessionChange::Create(record) => record,
+            other => panic!("a create was expected: {other:?}"),
+        })
+        .collect()
+    }
+
+    pub(super) fn updates(&mut self, now_ms: u64, policy: SweepPolicy<'_>) -> Vec<SessionUpdate> {
+        let all = self.pass(now_ms, policy).into_iter();
+        all.map(|(_, change)| match change {
+            SessionChange::Update(update) => update,
+            other => panic!("an update was expected: {other:?}"),
+        })
+        .collect()
+    }
+
+    pub(super) fn open(&self, n: u32, flags: SessionFlags, now_ms: u64) -> Slot {
+        self.table.open(new_session(n, n, flags), now_ms).unwrap()
+    }
+
+    /// An established session that the store has, opened at 0.
+    pub(super) fn replicated(&mut self, n: u32) -> Slot {
+        let slot = self.open(n, established(), 0);
+        let creates = self.creates(3_000, STEADY);
+        assert_eq!(creates.len(), 1);
+        self.table.created(&creates[0]);
+        assert_eq!(self.pass(3_001, STEADY), []);
+        slot
+    }
+}
+
+#[test]
+fn a_session_is_promoted_when_established_and_old_enough() {
+    let mut bench = Bench::new();
+    let slot = bench.open(1, OPENED, 0);
+    assert_eq!(bench.pass(5_000, STEADY), [], "half-open");
+    bench.table.session(slot).set_flags(established());
+    bench.open(2, established(), 4_000);
+    let all = bench.pass(6_000, STEADY);
+    let [(shard, SessionChange::Create(create))] = &all[..] else { panic!("{all:?}") };
+    assert_eq!(create.key, key(1));
+    assert_eq!(create.flags, established());
+    assert_eq!(create.created_age_ms, 6_000);
+    assert_eq!(*shard, bench.forwarding.shard(Bucket::of_local_port(reply(1).dst_port)));
+    assert_eq!(bench.progress.unreplicated, 2);
+    let creates = bench.creates(7_000, STEADY);
+    assert_eq!(creates.len(), 2, "the second is old enough, the first was not confirmed");
+}
+
+#[test]
+fn a_create_is_repeated_until_it_is_confirmed() {
+    let mut bench = Bench::new();
+    bench.open(1, established(), 0);
+    let creates = bench.creates(3_000, STEADY);
+    assert_eq!(bench.pass(3_999, STEADY), []);
+    assert_eq!(bench.creates(4_000, STEADY).len(), 1);
+    assert_eq!(bench.pass(4_999, STEADY), []);
+    bench.table.created(&creates[0]);
+    assert_eq!(bench.pass(5_000, STEADY), []);
+    assert_eq!(bench.progress.unreplicated, 0);
+}
+
+#[test]
+fn replicate_after_is_the_sessions_own_or_its_listeners() {
+    let mut bench = Bench::new();
+    let at_once = NewSession {
+        replicate_after: ReplicateAfter::Millis(0),
+        ..new_session(1, 1, established())
+    };
+    bench.table.open(at_once, 10).unwrap();
+    assert_eq!(bench.creates(10, STEADY).len(), 1);
+    // A session from a query's answer uses the listener's setting of three seconds.
+    let found = SessionRecord { created_age_ms: 2_000, ..record(2, 2, 1, established()) };
+    bench.table.install(&found, 20).unwrap();
+    assert_eq!(bench.pass(900, STEADY), []);
+    assert_eq!(bench.creates(1_020, STEADY).len(), 2);
+}
+
+#[test]
+fn replicate_never_is_not_proposed_by_flush() {
+    let mut bench = Bench::new();
+    let never = NewSession {
+        replicate_after: ReplicateAfter::Never,
+        idle_timeout_ms: 120_000,
+        ..new_session(1, 1, established())
+    };
+    bench.table.open(never, 0).unwrap();
+    for now in [0, 10_000, 119_999] {
+        assert_eq!(bench.pass(now, FLUSH), []);
+        assert_eq!(bench.progress.unreplicated, 0);
+    }
+    bench.pass(120_000, STEADY);
+    assert_eq!(bench.table.stats().expired, 1, "the session expires locally");
+}
+
+#[test]
+fn a_flush_proposes_everything_at_once() {
+    let mut bench = Bench::new();
+    bench.open(1, OPENED, 0);
+    bench.open(2, established(), 0);
+    let closing = bench.open(3, established(), 0);
+    bench.table.session(closing).set_flags(SessionFlags::RESET);
+    assert_eq!(bench.pass(1, STEADY), []);
+    let creates = bench.creates(2, FLUSH);
+    assert_eq!(creates.len(), 2, "a closing session is not proposed");
+    assert_eq!(bench.progress.unreplicated, 2);
+    assert_eq!(bench.pass(3, FLUSH), [], "the creates were just proposed");
+    bench.table.created(&creates[0]);
+    bench.table.created(&creates[1]);
+    bench.pass(4, FLUSH);
+    assert_eq!(bench.progress.unreplicated, 0);
+    // The half-open session becomes established, which causes an update.
+    let (slot, _) = lookup_slot(&bench.table, &key(1)).unwrap();
+    bench.table.session(slot).set_flags(established());
+    assert_eq!(bench.updates(5, STEADY)[0].flags, established());
+}
+
+#[test]
+fn session_closed_early_is_never_proposed() {
+    let mut bench = Bench::new();
+    let slot = bench.open(1, established(), 0);
+    bench.table.session(slot).set_flags(SessionFlags::CLIENT_FIN.with(SessionFlags::BACKEND_FIN));
+    let linger = u64::from(CLOSE_LINGER_MS);
+    for now in [1, 3_000, linger - 1] {
+        assert_eq!(bench.pass(now, FLUSH), []);
+    }
+    assert_eq!(bench.progress.freed, 0);
+    assert_eq!(bench.pass(linger, STEADY), []);
+    assert_eq!(bench.progress.freed, 1);
+    assert_eq!(lookup_slot(&bench.table, &reply(1)), None);
+}
+
+#[test]
+fn close_is_proposed_until_confirmed() {
+    let mut bench = Bench::new();
+    let slot = bench.replicated(1);
+    let session = bench.table.session(slot);
+    session.touch(Side::Backend, 9_000, 5, 6);
+    session.set_flags(SessionFlags::RESET);
+    let table = bench.table.clone();
+    let updates = bench.updates(9_001, STEADY);
+    assert_eq!(updates.len(), 1);
+    assert!(updates[0].flags.has(SessionFlags::RESET));
+    assert_eq!(updates[0].backend_seen, Some(DirectionState { age_ms: 1, seq: 5, ack: 6 }));
+    assert_eq!(updates[0].client, Some(DirectionState { age_ms: 9_001, seq: 8, ack: 0 }));
+    assert_eq!(bench.pass(9_002, STEADY), []);
+    assert_eq!(bench.updates(10_001, STEADY).len(), 1, "not confirmed");
+    assert_eq!(bench.updates(60_000, STEADY).len(), 1, "still repeated after the linger time");
+    table.updated(&updates[0]);
+    assert_eq!(bench.pass(70_000, STEADY), []);
+    assert_eq!(table.stats().sessions, 1, "the session stays until the store expires it");
+    table.expired(&updates[0].key, &updates[0].incarnation);
+    assert_eq!(table.stats().sessions, 0);
+}
+
+#[test]
+fn refresh_is_sent_every_quarter_timeout() {
+    let mut bench = Bench::new();
+    let slot = bench.replicated(1);
+    let quarter = 900_000 / 4;
+    assert_eq!(bench.pass(3_000 + quarter, STEADY), [], "no packet since");
+    let table = bench.table.clone();
+    table.session(slot).touch(Side::Client, 300_000, 1, 2);
+    let early = 3_000 + quarter + quarter * 7 / 8 - 1_000;
+    assert_eq!(bench.pass(early, STEADY), []);
+    let updates = bench.updates(3_000 + 2 * quarter, STEADY);
+    assert_eq!(updates.len(), 1);
+    assert_eq!(updates[0].client.unwrap().age_ms, 153_000);
+    assert_eq!(updates[0].backend_seen, None, "never seen here");
+    assert_eq!((updates[0].from, updates[0].owner), (ME, ME));
+    assert_eq!(bench.pass(3_001 + 2 * quarter, STEADY), []);
+}
+
+#[test]
+fn refreshes_are_spread() {
+    let mut bench = Bench::new();
+    for n in 0..200 {
+        bench.open(n, established(), 0);
+    }
+    for create in bench.creates(3_000, STEADY) {
+        bench.table.created(&create);
+    }
+    for n in 0..200 {
+        let (slot, _) = lookup_slot(&bench.table, &key(n)).unwrap();
+        bench.table.session(slot).touch(Side::Client, 3_001, 1, 1);
+    }
+    let quarter = 900_000 / 4;
+    let (from, to) = (3_000 + quarter * 7 / 8, 3_000 + quarter);
+    assert_eq!(bench.pass(from - 1, STEADY), []);
+    let counts: Vec<usize> =
+        (1..=8).map(|i| bench.pass(from + (to - from) * i / 8, STEADY).len()).collect();
+    assert_eq!(counts.iter().sum::<usize>(), 200);
+    assert!(counts.iter().all(|count| (10..50).contains(count)), "{counts:?}");
+}
+
+#[test]
+fn serving_owner_keeps_session_until_silent() {
+    let mut bench = Bench::new();
+    let remote = record(1, 1, 1_000, established());
+    bench.table.tick(1_000);
+    bench.table.created(&remote);
+    let (slot, _) = lookup_slot(&bench.table, &key(1)).unwrap();
+    let table = bench.table.clone();
+    let session = table.session(slot);
+    session.touch(Side::Client, 5_000, 1, 1);
+    assert_eq!(bench.pass(60_000, STEADY), []);
+    assert_eq!(session.owner(), OTHER);
+    // At the refresh, the local packet is only five seconds later than the owner's last, which is too little.
+    let updates = bench.updates(226_000, STEADY);
+    assert_eq!((updates[0].owner, updates[0].from), (OTHER, ME));
+    session.touch(Side::Client, 226_100, 1, 1);
+    assert_eq!(bench.pass(300_000, STEADY), []);
+    assert_eq!(session.owner(), OTHER, "the adoption waits for the next refresh");
+    let gauges = || {
+        let sums = table.counter_values().0[0].totals;
+        (sums.sessions(), sums.replicated(), sums.unreplicated())
+    };
+    assert_eq!(gauges(), (0, 1, 0), "a replica is counted without being owned");
+    let updates = bench.updates(451_000, STEADY);
+    assert_eq!(updates[0].owner, ME);
+    assert_eq!(session.owner(), ME);
+    assert_eq!(table.stats().adopted, 1);
+    assert_eq!(gauges(), (1, 1, 0));
+    assert_eq!(table.stats().pass.owned, 0, "counted from the next pass on");
+    bench.pass(451_001, STEADY);
+    assert_eq!(table.stats().pass.owned, 1);
+}
+
+/// Two routers that hash differently send a client's packets to both of two directors.
+#[test]
+fn session_seen_by_two_directors_keeps_owner() {
+    let mut bench = Bench::new();
+    bench.table.tick(1_000);
+    let remote = record(1, 1, 1_000, established());
+    bench.table.created(&remote);
+    let table = bench.table.clone();
+    let session = table.session(lookup_slot(&table, &key(1)).unwrap().0);
+    let mut refreshes = 0;
+    for now in (10_000..4_000_000u64).step_by(10_000) {
+        session.touch(Side::Client, now - 1, 1, 1);
+        for update in bench.updates(now, STEADY) {
+            assert_eq!(update.owner, OTHER, "at {now}");
+            refreshes += 1;
+        }
+        if now % 220_000 == 0 {
+            // The owner's own refresh.
+            table.updated(&SessionUpdate {
+                key: remote.key,
+                incarnation: remote.incarnation,
+                from: OTHER,
+                owner: OTHER,
+                flags: remote.flags,
+                client: Some(DirectionState { age_ms: 9_000, seq: 1, ack: 1 }),
+                backend_seen: None,
+            });
+        }
+    }
+    assert!(refreshes > 10, "a director that is not the owner still reports its packets");
+    assert_eq!((session.owner(), table.stats().adopted), (OTHER, 0));
+}
+
+#[test]
+fn client_packet_adopts_session_of_departed_owner() {
+    let mut bench = Bench::new();
+    bench.table.tick(1_000);
+    bench.table.created(&record(1, 1, 1_000, established()));
+    bench.table.created(&record(2, 2, 1_000, established()));
+    let table = bench.table.clone();
+    let session = |n| table.session(lookup_slot(&table, &key(n)).unwrap().0);
+    assert_eq!(bench.pass(2_000, OTHER_GONE), []);
+    assert_eq!(session(1).owner(), OTHER, "its client was not seen here");
+    session(1).touch(Side::Client, 2_500, 1, 1);
+    session(2).touch(Side::Backend, 2_500, 1, 1);
+    let updates = bench.updates(2_501, OTHER_GONE);
+    assert_eq!(updates.len(), 1);
+    assert_eq!((updates[0].key, updates[0].owner), (key(1), ME));
+    assert_eq!((session(1).owner(), session(2).owner()), (ME, OTHER));
+    assert_eq!(bench.pass(2_502, OTHER_GONE), []);
+    // This director's own update, returned by the store, changes nothing.
+    table.updated(&updates[0]);
+    assert_eq!(session(1).owner(), ME);
+}
+
+#[test]
+fn a_departing_director_adopts_nothing() {
+    let mut bench = Bench::new();
+    bench.table.tick(1_000);
+    bench.table.created(&record(1, 1, 1_000, established()));
+    let (slot, _) = lookup_slot(&bench.table, &key(1)).unwrap();
+    bench.table.session(slot).touch(Side::Client, 2_500, 1, 1);
+    let both = SweepPolicy { departed: &[OTHER, ME], ..STEADY };
+    assert_eq!(bench.pass(3_000, both), []);
+    assert_eq!(bench.table.session(slot).owner(), OTHER);
+}
+
+#[test]
+fn cancelled_expiry_proposes_session_again() {
+    let mut bench = Bench::new();
+    let slot = bench.replicated(1);
+    let table = bench.table.clone();
+    let session = table.session(slot);
+    session.touch(Side::Client, 10_000, 1, 1);
+    table.expired(&session.key(), &session.incarnation());
+    assert_eq!(bench.creates(10_001, STEADY).len(), 1);
+    assert_eq!(bench.pass(10_002, STEADY), []);
+    assert_eq!(bench.creates(11_001, STEADY).len(), 1);
+}
+
+/// The store applied the duplicate's create before the update that this session is established.
+#[test]
+fn session_replaced_in_store_is_proposed_again() {
+    let mut bench = Bench::new();
+    let slot = bench.open(1, OPENED, 0);
+    let create = bench.creates(1, FLUSH).remove(0);
+    let table = bench.table.clone();
+    table.created(&create);
+    let session = table.session(slot);
+    session.set_flags(established());
+    assert_eq!(bench.updates(10, FLUSH).len(), 1);
+    let mut duplicate = record(1, 2, create.incarnation.stamp - 1, OPENED);
+    duplicate.incarnation.isn = create.incarnation.isn;
+    assert!(duplicate.supersedes(&create), "the stored record is still half-open");
+    table.created(&duplicate);
+    assert!(!session.replicated());
+    assert_eq!((table.unreplicated(), table.stats().expiries_cancelled), (1, 0));
+    let reproposed = bench.creates(11, FLUSH).remove(0);
+    assert_eq!(reproposed.incarnation, create.incarnation);
+    assert!(reproposed.supersedes(&duplicate), "the new create wins");
+    // A repeated create of the duplicate has no effect while the local session is not in the store.
+    table.created(&duplicate);
+    assert_eq!(bench.pass(12, FLUSH), []);
+    table.created(&reproposed);
+    assert!(session.replicated());
+    assert_eq!(bench.pass(1_011, FLUSH), [], "the store is up to date");
+    // But a duplicate that is established too wins permanently.
+    duplicate.flags = established();
+    table.created(&duplicate);
+    assert_eq!(table.find(&key(1)).session().unwrap().incarnation, duplicate.incarnation);
+    assert_eq!((table.sessions(), bench.pass(1_012, FLUSH)), (1, vec![]));
+}
+
+/// A session that has timed out is not proposed again.
+#[test]
+fn idle_session_replaced_in_store_expires() {
+    let mut bench = Bench::new();
+    let slot = bench.replicated(1);
+    let table = bench.table.clone();
+    let mut duplicate = record(1, 2, 1, OPENED);
+    duplicate.incarnation.isn = table.session(slot).incarnation().isn;
+    table.created(&duplicate);
+    assert_eq!(bench.pass(900_001, STEADY), []);
+    assert!(table.session(slot).flags_and_expiring().1, "the session is expiring");
+    table.created(&duplicate);
+    assert!(table.session(slot).flags_and_expiring().1, "the duplicate does not cancel the expiry");
+    assert_eq!(bench.pass(900_002, STEADY), []);
+}
+
+#[test]
+fn reserved_port_is_freed_after_time_wait() {
+    let mut bench = Bench::new();
+    let old = bench.replicated(1);
+    let table = bench.table.clone();
+    let fins = SessionFlags::CLIENT_FIN
+        .with(SessionFlags::BACKEND_FIN)
+        .with(SessionFlags::BACKEND_CLOSED_FIRST);
+    table.session(old).touch(Side::Backend, 10_000, 1, 1);
+    table.session(old).set_flags(fins);
+    let reopened = NewSession { replaces: Some(old), ..new_session(1, 2, OPENED) };
+    table.open(reopened, 11_000).unwrap();
+    let end = 10_000 + u64::from(TIME_WAIT_LINGER_MS);
+    // The new session is half-open and expires earlier.
+    assert_eq!(bench.pass(end - 1, STEADY), []);
+    assert!(lookup_slot(&table, &reply(1)).is_some());
+    bench.pass(end, STEADY);
+    assert_eq!(lookup_slot(&table, &reply(1)), None);
+}
+
+#[test]
+fn sweep_finishes_a_deferred_unlink() {
+    let mut bench = Bench::new();
+    let slot = bench.open(1, established(), 0);
+    let table = bench.table.clone();
+    let held = table.l2.hold_write_lock(&PackedKey::new(&reply(1)));
+    let version = table.record(slot).live_version().unwrap();
+    assert!(table.free(slot, version, Wait::No));
+    drop(held);
+    assert_eq!(table.sessions(), 0);
+    // The key still maps to the freed session, so it cannot be reused yet.
+    assert_eq!(table.open(new_session(2, 1, OPENED), 0), Err(OpenError::ReplyTaken));
+    bench.pass(1, STEADY);
+    assert_eq!(table.lookup(&reply(1)), Lookup::Absent);
+    assert_eq!(table.class_used(&reply(1)), 0);
+    assert!(table.open(new_session(2, 1, OPENED), 0).is_ok());
+}
+
+/// Other threads need not wait for the sweep.
+#[test]
+fn next_access_finishes_a_deferred_unlink() {
+    let freed = |held: FlowKey| {
+        let bench = Bench::new();
+        let slot = bench.open(1, established(), 0);
+        let held = bench.table.l2.hold_write_lock(&PackedKey::new(&held));
+        let version = bench.table.record(slot).live_version().unwrap();
+        assert!(bench.table.free(slot, version, Wait::No));
+        drop(held);
+        bench
+    };
+    for held in [key(1), reply(1)] {
+        // The store finishes it when it inserts a record with the same keys.
+        let table = freed(held).table;
+        let remote = record(1, 1, 5_000, established());
+        table.created(&remote);
+        assert_eq!(table.find(&held).session().unwrap().incarnation, remote.incarnation);
+        assert_eq!((table.stats().refused, table.class_used(&reply(1))), (0, 1));
+        // A worker finishes it during a lookup, so the entry is gone in the next batch.
+        let table = freed(held).table;
+        let busy = table.l2.hold_read_lock(&PackedKey::new(&held));
+        assert_eq!(table.lookup(&held), Lookup::Contended, "a lookup may not wait for the lock");
+        drop(busy);
+        assert_eq!(table.lookup(&held), Lookup::Contended);
+        assert_eq!(table.lookup(&held), Lookup::Absent);
+        assert_eq!(table.class_used(&reply(1)), 0);
+        // The slot is released exactly once.
+        let mut bench = freed(held);
+        bench.table.lookup(&held);
+        bench.pass(1, STEADY);
+        bench.pass(1, STEADY);
+        assert_eq!(bench.table.slab.reclaim(8), 0);
+        let slots = [2, 3].map(|n| bench.open(n, established(), 0));
+        assert_ne!(slots[0], slots[1]);
+    }
+}
+
+#[test]
+fn steps_cover_the_slab_within_their_budget() {
+    let mut bench = Bench::new();
+    for n in 0..200 {
+        bench.open(n, established(), 0);
+    }
+    let mut out = Vec::new();
+    let mut steps = 0;
+    loop {
+        let before = out.len();
+        let progress =
+            bench.sweeper.step(&bench.table, &bench.forwarding, 3_000, &STEADY, 64, &mut out);
+        steps += 1;
+        assert!(progress.scanned <= 64 && out.len() - before <= 64);
+        if progress.pass_complete {
+            break;
+        }
+    }
+    assert_eq!((steps, out.len()), (4, 200));
+    let stats = bench.table.stats();
+    assert_eq!((stats.passes, stats.pass.owned, stats.pass.established), (1, 200, 200));
+}

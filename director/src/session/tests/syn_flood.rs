@@ -1,0 +1,84 @@
+//! Tests of SYN floods: new sessions find room, and clients that complete their handshake in time keep theirs.
+
+use super::*;
+
+/// The sessions opened during one client's handshake: 100 ms of a flood of 10,000 per second.
+const ROUND_TRIP: u32 = 1_000;
+
+const HALF_OPEN: u32 = 16_384;
+
+/// Opens `sessions` sessions, ten per millisecond. Every hundredth belongs to a real client, which completes its
+/// handshake after one round trip. Returns the number of real clients, and how many of them lost their session.
+fn flood(table: &SessionTable, sessions: u32, ports: impl Fn(u32) -> u32) -> (u32, u32) {
+    let worker = table.slab.epochs.register();
+    let (mut clients, mut lost) = (std::collections::VecDeque::new(), (0, 0));
+    for n in 0..sessions {
+        let now_ms = 1_000 + u64::from(n / 10);
+        let slot =
+            table.open(new_session(n, ports(n), OPENED), now_ms).expect("room for a new session");
+        if n % 100 == 0 {
+            clients.push_back((n, slot));
+        }
+        if clients.front().is_some_and(|(flow, _)| n >= flow + ROUND_TRIP) {
+            let (flow, slot) = clients.pop_front().unwrap();
+            lost.0 += 1;
+            match table.verify(slot, Side::Client, &key(flow)) {
+                Some(session) => session.set_flags(established()),
+                None => lost.1 += 1,
+            }
+        }
+        while table.next_reset().is_some() {}
+        worker.quiescent();
+    }
+    lost
+}
+
+#[test]
+fn real_clients_survive_a_syn_flood() {
+    let table = SessionTable::new(4 * HALF_OPEN, HALF_OPEN, ME, 1);
+    let (clients, lost) = flood(&table, 60_000, |n| n % 400_000);
+    assert!(lost * 100 <= clients, "{lost} of {clients}");
+    let stats = table.stats();
+    assert!(stats.half_open <= HALF_OPEN && stats.half_open_full == 0, "{stats:?}");
+    assert!(stats.half_open_evicted >= u64::from(60_000 - HALF_OPEN - clients - 20), "{stats:?}");
+}
+
+#[test]
+fn full_port_class_evicts_half_open_sessions() {
+    let table = SessionTable::new(4 * HALF_OPEN, HALF_OPEN, ME, 1);
+    let worker = table.slab.epochs.register();
+    // All of one bucket: 252 of the 1,008 ports may be half-open.
+    for n in 0..900 {
+        let slot = table.open(new_session(n, 64 * n, OPENED), u64::from(n)).expect("room");
+        assert!(table.verify(slot, Side::Client, &key(n)).is_some());
+        worker.quiescent();
+    }
+    assert_eq!((table.stats().half_open, table.stats().half_open_evicted), (252, 900 - 252));
+    let reset = table.next_reset().expect("a reset for the evicted session's backend");
+    assert_eq!(reset.seq, 8);
+}
+
+/// With DNAT and direct server return, all clients behind one shared address fall into a few port classes.
+#[test]
+fn dnat_sessions_have_no_class_quota() {
+    let table = SessionTable::new(4 * HALF_OPEN, HALF_OPEN, ME, 1);
+    for n in 0..900 {
+        let new = NewSession { mode: ForwardingMode::Dnat, ..new_session(n, 64 * n, OPENED) };
+        table.open(new, u64::from(n)).expect("room");
+    }
+    assert_eq!((table.stats().half_open, table.stats().half_open_evicted), (900, 0));
+}
+
+#[test]
+fn flush_does_not_wait_for_flood() {
+    let table = SessionTable::new(4 * HALF_OPEN, HALF_OPEN, ME, 1);
+    table.tick(1_000);
+    table.open(new_session(0, 0, established()), 1_000).unwrap();
+    table.open(new_session(1, 1, OPENED), 1_000).unwrap();
+    assert_eq!((table.unreplicated(), table.unreplicated_before(2_000)), (2, 2));
+    for n in 2..8_000 {
+        table.open(new_session(n, n, OPENED), 1_000).unwrap();
+    }
+    assert!(table.is_flooded());
+    assert_eq!((table.unreplicated(), table.unreplicated_before(2_000)), (1, 1));
+}

@@ -1,0 +1,140 @@
+//! Assigns the IDs by which the fast lane refers to next hops.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use ahash::RandomState;
+
+use super::next_hops::{NextHop, NextHops};
+use crate::fast_lane::layout::HOPS;
+
+/// One generation of next-hop IDs. IDs stay valid until an address that had a resolved next hop gets a different one.
+#[derive(Debug)]
+pub(crate) struct NextHopIds {
+    generation: u32,
+    ids: HashMap<NextHop, u16, RandomState>,
+    hops: Vec<NextHop>,
+}
+
+impl NextHopIds {
+    /// Assigns IDs to `hops`, which replace the next hops in `before`.
+    pub(super) fn new(
+        hops: &NextHops,
+        before: Option<(&NextHops, &Arc<NextHopIds>)>,
+    ) -> Arc<NextHopIds> {
+        let before = before.filter(|(old, _)| hops.preserves(old)).map(|(_, hop_ids)| hop_ids);
+        let (mut all, generation) = match before {
+            Some(hop_ids) => (hop_ids.hops.clone(), hop_ids.generation),
+            None => {
+                // Generation numbers are unique in the process, so two generations are never confused.
+                static NEXT: AtomicU32 = AtomicU32::new(1);
+                (Vec::new(), NEXT.fetch_add(1, Ordering::Relaxed))
+            }
+        };
+        let known: HashMap<NextHop, (), RandomState> = all.iter().map(|hop| (*hop, ())).collect();
+        let mut new: Vec<NextHop> = hops.all().filter(|hop| !known.contains_key(hop)).collect();
+        new.sort_unstable();
+        new.dedup();
+        match before {
+            Some(hop_ids) if new.is_empty() => return hop_ids.clone(),
+            // The IDs would overflow. Start a new generation to reclaim those of next hops that no longer exist.
+            Some(_) if all.len() + new.len() > HOPS && known.len() > new.len() => {
+                return NextHopIds::new(hops, None);
+            }
+            _ => all.extend(new),
+        }
+        // A worker forwards the sessions whose next hop has no ID.
+        all.truncate(HOPS);
+        let ids = all.iter().copied().zip(0..).collect();
+        Arc::new(NextHopIds { generation, ids, hops: all })
+    }
+
+    /// The ID and generation of a next hop.
+    pub(crate) fn id(&self, hop: &NextHop) -> Option<(u16, u32)> {
+        self.ids.get(hop).map(|id| (*id, self.generation))
+    }
+
+    /// The generation.
+    pub(crate) fn generation(&self) -> u32 {
+        self.generation
+    }
+
+    /// The next hops, indexed by ID.
+    pub(crate) fn hops(&self) -> &[NextHop] {
+        &self.hops
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hop(n: u8) -> NextHop {
+        NextHop { src_mac: [0; 6], dst_mac: [n; 6], mtu: 1500 }
+    }
+
+    fn hops(routes: &[(&str, Option<u8>)]) -> NextHops {
+        NextHops::new(routes.iter().map(|(to, n)| (to.parse().unwrap(), n.map(hop))).collect())
+    }
+
+    #[test]
+    fn changed_next_hop_starts_a_new_generation() {
+        let before =
+            hops(&[("0.0.0.0/0", Some(1)), ("10.0.0.0/8", None), ("10.0.0.1/32", Some(2))]);
+        let hop_ids = NextHopIds::new(&before, None);
+        for (after, same, case) in [
+            (
+                &[("0.0.0.0/0", Some(1)), ("10.0.0.0/8", None), ("10.0.0.1/32", Some(2))][..],
+                true,
+                "no change",
+            ),
+            (
+                &[
+                    ("0.0.0.0/0", Some(1)),
+                    ("10.0.0.0/8", None),
+                    ("10.0.0.1/32", Some(2)),
+                    ("10.0.0.2/32", Some(3)),
+                ],
+                true,
+                "neighbour added",
+            ),
+            (&[("0.0.0.0/0", Some(1)), ("10.0.0.1/32", Some(2))], true, "unusable route removed"),
+            (
+                &[("0.0.0.0/0", Some(9)), ("10.0.0.0/8", None), ("10.0.0.1/32", Some(2))],
+                false,
+                "another router",
+            ),
+            (&[("0.0.0.0/0", Some(1)), ("10.0.0.0/8", None)], false, "neighbour removed"),
+            (
+                &[
+                    ("0.0.0.0/0", Some(1)),
+                    ("10.0.0.0/8", None),
+                    ("10.0.0.1/32", Some(2)),
+                    ("192.0.2.0/24", Some(2)),
+                ],
+                false,
+                "more specific route added",
+            ),
+            (
+                &[
+                    ("0.0.0.0/0", Some(1)),
+                    ("10.0.0.0/8", None),
+                    ("10.0.0.1/32", Some(2)),
+                    ("fe80::1/128", Some(4)),
+                ],
+                true,
+                "IPv6 route added",
+            ),
+        ] {
+            let after = hops(after);
+            let next = NextHopIds::new(&after, Some((&before, &hop_ids)));
+            assert_eq!(next.generation() == hop_ids.generation(), same, "{case}");
+            for hop in after.all() {
+                let (id, _) = next.id(&hop).unwrap();
+                assert_eq!(next.hops()[usize::from(id)], hop, "{case}");
+                assert!(!same || hop_ids.id(&hop).is_none_or(|(old, _)| old == id), "{case}");
+            }
+        }
+    }
+}

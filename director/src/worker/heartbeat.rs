@@ -1,0 +1,64 @@
+//! Heartbeats, which show that a thread's loop is still running.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// The time of a worker's last loop iteration. The guard monitors it.
+#[derive(Debug)]
+pub struct Heartbeat(Cell);
+
+#[derive(Debug)]
+enum Cell {
+    Own(AtomicU64),
+    /// In memory shared with the guard.
+    Shared(&'static AtomicU64),
+}
+
+impl Heartbeat {
+    /// Creates a heartbeat in private memory.
+    pub fn new() -> Heartbeat {
+        Heartbeat(Cell::Own(AtomicU64::new(0)))
+    }
+
+    /// Creates a heartbeat that is stored in `cell`, in shared memory.
+    pub fn in_shared_cell(cell: &'static AtomicU64) -> Heartbeat {
+        Heartbeat(Cell::Shared(cell))
+    }
+
+    fn cell(&self) -> &AtomicU64 {
+        match &self.0 {
+            Cell::Own(cell) => cell,
+            Cell::Shared(cell) => cell,
+        }
+    }
+
+    /// Records a heartbeat at `now_ns` (CLOCK_MONOTONIC).
+    #[inline]
+    pub fn stamp(&self, now_ns: u64) {
+        self.cell().store(now_ns, Ordering::Release);
+    }
+
+    /// The time of the last heartbeat (CLOCK_MONOTONIC, ns), or 0 if there was none yet.
+    pub fn last_ns(&self) -> u64 {
+        self.cell().load(Ordering::Acquire)
+    }
+}
+
+impl Default for Heartbeat {
+    fn default() -> Heartbeat {
+        Heartbeat::new()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shared_heartbeat_is_written_to_its_cell() {
+        static CELL: AtomicU64 = AtomicU64::new(0);
+        let heartbeat = Heartbeat::in_shared_cell(&CELL);
+        assert_eq!(heartbeat.last_ns(), 0);
+        heartbeat.stamp(42);
+        assert_eq!((heartbeat.last_ns(), CELL.load(Ordering::Relaxed)), (42, 42));
+    }
+}

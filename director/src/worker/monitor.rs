@@ -1,0 +1,181 @@
+//! Monitors the interface properties that can change while workers run. Querying them takes a kernel lock that may be
+//! held for seconds while a card resets, so a dedicated thread does it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use crate::fast_lane::FastLane;
+use crate::xdp::{Interface, Queues};
+
+/// The polling interval.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// The polling interval until the fast lane starts to forward. It is short because packets that the driver fails to
+/// send are lost.
+const STARTUP_PERIOD: Duration = Duration::from_millis(10);
+
+/// Why the fast lane is closed when the driver does not send. It does not reopen by itself: the only test of the driver
+/// is to forward clients' packets again, and each failed test would lose some.
+const UNSENT_REASON: &str = "the driver does not send the packets that the XDP program forwards (the other end of a veth \
+    device needs `ethtool -K ... gro on`); correct that, then restart holdfastd to reopen the fast lane";
+
+/// Tracks the fast lane's packets that the driver did not send, from two counters that are not read atomically.
+#[derive(Default)]
+struct UnsentTracker {
+    /// The driver's error count and the forwarded count at the last successful reading.
+    last: Option<(u64, u64)>,
+    total: u64,
+}
+
+impl UnsentTracker {
+    /// Records a reading, and returns whether the driver failed to send most packets. A card that is being reset
+    /// reports no counters, and may restart them from zero.
+    fn record(&mut self, errors: Option<u64>, forwarded: u64) -> bool {
+        let Some(errors) = errors else { return false };
+        let last = self.last.replace((errors, forwarded));
+        // The first reading may include the errors of an earlier program.
+        let Some((errors_before, forwarded_before)) = last else { return false };
+        let lost = errors.saturating_sub(errors_before);
+        self.total += lost;
+        // Tolerate some loss, which is normal when a queue is full.
+        lost * 2 > forwarded.saturating_sub(forwarded_before)
+    }
+}
+
+/// The monitor's latest observations.
+#[derive(Debug)]
+struct Observations {
+    receive: AtomicU32,
+    send: AtomicU32,
+    stop: AtomicBool,
+    removed: AtomicBool,
+    unsent: AtomicU64,
+}
+
+/// A running interface monitor. Dropping it stops the thread without waiting for the kernel.
+#[derive(Debug)]
+pub(super) struct InterfaceMonitor {
+    interface: String,
+    observations: Arc<Observations>,
+    thread: JoinHandle<()>,
+}
+
+impl InterfaceMonitor {
+    /// Starts monitoring from the current state. A driver that reports no queue count is assumed to have enough queues.
+    pub(super) fn start(
+        (port, interface): (usize, Interface),
+        workers: u32,
+        fast_lane: Arc<FastLane>,
+    ) -> std::io::Result<InterfaceMonitor> {
+        let assumed = Queues { receive: workers, send: workers };
+        let now = interface.queues().unwrap_or(assumed);
+        let name = interface.name().to_owned();
+        let observations = Arc::new(Observations {
+            receive: now.receive.into(),
+            send: now.send.into(),
+            stop: false.into(),
+            removed: false.into(),
+            unsent: 0.into(),
+        });
+        let shared = observations.clone();
+        let mut mac = interface.mac_address().ok();
+        let thread =
+            std::thread::Builder::new().name("hf-interface".to_owned()).spawn(move || {
+                let sent = || fast_lane.sent_by(port);
+                let (mut unsent, mut forwarded) = (UnsentTracker::default(), sent());
+                unsent.record(interface.program_errors(), forwarded);
+                let mut last_checked = forwarded;
+                let mut waited = Duration::ZERO;
+                loop {
+                    let period = if forwarded > 0 { PERIOD } else { STARTUP_PERIOD };
+                    std::thread::park_timeout(period);
+                    if shared.stop.load(Ordering::Relaxed) {
+                        return;
+                    }
+                    forwarded = sent();
+                    if forwarded > last_checked && fast_lane.closed_reason().is_none() {
+                        last_checked = forwarded;
+                        if unsent.record(interface.program_errors(), forwarded) {
+                            fast_lane.close(UNSENT_REASON);
+                        }
+                        shared.unsent.store(unsent.total, Ordering::Relaxed);
+                    }
+                    waited += period;
+                    if waited < PERIOD {
+                        continue;
+                    }
+                    waited = Duration::ZERO;
+                    let now = interface.queues().unwrap_or(assumed);
+                    shared.receive.store(now.receive, Ordering::Relaxed);
+                    shared.send.store(now.send, Ordering::Relaxed);
+                    let current_mac = interface.mac_address().ok();
+                    shared
+                        .removed
+                        .store(current_mac.is_none() || interface.is_replaced(), Ordering::Relaxed);
+                    if let Some(address) = current_mac.filter(|_| current_mac != mac) {
+                        fast_lane.set_mac_address(port, address);
+                        mac = current_mac;
+                    }
+                }
+            })?;
+        Ok(InterfaceMonitor { interface: name, observations, thread })
+    }
+
+    /// The interface's name, if the interface no longer exists.
+    pub(super) fn removed_interface(&self) -> Option<&str> {
+        self.observations.removed.load(Ordering::Relaxed).then_some(&self.interface)
+    }
+
+    /// The fast lane's packets that the driver did not send, if the driver counts them.
+    pub(super) fn unsent(&self) -> u64 {
+        self.observations.unsent.load(Ordering::Relaxed)
+    }
+
+    /// Queues in use now.
+    pub(super) fn queues(&self) -> Queues {
+        Queues {
+            receive: self.observations.receive.load(Ordering::Relaxed),
+            send: self.observations.send.load(Ordering::Relaxed),
+        }
+    }
+}
+
+impl Drop for InterfaceMonitor {
+    fn drop(&mut self) {
+        self.observations.stop.store(true, Ordering::Relaxed);
+        self.thread.thread().unpark();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::UnsentTracker;
+
+    /// Returns the result of each reading (driver errors, packets forwarded) and the total number of lost packets.
+    fn evaluate(readings: &[(Option<u64>, u64)]) -> (Vec<bool>, u64) {
+        let mut unsent = UnsentTracker::default();
+        let results = readings.iter().map(|(errors, sent)| unsent.record(*errors, *sent)).collect();
+        (results, unsent.total)
+    }
+
+    #[test]
+    fn driver_that_sends_nothing_is_detected() {
+        assert_eq!(evaluate(&[(Some(7), 0), (Some(17), 10)]), (vec![false, true], 10));
+        assert_eq!(evaluate(&[(Some(7), 0), (Some(9), 10)]), (vec![false, false], 2));
+        assert_eq!(
+            evaluate(&[(None, 0), (None, 10)]),
+            (vec![false, false], 0),
+            "the driver has no error counter"
+        );
+    }
+
+    #[test]
+    fn card_reset_is_not_counted_as_loss() {
+        let silent_at_first = [(None, 0), (Some(5_000), 10), (Some(5_000), 20)];
+        assert_eq!(evaluate(&silent_at_first), (vec![false; 3], 0));
+        let reset = [(Some(5_000), 0), (None, 10), (Some(1), 20), (Some(1), 30)];
+        assert_eq!(evaluate(&reset), (vec![false; 4], 0));
+    }
+}

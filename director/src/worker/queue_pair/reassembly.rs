@@ -1,0 +1,103 @@
+//! Multi-buffer packets, which are longer than a chunk. They are received in several buffers, copied into contiguous
+//! memory for the packet core, and sent in several buffers.
+
+use crate::xdp::KERNEL_HEADROOM;
+use crate::xdp::umem::{Chunk, Umem};
+
+/// Descriptor flag: the packet continues in the next descriptor (XDP_PKT_CONTD).
+pub(super) const XDP_PKT_CONTD: u32 = 1;
+
+/// A packet that is being reassembled from its buffers.
+#[derive(Debug)]
+struct PartialPacket {
+    bytes: Box<[u8]>,
+    /// The offset after the last byte. It exceeds the length of `bytes` if the packet is too long.
+    end: usize,
+    /// The chunk of the first buffer. The packet keeps it and is sent from it.
+    chunk: Chunk,
+}
+
+/// A reassembled packet: its memory, its length, and the chunk of its first buffer.
+pub(super) struct ReassembledPacket {
+    pub(super) bytes: Box<[u8]>,
+    pub(super) length: usize,
+    pub(super) chunk: Chunk,
+}
+
+/// The offset of a reassembled packet in its memory.
+pub(super) const START: usize = KERNEL_HEADROOM as usize;
+
+/// Preallocated memory for reassembled packets.
+#[derive(Debug, Default)]
+pub(super) struct Reassembler {
+    free: Vec<Box<[u8]>>,
+    partial: Option<PartialPacket>,
+}
+
+impl Reassembler {
+    /// Allocates memory for `packets` packets of `bytes` bytes each, including headroom.
+    pub(super) fn new(packets: usize, bytes: usize) -> Reassembler {
+        let free = std::iter::repeat_with(|| vec![0; bytes].into_boxed_slice()).take(packets);
+        Reassembler { free: free.collect(), partial: None }
+    }
+
+    /// Whether a packet is partly received.
+    #[inline]
+    pub(super) fn has_partial(&self) -> bool {
+        self.partial.is_some()
+    }
+
+    /// Appends a buffer. Returns its chunk if that is no longer needed.
+    pub(super) fn add(
+        &mut self,
+        umem: &Umem,
+        mut chunk: Chunk,
+        (start, length): (usize, usize),
+    ) -> Option<Chunk> {
+        let buffer = umem.bytes(&mut chunk).get(start..start + length).unwrap_or_default();
+        let (mut bytes, offset, first) = match self.partial.take() {
+            Some(partial) => (partial.bytes, partial.end, Some(partial.chunk)),
+            None => (self.free.pop().unwrap_or_default(), START, None),
+        };
+        if let Some(to) = bytes.get_mut(offset..offset + buffer.len()) {
+            to.copy_from_slice(buffer);
+        }
+        let end = offset + buffer.len();
+        let (chunk, spare) = match first {
+            Some(first) => (first, Some(chunk)),
+            None => (chunk, None),
+        };
+        self.partial = Some(PartialPacket { bytes, end, chunk });
+        spare
+    }
+
+    /// Returns the packet after its last buffer was added. If the packet is too long, returns its chunk as the error.
+    pub(super) fn finish(&mut self) -> Option<Result<ReassembledPacket, Chunk>> {
+        let PartialPacket { bytes, end, chunk } = self.partial.take()?;
+        if end > bytes.len() {
+            self.recycle(bytes);
+            return Some(Err(chunk));
+        }
+        Some(Ok(ReassembledPacket { bytes, length: end - START, chunk }))
+    }
+
+    /// Discards a partly received packet and returns its chunk.
+    pub(super) fn discard_partial(&mut self) -> Option<Chunk> {
+        let PartialPacket { bytes, chunk, .. } = self.partial.take()?;
+        self.recycle(bytes);
+        Some(chunk)
+    }
+
+    /// Whether packets may be longer than a chunk.
+    pub(super) fn is_enabled(&self) -> bool {
+        !self.free.is_empty()
+    }
+
+    /// Returns a packet's memory to the pool.
+    pub(super) fn recycle(&mut self, bytes: Box<[u8]>) {
+        // If the pool was exhausted, `add` used an empty placeholder, which must not enter the pool.
+        if !bytes.is_empty() {
+            self.free.push(bytes);
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! Clients whose session's backend is dead.
+
+use holdfast_director::core::Verdict;
+use holdfast_director::session::{SweepPolicy, Sweeper};
+use holdfast_director::tables::ForwardingTables;
+use holdfast_schema::cluster::BackendId;
+
+use super::support::packet::*;
+use super::support::*;
+
+/// Rebuilds the tables so that exactly the backends in `dead` are unhealthy.
+fn set_health(lab: &mut Lab, dead: &[BackendId]) {
+    let healthy = |id| !dead.contains(&id);
+    lab.tables = ForwardingTables::build(&cluster(), ME, &healthy, next_hops(), None);
+}
+
+/// Opens a session with this packet. Returns the lab, the local endpoint, and the backend's address and ID.
+fn open_session(
+    first: &Packet,
+) -> (Lab, std::net::SocketAddrV4, std::net::SocketAddrV4, BackendId) {
+    let mut lab = Lab::new();
+    let (local, backend) = verified_endpoints(&lab.sent(&first.bytes()));
+    let record = lab.table.session_of(first.src, first.dst);
+    (lab, local, backend, record.backend)
+}
+
+#[test]
+fn unanswered_syn_moves_to_a_healthy_backend() {
+    let syn = Packet::tcp(at(CLIENT, 40_000), at(VIP, WEB), SYN, 100, 0);
+    let (mut lab, _, dead, id) = open_session(&syn);
+    assert_eq!(verified_endpoints(&lab.sent(&syn.bytes())).1, dead, "not marked dead yet");
+    set_health(&mut lab, &[id]);
+    lab.advance_ms(1_000);
+    let (local, other) = verified_endpoints(&lab.sent(&syn.bytes()));
+    assert_ne!(other, dead);
+    lab.sent(&Packet::tcp(other, local, SYN | ACK, 7, 101).bytes());
+    assert_eq!(lab.table.sessions(), 1);
+    // Once the backend has answered, the session stays with it even if it dies.
+    let id = lab.table.session_of(syn.src, syn.dst).backend;
+    set_health(&mut lab, &[id]);
+    assert_eq!(verified_endpoints(&lab.sent(&syn.bytes())).1, other);
+}
+
+#[test]
+fn client_port_is_reusable_after_backend_death() {
+    let (client, vip) = (at(CLIENT, 40_000), at(VIP, WEB));
+    let syn = Packet::tcp(client, vip, SYN, 100, 0);
+    let (mut lab, local, dead, id) = open_session(&syn);
+    lab.sent(&Packet::tcp(dead, local, SYN | ACK, 7, 101).bytes());
+    lab.sent(&Packet::tcp(client, vip, ACK, 101, 8).bytes());
+    set_health(&mut lab, &[id]);
+    lab.advance_ms(3_000);
+    let again = Packet::tcp(client, vip, SYN, 900_000, 0);
+    let chosen_backend = |lab: &mut Lab| {
+        // Other directors might know a later connection, so the SYN is parked. None does.
+        assert_eq!(lab.process_one(&again.bytes()).0, Verdict::Parked);
+        lab.advance_ms(100);
+        let (verdict, sent) = lab.poll().remove(0);
+        assert_eq!(verdict, Verdict::Transmit);
+        verified_endpoints(&sent).1
+    };
+    assert_eq!(chosen_backend(&mut lab), dead, "the backend may be alive and send a challenge ACK");
+    lab.sent(&Packet::tcp(dead, local, ACK, 8, 101).bytes());
+    lab.advance_ms(1_000);
+    assert_eq!(chosen_backend(&mut lab), dead, "the backend sent a challenge ACK");
+    lab.advance_ms(1_000);
+    assert_ne!(chosen_backend(&mut lab), dead);
+    assert_eq!(lab.table.session_of(client, vip).incarnation.isn, 900_000);
+}
+
+/// The client of an established connection is reset once its backend has been dead for `reset-dead-after`.
+#[test]
+fn dead_backend_connections_are_reset_after_configured_delay() {
+    let (client, vip) = (at(CLIENT, 40_000), at(VIP, WEB));
+    for reset_after in [None, Some(5_000)] {
+        let syn = Packet::tcp(client, vip, SYN, 100, 0);
+        let (mut lab, local, dead, id) = open_session(&syn);
+        lab.sent(&Packet::tcp(dead, local, SYN | ACK, 7, 101).bytes());
+        let data = Packet::tcp(client, vip, ACK, 101, 8).payload(b"data");
+        // Send enough packets for the session to enter the fast lane.
+        for _ in 0..20 {
+            assert_eq!(verified_endpoints(&lab.sent(&data.bytes())).1, dead);
+        }
+        let mut cluster = cluster();
+        let listener = cluster.listeners.get_mut("web").unwrap();
+        listener.spec.options.reset_dead_after_ms = reset_after;
+        let mut sweeper = Sweeper::new(&lab.table);
+        let mut set_health = |lab: &mut Lab, healthy: bool| {
+            let health = |backend| healthy || backend != id;
+            let tables = ForwardingTables::build(&cluster, ME, &health, next_hops(), None);
+            let now_ms = lab.now_ns / MS;
+            lab.tables = tables.with_dead_since(now_ms, |_| true, Some(&lab.tables));
+            let policy = SweepPolicy::STEADY;
+            sweeper.step(&lab.table, &lab.tables, now_ms, &policy, 64, &mut Vec::new());
+            let mut probes = Vec::new();
+            for probe in sweeper.take_probes() {
+                lab.core.probe(&lab.tables, lab.now_ns, &probe, &mut |frame, _| {
+                    probes.push(frame.packet().to_vec());
+                });
+            }
+            probes
+        };
+        set_health(&mut lab, false);
+        lab.advance_ms(4_000);
+        assert_eq!(set_health(&mut lab, false), Vec::<Vec<u8>>::new());
+        let send_data = |lab: &mut Lab| lab.sent(&data.bytes());
+        assert_eq!(verified_endpoints(&send_data(&mut lab)).1, dead, "the backend may recover");
+        lab.advance_ms(1_000);
+        // A probe makes a client that only receives send a segment, which can then be reset.
+        let probes = set_health(&mut lab, false);
+        let old = Packet::tcp(vip, client, ACK, 7, 105).generated_by_director(true).bytes();
+        assert_eq!(probes, reset_after.map(|_| old).into_iter().collect::<Vec<_>>());
+        let answer = send_data(&mut lab);
+        match reset_after {
+            None => assert_eq!(verified_endpoints(&answer).1, dead),
+            Some(_) => {
+                let reset = Packet::tcp(vip, client, RST, 8, 0).generated_by_director(true);
+                assert_eq!(answer, reset.bytes());
+                assert!(lab.table.session_of(client, vip).flags.closing());
+            }
+        }
+    }
+}
+
+#[test]
+fn udp_flow_moves_away_from_a_dead_backend() {
+    let first = Packet::udp(at(CLIENT, 40_000), at(VIP, DNS));
+    let (mut lab, local, dead, id) = open_session(&first);
+    lab.sent(&Packet::udp(dead, local).bytes());
+    // Send enough packets for the flow to enter the fast lane.
+    for _ in 0..20 {
+        assert_eq!(verified_endpoints(&lab.sent(&first.bytes())).1, dead);
+    }
+    set_health(&mut lab, &[id]);
+    assert_eq!(verified_endpoints(&lab.sent(&first.bytes())).1, dead, "the backend just answered");
+    lab.advance_ms(2_000);
+    lab.sent(&first.bytes());
+    let mut sweeper = Sweeper::new(&lab.table);
+    let (now_ms, policy) = (lab.now_ns / 1_000_000, SweepPolicy::STEADY);
+    sweeper.step(&lab.table, &lab.tables, now_ms, &policy, 64, &mut Vec::new());
+    let other = verified_endpoints(&lab.sent(&first.bytes())).1;
+    assert_ne!(other, dead);
+    assert_eq!(verified_endpoints(&lab.sent(&first.bytes())).1, other, "the flow stays there");
+}
+
+#[test]
+fn sessions_stay_when_no_backend_is_healthy() {
+    for first in [
+        Packet::udp(at(CLIENT, 40_000), at(VIP, DNS)),
+        Packet::tcp(at(CLIENT, 40_000), at(VIP, WEB), SYN, 100, 0),
+    ] {
+        let (mut lab, _, backend, _) = open_session(&first);
+        lab.tables = ForwardingTables::build(&cluster(), ME, &|_| false, next_hops(), None);
+        lab.advance_ms(2_000);
+        let (verdict, bytes) = lab.process_one(&first.bytes());
+        assert_eq!((verdict, verified_endpoints(&bytes).1), (Verdict::Transmit, backend));
+    }
+}

@@ -1,0 +1,39 @@
+//! Delivery probes: echo requests that directors send through a router to VIPs and LIPs.
+
+use std::net::Ipv4Addr;
+
+use etherparse::{IcmpEchoHeader, Icmpv4Type};
+use holdfast_director::core::delivery_probe::MAGIC;
+use holdfast_director::core::{DropReason, Verdict};
+
+use super::support::packet::*;
+use super::support::*;
+
+/// An address without a next hop, like the director's own.
+const PROBER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+const ECHO: IcmpEchoHeader = IcmpEchoHeader { id: 1, seq: 2 };
+
+fn probe(router: [u8; 6], ends: (Ipv4Addr, Ipv4Addr)) -> Vec<u8> {
+    icmp_frame(router, MAC_ME, ends, 64, Icmpv4Type::EchoRequest(ECHO), &MAGIC, |_| ())
+}
+
+#[test]
+fn probe_is_answered_through_the_delivering_router() {
+    let (mut lab, router) = (Lab::new(), [2, 0, 0, 0, 0, 0x77]);
+    for dst in [VIP, UNHEALTHY_VIP, OWN_LIPS[0], FOREIGN_LIP] {
+        let reply = Icmpv4Type::EchoReply(ECHO);
+        let reply = icmp_frame(MAC_ME, router, (dst, PROBER), 64, reply, &MAGIC, |_| ());
+        assert_eq!(lab.sent(&probe(router, (PROBER, dst))), reply);
+    }
+}
+
+#[test]
+fn probe_with_invalid_addresses_is_dropped() {
+    for (router, ends, reason) in [
+        (MAC_ROUTER, (PROBER, CLIENT), DropReason::NotOurs),
+        (MAC_ROUTER, (FOREIGN_LIP, VIP), DropReason::BadSource),
+        ([0xff; 6], (PROBER, VIP), DropReason::BadSource),
+    ] {
+        assert_eq!(Lab::new().process_one(&probe(router, ends)).0, Verdict::Drop(reason));
+    }
+}

@@ -1,0 +1,526 @@
+//! Tests duplicate sessions, which arise when a retransmitted SYN opens a session on a second director.
+
+mod backend_probes;
+
+use std::net::SocketAddrV4;
+
+use holdfast_director::core::{Count, DropReason, MissAnswer, MissQuery, Verdict};
+use holdfast_schema::session::{DirectionState, SessionFlags, SessionRecord, SessionSink};
+
+use super::full_nat::open;
+use super::misses::{RemoteSession, half_open};
+use super::support::packet::*;
+use super::support::*;
+
+/// The initial sequence numbers of this director's backend and of the first director's backend.
+const OWN_ISN: u32 = 5_000;
+const FIRST_ISN: u32 = 0x9000_0000;
+
+/// The director that received the retransmitted SYN.
+struct SecondDirector {
+    lab: Lab,
+    first: RemoteSession,
+    local: SocketAddrV4,
+    backend: SocketAddrV4,
+}
+
+impl SecondDirector {
+    fn new(port: u16) -> SecondDirector {
+        let (mut first, mut lab) = (half_open(port), Lab::new());
+        (first.record.incarnation.creator, first.record.owner) = (OTHER, OTHER);
+        first.record.incarnation.stamp -= 1_000;
+        let syn = Packet::tcp(first.client, first.vip, SYN, 100, 0);
+        let (local, backend) = open(&mut lab, &syn);
+        assert_ne!(local, first.local);
+        SecondDirector { lab, first, local, backend }
+    }
+
+    fn answered(port: u16) -> SecondDirector {
+        let mut second = SecondDirector::new(port);
+        let syn_ack = Packet::tcp(second.backend, second.local, SYN | ACK, OWN_ISN, 101);
+        second.lab.sent(&syn_ack.bytes());
+        second
+    }
+
+    /// Returns a segment's verdicts and frames when no other director has more information.
+    fn process_without_answer(&mut self, segment: &Packet) -> Vec<(Verdict, Vec<u8>)> {
+        let sent = self.lab.process_one(&segment.bytes());
+        if sent.0 != Verdict::Parked {
+            return vec![sent];
+        }
+        let id = self.lab.take_queries().last().expect("a query for the segment").id;
+        let mut released = self.lab.answer(MissAnswer::Unknown { id });
+        self.lab.advance_ms(20);
+        released.extend(self.lab.poll());
+        released
+    }
+
+    /// Delivers the local backend's reply to a probe. `reply_kind` selects the kind of reply.
+    fn receive_probe_reply(&mut self, reply_kind: &str) {
+        let reply = match reply_kind {
+            // The backend has sent data since the handshake.
+            "number" => backend_segment(self, ACK, FIRST_ISN + 1 + 700, 101),
+            // The backend's port is in TIME_WAIT.
+            "earlier" => backend_segment(self, ACK, 0x3000_0000, 0x4000_0000),
+            // The reset has the sequence number that the client expects from the other backend.
+            "reset" => backend_segment(self, RST, FIRST_ISN + 1, 0),
+            _ => return,
+        };
+        let to_client = reply.forwarded(self.first.vip, self.first.client).bytes();
+        let [(verdict, sent)] = &self.process_without_answer(&reply)[..] else {
+            panic!("{reply_kind}")
+        };
+        match reply_kind {
+            "reset" => assert_eq!(*verdict, Verdict::Drop(DropReason::OtherBackend)),
+            _ => assert_eq!((verdict, sent), (&Verdict::Transmit, &to_client)),
+        }
+    }
+
+    /// A client segment that acknowledges this initial sequence number of a backend.
+    fn ack(&self, isn: u32) -> Packet {
+        Packet::tcp(self.first.client, self.first.vip, ACK, 101, isn + 1)
+    }
+
+    fn record(&self) -> SessionRecord {
+        self.lab.table.session_of(self.first.client, self.first.vip)
+    }
+
+    /// The first director's record after its backend has answered.
+    fn first_answered(&self) -> SessionRecord {
+        let mut first = self.first.record.clone();
+        first.flags = first.flags.with(SessionFlags::BACKEND_ANSWERED);
+        first.backend_seen = DirectionState { age_ms: 0, seq: FIRST_ISN + 1, ack: 101 };
+        first
+    }
+
+    fn resets(&mut self) -> Vec<Vec<u8>> {
+        let mut sent = Vec::new();
+        let Lab { core, tables, now_ns, .. } = &mut self.lab;
+        core.reset_half_open(tables, *now_ns, &mut |frame, _| sent.push(frame.packet().to_vec()));
+        sent
+    }
+
+    /// Asserts that the local backend's half-open connection is reset, and that nothing else is sent.
+    fn assert_own_backend_reset(&mut self) {
+        let resets = self.resets();
+        assert_eq!(resets.len(), 1);
+        assert_eq!(verified_endpoints(&resets[0]), (self.local, self.backend));
+        let expected = Packet {
+            ttl: 65,
+            id: 0,
+            window: 0,
+            ..Packet::tcp(self.local, self.backend, RST, 101, 0)
+        };
+        assert_eq!(resets[0], expected.forwarded(self.local, self.backend).bytes());
+        assert_eq!(self.lab.counters().count(Count::TwinsReset), 1);
+        self.lab.check_counters();
+    }
+
+    /// Asserts that the client's segment is parked and causes exactly one query.
+    fn assert_queried(&mut self, segment: &Packet) -> MissQuery {
+        assert_eq!(self.lab.process_one(&segment.bytes()).0, Verdict::Parked);
+        let queries = self.lab.take_queries();
+        assert_eq!(queries.len(), 1);
+        assert_eq!(queries[0].key, self.first.record.key);
+        queries[0]
+    }
+
+    fn found(&mut self, query: &MissQuery, record: &SessionRecord) -> Vec<(Verdict, Vec<u8>)> {
+        self.lab.answer(MissAnswer::Found { id: query.id, record: record.clone() })
+    }
+
+    fn to_first(&self, segment: &Packet) -> Vec<(Verdict, Vec<u8>)> {
+        let forwarded = segment.forwarded(self.first.local, self.first.backend);
+        vec![(Verdict::Transmit, forwarded.bytes())]
+    }
+
+    fn to_own(&self, segment: &Packet) -> Vec<(Verdict, Vec<u8>)> {
+        vec![(Verdict::Transmit, segment.forwarded(self.local, self.backend).bytes())]
+    }
+
+    fn reregisters(&self) -> bool {
+        self.lab.table.next_reregistration().is_some()
+    }
+}
+
+#[test]
+fn unanswered_session_yields_to_older_duplicate_at_once() {
+    let mut second = SecondDirector::new(46_000);
+    second.lab.table.duplicate_found(&second.first.record);
+    assert_eq!(second.record().incarnation, second.first.record.incarnation);
+    second.assert_own_backend_reset();
+    // The client's packets follow the first director's session if they match that session's backend.
+    let ack = second.ack(FIRST_ISN);
+    let id = second.assert_queried(&ack).id;
+    let answered = second.first_answered();
+    let sent = second.lab.answer(MissAnswer::Found { id, record: answered });
+    assert_eq!(sent, second.to_first(&ack));
+    let to = ack.forwarded(second.first.local, second.first.backend);
+    assert_eq!(second.lab.sent(&ack.bytes()), to.bytes());
+    assert_eq!((second.lab.table.stats().duplicates_adopted, second.reregisters()), (1, false));
+    assert_eq!(
+        second.lab.table.stats().half_open,
+        0,
+        "the pool counts only locally opened sessions"
+    );
+    // A repeated notification has no effect.
+    second.lab.table.duplicate_found(&second.first.record);
+    assert!(second.resets().is_empty());
+}
+
+/// Otherwise both sessions would be gone after the next sweep, and the client's next segment would find neither.
+#[test]
+fn expired_duplicate_does_not_replace_the_session() {
+    let mut second = SecondDirector::new(46_020);
+    let own = second.record().incarnation;
+    let mut expired = second.first.record.clone();
+    expired.client.age_ms = expired.idle_limit_ms();
+    expired.backend_seen.age_ms = expired.idle_limit_ms();
+    second.lab.table.duplicate_found(&expired);
+    second.lab.table.learn(&expired, second.lab.now_ns / 1_000_000);
+    assert_eq!(second.record().incarnation, own);
+    assert!(second.resets().is_empty());
+    // A duplicate that is about to expire does not replace it either.
+    expired.client.age_ms -= 1_000;
+    second.lab.table.duplicate_found(&expired);
+    assert_eq!(second.record().incarnation, own);
+    // Expiry is measured by the half-open limit, from the latest packet of either side.
+    expired.client.age_ms -= 1;
+    second.lab.table.duplicate_found(&expired);
+    assert_eq!(second.record().incarnation, expired.incarnation);
+    second.assert_own_backend_reset();
+}
+
+/// An expired duplicate is also not kept as a candidate for the client's ACK to select.
+#[test]
+fn expired_duplicate_is_not_a_candidate() {
+    let mut second = SecondDirector::answered(46_021);
+    let own = second.record().incarnation;
+    let mut expired = second.first.record.clone();
+    expired.client.age_ms = expired.idle_limit_ms();
+    expired.backend_seen.age_ms = expired.idle_limit_ms();
+    second.lab.table.duplicate_found(&expired);
+    let ack = second.ack(OWN_ISN);
+    let to = second.to_own(&ack);
+    assert_eq!(vec![(Verdict::Transmit, second.lab.sent(&ack.bytes()))], to);
+    assert_eq!(second.record().incarnation, own);
+    assert_eq!((second.lab.table.stats().duplicates_rejected, second.reregisters()), (0, false));
+}
+
+#[test]
+fn client_ack_decides_when_both_backends_answered() {
+    for own in [true, false] {
+        let mut second = SecondDirector::answered(46_001);
+        let before = second.record().incarnation;
+        second.lab.table.duplicate_found(&second.first_answered());
+        assert_eq!(second.record().incarnation, before, "not decided yet");
+        // A retransmitted SYN decides nothing.
+        let syn = Packet::tcp(second.first.client, second.first.vip, SYN, 100, 0);
+        let to = syn.forwarded(second.local, second.backend);
+        assert_eq!(second.lab.sent(&syn.bytes()), to.bytes());
+        let ack = second.ack(if own { OWN_ISN } else { FIRST_ISN });
+        let sent = second.lab.sent(&ack.bytes());
+        if own {
+            assert_eq!(sent, ack.forwarded(second.local, second.backend).bytes());
+            assert!(second.record().flags.has(SessionFlags::ESTABLISHED));
+            assert!(second.reregisters(), "other directors still prefer the first session");
+            assert!(second.resets().is_empty());
+        } else {
+            let to = ack.forwarded(second.first.local, second.first.backend);
+            assert_eq!(sent, to.bytes(), "no packet goes to the wrong backend");
+            assert_eq!(second.record().incarnation, second.first.record.incarnation);
+            second.assert_own_backend_reset();
+        }
+        let stats = second.lab.table.stats();
+        assert_eq!(
+            (stats.duplicates_rejected, stats.duplicates_adopted),
+            (u64::from(own), u64::from(!own))
+        );
+    }
+}
+
+/// The client may belong to a third duplicate, so a mismatch with the local session does not select the denied one.
+#[test]
+fn denied_duplicate_is_not_chosen_by_elimination() {
+    let mut second = SecondDirector::answered(46_028);
+    let own = second.record().incarnation;
+    let mut denied = second.first.record.clone();
+    denied.flags = denied.flags.with(SessionFlags::DENIED);
+    second.lab.table.duplicate_found(&denied);
+    let ack = second.ack(FIRST_ISN);
+    let dropped = vec![(Verdict::Drop(DropReason::OtherBackend), ack.bytes())];
+    assert_eq!(second.process_without_answer(&ack), dropped);
+    assert_eq!(second.record().incarnation, own);
+    let ack = second.ack(OWN_ISN);
+    assert_eq!(second.lab.sent(&ack.bytes()), second.to_own(&ack)[0].1);
+    second.lab.check_counters();
+}
+
+/// A client sends its request directly after its ACK, and both arrive in one batch.
+#[test]
+fn segment_after_the_deciding_ack_uses_the_same_session() {
+    let mut second = SecondDirector::answered(46_013);
+    second.lab.table.duplicate_found(&second.first_answered());
+    let ack = second.ack(FIRST_ISN);
+    let request = Packet { payload: b"GET /".to_vec(), ..second.ack(FIRST_ISN) };
+    let sent = second.lab.batch(&[ack.bytes(), request.bytes()]);
+    assert_eq!(sent, [second.to_first(&ack), second.to_first(&request)].concat());
+    second.assert_own_backend_reset();
+}
+
+#[test]
+fn established_session_wins_and_is_registered_again() {
+    let mut second = SecondDirector::answered(46_002);
+    second.lab.sent(&second.ack(OWN_ISN).bytes());
+    let local_incarnation = second.record().incarnation;
+    second.lab.table.duplicate_found(&second.first.record);
+    assert_eq!(second.record().incarnation, local_incarnation);
+    assert!(second.reregisters() && second.resets().is_empty());
+}
+
+#[test]
+fn half_open_session_yields_to_established_duplicate() {
+    let mut second = SecondDirector::answered(46_003);
+    let mut established = second.first.record.clone();
+    established.flags =
+        established.flags.with(SessionFlags::BACKEND_ANSWERED).with(SessionFlags::ESTABLISHED);
+    second.lab.table.duplicate_found(&established);
+    assert_eq!(second.record().incarnation, established.incarnation);
+    second.assert_own_backend_reset();
+}
+
+#[test]
+fn different_isn_is_not_a_duplicate() {
+    let mut second = SecondDirector::new(46_004);
+    let local_incarnation = second.record().incarnation;
+    let mut other = second.first.record.clone();
+    other.incarnation.isn += 1;
+    second.lab.table.duplicate_found(&other);
+    assert_eq!(second.record().incarnation, local_incarnation);
+    assert!(second.resets().is_empty() && !second.reregisters());
+}
+
+#[test]
+fn ack_for_another_backend_waits_for_its_session() {
+    let mut second = SecondDirector::answered(46_005);
+    let ack = second.ack(FIRST_ISN);
+    let query = second.assert_queried(&ack);
+    let first = second.first_answered();
+    assert_eq!(second.found(&query, &first), second.to_first(&ack));
+    assert_eq!(second.record().incarnation, first.incarnation);
+    second.assert_own_backend_reset();
+    assert_eq!(second.lab.core.parked(), 0);
+    // Later packets need no query.
+    assert_eq!(second.lab.sent(&ack.bytes()), second.to_first(&ack)[0].1);
+    // The client's ACK decides even if the first director's session has the newer timestamp.
+    let mut second = SecondDirector::answered(46_006);
+    second.first.record.incarnation.stamp += 5_000;
+    let ack = second.ack(FIRST_ISN);
+    let query = second.assert_queried(&ack);
+    let first = second.first_answered();
+    assert_eq!(second.found(&query, &first), second.to_first(&ack));
+    second.assert_own_backend_reset();
+}
+
+#[test]
+fn ack_for_another_backend_never_reaches_the_local_one() {
+    for answer in ["own", "no", "unknown", "nothing"] {
+        let mut second = SecondDirector::answered(46_007);
+        let ack = second.ack(FIRST_ISN);
+        let (own, id) = (second.record(), second.assert_queried(&ack).id);
+        let mut released = Vec::new();
+        let mut queries_sent = 0;
+        for _ in 0..20 {
+            released.extend(match (answer, queries_sent) {
+                (_, 1..) | ("nothing", _) => vec![],
+                ("own", _) => second.lab.answer(MissAnswer::Found { id, record: own.clone() }),
+                ("no", _) => second.lab.answer(MissAnswer::Denied { id }),
+                _ => second.lab.answer(MissAnswer::Unknown { id }),
+            });
+            second.lab.advance_ms(1);
+            released.extend(second.lab.poll());
+            queries_sent += second.lab.take_queries().len();
+        }
+        let dropped = (Verdict::Drop(DropReason::OtherBackend), ack.bytes());
+        assert_eq!(released, [dropped], "{answer}");
+        assert!(
+            (1..=3).contains(&queries_sent),
+            "{answer}: repeated at most every 5 ms: {queries_sent}"
+        );
+        assert_eq!(second.lab.core.parked(), 0);
+        assert_eq!(second.record().incarnation, own.incarnation);
+        // A segment that matches the local session is forwarded.
+        let ack = second.ack(OWN_ISN);
+        assert_eq!(second.lab.sent(&ack.bytes()), second.to_own(&ack)[0].1);
+        assert!(second.record().flags.has(SessionFlags::ESTABLISHED));
+        second.lab.check_counters();
+    }
+}
+
+fn backend_segment(second: &SecondDirector, bits: u8, seq: u32, ack: u32) -> Packet {
+    Packet::tcp(second.backend, second.local, bits, seq, ack)
+}
+
+/// The handshake was completed at a director that died before it could report that.
+#[test]
+fn slightly_advanced_ack_matches_local_session_without_duplicate() {
+    const SENT: u32 = 100_000;
+    for (isn, own) in [(OWN_ISN + SENT, true), (OWN_ISN - 1, false), (OWN_ISN + (1 << 21), false)] {
+        let mut second = SecondDirector::answered(46_014);
+        let ack = second.ack(isn);
+        let id = second.assert_queried(&ack).id;
+        let record = second.record();
+        let mut released = second.lab.answer(MissAnswer::Found { id, record });
+        second.lab.advance_ms(20);
+        released.extend(second.lab.poll());
+        if own {
+            assert_eq!(released, second.to_own(&ack));
+            assert!(
+                second.record().flags.has(SessionFlags::ESTABLISHED),
+                "the client's ACK matches the local backend"
+            );
+            let more = second.ack(isn + 1_000);
+            assert_eq!(second.lab.sent(&more.bytes()), second.to_own(&more)[0].1);
+        } else {
+            assert_eq!(released, [(Verdict::Drop(DropReason::OtherBackend), ack.bytes())]);
+            assert!(!second.record().flags.has(SessionFlags::ESTABLISHED));
+        }
+    }
+}
+
+/// A single blind segment must not decide which of two connections survives.
+#[test]
+fn segment_matching_neither_duplicate_decides_nothing() {
+    let mut second = SecondDirector::answered(46_015);
+    let local_incarnation = second.record().incarnation;
+    second.lab.table.duplicate_found(&second.first_answered());
+    let stray = second.ack(0x7000_0000);
+    second.assert_queried(&stray);
+    assert_eq!(second.record().incarnation, local_incarnation);
+    assert!(second.resets().is_empty());
+    second.lab.advance_ms(20);
+    assert_eq!(second.lab.poll(), [(Verdict::Drop(DropReason::OtherBackend), stray.bytes())]);
+    let ack = second.ack(FIRST_ISN);
+    assert_eq!(second.lab.sent(&ack.bytes()), second.to_first(&ack)[0].1);
+}
+
+/// The sequence numbers of two backends are close to each other in one of 4,096 cases.
+#[test]
+fn exact_match_of_duplicate_beats_near_local_match() {
+    let mut second = SecondDirector::answered(46_018);
+    let mut first = second.first_answered();
+    first.backend_seen.seq = OWN_ISN + 500;
+    second.lab.table.duplicate_found(&first);
+    let ack = second.ack(OWN_ISN + 499);
+    assert_eq!(second.lab.sent(&ack.bytes()), second.to_first(&ack)[0].1);
+}
+
+/// The client's ACK for the local backend's SYN-ACK was lost, and the client has received that backend's first data.
+#[test]
+fn slightly_advanced_ack_does_not_select_unanswered_duplicate() {
+    let mut second = SecondDirector::answered(46_016);
+    second.lab.table.duplicate_found(&second.first.record);
+    let later = second.ack(OWN_ISN + 500);
+    assert_eq!(second.process_without_answer(&later), second.to_own(&later));
+    assert!(second.resets().is_empty());
+}
+
+#[test]
+fn answered_duplicate_is_adopted_before_local_backend_answers() {
+    let mut second = SecondDirector::new(46_009);
+    let ack = second.ack(FIRST_ISN);
+    let query = second.assert_queried(&ack);
+    let first = second.first_answered();
+    assert_eq!(second.found(&query, &first), second.to_first(&ack));
+    second.assert_own_backend_reset();
+}
+
+#[test]
+fn duplicate_notification_releases_parked_packets() {
+    let mut second = SecondDirector::answered(46_010);
+    let ack = second.ack(FIRST_ISN);
+    second.assert_queried(&ack);
+    second.lab.table.duplicate_found(&second.first_answered());
+    second.lab.advance_ms(1);
+    assert_eq!(second.lab.poll(), second.to_first(&ack));
+    second.assert_own_backend_reset();
+}
+
+/// Two directors that notify each other at the same time must not adopt each other's session.
+#[test]
+fn older_session_does_not_yield_before_client_ack() {
+    for answered in [false, true] {
+        let mut older =
+            if answered { SecondDirector::answered(46_011) } else { SecondDirector::new(46_011) };
+        older.first.record.incarnation.stamp += 5_000;
+        let local_incarnation = older.record().incarnation;
+        older.lab.table.duplicate_found(&older.first.record);
+        assert_eq!(older.record().incarnation, local_incarnation);
+        assert!(older.resets().is_empty());
+        if !answered {
+            let syn_ack = Packet::tcp(older.backend, older.local, SYN | ACK, OWN_ISN, 101);
+            older.lab.sent(&syn_ack.bytes());
+        }
+        let ack = older.ack(FIRST_ISN);
+        assert_eq!(older.process_without_answer(&ack), older.to_first(&ack));
+        older.assert_own_backend_reset();
+    }
+}
+
+#[test]
+fn ack_selects_duplicate_when_local_backend_is_silent() {
+    let mut older = SecondDirector::new(46_012);
+    older.first.record.incarnation.stamp += 5_000;
+    older.lab.table.duplicate_found(&older.first_answered());
+    let ack = older.ack(FIRST_ISN);
+    assert_eq!(older.lab.sent(&ack.bytes()), older.to_first(&ack)[0].1);
+    older.assert_own_backend_reset();
+}
+
+/// The ACK reaches a director without a session, and the witnesses return the older duplicate first.
+#[test]
+fn third_director_queries_again_with_the_ack_number() {
+    let mut second = SecondDirector::answered(46_030);
+    let (older, newer) = (second.first_answered(), second.record());
+    let ack = second.ack(OWN_ISN);
+    second.lab = Lab::new();
+    assert_eq!(second.lab.process_one(&ack.bytes()).0, Verdict::Parked);
+    let [plain] = second.lab.take_queries()[..] else { panic!("not one query") };
+    assert_eq!(plain.ack, None, "only a plain query can be denied");
+    assert_eq!(second.found(&plain, &older), []);
+    second.lab.advance_ms(5);
+    let [by_ack] = second.lab.take_queries()[..] else { panic!("not one query") };
+    assert_eq!(by_ack.ack, Some(OWN_ISN + 1));
+    assert_eq!(second.found(&by_ack, &newer), second.to_own(&ack));
+    assert!(second.record().flags.established());
+}
+
+/// Three directors opened a session. The known duplicate has no SYN-ACK, and the client chose the third one.
+#[test]
+fn unanswered_duplicate_is_not_guessed_while_the_query_runs() {
+    let mut second = SecondDirector::answered(46_031);
+    let mut unanswered = second.first.record.clone();
+    unanswered.incarnation.stamp -= 1_000;
+    unanswered.reply.dst_port ^= 1 << 10;
+    second.lab.table.duplicate_found(&unanswered);
+    let ack = second.ack(FIRST_ISN);
+    let query = second.assert_queried(&ack);
+    assert_eq!(query.ack, Some(FIRST_ISN + 1));
+    let chosen = second.first_answered();
+    assert_eq!(second.found(&query, &chosen), second.to_first(&ack));
+    second.assert_own_backend_reset();
+}
+
+#[test]
+fn segments_that_fit_no_duplicate_share_one_query() {
+    let mut second = SecondDirector::answered(46_032);
+    second.lab.table.duplicate_found(&second.first_answered());
+    let mut ids = std::collections::BTreeSet::new();
+    for n in 0..19 {
+        second.lab.process_one(&second.ack(0x7000_0000 + n).bytes());
+        ids.extend(second.lab.take_queries().iter().map(|query| query.id));
+        second.lab.advance_ms(1);
+        assert_eq!(second.lab.poll(), []);
+    }
+    assert_eq!(ids.len(), 1);
+}

@@ -1,0 +1,146 @@
+//! The endpoints of an expired connection may answer a director other than the one that probed them.
+
+use super::*;
+
+/// The director that created the session has died, and this one has the session only from the store. Its sequence
+/// numbers may be one packet old, like those of a refresh.
+#[test]
+fn leader_probes_both_endpoints_after_owner_departs() {
+    let mut case = Case::new((100, 5_000));
+    let mut remote = case.record();
+    remote.owner = OTHER;
+    let mut other = Lab::new();
+    let stats = other.table.stats();
+    other.table.tick(other.now_ns / MS);
+    other.table.created(&remote);
+    assert_eq!(stats.sessions, 0);
+    let (c, b) = (case.client_next, case.backend_next);
+    let ends = (case.client, case.vip, case.local, case.backend);
+    other.advance_ms(1);
+    case = Case::with_lab(other, ends.0, ends.1, ends.2, ends.3, (c, b));
+    assert_eq!(case.expire_and_probe(), Vec::<Vec<u8>>::new(), "only the owner probes");
+    case.departed = vec![OTHER];
+    case.lab.advance_ms(1_000);
+    assert_eq!(case.sweep().len(), 2);
+    let [from_client, from_backend] = case.answers();
+    case.assert_consumed(&from_client);
+    case.assert_consumed(&from_backend);
+    assert!(!case.expiring());
+}
+
+#[test]
+fn probe_answer_is_accepted_at_another_director() {
+    let mut case = Case::new((100, 5_000));
+    case.expire_and_probe();
+    // This director has the same record, but is not the owner and has sent no probe.
+    let mut other = Lab::new();
+    let mut remote = case.record_while_expiring();
+    remote.owner = OTHER;
+    other.now_ns = case.lab.now_ns;
+    other.table.tick(other.now_ns / MS - 2_000);
+    other.table.created(&remote);
+    other.table.expired(&remote.key, &remote.incarnation);
+    let [from_client, _] = case.answers();
+    assert_eq!(other.process_one(&from_client.bytes()).0, Verdict::Drop(DropReason::EndAtRest));
+    // The other endpoint's answer may have arrived elsewhere, so a reset needs a second answer from this endpoint.
+    other.advance_ms(1_000);
+    let reset =
+        Packet::tcp(case.vip, case.client, RST, case.backend_next, 0).generated_by_director(true);
+    assert_eq!(sent_after_unknown_answer(&mut other, &from_client), reset.bytes());
+}
+
+/// The router sends the client's packets to one director and the backend's to another one.
+#[test]
+fn connection_survives_answers_at_different_directors() {
+    let mut case = Case::new((100, 5_000));
+    let mut remote = case.record();
+    remote.owner = OTHER;
+    case.expire_and_probe();
+    let mut other = Lab::new();
+    other.now_ns = case.lab.now_ns;
+    other.table.tick(other.now_ns / MS - 2_000);
+    other.table.created(&remote);
+    other.table.expired(&remote.key, &remote.incarnation);
+    let [from_client, from_backend] = case.answers();
+    case.assert_consumed(&from_client);
+    assert_eq!(other.process_one(&from_backend.bytes()).0, Verdict::Drop(DropReason::EndAtRest));
+    case.lab.advance_ms(1_000);
+    other.advance_ms(1_000);
+    // Each director queries the other.
+    let query_from = |lab: &mut Lab, answer: &Packet| {
+        assert_eq!(lab.process_one(&answer.bytes()).0, Verdict::Parked);
+        let query = lab.take_queries()[0];
+        assert_eq!(query.known, Some(remote.incarnation));
+        lab.table.tick(lab.now_ns / MS);
+        (query.id, lab.table.find(&remote.key).session().expect("the session is reported"))
+    };
+    let (client_query, client_idle) = query_from(&mut case.lab, &from_client);
+    let (backend_query, backend_idle) = query_from(&mut other, &from_backend);
+    for (lab, id, record) in
+        [(&mut case.lab, client_query, backend_idle), (&mut other, backend_query, client_idle)]
+    {
+        let released = lab.answer(MissAnswer::Found { id, record });
+        assert_eq!(released[0].0, Verdict::Drop(DropReason::EndAtRest));
+        assert_eq!(lab.counters().count(Count::IdleKept), 1);
+        assert_eq!(lab.counters().count(Count::ExpiredClientsReset), 0);
+        assert_eq!(lab.counters().count(Count::ExpiredBackendsReset), 0);
+        assert_eq!(lab.table.unreplicated(), 1, "the session must be proposed again");
+    }
+    assert!(!case.expiring());
+}
+
+/// The record that a director receives shows which endpoint answered elsewhere, and that the session is still expiring.
+#[test]
+fn remote_and_local_probe_answers_are_combined() {
+    for from_other_end in [true, false] {
+        let mut case = Case::new((100, 5_000));
+        case.expire_and_probe();
+        let [from_client, from_backend] = case.answers();
+        case.assert_consumed(&from_client);
+        case.lab.advance_ms(500);
+        case.sweep();
+        let record = case.lab.table.find(&case.key()).session().expect("the session is reported");
+        let mut other = Lab::new();
+        other.now_ns = case.lab.now_ns;
+        let packet = if from_other_end { &from_backend } else { &from_client };
+        assert_eq!(other.process_one(&packet.bytes()).0, Verdict::Parked);
+        let id = other.take_queries()[0].id;
+        let released = other.answer(MissAnswer::Found { id, record });
+        assert_eq!(released[0].0, Verdict::Drop(DropReason::EndAtRest));
+        assert_eq!(other.counters().count(Count::IdleKept), u64::from(from_other_end));
+        assert_eq!(other.table.unreplicated(), u64::from(from_other_end));
+    }
+}
+
+/// A director that missed the expiry has to query, and then treats the packet as the other directors would.
+#[test]
+fn queried_expiring_session_classifies_parked_packets() {
+    for active in [true, false] {
+        let mut case = Case::new((100, 5_000));
+        case.expire();
+        case.lab.advance_ms(1_000);
+        case.sweep();
+        let record = case.lab.table.find(&case.key()).session().expect("the session is reported");
+        let mut other = Lab::new();
+        other.now_ns = case.lab.now_ns;
+        let [mut packet, _] = case.answers();
+        if active {
+            packet = packet.payload(b"still here");
+        }
+        assert_eq!(other.process_one(&packet.bytes()).0, Verdict::Parked);
+        let id = other.take_queries()[0].id;
+        let released = other.answer(MissAnswer::Found { id, record });
+        if active {
+            let forwarded = packet.forwarded(case.local, case.backend).bytes();
+            assert_eq!(released, [(Verdict::Transmit, forwarded)]);
+            assert_eq!(other.table.unreplicated(), 1, "the session must be proposed again");
+            continue;
+        }
+        assert_eq!(released[0].0, Verdict::Drop(DropReason::EndAtRest));
+        // An answer to a later probe.
+        other.advance_ms(1_000);
+        let reset = Packet::tcp(case.vip, case.client, RST, case.backend_next, 0)
+            .generated_by_director(true);
+        assert_eq!(sent_after_unknown_answer(&mut other, &packet), reset.bytes());
+    }
+}

@@ -1,0 +1,90 @@
+//! Tests when the fast lane starts to forward a session, using the model of the XDP program.
+
+use holdfast_director::core::Count;
+use holdfast_director::fast_lane::XdpOutcome;
+use holdfast_schema::session::{SessionFlags, SessionSink};
+
+use super::misses::remote_session;
+use super::support::packet::*;
+use super::support::*;
+
+/// The worker's progress with the last segment of a handshake.
+#[derive(PartialEq)]
+enum Worker {
+    Sending,
+    DoneWithParked,
+    Done,
+}
+
+/// How the program handles the client's and the backend's first segment after a handshake whose SYN carried `early`.
+fn after_handshake(early: &[u8], worker: Worker) -> [XdpOutcome; 2] {
+    let mut lab = Lab::new();
+    let (client, vip) = (at(CLIENT, 20_000), at(VIP, WEB));
+    let next = 101 + early.len() as u32;
+    let syn = Packet::tcp(client, vip, SYN, 100, 0).payload(early);
+    let (local, backend) = verified_endpoints(&lab.sent(&syn.bytes()));
+    lab.sent(&Packet::tcp(backend, local, SYN | ACK, 500, next).bytes());
+    let mut last = Packet::tcp(client, vip, ACK, next, 501).bytes();
+    assert_eq!(
+        lab.table.fast_lane().unwrap().run_model(0, &mut last, lab.now_ns / MS),
+        XdpOutcome::ToWorker(Some(1))
+    );
+    lab.sent(&last);
+    lab.poll();
+    assert_eq!(
+        lab.counters().count(Count::EstablishedByWorker),
+        0,
+        "a handshake is not eligible for the fast lane"
+    );
+
+    let fast_lane = lab.table.fast_lane().unwrap();
+    fast_lane.activate(&lab.tables);
+    if worker != Worker::Sending {
+        fast_lane.report_done(0, 1, worker == Worker::DoneWithParked);
+    }
+    [Packet::tcp(client, vip, ACK, next, 501), Packet::tcp(backend, local, ACK, 501, next)].map(
+        |packet| fast_lane.run_model(0, &mut packet.payload(b"first").bytes(), lab.now_ns / MS),
+    )
+}
+
+#[test]
+fn first_backend_reply_uses_the_fast_lane() {
+    // The client may have sent more segments after its handshake, and those must not be overtaken.
+    assert_eq!(
+        after_handshake(b"", Worker::Sending),
+        [XdpOutcome::ToWorker(Some(2)), XdpOutcome::Forwarded]
+    );
+}
+
+#[test]
+fn reply_to_syn_data_is_not_overtaken() {
+    assert_eq!(
+        after_handshake(b"fast open", Worker::Sending),
+        [XdpOutcome::ToWorker(Some(2)), XdpOutcome::ToWorker(Some(3))]
+    );
+}
+
+#[test]
+fn new_flow_entry_forwards_at_once_if_worker_is_idle() {
+    assert_eq!(after_handshake(b"fast open", Worker::Done), [XdpOutcome::Forwarded; 2]);
+    assert_eq!(after_handshake(b"", Worker::DoneWithParked)[0], XdpOutcome::ToWorker(Some(2)));
+}
+
+#[test]
+fn takeover_enters_fast_lane_on_first_tcp_or_second_udp_packet() {
+    for udp in [false, true] {
+        let (f, mut lab) = (remote_session(44_000, udp), Lab::new());
+        let mut record = f.record.clone();
+        record.flags = record.flags.with(SessionFlags::ESTABLISHED);
+        lab.table.created(&record);
+        let packet = match udp {
+            true => Packet::udp(f.client, f.vip),
+            false => Packet::tcp(f.client, f.vip, ACK, 101, 501),
+        };
+        for expected in [!udp, true] {
+            lab.sent(&packet.bytes());
+            assert_eq!(lab.table.is_in_fast_lane(&record.key), expected, "udp: {udp}");
+        }
+        assert_eq!(lab.counters().count(Count::EstablishedByWorker), 2);
+    }
+}

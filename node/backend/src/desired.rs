@@ -1,0 +1,214 @@
+//! Derives this machine's desired state from the cluster's facts. No I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use holdfast_schema::facts::BackendFacts;
+use holdfast_schema::flow::Protocol;
+use holdfast_schema::prefix::Prefix;
+use holdfast_schema::session::ForwardingMode;
+
+use crate::config::Config;
+use crate::machine::Direction;
+use crate::maps::{IS_DIRECTOR, IS_RETIRING, IS_TUNNELLED, IS_VIP};
+
+/// As in `bpf/tunnels.h`.
+pub const GUE_PORT: u16 = 6080;
+
+/// The smallest `mss` that a listener can have.
+const MIN_MSS: u16 = 536;
+
+/// The bytes of an outer IPv4 header, and of an IPv6 one.
+const OUTER_HEADER_BYTES: [u32; 2] = [20, 40];
+
+/// The desired state of this machine, mainly the contents of the BPF maps.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct DesiredState {
+    /// The roles of directors and VIPs.
+    pub roles: BTreeMap<IpAddr, u32>,
+    /// The LIP prefixes.
+    pub lips: BTreeSet<Prefix>,
+    /// The `mss` of the direct TCP listeners that this machine serves.
+    pub mss_limits: BTreeMap<SocketAddr, u16>,
+    /// The longest idle timeout at each VIP of the cluster, including VIPs that this machine does not serve.
+    pub idle_timeouts: BTreeMap<IpAddr, Duration>,
+    /// This machine's addresses in the groups of direct listeners.
+    pub direct_addresses: BTreeSet<IpAddr>,
+    /// The VIPs of `dnat` listeners that this machine serves, each with its address in the listener's group.
+    pub dnat_addresses: BTreeMap<SocketAddr, IpAddr>,
+    /// Interfaces that keep their programs, because the facts no longer name the address that packets arrive at.
+    pub kept_interfaces: BTreeSet<u32>,
+    /// A full-NAT UDP listener whose backend is the GUE port of this machine.
+    pub gue_conflict: Option<SocketAddr>,
+    /// The cluster has direct listeners, but this machine is a backend of no listener at all.
+    pub unlisted: bool,
+}
+
+impl DesiredState {
+    /// Derives the desired state of the machine that has the addresses `own`.
+    pub fn new(facts: &BackendFacts, own: &BTreeSet<IpAddr>) -> anyhow::Result<DesiredState> {
+        let mut desired = DesiredState {
+            roles: facts.directors.iter().map(|director| (*director, IS_DIRECTOR)).collect(),
+            lips: facts.lips.iter().copied().collect(),
+            unlisted: facts.vips.iter().any(|vip| vip.mode.is_direct()),
+            ..DesiredState::default()
+        };
+        for vip in &facts.vips {
+            let listener = SocketAddr::new(vip.address, vip.port);
+            ensure!(
+                vip.mss.is_none_or(|mss| mss >= MIN_MSS),
+                "the facts give {listener} an `mss` below {MIN_MSS}"
+            );
+            if let Some(ms) = vip.idle_timeout_ms {
+                let longest = desired.idle_timeouts.entry(vip.address).or_default();
+                *longest = Duration::from_millis(ms.into()).max(*longest);
+            }
+            let mut local = Vec::new();
+            if let Some(group) = &vip.group {
+                let backends = facts.groups.get(group).with_context(|| {
+                    format!(
+                        "the facts give {listener} the group {group:?}, which is not in `groups`"
+                    )
+                })?;
+                local
+                    .extend(backends.iter().copied().filter(|backend| own.contains(&backend.ip())));
+                if local.is_empty() {
+                    continue;
+                }
+            }
+            desired.unlisted = false;
+            let role = match vip.mode {
+                ForwardingMode::FullNat if vip.protocol == Protocol::Udp => {
+                    if local.iter().any(|backend| backend.port() == GUE_PORT) {
+                        desired.gue_conflict = Some(listener);
+                    }
+                    continue;
+                }
+                // With full NAT, backends receive packets at their own address and reply through a director.
+                ForwardingMode::FullNat => continue,
+                ForwardingMode::Dnat => {
+                    desired.dnat_addresses.extend(local.first().map(|own| (listener, own.ip())));
+                    continue;
+                }
+                ForwardingMode::DsrL2 => IS_VIP,
+                ForwardingMode::DsrTunnel => IS_VIP | IS_TUNNELLED,
+            };
+            *desired.roles.entry(vip.address).or_default() |= role;
+            desired.direct_addresses.extend(local.iter().map(SocketAddr::ip));
+            if let (Protocol::Tcp, Some(mss)) = (vip.protocol, vip.mss) {
+                desired.mss_limits.insert(listener, mss);
+            }
+        }
+        Ok(desired)
+    }
+
+    /// Whether packets of this direction have to pass a program.
+    pub fn needs_program(&self, config: &Config, direction: Direction) -> bool {
+        match direction {
+            Direction::In => {
+                let decapsulates = !config.tunnels.is_empty() && self.has_role(IS_TUNNELLED);
+                decapsulates
+                    || (config.udp_answers && self.has_role(IS_VIP))
+                    || self.has_role(IS_RETIRING)
+            }
+            Direction::Out => {
+                (config.clamp_mss && self.has_role(IS_TUNNELLED)) || !self.mss_limits.is_empty()
+            }
+        }
+    }
+
+    /// The addresses that have any of the bits in `role`.
+    pub fn with_role(&self, role: u32) -> impl Iterator<Item = IpAddr> {
+        self.roles.iter().filter(move |(_, bits)| **bits & role != 0).map(|(address, _)| *address)
+    }
+
+    /// Whether any address has one of the bits in `role`.
+    pub fn has_role(&self, role: u32) -> bool {
+        self.with_role(role).next().is_some()
+    }
+
+    /// The maximum number of bytes that encapsulation adds to a packet.
+    pub fn overhead(&self, tunnel_bytes: u32) -> u32 {
+        let lips = self.lips.iter().map(|prefix| prefix.address());
+        let ipv6 = self.with_role(IS_DIRECTOR).chain(lips).any(|address| address.is_ipv6());
+        OUTER_HEADER_BYTES[usize::from(ipv6)] + tunnel_bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_schema::facts::VipFacts;
+
+    use super::*;
+
+    fn vip(last: u8, mode: ForwardingMode) -> VipFacts {
+        let address = [203, 0, 113, last].into();
+        VipFacts {
+            address,
+            protocol: Protocol::Tcp,
+            port: 80,
+            mode,
+            group: None,
+            mss: None,
+            idle_timeout_ms: None,
+        }
+    }
+
+    #[test]
+    fn machine_serves_only_vips_of_its_groups() {
+        let listener = |last, mode, group: &str| VipFacts {
+            group: Some(group.to_owned()),
+            mss: Some(1200),
+            ..vip(last, mode)
+        };
+        let group = |name: &str, backend: &str| (name.to_owned(), vec![backend.parse().unwrap()]);
+        let mut facts = BackendFacts {
+            vips: vec![
+                listener(1, ForwardingMode::FullNat, "web"),
+                listener(2, ForwardingMode::DsrTunnel, "db"),
+            ],
+            groups: [group("web", "10.0.0.1:80"), group("db", "10.0.0.2:80")].into(),
+            ..BackendFacts::default()
+        };
+        let desired_for = |facts: &BackendFacts, last: u8| {
+            DesiredState::new(facts, &[[10, 0, 0, last].into()].into())
+        };
+        let [web, db, other] = [1, 2, 3].map(|last| desired_for(&facts, last).unwrap());
+        assert!(web.roles.is_empty() && web.mss_limits.is_empty() && !web.unlisted);
+        assert_eq!(db.roles, [([203, 0, 113, 2].into(), IS_VIP | IS_TUNNELLED)].into());
+        assert_eq!(db.mss_limits, [("203.0.113.2:80".parse().unwrap(), 1200)].into());
+        assert!(other.roles.is_empty() && other.unlisted);
+
+        facts.groups.remove("db");
+        assert!(
+            desired_for(&facts, 1)
+                .unwrap_err()
+                .to_string()
+                .contains("\"db\", which is not in `groups`")
+        );
+        facts.vips[0].mss = Some(0);
+        assert!(desired_for(&facts, 1).unwrap_err().to_string().contains("`mss` below 536"));
+    }
+
+    #[test]
+    fn only_direct_return_vips_get_a_role() {
+        let mut facts = BackendFacts {
+            directors: vec!["10.0.0.1".parse().unwrap()],
+            vips: vec![
+                vip(1, ForwardingMode::FullNat),
+                vip(2, ForwardingMode::DsrL2),
+                vip(2, ForwardingMode::FullNat),
+                vip(3, ForwardingMode::DsrTunnel),
+            ],
+            ..BackendFacts::default()
+        };
+        let desired = DesiredState::new(&facts, &BTreeSet::new()).unwrap();
+        let roles: Vec<u32> = desired.roles.values().copied().collect();
+        assert_eq!(roles, [IS_DIRECTOR, IS_VIP, IS_VIP | IS_TUNNELLED]);
+        assert_eq!(desired.overhead(8), 28);
+        facts.directors.push("2001:db8::1".parse().unwrap());
+        assert_eq!(DesiredState::new(&facts, &BTreeSet::new()).unwrap().overhead(8), 48);
+    }
+}

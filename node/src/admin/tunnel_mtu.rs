@@ -1,0 +1,74 @@
+//! Checks that the MTU of tunnels to backends is large enough for the clients' packets.
+
+use std::net::IpAddr;
+
+use holdfast_director::core::tunnel_bytes;
+use holdfast_schema::config::ClusterSpec;
+use holdfast_schema::session::ForwardingMode;
+
+/// The packet size that every host must accept, so no sender has to go below it (RFC 791, RFC 8200).
+fn min_packet_size(vip: IpAddr) -> u32 {
+    if vip.is_ipv6() { 1_280 } else { 576 }
+}
+
+/// Describes the tunnels that are too small for their clients' packets. `mtu` returns the MTU of the route to an
+/// address.
+pub fn problems(spec: &ClusterSpec, mtu: impl Fn(IpAddr) -> Option<u16>) -> Vec<String> {
+    let mut found = Vec::new();
+    for listener in spec.listeners.iter().filter(|l| l.mode == ForwardingMode::DsrTunnel) {
+        let group = spec.groups.iter().find(|group| group.name == listener.group);
+        for backend in group.iter().flat_map(|group| &group.backends) {
+            let to = backend.address.ip();
+            let Some(mtu) = mtu(to).map(u32::from) else { continue };
+            let payload = mtu.saturating_sub(tunnel_bytes(listener.options.tunnel, to) as u32);
+            let required = min_packet_size(listener.vip);
+            if payload < required {
+                found.push(format!(
+                    "listener {}: the route to backend {}/{} has MTU {mtu}, and the tunnel leaves {payload} bytes, \
+                     but clients may send packets of {required} bytes: raise the MTU on the route to {to}",
+                    listener.name, listener.group, backend.name
+                ));
+            }
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_schema::config::{BackendSpec, GroupSpec, ListenerOptions, Tunnel};
+
+    use super::*;
+    use crate::announce::desired::tests::cluster;
+
+    #[test]
+    fn tunnel_must_fit_minimum_client_packet() {
+        let plain = cluster().listeners.values().next().unwrap().spec.clone();
+        let check = |vip: &str, tunnel, mtu| {
+            let mut listener = plain.clone();
+            (listener.vip, listener.mode) = (vip.parse().unwrap(), ForwardingMode::DsrTunnel);
+            listener.options = ListenerOptions { tunnel, ..listener.options };
+            let backend = BackendSpec {
+                name: "b1".to_owned(),
+                address: "10.0.0.1:80".parse().unwrap(),
+                weight: 100,
+                draining: false,
+            };
+            let groups = vec![GroupSpec {
+                name: listener.group.clone(),
+                health: Default::default(),
+                backends: vec![backend],
+            }];
+            let spec = ClusterSpec { listeners: vec![listener], groups, ..cluster().spec };
+            problems(&spec, |_| mtu)
+        };
+        let ipv6_vip = "2001:db8::1";
+        assert_eq!(check(ipv6_vip, Tunnel::Ipip, Some(1_300)), [""; 0]);
+        assert_eq!(check(ipv6_vip, Tunnel::Ipip, Some(1_299)).len(), 1);
+        let message = check(ipv6_vip, Tunnel::Gue, Some(1_300)).join("");
+        assert!(message.contains("leaves 1272") && message.contains("10.0.0.1"), "{message}");
+        assert_eq!(check("203.0.113.1", Tunnel::Gue, Some(604)), [""; 0]);
+        assert_eq!(check("203.0.113.1", Tunnel::Gue, Some(603)).len(), 1);
+        assert_eq!(check(ipv6_vip, Tunnel::Gue, None), [""; 0], "no route is known");
+    }
+}

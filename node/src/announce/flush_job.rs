@@ -1,0 +1,95 @@
+//! Sends the queries of a [`Flush`] to the other directors. Tasks collect the answers for the next turn.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_schema::cluster::DirectorId;
+use parking_lot::Mutex;
+
+use super::flush::{ANSWER_TIMEOUT_MS, APPLY_TIMEOUT_MS, Flush, FlushInputs, FlushQuery};
+use crate::clock::mono_ms;
+use crate::node::Node;
+use crate::peers::{Request, Response};
+
+enum Answer {
+    Flushed(DirectorId, u64, bool),
+    Applied(DirectorId, Vec<u64>),
+    /// The attempt number and the shards' log positions. An earlier attempt's barrier does not cover later flushes.
+    Barrier(u64, Vec<u64>),
+}
+
+/// The flush of the daemon's announcer.
+#[derive(Default)]
+pub struct FlushJob {
+    flush: Flush,
+    answers: Arc<Mutex<Vec<Answer>>>,
+    attempt: u64,
+    barrier: Option<Vec<u64>>,
+}
+
+impl FlushJob {
+    /// The planned change for which everything is replicated and applied everywhere.
+    pub fn done(&self) -> Option<u64> {
+        self.flush.done()
+    }
+
+    /// Advances the flush for this planned change, if there is one.
+    pub fn step(&mut self, node: &Arc<Node>, planned: Option<u64>) {
+        self.flush.set_target(planned);
+        for answer in std::mem::take(&mut *self.answers.lock()) {
+            match answer {
+                Answer::Flushed(from, planned, flushed) => {
+                    self.flush.flushed(from, planned, flushed)
+                }
+                Answer::Applied(from, applied) => self.flush.applied(from, &applied),
+                Answer::Barrier(attempt, ends) if attempt == self.attempt => {
+                    self.barrier = Some(ends)
+                }
+                Answer::Barrier(..) => {}
+            }
+        }
+        let inputs = FlushInputs {
+            now_ms: mono_ms(),
+            others: &node.live_others(),
+            flushed_locally: planned.is_some_and(|planned| node.flush_status(planned).0),
+            applied: &node.store.applied(),
+            barrier: self.barrier.clone(),
+        };
+        let answers = &self.answers;
+        let send_query = |to, query| {
+            let (node, answers) = (node.clone(), answers.clone());
+            tokio::spawn(async move {
+                if let Some(answer) = query_director(&node, to, query).await {
+                    answers.lock().push(answer);
+                }
+            });
+        };
+        if self.flush.step(&inputs, send_query) {
+            self.barrier = None;
+            self.attempt += 1;
+            let (node, answers, attempt) = (node.clone(), answers.clone(), self.attempt);
+            tokio::spawn(async move {
+                if let Ok(ends) = node.store.barrier(Duration::from_millis(APPLY_TIMEOUT_MS)).await
+                {
+                    answers.lock().push(Answer::Barrier(attempt, ends));
+                }
+            });
+        }
+    }
+}
+
+async fn query_director(node: &Node, to: DirectorId, query: FlushQuery) -> Option<Answer> {
+    let deadline = Duration::from_millis(ANSWER_TIMEOUT_MS);
+    match query {
+        FlushQuery::Flushed(planned) => {
+            match node.request(to, &Request::Flush { planned }, deadline).await {
+                Ok(Response::Flush { flushed, .. }) => Some(Answer::Flushed(to, planned, flushed)),
+                _ => None,
+            }
+        }
+        FlushQuery::Applied => {
+            let applied = node.store.applied_at(to, deadline).await.ok()?;
+            Some(Answer::Applied(to, applied))
+        }
+    }
+}

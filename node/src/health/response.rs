@@ -1,0 +1,117 @@
+//! Parses the status of a possibly incomplete HTTP response. No I/O.
+
+/// The result of parsing the start of a response.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Status {
+    /// The final status.
+    Code(u16),
+    /// More bytes are needed.
+    Incomplete,
+    /// The response is not HTTP.
+    NotHttp,
+}
+
+/// Reads the status of a response. Interim responses (RFC 9110, section 15.2) are skipped, unless one has the
+/// `expected` status.
+pub fn status(bytes: &[u8], expected: Option<u16>) -> Status {
+    let mut config = httparse::ParserConfig::default();
+    config
+        .allow_multiple_spaces_in_response_status_delimiters(true)
+        .ignore_invalid_headers_in_responses(true);
+    // Every header ends a line, so the parser cannot run out of space.
+    let line_count = bytes.iter().filter(|byte| **byte == b'\n').count();
+    let mut headers = vec![httparse::EMPTY_HEADER; line_count];
+    let mut rest = bytes;
+    loop {
+        let mut response = httparse::Response::new(&mut headers);
+        let parsed = config.parse_response(&mut response, rest);
+        // `reason` is set as soon as the status line is complete, whatever follows it.
+        if let (Some(code), Some(_)) = (response.code, response.reason)
+            && (!is_interim(code) || Some(code) == expected)
+        {
+            return Status::Code(code);
+        }
+        match parsed {
+            Ok(httparse::Status::Complete(length)) => rest = &rest[length..],
+            Ok(httparse::Status::Partial) => return Status::Incomplete,
+            Err(_) => return Status::NotHttp,
+        }
+    }
+}
+
+/// Whether a final response follows this status. After 101 none does: the connection switches to another protocol.
+fn is_interim(code: u16) -> bool {
+    (100..200).contains(&code) && code != 101
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::Status::{Code, Incomplete, NotHttp};
+    use super::*;
+
+    #[test]
+    fn final_status_is_parsed() {
+        for (bytes, found) in [
+            ("", Incomplete),
+            ("HTTP/1.1 200 O", Incomplete),
+            ("HTTP/1.1 200 OK\r\n", Code(200)),
+            ("HTTP/1.0 302\n", Code(302)),
+            ("HTTP/1.1  200  OK\r\n", Code(200)),
+            ("HTTP/1.1 200 \r\n", Code(200)),
+            ("HTTP/1.1 200 OK\r\nnot a header\0", Code(200)),
+            ("HTTP/1.1 100 Continue\r\nnot a header\r\n\r\nHTTP/1.1 200 OK\r\n", Code(200)),
+            ("HTTP/1.1 100 Continue\r\n", Incomplete),
+            ("HTTP/1.1 100 Continue\r\n\r\n", Incomplete),
+            (
+                "HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: a\r\n\r\nHTTP/1.1 404 No\r\n",
+                Code(404),
+            ),
+            ("HTTP/1.1 103 Early Hints\n\nHTTP/1.1 200 OK\n", Code(200)),
+            ("HTTP/1.1 103 Early Hints\r\n\r\nno HTTP\r\n", NotHttp),
+            ("HTTP/1.1 101 Switching Protocols\r\n", Code(101)),
+            ("HTTP/1.1 many\r\n", NotHttp),
+            ("SSH-2.0-OpenSSH\r\n", NotHttp),
+        ] {
+            assert_eq!(status(bytes.as_bytes(), None), found, "{bytes:?}");
+        }
+    }
+
+    #[test]
+    fn wanted_interim_status_is_accepted() {
+        assert_eq!(status(b"HTTP/1.1 103 Early Hints\r\n", Some(103)), Code(103));
+        assert_eq!(status(b"HTTP/1.1 103 Early Hints\r\n", Some(200)), Incomplete);
+    }
+
+    #[test]
+    fn interim_response_may_have_many_headers() {
+        let links = "Link: a\r\n".repeat(1_000);
+        let response = format!("HTTP/1.1 103 Early Hints\r\n{links}\r\nHTTP/1.1 200 OK\r\n");
+        assert_eq!(status(response.as_bytes(), None), Code(200));
+    }
+
+    proptest! {
+        /// Once a prefix of the response yields a result, further bytes do not change it.
+        #[test]
+        fn more_bytes_change_no_status(
+            pieces in proptest::collection::vec(
+                prop_oneof![
+                    "HTTP/1\\.[01] [0-9]{1,6}( [A-Z]{0,3})?\r?\n",
+                    "(HTTP/1\\.|HTTP/2 )?[ -~\r\n]{0,9}",
+                    Just("\r\n".to_owned()),
+                ],
+                0..12,
+            ),
+            noise: Vec<u8>,
+            expected in proptest::option::of(100u16..600),
+        ) {
+            let bytes = [pieces.concat().as_bytes(), &noise].concat();
+            let last = status(&bytes, expected);
+            for end in 0..bytes.len() {
+                let early = status(&bytes[..end], expected);
+                prop_assert!(early == Incomplete || early == last, "{early:?}, then {last:?}");
+            }
+        }
+    }
+}

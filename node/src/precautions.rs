@@ -1,0 +1,100 @@
+//! Temporary precautions: unknown UDP flows are queried after a cluster change, and local ports are confined to
+//! one half after an unclean start.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::config::ReplicateAfter;
+use holdfast_schema::session::TIME_WAIT_LINGER_MS;
+
+use crate::clock::mono_ms;
+use crate::node::Node;
+
+/// Polling interval.
+const TICK: Duration = Duration::from_millis(100);
+
+/// How long (ms) local ports stay confined after an unclean start. After that time, no unreplicated session can
+/// still be open or lingering on a port of the other half.
+pub fn confinement_ms(cluster: &ClusterState) -> u64 {
+    let after = cluster.listeners.values().map(|l| match l.spec.replicate_after {
+        ReplicateAfter::Millis(ms) => u64::from(ms),
+        ReplicateAfter::Never => u64::from(l.spec.idle_timeout_ms),
+    });
+    after.max().unwrap_or(0) + u64::from(TIME_WAIT_LINGER_MS)
+}
+
+/// Whether a director that started as `incarnation`, `up_ms` ago, is confined to its half of the ports.
+/// Until this start is committed, the cluster state describes an earlier incarnation and does not show whether
+/// that incarnation shut down cleanly.
+pub fn is_confined(cluster: &ClusterState, me: DirectorId, incarnation: u64, up_ms: u64) -> bool {
+    let member = cluster.members.get(&me);
+    let unclean = member.is_none_or(|m| m.unclean || m.incarnation < incarnation);
+    unclean && up_ms < confinement_ms(cluster)
+}
+
+/// Follows the cluster state and updates the forwarder's precautions. The forwarder must have started.
+pub async fn run(node: Arc<Node>) {
+    let Some(forwarder) = node.forwarder.get() else { return };
+    let started_ms = mono_ms();
+    let mut cluster_seen = None;
+    let (mut querying_udp, mut confined) = (false, false);
+    loop {
+        if let Some(cluster) = node.cluster() {
+            let seen = (cluster.membership_epoch, cluster.planned.clone());
+            if cluster_seen.as_ref() != Some(&seen) {
+                node.record_change();
+                cluster_seen = Some(seen);
+            }
+            let query_udp = node.stable_for_ms() < u64::from(node.spec.udp_ask_ms);
+            if query_udp != querying_udp {
+                forwarder.set_udp_ask(query_udp);
+                querying_udp = query_udp;
+            }
+            let (incarnation, up_ms) =
+                (node.store.incarnation(), mono_ms().saturating_sub(started_ms));
+            let confine = node.me().is_some_and(|me| is_confined(&cluster, me, incarnation, up_ms));
+            if confine != confined {
+                tracing::info!(
+                    confine,
+                    "local port confinement changed: only half of the ports are used for a while after an unclean \
+                     or unknown shutdown"
+                );
+                forwarder.set_confined_ports(confine);
+                confined = confine;
+            }
+        }
+        tokio::time::sleep(TICK).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::announce::desired::tests::cluster;
+    use crate::planned::tests::member;
+
+    #[test]
+    fn ports_are_confined_unless_last_shutdown_was_clean() {
+        let confined = |known: Option<(u64, bool)>, up_ms: u64| {
+            let mut cluster = cluster();
+            if let Some((incarnation, unclean)) = known {
+                let member =
+                    holdfast_schema::cluster::Member { incarnation, unclean, ..member(1, false) };
+                cluster.members.insert(member.id, member);
+            }
+            let confined_ms = confinement_ms(&cluster);
+            assert!(!is_confined(&cluster, DirectorId(1), 3, confined_ms));
+            is_confined(&cluster, DirectorId(1), 3, up_ms.min(confined_ms - 1))
+        };
+        for up_ms in [0, u64::MAX] {
+            assert!(!confined(Some((3, false)), up_ms));
+            assert!(confined(Some((3, true)), up_ms));
+            assert!(
+                confined(Some((2, false)), up_ms),
+                "how incarnation 2 ended is not committed yet"
+            );
+            assert!(confined(None, up_ms));
+        }
+    }
+}

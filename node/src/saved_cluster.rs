@@ -1,0 +1,82 @@
+//! A copy of the last cluster state, saved next to the store. It is used by `--install-rules` and during a cold
+//! start, while the store has no state yet. It holds no secrets (the CA's key is never written here).
+
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_schema::cluster::ClusterState;
+
+use crate::node::Node;
+
+/// Changes come in bursts; the file is written at most this often.
+const PAUSE: Duration = Duration::from_millis(500);
+
+fn file(data_dir: &Path) -> PathBuf {
+    data_dir.join("last-cluster.json")
+}
+
+/// Reads the saved state. Returns `None` if there is none or this version cannot read it.
+pub fn read(data_dir: &Path) -> Option<ClusterState> {
+    let path = file(data_dir);
+    let text = std::fs::read(&path).ok()?;
+    match serde_json::from_slice(&text) {
+        Ok(cluster) => Some(cluster),
+        Err(error) => {
+            tracing::warn!(path = %path.display(), %error, "cannot parse the saved cluster state");
+            None
+        }
+    }
+}
+
+/// Replaces the saved state atomically.
+pub fn write(data_dir: &Path, cluster: &ClusterState) -> std::io::Result<()> {
+    let (path, temporary) = (file(data_dir), data_dir.join("last-cluster.json.new"));
+    let mut options = std::fs::OpenOptions::new();
+    let mut output =
+        options.write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+    output.write_all(&serde_json::to_vec(cluster)?)?;
+    output.sync_all()?;
+    std::fs::rename(temporary, path)
+}
+
+/// Rewrites the file whenever the cluster state changes.
+pub async fn run(node: Arc<Node>) {
+    let mut changed = node.store.cluster();
+    loop {
+        let now = changed.borrow_and_update().clone();
+        if let Some(cluster) = now {
+            let dir = node.spec.data_dir.clone();
+            let written = tokio::task::spawn_blocking(move || write(&dir, &cluster)).await;
+            if let Ok(Err(error)) = written {
+                tracing::warn!(%error, "cannot save the cluster state in the data directory");
+            }
+        }
+        tokio::time::sleep(PAUSE).await;
+        if changed.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::announce::desired::tests::cluster;
+
+    #[test]
+    fn state_round_trips_and_corrupt_file_is_ignored() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(read(dir.path()).is_none());
+        let mut state = cluster();
+        state.ca_key = "secret".to_owned();
+        write(dir.path(), &state).unwrap();
+        assert!(!std::fs::read_to_string(file(dir.path())).unwrap().contains("secret"));
+        state.ca_key.clear();
+        assert_eq!(read(dir.path()), Some(state));
+        std::fs::write(file(dir.path()), "{").unwrap();
+        assert!(read(dir.path()).is_none());
+    }
+}

@@ -1,0 +1,143 @@
+//! The witnesses of a bucket: directors that hold its young sessions in memory and answer queries for them.
+//!
+//! Witnesses are selected by rendezvous hashing (Thaler and Ravishankar, 1998) over the members that are not down.
+//! Every director computes the same ranking, and a member that joins or leaves affects only the buckets that it is
+//! selected for. A session's witnesses are the first two directors in its bucket's ranking other than its owner,
+//! because a copy on the owner would add no redundancy. A director that looks for a session does not know the owner,
+//! so it queries the first three, which always include both witnesses.
+
+use crate::bucket::Bucket;
+use crate::cluster::{ClusterState, DirectorId};
+
+/// Copies of a young session besides its owner's.
+pub const WITNESSES: usize = 2;
+
+/// Number of directors to query for a young session of unknown owner.
+pub const CANDIDATES: usize = WITNESSES + 1;
+
+/// The witness candidates of every bucket, for one set of live members.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct WitnessTable {
+    /// The first [`CANDIDATES`] directors of each bucket's ranking, best first.
+    order: Vec<Vec<DirectorId>>,
+}
+
+impl WitnessTable {
+    /// Ranks the members that are not down.
+    pub fn from_cluster(cluster: &ClusterState) -> WitnessTable {
+        Self::from_directors(cluster.members.values().filter(|m| !m.down).map(|m| m.id))
+    }
+
+    /// Ranks these directors.
+    pub fn from_directors(live: impl Iterator<Item = DirectorId>) -> WitnessTable {
+        let live: Vec<DirectorId> = live.collect();
+        let order = Bucket::all().map(|bucket| {
+            let mut ranked = live.clone();
+            // Ties are extremely unlikely, and every director breaks them in the same way.
+            ranked.sort_by_key(|id| (std::cmp::Reverse(score(bucket, *id)), *id));
+            ranked.truncate(CANDIDATES);
+            ranked
+        });
+        WitnessTable { order: order.collect() }
+    }
+
+    /// The witnesses of this owner's young sessions in a bucket; fewer than two in small clusters.
+    pub fn witnesses(
+        &self,
+        bucket: Bucket,
+        owner: DirectorId,
+    ) -> impl Iterator<Item = DirectorId> + '_ {
+        self.candidates(bucket).iter().copied().filter(move |id| *id != owner).take(WITNESSES)
+    }
+
+    /// The directors to query for a young session in a bucket.
+    pub fn candidates(&self, bucket: Bucket) -> &[DirectorId] {
+        self.order.get(bucket.index()).map_or(&[], Vec::as_slice)
+    }
+}
+
+/// A director's weight for a bucket (the finaliser of SplitMix64: Steele, Lea and Flood, 2014).
+///
+/// It may never change: directors of two versions must agree.
+fn score(bucket: Bucket, director: DirectorId) -> u64 {
+    let mut z =
+        ((bucket.index() as u64) << 32 | u64::from(director.0)).wrapping_add(0x9e37_79b9_7f4a_7c15);
+    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    z ^ (z >> 31)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn table(ids: &[u32]) -> WitnessTable {
+        WitnessTable::from_directors(ids.iter().map(|id| DirectorId(*id)))
+    }
+
+    #[test]
+    fn lone_director_has_no_witness_and_pair_has_one() {
+        let (one, two) = (DirectorId(1), DirectorId(2));
+        for bucket in Bucket::all() {
+            assert_eq!(table(&[1]).witnesses(bucket, one).count(), 0);
+            assert_eq!(table(&[1, 2]).witnesses(bucket, one).collect::<Vec<_>>(), [two]);
+        }
+    }
+
+    #[test]
+    fn the_order_is_pinned() {
+        let order: Vec<u32> = table(&[1, 2, 3, 4, 5])
+            .order
+            .iter()
+            .take(4)
+            .flat_map(|ids| ids.iter().map(|id| id.0))
+            .collect();
+        assert_eq!(order, PINNED, "directors of two versions must agree");
+    }
+
+    const PINNED: [u32; 12] = [2, 1, 4, 2, 3, 4, 3, 5, 1, 4, 5, 1];
+
+    #[test]
+    fn load_is_spread() {
+        let table = table(&[1, 2, 3, 4, 5, 6, 7, 8]);
+        for id in 1..=8 {
+            let queried =
+                Bucket::all().filter(|b| table.candidates(*b).contains(&DirectorId(id))).count();
+            assert!(
+                (10..=40).contains(&queried),
+                "director {id} is queried for {queried} of 64 buckets"
+            );
+        }
+    }
+
+    proptest! {
+        /// The first three directors include both witnesses, regardless of the owner.
+        #[test]
+        fn queried_directors_include_both_witnesses(n in 1u32..12, owner in 1u32..14) {
+            let ids: Vec<u32> = (1..=n).collect();
+            let (table, owner) = (table(&ids), DirectorId(owner));
+            for bucket in Bucket::all() {
+                let witnesses: Vec<_> = table.witnesses(bucket, owner).collect();
+                prop_assert!(!witnesses.contains(&owner));
+                prop_assert!(witnesses.iter().all(|h| table.candidates(bucket).contains(h)));
+                let others = ids.iter().filter(|id| **id != owner.0).count();
+                prop_assert_eq!(witnesses.len(), others.min(WITNESSES));
+            }
+        }
+
+        /// When a member leaves, the remaining candidates of each bucket keep their order.
+        #[test]
+        fn departure_keeps_remaining_candidates(n in 4u32..12, gone in 1u32..12) {
+            let before: Vec<u32> = (1..=n).collect();
+            let after: Vec<u32> = before.iter().copied().filter(|id| *id != gone).collect();
+            let (old, new) = (table(&before), table(&after));
+            for bucket in Bucket::all() {
+                let kept: Vec<_> =
+                    old.candidates(bucket).iter().filter(|id| id.0 != gone).copied().collect();
+                prop_assert_eq!(&new.candidates(bucket)[..kept.len()], &kept[..]);
+            }
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Re-creates a group that has lost its majority, as a new generation.
+
+use super::driver::{Driver, DriverConfig};
+use super::group::{Group, ReplicaKey, bootstrap, create_empty};
+use super::machine::Machine;
+
+impl<M: Machine> Driver<M> {
+    /// Moves each group to the generation that the control group has set.
+    pub(super) fn follow_generations(&mut self) -> Result<(), String> {
+        for at in 0..self.groups.len() {
+            let Some((generation, first)) = self.groups[at].machine.target_generation() else {
+                continue;
+            };
+            if generation <= self.groups[at].replica_key.generation {
+                continue;
+            }
+            // Pending writes of the old generation must not overwrite the new one.
+            self.disk.wait_idle()?;
+            let group = self.groups.remove(at);
+            let renewed =
+                recreate(group, generation, first, &self.config).map_err(|e| e.to_string())?;
+            self.groups.insert(at, renewed);
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn recreate<M: Machine>(
+    group: Group<M>,
+    generation: u32,
+    first: u64,
+    config: &DriverConfig,
+) -> Result<Group<M>, crate::StoreError> {
+    let replica_key = ReplicaKey { generation, ..group.replica_key };
+    let (db, state) = (group.db.clone(), group.state.clone());
+    let mut machine = group.into_machine();
+    tracing::warn!(group = replica_key.name(), generation, first, "re-creating the group");
+    if first == replica_key.replica {
+        bootstrap(&db, replica_key, &machine.image())?;
+        // Everything has just been written.
+        machine.take_dirty();
+    } else {
+        machine.carry_over();
+        create_empty(&db, replica_key)?;
+    }
+    state.set_caught_up(false);
+    Group::open_with(&db, replica_key, config, state, machine)
+}

@@ -1,0 +1,64 @@
+//! Work that is slow when there are many sessions: building a group's image for a follower, and sending a group's whole
+//! state to a new sink. Each poll does at most one of each, so that all groups can send heartbeats in between.
+//! Otherwise a director that leads all groups would be silent until the last was done, and would lose them all.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::driver::Driver;
+use super::log::PreparedSnapshot;
+use super::machine::Machine;
+use crate::codec;
+use crate::codec::disk::MachineImage;
+
+impl<M: Machine> Driver<M> {
+    /// Whether something is left for the next poll.
+    pub(super) fn has_slow_work(&self) -> bool {
+        self.next_unsynced < self.groups.len()
+            || self.groups.iter().any(|g| !g.is_halted() && g.raw.store().needs_snapshot())
+    }
+
+    /// Sends one group's state to the sink and builds one image, where needed.
+    pub(super) fn run_slow_work(&mut self, now: Duration) -> Result<(), String> {
+        if let Some(group) = self.groups.get_mut(self.next_unsynced) {
+            self.next_unsynced += 1;
+            let synced = group.machine.sync_sink();
+            group.state.set_sink_synced(synced);
+        }
+        // Round robin, so that a group that keeps needing new images cannot starve the others.
+        for _ in 0..self.groups.len() {
+            self.image_cursor = (self.image_cursor + 1) % self.groups.len();
+            if self.prepare_snapshot(self.image_cursor, now) {
+                return self.process_ready(now);
+            }
+        }
+        Ok(())
+    }
+
+    /// Prepares a snapshot of the applied state for a follower. Returns false if no follower needs one.
+    fn prepare_snapshot(&mut self, at: usize, now: Duration) -> bool {
+        let group = &mut self.groups[at];
+        let Some(to) = group.raw.store().take_snapshot_requester() else { return false };
+        // The replica that needed it may have been removed since.
+        let known = group.raw.raft.prs().get(to).is_some();
+        if group.is_halted() || !group.is_leader() || !known {
+            return false;
+        }
+        let log = group.raw.store();
+        let (index, conf) = (log.applied(), log.conf().clone());
+        let term = match log.term_of(index) {
+            Ok(term) => term,
+            Err(e) => {
+                group.halt(&e.to_string());
+                return false;
+            }
+        };
+        let records = group.machine.image();
+        let image = Bytes::from(codec::encode(&MachineImage { records }));
+        group.raw.mut_store().prepared =
+            Some(PreparedSnapshot { index, term, conf, image, created_at: now });
+        group.raw.raft.send_append(to);
+        true
+    }
+}

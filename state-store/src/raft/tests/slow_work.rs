@@ -1,0 +1,249 @@
+//! Tests of groups with so many sessions that building an image takes longer than three heartbeats, and with more
+//! changes than the link to their leader can carry.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use holdfast_schema::cluster::DirectorId;
+use holdfast_schema::session::SessionChange;
+use parking_lot::Mutex;
+use protobuf::Message as _;
+use raft::eraftpb::{Message, MessageType};
+
+use super::lab::{self, MemoryMachine, SLOW_MS};
+use crate::codec;
+use crate::codec::wire::{Address, RaftBatch, SnapshotHeader};
+use crate::membership::MemberView;
+use crate::peer::TrafficClass;
+use crate::raft::machine::Records;
+use crate::raft::{
+    Driver, ELECTION_TICKS, Feed, Group, Input, Peers, ReplicaKey, Routes, TICK, bootstrap,
+    create_empty,
+};
+use crate::shard::tests::record;
+use crate::simulation::SimulatedDisk;
+
+const GROUPS: u16 = 16;
+
+/// A director's outgoing messages, and the time of its last heartbeat to each group and replica.
+#[derive(Default)]
+struct TestPeers {
+    clock: Arc<AtomicU64>,
+    outgoing: Mutex<Vec<Input>>,
+    last_heartbeats: Mutex<BTreeMap<(u16, u64), u64>>,
+    /// The longest silence of a leader (ms).
+    silence: AtomicU64,
+    from: u32,
+    congested: AtomicBool,
+    /// Batches of changes that went to a leader.
+    forwarded: AtomicU64,
+}
+
+impl Peers for TestPeers {
+    fn send(&self, _: DirectorId, _: TrafficClass, message: Bytes) {
+        let Ok(batch) = codec::decode::<RaftBatch>(&message) else {
+            self.forwarded.fetch_add(1, Ordering::Relaxed);
+            return;
+        };
+        let now = self.clock.load(Ordering::Relaxed);
+        for envelope in &batch.messages {
+            let mut m = Message::default();
+            m.merge_from_bytes(&envelope.message).unwrap();
+            if m.get_msg_type() == MessageType::MsgHeartbeat {
+                let last = self.last_heartbeats.lock().insert((envelope.address.group, m.to), now);
+                self.silence.fetch_max(last.map_or(0, |last| now - last), Ordering::Relaxed);
+            }
+        }
+        self.outgoing.lock().push(Input::Raft(DirectorId(self.from), batch.messages));
+    }
+    fn is_congested(&self, _: DirectorId, class: TrafficClass) -> bool {
+        class == TrafficClass::Log && self.congested.load(Ordering::Relaxed)
+    }
+    fn send_snapshot(&self, _: DirectorId, address: Address, header: Bytes, image: Bytes) {
+        let header: SnapshotHeader = codec::decode(&header).unwrap();
+        let mut m = Box::<Message>::default();
+        m.merge_from_bytes(&header.message).unwrap();
+        self.outgoing.lock().push(Input::Snapshot(DirectorId(self.from), address, m, image));
+    }
+}
+
+struct Director {
+    driver: Driver<MemoryMachine>,
+    disk: SimulatedDisk,
+    peers: Arc<TestPeers>,
+    feed: Arc<Feed>,
+    attached: Vec<Arc<AtomicBool>>,
+}
+
+fn director(id: u32, clock: &Arc<AtomicU64>, members: &Arc<Mutex<Vec<MemberView>>>) -> Director {
+    let disk = SimulatedDisk::new();
+    let db = disk.database();
+    let config = lab::config(Arc::default());
+    let attached: Vec<Arc<AtomicBool>> = (0..GROUPS).map(|_| Arc::default()).collect();
+    let open = |group: u16| {
+        let replica_key = ReplicaKey { group, generation: 1, replica: id.into() };
+        match id {
+            1 => bootstrap(&db, replica_key, &Records::new()).unwrap(),
+            _ => create_empty(&db, replica_key).unwrap(),
+        }
+        let machine = MemoryMachine {
+            members: members.clone(),
+            attached: attached[usize::from(group)].clone(),
+            slow: (id == 1).then(|| clock.clone()),
+            ..MemoryMachine::default()
+        };
+        Group::open(&db, replica_key, &config, |_| Ok(machine)).unwrap()
+    };
+    let groups = (0..GROUPS).map(open).collect();
+    let peers = Arc::new(TestPeers { from: id, clock: clock.clone(), ..TestPeers::default() });
+    let routes = Routes::from([(1, DirectorId(1)), (2, DirectorId(2))]);
+    let feed = Arc::new(Feed::new(GROUPS, &config.limits));
+    let (disk_queue, driver_feed) = (disk.start_process(), Some(feed.clone()));
+    let driver = Driver::new(
+        config.clone(),
+        groups,
+        disk_queue,
+        peers.clone(),
+        routes,
+        driver_feed,
+        Duration::ZERO,
+    );
+    Director { driver, disk, peers, feed, attached }
+}
+
+/// Two directors: one leads all groups, and the other starts empty.
+struct Pair {
+    clock: Arc<AtomicU64>,
+    members: Arc<Mutex<Vec<MemberView>>>,
+    directors: [Director; 2],
+}
+
+impl Pair {
+    fn new() -> Pair {
+        let (clock, members) = (Arc::<AtomicU64>::default(), Arc::<Mutex<Vec<_>>>::default());
+        let directors = [1, 2].map(|id| director(id, &clock, &members));
+        let mut pair = Pair { clock, members, directors };
+        pair.add_member(1);
+        pair.until("the first director leads all groups", |pair| {
+            pair.directors[0].driver.states().iter().all(|s| s.progress().is_leader)
+        });
+        pair
+    }
+
+    fn add_member(&self, replica: u64) {
+        self.members.lock().push(MemberView { replica, live: true, serving: true });
+    }
+
+    /// The second director becomes a learner of all groups, and catches up.
+    fn add_learner(&mut self) {
+        self.add_member(2);
+        self.until("all groups have caught up", |pair| {
+            pair.directors[1].driver.states().iter().all(|s| s.conf().learners == [2])
+        });
+    }
+
+    fn now(&self) -> Duration {
+        Duration::from_millis(self.clock.load(Ordering::Relaxed))
+    }
+
+    fn until(&mut self, description: &str, mut done: impl FnMut(&Pair) -> bool) {
+        let end = self.now() + Duration::from_secs(60);
+        while !done(self) {
+            assert!(self.now() < end, "timed out waiting for: {description}");
+            for at in [0, 1] {
+                let outgoing = std::mem::take(&mut *self.directors[1 - at].peers.outgoing.lock());
+                for input in outgoing {
+                    if let Input::Snapshot(_, address, ..) = &input {
+                        let sent = Input::SnapshotSent(*address, true);
+                        self.directors[1 - at].driver.handle_input(sent, self.now()).unwrap();
+                    }
+                    self.directors[at].driver.handle_input(input, self.now()).unwrap();
+                }
+                while self.directors[at].disk.write_next() {}
+                let (now, before) = (self.now(), self.clock.load(Ordering::Relaxed));
+                self.directors[at].driver.poll(now).unwrap();
+                let took = self.clock.load(Ordering::Relaxed) - before;
+                assert!(took <= 2 * SLOW_MS, "one poll took {took} ms");
+            }
+            let next = self.directors.iter().map(|d| d.driver.next_deadline()).min().unwrap();
+            let next = (next.as_millis() as u64).max(self.clock.load(Ordering::Relaxed) + 1);
+            self.clock.store(next, Ordering::Relaxed);
+        }
+    }
+
+    /// Asserts that the leader was never silent for as long as an election timeout.
+    fn assert_heartbeats_continued(&self) {
+        let silence =
+            Duration::from_millis(self.directors[0].peers.silence.load(Ordering::Relaxed));
+        assert!(silence < TICK * ELECTION_TICKS as u32, "silent for {silence:?}");
+    }
+}
+
+#[test]
+fn heartbeats_continue_while_learner_gets_snapshots() {
+    let mut pair = Pair::new();
+    pair.add_learner();
+    pair.assert_heartbeats_continued();
+}
+
+#[test]
+fn heartbeats_continue_while_sink_is_synced() {
+    let mut pair = Pair::new();
+    pair.add_learner();
+    let now = pair.now();
+    pair.directors[0].driver.handle_input(Input::SinkAttached, now).unwrap();
+    let synced = |pair: &Pair| pair.directors[0].attached.iter().all(|a| a.load(Ordering::Relaxed));
+    pair.until("every group has synced the sink", synced);
+    let until = pair.now() + Duration::from_secs(1);
+    pair.until("a second passes", |pair| pair.now() >= until);
+    pair.assert_heartbeats_continued();
+}
+
+#[test]
+fn sink_is_complete_only_after_its_groups_turn() {
+    let mut pair = Pair::new();
+    let synced = |pair: &Pair| -> Vec<bool> {
+        pair.directors[0].driver.states().iter().map(|state| state.is_sink_synced()).collect()
+    };
+    pair.until("all groups have caught up", |pair| {
+        pair.directors[0].driver.states().iter().all(|s| s.caught_up())
+    });
+    assert_eq!(synced(&pair), [false; GROUPS as usize]);
+    let now = pair.now();
+    pair.directors[0].driver.handle_input(Input::SinkAttached, now).unwrap();
+    let (reply, mut confirmed) = tokio::sync::oneshot::channel();
+    pair.directors[0].driver.handle_input(Input::Confirm(GROUPS - 1, reply), now).unwrap();
+    pair.until("the last group is confirmed", |pair| {
+        let attached = pair.directors[0].attached.iter().map(|a| a.load(Ordering::Relaxed));
+        assert!(attached.eq(synced(pair)));
+        confirmed.try_recv().is_ok()
+    });
+    let sink_complete = |pair: &Pair| -> Vec<bool> {
+        pair.directors[0].driver.states().iter().map(|state| state.is_sink_complete()).collect()
+    };
+    assert_eq!(
+        sink_complete(&pair).last(),
+        Some(&false),
+        "the group is confirmed before it has synced the sink"
+    );
+    pair.until("every group has synced the sink", |pair| !sink_complete(pair).contains(&false));
+}
+
+#[test]
+fn changes_stay_in_feed_while_link_is_congested() {
+    let mut pair = Pair::new();
+    pair.add_learner();
+    let (feed, peers) = (pair.directors[1].feed.clone(), pair.directors[1].peers.clone());
+    peers.congested.store(true, Ordering::Relaxed);
+    feed.push(3, (0..3).map(|n| SessionChange::Create(record(n, 1, 0))).collect()).unwrap();
+    let now = pair.now();
+    pair.directors[1].driver.handle_input(Input::FeedReady, now).unwrap();
+    pair.until("a second passes", |pair| pair.now() >= now + Duration::from_secs(1));
+    assert_eq!((feed.waiting(), peers.forwarded.load(Ordering::Relaxed)), (3, 0));
+    peers.congested.store(false, Ordering::Relaxed);
+    pair.until("the changes are forwarded", |_| feed.waiting() == 0);
+    assert_eq!(peers.forwarded.load(Ordering::Relaxed), 1);
+}

@@ -1,0 +1,120 @@
+//! Re-creates the control group on a surviving director after its majority is permanently lost.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use holdfast_schema::cluster::{ControlFormation, DirectorId, Refusal, RefusalCode};
+use holdfast_schema::format::Format;
+use tokio::sync::oneshot;
+
+use super::Store;
+use super::command::is_running;
+use super::error::StoreError;
+use super::machines::{control_record, control_records};
+use super::member::Member;
+use crate::codec;
+use crate::codec::wire::{Address, ControlEntry};
+use crate::control::recovery::{self, RecoveryReport, Survey};
+use crate::raft::{Input, Rebuild};
+use crate::storage;
+
+/// How long the control group's driver may take.
+const DRIVER_TIMEOUT: Duration = Duration::from_secs(10);
+
+fn control_error(cause: &str) -> StoreError {
+    StoreError::Storage { location: "the control group".to_owned(), cause: cause.to_owned() }
+}
+
+impl Store {
+    /// Reports the state of this director's control replica, so that the caller can determine whether the group is
+    /// lost. `recoverer` names a director that intends to re-create the group, which locks out all others for a while.
+    pub async fn recovery_report(
+        &self,
+        recoverer: Option<DirectorId>,
+    ) -> Result<RecoveryReport, StoreError> {
+        let member = self.member()?;
+        let control = &member.control.states[0];
+        let (reply, answer) = oneshot::channel();
+        let sent = member.control.handle.send(Input::LogEnd(Address::CONTROL, reply));
+        let last = match tokio::time::timeout(DRIVER_TIMEOUT, answer).await {
+            Ok(Ok(last)) if sent => last,
+            _ => return Err(control_error("the local replica is not responding")),
+        };
+        let (conf, leader) = (control.conf(), control.progress().leader);
+        let peers = member.transport.liveness().into_iter().map(|p| p.id);
+        Ok(RecoveryReport {
+            log: (last.generation, last.term, last.index),
+            leader: (leader != 0).then_some(ControlFormation::director(leader)),
+            live_peers: peers.filter(|id| is_running(&member, *id, None)).collect(),
+            replica: control.replica(),
+            voters: [conf.voters, conf.voters_outgoing]
+                .into_iter()
+                .filter(|half| !half.is_empty())
+                .collect(),
+            lease_holder: recoverer.map(|director| {
+                self.shared.recovery_lease.lock().acquire(director, Instant::now())
+            }),
+        })
+    }
+
+    /// Checks whether this director may re-create the control group without the `lost` directors, based on the reports
+    /// of all others that responded. Returns the IDs of the lost directors.
+    pub async fn check_recovery(
+        &self,
+        lost: &[String],
+        others: &BTreeMap<DirectorId, RecoveryReport>,
+        recoverer: Option<DirectorId>,
+    ) -> Result<Vec<DirectorId>, StoreError> {
+        let member = self.member()?;
+        let view = self.shared.published.view().ok_or(StoreError::NotMember)?;
+        let own = self.recovery_report(recoverer).await?;
+        let survey = Survey { cluster: &view.cluster, me: member.me, own: &own, others };
+        survey.validate(lost).map_err(StoreError::Refused)
+    }
+
+    /// Re-creates the control group from this director's state, without the `lost` directors, if that is permitted.
+    pub async fn recover(
+        &self,
+        lost: &[String],
+        reason: &str,
+        others: &BTreeMap<DirectorId, RecoveryReport>,
+    ) -> Result<(), StoreError> {
+        let member = self.member()?;
+        let view = self.shared.published.view().ok_or(StoreError::NotMember)?;
+        let lost = self.check_recovery(lost, others, Some(member.me)).await?;
+        let format = view.cluster.format.max(Format::SECOND);
+        storage::format::record(&self.shared.config.data_dir, format)?;
+        self.recreate_control_group(&member, lost, reason.to_owned()).await
+    }
+
+    async fn recreate_control_group(
+        &self,
+        member: &Member,
+        lost: Vec<DirectorId>,
+        reason: String,
+    ) -> Result<(), StoreError> {
+        let me = member.me;
+        let rebuild: Rebuild = Box::new(move |records, entries| {
+            let mut record = control_record(&records)?;
+            let entries: Vec<ControlEntry> = entries
+                .iter()
+                .map(|entry| codec::decode(entry).map_err(|e| e.to_string()))
+                .collect::<Result<_, _>>()?;
+            recovery::recover(&mut record, &entries, me, &lost, &reason).map_err(|r| r.message)?;
+            Ok((record.cluster.control.generation, control_records(&record)))
+        });
+        let (reply, answer) = oneshot::channel();
+        if !member.control.handle.send(Input::Recover(Address::CONTROL, rebuild, reply)) {
+            return Err(control_error("its driver is busy; nothing was changed"));
+        }
+        match tokio::time::timeout(DRIVER_TIMEOUT, answer).await {
+            Ok(Ok(Ok(()))) => Ok(()),
+            Ok(Ok(Err(cause))) => Err(StoreError::Refused(Refusal {
+                code: RefusalCode::Precondition,
+                message: format!("the control group was not re-created: {cause}"),
+                hint: "nothing was changed; check `holdfast status`".to_owned(),
+            })),
+            _ => Err(control_error("timed out; `holdfast status` shows whether it has a leader")),
+        }
+    }
+}

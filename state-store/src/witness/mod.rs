@@ -1,0 +1,41 @@
+//! Witnesses: directors that hold each other's young (not yet replicated) sessions, so that these survive their owner.
+//!
+//! Pure cores: records, times and messages come in, answers and messages go out.
+//!
+//! - [`Registrar`] runs on the owner. It decides which sessions go to which witness, in which batches.
+//! - [`WitnessStore`] runs on the witness. [`YoungTable`] holds its records, and [`SyncTracker`] tracks whether it is
+//!   in sync with every owner.
+//! - [`Roles`] combines both sides for one director.
+//! - [`Query`] runs the query for a packet of an unknown session, and [`Recipients`] selects the directors to query.
+//!
+//! [`holdfast_schema::witness`] assigns witnesses to buckets.
+
+/// Mechanisms that the simulation disables to prove that its checks detect their absence. Not built into the daemon.
+#[cfg(feature = "simulation")]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct DisabledMechanisms {
+    /// Nothing is registered.
+    pub registration: bool,
+    /// Duplicate sessions are not detected.
+    pub duplicates: bool,
+    /// Every witness's denial is treated as authoritative.
+    pub authority: bool,
+}
+
+mod duplicates;
+mod query;
+mod recipients;
+mod registrar;
+mod roles;
+mod store;
+mod sync;
+mod table;
+
+pub use duplicates::AckTag;
+pub use query::{Answer, Query, local_answer, local_answer_by_ack};
+pub use recipients::{Recipients, bucket_of};
+pub use registrar::{HEARTBEAT_MS, INTERVAL_MS, Registrar, RegistrarStats, WitnessAssignment};
+pub use roles::Roles;
+pub use store::{RegisterActions, WitnessLookup, WitnessStats, WitnessStore};
+pub use sync::{BatchHeader, SyncTracker};
+pub use table::{Orphan, RETENTION_MS, RegisterOutcome, YoungTable};

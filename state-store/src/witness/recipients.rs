@@ -1,0 +1,206 @@
+//! Selects the directors to query for a session that this director does not have.
+
+use holdfast_schema::bucket::Bucket;
+use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::flow::FlowKey;
+use holdfast_schema::session::{ForwardingMode, SessionRecord};
+
+use super::WitnessAssignment;
+
+/// The recipients of a query.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Recipients {
+    /// The candidate witnesses of the bucket: the first directors in the bucket's order.
+    pub witnesses: Vec<DirectorId>,
+    /// The leader of the shard, if one is known.
+    pub leader: Option<DirectorId>,
+    /// Other directors that may have the session: the witnesses from before a change and, for a reply, the LIP's owner.
+    pub others: Vec<DirectorId>,
+    /// Nothing has changed in the last ten seconds, so a denial can be authoritative.
+    pub settled: bool,
+    /// Directors from which nothing was received recently. They are queried, but the revalidation of a possibly stale
+    /// session does not wait for them.
+    pub silent: Vec<DirectorId>,
+}
+
+/// Whether a denial can be authoritative: the cluster has been stable for a while, and every member is up. A member
+/// that was declared down may be alive, partitioned from this director but not from its clients, and may have sessions
+/// that no other director has.
+fn may_deny(cluster: &ClusterState, unchanged: bool) -> bool {
+    unchanged && !cluster.change_planned() && cluster.members.values().all(|m| !m.down)
+}
+
+/// The bucket of a packet's key, for either direction.
+pub fn bucket_of(cluster: &ClusterState, key: &FlowKey) -> Bucket {
+    let to = key.dst.to_ip();
+    if cluster.lips.contains_key(&to) {
+        return Bucket::of_local_port(key.dst_port);
+    }
+    // With DNAT replies go to the client itself.
+    let mut listeners = cluster.listeners.values().map(|l| &l.spec);
+    let replies = listeners.any(|l| l.mode == ForwardingMode::Dnat)
+        && cluster.listeners.values().all(|l| l.spec.vip != to);
+    let client = if replies { key.reversed() } else { *key };
+    cluster.bucket_key.bucket(client.protocol, &client.src, client.src_port)
+}
+
+impl Recipients {
+    /// Selects the directors to query for this key. `unchanged` means that this director has seen no change of the
+    /// membership or of planned changes for ten seconds.
+    pub fn select(
+        cluster: &ClusterState,
+        witnesses: &WitnessAssignment,
+        now_ms: u64,
+        key: &FlowKey,
+        leader: Option<DirectorId>,
+        unchanged: bool,
+    ) -> Recipients {
+        if key.is_fragment() {
+            return Recipients::all(cluster);
+        }
+        let (current, previous) = witnesses.query_targets(now_ms, bucket_of(cluster, key));
+        let owner = cluster.lips.get(&key.dst.to_ip()).and_then(|lip| lip.owner);
+        let live = |id: &DirectorId| cluster.members.get(id).is_some_and(|m| !m.down);
+        Recipients {
+            witnesses: current.to_vec(),
+            leader,
+            others: previous.iter().copied().chain(owner).filter(live).collect(),
+            settled: may_deny(cluster, unchanged),
+            silent: Vec::new(),
+        }
+    }
+}
+
+impl Recipients {
+    /// Selects all live directors, because any of them may have received a packet's first fragment. Their denials are
+    /// never authoritative.
+    fn all(cluster: &ClusterState) -> Recipients {
+        let live = cluster.members.values().filter(|member| !member.down);
+        Recipients { others: live.map(|member| member.id).collect(), ..Recipients::default() }
+    }
+}
+
+/// The directors that forward a session, judging by its record: its owner receives the client's packets, and the owner
+/// of its LIP receives the backend's. Two cases need all directors. The endpoints of an expiring session may have
+/// answered a probe at any director. The reply key of a `dnat` session that is ending may have passed to a session of
+/// another VIP, which any director can have opened.
+fn forwarders(cluster: &ClusterState, record: &SessionRecord) -> Vec<DirectorId> {
+    let live = |id: &DirectorId| cluster.members.get(id).is_some_and(|m| !m.down);
+    let expires = [&record.client, &record.backend_seen].iter().any(|half| half.age_ms == u32::MAX);
+    if expires || record.mode == ForwardingMode::Dnat && record.flags.ending() {
+        return cluster.members.keys().copied().filter(live).collect();
+    }
+    let lip = cluster.lips.get(&record.reply.dst.to_ip());
+    let owners = std::iter::once(record.owner).chain(lip.and_then(|lip| lip.owner));
+    owners.filter(live).collect()
+}
+
+impl Recipients {
+    /// Adds the directors that forward a possibly stale session, because they may have a more recent state of it.
+    #[must_use]
+    pub fn with_forwarders(
+        mut self,
+        cluster: &ClusterState,
+        stale: Option<&SessionRecord>,
+    ) -> Recipients {
+        self.others.extend(stale.into_iter().flat_map(|record| forwarders(cluster, record)));
+        self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_schema::cluster::LipAssignment;
+
+    use super::*;
+    use crate::control::tests::Cluster;
+    use crate::witness::table::tests::record;
+
+    const A: DirectorId = DirectorId(1);
+    const B: DirectorId = DirectorId(2);
+    const C: DirectorId = DirectorId(3);
+
+    #[test]
+    fn reply_query_goes_to_same_witnesses_and_lip_owner() {
+        let mut cluster = Cluster::of(6).record.cluster;
+        let mut session = record(1, 2, 1, 7);
+        let bucket = session.bucket(&cluster.bucket_key);
+        session.reply.dst_port = 1_024 + bucket.index() as u16;
+        let lip = LipAssignment { owner: Some(B), quarantined: false };
+        cluster.lips.insert(session.reply.dst.to_ip(), lip);
+        let witnesses = WitnessAssignment::of(&cluster);
+        let recipients = |cluster: &ClusterState, key| {
+            Recipients::select(cluster, &witnesses, 0, key, Some(A), true)
+        };
+        let request = recipients(&cluster, &session.key);
+        assert_eq!((request.witnesses.len(), request.leader, request.settled), (3, Some(A), true));
+        assert!(request.others.is_empty());
+        let reply = recipients(&cluster, &session.reply);
+        assert_eq!((reply.witnesses, reply.others), (request.witnesses, vec![B]));
+        cluster.members.get_mut(&B).unwrap().down = true;
+        assert!(
+            recipients(&cluster, &session.reply).others.is_empty(),
+            "a down director is not queried"
+        );
+    }
+
+    #[test]
+    fn revalidation_also_queries_forwarding_directors() {
+        let mut cluster = Cluster::of(6).record.cluster;
+        let mut session = record(1, 2, 1, 7);
+        session.owner = C;
+        let lip = LipAssignment { owner: Some(B), quarantined: false };
+        cluster.lips.insert(session.reply.dst.to_ip(), lip);
+        let others = |cluster: &ClusterState, stale: Option<&SessionRecord>| {
+            Recipients { witnesses: vec![A], ..Recipients::default() }
+                .with_forwarders(cluster, stale)
+                .others
+        };
+        assert!(others(&cluster, None).is_empty());
+        assert_eq!(others(&cluster, Some(&session)), [C, B]);
+        let mut expiring = session.clone();
+        expiring.backend_seen.age_ms = u32::MAX;
+        assert_eq!(
+            others(&cluster, Some(&expiring)).len(),
+            6,
+            "the backend may reply to any director"
+        );
+        let mut closed = session.clone();
+        closed.flags = holdfast_schema::session::SessionFlags::RESET;
+        assert_eq!(others(&cluster, Some(&closed)), [C, B]);
+        closed.mode = ForwardingMode::Dnat;
+        assert_eq!(others(&cluster, Some(&closed)).len(), 6, "another VIP may have its reply key");
+        cluster.members.get_mut(&C).unwrap().down = true;
+        assert_eq!(others(&cluster, Some(&session)), [B], "the down owner is not queried");
+    }
+
+    #[test]
+    fn fragment_query_goes_to_all_live_directors() {
+        let mut cluster = Cluster::of(4).record.cluster;
+        cluster.members.get_mut(&B).unwrap().down = true;
+        let key = record(1, 2, 1, 7).key;
+        let fragment = FlowKey::of_fragment(key.src, key.dst, key.protocol, 9);
+        let recipients = Recipients::select(
+            &cluster,
+            &WitnessAssignment::of(&cluster),
+            0,
+            &fragment,
+            Some(A),
+            true,
+        );
+        let others = vec![A, C, DirectorId(4)];
+        assert_eq!(recipients, Recipients { others, ..Recipients::default() });
+    }
+
+    #[test]
+    fn down_member_prevents_authoritative_denial() {
+        use holdfast_schema::cluster::ControlCommand;
+
+        let mut cluster = Cluster::of(3);
+        assert!(may_deny(&cluster.record.cluster, true));
+        assert!(!may_deny(&cluster.record.cluster, false));
+        let (director, incarnation) = (C, cluster.record.cluster.members[&C].incarnation);
+        cluster.expect_done(ControlCommand::SetDown { director, incarnation, down: true });
+        assert!(!may_deny(&cluster.record.cluster, true));
+    }
+}

@@ -1,0 +1,380 @@
+use std::collections::HashMap;
+
+use holdfast_schema::cluster::ControlCommand;
+use holdfast_schema::flow::FlowKey;
+use proptest::prelude::*;
+
+use super::super::table::tests::record;
+use super::*;
+use crate::control::tests::Cluster;
+
+const ME: DirectorId = DirectorId(1);
+
+fn cluster(members: u8) -> ClusterState {
+    Cluster::of(members).record.cluster
+}
+
+fn registrar(cluster: &ClusterState, limit: usize) -> Registrar {
+    let mut registrar = Registrar::new(ME, 1, limit);
+    registrar.set_membership(0, cluster);
+    registrar
+}
+
+/// Completes a full resync of every witness, with no sessions.
+fn resync_all(registrar: &mut Registrar, now_ms: u64) {
+    assert!(registrar.is_walk_due(now_ms));
+    registrar.begin_walk(now_ms);
+    registrar.end_walk();
+    assert!(
+        registrar.tick(now_ms).iter().all(|(_, batch)| batch.synced_from == Some(batch.sequence))
+    );
+}
+
+fn witnesses_of(cluster: &ClusterState, record: &SessionRecord) -> Vec<DirectorId> {
+    WitnessTable::from_cluster(cluster).witnesses(record.bucket(&cluster.bucket_key), ME).collect()
+}
+
+#[test]
+fn new_session_is_sent_to_both_witnesses() {
+    let cluster = cluster(5);
+    let mut registrar = registrar(&cluster, 1_000);
+    resync_all(&mut registrar, 0);
+    let session = record(1, 1, 1, 1);
+    registrar.on_opened(3, &session);
+    let batches = registrar.tick(3);
+    let to: Vec<DirectorId> = batches.iter().map(|(witness, _)| *witness).collect();
+    let mut witnesses = witnesses_of(&cluster, &session);
+    witnesses.sort();
+    assert_eq!(to, witnesses);
+    for (_, batch) in &batches {
+        assert_eq!(batch.records, std::slice::from_ref(&session));
+        assert_eq!((batch.sequence, batch.synced_from, batch.incarnation), (1, Some(0), 1));
+        assert_eq!(batch.epoch, cluster.membership_epoch);
+    }
+    registrar.on_opened(4, &record(2, 1, 2, 2));
+    assert!(
+        registrar.tick(4).len() < 2 || witnesses_of(&cluster, &record(2, 1, 2, 2)) != witnesses
+    );
+    assert!(!registrar.tick(5).is_empty() || registrar.stats().queued == 0);
+}
+
+#[test]
+fn idle_registrar_sends_heartbeats() {
+    let mut registrar = registrar(&cluster(3), 1_000);
+    resync_all(&mut registrar, 0);
+    assert!(registrar.tick(HEARTBEAT_MS - 1).is_empty());
+    let heartbeats = registrar.tick(HEARTBEAT_MS);
+    assert_eq!(heartbeats.iter().map(|(witness, _)| witness.0).collect::<Vec<_>>(), [2, 3]);
+    assert!(heartbeats.iter().all(|(_, b)| b.records.is_empty() && b.synced_from == Some(0)));
+}
+
+#[test]
+fn resync_completes_when_last_record_is_sent() {
+    let cluster = cluster(2);
+    let mut registrar = registrar(&cluster, 10_000);
+    registrar.begin_walk(0);
+    assert_eq!(registrar.walk_capacity(), WALK_QUEUE_LIMIT);
+    for n in 0..600 {
+        registrar.queue_walked(0, &record(n, 1, 1, 1));
+    }
+    let first = &registrar.tick(0)[0].1;
+    assert_eq!(
+        (first.records.len(), first.synced_from),
+        (MAX_BATCH, None),
+        "the walk is incomplete"
+    );
+    registrar.end_walk();
+    registrar.on_opened(2, &record(700, 1, 1, 1));
+    let second = &registrar.tick(2)[0].1;
+    assert_eq!((second.records.len(), second.synced_from), (89, Some(0)));
+    assert_eq!(registrar.stats().resyncs, 1);
+}
+
+#[test]
+fn only_the_witness_with_a_gap_is_resynced() {
+    let cluster = cluster(3);
+    let mut registrar = registrar(&cluster, 1_000);
+    resync_all(&mut registrar, 0);
+    let (b, c) = (DirectorId(2), DirectorId(3));
+    registrar.request_resync(10, b, 0);
+    assert!(!registrar.is_walk_due(10), "an outdated request is ignored");
+    registrar.request_resync(10, b, 5);
+    assert!(registrar.is_walk_due(10));
+    registrar.begin_walk(10);
+    registrar.queue_walked(10, &record(1, 1, 1, 1));
+    registrar.request_resync(11, b, 5);
+    assert!(registrar.is_walking(), "the resync is already in progress");
+    registrar.end_walk();
+    let batches = registrar.tick(HEARTBEAT_MS);
+    let batch = |recipient| &batches.iter().find(|(witness, _)| *witness == recipient).unwrap().1;
+    assert_eq!((batch(b).records.len(), batch(b).synced_from), (1, Some(1)));
+    assert_eq!((batch(c).records.len(), batch(c).synced_from), (0, Some(0)));
+}
+
+#[test]
+fn previous_witnesses_get_registrations_for_a_while() {
+    let mut clusters = Cluster::of(4);
+    let four = clusters.record.cluster.clone();
+    let mut registrar = registrar(&four, 1_000);
+    resync_all(&mut registrar, 0);
+    registrar.begin_walk(REPEAT_MS);
+    for n in 5..=8 {
+        clusters.issue(n);
+        clusters.join(n).unwrap();
+    }
+    let eight = clusters.record.cluster.clone();
+    registrar.set_membership(REPEAT_MS, &eight);
+    assert!(!registrar.is_walking(), "the walk was for another epoch");
+    assert!(registrar.tick(REPEAT_MS).iter().all(|(_, b)| b.synced_from.is_none()));
+    let moved = (0..500).map(|n| record(n, 1, 1, 1));
+    let moved = moved.filter(|r| witnesses_of(&four, r) != witnesses_of(&eight, r)).take(20);
+    for (at, in_transition) in [(REPEAT_MS + 10, true), (REPEAT_MS + TRANSITION_MS, false)] {
+        for session in moved.clone() {
+            registrar.on_opened(at, &session);
+            let batches = registrar.tick(at + 2);
+            let received = |witness: &DirectorId| {
+                batches.iter().any(|(to, b)| to == witness && b.records.contains(&session))
+            };
+            assert!(witnesses_of(&eight, &session).iter().all(received));
+            let old = witnesses_of(&four, &session);
+            let gone = old.iter().filter(|id| !witnesses_of(&eight, &session).contains(id));
+            assert!(gone.clone().all(|witness| received(witness) == in_transition), "at {at}");
+            registrar.queues.values_mut().for_each(|q| q.last_sent_ms = None);
+        }
+    }
+}
+
+#[test]
+fn overflow_is_counted_and_triggers_delayed_resync() {
+    let cluster = cluster(2);
+    let mut registrar = registrar(&cluster, MAX_BATCH);
+    resync_all(&mut registrar, 0);
+    for n in 0..(MAX_BATCH as u16 + 5) {
+        registrar.on_opened(1, &record(n, 1, 1, 1));
+    }
+    let stats = registrar.stats();
+    assert_eq!((stats.dropped, stats.queued, stats.limit), (5, MAX_BATCH as u64, MAX_BATCH as u64));
+    assert_eq!(registrar.tick(2)[0].1.synced_from, None, "the witness must lose its authority");
+    assert!(!registrar.is_walk_due(2), "the resync is delayed after an overflow");
+    assert!(registrar.is_walk_due(1 + RECOVERY_MS));
+    resync_all(&mut registrar, 1 + RECOVERY_MS);
+    // Sessions that were dropped before they reached the registrar also trigger a delayed resync.
+    registrar.on_sessions_dropped(2_000);
+    assert!(!registrar.is_walk_due(2_000) && registrar.is_walk_due(2_000 + RECOVERY_MS));
+}
+
+#[test]
+fn young_sessions_are_registered_periodically() {
+    let mut registrar = registrar(&cluster(2), 1_000);
+    resync_all(&mut registrar, 0);
+    assert!(!registrar.is_walk_due(REPEAT_MS - 1));
+    assert!(registrar.is_walk_due(REPEAT_MS));
+    registrar.begin_walk(REPEAT_MS);
+    registrar.queue_walked(REPEAT_MS, &record(1, 1, 1, 1));
+    let batch = &registrar.tick(REPEAT_MS)[0].1;
+    assert_eq!(
+        (batch.records.len(), batch.synced_from),
+        (1, Some(0)),
+        "the witness keeps its authority"
+    );
+    registrar.end_walk();
+    assert!(!registrar.is_walk_due(REPEAT_MS + 1));
+}
+
+#[test]
+fn returning_witness_gets_unused_batch_numbers() {
+    use crate::witness::{BatchHeader, SyncTracker};
+
+    let mut clusters = Cluster::of(3);
+    let mut registrar = registrar(&clusters.record.cluster, 1_000);
+    let mut witness = SyncTracker::default();
+    let b = DirectorId(2);
+    let mut step = |registrar: &mut Registrar, now: u64, listens: bool| {
+        if registrar.is_walk_due(now) {
+            registrar.begin_walk(now);
+            registrar.end_walk();
+        }
+        for (_, batch) in registrar.tick(now).into_iter().filter(|(to, _)| listens && *to == b) {
+            let Register { incarnation, epoch, sequence, synced_from: received, .. } = batch;
+            if let Some(before) = witness.on_batch(
+                now,
+                ME,
+                &BatchHeader { incarnation, epoch, number: sequence, synced_since: received },
+            ) {
+                registrar.request_resync(now, b, before);
+            }
+        }
+        witness.has_authority(now, registrar.epoch, [(ME, 1)])
+    };
+    for now in (0..1_000).step_by(50) {
+        step(&mut registrar, now, true);
+    }
+    assert!(step(&mut registrar, 1_000, true));
+    // The witness is declared down and up again without a restart, and the last batch before that is lost.
+    step(&mut registrar, 1_050, false);
+    clusters.set_down(b.0);
+    registrar.set_membership(1_100, &clusters.record.cluster);
+    step(&mut registrar, 1_100, true);
+    let incarnation = clusters.record.cluster.members[&b].incarnation;
+    let up = ControlCommand::SetDown { director: b, incarnation, down: false };
+    clusters.expect_done(up);
+    registrar.set_membership(1_150, &clusters.record.cluster);
+    assert!(!step(&mut registrar, 1_150, true));
+    let authoritative = (1_200..1_400).step_by(50).any(|now| step(&mut registrar, now, true));
+    assert!(authoritative, "the witness ignored new batches as late");
+}
+
+#[test]
+fn witness_is_not_synced_while_records_are_queued() {
+    let mut registrar = registrar(&cluster(2), 2_000);
+    resync_all(&mut registrar, 0);
+    for n in 0..(MAX_BATCH as u16 + 1) {
+        registrar.on_opened(1, &record(n, 1, 1, 1));
+    }
+    let first = &registrar.tick(2)[0].1;
+    assert_eq!(
+        (first.records.len(), first.synced_from),
+        (MAX_BATCH, None),
+        "one record is still queued"
+    );
+    let second = &registrar.tick(4)[0].1;
+    assert_eq!((second.records.len(), second.synced_from), (1, Some(0)));
+}
+
+#[test]
+fn no_witness_is_synced_while_registrar_lags() {
+    let mut registrar = registrar(&cluster(3), 1_000);
+    resync_all(&mut registrar, 0);
+    registrar.set_behind(true);
+    assert!(
+        registrar.tick(2).iter().all(|(_, b)| b.synced_from.is_none()),
+        "the lag is reported before the next heartbeat"
+    );
+    assert!(registrar.tick(4).is_empty());
+    registrar.set_behind(false);
+    let batches = registrar.tick(6);
+    assert_eq!(batches.iter().map(|(_, b)| b.synced_from).collect::<Vec<_>>(), [Some(0), Some(0)]);
+}
+
+#[test]
+fn congested_witness_does_not_delay_others() {
+    let mut registrar = registrar(&cluster(3), 1_000);
+    resync_all(&mut registrar, 0);
+    let (b, c) = (DirectorId(2), DirectorId(3));
+    registrar.begin_walk(REPEAT_MS);
+    let now = REPEAT_MS + 1;
+    registrar.pause_congested(now, |witness| witness == b);
+    registrar.on_opened(now, &record(1, 1, 1, 1));
+    assert_eq!(registrar.tick(now).iter().map(|(witness, _)| *witness).collect::<Vec<_>>(), [c]);
+    assert!(
+        registrar.is_walking() && registrar.walk_capacity() == WALK_QUEUE_LIMIT,
+        "the walk continues for C"
+    );
+    registrar.pause_congested(now, |witness| witness == b);
+    assert_eq!(
+        (registrar.stats().queued, registrar.stats().pauses),
+        (1, 1),
+        "the record for B stays queued"
+    );
+    registrar.end_walk();
+    registrar.pause_congested(now + 2, |_| false);
+    let batches = registrar.tick(now + 2);
+    let [(witness, batch)] = &batches[..] else { panic!("{batches:?}") };
+    assert_eq!(
+        (*witness, batch.records.len(), batch.synced_from),
+        (b, 1, None),
+        "B may have missed the walk"
+    );
+    assert!(registrar.is_walk_due(now + RECOVERY_MS));
+}
+
+#[test]
+fn periodic_walk_does_not_delay_new_sessions() {
+    let mut registrar = registrar(&cluster(2), 16_384);
+    resync_all(&mut registrar, 0);
+    registrar.begin_walk(REPEAT_MS);
+    let (mut now, mut queued) = (REPEAT_MS, 0);
+    while queued < 2_000 {
+        let in_transition = (queued + registrar.walk_capacity()).min(2_000);
+        (queued..in_transition)
+            .for_each(|n| registrar.queue_walked(now, &record(n as u16, 1, 1, 1)));
+        queued = in_transition;
+        let session = record(5_000, 1, now, 1);
+        registrar.on_opened(now, &session);
+        now += INTERVAL_MS;
+        let batch = &registrar.tick(now)[0].1;
+        assert!(batch.records.contains(&session), "a new session was delayed by repeated ones");
+        assert_eq!(batch.synced_from, Some(0), "the witness keeps its authority");
+    }
+    registrar.end_walk();
+}
+
+proptest! {
+    /// If a batch reports that a witness is in sync since batch `n`, the batches from `n` on contained every open
+    /// session that is assigned to this witness.
+    #[test]
+    fn synced_witness_has_every_open_session(
+        steps in proptest::collection::vec((0u8..9, 0u16..40, 1u64..30), 1..120),
+    ) {
+        let mut clusters = Cluster::of(4);
+        let mut registrar = registrar(&clusters.record.cluster, 2 * MAX_BATCH);
+        let mut open: Vec<SessionRecord> = Vec::new();
+        // The last batch that each session was in.
+        let mut last_batches: BTreeMap<DirectorId, HashMap<(FlowKey, u64), u64>> = BTreeMap::new();
+        let mut cursor: Option<usize> = None;
+        let mut now = 0;
+        for (step, n, delay_ms) in steps {
+            now += delay_ms;
+            let ports = match step {
+                0 | 1 => n..n + 1,
+                // More than a batch can take.
+                8 if n < 8 => 100..700,
+                _ => 0..0,
+            };
+            for port in ports {
+                let session = record(port, 1, now, now as u32);
+                open.retain(|r| r.key != session.key);
+                // Sessions that the walk has not visited yet may have moved in the list, so restart it.
+                cursor = cursor.map(|_| 0);
+                open.push(session.clone());
+                registrar.on_opened(now, &session);
+            }
+            match step {
+                2 => registrar.request_resync(now, DirectorId(2 + u32::from(n) % 3), u64::from(n)),
+                3 if n < 4 => clusters.set_down(2 + u32::from(n) % 3),
+                4 => registrar.on_sessions_dropped(now),
+                _ => {}
+            }
+            registrar.set_membership(now, &clusters.record.cluster);
+            if registrar.is_walk_due(now) {
+                registrar.begin_walk(now);
+                cursor = Some(0);
+            }
+            if registrar.is_walking() && let Some(at) = &mut cursor {
+                let limit = registrar.walk_capacity().min(150);
+                for session in open.iter().skip(*at).take(limit) {
+                    registrar.queue_walked(now, session);
+                }
+                *at += limit;
+                if *at >= open.len() {
+                    registrar.end_walk();
+                    cursor = None;
+                }
+            }
+            for (witness, batch) in registrar.tick(now) {
+                let last_batch = last_batches.entry(witness).or_default();
+                for session in &batch.records {
+                    last_batch.insert((session.key, session.incarnation.stamp), batch.sequence);
+                }
+                let Some(since) = batch.synced_from else { continue };
+                let cluster = &clusters.record.cluster;
+                for session in &open {
+                    let is_witness = witnesses_of(cluster, session).contains(&witness);
+                    let last = last_batch.get(&(session.key, session.incarnation.stamp));
+                    let received = last.is_some_and(|at| *at >= since);
+                    prop_assert!(!is_witness || received, "{witness} lacks a session at {now}");
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! A director's two roles for young sessions: it registers its own with their witnesses, and is a witness for others.
+//!
+//! This module coordinates the [`Registrar`], the [`WitnessStore`] and the session table. The caller
+//! supplies the time and delivers the messages.
+
+use std::sync::Arc;
+
+use holdfast_schema::bucket::Bucket;
+use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::flow::FlowKey;
+use holdfast_schema::session::{SessionLookup, SessionRecord, SessionSink};
+use parking_lot::{Mutex, RwLock};
+
+use super::{
+    AckTag, Answer, Orphan, Recipients, Registrar, RegistrarStats, WitnessAssignment,
+    WitnessLookup, WitnessStats, WitnessStore, local_answer_by_ack,
+};
+use crate::codec::wire::{Register, Registration};
+
+/// Maximum number of orphaned sessions that are handed to their shards per call.
+const HANDOVER_BATCH: usize = 16;
+
+/// The registrar, the witness store and the assignment of witnesses. Times are milliseconds of any monotonic clock.
+pub struct Roles {
+    registrar: Mutex<Registrar>,
+    witness_store: Arc<Mutex<WitnessStore>>,
+    assignment: RwLock<Option<WitnessAssignment>>,
+}
+
+impl Roles {
+    /// Creates the state for one boot of a director. Without `cluster`, there are no witnesses until the first
+    /// membership update.
+    pub fn new(
+        registrar: Registrar,
+        witness_store: WitnessStore,
+        cluster: Option<&ClusterState>,
+    ) -> Roles {
+        Roles {
+            registrar: Mutex::new(registrar),
+            witness_store: Arc::new(Mutex::new(witness_store)),
+            assignment: RwLock::new(cluster.map(WitnessAssignment::of)),
+        }
+    }
+
+    /// The witness store. It is notified of the sessions that the replicated store applies.
+    pub fn witness_store(&self) -> &Arc<Mutex<WitnessStore>> {
+        &self.witness_store
+    }
+
+    /// The registrar, which queues this director's sessions for their witnesses.
+    pub fn registrar(&self) -> &Mutex<Registrar> {
+        &self.registrar
+    }
+
+    /// Applies the last committed membership.
+    pub fn set_membership(&self, now_ms: u64, cluster: &ClusterState) {
+        // Update the witness store first: it must not deny in the new epoch based on confirmations from the old one.
+        self.witness_store.lock().set_membership(cluster);
+        match &mut *self.assignment.write() {
+            Some(assignment) => assignment.update(now_ms, cluster),
+            none => *none = Some(WitnessAssignment::of(cluster)),
+        }
+        self.registrar.lock().set_membership(now_ms, cluster);
+    }
+
+    /// Calls `read` with the assignment of witnesses. Returns `None` if no membership is known yet.
+    pub fn with_assignment<T>(&self, read: impl FnOnce(&WitnessAssignment) -> T) -> Option<T> {
+        self.assignment.read().as_ref().map(read)
+    }
+
+    /// Selects the directors to query for a session.
+    pub fn recipients(
+        &self,
+        now_ms: u64,
+        cluster: &ClusterState,
+        key: &FlowKey,
+        leader: Option<DirectorId>,
+        unchanged: bool,
+    ) -> Option<Recipients> {
+        self.with_assignment(|assignment| {
+            Recipients::select(cluster, assignment, now_ms, key, leader, unchanged)
+        })
+    }
+
+    /// Looks up a key in this director's witness store.
+    pub fn find(&self, now_ms: u64, bucket: Bucket, key: &FlowKey) -> WitnessLookup {
+        self.witness_store.lock().find(now_ms, bucket, key)
+    }
+
+    /// The answer to a query for the duplicate session that a client acknowledges. `table` looks the key up in this
+    /// director's session table.
+    pub fn find_by_ack(
+        &self,
+        now_ms: u64,
+        (bucket, key): (Bucket, &FlowKey),
+        tag: AckTag,
+        table: impl FnOnce() -> SessionLookup,
+    ) -> Answer {
+        let (witnessed, duplicate) = {
+            let mut witness_store = self.witness_store.lock();
+            (
+                witness_store.find(now_ms, bucket, key),
+                witness_store.find_duplicate(now_ms, key, tag),
+            )
+        };
+        local_answer_by_ack(witnessed, table(), duplicate, tag)
+    }
+
+    /// Registers sessions that were opened on this director. If other directors have registered duplicates of them,
+    /// notifies the session table and returns the duplicates.
+    pub fn on_opened(
+        &self,
+        now_ms: u64,
+        records: &[SessionRecord],
+        table: Option<&dyn SessionSink>,
+    ) -> Vec<SessionRecord> {
+        let duplicates: Vec<SessionRecord> = {
+            let mut witness_store = self.witness_store.lock();
+            records.iter().filter_map(|own| witness_store.duplicate_of(now_ms, own)).collect()
+        };
+        if let Some(table) = table {
+            duplicates.iter().for_each(|first| table.duplicate_found(first));
+        }
+        let mut registrar = self.registrar.lock();
+        records.iter().for_each(|record| registrar.on_opened(now_ms, record));
+        duplicates
+    }
+
+    /// Begins a walk over all young sessions if one is due, and returns whether it did.
+    pub fn begin_walk_if_due(&self, now_ms: u64) -> bool {
+        let mut registrar = self.registrar.lock();
+        let due = registrar.is_walk_due(now_ms);
+        if due {
+            registrar.begin_walk(now_ms);
+        }
+        due
+    }
+
+    /// How many records the walk may add now, or `None` if the walk is no longer needed.
+    pub fn walk_capacity(&self) -> Option<usize> {
+        let registrar = self.registrar.lock();
+        registrar.is_walking().then(|| registrar.walk_capacity())
+    }
+
+    /// Queues the sessions that the walk has found. `complete` marks the end of the walk.
+    pub fn on_walked(&self, now_ms: u64, records: &[SessionRecord], complete: bool) {
+        let mut registrar = self.registrar.lock();
+        records.iter().for_each(|record| registrar.queue_walked(now_ms, record));
+        if complete {
+            registrar.end_walk();
+        }
+    }
+
+    /// Returns the batches to send now. `behind` means that there may be new sessions that have not been passed in yet.
+    /// Nothing is sent to a witness while the link to it is congested.
+    pub fn batches(
+        &self,
+        now_ms: u64,
+        behind: bool,
+        congested: impl Fn(DirectorId) -> bool,
+    ) -> Vec<(DirectorId, Register)> {
+        let mut registrar = self.registrar.lock();
+        registrar.set_behind(behind);
+        registrar.pause_congested(now_ms, congested);
+        registrar.tick(now_ms)
+    }
+
+    /// Returns established sessions whose owners are gone, to be handed to their shards. This is necessary because the
+    /// next membership change reassigns their witnesses, and no owner would register them with the new ones. A session
+    /// is returned repeatedly until its shard has it.
+    pub fn orphans(&self, now_ms: u64, table: Option<&dyn SessionSink>) -> Vec<SessionRecord> {
+        let orphans = self.witness_store.lock().orphans(now_ms, HANDOVER_BATCH);
+        let mut due = Vec::with_capacity(orphans.len());
+        for Orphan { record, is_retry } in orphans {
+            let known = table.and_then(|table| table.find(&record.key).session());
+            // The session was applied before it was registered here, or this director forwards and replicates it.
+            if is_retry && known.is_some_and(|known| known.incarnation == record.incarnation) {
+                self.witness_store.lock().forget(&record.key, &record.incarnation);
+            } else {
+                due.push(record);
+            }
+        }
+        due
+    }
+
+    /// Handles a batch of young sessions from another director. Returns the replies and their recipients.
+    pub fn register(
+        &self,
+        now_ms: u64,
+        from: DirectorId,
+        batch: Register,
+        table: Option<&dyn SessionSink>,
+    ) -> Vec<(DirectorId, Registration)> {
+        let known = |record: &SessionRecord| table?.find(&record.key).session();
+        let own: Vec<Option<SessionRecord>> = batch.records.iter().map(known).collect();
+        let records = batch.records.clone();
+        let actions = self.witness_store.lock().register(now_ms, from, batch, &own);
+        if let Some(table) = table {
+            table.registered(&records);
+            actions.adopt.iter().for_each(|duplicate| table.duplicate_found(duplicate));
+        }
+        actions.replies
+    }
+
+    /// Handles a witness's reply to a registration.
+    pub fn on_reply(
+        &self,
+        now_ms: u64,
+        from: DirectorId,
+        reply: &Registration,
+        table: Option<&dyn SessionSink>,
+    ) {
+        if let Some(before) = reply.resync {
+            self.registrar.lock().request_resync(now_ms, from, before);
+        }
+        if let Some(table) = table {
+            reply.duplicates.iter().for_each(|first| table.duplicate_found(first));
+        }
+    }
+
+    /// Statistics of the registrar and of the witness store.
+    pub fn stats(&self, now_ms: u64) -> (RegistrarStats, WitnessStats) {
+        (self.registrar.lock().stats(), self.witness_store.lock().stats(now_ms))
+    }
+}

@@ -1,0 +1,193 @@
+//! Decides when a witness's "no such session" is authoritative.
+//!
+//! An owner numbers the batches that it sends to each witness. A batch also carries the number of the batch that began
+//! the owner's last full resync. A witness that has missed no batch since that one, and has received a batch recently,
+//! has all of the owner's young sessions that it is a witness for. Its denials are authoritative when this holds for
+//! every live owner.
+
+use std::collections::BTreeMap;
+
+use holdfast_schema::cluster::DirectorId;
+
+/// Delay (ms) between the last owner's confirmation and authority. It allows for two batches of registrations, so that
+/// those that were in flight at the confirmation have arrived.
+pub const SETTLING_MS: u64 = 10;
+
+/// How long (ms) an owner may be silent: three times [`super::registrar::HEARTBEAT_MS`]. An owner that is silent for longer may
+/// have sessions that this witness has not received.
+pub const MAX_SILENCE_MS: u64 = 150;
+
+/// The header of a batch of registrations.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct BatchHeader {
+    /// The owner's boot count. Batches from an earlier boot confirm nothing.
+    pub incarnation: u64,
+    /// The owner's current membership epoch.
+    pub epoch: u64,
+    /// Sequence number of the batch, counted from 0 for each pair of owner and witness.
+    pub number: u64,
+    /// A witness that has received every batch from this number on is in sync with the owner.
+    pub synced_since: Option<u64>,
+}
+
+/// The state of the batch sequence from one owner.
+#[derive(Clone, Copy, Debug, Default)]
+struct OwnerState {
+    incarnation: u64,
+    /// The number the next batch must have.
+    next: u64,
+    /// Every batch from this number on has been received.
+    contiguous_from: u64,
+    /// The epoch for which the witness is in sync with this owner, and since when (ms).
+    synced: Option<(u64, u64)>,
+    last_batch_ms: u64,
+}
+
+/// Confirmations of all owners.
+#[derive(Debug, Default)]
+pub struct SyncTracker {
+    owners: BTreeMap<DirectorId, OwnerState>,
+}
+
+impl SyncTracker {
+    /// Records a batch from an owner. Returns `Some(n)` if the owner must do a full resync because a batch before
+    /// number `n` was missed.
+    pub fn on_batch(
+        &mut self,
+        now_ms: u64,
+        owner: DirectorId,
+        header: &BatchHeader,
+    ) -> Option<u64> {
+        let state = self.owners.entry(owner).or_default();
+        if header.incarnation > state.incarnation {
+            *state = OwnerState { incarnation: header.incarnation, ..OwnerState::default() };
+        }
+        // Ignore late batches from another connection or an earlier boot. The gap has been detected already.
+        if header.incarnation < state.incarnation || header.number < state.next {
+            return None;
+        }
+        if header.number > state.next {
+            state.contiguous_from = header.number;
+            state.synced = None;
+        }
+        state.next = header.number + 1;
+        state.last_batch_ms = now_ms;
+        match header.synced_since {
+            Some(since) if since >= state.contiguous_from => {
+                if state.synced.is_none_or(|(epoch, _)| epoch != header.epoch) {
+                    state.synced = Some((header.epoch, now_ms));
+                }
+                None
+            }
+            Some(_) => {
+                state.synced = None;
+                Some(state.contiguous_from)
+            }
+            None => {
+                state.synced = None;
+                None
+            }
+        }
+    }
+
+    /// Whether this witness's denials are authoritative in `epoch`. `live` lists the other live directors and their
+    /// boot counts.
+    pub fn has_authority(
+        &self,
+        now_ms: u64,
+        epoch: u64,
+        live: impl IntoIterator<Item = (DirectorId, u64)>,
+    ) -> bool {
+        live.into_iter().all(|(owner, incarnation)| {
+            self.owners.get(&owner).is_some_and(|state| {
+                state.incarnation == incarnation
+                    && now_ms <= state.last_batch_ms + MAX_SILENCE_MS
+                    && state.synced.is_some_and(|(synced_epoch, since_ms)| {
+                        synced_epoch == epoch && now_ms >= since_ms + SETTLING_MS
+                    })
+            })
+        })
+    }
+
+    /// Forgets owners that are no longer members.
+    pub fn retain(&mut self, is_member: impl Fn(DirectorId) -> bool) {
+        self.owners.retain(|owner, _| is_member(*owner));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: DirectorId = DirectorId(1);
+    const B: DirectorId = DirectorId(2);
+
+    fn header(number: u64, synced_since: Option<u64>) -> BatchHeader {
+        BatchHeader { incarnation: 1, epoch: 4, number, synced_since }
+    }
+
+    fn may_deny(tracker: &SyncTracker, now_ms: u64, epoch: u64) -> bool {
+        tracker.has_authority(now_ms, epoch, [(A, 1), (B, 1)])
+    }
+
+    #[test]
+    fn authority_needs_all_owners_and_settling_time() {
+        let mut witness = SyncTracker::default();
+        assert_eq!(witness.on_batch(100, A, &header(0, Some(0))), None);
+        assert_eq!(witness.on_batch(100, B, &header(0, None)), None);
+        assert!(!may_deny(&witness, 120, 4), "B's resync is incomplete");
+        witness.on_batch(130, B, &header(1, Some(0)));
+        assert!(!may_deny(&witness, 130 + SETTLING_MS - 1, 4));
+        assert!(may_deny(&witness, 130 + SETTLING_MS, 4));
+        assert!(!may_deny(&witness, 150, 5), "another epoch");
+        assert!(!witness.has_authority(150, 4, [(A, 2), (B, 1)]), "A has restarted");
+    }
+
+    #[test]
+    fn silent_owner_suspends_authority() {
+        let mut witness = SyncTracker::default();
+        witness.on_batch(0, A, &header(0, Some(0)));
+        assert!(witness.has_authority(MAX_SILENCE_MS, 4, [(A, 1)]));
+        assert!(!witness.has_authority(MAX_SILENCE_MS + 1, 4, [(A, 1)]));
+        witness.on_batch(MAX_SILENCE_MS + 5, A, &header(1, Some(0)));
+        assert!(witness.has_authority(MAX_SILENCE_MS + 5, 4, [(A, 1)]), "nothing was missed");
+    }
+
+    #[test]
+    fn gap_suspends_authority_until_full_resync() {
+        let mut witness = SyncTracker::default();
+        assert_eq!(witness.on_batch(0, A, &header(0, Some(0))), None);
+        assert_eq!(witness.on_batch(20, A, &header(1, Some(0))), None);
+        assert!(witness.has_authority(50, 4, [(A, 1)]));
+        assert_eq!(witness.on_batch(60, A, &header(3, Some(0))), Some(3), "2 was lost");
+        assert!(!witness.has_authority(60, 4, [(A, 1)]));
+        assert_eq!(
+            witness.on_batch(61, A, &header(4, Some(0))),
+            Some(3),
+            "the request repeats until the resync starts"
+        );
+        assert_eq!(witness.on_batch(62, A, &header(5, None)), None, "the resync is in progress");
+        assert_eq!(witness.on_batch(63, A, &header(6, Some(5))), None);
+        assert!(witness.has_authority(63 + SETTLING_MS, 4, [(A, 1)]));
+        // Another batch is lost during the resync.
+        assert_eq!(witness.on_batch(64, A, &header(9, Some(7))), Some(9));
+    }
+
+    #[test]
+    fn witness_starting_mid_sequence_requests_resync() {
+        let mut witness = SyncTracker::default();
+        assert_eq!(witness.on_batch(0, A, &header(7, Some(0))), Some(7));
+        assert_eq!(witness.on_batch(1, A, &header(6, Some(0))), None, "a late batch is ignored");
+        assert!(!witness.has_authority(20, 4, [(A, 1)]));
+    }
+
+    #[test]
+    fn batches_from_earlier_boot_are_ignored() {
+        let mut witness = SyncTracker::default();
+        witness.on_batch(0, A, &BatchHeader { incarnation: 2, ..header(0, Some(0)) });
+        assert_eq!(witness.on_batch(1, A, &header(8, Some(9))), None);
+        assert!(witness.has_authority(20, 4, [(A, 2)]));
+        witness.on_batch(21, A, &BatchHeader { incarnation: 3, ..header(0, None) });
+        assert!(!witness.has_authority(22, 4, [(A, 2)]));
+    }
+}

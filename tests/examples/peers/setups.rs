@@ -1,0 +1,246 @@
+//! The lab: a client and a backend, Holdfast's director between them, and a machine for the other balancers.
+
+use std::net::SocketAddr;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use holdfast_tests::{Background, Lab, eventually, run, web};
+
+use crate::balancer::{self, PORTS};
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The backend's port for the web page. `STREAM` is its port for the bulk stream.
+const PAGE: u16 = 8081;
+const STREAM: u16 = 5201;
+
+/// How traffic gets from the client to the backend.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Setup {
+    /// Without a balancer.
+    Direct,
+    /// Through a machine that only routes, which takes as many hops as through a balancer.
+    Router,
+    Holdfast,
+    /// DNAT and masquerade by the kernel.
+    Nat,
+    /// Like `Nat`, with the links' offloads enabled.
+    NatOffloads,
+    Haproxy,
+    /// nginx's `stream`.
+    Nginx,
+}
+
+impl Setup {
+    pub const ALL: [Setup; 7] = [
+        Setup::Direct,
+        Setup::Router,
+        Setup::Holdfast,
+        Setup::Nat,
+        Setup::NatOffloads,
+        Setup::Haproxy,
+        Setup::Nginx,
+    ];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Setup::Direct => "no balancer",
+            Setup::Router => "bare router",
+            Setup::Holdfast => "Holdfast",
+            Setup::Nat => "nat",
+            Setup::NatOffloads => "nat, offloads",
+            Setup::Haproxy => "haproxy",
+            Setup::Nginx => "nginx stream",
+        }
+    }
+
+    /// Parses a name given to `--only`.
+    pub fn parse(word: &str) -> Result<Setup> {
+        let known = [
+            ("direct", Setup::Direct),
+            ("router", Setup::Router),
+            ("holdfast", Setup::Holdfast),
+            ("nat", Setup::Nat),
+            ("nat-offloads", Setup::NatOffloads),
+            ("haproxy", Setup::Haproxy),
+            ("nginx", Setup::Nginx),
+        ];
+        match known.iter().find(|(name, _)| *name == word) {
+            Some((_, setup)) => Ok(*setup),
+            None => {
+                bail!("--only: `{word}` is not one of {}", known.map(|(name, _)| name).join(", "))
+            }
+        }
+    }
+}
+
+/// The lab and what runs in it.
+pub struct Bench {
+    client: String,
+    router: String,
+    /// The namespaces of the client, the other balancers, the backend and the bare router, each with the name of its
+    /// interface on the lab's router.
+    links: Vec<(String, String)>,
+    backend: (SocketAddr, SocketAddr),
+    vip: (SocketAddr, SocketAddr),
+    balancer: std::net::IpAddr,
+    _programs: Vec<Background>,
+    lab: Lab,
+}
+
+impl Bench {
+    pub fn start() -> Result<Bench> {
+        let lab = Lab::up(1, 1, 3)?;
+        let router = lab.text("/routers/0/netns")?;
+        let machine = |parse: &str| -> Result<(String, String)> {
+            Ok((lab.text(&format!("{parse}/netns"))?, lab.text(&format!("{parse}/name"))?))
+        };
+        let links = ["/clients/0", "/clients/1", "/backends/0", "/clients/2"].map(machine);
+        let links = links.into_iter().collect::<Result<Vec<_>>>()?;
+        let (server, balancers) = (links[2].0.clone(), links[1].0.clone());
+        let backend: std::net::IpAddr = lab.text("/backends/0/addr")?.parse()?;
+        let balancer: std::net::IpAddr = address(&balancers)?;
+        let vip: std::net::IpAddr = lab.text("/spare_vips/0")?.parse()?;
+
+        let www = lab.dir().join("www");
+        std::fs::create_dir(&www)?;
+        std::fs::write(www.join("index.html"), "hello\n")?;
+        let endless = "keepalive_requests 1000000000;";
+        let mut programs =
+            vec![web::nginx(&lab, &server, &www, &format!("{backend}:{PAGE}"), endless)?];
+        // Limit TIME_WAIT. The balancers share an address, so one balancer's recent ports would affect the next one.
+        // The client would also run out of ports.
+        for end in [&server, &links[0].0] {
+            let mut sysctl = lab.command_in(end, "sysctl");
+            run(sysctl.args(["-qw", "net.ipv4.tcp_max_tw_buckets=1"]), TIMEOUT)?.ok()?;
+        }
+        let mut sysctl = lab.command_in(&links[3].0, "sysctl");
+        let settings = ["net.ipv4.ip_forward=1", "net.ipv4.conf.all.send_redirects=0"];
+        run(sysctl.arg("-qw").args(settings), TIMEOUT)?.ok()?;
+        let mut iperf = lab.command_in(&server, "iperf3");
+        programs.push(Background::start(iperf.args(["-s", "-p", &STREAM.to_string()]))?);
+        // Configure these links like a director's, with NAPI and complete checksums, so that results are comparable.
+        for (_, name) in [&links[1], &links[3]] {
+            let mut ethtool = lab.command_in(&router, "ethtool");
+            run(ethtool.args(["-K", name, "tx", "off", "gro", "on"]), TIMEOUT)?.ok()?;
+        }
+        programs.extend(balancer::start(&lab, &balancers, backend, [PAGE, STREAM])?);
+        listen(&lab, vip, backend)?;
+
+        let bench = Bench {
+            client: links[0].0.clone(),
+            router,
+            links,
+            backend: ((backend, PAGE).into(), (backend, STREAM).into()),
+            vip: ((vip, PAGE).into(), (vip, STREAM).into()),
+            balancer,
+            _programs: programs,
+            lab,
+        };
+        for setup in Setup::ALL {
+            let url = format!("http://{}/", bench.addresses(setup).0);
+            let page = || {
+                let mut curl = bench.client("curl");
+                run(curl.args(["-sS", "--fail", "--max-time", "2", &url]), TIMEOUT)?
+                    .ok()
+                    .map(|_| ())
+            };
+            bench.with_setup(setup, || eventually(setup.name(), Duration::from_secs(30), page))?;
+        }
+        Ok(bench)
+    }
+
+    /// The addresses that a client connects to for the page and for the stream.
+    pub fn addresses(&self, setup: Setup) -> (SocketAddr, SocketAddr) {
+        let ports = match setup {
+            Setup::Direct | Setup::Router => return self.backend,
+            Setup::Holdfast => return self.vip,
+            Setup::Nat | Setup::NatOffloads => PORTS.nat,
+            Setup::Haproxy => PORTS.haproxy,
+            Setup::Nginx => PORTS.nginx,
+        };
+        ((self.balancer, ports[0]).into(), (self.balancer, ports[1]).into())
+    }
+
+    /// A program on the client's machine.
+    pub fn client(&self, program: &str) -> Command {
+        self.lab.command_in(&self.client, program)
+    }
+
+    /// Runs `work` with the links and routes that `setup` needs.
+    pub fn with_setup<T>(&self, setup: Setup, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        match setup {
+            Setup::NatOffloads => {
+                self.offloads("on")?;
+                let result = work();
+                self.offloads("off")?;
+                result
+            }
+            Setup::Router => {
+                self.route_via_router("add")?;
+                let result = work();
+                self.route_via_router("del")?;
+                result
+            }
+            _ => work(),
+        }
+    }
+
+    /// Adds or deletes the routes that send traffic between client and backend through the bare router.
+    fn route_via_router(&self, change: &str) -> Result<()> {
+        const TABLE: &str = "100";
+        let [(client, from), _, (_, to), (hop, _)] = &self.links[..] else {
+            bail!("expected four links")
+        };
+        let ip = |words: &[&str]| -> Result<()> {
+            run(self.lab.command_in(&self.router, "ip").args(words), TIMEOUT)?.ok().map(|_| ())
+        };
+        let (client, hop) = (address(client)?.to_string(), address(hop)?.to_string());
+        let backend = self.backend.0.ip().to_string();
+        ip(&["route", change, "default", "via", &hop, "table", TABLE])?;
+        ip(&["rule", change, "iif", from, "to", &backend, "table", TABLE])?;
+        ip(&["rule", change, "iif", to, "to", &client, "table", TABLE])
+    }
+
+    fn offloads(&self, state: &str) -> Result<()> {
+        for (netns, name) in &self.links {
+            for (netns, interface) in [(netns, "data0"), (&self.router, name.as_str())] {
+                let mut ethtool = self.lab.command_in(netns, "ethtool");
+                ethtool.args(["-K", interface, "tx", state, "tso", state, "gso", state]);
+                run(&mut ethtool, TIMEOUT)?.ok()?;
+            }
+        }
+        Ok(())
+    }
+
+    pub fn end(self) -> Result<()> {
+        drop(self._programs);
+        self.lab.down()
+    }
+}
+
+/// The address of a machine.
+fn address(netns: &str) -> Result<std::net::IpAddr> {
+    let mut ip = Command::new("ip");
+    let text =
+        run(ip.args(["-n", netns, "-j", "-4", "address", "show", "data0"]), TIMEOUT)?.ok()?;
+    let links: serde_json::Value = serde_json::from_str(&text)?;
+    let address = links[0]["addr_info"][0]["local"].as_str();
+    Ok(address.with_context(|| format!("{netns} has no address"))?.parse()?)
+}
+
+/// Configures Holdfast's listeners for the page and the stream.
+fn listen(lab: &Lab, vip: std::net::IpAddr, backend: std::net::IpAddr) -> Result<()> {
+    let directors = lab.directors()?;
+    let director = directors.first().context("the lab has no director")?;
+    for (name, port) in [("page", PAGE), ("stream", STREAM)] {
+        let (vip, port) = (vip.to_string(), port.to_string());
+        let address = format!("{backend}:{port}");
+        lab.holdfast(director, &["group", "add", name])?.ok()?;
+        lab.holdfast(director, &["backend", "add", name, "b1", &address])?.ok()?;
+        let listener = ["listener", "add", name, "--vip", &vip, "--port", &port, "--group", name];
+        lab.holdfast(director, &listener)?.ok()?;
+    }
+    Ok(())
+}

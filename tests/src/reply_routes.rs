@@ -1,0 +1,117 @@
+//! Sets up the policy route that returns a backend's replies to the directors (`mode = "dnat"`), as in the manual.
+
+use std::fs;
+use std::net::IpAddr;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::lab::Lab;
+use crate::run::{eventually, run};
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Adds a routing table on the lab's router that leads to the directors, and uses it for the service's packets to any
+/// host but a director. `from` lists the backend's addresses, and `port` is the service's port.
+pub fn route_replies_via_directors(lab: &Lab, from: &[&str], port: u16) -> Result<()> {
+    let router = lab.text("/routers/0/netns")?;
+    add_tables(lab)?;
+    for (family, blackhole) in [("-4", "0.0.0.0/0"), ("-6", "::/0")] {
+        ip(&router, family, &format!("route add blackhole {blackhole} table 100 metric 4000"))?;
+    }
+    for (family, to) in [
+        ("-4", "10.71.0.0/16"),
+        ("-4", "198.51.100.0/26"),
+        ("-6", "fd00:47::/32"),
+        // IPv6 health checks use the source address that is closest to the backend's, which is the one for `dsr-l2`.
+        ("-6", "fd00:4a::/32"),
+        ("-6", "2001:db8:2::/122"),
+    ] {
+        ip(&router, family, &format!("rule add priority 100 to {to} lookup main"))?;
+    }
+    for from in from {
+        let family = if from.contains(':') { "-6" } else { "-4" };
+        for protocol in ["tcp", "udp"] {
+            let service = format!("from {from} ipproto {protocol} sport {port}");
+            ip(&router, family, &format!("rule add priority 101 {service} lookup 100"))?;
+        }
+    }
+    mark_errors(lab, &router, from)?;
+    for family in ["-4", "-6"] {
+        ip(&router, family, "rule add priority 101 fwmark 100 lookup 100")?;
+    }
+    eventually("the table has a route for each director", TIMEOUT, || {
+        for family in ["-4", "-6"] {
+            let shown = ip(&router, family, "route show table 100")?;
+            let routes = shown.matches(" dev d").count();
+            ensure!(routes == lab.directors()?.len(), "{routes} routes: {shown}");
+        }
+        Ok(())
+    })
+}
+
+/// Routes ICMP errors about packets to these backends through the directors, because they are addressed to clients.
+fn mark_errors(lab: &Lab, router: &str, backends: &[&str]) -> Result<()> {
+    let mut rules = String::new();
+    for backend in backends {
+        // The destination in the header that the error quotes.
+        let (errors, quoted) = match backend.parse()? {
+            IpAddr::V4(ip) => (
+                "icmp type { destination-unreachable, time-exceeded }",
+                format!("@th,192,32 {:#010x}", ip.to_bits()),
+            ),
+            IpAddr::V6(ip) => (
+                "icmpv6 type { destination-unreachable, packet-too-big, time-exceeded }",
+                format!("@th,256,128 {:#034x}", ip.to_bits()),
+            ),
+        };
+        rules += &format!("{errors} {quoted} meta mark set 100\n");
+    }
+    let table = format!(
+        "table inet answers {{
+            chain errors {{ {rules} }}
+            chain made_here {{ type route hook output priority mangle; jump errors; }}
+            chain passing {{ type filter hook prerouting priority mangle; jump errors; }}
+        }}"
+    );
+    run(lab.command_in(router, "nft").arg(table), TIMEOUT)?.ok().map(|_| ())
+}
+
+fn ip(netns: &str, family: &str, args: &str) -> Result<String> {
+    run(Command::new("ip").args(["-n", netns, family]).args(args.split(' ')), TIMEOUT)?.ok()
+}
+
+/// Adds one default route per director, through its first LIP. A director that takes a LIP over also gets its replies.
+fn add_tables(lab: &Lab) -> Result<()> {
+    let status = lab.query(&lab.directors()?[0], &["status"])?;
+    let nodes = status["cluster"]["nodes"].as_array().context("the status has no nodes")?;
+    let mut text = String::from("ipv4 table replies4;\nipv6 table replies6;\n");
+    for node in nodes {
+        let lips = node["lips"].as_array().context("the node has no LIPs")?;
+        let lips: Vec<&str> = lips.iter().filter_map(|lip| lip.as_str()).collect();
+        for (family, default, v6) in [(4, "0.0.0.0/0", false), (6, "::/0", true)] {
+            let lip = lips.iter().find(|lip| lip.contains(':') == v6).context("no such LIP")?;
+            text += &format!(
+                "protocol static {{ ipv{family} {{ table replies{family}; }}; igp table \
+                 master{family}; route {default} recursive {lip}; }}\n"
+            );
+        }
+    }
+    for family in [4, 6] {
+        text += &format!(
+            "protocol kernel {{ merge paths on; kernel table 100; ipv{family} {{ table \
+             replies{family}; import none; export all; }}; }}\n"
+        );
+    }
+    // Derive the lab's folder from the path of the first director's socket.
+    let socket = lab.text("/directors/0/admin_socket")?;
+    let folder = Path::new(&socket).ancestors().nth(2).context("the path has no parent")?;
+    let (config, control) = (folder.join("r1/bird.conf"), folder.join("r1/bird.ctl"));
+    fs::write(&config, fs::read_to_string(&config)? + &text)?;
+    let output =
+        run(Command::new("birdc").arg("-s").arg(&control).arg("configure"), TIMEOUT)?.ok()?;
+    ensure!(output.contains("Reconfig"), "BIRD rejected its configuration: {output}");
+    Ok(())
+}
