@@ -2,16 +2,16 @@
 # Compiles RocksDB, the slowest part of a first build, in half the time that cargo needs for it.
 #
 # The sources are those of the crate librocksdb-sys that Cargo.lock names, with the same flags. Ten files are
-# compiled as one, because most of the time goes into headers that they share. Where files of a unit do not
-# go together, each is compiled by itself.
+# compiled as one unit, because most of the time is spent on headers that they share. If a unit fails to
+# compile, its files are compiled separately.
 #
 # Usage: eval "$(deploy/rocksdb.sh TARGET_DIR)"
-# Prints what cargo needs to link the result. Builds nothing when that is there already.
+# Prints the environment variables that cargo needs to link the library. Builds nothing if the library exists.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 target=${1:?usage: deploy/rocksdb.sh TARGET_DIR}
 cxx=${CXX:-clang++}
-files_a_unit=10
+files_per_unit=10
 
 source_of() { # the folder that cargo unpacked a crate to
     grep -o "\"manifest_path\":\"[^\"]*/$1-[0-9][^\"/]*/Cargo.toml\"" <<<"$metadata" | head -n 1 | cut -d'"' -f4 | xargs -r dirname
@@ -20,7 +20,7 @@ metadata=$("${CARGO:-cargo}" metadata --locked --format-version 1)
 crate=$(source_of librocksdb-sys)
 lz4=$(source_of lz4-sys)
 if [ -z "$crate" ] || [ -z "$lz4" ]; then
-    echo "error: cargo does not name the sources of librocksdb-sys and lz4-sys" >&2
+    echo "error: cargo metadata does not list the sources of librocksdb-sys and lz4-sys" >&2
     exit 1
 fi
 
@@ -41,11 +41,11 @@ if [ ! -e "$out/librocksdb.a" ]; then
     trap 'exit 130' INT
     trap 'exit 143' TERM
     # Files of one folder share the most headers. The folders with the longest files come first, so that no
-    # processor is left alone with one of them at the end.
+    # processor is still compiling one of them after the others have finished.
     {
         grep -v '^ *util/build_version.cc' "$crate/rocksdb_lib_sources.txt" | sed "s|^ *|$crate/rocksdb/|"
         echo "$crate/build_version.cc"
-    } | awk -v n="$files_a_unit" -v dir="$work" '
+    } | awk -v n="$files_per_unit" -v dir="$work" '
         { print "#include \"" $0 "\"" > sprintf("%s/%03d.cc", dir, int((NR - 1) / n)) }'
 
     # shellcheck disable=SC2016 # the inner shell expands these
@@ -58,10 +58,10 @@ if [ ! -e "$out/librocksdb.a" ]; then
             "$@" -c "$file" -o "${unit%.cc}-$n.o" || exit 255
         done <"$unit"'
     jobs=$(nproc)
-    echo "compiling RocksDB with $cxx, $jobs at once; this is most of a first build" >&2
+    echo "compiling RocksDB with $cxx, $jobs jobs in parallel; this takes most of the time of a first build" >&2
     if ! printf '%s\0' "$work"/*.cc |
         xargs -0 -P "$jobs" -I{} bash -c "$compile" unit {} "$cxx" "${flags[@]}" >&2; then
-        echo "error: RocksDB could not be compiled (above is what $cxx says)" >&2
+        echo "error: RocksDB could not be compiled (see the output of $cxx above)" >&2
         exit 1
     fi
     [ -z "${KEEP_LOGS:-}" ] || cp "$work"/*.log "$KEEP_LOGS"
