@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Packs what directors and backends need, laid out as in a checkout.
+# Packs the files that directors and backends need, in the same layout as a checkout.
 #
 # Usage: deploy/dist.sh BINARIES ARCHIVE.tar.gz
 set -euo pipefail
@@ -9,7 +9,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 mkdir -p "$work/$name/target/release"
 for program in holdfast holdfastd holdfast-guard holdfast-backend; do
-    # Symbols stay, for backtraces and profiles.
+    # Keep the symbols for backtraces and profiles.
     strip --strip-debug -o "$work/$name/target/release/$program" "$1/$program"
 done
 cp -r "$(dirname "$0")"/../{deploy,docs,README.md,LICENSE,LICENSES} "$work/$name"

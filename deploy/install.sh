@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Installs a director's programs and units from the unpacked archive of `make dist` that this script is in.
-# It starts nothing, and leaves the configuration alone.
+# Installs a director's programs and units from the unpacked `make dist` archive that contains this script.
+# It starts no service and does not change the configuration.
 set -euo pipefail
 [ $# = 0 ] || { echo "usage: [DESTDIR=FOLDER] deploy/install.sh" >&2; exit 2; }
 deploy=$(dirname "$0")

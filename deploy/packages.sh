@@ -1,13 +1,18 @@
 #!/usr/bin/env bash
-# Installs the Debian packages that Holdfast needs: to `build`, to raise a `lab` too, to `watch` one in dashboards, to
-# `test` (what is meant when nothing is said), to `bench` (those of the tests and more), or to test on real `kernels`
-# (those of the lab and more).
+# Installs the Debian packages that Holdfast needs. The argument selects the purpose:
 #
-# Says what is missing and why, leaves what is there alone, and neither starts nor enables any
-# service of what it installs. Run as root.
+#   build    compile Holdfast
+#   lab      compile Holdfast and run a lab
+#   watch    show a lab in dashboards
+#   test     run the tests (the default)
+#   bench    run the benchmarks; includes the packages of `test`
+#   kernels  test on real kernels; includes the packages of `lab`
+#
+# Prints each missing package and why it is needed. Skips packages that are already installed, and neither starts
+# nor enables the services of new packages. Run as root.
 set -euo pipefail
 
-# for | package | what shows that it is there (a command, or a file) | why
+# purpose | package | command or file that shows that it is installed | reason
 needs='
 build|clang|clang|compiles the BPF programs and RocksDB
 build|libclang-dev|/usr/lib/llvm-*/lib/libclang*.so*|lets bindgen read the C headers of RocksDB
@@ -15,29 +20,29 @@ build|libbpf-dev|/usr/include/bpf/bpf_helpers.h|headers for the BPF programs
 build|linux-libc-dev|/usr/include/linux/bpf.h|kernel headers for the BPF programs
 build|make|make|runs this Makefile and builds bundled C code
 build|pkg-config|pkg-config|finds C libraries
-lab|bird2|bird|speaks BGP and BFD to the routers
-lab|iproute2|ip|makes network namespaces, links, rules and routes
-lab|ethtool|ethtool|switches offloads of the lab'"'"'s links
-lab|nftables|nft|drops frames where the lab loses a machine
+lab|bird2|bird|runs BGP and BFD sessions with the routers
+lab|iproute2|ip|creates network namespaces, links, rules and routes
+lab|ethtool|ethtool|configures offloads on the lab'"'"'s links
+lab|nftables|nft|drops frames to simulate the loss of a machine in the lab
 lab|procps|ps|lists processes
-lab|e2fsprogs|/usr/sbin/mkfs.ext4|makes the small disk of one of the labs
+lab|e2fsprogs|/usr/sbin/mkfs.ext4|formats the small disk of one of the labs
 lab|nginx-light|nginx|serves the bulk downloads of the lab
 watch|prometheus|prometheus|shows a lab in dashboards
-test|bind9-dnsutils|dig|asks a name server behind the load balancer in the tests
-test|dnsmasq-base|dnsmasq|is that name server
-test|haproxy|haproxy|is a server that sees its clients in the tests, and is compared with in the benchmarks
+test|bind9-dnsutils|dig|queries a name server behind the load balancer in the tests
+test|dnsmasq-base|dnsmasq|is the name server in the tests
+test|haproxy|haproxy|is a server that receives client addresses in the tests, and a baseline in the benchmarks
 test|curl|curl|fetches through the load balancer in the tests
 test|git|git|checks out the first release for the upgrade tests
 test|iperf3|iperf3|streams through the load balancer in the tests
-test|openssh-client|ssh|holds a session through a crash in the tests
-test|openssh-server|/usr/sbin/sshd|is the other end of that session
+test|openssh-client|ssh|keeps an SSH session open across a crash in the tests
+test|openssh-server|/usr/sbin/sshd|is the SSH server in the tests
 test|prometheus|promtool|scrapes the directors and checks the alert rules in the tests
 test|valgrind|valgrind|counts instructions in the benchmarks
 test|chromium|chromium|opens the HTML report in the tests
 bench|wrk|wrk|opens connections and sends requests in the benchmarks
-bench|libnginx-mod-stream|/usr/lib/nginx/modules/ngx_stream_module.so|is compared with in the benchmarks
+bench|libnginx-mod-stream|/usr/lib/nginx/modules/ngx_stream_module.so|is a baseline in the benchmarks
 kernels|qemu-system-x86|qemu-system-x86_64|boots the guests
-kernels|mmdebstrap|mmdebstrap|makes their disks
+kernels|mmdebstrap|mmdebstrap|builds the disk images of the guests
 '
 case "${1:-test}" in
     build) wanted=' build ' ;;
@@ -67,17 +72,17 @@ done <<<"$needs"
 [ ${#missing[@]} -eq 0 ] && exit 0
 
 if [ "$(id -u)" != 0 ]; then
-    echo "error: installing packages needs root. Repeat as root, or install by hand: ${missing[*]}" >&2
+    echo "error: installing packages needs root. Run this again as root, or install them manually: ${missing[*]}" >&2
     exit 1
 fi
 if ! command -v apt-get >/dev/null; then
-    echo "error: this system has no apt-get. Install by hand what gives you: ${missing[*]}" >&2
+    echo "error: this system has no apt-get. Install the equivalents of these packages manually: ${missing[*]}" >&2
     exit 1
 fi
 
-# policy-rc.d answers 101 ("action forbidden by policy") while packages are configured, so that
-# none of their services starts. One that is there already comes back afterwards, also when an
-# earlier run was killed before it could put it back.
+# policy-rc.d exits with 101 ("action forbidden by policy") while packages are configured, so that
+# none of their services starts. An existing policy-rc.d is restored afterwards, even if an
+# earlier run was killed before it could restore the file.
 policy=/usr/sbin/policy-rc.d
 saved=$policy.before-holdfast
 if [ -e "$policy" ] && [ ! -e "$saved" ]; then
@@ -87,8 +92,8 @@ enabled() { find /etc/systemd/system -type l 2>/dev/null | sort; }
 before=$(mktemp)
 enabled >"$before"
 cleanup() {
-    # What was just installed is for us to start, in namespaces; at boot nobody asked for it. These
-    # links are what `systemctl enable` makes.
+    # Remove the links that `systemctl enable` created during the installation. The lab starts these
+    # services in namespaces, and they must not start at boot.
     enabled | comm -13 "$before" - | while read -r link; do
         rm -f "$link"
     done

@@ -1,6 +1,6 @@
 # promtool test rules holdfast-rules-test.yml
 #
-# Each alert has a test of its name. It asks what fires (of all alerts) before the fault and during it.
+# Each alert has a test with the same name. The test checks the full set of firing alerts before and during the fault.
 rule_files: [holdfast-rules.yml]
 evaluation_interval: 15s
 tests:
@@ -31,7 +31,7 @@ tests:
         exp_samples:
           - { labels: '{alertname="HoldfastNotAnnounced", severity="critical", instance="d1"}', value: 1 }
 
-  # The daemon is back before the next scrape: `up` never falls.
+  # The daemon restarts before the next scrape, so `up` never drops to 0.
   - name: HoldfastRestarted
     interval: 15s
     input_series:
@@ -47,9 +47,9 @@ tests:
           - { labels: '{alertname="HoldfastRestarted", severity="warning", instance="d1"}', value: 1 }
       - { expr: *firing, eval_time: 20m }
 
-  # d1 is drained, stopped for an hour, started with a new release and undrained; d4 the same, in a minute. Of d3,
-  # which is drained and then removed, only the last value of `holdfast_drained` is left.
-  - name: a planned upgrade raises nothing
+  # d1 is drained, stopped for an hour, started with a new release and undrained; d4 does the same in a minute.
+  # d3 is drained and then removed, so only its last value of `holdfast_drained` remains.
+  - name: a planned upgrade raises no alert
     interval: 15s
     input_series:
       - { series: 'up{job="holdfast", instance="d1"}', values: '1x19 0x240 1x60' }
@@ -72,7 +72,7 @@ tests:
       - { series: 'holdfast_cluster_info{job="holdfast", instance="d1", cluster_id="a"}', values: '1x30' }
       - { series: 'holdfast_cluster_info{job="holdfast", instance="d2", cluster_id="a"}', values: '1x30' }
       - { series: 'holdfast_cluster_info{job="holdfast", instance="x1", cluster_id="b"}', values: '1x30' }
-      # d1 has just started, and has not been told yet what is healthy.
+      # d1 has just started and has not received the backends' health yet.
       - { series: 'holdfast_listener_backends{job="holdfast", instance="d1", listener="web"}', values: '0x30' }
       - { series: 'holdfast_listener_backends{job="holdfast", instance="d2", listener="web"}', values: '2x8 0x20' }
       # Another cluster has a listener of this name.
@@ -84,7 +84,8 @@ tests:
         exp_samples:
           - { labels: '{alertname="HoldfastListenerDown", severity="critical", cluster_id="a"}', value: 1 }
 
-  # b1 has lost the way back, b2 answers most, b3 is known to be dead, and b4 has had no client since it recovered.
+  # b1 has lost its return path, b2 answers most connections, b3 is marked unhealthy, and b4 has had no client since
+  # it recovered.
   - name: HoldfastBackendUnheard
     interval: 15s
     input_series:
@@ -311,7 +312,7 @@ tests:
     input_series:
       - { series: 'holdfast_sessions_used{job="holdfast", instance="d1"}', values: '5000x30' }
       - { series: 'holdfast_sessions_unreplicated{job="holdfast", instance="d1"}', values: '100x8 1000x20' }
-      # A handful of young sessions is no trouble.
+      # A few young sessions raise no alert.
       - { series: 'holdfast_sessions_used{job="holdfast", instance="d2"}', values: '50x30' }
       - { series: 'holdfast_sessions_unreplicated{job="holdfast", instance="d2"}', values: '50x30' }
     promql_expr_test:
@@ -342,7 +343,7 @@ tests:
       - { series: 'holdfast_health_version{job="holdfast", instance="d1"}', values: '5x50' }
       - { series: 'holdfast_cluster_info{job="holdfast", instance="d2", cluster_id="a"}', values: '1x50' }
       - { series: 'holdfast_table_hash{job="holdfast", instance="d2"}', values: '7x8 8x40' }
-      # At first another table belongs to another revision.
+      # At first the tables differ because the revisions differ.
       - { series: 'holdfast_config_revision{job="holdfast", instance="d2"}', values: '3x8 4x12 3x28' }
       - { series: 'holdfast_health_version{job="holdfast", instance="d2"}', values: '5x50' }
       # Another cluster at the same revision has tables of its own.
@@ -382,7 +383,7 @@ tests:
         exp_samples:
           - { labels: '{alertname="HoldfastHalfOpenSessions", severity="warning", instance="d1"}', value: 1 }
 
-  - name: half-open sessions give way for want of ports
+  - name: half-open sessions are evicted when ports run out
     interval: 15s
     input_series:
       - { series: 'holdfast_half_open_sessions{job="holdfast", instance="d1"}', values: '300x30' }

@@ -1,5 +1,5 @@
-# What an operator wants to know of. `critical`: clients suffer, or will after the next fault; `warning`: look at it
-# today. Every alert says what to look at. Planned drains raise none, and several clusters may share a Prometheus.
+# Alerts for operators. `critical`: clients are affected, or will be after the next fault. `warning`: investigate
+# today. Every alert indicates what to check. Planned drains raise no alert. Several clusters may share a Prometheus.
 groups:
   - name: holdfast
     rules:
@@ -11,7 +11,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} does not answer, and it was not drained; `holdfast node list` on another director says what its peers hear."
+          summary: "{{ $labels.instance }} does not respond, and it was not drained; `holdfast node list` on another director shows whether its peers can reach it."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastdirectordown
       - alert: HoldfastNotAnnounced
         expr: holdfast_ready == 0 unless last_over_time(holdfast_drained[1w]) == 1
@@ -19,7 +19,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} is not ready, and it was not drained; `holdfast status` there says why."
+          summary: "{{ $labels.instance }} is not ready, and it was not drained; `holdfast status` on that director shows the reason."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastnotannounced
       - alert: HoldfastRestarted
         expr: |
@@ -28,7 +28,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The daemon of {{ $labels.instance }} has ended and started again {{ $value }} times in 15 minutes, without a drain; `journalctl -u holdfastd` there says why."
+          summary: "The daemon of {{ $labels.instance }} has restarted {{ $value }} times in 15 minutes, without a drain; `journalctl -u holdfastd` on that director shows the reason."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastrestarted
       - alert: HoldfastListenerDown
         expr: |
@@ -39,7 +39,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Listener {{ $labels.listener }} has no backend for new connections; `holdfast backend list` says why."
+          summary: "Listener {{ $labels.listener }} has no backend for new connections; `holdfast backend list` shows the reason."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastlistenerdown
       - alert: HoldfastBackendUnheard
         expr: |
@@ -59,7 +59,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Nothing comes back from backend {{ $labels.backend }} of group {{ $labels.group }} for clients, though it passes its health checks; `holdfast status` says which way to look at."
+          summary: "No replies to clients arrive from backend {{ $labels.backend }} of group {{ $labels.group }}, although it passes its health checks; `holdfast status` shows which path to check."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastbackendunheard
       - alert: HoldfastBackendUnhealthy
         expr: |
@@ -70,7 +70,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Backend {{ $labels.backend }} of group {{ $labels.group }} fails its health checks; `holdfast backend list {{ $labels.group }}` says why."
+          summary: "Backend {{ $labels.backend }} of group {{ $labels.group }} fails its health checks; `holdfast backend list {{ $labels.group }}` shows the reason."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastbackendunhealthy
       - alert: HoldfastPeerUnreachable
         expr: holdfast_peer_up == 0 unless holdfast_peer_drained == 1
@@ -78,7 +78,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} does not hear director {{ $labels.peer }}."
+          summary: "{{ $labels.instance }} receives nothing from director {{ $labels.peer }}."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastpeerunreachable
       - alert: HoldfastLocalProblem
         expr: holdfast_local_problems > 0 and holdfast_ready == 1
@@ -86,21 +86,21 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} serves although something is wrong there; it would not come back after a restart. `holdfast status` there says what."
+          summary: "{{ $labels.instance }} is serving, but has a local problem that would keep it from serving after a restart; `holdfast status` on that director shows the problem."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastlocalproblem
       - alert: HoldfastQueueWithoutWorker
         expr: increase(holdfast_dropped_packets_total{reason="xdp_no_socket"}[5m]) > 0
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} drops packets of receive queues without a worker; `holdfast status` there says how many queues there are."
+          summary: "{{ $labels.instance }} drops packets of receive queues without a worker; `holdfast status` on that director shows the number of queues."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastqueuewithoutworker
       - alert: HoldfastGuardReleased
         expr: increase(holdfast_guard_releases_total{reason!="command"}[5m]) > 0
         labels:
           severity: warning
         annotations:
-          summary: "The guard of {{ $labels.instance }} let go of the routes ({{ $labels.reason }}). With `stalled` or a `silent` reason the machine had no time for the daemon: look at its load, its pinning and its hypervisor."
+          summary: "The guard of {{ $labels.instance }} withdrew the routes ({{ $labels.reason }}). If the reason is `stalled` or one of the `silent` reasons, the daemon got no CPU time; check the machine's load, CPU pinning and hypervisor."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastguardreleased
       - alert: HoldfastNoQuorum
         expr: holdfast_has_quorum == 0
@@ -108,7 +108,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} hears no leader of some Raft group: promotion, expiry and configuration wait."
+          summary: "{{ $labels.instance }} has no contact with a leader in at least one Raft group; session promotion, session expiry and configuration changes are blocked."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastnoquorum
       - alert: HoldfastUnreplicated
         expr: holdfast_sessions_unreplicated > 0.1 * holdfast_sessions_used and holdfast_sessions_used > 1000
@@ -116,7 +116,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The store does not have a tenth of the sessions of {{ $labels.instance }}."
+          summary: "More than 10% of the sessions of {{ $labels.instance }} are not replicated."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastunreplicated
       - alert: HoldfastCertificateEnds
         expr: holdfast_certificate_expires_seconds < 30 * 86400
@@ -124,7 +124,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The certificate of the {{ $labels.of }} ends in {{ $value | humanizeDuration }} on {{ $labels.instance }}; `holdfast status` there says what to do."
+          summary: "The certificate of the {{ $labels.of }} expires in {{ $value | humanizeDuration }} on {{ $labels.instance }}; `holdfast status` on that director shows the remedy."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastcertificateends
       - alert: HoldfastTablesDiffer
         expr: |
@@ -138,14 +138,14 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Directors of cluster {{ $labels.cluster_id }} forward by different tables."
+          summary: "Directors of cluster {{ $labels.cluster_id }} use different forwarding tables."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfasttablesdiffer
       - alert: HoldfastSessionsNearLimit
         expr: holdfast_sessions_used > 0.9 * holdfast_sessions_capacity
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} holds nine tenths of the sessions it can (`max-sessions`)."
+          summary: "{{ $labels.instance }} uses more than 90% of its session capacity (`max-sessions`)."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastsessionsnearlimit
       - alert: HoldfastHalfOpenSessions
         expr: |
@@ -155,7 +155,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Room or ports for half-open sessions run short at {{ $labels.instance }}, probably in a flood of SYNs; clients that answer slowly may be kept out."
+          summary: "{{ $labels.instance }} is running out of capacity or ports for half-open sessions, probably because of a SYN flood; clients that respond slowly may fail to connect."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfasthalfopensessions
       - alert: HoldfastNoLocalPorts
         expr: rate(holdfast_dropped_packets_total{reason="no_free_port"}[1m]) > 0
@@ -172,7 +172,7 @@ groups:
       - alert: HoldfastBgpSessionDown
         expr: |
           max without (kind) (holdfast_outages{kind="bgp_down"}) > 0
-          # Older releases, and a director that reaches no other one, export only the sessions.
+          # Older releases, and a director that reaches no peer, export only the BGP session states.
           or max without (state) (
             min_over_time(holdfast_bgp_sessions{state="down"}[1m]) > 0
             and holdfast_bgp_sessions{state="down"} offset 1m > 0

@@ -1,5 +1,5 @@
-# Scrapes the directors of one cluster. Put their addresses (`metrics-address` of each node file) here. Further clusters
-# get jobs of their own, whose names begin with `holdfast`.
+# Scrapes the directors of one cluster. Put their addresses (`metrics-address` of each node file) here. Give each further
+# cluster its own job, with a name that begins with `holdfast`.
 global:
   scrape_interval: 5s
   evaluation_interval: 15s
