@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The benchmarks (release build). Figures are medians or ratios measured in the same run: machines
-# differ and are noisy, so an absolute figure alone says little.
+# The benchmarks (release build). Figures are medians or ratios measured in the same run. Machines
+# differ and are noisy, so an absolute figure alone has little meaning.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 CARGO=${CARGO:-cargo}
@@ -12,11 +12,11 @@ rocksdb=$(CARGO=$CARGO deploy/rocksdb.sh "$TARGET_DIR")
 eval "$rocksdb"
 $CARGO build --release --locked --quiet --workspace --exclude holdfast-simulation --examples --bins
 
-echo "== beside others: the same traffic through Holdfast, the kernel's NAT and two proxies, by turns, medians of 5"
+echo "== comparison with other balancers: the same traffic through Holdfast, the kernel's NAT and two proxies, alternating, medians of 5"
 $SUDO env HOLDFAST_BIN_DIR="${HOLDFAST_BIN_DIR:-$TARGET_DIR/release}" "$EXAMPLES/peers"
 
 echo
-echo "== packet core: FullNAT, both directions, ns a packet (median) and instructions a packet"
+echo "== packet core: FullNAT, both directions, ns per packet (median) and instructions per packet"
 for sessions in 1000 100000 1000000; do
     "$EXAMPLES/core_bench" --sessions "$sessions"
 done
@@ -25,20 +25,20 @@ for sessions in 1000 100000 1000000; do
 done
 
 echo
-echo "== packet core beside the first release: a million sessions, by turns, ns a packet"
+echo "== packet core compared with the first release: a million sessions, alternating, ns per packet"
 older=$(tests/older-release.sh "$TARGET_DIR")
 older=$(realpath "$older/../..")
 (cd "$older/source" && CARGO_TARGET_DIR=$older/bench $CARGO build --release --locked --quiet -p holdfast-director \
     --example core_bench)
-turn() { "$1" --sessions 1000000 | sed 's/.*ns_per_packet=\([0-9.]*\).*/\1/'; }
+measure() { "$1" --sessions 1000000 | sed 's/.*ns_per_packet=\([0-9.]*\).*/\1/'; }
 pairs=$(for _ in 1 2 3 4 5; do
-    echo "$(turn "$older/bench/release/examples/core_bench") $(turn "$EXAMPLES/core_bench")"
+    echo "$(measure "$older/bench/release/examples/core_bench") $(measure "$EXAMPLES/core_bench")"
 done | awk '{ printf "first_release=%s this=%s ratio=%.2f\n", $1, $2, $2 / $1 }')
 echo "$pairs"
 echo "median $(sed 's/.* //' <<<"$pairs" | sort | sed -n 3p)"
 
 echo
-echo "== fast lane: ns a packet of the XDP program, without the time to make it (medians of 5)"
+echo "== fast lane: ns per packet in the XDP program, excluding the time to generate the packet (medians of 5)"
 if [ -n "$SUDO" ]; then
     export CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER="$SUDO --preserve-env"
 fi
@@ -46,17 +46,17 @@ $CARGO test --release --locked --quiet -p holdfast-director --lib ns_per_packet 
     grep ns_per_packet
 
 echo
-echo "== new sessions: told to their homes against not told, ns a session (medians of one run)"
+echo "== new sessions: with and without registration with their witnesses, ns per session (medians of one run)"
 "$EXAMPLES/new_session_bench"
 
 echo
-echo "== cost of a packet: Holdfast, a bare AF_XDP forwarder and the kernel's NAT, by turns, medians of 5"
+echo "== cost per packet: Holdfast, a bare AF_XDP forwarder and the kernel's NAT, alternating, medians of 5"
 $SUDO "$EXAMPLES/lab_rate"
 
 echo
-echo "== replication: session changes a second through three replicas in one process"
+echo "== replication: session changes per second through three replicas in one process"
 "$EXAMPLES/replicate_bench"
 
 echo
-echo "== takeover: through a new director, four daemons in the lab, against a bare forwarder"
+echo "== takeover: through a new director, four daemons in the lab, compared with a bare forwarder"
 $SUDO "$EXAMPLES/takeover"

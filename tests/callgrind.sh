@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# callgrind.sh BENCH SESSIONS: instructions a packet, from callgrind's count of the packet core.
-# The set-up is taken out by the difference between two runs that differ only in their packets.
+# callgrind.sh BENCH SESSIONS: prints the packet core's instructions per packet, as counted by callgrind.
+# To exclude the setup cost, it subtracts two runs that differ only in the number of packets.
 set -euo pipefail
 bench=$1 sessions=$2
 count() { # packets
@@ -12,7 +12,7 @@ count() { # packets
     fi
     collected=$(sed -n 's/.*Collected : \([0-9]*\).*/\1/p' <<<"$out")
     if [ -z "$collected" ]; then
-        printf 'callgrind told no count:\n%s\n' "$out" >&2
+        printf 'callgrind printed no instruction count:\n%s\n' "$out" >&2
         return 1
     fi
     echo "$collected"

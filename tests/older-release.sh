@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Builds the programs of the older release that upgrades are tested with, and prints their folder.
 #
-# The release is the commit that docs/compatibility.md names for the oldest format. Its dependencies are mostly
-# ours, so what is compiled of them already is used.
+# The release is the commit that docs/compatibility.md names for the oldest format. It shares most dependencies
+# with the current version, so their compiled artifacts are reused.
 #
 # Usage: tests/older-release.sh TARGET_DIR
 set -euo pipefail
@@ -13,8 +13,8 @@ out=$target/older/$commit
 bin=$out/target/release
 if [ ! -x "$bin/holdfastd" ] || [ ! -x "$bin/holdfast-guard" ]; then
     if ! git cat-file -e "$commit^{commit}" 2>/dev/null; then
-        echo "error: this clone has no commit $commit: fetch the whole history, or name a folder with the" \
-            "programs of an older release in HOLDFAST_OLD_BIN" >&2
+        echo "error: this clone has no commit $commit: fetch the whole history, or set HOLDFAST_OLD_BIN to a" \
+            "folder with the programs of an older release" >&2
         exit 1
     fi
     echo "building the release that upgrades are tested with ($commit)" >&2

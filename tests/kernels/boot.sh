@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
-# Boots a guest with a card and lets it run its test.
+# Boots a guest with the given network card and runs the guest's test.
 #
 #   boot.sh IMAGE CARD PAYLOAD LOGS SECONDS     leaves console.log, test.log and journal.log in LOGS
 #
-# IMAGE is a folder of image.sh, PAYLOAD the file of payload.sh for the second disk. CARD is a model that
-# QEMU knows, or `virtio-net-mq`: virtio-net with several queues. `+vlan`, `+bond` or `+jumbo` behind it says what
-# the guest makes of it (guest/network.sh).
+# IMAGE is a folder created by image.sh. PAYLOAD is a file created by payload.sh and becomes the second disk. CARD is
+# a QEMU device model, or `virtio-net-mq` for virtio-net with several queues. The suffix `+vlan`, `+bond` or `+jumbo`
+# selects how the guest configures the card (guest/network.sh).
 set -euo pipefail
 image=$1 card=${2%%+*} layout=${2#"${2%%+*}"} payload=$3 logs=$4 limit=$5
 
 qemu=(
     qemu-system-x86_64 -nodefaults -no-user-config -display none -no-reboot
-    # The guest's clock counts instructions. So it does not notice how slow it is emulated, nor that others
-    # use the processors, and Holdfast keeps the time limits that it has on real machines.
+    # The guest's clock counts instructions, so neither slow emulation nor other load on the host
+    # affects it. Holdfast can therefore use the same timeouts as on real machines.
     -machine q35,sata=off -accel "tcg,thread=single" -icount "shift=0" -cpu max,la57=off -smp 1 -m 1500
     -kernel "$image/vmlinuz" -initrd "$image/initrd.img"
     -append "root=/dev/vda console=ttyS0 mitigations=off panic=-1 systemd.show_status=no holdfast.layout=${layout#+}"
@@ -31,14 +31,14 @@ if [ "$layout" = +bond ]; then
 fi
 
 if [ "$card" != virtio-net-mq ]; then
-    # Both cards hang on a hub within QEMU.
+    # Both cards are connected to a hub inside QEMU.
     exec timeout --kill-after=5 "$limit" nice -n 19 "${qemu[@]}" \
         -netdev hubport,id=tested,hubid=1 -device "${card/%virtio-net/virtio-net-pci},$tested" \
         -netdev hubport,id=peer,hubid=1 -device "$peer" "${second[@]}"
 fi
 
-# QEMU's hub has one queue. Several need TAP devices: they lie in a namespace that exists for this guest
-# only and has no way out.
+# QEMU's hub has one queue. Multiple queues need TAP devices, which are created in an isolated namespace
+# that only this guest uses.
 netns=hf-kernels-$$
 cleanup() { ip netns del "$netns"; }
 trap cleanup EXIT

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Makes a guest's disk: a Debian 12 with the kernel of one of Debian's suites, cached in a folder.
+# Builds a guest's disk image: Debian 12 with the kernel of one of Debian's suites, cached in a folder.
 #
 #   image.sh SUITE FOLDER     leaves FOLDER/root.img, vmlinuz, initrd.img and version
 #
@@ -9,16 +9,16 @@ here=$(cd "$(dirname "$0")" && pwd)
 suite=$1 folder=$2
 base=bookworm
 
-# A disk serves as long as nothing that it is made of has changed.
-made_of=$(cat "$0" "$here/small-initrd.sh" "$here/guest/start.service" | sha256sum | cut -c1-16)
-if [ "$(cat "$folder/made-of" 2>/dev/null)" = "$made_of" ]; then
+# The cached image is reused until one of its input files changes.
+inputs_hash=$(cat "$0" "$here/small-initrd.sh" "$here/guest/start.service" | sha256sum | cut -c1-16)
+if [ "$(cat "$folder/made-of" 2>/dev/null)" = "$inputs_hash" ]; then
     exit 0
 fi
 
 mirror=$(apt-get indextargets --format '$(SITE) $(CODENAME) $(COMPONENT)' 'Created-By: Packages' |
     awk -v base="$base" '$2 == base && $3 == "main" { print $1; exit }')
 if [ -z "$mirror" ]; then
-    echo "error: this machine's apt has no source for $base (main) to make guests from" >&2
+    echo "error: this machine's apt has no source for $base (main) to build guests from" >&2
     exit 1
 fi
 rm -rf "$folder"
@@ -31,7 +31,7 @@ trap 'exit 143' TERM
 sources=("deb $mirror $base main")
 [ "$suite" = "$base" ] || sources+=("deb $mirror $suite main")
 
-# The first hook keeps the initial ram disk small: it has to bring up no more than the disk.
+# The first hook keeps the initial RAM disk small. It only needs the drivers for the root disk.
 mmdebstrap --mode=root --variant=minbase --quiet \
     --include=systemd-sysv,udev,dbus,iproute2,bird2,nftables,ethtool,procps,kmod,python3 \
     --include="linux-image-amd64/$suite" \
@@ -45,7 +45,7 @@ mmdebstrap --mode=root --variant=minbase --quiet \
 
 install -m 644 "$here/guest/start.service" "$work/root/etc/systemd/system/"
 ln -s ../start.service "$work/root/etc/systemd/system/multi-user.target.wants/start.service"
-# Nobody logs in, and nothing but the test should take the time of an emulated processor.
+# Disable logins and apt timers. Logins are not needed, and only the test should use the emulated processor.
 ln -sf /dev/null "$work/root/etc/systemd/system/apt-daily.timer"
 ln -sf /dev/null "$work/root/etc/systemd/system/apt-daily-upgrade.timer"
 ln -sf /dev/null "$work/root/etc/systemd/system/getty.target"
@@ -59,4 +59,4 @@ mv "$work"/root/boot/initrd.img-* "$folder/initrd.img"
 
 size=$(($(du -sm "$work/root" | cut -f1) + 700))
 mkfs.ext4 -q -d "$work/root" "$folder/root.img" "${size}M"
-echo "$made_of" >"$folder/made-of"
+echo "$inputs_hash" >"$folder/made-of"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Packs what a guest tests, and with what, into the file that becomes its second disk.
+# Packs the binaries, deploy/ and the guest's test scripts into the file that becomes the guest's second disk.
 #
 #   payload.sh BINARIES FILE
 set -euo pipefail
@@ -7,7 +7,7 @@ root=$(cd "$(dirname "$0")/../.." && pwd)
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-# Debugging information is most of what an emulated disk would have to read.
+# Strip the debug information, which would be most of the data read from the emulated disk.
 mkdir "$work/bin"
 for program in holdfast holdfastd holdfast-guard; do
     strip --strip-debug -o "$work/bin/$program" "$1/$program"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs a small cluster test on real kernels and emulated network cards, one guest after another, and says
-# for each whether it passed. Run as root.
+# Runs a small cluster test on real kernels and emulated network cards, one guest after another, and reports
+# whether each guest passed. Run as root.
 #
 #   KERNELS="SUITE ..." CARDS="CARD ..." LIMIT=SECONDS run.sh BINARIES CACHE
 #
@@ -20,8 +20,8 @@ trap cleanup EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM
 
-# In the background and waited for, so that a signal ends it at once. What runs here is `timeout`, which
-# passes the signal on to all that it started.
+# Runs a command in the background and waits for it, so that a signal interrupts it immediately. The child process
+# is `timeout`, which forwards the signal to all processes that it started.
 run() {
     "$@" &
     child=$!
@@ -36,17 +36,17 @@ run() {
 failed=0
 for kernel in $KERNELS; do
     if ! run timeout 1800 ./image.sh "$kernel" "$cache/$kernel"; then
-        echo "FAIL  $kernel: no disk could be made"
+        echo "FAIL  $kernel: the disk image could not be built"
         failed=1
         continue
     fi
     version=$(cat "$cache/$kernel/version")
     for card in $CARDS; do
-        here=$cache/logs/$version-$card
-        rm -rf "$here" && mkdir -p "$here"
+        logs=$cache/logs/$version-$card
+        rm -rf "$logs" && mkdir -p "$logs"
         SECONDS=0
-        run ./boot.sh "$cache/$kernel" "$card" "$work/payload.tar" "$here" "$LIMIT" >"$here/qemu.log" 2>&1
-        ./verdict.sh "$here" "$version $card" "$SECONDS" || failed=1
+        run ./boot.sh "$cache/$kernel" "$card" "$work/payload.tar" "$logs" "$LIMIT" >"$logs/qemu.log" 2>&1
+        ./verdict.sh "$logs" "$version $card" "$SECONDS" || failed=1
     done
 done
 exit "$failed"

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Tells a new root file system, before it gets a kernel, to put only the disk's drivers into the
-# initial ram disk.
+# Configures a new root file system to put only the disk's drivers into the initial RAM disk.
+# Runs before the kernel is installed.
 set -eu
 mkdir -p "$1/etc/initramfs-tools/conf.d" "$1/etc/initramfs-tools/hooks"
 echo 'MODULES=list' >"$1/etc/initramfs-tools/conf.d/guest"

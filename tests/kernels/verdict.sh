@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Says in one line what became of a guest, from the logs in FOLDER; fails if the guest did not pass.
+# Prints a guest's result in one line, from the logs in FOLDER. Fails if the guest did not pass.
 #
 #   verdict.sh FOLDER NAME SECONDS
 set -euo pipefail
@@ -13,6 +13,6 @@ if [ "$result" = pass ]; then
     exit 0
 fi
 last=$(sed -n 's/^[0-9]* s: //p' "$log" | tail -n 1)
-echo "FAIL  $name: ${result:-the guest ended or ran out of time at this step: ${last:-boot}}" \
+echo "FAIL  $name: ${result:-the guest stopped or timed out at this step: ${last:-boot}}" \
     "(${notes:+$notes; }$took s; logs in $folder)"
 exit 1

@@ -1,6 +1,6 @@
-"""A backend: `GET /N` answers N bytes, `GET /slow/N` lasts N seconds; datagrams come back as they are.
+"""A backend: `GET /N` returns N bytes, `GET /slow/N` lasts N seconds, and datagrams are echoed.
 
-Both say the checksum of the body in a header.
+Both HTTP responses carry the checksum of the body in a header.
 """
 
 import hashlib
@@ -11,26 +11,26 @@ import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-PIECE = 20_000  # bytes of a slow answer every fifth of a second
+CHUNK = 20_000  # bytes that a slow response sends every 0.2 seconds
 
 
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         words = self.path.strip("/").split("/")
         if words == ["healthz"]:
-            return self.answer(b"fine\n", len(b"fine\n"), 0)
+            return self.respond(b"fine\n", len(b"fine\n"), 0)
         if words[0] == "slow":
-            body = random.Random(1).randbytes(int(words[1]) * 5 * PIECE)
-            return self.answer(body, PIECE, 0.2)
-        self.answer(random.Random(2).randbytes(int(words[0])), 1 << 20, 0)
+            body = random.Random(1).randbytes(int(words[1]) * 5 * CHUNK)
+            return self.respond(body, CHUNK, 0.2)
+        self.respond(random.Random(2).randbytes(int(words[0])), 1 << 20, 0)
 
-    def answer(self, body, piece, pause):
+    def respond(self, body, chunk, pause):
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))
         self.send_header("X-Checksum", hashlib.sha256(body).hexdigest())
         self.end_headers()
-        for at in range(0, len(body), piece):
-            self.wfile.write(body[at : at + piece])
+        for at in range(0, len(body), chunk):
+            self.wfile.write(body[at : at + chunk])
             time.sleep(pause)
 
     def log_message(self, *_):

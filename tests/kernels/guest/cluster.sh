@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Makes a cluster of one director, as docs/install.md says, and waits until it serves.
+# Creates a cluster of one director, as described in docs/install.md, and waits until it serves.
 set -euo pipefail
 
-# What a bond receives comes in on the queues of its parts.
+# A bond receives packets on the queues of its member interfaces.
 card=data0
 [ ! -d /sys/class/net/data0/bonding ] || read -r card _ </sys/class/net/data0/bonding/slaves
 queues=$(find "/sys/class/net/$card/queues" -name 'rx-*' | wc -l)
@@ -23,6 +23,6 @@ for _ in $(seq 60); do
     sleep 2
 done
 holdfast status
-why=$(holdfast status | sed -n 's/^problem: //p' | head -n 1)
-echo "does not serve after two minutes: ${why:-the backends are not healthy}"
+problem=$(holdfast status | sed -n 's/^problem: //p' | head -n 1)
+echo "the director is not serving after two minutes: ${problem:-the backends are not healthy}"
 exit 1

@@ -5,5 +5,5 @@ ip netns exec hf-peer python3 "$HERE/client.py" fetch http://203.0.113.10/400000
 ip netns exec hf-peer python3 "$HERE/client.py" echo 203.0.113.10 7
 lane=$(holdfast status | grep '^fast lane' || true)
 echo "note: $lane"
-# A driver may keep the lane closed, but every one of these kernels has to take the program.
+# The fast lane may be unavailable with some drivers, but all of these kernels must accept the XDP program.
 case $lane in *"the kernel rejected"*) exit 1 ;; esac

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs Holdfast as docs/install.md says.
+# Installs Holdfast as described in docs/install.md.
 set -euo pipefail
 cd /test
 install -m 755 bin/holdfastd bin/holdfast-guard /usr/local/sbin/

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# What a failure is found by, beside the journal.
+# Prints diagnostics that supplement the journal when a test fails.
 show() { printf '\n=== %s\n' "$*"; "$@" 2>&1; }
 metrics() {
     python3 -c 'import urllib.request as u; print(u.urlopen("http://127.0.0.1:9600/metrics").read().decode())' |

@@ -2,11 +2,11 @@
 # Names the card under test `data0` and gives it an address. The other card becomes the router's, in the
 # namespace `hf-peer`, where the clients and the backends have addresses of their own.
 #
-# The kernel's command line may ask for another layout: with `vlan`, both are VLANs on their cards; with `bond`, the
-# card under test is joined with a third one; with `jumbo`, packets are long.
+# The kernel's command line can select another layout. With `vlan`, both interfaces are VLANs on their cards. With
+# `bond`, the card under test is bonded with a third card. With `jumbo`, the MTU is 9000.
 set -euo pipefail
 
-card() { # MAC: the name of the card that has it
+card() { # MAC: prints the name of the card with this address
     local path
     path=$(grep -lix "$1" /sys/class/net/*/address | head -n 1)
     basename "$(dirname "$path")"
@@ -57,10 +57,10 @@ addr add 10.0.2.1/32 dev lo
 END
 ip netns exec hf-peer sysctl -qw net.ipv4.ip_forward=1 net.ipv4.conf.all.rp_filter=0
 
-# Half of the queues receive; some drivers want the other half for what XDP sends. (Not virtio_net: it would receive
-# on spare queues, and send nothing of sockets there.)
-# Cards with one queue often cannot say how many they have.
-most=$(ethtool -l data0 2>/dev/null | awk '/^Combined:/ && !most { most = $2 } END { print most + 0 }') || true
+# Use half of the queues for receiving, because some drivers need the other half for XDP transmission. virtio_net is
+# the exception: it would receive on the spare queues, but would not transmit packets from sockets on them.
+# Cards with one queue often do not report their queue count.
+queues=$(ethtool -l data0 2>/dev/null | awk '/^Combined:/ && !most { most = $2 } END { print most + 0 }') || true
 driver=$(basename "$(readlink /sys/class/net/data0/device/driver)")
-[ "$driver" = virtio_net ] || most=$((most / 2))
-[ "$most" -lt 1 ] || ethtool -L data0 combined "$most"
+[ "$driver" = virtio_net ] || queues=$((queues / 2))
+[ "$queues" -lt 1 ] || ethtool -L data0 combined "$queues"

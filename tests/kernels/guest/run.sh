@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs the small cluster test in the guest. The second serial line gets what it finds, and its last line
-# begins with `result`. The third gets the journal as it comes, so that it is there whatever happens.
+# Runs the small cluster test in the guest. The test output goes to the second serial port, and its last line
+# begins with `result`. The journal is streamed to the third port, so that it is available after any failure.
 set -uo pipefail
 cd "$(dirname "$0")" || exit 1
 export HERE=$PWD
@@ -8,22 +8,22 @@ exec 3>/dev/ttyS1
 journalctl -f -n all -o short-monotonic >/dev/ttyS2 2>&1 &
 
 failed=
-step() { # NAME SECONDS: runs NAME.sh; its last line says what went wrong, if something did
+step() { # NAME SECONDS: runs NAME.sh; on failure, its last line of output describes the error
     local name=$1 limit=$2 code
     echo "$(cut -d. -f1 /proc/uptime) s: $name" >&3
     timeout "$limit" "./$name.sh" 2>&1 | tee "/run/$name.said" | sed -u 's/^/    /' >&3
     code=${PIPESTATUS[0]}
     case $code in
         0) return 0 ;;
-        124) failed="$name: not done after $limit s" ;;
+        124) failed="$name: timed out after $limit s" ;;
         *) failed="$name: $(tail -n 1 "/run/$name.said") (exit code $code)" ;;
     esac
     return 1
 }
 
-# Packets of several pieces need a newer kernel than some guests have.
+# Multi-buffer packets need a newer kernel than some guests have.
 if grep -q 'layout=jumbo' /proc/cmdline && ! printf '6.6\n%s\n' "$(uname -r)" | sort -VC; then
-    echo "    note: not tried, this kernel has no AF_XDP for packets of several pieces" >&3
+    echo "    note: skipped, this kernel's AF_XDP does not support multi-buffer packets" >&3
     echo "result pass" >&3
     exit 0
 fi
