@@ -1,4 +1,4 @@
-# Holdfast: `make help` lists what there is.
+# Holdfast: `make help` lists the targets.
 #
 # Build folder: target/, or CARGO_TARGET_DIR if it is set. Everything is built with one profile
 # (release), so that RocksDB compiles once.
@@ -10,36 +10,36 @@ CARGO ?= cargo
 TARGET_DIR := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),$(CURDIR)/target)
 BIN := $(TARGET_DIR)/release
 SUDO := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
-# RocksDB is compiled beside cargo, in half the time; this tells cargo where it is.
+# Compiles RocksDB outside cargo, which takes half the time, and exports its location for cargo.
 ROCKSDB = rocksdb=$$(CARGO=$(CARGO) deploy/rocksdb.sh $(TARGET_DIR)) && eval "$$rocksdb" &&
 BUILD = $(ROCKSDB) $(CARGO) build --release --locked --workspace --exclude holdfast-simulation --bins
 
-# make demo, make chaos: more options of the program
+# make demo, make chaos: additional options for holdfast-chaos
 ARGS ?=
 # make demo
 SEED ?= 1
 REPORT ?= target/demo-report.json
-# What was built, as reports and failures of the simulation say it: with -dirty, if it is not what that
-# commit has.
+# The commit that appears in reports and simulation failures. It ends in -dirty if the working tree
+# has uncommitted changes.
 COMMIT = $(shell git describe --always --dirty --abbrev=12 --exclude='*' 2>/dev/null || echo unknown)
 # make chaos
 FAULTS ?=
 SEEDS ?= 1
 MATRIX ?= target/chaos-report.json
-# Somebody named a seed: that one only. Who names both is told that they exclude each other.
+# If SEED is set, only that seed runs. If SEEDS is also set, both are passed and holdfast-chaos reports the conflict.
 named = $(filter-out file,$(origin $(1)))
 CHAOS_SEEDS = $(if $(call named,SEED),--seed $(SEED) $(if $(call named,SEEDS),--seeds $(SEEDS)),--seeds $(SEEDS))
-# make soak; its SEEDS
+# make soak; SOAK_SEEDS is its default for SEEDS
 SOAK_SEEDS := 10000
 FROM ?= 1
-# make lab-up, make lab-down; PROMETHEUS for make demo and make chaos, too
+# make lab-up, make lab-down; PROMETHEUS also applies to make demo and make chaos
 DIRECTORS ?= 3
 BACKENDS ?= 3
 CLIENTS ?= 1
 LAB ?= lab.json
 PROMETHEUS ?=
 watched = $(filter-out 0 no,$(PROMETHEUS))
-# make test-kernels: suites of Debian that kernels come from, cards, and seconds for a guest
+# make test-kernels: the Debian suites that provide the kernels, the network cards, and the time limit per guest in seconds
 KERNELS ?= bullseye bookworm bookworm-backports
 CARDS ?= virtio-net virtio-net-mq e1000e vmxnet3 virtio-net+vlan virtio-net+bond virtio-net+jumbo
 LIMIT ?= 1800
@@ -50,14 +50,14 @@ help: ## Show this list
 	@echo
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo
-	@echo "  Variables, and what they are unless set:"
-	@echo "    demo    SEED=$(SEED) REPORT=$(REPORT) ARGS=$(or $(ARGS),(more options of \`holdfast-chaos demo'))"
-	@echo "    chaos   SEEDS=$(SEEDS) (so many, from 1 on) or SEED=N (this one) MATRIX=$(MATRIX)"
-	@echo "            FAULTS=$(or $(FAULTS),(all; or some, with commas)) ARGS=$(or $(ARGS),(as above))"
+	@echo "  Variables and their defaults:"
+	@echo "    demo    SEED=$(SEED) REPORT=$(REPORT) ARGS=$(or $(ARGS),(additional options for \`holdfast-chaos demo'))"
+	@echo "    chaos   SEEDS=$(SEEDS) (number of seeds, starting at 1) or SEED=N (only seed N) MATRIX=$(MATRIX)"
+	@echo "            FAULTS=$(or $(FAULTS),(all, or a comma-separated list)) ARGS=$(or $(ARGS),(as above))"
 	@echo "    soak    SEEDS=$(SOAK_SEEDS) FROM=$(FROM)"
 	@echo "    lab-up  DIRECTORS=$(DIRECTORS) BACKENDS=$(BACKENDS) CLIENTS=$(CLIENTS) LAB=$(LAB) (lab-down: LAB)"
 	@echo "    demo, chaos, lab-up  PROMETHEUS=$(or $(PROMETHEUS),(1: with dashboards))"
-	@echo "    test-kernels  KERNELS=\"$(KERNELS)\" LIMIT=$(LIMIT) (seconds for a guest)"
+	@echo "    test-kernels  KERNELS=\"$(KERNELS)\" LIMIT=$(LIMIT) (seconds per guest)"
 	@echo "            CARDS=\"$(CARDS)\""
 
 .PHONY: cargo
@@ -84,45 +84,45 @@ dist: build ## Pack the programs, without debug information, and deploy/ into an
 	@deploy/dist.sh $(BIN) $(TARGET_DIR)/holdfast-$(COMMIT).tar.gz
 
 .PHONY: demo
-demo: lab-packages build ## Raise the lab, run the cluster through its faults on real traffic, print what survived
+demo: lab-packages build ## Start the lab, inject faults under real traffic and report which connections survived
 	$(if $(watched),@$(SUDO) deploy/packages.sh watch)
 	@mkdir -p $(dir $(abspath $(REPORT)))
 	$(SUDO) $(BIN)/holdfast-chaos demo --bin-dir $(BIN) --seed $(SEED) $(if $(watched),--prometheus) $(ARGS) --commit $(COMMIT) --report $(abspath $(REPORT))
 
 .PHONY: chaos
-chaos: lab-packages build ## A matrix of faults in labs of up to six directors (SEEDS=5 or SEED=3, FAULTS=kill-all,cut-off, MATRIX=FILE)
+chaos: lab-packages build ## Run a matrix of faults in labs of up to six directors (SEEDS=5 or SEED=3, FAULTS=kill-all,cut-off, MATRIX=FILE)
 	$(if $(watched),@$(SUDO) deploy/packages.sh watch)
 	@mkdir -p $(dir $(abspath $(MATRIX)))
 	$(SUDO) $(BIN)/holdfast-chaos chaos --bin-dir $(BIN) $(CHAOS_SEEDS) $(if $(watched),--prometheus) $(if $(FAULTS),--faults $(FAULTS)) $(ARGS) --commit $(COMMIT) --report $(abspath $(MATRIX))
 
 .PHONY: lab-up
-lab-up: lab-packages build ## Raise the lab and leave it standing (DIRECTORS, BACKENDS, CLIENTS, LAB=lab.json, PROMETHEUS=1)
+lab-up: lab-packages build ## Start the lab and leave it running (DIRECTORS, BACKENDS, CLIENTS, LAB=lab.json, PROMETHEUS=1)
 	$(if $(watched),@$(SUDO) deploy/packages.sh watch)
 	$(SUDO) $(BIN)/holdfast-chaos lab up --bin-dir $(BIN) --directors $(DIRECTORS) --backends $(BACKENDS) --clients $(CLIENTS) --lab $(abspath $(LAB)) $(if $(watched),--prometheus)
 
 .PHONY: lab-down
-lab-down: ## Take the lab of LAB=lab.json away
+lab-down: ## Remove the lab that LAB=lab.json describes
 	$(SUDO) $(BIN)/holdfast-chaos lab down --lab $(abspath $(LAB))
 
 .PHONY: check
-check: packages ## Format, lints and the tests that need no lab
+check: packages ## Run the format check, the lints and the tests that need no lab
 	@SUDO="$(SUDO)" STAGES="fmt rocksdb clippy unit" tests/run.sh
 
 .PHONY: test
-test: packages ## Everything CI runs
+test: packages ## Run all CI checks
 	@SUDO="$(SUDO)" tests/run.sh
 
 .PHONY: test-all
-test-all: test chaos test-kernels ## What CI runs, the fault matrix, and real kernels: three hours
+test-all: test chaos test-kernels ## Run the CI checks, the fault matrix and the tests on real kernels (three hours)
 
-# HOLDFAST_BIN_DIR names programs that are there already, to be tested instead.
+# If HOLDFAST_BIN_DIR is set, the binaries in that folder are tested and nothing is built.
 .PHONY: test-kernels
-test-kernels: $(if $(HOLDFAST_BIN_DIR),,build) ## A small cluster on real kernels with emulated network cards (KERNELS, CARDS)
+test-kernels: $(if $(HOLDFAST_BIN_DIR),,build) ## Test a small cluster on real kernels with emulated network cards (KERNELS, CARDS)
 	@$(SUDO) deploy/packages.sh kernels
 	@$(SUDO) env KERNELS="$(KERNELS)" CARDS="$(CARDS)" LIMIT="$(LIMIT)" \
 	    tests/kernels/run.sh "$(or $(HOLDFAST_BIN_DIR),$(BIN))" "$(TARGET_DIR)/kernels"
 
-# A number on the command line counts.
+# SEEDS on the command line overrides this default.
 soak: SEEDS = $(SOAK_SEEDS)
 .PHONY: soak
 soak: packages ## Run SEEDS seeds of the simulation, beginning with FROM, on all processors
@@ -130,7 +130,7 @@ soak: packages ## Run SEEDS seeds of the simulation, beginning with FROM, on all
 	    soak --seeds $(SEEDS) --from $(FROM) --marks
 
 .PHONY: bench
-bench: cargo ## Benchmarks: beside other balancers, packet core, new sessions, forwarding rate, replication, takeover
+bench: cargo ## Run the benchmarks: comparison with other balancers, packet core, new sessions, forwarding rate, replication, takeover
 	@$(SUDO) deploy/packages.sh bench
 	@SUDO="$(SUDO)" tests/bench.sh
 
