@@ -29,26 +29,29 @@ impl Latency {
 }
 
 macro_rules! counters {
-    ($($(#[$doc:meta])* $name:ident,)*) => {
+    ($($(#[doc = $doc:literal])* $name:ident,)*) => {
         /// Counters of one director's store.
         #[derive(Debug, Default)]
         pub struct Metrics {
-            $($(#[$doc])* pub $name: AtomicU64,)*
+            $($(#[doc = $doc])* pub $name: AtomicU64,)*
             /// Time from proposal to apply of the entries this director proposed as leader.
             pub commit_latency: Latency,
         }
 
         impl Metrics {
-            /// Every counter with its name (without prefix), for export.
-            pub fn each(&self, mut see: impl FnMut(&'static str, u64)) {
-                $(see(stringify!($name), self.$name.load(Ordering::Relaxed));)*
+            /// The name (without prefix) and description of every counter.
+            pub const DESCRIPTIONS: &[(&str, &str)] = &[$((stringify!($name), concat!($($doc),*).trim_ascii()),)*];
+
+            /// Calls `visit` with the name (without prefix) and value of every counter.
+            pub fn each(&self, mut visit: impl FnMut(&'static str, u64)) {
+                $(visit(stringify!($name), self.$name.load(Ordering::Relaxed));)*
             }
         }
     };
 }
 
 counters! {
-    /// Session changes accepted by `propose`.
+    /// Session changes accepted for replication.
     proposed_changes,
     /// Session changes refused because the queue of their shard was full.
     proposals_busy,
@@ -56,15 +59,15 @@ counters! {
     forwarded_dropped,
     /// Session changes applied.
     applied_changes,
-    /// Log entries applied, all groups.
+    /// Log entries applied, in all Raft groups.
     applied_entries,
-    /// Times a group's leader changed as seen here.
+    /// Leader changes that this director observed, in all Raft groups.
     leader_changes,
     /// Snapshots sent to peers.
     snapshots_sent,
     /// Snapshots that could not be sent.
     snapshots_failed,
-    /// Snapshots installed here.
+    /// Snapshots installed on this director.
     snapshots_installed,
     /// Checkpoints written.
     checkpoints,
@@ -78,7 +81,7 @@ counters! {
     messages_mismatched,
     /// Raft messages dropped because a queue of this director was full.
     messages_dropped,
-    /// Peers' messages that could not be read.
+    /// Messages from peers that could not be decoded.
     messages_malformed,
     /// Queries for unknown sessions (misses).
     misses_asked,
@@ -90,9 +93,9 @@ counters! {
     misses_unsure,
     /// Times a witness requested a full resync because it had missed registrations.
     registrations_missed,
-    /// Creates dropped because the shard was full.
+    /// New sessions that were not stored because the shard was full.
     shard_full,
-    /// Configuration changes of groups proposed here.
+    /// Raft membership changes that this director proposed.
     conf_changes,
 }
 

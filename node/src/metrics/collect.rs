@@ -276,7 +276,7 @@ fn tables(forwarder: &Forwarder, out: &mut Scrape) {
     out.count("holdfast_table_hash", &[], tables.hash & 0xffff_ffff_ffff);
     out.count("holdfast_config_revision", &[], tables.revision);
     out.count("holdfast_health_version", &[], tables.health_version);
-    let ports = tables.ports_free(forwarder.sessions());
+    let ports = tables.ports_free(|reply| forwarder.sessions().class_used(reply));
     out.count("holdfast_local_ports", &["total"], ports.total);
     out.count("holdfast_local_ports", &["free"], ports.free);
     out.count("holdfast_local_ports", &["least_free_in_a_class"], ports.min_per_class);
@@ -349,7 +349,7 @@ fn store(node: &Node, out: &mut Scrape) {
         out.count("holdfast_raft_sessions", &name, group.sessions);
     }
     let metrics = node.store.metrics();
-    metrics.each(|name, value| out.count(&names::store_counter(name).name, &[], value));
+    metrics.each(|name, value| out.count(&names::store_counter(name), &[], value));
     if let Some(net) = node.store.net_metrics() {
         peer_network(&net, out);
     }
@@ -404,7 +404,7 @@ fn peer_network(net: &NetMetrics, out: &mut Scrape) {
         let failed = net.handshake_failures(reason);
         out.count("holdfast_peer_handshakes_failed_total", &[reason.label()], failed);
     }
-    net.each(|name, value| out.count(&names::peer_counter(name).name, &[], value));
+    net.each(|name, value| out.count(&names::peer_counter(name), &[], value));
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Defines the name, type, labels and help text of every metric.
 
-use holdfast_state_store::peer::NetMetrics;
+use holdfast_state_store::metrics::Metrics;
+use holdfast_state_store::peer::GeneralMetrics;
 
 /// The Prometheus type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -534,29 +535,23 @@ pub fn all() -> Vec<Definition> {
         help: (*help).to_owned(),
     });
     let mut all: Vec<Definition> = fixed.collect();
-    holdfast_state_store::metrics::Metrics::default().each(|name, _| all.push(store_counter(name)));
-    NetMetrics::default().each(|name, _| all.push(peer_counter(name)));
+    let counter =
+        |name, help: &str| Definition { name, kind: Counter, labels: &[], help: help.to_owned() };
+    all.extend(Metrics::DESCRIPTIONS.iter().map(|(name, help)| counter(store_counter(name), help)));
+    all.extend(
+        GeneralMetrics::DESCRIPTIONS.iter().map(|(name, help)| counter(peer_counter(name), help)),
+    );
     all
 }
 
-/// The metric of one of the peer network's counters that have no labels.
-pub fn peer_counter(name: &str) -> Definition {
-    Definition {
-        name: format!("holdfast_peer_{name}_total"),
-        kind: Counter,
-        labels: &[],
-        help: format!("Peer network: {}.", name.replace('_', " ")),
-    }
+/// The metric name of one of the peer network's counters that have no labels.
+pub fn peer_counter(name: &str) -> String {
+    format!("holdfast_peer_{name}_total")
 }
 
-/// The metric of one of the store's counters.
-pub fn store_counter(name: &str) -> Definition {
-    Definition {
-        name: format!("holdfast_store_{name}_total"),
-        kind: Counter,
-        labels: &[],
-        help: format!("Store: {}.", name.replace('_', " ")),
-    }
+/// The metric name of one of the store's counters.
+pub fn store_counter(name: &str) -> String {
+    format!("holdfast_store_{name}_total")
 }
 
 #[cfg(test)]

@@ -66,17 +66,20 @@ impl HandshakeFailure {
 }
 
 macro_rules! counters {
-    ($(#[$outer:meta])* $struct:ident { $($(#[$doc:meta])* $name:ident,)* }) => {
+    ($(#[$outer:meta])* $struct:ident { $($(#[doc = $doc:literal])* $name:ident,)* }) => {
         $(#[$outer])*
         #[derive(Debug, Default)]
         pub struct $struct {
-            $($(#[$doc])* pub $name: AtomicU64,)*
+            $($(#[doc = $doc])* pub $name: AtomicU64,)*
         }
 
         impl $struct {
-            /// Every counter with its name (without prefix), for export.
-            pub fn each(&self, mut see: impl FnMut(&'static str, u64)) {
-                $(see(stringify!($name), self.$name.load(Ordering::Relaxed));)*
+            /// The name (without prefix) and description of every counter.
+            pub const DESCRIPTIONS: &[(&str, &str)] = &[$((stringify!($name), concat!($($doc),*).trim_ascii()),)*];
+
+            /// Calls `visit` with the name (without prefix) and value of every counter.
+            pub fn each(&self, mut visit: impl FnMut(&'static str, u64)) {
+                $(visit(stringify!($name), self.$name.load(Ordering::Relaxed));)*
             }
         }
     };
@@ -87,11 +90,11 @@ counters! {
     ClassMetrics {
         /// Messages, requests or chunks sent.
         messages_out,
-        /// Their bytes.
+        /// Bytes sent.
         bytes_out,
         /// Messages, requests or chunks received.
         messages_in,
-        /// Their bytes.
+        /// Bytes received.
         bytes_in,
         /// Messages dropped because their queue was full.
         dropped_full,
@@ -119,9 +122,9 @@ counters! {
         protocol_violations,
         /// Times the heartbeat thread detected that it had stalled.
         stalls,
-        /// Connections established by us.
+        /// Connections that this director established.
         connects,
-        /// The subset of `connects` that replaced a broken connection.
+        /// Connections that this director established to replace a broken connection.
         reconnects,
         /// Connections accepted from peers.
         accepted,

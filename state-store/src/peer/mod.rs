@@ -74,7 +74,7 @@ use crate::pki::{Fingerprint, Identity};
 
 pub use error::{JoinError, NetError};
 pub use join::{is_running, join};
-pub use metrics::{ClassMetrics, HandshakeFailure, NetMetrics};
+pub use metrics::{ClassMetrics, GeneralMetrics, HandshakeFailure, NetMetrics};
 pub use network::Network;
 pub use queue::QueueLimits;
 pub use snapshot::SnapshotReader;
