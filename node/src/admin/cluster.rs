@@ -66,7 +66,7 @@ pub async fn hold_format(
     let node = api.node.clone();
     let cluster = node.cluster().ok_or(holdfast_state_store::StoreError::NotMember)?;
     let written = tokio::task::spawn_blocking(move || node.format_hold.set(hold)).await;
-    if let Ok(Err(error)) = written {
+    if let Err(error) = written.unwrap_or_else(|panic| Err(panic.into())) {
         let message = format!("cannot save the format hold in the data directory: {error}");
         return Err(ApiError::new(ErrorCode::Internal, message, "nothing was changed"));
     }
